@@ -100,9 +100,11 @@ def config_of(case: Case, folder: pathlib.Path) -> ml_collections.ConfigDict:
 
 def measure(case: Case, folder: pathlib.Path) -> dict[str, Any]:
     """A row of the table; sizes in GiB, and empty where the state alone is too large."""
+    config = config_of(case, folder)
+    config.model.options.remat = True  # the table has the least that a run needs
     try:
         with contextlib.redirect_stdout(None):
-            findings = preflight(config_of(case, folder), gpu_devices(case.topology), island=case.island)
+            findings = preflight(config, gpu_devices(case.topology), island=case.island)
     except DoesNotFit as error:
         findings = error.findings
     jax.clear_caches()

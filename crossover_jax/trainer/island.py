@@ -15,14 +15,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-import ml_collections
+from ml_collections import ConfigDict
 
 from crossover_jax import islands
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import continuation
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, island_start
-from crossover_jax.trainer.configs.config import Setting, is_open, put, setting
-from crossover_jax.trainer.configs.keys import NOTHING_FITTED
 from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.core.sent_bytes import described
 from crossover_jax.trainer.core.step import TrainState
@@ -33,7 +31,6 @@ from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.islands import joining as island_joining
 from crossover_jax.trainer.islands.ended import has_nothing_left, say_ended, warn_if_missed_the_mean
-from crossover_jax.trainer.islands.exchange import choose_fixed_keys
 from crossover_jax.trainer.islands.job import IslandJob
 from crossover_jax.trainer.islands.joining import say_above_bar
 from crossover_jax.trainer.islands.program import (
@@ -45,13 +42,12 @@ from crossover_jax.trainer.islands.program import (
     of_one_island,
     reference_of,
 )
-from crossover_jax.trainer.islands.recipe import has_begun_unfitted, mark_roster
+from crossover_jax.trainer.islands.recipe import find_old_defaults, mark_roster
 from crossover_jax.trainer.islands.settings import Settings, check, expected_names, settings_from
 from crossover_jax.trainer.islands.sites import Sites
 from crossover_jax.trainer.islands.terms import data_settings, terms_of
 from crossover_jax.trainer.loop import Loop
-from crossover_jax.trainer.planning.admission import admit, check_step, must_offload
-from crossover_jax.trainer.planning.layout import choose_sizes, plain_sizes, with_values
+from crossover_jax.trainer.planning.admission import check_step, must_offload
 from crossover_jax.trainer.processes import (
     Preempted,  # noqa: F401  # what `train` raises, for its callers
     changes,
@@ -60,8 +56,10 @@ from crossover_jax.trainer.reporting.baseline import with_baseline
 from crossover_jax.trainer.reporting.closing import held_out_lines, say_verdict
 from crossover_jax.trainer.run import Options, Run
 from crossover_jax.trainer.settings.effects import report_settings
+from crossover_jax.trainer.settings.layout import plain_sizes
 from crossover_jax.trainer.settings.loading import with_arguments
-from crossover_jax.trainer.settings.resolve import resolve, with_plain_rules
+from crossover_jax.trainer.settings.resolve import settle, with_plain_rules
+from crossover_jax.trainer.settings.sites import adopt_old_defaults, pin_batch_size
 from crossover_jax.trainer.settings.stored import kept_settings, open_layout
 from crossover_jax.trainer.task import Task
 
@@ -71,7 +69,7 @@ AWAY = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)  # of a roster that
 
 @changes.scope()
 def train_island(
-    config: ml_collections.ConfigDict,
+    config: ConfigDict,
     workdir: str | os.PathLike,
     *,
     name: str,
@@ -153,7 +151,7 @@ def train_island(
 
 
 def train(
-    config: ml_collections.ConfigDict,
+    config: ConfigDict,
     workdir: str | os.PathLike,
     settings: Settings,
     *,
@@ -170,7 +168,7 @@ def train(
 
 
 def run_island(
-    config: ml_collections.ConfigDict,
+    config: ConfigDict,
     workdir: str | os.PathLike,
     settings: Settings,
     devices: Sequence[jax.Device],
@@ -276,32 +274,15 @@ def set_up(
                 config, {} if may_change else record, settings.roster, settings.name, settings.tls, seconds
             )
         check_island_settings(with_plain_rules(config))
-    may_fit = not record and is_open(config, "fitted")
-    if may_fit and processes.any_process(has_begun_unfitted(settings.roster, settings.name, settings.tls)):
-        config = config.copy_and_resolve_references()
-        put(config, "fitted", Setting(NOTHING_FITTED, "stored"))
-    is_unfitted = not is_open(config, "fitted") and config.fitted == NOTHING_FITTED
-    if not record and is_unfitted and is_open(config, "relative_steps"):  # as the others, if they began before 0.5
-        config = config.copy_and_resolve_references()
-        put(config, "relative_steps", Setting(False, "stored"))
+    if not record:
+        config = adopt_old_defaults(config, find_old_defaults(settings.roster, settings.name, settings.tls))
     if record and record.get("local_batch_size") != settings.local_batch_size:
         may_change += open_layout(config)
     recorded = kept_settings(record, may_change=may_change)
     run_batch_size = None
-    local_sizes = {}
-    if settings.local_batch_size is not None:  # all sizes are chosen as if every island had this one's batch
-        shared = plain_sizes(with_plain_rules(config, recorded), cluster)
-        run_batch_size = shared.batch_size
-        local_sizes = {"batch_size": shared.num_workers * settings.local_batch_size}
-    config = resolve(
-        config, choose_sizes=lambda unsized: choose_sizes(with_values(unsized, local_sizes), cluster), recorded=recorded
-    )
-    choose_fixed_keys(config)
-    if settings.local_batch_size is not None:  # so that the recipe leaves it
-        put(config, "batch_size", setting(config, "batch_size")._replace(origin="user"))
-    with processes.agreement():
-        place_workers(of_one_island(config), devices)  # refuses a layout before the data are read
-    config, task = admit(config, cluster, devices)
+    if settings.local_batch_size is not None:
+        run_batch_size = plain_sizes(with_plain_rules(config, recorded), cluster).batch_size
+    config, task, _ = settle(config, cluster, devices, recorded, local_batch_size=settings.local_batch_size)
     with processes.agreement() as fields:
         made = make_island_program(
             config,
@@ -310,8 +291,8 @@ def set_up(
             run_batch_size=run_batch_size,
             is_pooled_length=not record or record.get("is_pooled_length", False),
         )
-        fields |= {"data": made.record["data"]} | tasks.device_choices(task)
-    run.config = with_values(config, {"batch_size": made.batch_size})
+        fields |= {"data": made.record["data"]}
+    run.config = config if run_batch_size is None else pin_batch_size(config, run_batch_size)
     report_settings(run.config, task, made.program.shapes.params, num_steps=made.fixed_steps, is_island=True)
     return made
 

@@ -14,7 +14,6 @@ import os
 import pathlib
 import sys
 from collections import Counter
-from functools import partial
 from typing import Any
 
 from crossover_jax.trainer.quoting import for_terminal
@@ -24,14 +23,13 @@ if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[2])
 
 import jax
-import ml_collections
 from absl import app
+from ml_collections import ConfigDict
 
 from crossover_jax.commands import training
 from crossover_jax.costs.plan import Link
 from crossover_jax.trainer import data, processes, tasks
 from crossover_jax.trainer.cli import flags
-from crossover_jax.trainer.core.optimizer_use import with_used_optimizer
 from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.core.sent_bytes import traffic_of
 from crossover_jax.trainer.data.speed import images_per_core_second
@@ -41,18 +39,16 @@ from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import available_memory, bytes_per_chip, num_bytes
 from crossover_jax.trainer.hardware.selection import select_devices
 from crossover_jax.trainer.islands.program import check_island_settings
-from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning import island_times, storage, verdicts
-from crossover_jax.trainer.planning.admission import make_fitted_task
-from crossover_jax.trainer.planning.devices import usable_devices
-from crossover_jax.trainer.planning.fitting import fit_to_sites, fit_to_text
 from crossover_jax.trainer.planning.island_sizes import IslandSizes
-from crossover_jax.trainer.planning.layout import KEYS, choose_sizes
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit, exchange, of_compiled, of_evaluation  # noqa: F401  # for callers
 from crossover_jax.trainer.planning.table import as_table
+from crossover_jax.trainer.settings.devices import usable_devices
 from crossover_jax.trainer.settings.effects import report_settings
+from crossover_jax.trainer.settings.layout import KEYS
 from crossover_jax.trainer.settings.link import name_flag, parse_link
-from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.loading import with_arguments
+from crossover_jax.trainer.settings.resolve import settle, with_plain_rules
 from crossover_jax.trainer.task import language_model_of
 
 PLATFORM = flags.define(training.PLATFORM)
@@ -70,7 +66,7 @@ USUAL_ROUND_TRIP_MS = 100.0  # between continents
 
 
 def preflight(
-    config: ml_collections.ConfigDict,
+    config: ConfigDict,
     devices: list[jax.Device],
     *,
     exchange_only: bool = False,
@@ -102,35 +98,25 @@ def preflight(
     _require_positive("--round_trip_ms", "milliseconds", round_trip_ms)
     _require_positive("--host_memory_gib", "GiB", host_memory_gib)
     _require_positive("--storage_mb_per_s", "MB per second", storage_mb_per_s)
+    config = with_arguments(config)
     link = _link_of_island(config, round_trip_ms, is_island=island)
     if link is not None:  # islands themselves take no link: they adapt to it
-        config = config.copy_and_resolve_references()
         config.link = None
-    if not island:
-        devices = usable_devices(config, devices)
-    cluster = cluster_of(devices, available_memory(devices[0]), is_island=island)
-    config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster))
-    if island:
-        check_island_settings(config)
     is_builtin = tasks.kind_of(config).has_named_data
     if step_time is not None and not is_builtin and link is None:
         raise ValueError(
             f"--step_time must be left out with --task or --data, got {step_time}: it times our own sets, and an "
             "island's --link."
         )
-    config = fit_to_text(fit_to_sites(config, cluster), cluster)
-    with planning(cluster.target):  # the shapes of a user's examples are found by reading them
-        config, task = make_fitted_task(config, cluster, with_data=not is_builtin)
-    config = with_used_optimizer(config, task)
-    num_steps = (config.steps or 1000) if is_builtin else steps_of(config, task.train_data)
-    run = AbstractRun(config, task, devices, num_steps=num_steps, is_island=island)
+    run, config, cluster = _plan_run(config, devices, is_island=island)
+    task = run.program.task
     report_settings(config, task, run.program.shapes.params, num_steps=config.steps, is_island=island)
     sizes = IslandSizes(config, run.program, cluster) if island else None
     findings = _from_shapes(config, run, cluster, sizes)
     if sizes and link:
         findings["link"] = island_times.on_link(sizes, max(config.num_workers, 2), link, step_time)
     if not island and not exchange_only and config.num_workers > 1:
-        findings["sent"] = _sent_bytes(run, num_steps, has_data=not is_builtin)
+        findings["sent"] = _sent_bytes(run, has_data=not is_builtin)
     if config.link is not None:
         processes.say(
             "note: `train` chooses the exchange for --link by timing a step; this is the config's own exchange"
@@ -138,7 +124,7 @@ def preflight(
     if not island:
         name_flag(config, task, cluster.num_hosts)
     if step_time is not None and is_builtin:
-        findings["input"] = cores_for_input(config, task.train_data, devices, step_time)
+        findings["input"] = cores_for_input(config, task.train_data, run.devices, step_time)
     refusal = None
     try:
         if not exchange_only:
@@ -162,6 +148,24 @@ def preflight(
     return findings
 
 
+def make_abstract_run(config: ConfigDict, devices: list[jax.Device]) -> AbstractRun:
+    """Return the programs that `train` would run on these devices, without compiling them."""
+    return _plan_run(with_arguments(config), devices, is_island=False)[0]
+
+
+def _plan_run(
+    config: ConfigDict, devices: list[jax.Device], *, is_island: bool
+) -> tuple[AbstractRun, ConfigDict, Cluster]:
+    if is_island:
+        check_island_settings(with_plain_rules(config))
+    else:
+        devices = usable_devices(with_plain_rules(config), devices)
+    cluster = cluster_of(devices, available_memory(devices[0]), is_island=is_island)
+    config, task, _ = settle(config, cluster, None)
+    num_steps = (config.steps or 1000) if tasks.kind_of(config).has_named_data else steps_of(config, task.train_data)
+    return AbstractRun(config, task, devices, num_steps=num_steps, is_island=is_island), config, cluster
+
+
 def _warn_of_waits(overlap: dict[str, Any] | None) -> None:
     if overlap and overlap["queued"]:
         processes.say(
@@ -180,21 +184,18 @@ def _require_positive(flag: str, unit: str, value: float | None) -> None:
         raise ValueError(f"{flag} must be a positive number of {unit}, got {value}.")
 
 
-def _link_of_island(config: ml_collections.ConfigDict, round_trip_ms: float | None, *, is_island: bool) -> Link | None:
-    rate = config.get("link")  # a config of an early version lacks the key
-    if not is_island or rate is None:
+def _link_of_island(config: ConfigDict, round_trip_ms: float | None, *, is_island: bool) -> Link | None:
+    if not is_island or config.link is None:
         if round_trip_ms is not None:
             raise ValueError(f"--round_trip_ms must come with --island and --link, got {round_trip_ms} without them.")
         return None
-    link = parse_link(rate)
+    link = parse_link(config.link)
     if link is None:
         raise ValueError("`--link` must be a rate for `preflight --island`, got auto: write --link=100mbit.")
     return link._replace(latency=1e-3 * (round_trip_ms or USUAL_ROUND_TRIP_MS) / 2)
 
 
-def _from_shapes(
-    config: ml_collections.ConfigDict, run: AbstractRun, cluster: Cluster, island: IslandSizes | None
-) -> dict[str, Any]:
+def _from_shapes(config: ConfigDict, run: AbstractRun, cluster: Cluster, island: IslandSizes | None) -> dict[str, Any]:
     findings = {
         "devices": cluster.num_devices,
         "platform": cluster.target.platform,
@@ -220,9 +221,9 @@ def _from_shapes(
     return findings
 
 
-def _sent_bytes(run: AbstractRun, num_steps: int, *, has_data: bool) -> dict[str, float]:
+def _sent_bytes(run: AbstractRun, *, has_data: bool) -> dict[str, float]:
     """What a worker sends to the others. The totals, with the keys of a run's last row, need the length of the data."""
-    traffic = traffic_of(run.config, run.program, run.evaluator, num_steps)
+    traffic = traffic_of(run.config, run.program, run.evaluator, run.num_steps)
     sent = {"per_step": float(traffic.exchange.mean()), "per_evaluation": float(traffic.evaluation)}
     if has_data:
         totals = traffic.of_run(run.config, len(run.program.task.train_data) / run.config.batch_size)
@@ -231,7 +232,7 @@ def _sent_bytes(run: AbstractRun, num_steps: int, *, has_data: bool) -> dict[str
 
 
 def cores_for_input(
-    config: ml_collections.ConfigDict, dataset: data.Dataset, devices: list[jax.Device], step_time: float
+    config: ConfigDict, dataset: data.Dataset, devices: list[jax.Device], step_time: float
 ) -> dict[str, Any]:
     """How many cores like this machine's decode a host's examples within `step_time` seconds."""
     chips = max(Counter(device.process_index for device in devices).values())

@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any
 
 import jax
-import ml_collections
 import numpy as np
+from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, processes, tasks
@@ -25,7 +25,6 @@ from crossover_jax.trainer.core.applied_rate import applied_schedule
 from crossover_jax.trainer.core.evaluate import Evaluator, evaluator_for_training
 from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step
 from crossover_jax.trainer.core.graph_gossip import busiest_bytes
-from crossover_jax.trainer.core.optimizer_use import with_used_optimizer
 from crossover_jax.trainer.core.program import (
     Program,
     abstract_batch,
@@ -41,15 +40,13 @@ from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.files.workdir import DIVERGED, FINISHED, METRICS, Row, read_rows, record_outcome, saying
 from crossover_jax.trainer.hardware.announcement import announce
-from crossover_jax.trainer.hardware.cluster import Cluster, survey
+from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.environment import prepare_gpus, warn_of_single_queue
 from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.loop import Loop, Position, title
-from crossover_jax.trainer.planning.admission import admit, check_step, has_room
+from crossover_jax.trainer.planning.admission import check_step
 from crossover_jax.trainer.planning.cores import avoid_cache_for, avoid_page_faults, num_cores, on_cores
-from crossover_jax.trainer.planning.devices import usable_devices
-from crossover_jax.trainer.planning.layout import choose_sizes
 from crossover_jax.trainer.processes import (
     Preempted,  # noqa: F401  # what `train` raises, for its callers
     changes,
@@ -61,18 +58,12 @@ from crossover_jax.trainer.reporting.closing import results, say_verdict
 from crossover_jax.trainer.reporting.verdict import Criteria, History
 from crossover_jax.trainer.reporting.window import Summary
 from crossover_jax.trainer.run import Options, Run
-from crossover_jax.trainer.settings.checks import (
-    as_json,
-    device_counts,
-    fingerprint,
-    run_identity,
-    versions,
-)
+from crossover_jax.trainer.settings.checks import as_json, device_counts, fingerprint, versions
 from crossover_jax.trainer.settings.effects import report_settings
-from crossover_jax.trainer.settings.link import choose_exchange, name_flag, parse_link
+from crossover_jax.trainer.settings.link import name_flag
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.muon import automatic_muon_keys
-from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.resolve import choose_devices, settle
 from crossover_jax.trainer.settings.stored import kept_settings, open_layout
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.partitioning import partition_of, write_partition
@@ -84,7 +75,7 @@ CORES = "cores that share the workers"  # in the provenance of a checkpoint
 
 @changes.scope()
 def train(
-    config: ml_collections.ConfigDict,
+    config: ConfigDict,
     workdir: str | os.PathLike,
     *,
     task: Task | Callable[..., Task] | str | None = None,
@@ -217,7 +208,7 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
 class MeshJob:
     """Everything that a run on a mesh needs besides its state."""
 
-    config: ml_collections.ConfigDict
+    config: ConfigDict
     workers: Workers
     program: Program
     frozen: PyTree  # the task's, on the devices
@@ -299,41 +290,24 @@ class MeshJob:
         """That of a mesh is in its state."""
 
 
-def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ml_collections.ConfigDict, Task, Workers, Cluster]:
+def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ConfigDict, Task, Workers, Cluster]:
     """The config with nothing left to choose, its task, its workers and the devices that they use."""
     resume = run.options.resume
     with processes.agreement():
         if processes.is_first():
             require_no_orphaned_rows(run)
-        record = newest_record(run)
+        record, _ = checkpoints.newest_whole(run.storage.root, partial(checkpoints.read_record, run.storage.root))
     recorded = kept_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
-    with processes.agreement() as fields:
-        devices = usable_devices(run.config, devices, recorded)
-        fields["devices that the workers fit"] = len(devices)
-    cluster = survey(devices)
-    config = resolve(
-        run.config, choose_sizes=partial(choose_sizes, cluster=cluster, recorded=recorded), recorded=recorded
-    )
-    with processes.agreement() as fields:
-        fields |= run_identity(config)
-        if config.link is not None:
-            parse_link(config.link)  # refuses it before the data are read
-        place_workers(config, devices)  # and so a layout
-    config, task = admit(config, cluster, devices)
-    with processes.agreement() as fields:
-        config = with_used_optimizer(config, task)
+    cluster, devices = choose_devices(run.config, devices, recorded)
+    config, task, run.slow_steps = settle(run.config, cluster, devices, recorded)
+    with processes.agreement():
         workers = place_workers(config, devices)
-        fields |= tasks.device_choices(task)
-    if config.link is not None:
-        with processes.busy_with("choosing the exchange for the link"):
-            fits = partial(has_room, task=task, cluster=cluster)
-            config, run.slow_steps = choose_exchange(config, task, workers, recorded, fits)
     name_flag(config, task, jax.process_count())
     stored_cores = record["provenance"].get(CORES, 1) if record else None
     return config, task, on_cores(config, task, cluster, workers, stored_cores), cluster
 
 
-def set_up_on_cores(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> MeshJob:
+def set_up_on_cores(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
     """`set_up`. A step that cannot be spread over the cores, such as one with an ordered callback, takes one device."""
     if num_cores(workers) > 1:
         try:
@@ -344,7 +318,7 @@ def set_up_on_cores(config: ml_collections.ConfigDict, task: Task, workers: Work
     return set_up(config, task, workers)
 
 
-def set_up(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> MeshJob:
+def set_up(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
     """The job, with its step and evaluation compiled. All processes must agree on what the settings produce."""
     with processes.busy_with("tracing the optimizer and the exchange"), processes.agreement() as fields:
         num_steps = steps_of(config, task.train_data)
@@ -386,13 +360,6 @@ def set_up(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> M
         traffic=traffic,
         provenance={**versions(), **fields, "devices of each process": device_counts(), CORES: num_cores(workers)},
     )
-
-
-def newest_record(run: Run) -> dict[str, Any] | None:
-    """The newest record of a checkpoint that can be read; None if there is none."""
-    root = run.storage.root
-    record, _ = checkpoints.newest_whole(root, lambda step: checkpoints.read_record(root, step))
-    return record
 
 
 def require_no_orphaned_rows(run: Run) -> None:

@@ -52,6 +52,7 @@ class Basis(NamedTuple):
     repeated: Mapping[str, Any] | None = None  # the values in the config.json of a run
     stored: Mapping[str, Any] = {}  # those of the run that is resumed
     roles: Mapping[str, Any] | None = {}  # that its weights keep, as `tasks.roles.stored_roles` gives them
+    python_file: str | None = None  # the user's config file, with the argument of its `get_config`
 
 
 class Group(ConfigDict):
@@ -285,3 +286,11 @@ def is_open(config: ConfigDict, key: str) -> bool:
     """Whether the trainer has yet to choose the dotted `key`: its value is only suggested, or a size that is None."""
     entry = setting(config, key)
     return entry.is_open or (key in SIZES and entry.value is None)
+
+
+def with_values(config: ConfigDict, values: Mapping[str, Any]) -> ConfigDict:
+    """Return a copy in which the trainer has chosen these values, by their dotted keys."""
+    config = config.copy_and_resolve_references()
+    for key, value in values.items():
+        choose(config, key, value)
+    return config

@@ -264,7 +264,7 @@ MODEL = [
     Key("model.options.dtype", ABSENT, "in which the model computes", scope="site"),
     Key("model.options.bn_groups", ABSENT, "parts of a batch that a ResNet normalizes apart", read_by=(BATCH_NORM,)),
     # These two only round differently, as other devices do.
-    _of_site("model.options.remat", ABSENT, "activation checkpointing, for language models"),
+    _of_site("model.options.remat", ABSENT, "activation checkpointing of language models; chosen by the memory"),
     _of_site("model.options.attention", ABSENT, "the attention kernel of a language model"),
     Key("lora.rank", int, "--lora; None: all weights are trained", COUNT, (FILES,), scope="terms"),
     Key("lora.alpha", float, "adapters are scaled by alpha / rank; None: twice the rank", SCALE, (LORA,)),
@@ -328,7 +328,7 @@ _LARS = (_MOMENTUM, _NESTEROV, _WEIGHT_DECAY, Key("coefficient", 0.0025, "the tr
 _B1 = Key("b1", 0.9, "decay of Adam's first moment", BELOW_1)
 _B2 = Key("b2", 0.95, "decay of Adam's second moment", BELOW_1)
 _SHARED_B2 = Key("b2", 0.99, "the same; unless you set it, a new run takes `adamw.b2`", BELOW_1)
-_SKETCH = Key("sketch", False, "keep small sketches of earlier gradients, not a copy", is_open=True)
+_SKETCH = Key("sketch", False, "sketch past gradients, not copy; a new run takes True", is_open=True, for_new_runs=True)
 
 OPTIMIZERS = [
     Key("optimizer", "sgd", "--optimizer: a group below, another of optax such as lion, FILE:FUNCTION", scope="terms"),
@@ -465,7 +465,7 @@ ALGORITHMS = [
     ),
     *_algorithm(
         "crossover_overlap",
-        _exchange("peers", 3, "workers that get each segment at once, while the gradient is computed", COUNT),
+        _exchange("peers", 3, "workers that get each segment; new runs of up to 8 workers take 1", COUNT, is_open=True),
         Key("wire", "int8", "the dtype of messages", WIRE),
         _all_pairs(),
         Key("collective", str, "None: all_to_all for workers of several GPUs", one_of(*COLLECTIVES), on_resume="free"),

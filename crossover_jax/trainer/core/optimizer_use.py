@@ -12,9 +12,7 @@ from crossover_jax._base.leaves import holds
 from crossover_jax.algorithms.algorithm import params_as_they_are
 from crossover_jax.algorithms.optimizers import kept_parameters, of_class
 from crossover_jax.trainer import processes, user_code
-from crossover_jax.trainer.configs.config import basis, choose, is_given
-from crossover_jax.trainer.configs.keys import DEFAULTS
-from crossover_jax.trainer.configs.keys import OPTIMIZERS as OPTIMIZER_KEYS
+from crossover_jax.trainer.configs.config import basis, is_given
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, make_algorithm
 from crossover_jax.trainer.core.applied_rate import trial_optimizer
 from crossover_jax.trainer.core.definitions import optax_optimizers
@@ -41,13 +39,13 @@ def check_named_optimizer(config: ConfigDict) -> None:
     _check_optimizer(config, optimizer, {"kernel": jax.ShapeDtypeStruct((4, 4), jnp.float32)})
 
 
-def with_used_optimizer(config: ConfigDict, task: Task) -> ConfigDict:
-    """The config, or a copy that names no optimizer if the user's algorithm never calls the one that it is given.
+def check_optimizer_use(config: ConfigDict, task: Task) -> bool:
+    """Check the optimizer on the task's parameters, and return whether the algorithm calls it.
 
     Raises `ValueError` for an optimizer that needs more than gradients, or whose parameters are not those to evaluate.
     """
     if config.algorithm in ALGORITHMS and config.optimizer in OPTIMIZERS:
-        return config
+        return True
     params = jax.eval_shape(partial(first_variables, task, config.seed)).params
     if config.optimizer not in (*OPTIMIZERS, NO_OPTIMIZER):
         optimizer = trial_optimizer(config)
@@ -55,24 +53,14 @@ def with_used_optimizer(config: ConfigDict, task: Task) -> ConfigDict:
         if holds(state, finds_step_size) and config[RATE] != 1 and not is_given(config, RATE):
             processes.say(
                 f"WARNING: {config.optimizer} finds its own step size, and multiplies it by the learning rate, which "
-                f"is {config[RATE]:g} in this config: pass --config.{RATE}=1."
+                f"is {config[RATE]:g} in this config: pass --lr=1."
             )
         if user_code.is_user_code(config.optimizer) and (kept := kept_parameters(optimizer, params)):
             processes.say(
                 f"note: {config.optimizer} keeps parameters of its own, such as {kept[0]}; the run evaluates and "
                 "exports those at which it takes gradients"
             )
-    if config.algorithm in ALGORITHMS or _calls_optimizer(config, task, params) or config.optimizer == NO_OPTIMIZER:
-        return config
-    processes.say(
-        f"WARNING: the algorithm {config.algorithm} does not use the optimizer that it is given, so "
-        f"{config.optimizer}, `config.schedule` and `config.clip_norm` have no effect: pass yours as --optimizer."
-    )
-    config = config.copy_and_resolve_references()
-    if basis(config).stored.get("optimizer", NO_OPTIMIZER) == NO_OPTIMIZER:  # an older run keeps its record
-        for key in [key.name for key in OPTIMIZER_KEYS if key.name in DEFAULTS]:
-            choose(config, key, NO_OPTIMIZER if key == "optimizer" else DEFAULTS[key])
-    return config
+    return config.algorithm in ALGORITHMS or _calls_optimizer(config, task, params)
 
 
 def _check_optimizer(config: ConfigDict, optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
-import ml_collections
 import numpy as np
+from ml_collections import ConfigDict
 
 from crossover_jax.costs import plan
 from crossover_jax.trainer import processes
@@ -25,7 +25,7 @@ class SlowStepWatch:
     `compute` is the seconds of a step without an exchange, and `overlaps` whether the exchange should hide behind it.
     """
 
-    def __init__(self, config: ml_collections.ConfigDict, compute: float, link: plan.Link, *, overlaps: bool):
+    def __init__(self, config: ConfigDict, compute: float, link: plan.Link, *, overlaps: bool):
         self.is_timing = True
         self._config = config
         self._compute = compute
@@ -72,6 +72,8 @@ class SlowStepWatch:
         if not num_bytes:
             return self._compute
         exchange = _count_latencies(self._config) * self._link.latency + num_bytes / self._link.rate
+        if self._overlaps and self._config.algorithm == "allreduce":
+            return plan.overlapped_allreduce_step(self._compute, exchange, self._config.micro_batches)
         return max(self._compute, exchange) if self._overlaps else self._compute + exchange
 
     def _warn(self, measured: float, predicted: float) -> None:
@@ -90,11 +92,11 @@ class SlowStepWatch:
         )
 
 
-def _count_latencies(config: ml_collections.ConfigDict) -> int:
+def _count_latencies(config: ConfigDict) -> int:
     """Return how many messages of an exchange wait for each other, as `plan` counts them."""
     in_allreduce = math.ceil(math.log2(config.num_workers))
     return {
-        "allreduce": in_allreduce,
+        "allreduce": in_allreduce * (plan.ALLREDUCE_BUCKETS if config.allreduce.overlap else 1),
         "crossover": config.crossover.rounds + (config.crossover.momentum_rounds or 0),
         "multi_gossip": config.multi_gossip.rounds,
         "outer": config.outer.rounds if config.outer.mix == "crossover" else in_allreduce,

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import grain
 import jax
-import ml_collections
 import numpy as np
+from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax.trainer import data, processes, tasks
@@ -27,9 +27,9 @@ from crossover_jax.trainer.core.program import (
 )
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.islands.exchange import exchange_of
-from crossover_jax.trainer.islands.recipe import fitted_keys
 from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys, upgraded
 from crossover_jax.trainer.settings.length import fitted_epochs, fitted_warmup
+from crossover_jax.trainer.settings.sites import fitted_keys
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import by_name
 from crossover_jax.workers.mesh import Workers
@@ -48,7 +48,7 @@ class Rows(NamedTuple):
 class IslandProgram(NamedTuple):
     """What all islands of a run share. Their clock counts examples, and the schedule follows it."""
 
-    config: ml_collections.ConfigDict  # as given; its `num_workers` is the expected number of islands
+    config: ConfigDict  # as given; its `num_workers` is the expected number of islands
     program: Program  # of one worker
     init: Callable[[], TrainState]  # a state `[1, ...]`
     step: Callable[[TrainState, PyTree, int, float, str], tuple[TrainState, PyTree]]  # (…, own step, rate, life)
@@ -79,7 +79,7 @@ class IslandProgram(NamedTuple):
         return steps * batch_size
 
 
-def check_island_settings(config: ml_collections.ConfigDict) -> None:
+def check_island_settings(config: ConfigDict) -> None:
     """Raise `ValueError` for a setting that a mesh may have, and islands may not."""
     exchange_of(config)
     if optimizer_definition(config).divisor is None:
@@ -93,7 +93,7 @@ def check_island_settings(config: ml_collections.ConfigDict) -> None:
 
 
 def make_island_program(
-    config: ml_collections.ConfigDict,
+    config: ConfigDict,
     workers: Workers = 1,
     *,
     task: Task | None = None,
@@ -198,19 +198,19 @@ def make_island_program(
     )
 
 
-def warmup_of(config: ml_collections.ConfigDict, num_steps: int) -> float:
+def warmup_of(config: ConfigDict, num_steps: int) -> float:
     if "schedule.warmup" in fitted_keys(config):
         return fitted_warmup(config.schedule, num_steps)
     return config.schedule.warmup
 
 
-def _schedule(config: ml_collections.ConfigDict, num_steps: int) -> Callable:
+def _schedule(config: ConfigDict, num_steps: int) -> Callable:
     schedule = config.schedule.copy_and_resolve_references()
     schedule.warmup = warmup_of(config, num_steps)
     return make_schedule(schedule, num_steps, schedule.learning_rate)
 
 
-def of_one_island(config: ml_collections.ConfigDict) -> ml_collections.ConfigDict:
+def of_one_island(config: ConfigDict) -> ConfigDict:
     """The config of one worker that trains on its share of the batch, and whose step sends nothing.
 
     Raises `ValueError` if that share is empty.

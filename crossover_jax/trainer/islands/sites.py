@@ -18,10 +18,10 @@ from crossover_jax.trainer.islands.normalization import Normalization
 from crossover_jax.trainer.islands.objective import Member, Pace
 from crossover_jax.trainer.islands.pauses import Pauses
 from crossover_jax.trainer.islands.program import IslandProgram, Rows, in_order, label_of, warmup_of
-from crossover_jax.trainer.islands.recipe import fitted_keys
 from crossover_jax.trainer.islands.shares import ShareWatch, shares_of
 from crossover_jax.trainer.reporting.window import Metrics
 from crossover_jax.trainer.settings.length import warn_of_few_examples
+from crossover_jax.trainer.settings.sites import fitted_keys
 
 # An island joins again if it has missed this share of the run in one stall, and at least so many global batches.
 LARGEST_LAG = 0.25

@@ -3,15 +3,15 @@
 import json
 from typing import Any
 
-import ml_collections
+from ml_collections import ConfigDict
 
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs.keys import keys_with
-from crossover_jax.trainer.islands.recipe import fitted_keys
+from crossover_jax.trainer.settings.sites import fitted_keys
 from crossover_jax.trainer.task import Task, language_model_of
 
 
-def terms_of(config: ml_collections.ConfigDict, task: Task) -> dict[str, str]:
+def terms_of(config: ConfigDict, task: Task) -> dict[str, str]:
     """The `terms` of an island. Their names stand in a refusal, so they name the flag where there is one."""
     terms = {f"--config.{key}": str(config[key]) for key in keys_with(scope="terms")}
     terms |= {f"--config.{key}": str(value) for key, value in data_settings(config, task).items()}
@@ -31,6 +31,6 @@ def terms_of(config: ml_collections.ConfigDict, task: Task) -> dict[str, str]:
     return terms
 
 
-def data_settings(config: ml_collections.ConfigDict, task: Task) -> dict[str, Any]:
+def data_settings(config: ConfigDict, task: Task) -> dict[str, Any]:
     """What this island has taken from its data, by config keys. A newcomer reads its own data by them."""
     return tasks.kind_of(config).data_settings(task)

@@ -1,68 +1,51 @@
-"""Makes the task of a run that fits its memory, and refuses any other before a language model is downloaded."""
+"""Refuses a run that does not fit its devices, if possible before a language model is downloaded."""
 
 import contextlib
 import io
 from collections.abc import Callable, Sequence
 
 import jax
-import ml_collections
 from etils import epy
+from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.configs.config import recording_reads
-from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.core.program import place_workers, steps_of
 from crossover_jax.trainer.data import host
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import as_size, total_bytes
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning import verdicts
-from crossover_jax.trainer.planning.fitting import fit_to_examples, fit_to_sites, fit_to_text
 from crossover_jax.trainer.planning.footprint import Footprint
-from crossover_jax.trainer.planning.layout import choose_sharding, describe_layout, planned_language_task
 from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit
-from crossover_jax.trainer.settings.effects import warn_of_unread
-from crossover_jax.trainer.settings.muon import with_muon_defaults
+from crossover_jax.trainer.settings.checks import run_identity
+from crossover_jax.trainer.settings.layout import planned_language_task
+from crossover_jax.trainer.settings.link import parse_link
 from crossover_jax.trainer.task import Task
 
 with epy.lazy_imports():  # a mesh run imports no islands
+    from crossover_jax.trainer.islands import program as island_program
     from crossover_jax.trainer.planning import island_sizes
 
 
-def admit(
-    config: ml_collections.ConfigDict, cluster: Cluster, devices: Sequence[jax.Device]
-) -> tuple[ml_collections.ConfigDict, Task]:
-    """The resolved config with its recipe and sharding, which it prints, and its task. Raises `DoesNotFit`.
-
-    All processes must call this, outside of any `agreement`.
-    """
-    with processes.busy_with("reading the data"), processes.agreement():
-        config = fit_to_text(fit_to_sites(config, cluster), cluster)
-    if cluster.pool_bytes is not None or (cluster.is_island and tasks.kind_of(config).is_language_model):
-        _check_before_download(config, cluster, devices)
-    with processes.busy_with("reading the data and the model"), processes.agreement():
-        config, task = make_fitted_task(config, cluster)
-        if cluster.pool_bytes is not None or cluster.is_island:
-            footprint = Footprint(config, task, cluster)
-            _require_room_for_state(footprint, config, task, cluster)
-            _warn_of_small_host(footprint, config)
-    processes.say(f"layout: {describe_layout(config, cluster)}")
-    return config, task
+def check_before_reading(config: ConfigDict, cluster: Cluster, devices: Sequence[jax.Device]) -> None:
+    """Refuse a wrong link or layout, and processes whose configs differ, before any data are read."""
+    with processes.agreement() as fields:
+        if not cluster.is_island:
+            fields |= run_identity(config)
+        if config.link is not None:
+            parse_link(config.link)
+        place_workers(island_program.of_one_island(config) if cluster.is_island else config, devices)
 
 
-def make_fitted_task(
-    config: ml_collections.ConfigDict, cluster: Cluster, *, with_data: bool = True
-) -> tuple[ml_collections.ConfigDict, Task]:
-    """The config with the choices that need its task, and that task."""
-    with recording_reads() as read_keys:
-        task = tasks.make_task(config, with_data=with_data)
-    warn_of_unread(config, task, read_keys)
-    if with_data:
-        config = fit_to_examples(config, len(task.train_data), cluster, read_keys)
-    config = with_muon_defaults(config, task, is_island=cluster.is_island, target=cluster.target)
-    return choose_sharding(config, task, cluster), task
+def check_state_fits(config: ConfigDict, task: Task, cluster: Cluster) -> None:
+    """Raise `DoesNotFit` if the devices or an island's host cannot hold the training state."""
+    if cluster.pool_bytes is not None or cluster.is_island:
+        footprint = Footprint(config, task, cluster)
+        _require_room_for_state(footprint, config, task, cluster)
+        _warn_of_small_host(footprint, config)
 
 
-def has_room(config: ml_collections.ConfigDict, task: Task, cluster: Cluster) -> bool:
+def has_room(config: ConfigDict, task: Task, cluster: Cluster) -> bool:
     """Whether the run fits by its estimate, with a margin. All processes must call this, and all get the same."""
     if cluster.pool_bytes is None:
         return True
@@ -70,7 +53,7 @@ def has_room(config: ml_collections.ConfigDict, task: Task, cluster: Cluster) ->
     return not processes.any_process(not is_roomy)
 
 
-def check_step(step: jax.stages.Compiled, config: ml_collections.ConfigDict, task: Task, cluster: Cluster) -> None:
+def check_step(step: jax.stages.Compiled, config: ConfigDict, task: Task, cluster: Cluster) -> None:
     """Say what the run's own step needs. Raises `DoesNotFit`, and warns if there is less than a tenth to spare.
 
     All processes must call this, outside of any `agreement`.
@@ -88,15 +71,17 @@ def check_step(step: jax.stages.Compiled, config: ml_collections.ConfigDict, tas
 
 
 def must_offload(
-    compile_step: Callable[[], jax.stages.Compiled], config: ml_collections.ConfigDict, task: Task, cluster: Cluster
+    compile_step: Callable[[], jax.stages.Compiled], config: ConfigDict, task: Task, cluster: Cluster
 ) -> bool:
     """Whether this step leaves no room for an island's outer state. A device's own counters may show too little."""
     island = None if cluster.pool_bytes is None else Footprint(config, task, cluster).island
     return bool(island and island.outer and island.is_offloaded(total_bytes(compile_step().memory_analysis())))
 
 
-def _check_before_download(config: ml_collections.ConfigDict, cluster: Cluster, devices: Sequence[jax.Device]) -> None:
-    """An estimate never refuses a run. Where it leaves a doubt, the run is compiled from shapes."""
+def check_before_download(config: ConfigDict, cluster: Cluster, devices: Sequence[jax.Device]) -> None:
+    """Raise `DoesNotFit` for a language model that is too large. Where the estimate leaves a doubt, compile the run."""
+    if cluster.pool_bytes is None and not (cluster.is_island and tasks.kind_of(config).is_language_model):
+        return
     with processes.agreement():
         task = planned_language_task(config, cluster)
         if task is None:
@@ -122,9 +107,7 @@ def _check_before_download(config: ml_collections.ConfigDict, cluster: Cluster, 
             _require_room_on_host(footprint, config, is_offloaded=figures["is_offloaded"])
 
 
-def _require_room_for_state(
-    footprint: Footprint, config: ml_collections.ConfigDict, task: Task, cluster: Cluster
-) -> None:
+def _require_room_for_state(footprint: Footprint, config: ConfigDict, task: Task, cluster: Cluster) -> None:
     held_bytes = footprint.held(config.inner.fsdp).total
     try:
         verdicts.require_room_for_state(held_bytes, cluster)
@@ -134,7 +117,7 @@ def _require_room_for_state(
         _require_room_on_host(footprint, config, is_offloaded=footprint.island.is_offloaded(held_bytes))
 
 
-def _require_room_on_host(footprint: Footprint, config: ml_collections.ConfigDict, *, is_offloaded: bool) -> None:
+def _require_room_on_host(footprint: Footprint, config: ConfigDict, *, is_offloaded: bool) -> None:
     """Raise `DoesNotFit` if this host of an island cannot hold arrays that every run needs."""
     needs = _host_phases(footprint, config, is_offloaded=is_offloaded).certain
     phase = max(needs, key=needs.__getitem__)
@@ -149,7 +132,7 @@ def _require_room_on_host(footprint: Footprint, config: ml_collections.ConfigDic
         raise DoesNotFit(f"this run {verdicts.Verdict(False, reason, None, changes)}")
 
 
-def _warn_of_small_host(footprint: Footprint, config: ml_collections.ConfigDict) -> None:
+def _warn_of_small_host(footprint: Footprint, config: ConfigDict) -> None:
     """Of what an island may come to need: full buffers, a resume, or the state of a peer beside its own."""
     if footprint.island is None:
         return
@@ -163,9 +146,7 @@ def _warn_of_small_host(footprint: Footprint, config: ml_collections.ConfigDict)
         )
 
 
-def _host_phases(
-    footprint: Footprint, config: ml_collections.ConfigDict, *, is_offloaded: bool
-) -> "island_sizes.HostPhases":
+def _host_phases(footprint: Footprint, config: ConfigDict, *, is_offloaded: bool) -> "island_sizes.HostPhases":
     assert footprint.island is not None
     held_bytes = footprint.held(config.inner.fsdp).total
     return footprint.island.host_phases(held_bytes, is_offloaded=is_offloaded, is_first=processes.is_first())

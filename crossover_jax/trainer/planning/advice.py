@@ -3,15 +3,16 @@
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-import ml_collections
+from ml_collections import ConfigDict
 
+from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import tasks
-from crossover_jax.trainer.configs.config import Config
+from crossover_jax.trainer.configs.config import Config, with_values
 from crossover_jax.trainer.hardware.cluster import Cluster, gpu_cluster
 from crossover_jax.trainer.hardware.gpus import GPUS, GpuTopology, card_of
 from crossover_jax.trainer.hardware.memory import POOL_FRACTION, as_size, is_pool_chosen, pool_fraction
 from crossover_jax.trainer.planning.footprint import Footprint, data_devices, rows_per_device, workers_per_device
-from crossover_jax.trainer.planning.layout import best_layout, plain_sizes, planned_language_task, with_values
+from crossover_jax.trainer.settings.layout import best_layout, plain_sizes, planned_language_task
 from crossover_jax.trainer.task import Task
 
 SHORTEST_SEQUENCE = 512
@@ -21,14 +22,12 @@ GPUS_PER_HOST = 8
 
 class _Variant(NamedTuple):
     change: str  # as the user makes it
-    config: ml_collections.ConfigDict
+    config: ConfigDict
     task: Task
     cluster: Cluster
 
 
-def alternatives(
-    config: ml_collections.ConfigDict, task: Task, cluster: Cluster, needs: dict[str, int] | None = None
-) -> list[str]:
+def alternatives(config: ConfigDict, task: Task, cluster: Cluster, needs: dict[str, int] | None = None) -> list[str]:
     """Changes of which each would make a run fit, as far as shapes tell.
 
     Args:
@@ -43,7 +42,7 @@ def alternatives(
         changes.append(f"lower `config.eval_batch_size` from {config.eval_batch_size}")
     if workers_per_device(config, cluster) > 1:
         count = workers_per_device(config, cluster)
-        changes.append(f"--config.num_workers={config.num_workers // count}: a device holds {count} workers")
+        changes.append(f"--num_workers={config.num_workers // count}: a device holds {count} workers")
     if tasks.kind_of(config).is_language_model:
         changes += _for_language_model(config, task, cluster, (needs or {}).get("step", 0))
     elif too_large != ["evaluation"] or not changes:
@@ -61,7 +60,7 @@ def _has_small_pool(cluster: Cluster) -> bool:
     return cluster.target.platform == "gpu" and (not is_pool_chosen() or pool_fraction() < POOL_FRACTION)
 
 
-def _for_any_task(config: ml_collections.ConfigDict, cluster: Cluster) -> list[str]:
+def _for_any_task(config: ConfigDict, cluster: Cluster) -> list[str]:
     changes = []
     rows = rows_per_device(config, cluster) // config.micro_batches
     if rows > 1:
@@ -73,7 +72,7 @@ def _for_any_task(config: ml_collections.ConfigDict, cluster: Cluster) -> list[s
     return [*changes, "more devices for each worker, or larger ones"]
 
 
-def _for_language_model(config: ml_collections.ConfigDict, task: Task, cluster: Cluster, step_bytes: int) -> list[str]:
+def _for_language_model(config: ConfigDict, task: Task, cluster: Cluster, step_bytes: int) -> list[str]:
     # Where the compiler has shown the estimate to be too low, the others are probably too low as well.
     estimate = Footprint(config, task, cluster).estimate(config.inner.fsdp, config.micro_batches)
     correction = max(1.0, step_bytes / estimate)
@@ -94,7 +93,7 @@ def _for_language_model(config: ml_collections.ConfigDict, task: Task, cluster: 
     return [change for kind in kinds for change in first_that_fits(kind(base))]
 
 
-def _reopened(config: ml_collections.ConfigDict, cluster: Cluster) -> ml_collections.ConfigDict:
+def _reopened(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     """The config with its layout left to the trainer."""
     reopened = Config(config.to_dict())
     reopened.suggest("inner.fsdp", 1)
@@ -105,9 +104,9 @@ def _reopened(config: ml_collections.ConfigDict, cluster: Cluster) -> ml_collect
     return reopened
 
 
-def _flags_between(config: ml_collections.ConfigDict, other: ml_collections.ConfigDict) -> str:
+def _flags_between(config: ConfigDict, other: ConfigDict) -> str:
     keys = ("num_workers", "inner.fsdp", "batch_size", "micro_batches")
-    return " ".join(f"--config.{key}={other[key]}" for key in keys if other[key] != config[key])
+    return " ".join(f"{format_flag(key)}={other[key]}" for key in keys if other[key] != config[key])
 
 
 def _smaller_states(base: _Variant) -> Iterator[_Variant]:
@@ -122,7 +121,7 @@ def _smaller_states(base: _Variant) -> Iterator[_Variant]:
         config = config.copy_and_resolve_references()
         group, _, name = key.rpartition(".")
         config[group][name] = value
-        flags[key] = f"--lora={value}" if key == "lora.rank" else f"--config.{key}={value}"
+        flags[key] = f"{format_flag(key)}={value}"
         try:
             task = planned_language_task(plain_sizes(config, base.cluster), base.cluster)
         except ValueError:  # such as adapters for a model without pretrained weights

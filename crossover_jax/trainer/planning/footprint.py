@@ -5,9 +5,9 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 from etils import epy
 from jax.sharding import AbstractMesh
+from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax.algorithms.orthogonalization import temporary_bytes
@@ -43,17 +43,17 @@ class Held(NamedTuple):
         return sum(self)
 
 
-def is_simulated(config: ml_collections.ConfigDict, cluster: Cluster) -> bool:
+def is_simulated(config: ConfigDict, cluster: Cluster) -> bool:
     return config.simulate == "yes" or (config.simulate == "auto" and cluster.num_devices == 1)
 
 
-def workers_per_device(config: ml_collections.ConfigDict, cluster: Cluster) -> int:
+def workers_per_device(config: ConfigDict, cluster: Cluster) -> int:
     if cluster.is_island:
         return 1
     return max(1, config.num_workers // (1 if is_simulated(config, cluster) else cluster.num_devices))
 
 
-def data_devices(config: ml_collections.ConfigDict, cluster: Cluster) -> int:
+def data_devices(config: ConfigDict, cluster: Cluster) -> int:
     """The devices of a worker that see different examples. `inner.fsdp` must divide their number."""
     if is_simulated(config, cluster):
         return 1
@@ -61,7 +61,7 @@ def data_devices(config: ml_collections.ConfigDict, cluster: Cluster) -> int:
     return max(1, cluster.num_devices // num_workers // config.inner.tensor)
 
 
-def rows_per_device(config: ml_collections.ConfigDict, cluster: Cluster) -> int:
+def rows_per_device(config: ConfigDict, cluster: Cluster) -> int:
     """Of one worker's step, in all its micro-batches."""
     return max(1, config.batch_size // config.num_workers // data_devices(config, cluster))
 
@@ -69,7 +69,7 @@ def rows_per_device(config: ml_collections.ConfigDict, cluster: Cluster) -> int:
 class Footprint:
     """The memory of a task under a sized config, for any `inner.fsdp` and `micro_batches`."""
 
-    def __init__(self, config: ml_collections.ConfigDict, task: Task, cluster: Cluster):
+    def __init__(self, config: ConfigDict, task: Task, cluster: Cluster):
         self._config = config
         self._task = task
         self._cluster = cluster
@@ -106,11 +106,11 @@ class Footprint:
         held = self.held(fsdp)
         backward = held.parameters * (1 if micro_batches == 1 else 2)  # gradients, and their sum
         if model := language_model_of(self._task):
-            tokens = rows_per_device(config, self._cluster) / micro_batches * config.dataset.sequence
+            tokens = self._count_tokens(micro_batches)
             per_worker = _pass_bytes(
                 model, tokens, self._cluster.target, is_sharded=fsdp > 1, tensor=config.inner.tensor
             )
-            backward += workers_per_device(config, self._cluster) * per_worker
+            backward += workers_per_device(config, self._cluster) * per_worker + self._saved_bytes(micro_batches)
             if fsdp > 1:  # XLA transposes stacked weights and gradients for their collectives
                 backward += held.parameters
         if config.num_workers > 1 and not self._cluster.is_island:
@@ -126,6 +126,21 @@ class Footprint:
         if config.link is not None:  # the exchange is chosen later, and may keep a reference and an outer momentum
             peak += 2 * held.parameters
         return peak
+
+    def _count_tokens(self, micro_batches: int) -> float:
+        return rows_per_device(self._config, self._cluster) / micro_batches * self._config.dataset.sequence
+
+    def _saved_bytes(self, micro_batches: int) -> float:
+        """Return the most that a language model without `remat` saves: the results of its matmuls and attention."""
+        model = language_model_of(self._task)
+        if model is None or model.remat:
+            return 0
+        sizes = model.source.architecture
+        heads = sizes.num_attention_heads + sizes.num_key_value_heads
+        width = 2 * (sizes.hidden_size + (heads * sizes.head_dim + sizes.intermediate_size) / self._config.inner.tensor)
+        itemsize = 4 if self._cluster.target.emulates_bfloat16 else jnp.dtype(model.dtype).itemsize
+        tokens = workers_per_device(self._config, self._cluster) * self._count_tokens(micro_batches)
+        return tokens * sizes.num_hidden_layers * width * itemsize
 
     def _muon_bytes(self, fsdp: int) -> float:
         """Gradients and steps, and the stack that is being orthogonalized. --link may bring Muon in later."""
@@ -143,8 +158,8 @@ class Footprint:
     def is_roomy(self, fsdp: int, micro_batches: int, *, with_outer_state: bool = False) -> bool:
         """Whether the run fits even if the estimate is much too low. An island's outer state need not fit."""
         estimate = self.estimate(fsdp, micro_batches)
-        held = self.held(fsdp).total
-        most = held + SAFETY_FACTOR * (estimate - held)
+        known = self.held(fsdp).total + self._saved_bytes(micro_batches)
+        most = known + SAFETY_FACTOR * (estimate - known)
         if language_model_of(self._task) is None:  # half is left for the activations
             most = 2 * estimate
         if with_outer_state and self.island and self.island.is_offloaded(most):
@@ -152,7 +167,7 @@ class Footprint:
         return most <= self._cluster.usable_bytes
 
 
-def _models_in_flight(config: ml_collections.ConfigDict, cluster: Cluster) -> float:
+def _models_in_flight(config: ConfigDict, cluster: Cluster) -> float:
     """What is sent and what arrives while the gradient is computed. Sent ahead, both stay encoded."""
     keys = own_keys(config)
     peers, num_workers = keys.get("peers", 1), config.num_workers
@@ -183,7 +198,7 @@ def _pass_bytes(model: Any, tokens: float, target: Target, *, is_sharded: bool, 
         mlp_tokens = min(tokens, layers.FROZEN_MLP_TOKENS if is_only_read else layers.MLP_TOKENS)
     in_attention = 6 * tokens * (sizes.hidden_size + query_width / tensor)
     in_mlp = 5 * mlp_tokens * sizes.intermediate_size / tensor
-    inside_layer = (in_attention + in_mlp) * itemsize * (1 if model.remat else sizes.num_hidden_layers)
+    inside_layer = (in_attention + in_mlp) * itemsize
 
     layer_weights = sizes.hidden_size * (3 * query_width + 3 * sizes.intermediate_size) / tensor
     head_weights = sizes.hidden_size * sizes.vocab_size / tensor

@@ -5,16 +5,17 @@ from functools import partial
 from typing import NamedTuple
 
 import jax
-import ml_collections
+from ml_collections import ConfigDict
 
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.hardware.cluster import survey
 from crossover_jax.trainer.models.language.target import planning
-from crossover_jax.trainer.planning.fitting import fit_to_examples, fit_to_text
-from crossover_jax.trainer.planning.layout import choose_sizes
 from crossover_jax.trainer.processes import changes, say
 from crossover_jax.trainer.settings.effects import warn_without_effect
+from crossover_jax.trainer.settings.fitting import fit_to_examples, fit_to_text
+from crossover_jax.trainer.settings.layout import choose_sizes
+from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.resolve import resolve
 
 
@@ -27,9 +28,7 @@ class Inspection(NamedTuple):
 
 
 @changes.scope()
-def inspect_data(
-    config: ml_collections.ConfigDict, *, examples: int = 3, sheet: str | os.PathLike = "examples.png"
-) -> Inspection:
+def inspect_data(config: ConfigDict, *, examples: int = 3, sheet: str | os.PathLike = "examples.png") -> Inspection:
     """Print the account of the config's data, their lengths or classes, some examples, and the number of steps.
 
     Args:
@@ -40,6 +39,7 @@ def inspect_data(
     Raises:
       ValueError: for data or settings that `train` would refuse.
     """
+    config = with_arguments(config)
     kind = tasks.kind_of(config)
     if kind.inspect is None:
         raise ValueError("`inspect` needs your files, and no --task: pass --data=PATH and the --model to train.")

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 import jax
-import ml_collections
+from ml_collections import ConfigDict
 
 from crossover_jax._base.leaves import travels, widened
 from crossover_jax.exchange.wire import Wire
@@ -37,7 +37,7 @@ class HostPhases(NamedTuple):
 class IslandSizes:
     """For the run's config, and the program of one island. Raises `ValueError` for an exchange that islands lack."""
 
-    def __init__(self, config: ml_collections.ConfigDict, program: Program, cluster: Cluster):
+    def __init__(self, config: ConfigDict, program: Program, cluster: Cluster):
         self.cluster = cluster
         self.exchange = exchange_of(config)
         params = {name: leaf for name, leaf in by_name(program.shapes.params).items() if travels(leaf)}

@@ -7,12 +7,12 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 import numpy as np
 import optax
 from etils import epy
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
+from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax._base.axes import holding
@@ -59,7 +59,7 @@ class AbstractRun:
 
     def __init__(
         self,
-        config: ml_collections.ConfigDict,
+        config: ConfigDict,
         task: Task,
         devices: Sequence[jax.Device],
         *,
@@ -67,6 +67,8 @@ class AbstractRun:
         is_island: bool,
     ):
         self.config = island_program.of_one_island(config) if is_island else config
+        self.devices = list(devices)
+        self.num_steps = num_steps
         self.workers = place_workers(self.config, devices)
         self.mesh = mesh_of(self.workers) or cj.make_mesh(1, devices=devices[:1])
         optimizer = optimizer_at(config, config.schedule.learning_rate, task.roles) if is_island else None
@@ -158,7 +160,7 @@ class AbstractRun:
         return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), shapes)
 
 
-def exchange(config: ml_collections.ConfigDict, program: Program, mesh: Workers) -> jax.stages.Wrapped:
+def exchange(config: ConfigDict, program: Program, mesh: Workers) -> jax.stages.Wrapped:
     """One round of the config's algorithm alone, with an optimizer that returns its input."""
     specs = None if program.specs is None else program.specs.params
     shapes = program.shapes.params

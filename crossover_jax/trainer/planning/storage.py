@@ -5,7 +5,7 @@ import os
 from typing import Any
 
 import jax
-import ml_collections
+from ml_collections import ConfigDict
 
 from crossover_jax.trainer.checkpoints import costs, facts, omissions, replicas, single_replica
 from crossover_jax.trainer.core.algorithms import own_keys
@@ -97,7 +97,7 @@ def stored_leaves(run: AbstractRun) -> list[jax.ShapeDtypeStruct]:
     return jax.tree.leaves(replicas.once(omissions.without(run.state, omitted), stored_once))
 
 
-def _is_stored_once(name: str, config: ml_collections.ConfigDict) -> bool:
+def _is_stored_once(name: str, config: ConfigDict) -> bool:
     """Whether a leaf stays equal on all workers. In `outer`, each has its own momentum."""
     if config.algorithm == "allreduce":
         return name.startswith(replicas.OF_ALLREDUCE)

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-import ml_collections
+from ml_collections import ConfigDict
 
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import as_size
@@ -29,7 +29,7 @@ class Verdict(NamedTuple):
         return text
 
 
-def judge(figures: Mapping[str, Any], config: ml_collections.ConfigDict, task: Task, cluster: Cluster) -> Verdict:
+def judge(figures: Mapping[str, Any], config: ConfigDict, task: Task, cluster: Cluster) -> Verdict:
     """The verdict on the compiled `figures` of some phases, or else on those of the exchange."""
     is_tpu = cluster.target.platform == "tpu"  # its compiler places every buffer itself, so its peak needs no margin
     needs = {}
@@ -50,7 +50,7 @@ def judge(figures: Mapping[str, Any], config: ml_collections.ConfigDict, task: T
     return Verdict(False, f"{reason}.", needed, alternatives(config, task, cluster, needs))
 
 
-def refusal(reason: str, config: ml_collections.ConfigDict, task: Task, cluster: Cluster) -> Verdict:
+def refusal(reason: str, config: ConfigDict, task: Task, cluster: Cluster) -> Verdict:
     """The verdict on a run that has no compiled figures."""
     return Verdict(False, reason, None, alternatives(config, task, cluster))
 

@@ -1,1 +1,1 @@
-"""From what a user gives to the config of a run."""
+"""The one place where settings are chosen. `loading.py` reads what the user gives; `resolve.py` lists the rules."""

@@ -1,6 +1,5 @@
 """Checks of a config: its values by name, which of them are invalid, and what must be equal on all processes."""
 
-import difflib
 import importlib.metadata
 import inspect
 import json
@@ -10,8 +9,8 @@ from functools import reduce
 from typing import Any
 
 import jax
-import ml_collections
 import numpy as np
+from ml_collections import ConfigDict
 
 from crossover_jax._jaxpr.reading import jaxpr_of
 from crossover_jax.deprecated import configs as old_configs
@@ -42,7 +41,7 @@ from crossover_jax.trainer.core.optimizers import (
     check_foreign_optimizer,
     optimizer_definition,
 )
-from crossover_jax.trainer.files.paths import run_path
+from crossover_jax.trainer.data import search
 from crossover_jax.trainer.processes.spare_devices import own_devices
 
 CHOICES = {"algorithm": ALGORITHMS, "optimizer": OPTIMIZERS, "schedule.decay": DECAYS}  # keys that choose a group
@@ -51,7 +50,7 @@ NEVER_OF_TASK = (*OF_PARTITION, "dataset.augment", "dataset.num_threads", "algor
 UNRECORDED = {name: key.unrecorded for name, key in KEYS.items() if key.unrecorded is not ABSENT}
 
 
-def flat_settings(config: ml_collections.ConfigDict | dict, prefix: str = "") -> dict[str, Any]:
+def flat_settings(config: ConfigDict | dict, prefix: str = "") -> dict[str, Any]:
     """A config's values by their dotted names.
 
     >>> flat_settings({"seed": 0, "model": {"name": "mlp"}})
@@ -60,15 +59,15 @@ def flat_settings(config: ml_collections.ConfigDict | dict, prefix: str = "") ->
     found = {}
     for key, value in config.items():
         name = f"{prefix}{key}"
-        nested = isinstance(value, ml_collections.ConfigDict | dict)
+        nested = isinstance(value, ConfigDict | dict)
         found |= flat_settings(value, f"{name}.") if nested else {name: value}
     return found
 
 
-def as_json(config: ml_collections.ConfigDict) -> dict[str, Any]:
+def as_json(config: ConfigDict) -> dict[str, Any]:
     """A config's values by dotted names, as they are after a round trip through JSON.
 
-    >>> as_json(ml_collections.ConfigDict({"model": {"options": {"hidden": (32,)}}}))
+    >>> as_json(ConfigDict({"model": {"options": {"hidden": (32,)}}}))
     {'model.options.hidden': [32]}
     """
     return json.loads(json.dumps(flat_settings(config)))
@@ -83,7 +82,7 @@ def completed(recorded: dict[str, Any]) -> dict[str, Any]:
     return {**DEFAULTS, **UNRECORDED, **recorded}
 
 
-def config_of(recorded: dict[str, Any]) -> ml_collections.ConfigDict:
+def config_of(recorded: dict[str, Any]) -> ConfigDict:
     """The config that `as_json` described, with defaults for keys that were added later.
 
     >>> config = config_of({"seed": 3, "model.options.hidden": [32]})
@@ -94,10 +93,10 @@ def config_of(recorded: dict[str, Any]) -> ml_collections.ConfigDict:
     for name, value in completed(recorded).items():
         *folders, key = name.split(".")
         reduce(lambda folder, name: folder.setdefault(name, {}), folders, nested)[key] = value
-    return ml_collections.ConfigDict(nested)
+    return ConfigDict(nested)
 
 
-def upgraded(config: ml_collections.ConfigDict) -> ml_collections.ConfigDict:
+def upgraded(config: ConfigDict) -> ConfigDict:
     """A copy of a config of an earlier version that means the same in today's keys. One of today is returned as it is.
 
     >>> config = default.get_config()
@@ -116,7 +115,7 @@ def upgraded(config: ml_collections.ConfigDict) -> ml_collections.ConfigDict:
     return config
 
 
-def with_all_keys(config: ml_collections.ConfigDict) -> Config:
+def with_all_keys(config: ConfigDict) -> Config:
     """A `Config` with the values of any `ConfigDict`, and the defaults of the keys that this lacks."""
     defaults = default.get_config()
     complete: Any = old_configs.with_todays_keys(config, defaults)
@@ -132,7 +131,7 @@ def with_all_keys(config: ml_collections.ConfigDict) -> Config:
     return complete
 
 
-def disown_defaults(config: ml_collections.ConfigDict) -> None:
+def disown_defaults(config: ConfigDict) -> None:
     """In a config that spells out every key, the default of a key that only some runs read is no setting."""
     for key, value in given_values(config).items():
         is_default = key in DEFAULTS and value == DEFAULTS[key]
@@ -143,7 +142,7 @@ def disown_defaults(config: ml_collections.ConfigDict) -> None:
 # Invalid settings
 
 
-def check_settings(config: ml_collections.ConfigDict) -> None:
+def check_settings(config: ConfigDict) -> None:
     """Raise `ValueError` for the first setting that is invalid for any data and machine."""
     check_values(config)
     if _is_builtin(config):
@@ -160,7 +159,7 @@ def check_settings(config: ml_collections.ConfigDict) -> None:
     check_foreign_optimizer(config)
 
 
-def check_values(config: ml_collections.ConfigDict) -> None:
+def check_values(config: ConfigDict) -> None:
     """Raise `ValueError` for a value that its key cannot have, unless the run that is resumed has begun with it."""
     stored = basis(config).stored
     for name, value in flat_settings(config).items():
@@ -180,7 +179,7 @@ def check_values(config: ml_collections.ConfigDict) -> None:
         require_known("config.optimizer", config.optimizer, [*OPTIMIZERS | optax_optimizers(), "FILE:FUNCTION"])
 
 
-def unread_keys(config: ml_collections.ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader]]:
+def unread_keys(config: ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader]]:
     """The keys that must have their defaults in this run but do not, each with the reader that is missing."""
     run = flat_settings(config) | facts
     for key, unchanged in DEFAULTS.items():
@@ -189,7 +188,7 @@ def unread_keys(config: ml_collections.ConfigDict, **facts: bool) -> Iterator[tu
             yield from ((key, reader) for reader in KEYS[key].unmet_readers(run) if reader.is_strict)
 
 
-def drop_unread(config: ml_collections.ConfigDict) -> None:
+def drop_unread(config: ConfigDict) -> None:
     """Reset what was set for a choice, such as an algorithm, that a setting of higher rank or --link has replaced."""
     for key, reader in unread_keys(config):
         cause = setting(config, reader.cause)
@@ -198,7 +197,7 @@ def drop_unread(config: ml_collections.ConfigDict) -> None:
             choose(config, key, DEFAULTS[key])
 
 
-def _refuse_unread(config: ml_collections.ConfigDict) -> None:
+def _refuse_unread(config: ConfigDict) -> None:
     for key, reader in unread_keys(config):
         start = f"`config.{key}` must stay {DEFAULTS[key]!r}"
         if reader.cause in CHOICES and "." in key:
@@ -209,36 +208,28 @@ def _refuse_unread(config: ml_collections.ConfigDict) -> None:
         raise ValueError(f"{start} here, got {config[key]!r}: only {reader.description} would read it.")
 
 
-def is_left_to_task(config: ml_collections.ConfigDict, key: str) -> bool:
+def is_left_to_task(config: ConfigDict, key: str) -> bool:
     """Whether only the user's task can give `key` a meaning."""
     if config.task is None or key.startswith(NEVER_OF_TASK):
         return False
     return key.startswith(("dataset.", "model.", "lora.", "label_smoothing")) or key not in KEYS
 
 
-def _is_builtin(config: ml_collections.ConfigDict) -> bool:
+def _is_builtin(config: ConfigDict) -> bool:
     return config.task is None and config.dataset.name != tasks.FILES
 
 
-def _check_names(config: ml_collections.ConfigDict) -> None:
+def _check_names(config: ConfigDict) -> None:
     if "/" in config.model.name:
         raise ValueError(
             f"`--data` must be given with the model {config.model.name}, got none: name a folder of images, or files "
             "of text."
         )
-    name, data_dir = config.dataset.name, config.dataset.data_dir or "data"
-    if name not in data.DATASETS and not (run_path("data_dir", data_dir) / name.partition(":")[0]).exists():
-        near = difflib.get_close_matches(name, data.DATASETS, n=1)
-        raise ValueError(
-            f"`config.dataset.name` must be one of {', '.join(data.DATASETS)}, or a data set that TFDS has prepared in "
-            f"{data_dir}, got {name!r}: run `tfds build {name} --data_dir={data_dir} --file_format=array_record`, set "
-            "`config.dataset.data_dir`, or name your own files with --data."
-            + (f" Or did you mean {near[0]!r}?" if near else "")
-        )
+    search.require_known(config.dataset.name, config.dataset.data_dir or "data")
     require_known("config.model.name", config.model.name, models.MODELS)
 
 
-def _joint_requirements(config: ml_collections.ConfigDict) -> dict[str, tuple[bool, str]]:
+def _joint_requirements(config: ConfigDict) -> dict[str, tuple[bool, str]]:
     """For each key whose range depends on others, whether its value is valid, and what it must be."""
     schedule = config.schedule
     of_text = config.dataset.name == "text"
@@ -267,7 +258,7 @@ def options_of(model: str) -> list[str]:
     return [name for name in taken if name not in ("depth", "num_classes", "image_shape", "rngs")]
 
 
-def _check_options(config: ml_collections.ConfigDict) -> None:
+def _check_options(config: ConfigDict) -> None:
     options = options_of(config.model.name)
     if unknown := [name for name in config.model.options if name not in options]:
         raise ValueError(
@@ -279,7 +270,7 @@ def _check_options(config: ml_collections.ConfigDict) -> None:
 # What must be equal on all processes
 
 
-def run_identity(config: ml_collections.ConfigDict) -> dict[str, Any]:
+def run_identity(config: ConfigDict) -> dict[str, Any]:
     """Config, code and versions by readable names. Data folder and threads are left out: hosts may differ in them."""
     values = flat_settings(config)
     if config.task is not None:  # its arguments may say which host this is
@@ -306,7 +297,7 @@ def device_counts() -> str:
     return f"{', '.join(map(str, counts))} {jax.devices()[0].platform}"
 
 
-def fingerprint(config: ml_collections.ConfigDict, program: Any, *datasets: data.Split) -> dict[str, Any]:
+def fingerprint(config: ConfigDict, program: Any, *datasets: data.Split) -> dict[str, Any]:
     """Digests of what the settings produce: another version of numpy may draw other permutations from the same seed."""
     exchange, table = exchange_digests(program, config.num_workers)
     return {

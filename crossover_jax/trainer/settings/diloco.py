@@ -4,8 +4,11 @@ from ml_collections import ConfigDict
 
 from crossover_jax.algorithms.diloco import LEAST_DELAYS, unstable_feedback
 from crossover_jax.backends import cpu_hosts
-from crossover_jax.trainer.configs.config import choose, is_open
+from crossover_jax.trainer.configs.config import choose, given_values, is_open, with_values
 from crossover_jax.trainer.settings.stored import Recorded
+
+# What outer steps between islands always do.
+BETWEEN_ISLANDS = {"diloco.stream": True, "diloco.isotropic": False, "diloco.keep_zeros": True}
 
 
 def can_stream(config: ConfigDict, every: int) -> bool:
@@ -25,3 +28,15 @@ def check_error_decay(config: ConfigDict, recorded: Recorded) -> None:
     problem = unstable_feedback("config.diloco.error_decay", config.diloco.error_decay, config.diloco.wire)
     if config.algorithm == "diloco" and problem and not is_stored:
         raise ValueError(problem)
+
+
+def choose_island_outer_steps(config: ConfigDict) -> ConfigDict:
+    """Return an island's config with the keys of `diloco` set to what islands do."""
+    if config.algorithm != "diloco":
+        return config
+    return with_values(config, BETWEEN_ISLANDS | {"diloco.refuse_outliers": island_refuses_outliers(config)})
+
+
+def island_refuses_outliers(config: ConfigDict) -> bool:
+    """Return True unless the user has ever turned that off: islands refused outliers before the key existed."""
+    return config.diloco.refuse_outliers or "diloco.refuse_outliers" not in given_values(config)

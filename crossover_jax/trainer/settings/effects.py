@@ -7,14 +7,26 @@ from typing import Any
 import jax
 from ml_collections import ConfigDict
 
+from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.costs import plan
 from crossover_jax.trainer import configs, models, processes, tasks
-from crossover_jax.trainer.configs.config import basis, given_values, is_given, settings
+from crossover_jax.trainer.configs.config import basis, given_values, is_given, setting, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS, OPTION_GROUPS, forms_of, key_in_effect
+from crossover_jax.trainer.configs.keys import (
+    ALGORITHMS,
+    BY_TIME,
+    DEFAULTS,
+    KEYS,
+    OPTIMIZERS,
+    OPTION_GROUPS,
+    forms_of,
+    key_in_effect,
+)
 from crossover_jax.trainer.core.algorithms import algorithm_definition, own_keys, sends_differences
 from crossover_jax.trainer.core.graph_gossip import describe_graph
 from crossover_jax.trainer.core.optimizers import decayed_leaves, optimizer_definition
+from crossover_jax.trainer.data import DATASETS
+from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.settings.checks import as_json, flat_settings, is_left_to_task
@@ -24,6 +36,30 @@ from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import count_parameters
 
 PyTree = Any
+
+
+def announce_run(config: ConfigDict, cluster: Cluster) -> None:
+    """Print the model, the data, the algorithm and the workers, and say so if one worker has nobody to gossip with."""
+    subject = tasks.subject(as_json(config))
+    if config.num_workers > 1 or cluster.is_island or algorithm_definition(config).acts_alone:
+        is_left_to_link = config.link is not None and setting(config, "algorithm").origin not in ("user", "stored")
+        algorithm = "the algorithm that --link chooses" if is_left_to_link else config.algorithm
+        processes.say(
+            f"run: {subject}, by {algorithm} with {config.num_workers} worker{'s' * (config.num_workers > 1)}"
+        )
+        return
+    processes.say(f"run: {subject}, with 1 worker")
+    if setting(config, "num_workers").origin == "chosen" and cluster.num_hosts == 1:
+        processes.say(
+            "note: one host is one worker, so this run does not gossip. For gossip, run on several hosts, or pass "
+            f"--num_workers={cluster.num_devices if cluster.num_devices > 1 else 4} on this one."
+        )
+
+
+def warn_of_unknown_changes(config: ConfigDict, keys: Collection[str]) -> None:
+    """Warn of keys in --allow_config_change that neither this config nor the stored run's has."""
+    for key in sorted(set(keys) - {*basis(config).stored, *flat_settings(config), "data"}):
+        processes.say(f"WARNING: --allow_config_change={key} has no effect: neither config has such a key.")
 
 
 def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps: int | None, is_island: bool) -> None:
@@ -70,7 +106,7 @@ def facts_of(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool)
 
 def warn_without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> None:
     for key, reason in without_effect(config, facts).items():
-        processes.say(f"WARNING: --config.{key}={given_values(config)[key]} has no effect: {reason}.")
+        processes.say(f"WARNING: {format_flag(key)}={given_values(config)[key]} has no effect: {reason}.")
 
 
 def without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> dict[str, str]:
@@ -103,7 +139,7 @@ def warn_of_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -
     for key, value in given_values(config).items():
         is_implied = key == "dataset.name" if has_files else key == "dataset.data_dir"
         if is_left_to_task(config, key) and key not in read_keys and not is_implied:
-            processes.say(f"WARNING: --config.{key}={value} has no effect: the task {config.task} has not read it.")
+            processes.say(f"WARNING: {format_flag(key)}={value} has no effect: the task {config.task} has not read it.")
 
 
 def _choices(config: ConfigDict) -> Iterator[str]:
@@ -117,15 +153,14 @@ def _choices(config: ConfigDict) -> Iterator[str]:
         if before is None or key not in DEFAULTS:
             continue
         if KEYS[key].unmet_readers(values):
-            if (
-                before.origin == "preset"
-                and before.value != entry.value
-                and key_in_effect(key, config.optimizer) == key
-            ):
+            is_dropped = before.origin == "preset" and before.value != entry.value
+            # Whoever names another algorithm expects that, and Muon prints its own recipe.
+            is_expected = KEYS[key] in ALGORITHMS or (config.optimizer == "muon" and KEYS[key] in OPTIMIZERS)
+            if is_dropped and not is_expected and key_in_effect(key, config.optimizer) == key:
                 dropped.append(f"{key}={before.value}")
         elif entry.origin == "stored" and before.value not in (None, entry.value) and KEYS[key].unrecorded is ABSENT:
             is_as_new_run = key in ("round_up_steps", "fitted") or (key, entry.value) == ("checkpoint.every", BY_TIME)
-            if not is_as_new_run:
+            if not is_as_new_run and entry.value != KEYS[key].for_new_runs:
                 kept.append(f"{key}={entry.value}")
         elif entry.origin == "chosen" and repeated.get(key, entry.value) != entry.value:
             anew.append(f"{key}={entry.value} (was {repeated[key]})")
@@ -135,6 +170,11 @@ def _choices(config: ConfigDict) -> Iterator[str]:
         "chosen anew, unlike in the run's config.json": anew,
     }
     yield from (f"{title}: {', '.join(items)}" for title, items in lists.items() if items)
+    dataset = config.dataset
+    if setting(config, "dataset.data_dir").origin == "chosen" and dataset.data_dir != DEFAULTS["dataset.data_dir"]:
+        yield f"note: reading {dataset.name} from {dataset.data_dir}"
+    if (old := setting(config, "dataset.eval_split").replaced) and dataset.name not in (*DATASETS, tasks.FILES):
+        yield f"note: {dataset.name} has no split {old.value}, so it is evaluated on {dataset.eval_split}"
     # Taking another preset now would change the programs and stored runs that rely on this one.
     is_default_preset = basis(config).is_automatic and basis(config).preset == "fashion_mnist"
     if is_default_preset and (config.task is not None or config.dataset.name == tasks.FILES):
@@ -142,25 +182,22 @@ def _choices(config: ConfigDict) -> Iterator[str]:
             "note: this run has the hyperparameters of the config fashion_mnist; pass the task, or the model and the "
             "data, to `load_config` for a config that suits them"
         )
-    if config.relative_steps and settings(config)["relative_steps"].origin == "chosen":
+    if config.relative_steps and setting(config, "relative_steps").origin == "chosen":
         frozen = ", and BatchNorm keeps its statistics" if config.model.options.get("norm") == "frozen" else ""
         yield (
             f"recipe: relative_steps=True, step_factor={config.step_factor:g}: a step moves the head by up to "
             f"{config.step_factor * config.schedule.learning_rate:g}, other layers by that part of their size{frozen}"
         )
     rate = "schedule.learning_rate"
-    if is_given(config, "optimizer") and settings(config)[rate].origin in ("default", "preset"):
+    if is_given(config, "optimizer") and setting(config, rate).origin in ("default", "preset"):
         tuned = (
             importlib.import_module(f"{configs.__name__}.{basis(config).preset or 'default'}").get_config().optimizer
         )
         if config.optimizer not in (tuned, *forms_of(tuned), "muon"):  # which has a rule for its rate
-            yield f"note: the learning rate {config[rate]:g} is meant for {tuned}; --config.{rate} sets another"
+            yield f"note: the learning rate {config[rate]:g} is meant for {tuned}; --lr sets another"
     plain = optimizer_definition(config).with_allreduce
-    if plain is not None and settings(config)["optimizer"].origin == "chosen" and config.link is None:
-        yield (
-            f"taking {config.optimizer}, with which gossip needs no higher learning rate; --config.optimizer={plain} "
-            "holds one copy of the trained weights less"
-        )
+    if plain is not None and setting(config, "optimizer").origin == "chosen" and config.link is None:
+        yield f"taking {config.optimizer} instead of {plain}, so that gossip needs no higher learning rate"
 
 
 def _partial_effects(config: ConfigDict, task: Task, params: PyTree, num_steps: int | None) -> Iterator[str]:

@@ -9,13 +9,14 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
-import ml_collections
 from jax.sharding import Mesh
+from ml_collections import ConfigDict
 
+from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.costs import plan
 from crossover_jax.costs.advice_keys import name_algorithm, translate_advice
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting
+from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting, with_values
 from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.optimizers import optimizer_definition
@@ -23,19 +24,20 @@ from crossover_jax.trainer.core.program import first_state, program_of, steps_of
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
+from crossover_jax.trainer.settings.defaults import take_new_defaults
 from crossover_jax.trainer.settings.diloco import can_stream
 from crossover_jax.trainer.settings.muon import with_muon_defaults
 from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step
-from crossover_jax.trainer.settings.resolve import take_new_defaults
 from crossover_jax.trainer.settings.stored import Recorded, has_same_link
 from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers
 
+Workload = tuple[int, int, float, plan.Link]  # parameters, workers, seconds of compute per step, and the link
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 LATENCY = 1e-4  # seconds, as inside a data centre
 TIMED_STEPS = 3
 MIN_EXCHANGES = 20  # outer steps in a run: the outer momentum and the gossip both need several to take effect
-DILOCO_FLAGS = "--algorithm=diloco --config.optimizer=muon"
+DILOCO_FLAGS = "--algorithm=diloco --optimizer=muon"
 RATE_FACTOR = 2.0  # plain AdamW did best at this multiple of AllReduce's rate, with four and with eight workers
 
 
@@ -57,12 +59,12 @@ def parse_link(text: str) -> plan.Link | None:
 
 
 def choose_exchange(
-    config: ml_collections.ConfigDict,
+    config: ConfigDict,
     task: Task,
     workers: Workers,
     recorded: Recorded,
-    fits: Callable[[ml_collections.ConfigDict], bool] = lambda config: True,
-) -> tuple[ml_collections.ConfigDict, SlowStepWatch | None]:
+    fits: Callable[[ConfigDict], bool] = lambda config: True,
+) -> tuple[ConfigDict, SlowStepWatch | None]:
     """Return the config with the exchange for its link, and a watch on the predicted step time, if there is one.
 
     All processes must call this, and all get the same.
@@ -90,17 +92,17 @@ def choose_exchange(
         link = probe.measure_link(workers, num_params)
         processes.say(f"--link=auto: {8e-6 * link.rate:,.1f} Mbit/s, and a latency of {1e3 * link.latency:,.1f} ms")
     platform = workers.devices.flat[0].platform if isinstance(workers, Mesh) else jax.default_backend()
-    given = num_params, config.num_workers, seconds, link
+    workload = num_params, config.num_workers, seconds, link
     from_scratch = is_pretraining(config, task)
     overlap = platform != "cpu" and _allows_overlap(config)  # XLA:CPU runs no message beside a matmul
-    advice = _advice(config, given, overlap=overlap, from_scratch=from_scratch)
-    if advice.overlaps and not advice.is_diloco and not is_given(config, "crossover.during"):
+    advice = _advice(config, workload, workers, overlap=overlap, from_scratch=from_scratch)
+    if advice.overlaps and advice.gossiping > 1 and not advice.is_diloco and not is_given(config, "crossover.during"):
         overlapped = _with_keys(config, keys_of(advice, config) | {"link": None})
         _suit_optimizer(overlapped, recorded)
         if not fits(overlapped):
             processes.say("note: an overlapped exchange may not fit in memory; --config.crossover.during=True tries it")
             overlap = False
-            advice = _advice(config, given, overlap=False, from_scratch=from_scratch)
+            advice = _advice(config, workload, workers, overlap=False, from_scratch=from_scratch)
     keys = keys_of(advice, config)
     reason, shortened = advice.reason, ""
     every = f"{keys.get('algorithm', config.algorithm)}.every"
@@ -111,7 +113,7 @@ def choose_exchange(
             keys[every] = longest
             shortened = f" A run of {num_steps} steps needs an exchange every {longest}, and may wait for the link."
     if advice.is_diloco:
-        advice = _for_diloco(config, given, platform, keys.get(every, config.diloco.every))
+        advice = _for_diloco(config, workload, platform, keys.get(every, config.diloco.every))
         keys, reason = keys_of(advice, config), advice.reason
     chosen = _with_keys(config, keys)
     _suit_optimizer(chosen, recorded)
@@ -125,8 +127,11 @@ def choose_exchange(
         f"{reason}{shortened} Taking {_as_flags(chosen, config)}"
     )
     if chosen.algorithm in ("outer", "diloco"):
-        processes.say(_cost_of_outer_steps(config, plan.for_least_gossip(*given, overlap=overlap)))
-    if _may_have_random_weights(config, task) and plan.recommend(*given, overlap=overlap, from_scratch=True).is_diloco:
+        processes.say(_cost_of_outer_steps(config, plan.for_least_gossip(*workload, overlap=overlap)))
+    if (
+        _may_have_random_weights(config, task)
+        and plan.recommend(*workload, overlap=overlap, from_scratch=True).is_diloco
+    ):
         processes.say(f"note: this is for fine-tuning. If the task's given weights are random, take {DILOCO_FLAGS}")
     if not isinstance(workers, Mesh):  # simulated workers have no link
         return chosen, None
@@ -136,7 +141,7 @@ def choose_exchange(
     return chosen, SlowStepWatch(chosen, seconds, link, overlaps=overlaps)
 
 
-def name_flag(config: ml_collections.ConfigDict, task: Task, num_hosts: int) -> None:
+def name_flag(config: ConfigDict, task: Task, num_hosts: int) -> None:
     """Tell a run on several hosts that has no `--link` what that flag would do."""
     if num_hosts == 1 or config.num_workers == 1 or config.link is not None:
         return
@@ -146,18 +151,20 @@ def name_flag(config: ml_collections.ConfigDict, task: Task, num_hosts: int) -> 
     processes.say(note)
 
 
-def is_pretraining(config: ml_collections.ConfigDict, task: Task) -> bool:
+def is_pretraining(config: ConfigDict, task: Task) -> bool:
     """Whether the run is of the kind for which `diloco` was studied: AdamW or Muon, and no pretrained weights."""
     return config.optimizer in (*ADAMS, "muon") and task.pretrained is None and task.frozen is None
 
 
-def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str, Any]:
+def keys_of(advice: plan.Advice, config: ConfigDict) -> dict[str, Any]:
     """The values that spell the advice, or come closest to it with the user's algorithm. They omit the user's keys."""
     algorithm = _choose_algorithm(advice, config)
     keys = {key: DEFAULTS[key] for key in keys_with(is_exchange=True)}
     keys |= {"algorithm": algorithm} | translate_advice(advice, algorithm)
     if algorithm == "outer" and config.outer.mix != "crossover":
         keys["outer.wire"] = None
+    if algorithm == "crossover_overlap":
+        keys["crossover_overlap.peers"] = advice.peers
     if algorithm == "crossover":
         pool_size = config.crossover.pool_size or config.crossover.segments or advice.peers
         keys["crossover.peers"] = min(advice.peers, pool_size)
@@ -167,22 +174,26 @@ def keys_of(advice: plan.Advice, config: ml_collections.ConfigDict) -> dict[str,
     return {key: value for key, value in keys.items() if not is_given(config, key)}
 
 
-def _choose_algorithm(advice: plan.Advice, config: ml_collections.ConfigDict) -> str:
+def _choose_algorithm(advice: plan.Advice, config: ConfigDict) -> str:
     """Return the user's algorithm, else the advised one, or `crossover` if only that suits the other keys."""
     if is_given(config, "algorithm"):
         return config["algorithm"]
     algorithm = name_algorithm(advice)
-    needs_own_gradient = optimizer_definition(config).with_allreduce and setting(config, "optimizer").origin != "chosen"
     has_crossover_keys = any(key.startswith("crossover.") for key in given_values(config))
     needs_crossover = {
-        "allreduce": needs_own_gradient,
+        "allreduce": _has_fixed_gossip_optimizer(config),
         "crossover_overlap": has_crossover_keys,
         "multi_gossip": has_crossover_keys or advice.rounds == config.crossover.rounds,
     }
     return "crossover" if needs_crossover.get(algorithm) else algorithm
 
 
-def measure(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> tuple[int, float]:
+def _has_fixed_gossip_optimizer(config: ConfigDict) -> bool:
+    """Return whether the optimizer needs each worker's own gradient, and no rule may replace it."""
+    return bool(optimizer_definition(config).with_allreduce) and setting(config, "optimizer").origin != "chosen"
+
+
+def measure(config: ConfigDict, task: Task, workers: Workers) -> tuple[int, float]:
     """The number of trained parameters, and the slowest process's seconds for a step without an exchange."""
     alone = _with_keys(config, {"algorithm": "alone", "differences": None, "period": 1})
     with processes.agreement():
@@ -201,20 +212,23 @@ def measure(config: ml_collections.ConfigDict, task: Task, workers: Workers) -> 
 
 
 def _advice(
-    config: ml_collections.ConfigDict, given: tuple[int, int, float, plan.Link], *, overlap: bool, from_scratch: bool
+    config: ConfigDict, workload: Workload, workers: Workers, *, overlap: bool, from_scratch: bool
 ) -> plan.Advice:
     """That of `plan`, among the algorithms that the user's keys allow."""
     if is_given(config, "algorithm") and config.algorithm == "diloco":
-        return plan.for_diloco(*given)
-    advice = plan.recommend(*given, overlap=overlap, from_scratch=from_scratch)
+        return plan.for_diloco(*workload)
+    allows_allreduce = not is_given(config, "algorithm") and not _has_fixed_gossip_optimizer(config)
+    may_overlap_allreduce = allows_allreduce and isinstance(workers, Mesh) and not is_given(config, "allreduce.overlap")
+    micro_batches = config.micro_batches if may_overlap_allreduce else None
+    advice = plan.recommend(*workload, overlap=overlap, from_scratch=from_scratch, micro_batches=micro_batches)
     if advice.is_diloco and not _allows_diloco(config):
-        advice = plan.recommend(*given, overlap=overlap)
+        advice = plan.recommend(*workload, overlap=overlap, micro_batches=micro_batches)
     if is_given(config, "algorithm") and config.algorithm == "crossover" and advice.every is not None:
-        return plan.for_least_gossip(*given, overlap=overlap)
+        return plan.for_least_gossip(*workload, overlap=overlap)
     return advice
 
 
-def _allows_overlap(config: ml_collections.ConfigDict) -> bool:
+def _allows_overlap(config: ConfigDict) -> bool:
     """Whether the user has set no key with which messages would wait for the gradient."""
     if is_given(config, "crossover.during") and not config.crossover.during:
         return False
@@ -222,33 +236,31 @@ def _allows_overlap(config: ml_collections.ConfigDict) -> bool:
     return not any(is_given(config, key) and config[key] != DEFAULTS[key] for key in keys)
 
 
-def _allows_diloco(config: ml_collections.ConfigDict) -> bool:
+def _allows_diloco(config: ConfigDict) -> bool:
     """Whether the user has asked for neither an algorithm nor an optimizer that does not suit `diloco`."""
     has_gossip_optimizer = is_given(config, "optimizer") and config.optimizer not in ("adamw", "muon")
     return not is_given(config, "algorithm") and not has_gossip_optimizer
 
 
-def _for_diloco(
-    config: ml_collections.ConfigDict, given: tuple[int, int, float, plan.Link], platform: str, every: int
-) -> plan.Advice:
+def _for_diloco(config: ConfigDict, workload: Workload, platform: str, every: int) -> plan.Advice:
     """The faster form of `diloco` for that many inner steps, among those that the user's keys allow."""
     stream = None if can_stream(config, every) else False
     if is_given(config, "diloco.stream"):
         stream = config.diloco.stream
-    return plan.for_diloco(*given, overlap=_can_hide_diloco(config, platform), every=every, stream=stream)
+    return plan.for_diloco(*workload, overlap=_can_hide_diloco(config, platform), every=every, stream=stream)
 
 
-def _can_hide_diloco(config: ml_collections.ConfigDict, platform: str) -> bool:
+def _can_hide_diloco(config: ConfigDict, platform: str) -> bool:
     return platform != "cpu" and config.diloco.delay >= plan.DILOCO_DELAY
 
 
-def _may_have_random_weights(config: ml_collections.ConfigDict, task: Task) -> bool:
+def _may_have_random_weights(config: ConfigDict, task: Task) -> bool:
     """Whether a user's task gives its first weights, as a built NNX module does whether or not it was trained."""
     is_users_model = config.task is not None and task.language_model is None
     return is_users_model and task.pretrained is not None and task.frozen is None and _allows_diloco(config)
 
 
-def _cost_of_outer_steps(config: ml_collections.ConfigDict, least_gossip: plan.Advice) -> str:
+def _cost_of_outer_steps(config: ConfigDict, least_gossip: plan.Advice) -> str:
     alternative = f"--algorithm=crossover gossips at every step instead, at {least_gossip.step:.3g} s a step"
     if config.dataset.partition == "iid":
         return f"note: outer steps cost some accuracy; {alternative}"
@@ -258,7 +270,7 @@ def _cost_of_outer_steps(config: ml_collections.ConfigDict, least_gossip: plan.A
     )
 
 
-def _suit_optimizer(config: ml_collections.ConfigDict, recorded: Recorded) -> None:
+def _suit_optimizer(config: ConfigDict, recorded: Recorded) -> None:
     """Gossip gets `gossip_adamw`. If plain AdamW must stay, it gets a higher rate, unless the user has set one."""
     choose_optimizer(config, config.num_workers, recorded)
     is_too_slow = optimizer_definition(config).with_gossip and gossips_at_every_step(config, config.num_workers)
@@ -267,7 +279,7 @@ def _suit_optimizer(config: ml_collections.ConfigDict, recorded: Recorded) -> No
         choose(config, "schedule.learning_rate", rate.value * min(math.sqrt(config.num_workers), RATE_FACTOR))
 
 
-def _suit_diloco(config: ml_collections.ConfigDict) -> None:
+def _suit_diloco(config: ConfigDict) -> None:
     """Muon replaces an AdamW of which the user has set nothing. Their steps are equally long at one learning rate."""
     is_users = any(key == "optimizer" or key.startswith(ADAMS) for key in given_values(config))
     if config.optimizer == "adamw" and not is_users:
@@ -276,19 +288,17 @@ def _suit_diloco(config: ml_collections.ConfigDict) -> None:
         drop_unread(config)
 
 
-def _as_flags(chosen: ml_collections.ConfigDict, given: ml_collections.ConfigDict) -> str:
+def _as_flags(chosen: ConfigDict, given: ConfigDict) -> str:
     """The choice, with every key that it reads and that is not at its default or replaces a preset's value."""
     keys = [key for key in keys_with(is_exchange=True) if not chosen[key] == given[key] == DEFAULTS[key]]
-    keys.append("diloco.stream")  # without it, a new run chooses for itself
+    keys += ["diloco.stream", "crossover_overlap.peers"]  # without these, a new run chooses for itself
     keys = [key for key in keys if not KEYS[key].unmet_readers({"algorithm": chosen.algorithm})]
     shown = dict.fromkeys(["algorithm", *keys, "optimizer", "schedule.learning_rate"])
-    return " ".join(f"--config.{key}={chosen[key]}" for key in shown)
+    return " ".join(f"{format_flag(key)}={chosen[key]}" for key in shown)
 
 
-def _with_keys(config: ml_collections.ConfigDict, keys: Mapping[str, Any]) -> ml_collections.ConfigDict:
-    config = config.copy_and_resolve_references()
-    for key, value in keys.items():
-        choose(config, key, value)
+def _with_keys(config: ConfigDict, keys: Mapping[str, Any]) -> ConfigDict:
+    config = with_values(config, keys)
     take_new_defaults(config)
     drop_unread(config)
     return config

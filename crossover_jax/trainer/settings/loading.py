@@ -1,13 +1,15 @@
 """Makes a config of a shipped name or a file, and of the keys that change it: for the command and for Python."""
 
+import difflib
 import importlib
 import os
 import pathlib
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-import ml_collections
+from ml_collections import ConfigDict
 
 from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.deprecated import config_flags as old_flags
@@ -35,7 +37,7 @@ from crossover_jax.trainer.files.workdir import CONFIG, ORIGINS
 from crossover_jax.trainer.settings import files as config_files
 from crossover_jax.trainer.settings.checks import disown_defaults, flat_settings, upgraded, with_all_keys
 from crossover_jax.trainer.settings.origins import read_origins
-from crossover_jax.trainer.settings.resolve import apply_plain_rules
+from crossover_jax.trainer.settings.resolve import apply_config_rules
 from crossover_jax.trainer.task import Task
 
 CONFIGS = pathlib.Path(default.__file__).parent
@@ -50,7 +52,7 @@ Overrides = Sequence[tuple[str, Any]]  # dotted keys with their values, in the o
 
 
 class Loaded(NamedTuple):
-    config: ml_collections.ConfigDict
+    config: ConfigDict
     is_old: bool  # whether it was written for version 0.1
     source: str  # the name or file that it comes from
 
@@ -66,7 +68,7 @@ def load_config(
     link: str | None = None,
     algorithm: Callable[..., Algorithm] | str | os.PathLike | None = None,
     **keys: Any,
-) -> ml_collections.ConfigDict:
+) -> ConfigDict:
     """The config that `crossover-jax train` makes of the flags with these names.
 
     Args:
@@ -110,11 +112,11 @@ def load(source: str | None, overrides: Overrides) -> Loaded:
     else:
         config = _from_python(source)
     config, is_old = _overridden(config, overrides)
-    apply_plain_rules(config)  # not on a copy, which would cut the references between a user's keys
+    apply_config_rules(config)  # not on a copy, which would cut the references between a user's keys
     return Loaded(config.lock(), was_old or is_old, source)
 
 
-def with_arguments(config: ml_collections.ConfigDict, **arguments: Any) -> ml_collections.ConfigDict:
+def with_arguments(config: ConfigDict, **arguments: Any) -> ConfigDict:
     """A copy of a config of any version, with those arguments of `train` that replace its keys and are not None."""
     overrides = [(key, value) for key, value in arguments.items() if value is not None]
     config = as_given(upgraded(config))
@@ -125,13 +127,17 @@ def _spelled_out(values: Mapping[str, Any]) -> Overrides:
     return [override for name, value in values.items() for override in spelled_out(name, value)]
 
 
-def _from_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ml_collections.ConfigDict, bool]:
+def _from_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict, bool]:
     """The config of a YAML, TOML or JSON file, and whether it is of version 0.1. `later` may decide its base."""
     try:
         values = config_files.read(path)
     except OSError as error:
         raise ValueError(f"--config must be a file that can be read, got {path}: {error.strerror}.") from None
+    if not values:  # no error, since runs may have begun with such a file
+        print(f"WARNING: --config={path} sets no key, so the run takes the defaults.", file=sys.stderr)
     base = values.pop("base", None)
+    if base is not None:
+        _check_base(str(base), path)
     overrides = _spelled_out(values)
     is_of_run = base is None and old_keys.SOURCES.keys() <= values.keys()  # it has the groups of all optimizers
     if is_of_run and path.name == CONFIG and path.with_name(ORIGINS).exists():
@@ -153,7 +159,21 @@ def _from_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ml_collect
     return config, is_old
 
 
-def _guess_origins(config: ml_collections.ConfigDict) -> None:
+def _check_base(base: str, path: pathlib.Path) -> None:
+    """Raise `ValueError` unless the `base` of the file at `path` names a shipped config or a Python file."""
+    name = base.partition(":")[0]
+    is_python_file = os.path.isfile(os.path.expanduser(name)) and not config_files.is_config_file(name)
+    if name not in (*SHIPPED, "default", "") and not is_python_file:
+        raise ValueError(f"`base` in {path} must be a Python file or {_suggest_shipped(base)}")
+
+
+def _suggest_shipped(wrong_name: str) -> str:
+    """Return the end of an error message that lists the shipped configs and suggests the closest."""
+    near = difflib.get_close_matches(pathlib.PurePath(wrong_name).stem.lower(), SHIPPED, n=1)
+    return f"one of {', '.join(SHIPPED)}, got {wrong_name!r}." + (f" Did you mean {near[0]!r}?" if near else "")
+
+
+def _guess_origins(config: ConfigDict) -> None:
     """A run's config without its origins.json counts as the user's, but for defaults, commits and what --link chose."""
     set_basis(config, repeated=flat_settings(config))
     disown_defaults(config)
@@ -168,7 +188,7 @@ def _guess_origins(config: ml_collections.ConfigDict) -> None:
             put(config, key, Setting(config[key], "chosen"))
 
 
-def _on_suitable_preset(config: ml_collections.ConfigDict, later: Mapping[str, Any]) -> ml_collections.ConfigDict:
+def _on_suitable_preset(config: ConfigDict, later: Mapping[str, Any]) -> ConfigDict:
     """The user's settings of a run on another shipped config, if its flags and the `later` ones choose another."""
     source = _suitable({**given_values(config), **later}) if basis(config).is_automatic else None
     if source is None or source.partition(":")[0] == basis(config).preset:
@@ -208,7 +228,7 @@ def _is_pretrained_language_model(name: str | None) -> bool:
         return False
 
 
-def _from_python(source: str) -> ml_collections.ConfigDict:
+def _from_python(source: str) -> ConfigDict:
     """The config of a shipped name or of a Python file. What follows a colon goes to its `get_config`."""
     name, colon, argument = source.partition(":")
     path = pathlib.Path(name).expanduser()
@@ -217,22 +237,23 @@ def _from_python(source: str) -> ml_collections.ConfigDict:
         old_modules.install()
         user_code.add_to_path(os.getcwd())
         module = user_code.run_file(path, "config")
-    elif name in SHIPPED:
+    elif name in (*SHIPPED, "default"):
         module = importlib.import_module(f"{default.__package__}.{name}")
     else:
-        raise ValueError(
-            f"--config must be a Python, YAML, TOML or JSON file or one of {', '.join(SHIPPED)}, got {source!r}."
-        )
+        raise ValueError(f"--config must be a Python, YAML, TOML or JSON file or {_suggest_shipped(source)}")
     if not callable(getattr(module, "get_config", None)):
         raise ValueError(f"--config must be a file that defines `get_config()`, got {path}, which does not.")
     with user_code.located(f"--config={source}"):
         config = module.get_config(argument) if colon else module.get_config()
-    if not isinstance(config, ml_collections.ConfigDict):
+    if not isinstance(config, ConfigDict):
         raise ValueError(f"`get_config()` of {path} must return a `ConfigDict`, got {type(config).__name__}.")
-    return with_all_keys(config) if path.is_file() else config
+    if path.is_file():
+        config = with_all_keys(config)
+        set_basis(config, python_file=source)
+    return config
 
 
-def _overridden(config: Any, overrides: Overrides) -> tuple[ml_collections.ConfigDict, bool]:
+def _overridden(config: Any, overrides: Overrides) -> tuple[ConfigDict, bool]:
     """`config` with the keys of the command line or of a file, and whether either was written for version 0.1."""
     begin_layer(config)
     old = {key: str(value) for key, value in overrides if old_flags.is_old_key(key)}
@@ -248,16 +269,16 @@ def _overridden(config: Any, overrides: Overrides) -> tuple[ml_collections.Confi
     return config, is_old
 
 
-def _set(config: ml_collections.ConfigDict, key: str, value: Any) -> None:
+def _set(config: ConfigDict, key: str, value: Any) -> None:
     if (item := re.fullmatch(r"(.+)\[(\d+)\]", key)) and isinstance(items := config.get(item[1]), list | tuple):
         index = int(item[2])
         key, value = item[1], [*items[:index], value, *items[index + 1 :]]
     present = setting(config, key).value
     path, _, name = key.rpartition(".")
     group = setting(config, path).value if path else config
-    is_option = key.startswith(config_files.OPTIONS) and (
-        group is ABSENT or isinstance(group, ml_collections.ConfigDict)
-    )
+    is_option = key.startswith(config_files.OPTIONS) and (group is ABSENT or isinstance(group, ConfigDict))
+    if present is ABSENT and key.lower() in ("base", "config", "preset", "extends", "defaults"):
+        raise ValueError(f"unknown key in --config: {key}; a file names the config that it changes as in `base: lm`")
     if present is ABSENT and not is_option:
         raise ValueError(f"unknown key in --config: {key}{key_advice(key, flat_settings(config))}")
     value = typed(key, value, object if present is ABSENT else group.get_type(name))
@@ -265,7 +286,7 @@ def _set(config: ml_collections.ConfigDict, key: str, value: Any) -> None:
         raise ValueError(f"`config.{key}` must have a value, got None.")
     if is_option and type(value) is not type(present):
         put(config, key, Setting(ABSENT))  # the model checks the types of its options
-    elif isinstance(present, ml_collections.ConfigDict) and not isinstance(value, dict):
+    elif isinstance(present, ConfigDict) and not isinstance(value, dict):
         raise ValueError(f"`config.{key}` is a group of keys, got {value!r}: write --config.{key}.KEY=VALUE.")
     try:
         put(config, key, Setting(value))

@@ -88,7 +88,7 @@ def _adapt_to_algorithm(config: ConfigDict, task: Task) -> None:
         processes.say(
             f"WARNING: Muon keeps the learning rate {stored[RATE]:g}, though its default for {config.algorithm} is "
             f"{new[RATE] / old[RATE]:.2g} times that for {stored['algorithm']}. To change it, pass "
-            f"--config.{RATE}=RATE, and add {RATE} to --allow_config_change."
+            f"--lr, and add {RATE} to --allow_config_change."
         )
 
 

@@ -3,17 +3,23 @@
 Under gossip, plain AdamW divides by the noise of one worker's batch, so at AllReduce's rate its steps are too short.
 """
 
+from collections.abc import Callable
+
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer.configs.config import choose, is_open, setting, undo
-from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, forms_of
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.config import basis, choose, is_open, setting, undo, with_values
+from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, OPTIMIZERS, forms_of
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, own_keys
-from crossover_jax.trainer.core.optimizers import optimizer_definition, optimizer_for_allreduce
+from crossover_jax.trainer.core.optimizer_use import check_optimizer_use
+from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
+from crossover_jax.trainer.settings.defaults import take_new_defaults
 from crossover_jax.trainer.settings.old_runs import keeps_hyperparameter
 from crossover_jax.trainer.settings.stored import Recorded, has_muon_of_link, has_other_algorithm
+from crossover_jax.trainer.task import Task
 
-FOR_MANY_WORKERS = ("crossover_overlap", "multi_gossip")
+SKETCH = "gossip_adamw.sketch"
 
 
 def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
@@ -21,26 +27,47 @@ def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
     return num_workers > 1 and config.algorithm in ALGORITHMS and algorithm_definition(config).gossips(own_keys(config))
 
 
+def choose_optimizer_and_sizes(
+    config: ConfigDict, choose_sizes: Callable[[ConfigDict], ConfigDict], recorded: Recorded
+) -> ConfigDict:
+    """Choose optimizer and sizes together, since several workers may take an optimizer whose state is larger."""
+    choose_optimizer(config, 1, recorded)
+    sized = choose_sizes(config.copy_and_resolve_references())
+    choose_optimizer(config, sized.num_workers, recorded)
+    if config.optimizer != sized.optimizer:
+        sized = choose_sizes(config)
+        choose_optimizer(sized, sized.num_workers, recorded)  # hosts may have had to become one worker
+    return sized
+
+
 def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -> None:
     """Choose anew, for the config's present algorithm. An open AdamW takes the form that suits it."""
     shared_keys = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
     undo(config, ["optimizer", *shared_keys])
-    # A shipped config has tuned its AdamW for its own algorithm, or for AllReduce.
-    is_other_crossover = config.algorithm == "crossover" and (config.crossover.ahead or config.link is not None)
-    is_other = config.algorithm in FOR_MANY_WORKERS or is_other_crossover
-    is_untuned = setting(config, "optimizer").origin == "preset" and is_other
-    is_free = is_open(config, "optimizer") or (is_untuned and config.optimizer in ADAMS)
+    if setting(config, SKETCH).origin == "chosen":
+        undo(config, [SKETCH])
+    may_choose = is_open(config, "optimizer") or _is_preset_adam_unsuited(config)
     needs_new_form = has_other_algorithm(config, recorded) and recorded.values["optimizer"] in ADAMS
-    if (is_free and recorded.has("optimizer") and not needs_new_form) or has_muon_of_link(config, recorded):
+    if (may_choose and recorded.has("optimizer") and not needs_new_form) or has_muon_of_link(config, recorded):
         choose(config, "optimizer", recorded.values["optimizer"], "stored")
-    elif is_free and config.optimizer in ADAMS:
+    elif may_choose and config.optimizer in ADAMS:
         is_gossip = gossips_at_every_step(config, num_workers) and not config.adamw.nesterov
         choose(config, "optimizer", (is_gossip and optimizer_definition(config).with_gossip) or config["optimizer"])
     is_outranked = setting(config, "optimizer").rank < setting(config, "algorithm").rank
     if config.algorithm == "allreduce" and is_outranked and optimizer_definition(config).with_allreduce:
         choose(config, "optimizer", optimizer_for_allreduce(config["optimizer"]))
     share_hyperparameters(config, recorded)
+    take_new_defaults(config)
     drop_unread(config)
+
+
+def _is_preset_adam_unsuited(config: ConfigDict) -> bool:
+    """Return whether a preset's AdamW meets a kind of gossip for which the preset has not tuned it."""
+    if setting(config, "optimizer").origin != "preset" or config.optimizer not in ADAMS:
+        return False
+    if config.algorithm == "crossover":
+        return config.crossover.ahead or config.link is not None
+    return config.algorithm in ("crossover_overlap", "multi_gossip")
 
 
 def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:
@@ -59,3 +86,17 @@ def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:
             choose(config, target, config[source], setting(config, source).origin)
         for other in others:
             choose(config, other, DEFAULTS[other])
+
+
+def drop_unused_optimizer(config: ConfigDict, task: Task) -> ConfigDict:
+    """Return the config without an optimizer if the user's algorithm never calls the one that it is given."""
+    if check_optimizer_use(config, task) or config.optimizer == NO_OPTIMIZER:
+        return config
+    processes.say(
+        f"WARNING: the algorithm {config.algorithm} does not use the optimizer that it is given, so "
+        f"{config.optimizer}, `config.schedule` and `config.clip_norm` have no effect: pass yours as --optimizer."
+    )
+    if basis(config).stored.get("optimizer", NO_OPTIMIZER) != NO_OPTIMIZER:  # an older run keeps its record
+        return config
+    defaults = {key.name: key.default_value for key in OPTIMIZERS if key.name in DEFAULTS}
+    return with_values(config, defaults | {"optimizer": NO_OPTIMIZER})

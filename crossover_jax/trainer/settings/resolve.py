@@ -1,199 +1,154 @@
-"""The rules that fill in what the user has not set, in their order, for every command that takes a config."""
+"""Applies all rules that choose settings, in their order. Start at `settle`.
 
-import datetime
-import itertools
-import os
-from collections.abc import Callable
+The config must have today's keys: `loading.py` translates older ones. Beyond the first stage, all processes must call
+these functions, outside of any `agreement`. They raise `ValueError` for settings that do not fit together.
+"""
 
-import numpy as np
+import contextlib
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import jax
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer import models, processes, tasks
-from crossover_jax.trainer.configs import finetune
-from crossover_jax.trainer.configs.config import as_given, basis, choose, is_given, is_open, setting, settings
-from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS
+from crossover_jax.trainer import processes, tasks
+from crossover_jax.trainer.configs.config import as_given, is_open, recording_reads
 from crossover_jax.trainer.configs.values import require_json
-from crossover_jax.trainer.data import DATASETS
-from crossover_jax.trainer.data.rules import rules_of
-from crossover_jax.trainer.settings.checks import (
-    check_settings,
-    check_values,
-    drop_unread,
-    flat_settings,
-    options_of,
-    upgraded,
-)
-from crossover_jax.trainer.settings.diloco import check_error_decay, choose_streaming
-from crossover_jax.trainer.settings.old_runs import has_ignored_epochs
-from crossover_jax.trainer.settings.optimizer import choose_optimizer, share_hyperparameters
+from crossover_jax.trainer.core.program import place_workers
+from crossover_jax.trainer.core.slow_steps import SlowStepWatch
+from crossover_jax.trainer.hardware.cluster import Cluster, survey
+from crossover_jax.trainer.models.language.target import planning
+from crossover_jax.trainer.planning import admission
+from crossover_jax.trainer.settings import checks, defaults, diloco, effects, fitting, layout, link, muon, optimizer
+from crossover_jax.trainer.settings.devices import usable_devices
 from crossover_jax.trainer.settings.pretrained import protect_pretrained_layers
 from crossover_jax.trainer.settings.revisions import pin_revisions
-from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded, has_same_causes, keep_recorded
+from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded, keep_recorded
+from crossover_jax.trainer.task import Task
 
-PRESET_RECIPES = {"cifar10_resnet": "cifar10", "imagenet": "imagenet2012"}
+Devices = Sequence[jax.Device]
+ChooseSizes = Callable[[ConfigDict], ConfigDict]  # returns the config with workers, batches and sharding
 
 
-def resolve(
-    config: ConfigDict, *, choose_sizes: Callable[[ConfigDict], ConfigDict], recorded: Recorded = NEW_RUN
-) -> ConfigDict:
-    """A checked copy of `config` in which nothing is left to choose, but for the exchange that `--link` measures.
+class Settled(NamedTuple):
+    """A config in which nothing is left to choose, and what was made on the way to it."""
 
-    All processes must call this, outside of any `agreement`.
+    config: ConfigDict
+    task: Task
+    slow_steps: SlowStepWatch | None = None  # checks the step time that --link has predicted
 
-    Args:
-      config: as `load_config` or a config file of any version gives it.
-      choose_sizes: returns a config with the workers, batches and sharding that suit the devices.
-      recorded: the `kept_settings` of the run that is resumed. They come before all of today's choices.
 
-    Raises:
-      ValueError: for settings that are invalid or do not fit together.
+def settle(
+    config: ConfigDict,
+    cluster: Cluster,
+    devices: Devices | None,
+    recorded: Recorded = NEW_RUN,
+    *,
+    local_batch_size: int | None = None,
+) -> Settled:
+    """Choose every setting that the user has left open, on a copy of `config`.
+
+    From lowest to highest precedence, a value comes from its key's default, the preset, a rule, the `recorded` run
+    that is resumed, the user's file, and the user's flags. Without `devices` the run is only planned: no weights are
+    read, no step is timed, and too little memory is no error.
     """
-    config = with_plain_rules(config, recorded)
-    check_values(config)
-    for key in sorted(set(recorded.may_change) - {*recorded.values, *flat_settings(config), "data"}):
-        processes.say(f"WARNING: --allow_config_change={key} has no effect: neither config has such a key.")
+    choose_sizes = partial(layout.choose_sizes, cluster=cluster, recorded=recorded, local_batch_size=local_batch_size)
+    config = as_given(config)  # defaults, preset, file and flags, without earlier choices
+    apply_config_rules(config, recorded)
+    config = apply_device_rules(config, choose_sizes, recorded)
+    if devices is not None:
+        effects.announce_run(config, cluster)
+        admission.check_before_reading(config, cluster, devices)
+    with planning(cluster.target) if devices is None else contextlib.nullcontext():
+        return apply_task_rules(config, cluster, devices, recorded)
+
+
+def apply_config_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> None:
+    """Apply stage 1 in place: the rules that need neither devices nor a task. `load_config` shows their results."""
+    for key, value in checks.flat_settings(config).items():
+        require_json(key, value)
+    keep_recorded(config, recorded)  # first, since the other rules leave stored values alone
+    defaults.take_new_defaults(config)
+    defaults.keep_pins_of_repeated_run(config)
+    defaults.prefer_given_epochs(config, recorded)
+    defaults.reset_keys_of_other_dataset(config)
+    defaults.locate_tfds_dataset(config)
+    defaults.choose_augmentation(config)
+    defaults.prefer_given_test_split(config)
+    defaults.drop_options_of_other_model(config, recorded)
+    if not is_open(config, "optimizer"):
+        optimizer.share_hyperparameters(config, recorded)
+    checks.drop_unread(config)
+    defaults.choose_lora_learning_rate(config)
+
+
+def apply_device_rules(config: ConfigDict, choose_sizes: ChooseSizes, recorded: Recorded) -> ConfigDict:
+    """Apply stage 2: the rules that need the devices, the other processes or the Hub."""
+    checks.check_values(config)
+    effects.warn_of_unknown_changes(config, recorded.may_change)
     pin_revisions(config)
-    _pin_date(config)
-    _save_by_time(config)
-    choose_streaming(config)
-    check_error_decay(config, recorded)
+    defaults.pin_date(config)
+    defaults.choose_checkpoint_interval(config)
+    diloco.choose_streaming(config)
+    diloco.check_error_decay(config, recorded)
     protect_pretrained_layers(config)
-    # Sizes and optimizer depend on each other: several workers take an optimizer whose state is larger.
-    choose_optimizer(config, 1, recorded)
-    resolved = choose_sizes(config.copy_and_resolve_references())
-    choose_optimizer(config, resolved.num_workers, recorded)
-    if config.optimizer != resolved.optimizer:
-        resolved = choose_sizes(config)
-        choose_optimizer(resolved, resolved.num_workers, recorded)  # hosts may have had to become one worker
-    check_settings(resolved)
-    return resolved
-
-
-def with_plain_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> ConfigDict:
-    """A copy of `config` in which earlier choices are undone, and the plain rules applied anew."""
-    config = as_given(upgraded(config))
-    apply_plain_rules(config, recorded)
+    config = optimizer.choose_optimizer_and_sizes(config, choose_sizes, recorded)
+    defaults.choose_peers(config)
+    checks.check_settings(config)
     return config
 
 
-def apply_plain_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> None:
-    """The rules that need no devices, data or network, whose results `load_config` already shows."""
-    for key, value in flat_settings(config).items():
-        require_json(key, value)
-    keep_recorded(config, recorded)
-    take_new_defaults(config)
-    _keep_pins_of_repeated_run(config)
-    _let_epochs_decide(config, recorded)
-    _leave_other_dataset(config)
-    _choose_recipe(config)
-    _prefer_given_test_split(config)
-    _leave_other_model(config, recorded)
-    if not is_open(config, "optimizer"):
-        share_hyperparameters(config, recorded)
-    drop_unread(config)
-    _choose_learning_rate(config)
+def apply_task_rules(
+    config: ConfigDict, cluster: Cluster, devices: Devices | None, recorded: Recorded = NEW_RUN
+) -> Settled:
+    """Apply stage 3: the rules that need the data or the model."""
+    with processes.busy_with("reading the data"), processes.agreement():
+        if cluster.is_island:
+            config = diloco.choose_island_outer_steps(config)
+        config = fitting.fit_to_sites(config, cluster)
+        config = fitting.fit_to_text(config, cluster)
+        config = layout.choose_remat(config, cluster, recorded)
+    if devices is not None:
+        admission.check_before_download(config, cluster, devices)
+    with processes.busy_with("reading the data and the model"), processes.agreement() as fields:
+        with_data = devices is not None or not tasks.kind_of(config).has_named_data
+        with recording_reads() as read_keys:
+            task = tasks.make_task(config, with_data=with_data)
+        effects.warn_of_unread(config, task, read_keys)
+        if with_data:
+            config = fitting.fit_to_examples(config, len(task.train_data), cluster, read_keys)
+        config = muon.with_muon_defaults(config, task, is_island=cluster.is_island, target=cluster.target)
+        config = layout.choose_sharding(config, task, cluster)
+        config = optimizer.drop_unused_optimizer(config, task)
+        if devices is None:
+            return Settled(config, task)
+        admission.check_state_fits(config, task, cluster)
+        fields |= tasks.device_choices(task)
+    processes.say(f"layout: {layout.describe_layout(config, cluster)}")
+    if config.link is None:
+        return Settled(config, task)
+    with processes.busy_with("choosing the exchange for the link"):
+        fits = partial(admission.has_room, task=task, cluster=cluster)
+        config, slow_steps = link.choose_exchange(config, task, place_workers(config, devices), recorded, fits)
+    return Settled(config, task, slow_steps)
 
 
-def _keep_pins_of_repeated_run(config: ConfigDict) -> None:
-    """A run's config.json names the same commits and date again, unless the model or the data are others."""
-    values = basis(config).repeated or {}
-    for key in DEFAULTS:
-        if KEYS[key].follows and values.get(key) and is_open(config, key) and has_same_causes(config, key, values):
-            choose(config, key, values[key], "stored")
+def with_plain_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> ConfigDict:
+    """Return a copy of `config` after the rules that need neither devices nor a task."""
+    config = as_given(config)
+    apply_config_rules(config, recorded)
+    return config
 
 
-def _let_epochs_decide(config: ConfigDict, recorded: Recorded) -> None:
-    """The user's epochs replace a preset's steps."""
-    has_preset_steps = setting(config, "steps").origin == "preset"
-    if is_given(config, "epochs") and has_preset_steps and not has_ignored_epochs(config, recorded):
-        choose(config, "steps", None)
+def resolve(config: ConfigDict, *, choose_sizes: ChooseSizes, recorded: Recorded = NEW_RUN) -> ConfigDict:
+    """Return a copy of `config` after all rules that need no task."""
+    return apply_device_rules(with_plain_rules(config, recorded), choose_sizes, recorded)
 
 
-def _leave_other_dataset(config: ConfigDict) -> None:
-    """Reset the folder and the splits that were meant for another data set."""
-    dataset = config.dataset
-    unusable = []
-    is_own_path = dataset.name == tasks.FILES and is_given(config, "dataset.data_dir")
-    path = dataset.data_dir or ""
-    if dataset.name != "text" and not is_own_path and (os.path.isfile(path) or "*" in path):
-        unusable.append("dataset.data_dir")  # images are in a folder
-    if dataset.name in ("fashion_mnist", "mnist", "cifar10", tasks.FILES):
-        unusable += [f"dataset.{key}" for key in ("train_split", "eval_split") if "validation" in (dataset[key] or "")]
-    for key in unusable:
-        if is_given(config, "dataset.name") and setting(config, key).rank < setting(config, "dataset.name").rank:
-            choose(config, key, DEFAULTS[key])
-
-
-def _choose_recipe(config: ConfigDict) -> None:
-    """Another data set of TFDS is augmented as the one that it replaces in the preset."""
-    if (
-        config.task is None
-        and config.dataset.name not in (*DATASETS, tasks.FILES)
-        and is_open(config, "dataset.recipe")
-    ):
-        choose(config, "dataset.recipe", PRESET_RECIPES.get(basis(config).preset or "", "fashion_mnist"))
-
-
-def _prefer_given_test_split(config: ConfigDict) -> None:
-    """With --data, the default `test` stands for the data's split for evaluation, and the user's `test` for itself."""
-    is_asked_for = is_given(config, "dataset.eval_split") and config.dataset.eval_split == "test"
-    if is_asked_for and config.dataset.name == tasks.FILES and is_open(config, "dataset.prefer_test"):
-        choose(config, "dataset.prefer_test", True)
-
-
-def _leave_other_model(config: ConfigDict, recorded: Recorded) -> None:
-    """Drop the options that a preset or a file has for another model, unless this one takes them all."""
-    name = setting(config, "model.name")
-    options = {key: option for key, option in settings(config.model.options).items() if option.origin != "stored"}
-    for rank in {option.rank for option in options.values() if option.rank < name.rank and name.origin == "user"}:
-        inherited = {key for key, option in options.items() if option.rank == rank}
-        keys = [f"model.options.{key}" for key in inherited]
-        is_new = any(is_given(config, key) and key not in (recorded.given or keys) for key in keys)
-        if recorded.values.get("model.name") == name.value and not is_new:  # the rule of the run's version holds
-            is_taken = any(key in recorded.values or key in recorded.may_change for key in keys)
-        else:
-            is_taken = _takes_options(config, inherited)
-        if not is_taken:
-            for key in keys:
-                choose(config, key, ABSENT)
-
-
-def _takes_options(config: ConfigDict, options: set[str]) -> bool:
-    name = config.model.name
-    if name in models.MODELS:
-        of_files = ("image_size", "attention") if config.dataset.name == tasks.FILES else ()
-        return options <= {*options_of(name), *of_files}
-    if config.task is not None and "/" not in name and not os.path.isdir(name):  # a model that only the task knows
-        return True
-    of_our_models = set(itertools.chain(*map(options_of, models.MODELS))) - {"dtype", "remat"}
-    return not options & of_our_models
-
-
-def _choose_learning_rate(config: ConfigDict) -> None:
-    key = "schedule.learning_rate"
-    if basis(config).preset == "finetune" and config.lora.rank is not None and is_open(config, key):
-        choose(config, key, finetune.LORA_RATE)
-
-
-def _save_by_time(config: ConfigDict) -> None:
-    """Unless the user, a preset or a stored run has a number of steps: 100 take hours on a CPU, or seconds on GPUs."""
-    has_minutes = is_given(config, "checkpoint.minutes") and not is_given(config, "checkpoint.every")
-    if has_minutes or is_open(config, "checkpoint.every"):
-        choose(config, "checkpoint.every", BY_TIME)
-
-
-def take_new_defaults(config: ConfigDict) -> None:
-    """Give open keys their values for new runs, if the run reads them."""
-    values = flat_settings(config)
-    for name, key in KEYS.items():
-        if key.for_new_runs is not ABSENT and is_open(config, name) and not key.unmet_readers(values):
-            choose(config, name, key.for_new_runs)
-
-
-def _pin_date(config: ConfigDict) -> None:
-    """Some chat templates print the date. It must be the same on every host, and when the run resumes."""
-    dataset = config.dataset
-    if dataset.name == tasks.FILES and dataset.date is None and rules_of(dataset.reader_version).records_date:
-        days = processes.fetch(np.array([datetime.date.today().toordinal()], np.int32))
-        choose(config, "dataset.date", datetime.date.fromordinal(int(days[0])).isoformat())
+def choose_devices(config: ConfigDict, devices: Devices, recorded: Recorded) -> tuple[Cluster, Devices]:
+    """Return the cluster and the devices that the workers of a mesh can use."""
+    with processes.agreement() as fields:
+        devices = usable_devices(with_plain_rules(config, recorded), devices, recorded)
+        fields["devices that the workers fit"] = len(devices)
+    return survey(devices), devices

@@ -2,8 +2,8 @@
 
 import contextlib
 
-import ml_collections
 from etils import epy
+from ml_collections import ConfigDict
 
 from crossover_jax.trainer import models, processes, tasks
 from crossover_jax.trainer.configs.config import choose, setting
@@ -13,7 +13,7 @@ with epy.lazy_imports():  # only --data needs them
     from crossover_jax.trainer.huggingface import hub, lora, repository
 
 
-def pin_revisions(config: ml_collections.ConfigDict) -> None:
+def pin_revisions(config: ConfigDict) -> None:
     """Set the revisions of model and data to commits, where they are of the Hub. All processes must call this."""
     if config.dataset.name != tasks.FILES:
         return
@@ -31,7 +31,7 @@ def pin_revisions(config: ml_collections.ConfigDict) -> None:
             _pin_model(config)
 
 
-def _pin_model(config: ml_collections.ConfigDict) -> None:
+def _pin_model(config: ConfigDict) -> None:
     model = config.model
     _pin_if_on_hub(config, "model.revision", model.name)
     with processes.agreement():
@@ -43,7 +43,7 @@ def _pin_model(config: ml_collections.ConfigDict) -> None:
             _pin_if_on_hub(config, "model.base_revision", base)
 
 
-def _pin_if_on_hub(config: ml_collections.ConfigDict, key: str, name: str) -> None:
+def _pin_if_on_hub(config: ConfigDict, key: str, name: str) -> None:
     with processes.agreement() as fields:
         fields[f"that {name} is on the Hub"] = is_on_hub = hub.is_on_hub(name)
     if is_on_hub:  # else the key stays: an island may have a copy of the model that its peers took from the Hub
@@ -52,7 +52,7 @@ def _pin_if_on_hub(config: ml_collections.ConfigDict, key: str, name: str) -> No
         _pin(config, key, repository_name, in_name, "model")
 
 
-def _pin(config: ml_collections.ConfigDict, key: str, name: str, in_name: str, kind: repository.Kind) -> None:
+def _pin(config: ConfigDict, key: str, name: str, in_name: str, kind: repository.Kind) -> None:
     revision = setting(config, key)
     commit = repository.shared_commit(name, revision.value or in_name or None, kind=kind)
     is_users = revision.origin == "user" and revision.value is not None

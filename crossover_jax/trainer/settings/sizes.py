@@ -2,7 +2,7 @@
 
 import math
 
-import ml_collections
+from ml_collections import ConfigDict
 
 from crossover_jax.trainer.configs.config import SIZES, choose, is_open
 
@@ -10,14 +10,14 @@ ROWS_PER_WORKER = 8
 TOKENS_AT_A_TIME = 2048  # on one device
 
 
-def sized(config: ml_collections.ConfigDict, *, num_hosts: int, devices_per_host: int) -> ml_collections.ConfigDict:
+def sized(config: ConfigDict, *, num_hosts: int, devices_per_host: int) -> ConfigDict:
     """The config with a number for each of these sizes; itself if it has them all. Given numbers are not checked.
 
     There is one worker for each host. It takes eight examples per step, or one for each of its devices, in as many
     micro-batches as leave a device 2,048 tokens at a time, or one example. A batch size that is only suggested grows
     until the devices divide it.
 
-    >>> config = ml_collections.ConfigDict({"simulate": "auto", "inner": {"tensor": 1}, "dataset": {"sequence": 1024}})
+    >>> config = ConfigDict({"simulate": "auto", "inner": {"tensor": 1}, "dataset": {"sequence": 1024}})
     >>> config.update(dict.fromkeys(("num_workers", "batch_size", "micro_batches", "eval_batch_size")))
     >>> config = sized(config, num_hosts=4, devices_per_host=2)
     >>> config.num_workers, config.batch_size, config.micro_batches, config.eval_batch_size
@@ -37,11 +37,8 @@ def sized(config: ml_collections.ConfigDict, *, num_hosts: int, devices_per_host
     if config.batch_size is None:
         choose(config, "batch_size", num_workers * _rounded_up(ROWS_PER_WORKER, multiple))
     elif is_open(config, "batch_size") and config.batch_size % (num_workers * multiple):
-        choose(
-            config,
-            "batch_size",
-            num_workers * _rounded_up(max(ROWS_PER_WORKER, config.batch_size / num_workers), multiple),
-        )
+        rows_per_worker = max(ROWS_PER_WORKER, config.batch_size / num_workers)
+        choose(config, "batch_size", num_workers * _rounded_up(rows_per_worker, multiple))
     if config.micro_batches is None:
         rows = max(1, config["batch_size"] // num_workers // per_worker)
         choose(config, "micro_batches", next(n for n in range(1, rows + 1) if rows % n == 0 and rows // n <= at_a_time))
@@ -56,12 +53,12 @@ def _rounded_up(number: float, multiple: int) -> int:
     return multiple * math.ceil(number / multiple)
 
 
-def rows_at_a_time(config: ml_collections.ConfigDict) -> int:
+def rows_at_a_time(config: ConfigDict) -> int:
     """How many rows of text one device takes in a pass."""
     return max(1, TOKENS_AT_A_TIME // max(1, config.dataset.sequence))
 
 
-def sized_for_islands(config: ml_collections.ConfigDict, *, num_devices: int) -> ml_collections.ConfigDict:
+def sized_for_islands(config: ConfigDict, *, num_devices: int) -> ConfigDict:
     """As `sized`, for two islands like this one unless the config has their number. Each evaluates alone."""
     num_islands = config.num_workers or 2
     result = sized(config, num_hosts=num_islands, devices_per_host=num_devices)

@@ -6,15 +6,7 @@ from typing import Any, NamedTuple
 from ml_collections import ConfigDict
 
 from crossover_jax.deprecated.config_keys import todays_keys
-from crossover_jax.trainer.configs.config import (
-    Setting,
-    choose,
-    is_given,
-    is_open,
-    put,
-    set_basis,
-    setting,
-)
+from crossover_jax.trainer.configs.config import Setting, choose, is_given, is_open, put, set_basis, setting
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS

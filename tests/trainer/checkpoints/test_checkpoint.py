@@ -32,7 +32,7 @@ from crossover_jax.trainer.files import storage
 from crossover_jax.trainer.files import workdir as workdir_module
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.settings import checks as settings
-from crossover_jax.trainer.settings.resolve import take_new_defaults
+from crossover_jax.trainer.settings.defaults import take_new_defaults
 from tests.trainer.helpers import assert_same_bits, lasting, sigterm_at
 from tests.trainer.made_up import NUM_TRAIN
 from tests.trainer.run.set_ups import sharing_set_ups

@@ -82,6 +82,11 @@ def test_the_command_line_comes_after_the_file_and_that_after_its_base(tmp_path)
         ("c.yaml", b"seed: !!python/name:os.getcwd", "not valid YAML"),
         ("c.yaml", b"bach_size: 2", "batch_size"),
         ("c.yaml", b"batch_size: many", "batch_size"),
+        ("c.yaml", b"base: LM", "`base` in c.yaml must be .*, got 'LM'. Did you mean 'lm'"),
+        ("c.yaml", b"base: lm.py", "`base` in c.yaml must be .* Did you mean 'lm'"),
+        ("c.yaml", b"base: c.yaml", "`base` in c.yaml must be a Python file"),
+        ("c.yaml", b"base: [lm]", "`base` in c.yaml must be"),
+        ("c.yaml", b"config: lm", "as in `base: lm`"),
         ("c.toml", b"seed = ", "not valid TOML"),
         ("c.json", b'{"seed": 1,\n}', "not valid JSON: .*line"),
         ("c.json", b'{"sgd.momentum": 0, "sgd": {"momentum": 1}}', "`sgd.momentum` twice"),
@@ -146,3 +151,10 @@ def test_a_run_is_refused_before_it_writes_into_its_own_data(tmp_path):
     with pytest.raises(ValueError, match=r"^`--workdir` must lie outside of the data in \., got"):
         train.train(parsed("--data=."), "below/run")
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("name", "text"), [("c.yaml", ""), ("c.yml", "# seed: 1"), ("c.toml", ""), ("c.json", "{}")])
+def test_a_file_without_keys_is_named(name, text, tmp_path, capsys):
+    (tmp_path / name).write_text(text)
+    parsed(f"--config={name}")
+    assert f"WARNING: --config={name} sets no key" in capsys.readouterr().err

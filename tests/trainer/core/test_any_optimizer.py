@@ -221,7 +221,7 @@ def schedule_free(rate):
 )
 def test_a_function_s_optimizer_is_refused_for_the_same_cause_with_every_algorithm(optimizer, cause, algorithm):
     with pytest.raises(ValueError, match=cause):
-        optimizer_use.with_used_optimizer(config_with(optimizer=optimizer, algorithm=algorithm), make_task())
+        optimizer_use.check_optimizer_use(config_with(optimizer=optimizer, algorithm=algorithm), make_task())
 
 
 def test_an_algorithm_s_own_schedule_free_optimizer_is_refused():
@@ -251,5 +251,5 @@ def test_a_stored_schedule_free_run_resumes_with_a_warning(monkeypatch, capsys):
 @pytest.mark.parametrize("optimizer", ["prodigy", "dadapt_adamw", "dog", "dowg", "cocob", "optax.contrib:prodigy"])
 def test_an_optimizer_that_finds_its_step_size_warns_of_the_config_s_rate(optimizer, capsys):
     for schedule, count in [({"decay": "constant", "warmup": 0.0}, 1), (CONSTANT, 0)]:
-        optimizer_use.with_used_optimizer(config_with(optimizer=optimizer, schedule=schedule), make_task())
-        assert capsys.readouterr().out.count("pass --config.schedule.learning_rate=1") == count
+        optimizer_use.check_optimizer_use(config_with(optimizer=optimizer, schedule=schedule), make_task())
+        assert capsys.readouterr().out.count("pass --lr=1") == count

@@ -12,9 +12,9 @@ from crossover_jax import trainer
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.core.optimizers import optimizer_at
 from crossover_jax.trainer.models.language.target import Target
-from crossover_jax.trainer.planning.admission import make_fitted_task
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.muon import B2, DECAY, RATE, with_muon_defaults
+from crossover_jax.trainer.settings.resolve import apply_task_rules
 from crossover_jax.trainer.task import by_name
 from tests.oracles import assert_first_muon_step
 from tests.pages import ROOT, blocks
@@ -80,7 +80,7 @@ def test_a_stored_run_keeps_its_values_also_if_it_is_extended(began_with):
 def test_a_new_run_orthogonalizes_in_bfloat16_where_devices_have_it(target, keys, began_on, dtype):
     def fitted(target, stored=None):
         config = resolved(ONE_DEVICE, stored, optimizer="muon", config="lm", **keys)
-        return make_fitted_task(config, ONE_DEVICE._replace(target=target), with_data=False)
+        return apply_task_rules(config, ONE_DEVICE._replace(target=target), None)[:2]
 
     config, task = fitted(target, began_on and as_json(fitted(began_on)[0]))
     optimizer = optimizer_at(config, 0.1, task.roles)

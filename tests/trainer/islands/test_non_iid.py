@@ -8,8 +8,8 @@ import pytest
 import safetensors.numpy
 
 from crossover_jax import trainer
-from crossover_jax.trainer.planning.fitting import fit_to_sites
 from crossover_jax.trainer.settings.checks import as_json, check_settings
+from crossover_jax.trainer.settings.fitting import fit_to_sites
 from crossover_jax.trainer.tasks.images import pretrained
 from tests.trainer.helpers import sigterm_at
 from tests.trainer.images import photos, resnets

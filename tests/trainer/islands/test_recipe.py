@@ -11,9 +11,9 @@ from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.islands import joining
 from crossover_jax.trainer.islands.program import make_island_program
 from crossover_jax.trainer.islands.terms import terms_of
-from crossover_jax.trainer.planning import fitting
-from crossover_jax.trainer.planning.admission import admit
+from crossover_jax.trainer.settings import fitting
 from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.resolve import apply_task_rules
 from experiments.islands import virtual_sites
 from tests.trainer.helpers import sigterm_at
 from tests.trainer.launchers import free_port
@@ -25,7 +25,9 @@ ISLAND = ONE_DEVICE._replace(is_island=True)
 
 
 def program(count, stored=None, **keys):
-    config, task = admit(resolved(ISLAND, stored, task=task_of(count, 1), **keys), ISLAND, jax.devices()[:1])
+    config, task, _ = apply_task_rules(
+        resolved(ISLAND, stored, task=task_of(count, 1), **keys), ISLAND, jax.devices()[:1]
+    )
     return make_island_program(config, task=task)
 
 

@@ -13,7 +13,7 @@ from crossover_jax.trainer import tasks
 from crossover_jax.trainer.core.program import abstract_batch, place_workers, program_of, steps_of
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
-from crossover_jax.trainer.planning.layout import choose_sizes
+from crossover_jax.trainer.settings.layout import choose_sizes
 from crossover_jax.trainer.settings.resolve import resolve
 from tests.trainer.launchers import Pod, make_stub, readme_block, recorded, trained, values
 

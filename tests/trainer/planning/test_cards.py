@@ -22,18 +22,14 @@ from crossover_jax._jaxpr.reading import equations
 from crossover_jax.costs.compiled import traffic
 from crossover_jax.costs.overlap import overlap
 from crossover_jax.exchange import mixing
-from crossover_jax.trainer import tasks
 from crossover_jax.trainer.core import algorithms, optimizers
 from crossover_jax.trainer.hardware.cluster import cluster_of
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import available_memory, total_bytes
-from crossover_jax.trainer.models.language.target import Target, planning
-from crossover_jax.trainer.planning.admission import make_fitted_task
-from crossover_jax.trainer.planning.fitting import fit_to_text
+from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.planning.footprint import SAFETY_FACTOR, Footprint
-from crossover_jax.trainer.planning.layout import choose_sizes
 from crossover_jax.trainer.planning.programs import AbstractRun
-from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.resolve import settle
 from tests.cases import covering
 from tests.gpus import all_reduce_operations, gpu_devices
 
@@ -132,9 +128,7 @@ def table():
 
 def planned_run(config, devices, cluster):
     """As `preflight` makes it."""
-    config = fit_to_text(resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster)), cluster)
-    with planning(cluster.target):
-        config, task = make_fitted_task(config, cluster, with_data=not tasks.kind_of(config).has_named_data)
+    config, task, _ = settle(config, cluster, None)
     return AbstractRun(config, task, devices, num_steps=1000, is_island=False)
 
 

@@ -10,9 +10,10 @@ import numpy as np
 import pytest
 
 from crossover_jax import trainer
-from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.data.host import available_cores
-from crossover_jax.trainer.planning.devices import usable_devices, with_preset_sizes
+from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.devices import usable_devices, with_preset_sizes
+from crossover_jax.trainer.settings.stored import kept_settings
 from tests.trainer.helpers import assert_same_bits, changed, lasting, read_rows, sigterm_at, small_config
 
 RESNET = {"model.name": "resnet8", "model.options": {"width": 2, "stem_stride": 2, "norm": "batch"}}
@@ -80,15 +81,13 @@ def test_a_run_has_the_rows_of_one_device_and_resumes_on_any(changes, num_device
             assert_same_bits(resumed, state)
 
 
-def test_a_stored_run_keeps_the_sizes_that_followed_its_first_devices(data_dir, tmp_path):
-    keys = {"model": "mlp", "steps": 4, "log_every": 1, "dataset.data_dir": os.fspath(data_dir)}
-    config = trainer.load_config(**keys, **{"dataset.eval_split": "test[:100]"})
-    with pytest.raises(trainer.Preempted):
-        trainer.train(config, tmp_path, devices=jax.devices()[:3], on_step=sigterm_at(2))
-    state, rows = trainer.train(config, tmp_path, devices=jax.devices()[:2])
-    assert {len(leaf) for leaf in jax.tree.leaves(state)} == {9}
-    assert checkpoints.read_record(tmp_path, 4)["examples"] == 4 * 252
-    assert [row["step"] for row in rows] == [1, 2, 3, 4]
+def test_a_stored_run_keeps_the_sizes_that_followed_its_first_devices():
+    config = trainer.load_config()
+    stored = as_json(with_preset_sizes(config, 3))
+    recorded = kept_settings({"config": stored, "given_values": {}, "provenance": {}})
+    count = len(usable_devices(config, jax.devices()[:2], recorded))
+    resumed = with_preset_sizes(config, count, recorded)
+    assert (count, resumed.num_workers, resumed.batch_size) == (1, 9, 252)
 
 
 @pytest.mark.slow

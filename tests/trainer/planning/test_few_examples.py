@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from crossover_jax.trainer.planning import fitting
+from crossover_jax.trainer.settings import fitting
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved, with_documents  # noqa: F401
 
 ADVICE = r"WARNING: [\d,]+ \w+ are too few for (\d+) ([\w ]+)s: .* (\d+) \2s? would do"

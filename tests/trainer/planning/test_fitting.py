@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 
 from crossover_jax import trainer
+from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
-from crossover_jax.trainer.planning import fitting
-from crossover_jax.trainer.planning.admission import admit
-from crossover_jax.trainer.planning.layout import best_layout, choose_sizes, planned_language_task
+from crossover_jax.trainer.settings import fitting
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.layout import best_layout, choose_sizes, planned_language_task
+from crossover_jax.trainer.settings.resolve import apply_task_rules, resolve
 from crossover_jax.trainer.settings.stored import Recorded
 from tests.trainer import line
 from tests.trainer.language import tiny
@@ -53,13 +53,13 @@ def test_a_stored_run_keeps_its_recipe():
 
 def test_a_task_keeps_the_batch_that_it_has_read():
     for task, expected in [(line.make_task, 32), (lambda config: config.batch_size and line.make_task(), 128)]:
-        config, _ = admit(resolved(ONE_DEVICE, task=task), ONE_DEVICE, jax.devices()[:1])
+        config, _, _ = apply_task_rules(resolved(ONE_DEVICE, task=task), ONE_DEVICE, jax.devices()[:1])
         assert config.batch_size == expected
 
 
-def test_the_last_partial_batch_is_trained(tmp_path):
-    config = trainer.load_config(task=line.make_task, batch_size=120, epochs=1, simulate="yes")
-    assert trainer.train(config, tmp_path)[1][-1]["step"] == 3  # of 256 examples
+def test_the_last_partial_batch_is_a_step():
+    config = fitting.fit_to_examples(resolved(ONE_DEVICE, task="mine.py", batch_size=120, epochs=1), 256, ONE_DEVICE)
+    assert steps_of(config, range(256)) == 3
 
 
 @pytest.fixture

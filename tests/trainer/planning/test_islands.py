@@ -29,12 +29,11 @@ from crossover_jax.trainer import checkpoints, preflight
 from crossover_jax.trainer.data import host
 from crossover_jax.trainer.hardware.cluster import cluster_of
 from crossover_jax.trainer.hardware.gpus import GIB
-from crossover_jax.trainer.planning.admission import make_fitted_task
 from crossover_jax.trainer.planning.footprint import Footprint
 from crossover_jax.trainer.planning.island_times import on_link
-from crossover_jax.trainer.planning.layout import choose_sizes
 from crossover_jax.trainer.planning.programs import DoesNotFit
-from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.layout import choose_sizes
+from crossover_jax.trainer.settings.resolve import apply_task_rules, resolve
 from tests.trainer.planning.test_layout import WEIGHTS_8B, layout, planned, resolved
 from tests.trainer.planning.test_runs import MIB, linear_config, linear_task, set_pool  # noqa: F401  # a fixture
 
@@ -200,7 +199,7 @@ def test_the_period_is_a_close_bound_on_that_of_simulated_islands(rate, round_tr
     task = dataclasses.replace(linear_task(), init=lambda key: {"w": jnp.ones((1024, 256))})
     config = trainer.load_config(task=task, steps=2, batch_size=8, diloco={"every": 8}, **DILOCO)
     config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster))
-    island = Footprint(*make_fitted_task(config, cluster), cluster).island
+    island = Footprint(*apply_task_rules(config, cluster, None)[:2], cluster).island
     with asyncio.Runner(loop_factory=VirtualTime) as runner:
         period = runner.run(simulated_period(4, rate, round_trip))
     bound = on_link(island, 4, Link(rate, round_trip / 2), 1.0)["period_steps"]

@@ -11,8 +11,8 @@ from crossover_jax.trainer.hardware.gpus import GIB, parse_topology
 from crossover_jax.trainer.models.language.target import Target, planning
 from crossover_jax.trainer.planning.advice import alternatives
 from crossover_jax.trainer.planning.footprint import Footprint
-from crossover_jax.trainer.planning.layout import choose_sizes, planned_language_task
 from crossover_jax.trainer.reporting.utilization import model_flops
+from crossover_jax.trainer.settings.layout import REMAT, choose_remat, choose_sizes, planned_language_task
 from crossover_jax.trainer.settings.loading import load_config
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.sizes import sized
@@ -71,6 +71,30 @@ def test_a_smaller_card_takes_the_same_batch_in_more_parts(tmp_path):
     small, large = (resolved(Case("8B", "LoRA", card), tmp_path) for card in ("rtx4090", "h100"))
     assert small.batch_size == large.batch_size == 8
     assert small.micro_batches > large.micro_batches == 1
+
+
+@pytest.mark.parametrize(
+    ("pool_gib", "given", "recorded", "expected"),
+    [  # Compiled for 8,192 tokens at a time, AllReduce needs 21 GiB with `remat`, and 40 without.
+        (72, {"algorithm": "allreduce"}, {}, (False, 1)),
+        (72, {"algorithm": "crossover_overlap"}, {}, (False, 1)),
+        (58, {}, {}, (False, 2)),
+        (58, {"micro_batches": 1}, {}, (True, 1)),
+        (45, {}, {}, (True, 1)),
+        (72, {REMAT: True}, {}, (True, 1)),
+        (72, {}, {"micro_batches": 1}, (None, 1)),
+        (72, {}, {"micro_batches": 1, REMAT: True}, (True, 1)),
+        (58, {}, {"micro_batches": 1, REMAT: False}, (False, 1)),
+        (36, {}, {"micro_batches": 1, REMAT: False}, (True, 1)),
+    ],
+    ids=str,
+)
+def test_activations_are_recomputed_only_if_memory_is_short(pool_gib, given, recorded, expected, tmp_path):
+    case = Case("8B", "full", "h100:8x8", sequence=4096)
+    cluster = cluster_for(case)._replace(pool_bytes=pool_gib * GIB)
+    sizes = {"inner.fsdp": 8, "batch_size": 128, "optimizer": "adamw"}
+    config = choose_remat(resolved(case, tmp_path, sizes | given, recorded, cluster), cluster, Recorded(recorded))
+    assert (config.get(REMAT), config.micro_batches) == expected
 
 
 def test_a_stored_run_keeps_its_layout(tmp_path):

@@ -27,8 +27,9 @@ from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.defaults import take_new_defaults
 from crossover_jax.trainer.settings.muon import with_muon_defaults
-from crossover_jax.trainer.settings.resolve import resolve, take_new_defaults
+from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import Recorded
 from crossover_jax.trainer.task import Variables
 from tests.trainer import line
@@ -53,7 +54,7 @@ def traced(algorithm, num_workers=4):
     ("models_per_step", "overlap", "words"),
     [
         (16, True, 'allreduce_sgd(opt, wire="bfloat16")'),
-        (9, True, "peers=3"),
+        (9, True, "peers=1"),
         (0.3, True, "peers=1"),
         (1.1, True, "crossover(4)"),
         (0.3, True, '"int8")'),
@@ -131,7 +132,7 @@ STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True,
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [
-        ({}, STUDIED | {"optimizer": "gossip_adamw", RATE: 4e-3}),
+        ({}, STUDIED | {"optimizer": "gossip_adamw", "gossip_adamw.sketch": True, RATE: 4e-3}),
         ({"num_workers": 2}, STUDIED),
         ({"crossover.wire": "int8"}, STUDIED | {"crossover.wire": "int8"}),
         ({"link": "100kbit", "algorithm": "crossover"}, STUDIED | {"algorithm": "crossover"}),
@@ -285,7 +286,9 @@ def test_diloco_streams_unless_that_is_slower(platform, latency, keys, streams, 
     [
         ({}, True, {"algorithm": "crossover_overlap", "optimizer": "gossip_adamw", "gossip_adamw.weight_decay": 0.1}),
         ({}, False, {"algorithm": "crossover", "crossover.during": False}),
-        ({"crossover.during": True}, False, {"crossover.peers": 3, "crossover.rounds": 1, "crossover.ahead": True}),
+        ({"crossover.during": True}, False, {"crossover.peers": 1, "crossover.rounds": 1, "crossover.ahead": True}),
+        ({"num_workers": 16}, True, {"algorithm": "crossover_overlap", "crossover_overlap.peers": 3}),
+        ({"num_workers": 16, "link": "10mbit"}, True, {"algorithm": "crossover_overlap", "crossover_overlap.peers": 1}),
         ({"crossover.during": False}, True, {"crossover.peers": 1, "crossover.rounds": 1, "crossover.during": False}),
         ({"crossover.local_steps": 2}, True, {"crossover.during": False}),
         ({"optimizer": "muon"}, True, {"algorithm": "crossover_overlap", RATE: 0.055}),
@@ -306,10 +309,7 @@ def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsy
     by_flags = resolve(load_config("lm", algorithm="diloco", optimizer="muon"), choose_sizes=lambda config: config)
     by_flags = with_muon_defaults(by_flags, tasks.make_task(by_flags, with_data=False))
     assert chosen_for_lm({}) | {"link": None} == as_json(by_flags)
-    assert (
-        "Taking --config.algorithm=diloco --config.diloco.stream=True --config.optimizer=muon"
-        in capsys.readouterr().out
-    )
+    assert "Taking --algorithm=diloco --config.diloco.stream=True --optimizer=muon" in capsys.readouterr().out
     advice = plan.recommend(1e6, 8, 1.0, plan.Link(250e3, 1e-4), overlap=False, from_scratch=True)
     opt = optax.sgd(0.1)
     expected = traced(eval(advice.take, vars(cj) | {"opt": opt}), 8)
@@ -363,4 +363,4 @@ def test_a_resumed_run_keeps_its_choice_whatever_a_step_takes(tmp_path, monkeypa
     resumed, _ = train.train(on_slow_link(), tmp_path / "parts", resume=Resume(allow=["steps"]))
     jax.tree.map(np.testing.assert_array_equal, resumed, whole)
     train.train(on_slow_link(), tmp_path / "new")
-    assert "--config.algorithm=allreduce" in capsys.readouterr().out
+    assert "--algorithm=allreduce" in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""Resolves commands for made-up hosts, without training. It also runs on version 0.4, whose results it recorded."""
+"""Resolves commands for made-up hosts, without training."""
 
 import json
 import pathlib
@@ -10,8 +10,9 @@ from PIL import Image
 from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
-from crossover_jax.trainer.planning.layout import choose_sizes
 from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.layout import choose_sizes
+from crossover_jax.trainer.settings.origins import origins_text
 from crossover_jax.trainer.settings.resolve import resolve
 
 ROOT = pathlib.Path(__file__).parents[3]
@@ -57,3 +58,9 @@ def values_of(config, **where):
     values = as_json(resolved(config, **where))
     values["dataset.data_dir"] = values["dataset.data_dir"].replace(sysconfig.get_path("stdlib"), "STDLIB")
     return values | {"dataset.date": None}
+
+
+def store(config, **options):
+    config = resolved(config, **options)
+    pathlib.Path("config.json").write_text(json.dumps(as_json(config)))
+    pathlib.Path("origins.json").write_text(origins_text(config))

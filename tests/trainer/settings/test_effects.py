@@ -8,13 +8,15 @@ import pytest
 from absl.testing import flagsaver
 
 from crossover_jax.commands import training
+from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import load_config, tasks
 from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.configs.config import given_values
-from crossover_jax.trainer.hardware.cluster import survey
-from crossover_jax.trainer.planning.admission import admit
+from crossover_jax.trainer.hardware.cluster import Cluster, survey
+from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.effects import _choices, report_settings
+from crossover_jax.trainer.settings.effects import _choices, announce_run, report_settings
+from crossover_jax.trainer.settings.resolve import apply_task_rules
 from crossover_jax.trainer.settings.stored import Recorded
 from crossover_jax.trainer.tasks.variables import first_variables
 from tests.trainer import line
@@ -27,6 +29,7 @@ def reads_its_width(config):
 
 
 TASK = {"task": reads_its_width, "model.options.width": 1}
+ONE_HOST = Cluster(Target("cpu"), "cpu", 1, 2, None)
 IMAGES = {"model": "mlp", "data": "pets"}
 TEXT = {"model": "decoder", "data": "book.txt"}
 
@@ -48,11 +51,13 @@ def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, 
         photos.write(tmp_path / "pets" / split, {"cat": 3, "dog": 3})
     (tmp_path / "book.txt").write_text(" ".join(map(str, range(2000))))
     config = resolved(load_config(**keys, **unread), is_island=is_island)
-    config, task = admit(config, survey(jax.devices()), jax.devices())
+    config, task, _ = apply_task_rules(config, survey(jax.devices()), jax.devices())
     params = jax.eval_shape(partial(first_variables, task, 0)).params
     report_settings(config, task, params, num_steps=5, is_island=is_island)
     lines = [text for text in capsys.readouterr().out.splitlines() if "has no effect" in text]
-    assert sorted(text.removeprefix("WARNING: --config.").partition("=")[0] for text in lines) == sorted(unread)
+    assert sorted(text.removeprefix("WARNING: ").partition("=")[0] for text in lines) == sorted(
+        map(format_flag, unread)
+    )
 
 
 @pytest.mark.parametrize(
@@ -122,3 +127,15 @@ def test_many_workers_with_one_exchange_are_told_the_remedy(keys, is_noted, caps
     task = tasks.make_task(config)
     report_settings(config, task, first_variables(task, 0).params, num_steps=10, is_island=False)
     assert ("--algorithm=multi_gossip makes three" in capsys.readouterr().out) == is_noted
+
+
+def test_the_first_lines_name_the_run_and_say_if_it_does_not_gossip(capsys):
+    announce_run(resolved(load_config()), ONE_HOST)
+    assert capsys.readouterr().out == "run: resnet8 on fashion_mnist, by crossover with 8 workers\n"
+    announce_run(resolved(load_config(task="mine.py"), hosts=1), ONE_HOST)
+    assert "does not gossip. For gossip, run on several hosts, or pass --num_workers=2" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("optimizer", [{}, {"optimizer": "muon"}], ids=str)
+def test_another_algorithm_drops_the_preset_s_keys_in_silence(optimizer):
+    assert "not used" not in "".join(_choices(resolved(load_config("lm", algorithm="crossover_overlap", **optimizer))))

@@ -12,11 +12,14 @@ import pytest
 
 from crossover_jax import trainer
 from crossover_jax.trainer import load_config
+from crossover_jax.trainer.checkpoints.resume import check_config
+from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.data.images.loading import parse_classes
 from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.loading import with_arguments
+from crossover_jax.trainer.settings.stored import Recorded
 from tests.trainer import hub_server, line
-from tests.trainer.helpers import sigterm_at
-from tests.trainer.settings.resolving import parsed, resolved, values_of
+from tests.trainer.settings.resolving import parsed, resolved, store, values_of
 
 hub = hub_server.hub
 FINETUNE = {"model": "llama", "data": "chat.jsonl"}
@@ -111,10 +114,9 @@ def closure(local_steps):
 
 @pytest.mark.parametrize("bound", [lambda steps: partial(line.make_algorithm, local_steps=steps), closure])
 def test_an_algorithm_with_other_arguments_is_another(bound):
-    config = load_config(**SMALL)
-    trainer.train(config, "run", algorithm=bound(1))
+    was, now = (as_json(resolved(with_arguments(load_config(**SMALL), algorithm=bound(steps)))) for steps in (1, 4))
     with pytest.raises(ValueError, match=r"algorithm is <\w+\(local_steps=1\)>, not <\w+\(local_steps=4\)>"):
-        trainer.train(config, "run", algorithm=bound(4))
+        check_config(was, now, trainer.Resume())
 
 
 @pytest.mark.parametrize(
@@ -152,8 +154,7 @@ def test_a_run_with_gossip_lars_goes_on_with_allreduce_and_its_momentum():
 
 
 def test_a_value_stays_the_user_s_when_a_resume_leaves_it_out():
-    with pytest.raises(trainer.Preempted):
-        trainer.train(load_config(**SMALL, schedule={"learning_rate": 0.5}), "run", on_step=sigterm_at(1))
-    trainer.train(load_config(**SMALL), "run")
-    config = load_config("run/config.json")
+    first = resolved(load_config(**SMALL, schedule={"learning_rate": 0.5}))
+    store(load_config(**SMALL), recorded=Recorded(as_json(first), given_values(first)))
+    config = load_config("config.json")
     assert (config.schedule.learning_rate, config.origin("schedule.learning_rate")) == (0.5, "user")

@@ -15,11 +15,9 @@ from crossover_jax.trainer.configs.config import basis, settings
 from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, KEYS, SHORT, key_in_effect
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
-from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.effects import without_effect
-from crossover_jax.trainer.settings.origins import origins_text
 from tests.cases import slow_except
-from tests.trainer.settings.resolving import ROOT, parsed, resolved, values_of
+from tests.trainer.settings.resolving import ROOT, parsed, resolved, store, values_of
 
 STARTS = [
     {"config": "fashion_mnist"},
@@ -73,12 +71,6 @@ def outcome(make):
         return values_of(make())
     except (ValueError, SystemExit):
         return REFUSED
-
-
-def store(config):
-    config = resolved(config)
-    pathlib.Path("config.json").write_text(json.dumps(as_json(config)))
-    pathlib.Path("origins.json").write_text(origins_text(config))
 
 
 def outcome_of_all_ways(start, key, value):

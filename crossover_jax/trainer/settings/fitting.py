@@ -1,7 +1,7 @@
 """The rules that need the data: sequence length, batch, epochs and warm-up of a run on a user's files or task.
 
 Enough optimizer steps come first, and then enough work for each device. An island fits only sequence length and batch
-here: see `islands/recipe.py`.
+here: see `sites.py`.
 """
 
 import contextlib
@@ -9,25 +9,20 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from etils import epy
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.configs.config import basis, choose, is_open, setting, undo
+from crossover_jax.trainer.configs.config import basis, choose, is_open, setting, undo, with_values
 from crossover_jax.trainer.configs.keys import RUN_RECIPE, keys_with
 from crossover_jax.trainer.core.program import steps_of
 from crossover_jax.trainer.data import documents
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.planning.few_examples import check_enough_examples
-from crossover_jax.trainer.planning.footprint import data_devices, workers_per_device
-from crossover_jax.trainer.planning.layout import best_layout, plain_sizes, planned_language_task, with_values
+from crossover_jax.trainer.planning.footprint import data_devices, is_simulated, workers_per_device
 from crossover_jax.trainer.processes.log import silence
-from crossover_jax.trainer.settings.length import MIN_STEPS, fitted_epochs, fitted_warmup
+from crossover_jax.trainer.settings import sites
+from crossover_jax.trainer.settings.layout import TOKENS_PER_DEVICE, best_layout, plain_sizes, planned_language_task
+from crossover_jax.trainer.settings.length import MIN_STEPS, fitted_epochs, fitted_warmup, warn_of_few_examples
 from crossover_jax.trainer.task import Task
-
-with epy.lazy_imports():  # a mesh run imports no islands
-    from crossover_jax.trainer.islands import recipe as island_recipe
-
 
 SPARE_FACTOR = 4  # a batch grows beyond the preset's only while so many times the wanted steps are left
 TEXT_STEPS = 128  # wanted of an epoch of text; smaller steps cost no more tokens, unlike further epochs
@@ -35,7 +30,6 @@ PATIENCES_PER_RUN = 10  # so that early stopping wastes at most a tenth of the r
 SHORTEST_SEQUENCE = 64
 LONGEST_SEQUENCE = 8192
 LONGEST_ON_CPU = 4096  # whose memory is not estimated
-TOKENS_PER_DEVICE = 4096  # with fewer, FSDP waits for its gathers
 FITTED = ("dataset.sequence", "batch_size", "epochs", "schedule.warmup")
 
 
@@ -52,7 +46,7 @@ GOALS = {"finetune": Goal(TEXT_STEPS, 1, None), "images": Goal(8, 8, 32), "task"
 
 def fit_to_sites(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     """The resolved config of an island, with what it chooses before any data are read. Other configs stay."""
-    return island_recipe.with_fitted_keys(config) if cluster.is_island and _has_recipe(config) else config
+    return sites.with_fitted_keys(config) if cluster.is_island and _has_recipe(config) else config
 
 
 def fit_to_text(config: ConfigDict, cluster: Cluster) -> ConfigDict:
@@ -100,7 +94,7 @@ def _has_choices(config: ConfigDict, cluster: Cluster) -> bool:
     if not _has_recipe(config) or config.steps is not None:
         return False
     if cluster.is_island:  # a newcomer has choices in a run that has begun
-        return bool(island_recipe.fitted_keys(config))
+        return bool(sites.fitted_keys(config))
     return setting(config, "round_up_steps").origin != "stored"
 
 
@@ -109,7 +103,7 @@ def _has_recipe(config: ConfigDict) -> bool:
 
 
 def _is_free(config: ConfigDict, key: str, cluster: Cluster) -> bool:
-    if cluster.is_island and key not in island_recipe.fitted_keys(config):
+    if cluster.is_island and key not in sites.fitted_keys(config):
         return False
     return is_open(config, key) or setting(config, key).origin == "chosen"
 
@@ -126,7 +120,7 @@ def _fitted(
     if is_free("round_up_steps"):
         choose(config, "round_up_steps", True)
     if cluster.is_island:
-        island_recipe.stop_fitting(config, [key for key in RUN_RECIPE if key in fixed and is_open(config, key)])
+        sites.stop_fitting(config, [key for key in RUN_RECIPE if key in fixed and is_open(config, key)])
         if chosen := _chosen(config):
             processes.say(
                 f"recipe: {chosen} for this site's {num_examples:,} {tasks.kind_of(config).example_unit}; this island "
@@ -136,9 +130,7 @@ def _fitted(
     if is_free("epochs"):
         check_enough_examples(config, num_examples, cluster)
         epochs = math.ceil(fitted_epochs(config.epochs, num_examples, config.batch_size))
-        if (
-            is_free("eval_every") and basis(config).preset == "finetune"
-        ):  # short epochs would be evaluated after every step
+        if is_free("eval_every") and basis(config).preset == "finetune":  # else short epochs evaluate at every step
             choose(config, "eval_every", config.eval_every * epochs / config.epochs)
         choose(config, "epochs", epochs)
     num_steps = steps_of(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
@@ -226,3 +218,15 @@ def _reopened(config: ConfigDict, values: dict[str, object]) -> ConfigDict:
     config = with_values(config, values)
     undo(config, [key for key in keys_with(is_layout=True) if key != "num_workers"])
     return config
+
+
+def check_enough_examples(config: ConfigDict, num_examples: int, cluster: Cluster) -> None:
+    """Warn if they are too few. `config` has its final batch, and still the preset's epochs."""
+    if setting(config, "batch_size").origin != "chosen":
+        num_parts, part = config.batch_size, "batch row"
+    elif is_simulated(config, cluster):
+        num_parts, part = config.num_workers, "worker"
+    else:
+        num_parts, part = cluster.num_devices, "device"
+    unit = tasks.kind_of(config).example_unit
+    warn_of_few_examples(config.epochs, num_examples, config.batch_size, unit=unit, num_parts=num_parts, part=part)

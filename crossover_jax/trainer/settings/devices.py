@@ -8,8 +8,7 @@ import jax
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import choose, is_open, setting
-from crossover_jax.trainer.settings.resolve import with_plain_rules
+from crossover_jax.trainer.configs.config import choose, is_open, setting, with_values
 from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded
 
 SIZES = ("num_workers", "batch_size", "eval_batch_size")
@@ -20,19 +19,18 @@ def usable_devices(config: ConfigDict, devices: Sequence[jax.Device], recorded: 
 
     If they fit none, it returns all, and placing the workers names the cause.
     """
-    given = with_plain_rules(config, recorded)
     by_process = collections.defaultdict(list)
     for device in devices:
         by_process[device.process_index].append(device)
     for per_process in range(min(map(len, by_process.values())), 0, -1):
         count = per_process * len(by_process)
-        fitted = with_preset_sizes(given, count, recorded)
+        fitted = with_preset_sizes(config, count, recorded)
         if _fits(fitted, count) and _cuts_processes_evenly(fitted, count, per_process):
             break
     else:
         return list(devices)
     changes = [
-        f"config.{key} is {fitted[key]} in place of the preset's {given[key]}"
+        f"config.{key} is {fitted[key]} in place of the preset's {config[key]}"
         for key in ("num_workers", "batch_size")
         if setting(fitted, key).origin == "chosen"
     ]
@@ -42,7 +40,7 @@ def usable_devices(config: ConfigDict, devices: Sequence[jax.Device], recorded: 
         return list(devices)
     processes.say(
         f"WARNING: using {count} of {len(devices)} devices, the most that {fitted.num_workers} workers with these "
-        "batches fit. To use all, make `config.num_workers` a multiple or a divisor of their number, and the batches "
+        "batches fit. To use all, make --num_workers a multiple or a divisor of their number, and the batches "
         "a multiple of both."
     )
     return [device for of_process in by_process.values() for device in of_process[:per_process]]
@@ -69,8 +67,7 @@ def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: Recorded =
     for num_workers in sorted(counts, key=lambda count: abs(math.log(max(1, count) / max(1, config.num_workers)))):
         if not _has_layout(config, num_workers, num_devices):
             continue
-        fitted = config.copy_and_resolve_references()
-        choose(fitted, "num_workers", num_workers)
+        fitted = with_values(config, {"num_workers": num_workers})
         for key, multiple in _multiples(fitted, num_devices).items():
             if key in free:
                 choose(fitted, key, multiple * max(1, round(config[key] / multiple)))

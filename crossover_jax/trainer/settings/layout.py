@@ -4,13 +4,13 @@ import contextlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
-import ml_collections
+from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.configs.config import choose, is_open
+from crossover_jax.trainer.configs.config import Setting, choose, is_open, put, setting, with_values
+from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import planning
-from crossover_jax.trainer.planning.devices import with_preset_sizes
 from crossover_jax.trainer.planning.footprint import (
     Footprint,
     data_devices,
@@ -19,28 +19,34 @@ from crossover_jax.trainer.planning.footprint import (
     workers_per_device,
 )
 from crossover_jax.trainer.settings.checks import check_settings
+from crossover_jax.trainer.settings.devices import with_preset_sizes
+from crossover_jax.trainer.settings.sites import pin_batch_size
 from crossover_jax.trainer.settings.sizes import TOKENS_AT_A_TIME, rows_at_a_time, sized, sized_for_islands
 from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded
 from crossover_jax.trainer.task import Task
 
 KEYS = ("num_workers", "inner.fsdp", "inner.tensor", "batch_size", "micro_batches", "eval_batch_size")
+REMAT = "model.options.remat"
+TOKENS_PER_DEVICE = 4096  # in one pass; with fewer, FSDP waits for its gathers
 MOST_TOKENS_AT_A_TIME = 8192  # on one device; products of this size keep any accelerator busy
 
 
 class Layout(NamedTuple):
-    config: ml_collections.ConfigDict
+    config: ConfigDict
     estimated_bytes: float  # per device
 
 
 def choose_sizes(
-    config: ml_collections.ConfigDict, cluster: Cluster, recorded: Recorded = NEW_RUN
-) -> ml_collections.ConfigDict:
+    config: ConfigDict, cluster: Cluster, recorded: Recorded = NEW_RUN, local_batch_size: int | None = None
+) -> ConfigDict:
     """The config with a value for each open size. All processes must call this; it prints and refuses nothing.
 
     Where memory is known, a language model gets its `best_layout`, and none of its weights is downloaded for that.
     """
     if not cluster.is_island:
         config = with_preset_sizes(config, cluster.num_devices, recorded)
+    elif local_batch_size is not None:  # all sizes are chosen as if every island had this one's batch
+        config = pin_batch_size(config, plain_sizes(config, cluster).num_workers * local_batch_size)
     plain = plain_sizes(config, cluster)
     if cluster.pool_bytes is None:
         return plain
@@ -50,14 +56,50 @@ def choose_sizes(
         return plain if task is None else best_layout(config, task, cluster).config
 
 
-def choose_sharding(config: ml_collections.ConfigDict, task: Task, cluster: Cluster) -> ml_collections.ConfigDict:
+def choose_sharding(config: ConfigDict, task: Task, cluster: Cluster) -> ConfigDict:
     """The sized config with an `inner.fsdp` for a task that had to be made before its shapes were known."""
     if cluster.pool_bytes is None or not is_open(config, "inner.fsdp") or data_devices(config, cluster) == 1:
         return config
     return best_layout(config, task, cluster).config
 
 
-def planned_language_task(config: ml_collections.ConfigDict, cluster: Cluster) -> Task | None:
+def choose_remat(config: ConfigDict, cluster: Cluster, recorded: Recorded = NEW_RUN) -> ConfigDict:
+    """Turn off a language model's activation checkpointing if memory allows, with more micro-batches if it needs them.
+
+    Workers and sharding stay. A stored run keeps its choice, unless its activations no longer fit.
+    """
+    has_choice = cluster.target.platform != "cpu" and cluster.pool_bytes and "remat" not in config.model.options
+    began_with_remat = recorded.values and recorded.values.get(REMAT) is None
+    if not has_choice or began_with_remat or not tasks.kind_of(config).is_language_model:
+        return config
+
+    def with_remat(remat: bool) -> ConfigDict:
+        copy = config.copy_and_resolve_references()
+        origin = "stored" if recorded.values.get(REMAT) == remat else "chosen"
+        put(copy, REMAT, Setting(remat, origin, replaced=setting(config, REMAT).replaced or Setting(ABSENT, "default")))
+        return copy
+
+    if recorded.values.get(REMAT):
+        return with_remat(True)
+    candidate = with_remat(False)
+    task = planned_language_task(candidate, cluster)
+    assert task is not None
+    footprint = Footprint(candidate, task, cluster)
+    fsdp, counts = config.inner.fsdp, [config.micro_batches]
+    if recorded.has("micro_batches"):  # it has run on such devices, so it needs no margin
+        return with_remat(footprint.estimate(fsdp, config.micro_batches) > cluster.usable_bytes)
+    if setting(config, "micro_batches").origin == "chosen":
+        rows = rows_per_device(config, cluster)
+        most = rows * config.dataset.sequence // TOKENS_PER_DEVICE
+        counts += [count for count in _divisors(rows) if config.micro_batches < count <= most]
+    for count in counts:
+        if footprint.is_roomy(fsdp, count, with_outer_state=True):
+            processes.say(f"recipe: {REMAT}=False, which is faster, since the activations fit in memory")
+            return with_values(candidate, {"micro_batches": count})
+    return with_remat(True)
+
+
+def planned_language_task(config: ConfigDict, cluster: Cluster) -> Task | None:
     """The task of the config's language model, without weights and data; None if it has no such model.
 
     It also stands in for a user's task around that model, whose function may be slow to call.
@@ -66,7 +108,7 @@ def planned_language_task(config: ml_collections.ConfigDict, cluster: Cluster) -
         return tasks.kind_of(config).planned(config)
 
 
-def best_layout(config: ml_collections.ConfigDict, task: Task, cluster: Cluster) -> Layout:
+def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
     """Among the values of the open keys, the fastest that are estimated to fit; if none do, those that need least.
 
     It first takes fewer rows at a time, then shards the model inside a worker, and last joins hosts to larger workers.
@@ -96,7 +138,7 @@ def best_layout(config: ml_collections.ConfigDict, task: Task, cluster: Cluster)
     return offloading or leanest
 
 
-def describe_layout(config: ml_collections.ConfigDict, cluster: Cluster) -> str:
+def describe_layout(config: ConfigDict, cluster: Cluster) -> str:
     """The sizes of a run, by their keys."""
     text = ", ".join(f"{key}={config[key]}" for key in KEYS)
     if not cluster.is_island and config.num_workers < cluster.num_hosts:
@@ -106,7 +148,7 @@ def describe_layout(config: ml_collections.ConfigDict, cluster: Cluster) -> str:
     return text
 
 
-def plain_sizes(config: ml_collections.ConfigDict, cluster: Cluster) -> ml_collections.ConfigDict:
+def plain_sizes(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     """The sizes that the number of devices gives, whatever their memory."""
     if cluster.is_island:
         return sized_for_islands(config, num_devices=cluster.num_devices)
@@ -115,12 +157,12 @@ def plain_sizes(config: ml_collections.ConfigDict, cluster: Cluster) -> ml_colle
     return sized(config, num_hosts=cluster.num_hosts, devices_per_host=cluster.devices_per_host)
 
 
-def _has_slices_as_workers(config: ml_collections.ConfigDict, cluster: Cluster) -> bool:
+def _has_slices_as_workers(config: ConfigDict, cluster: Cluster) -> bool:
     """The hosts of a TPU slice share one fast interconnect, unless `--link` can only mean the links between them."""
     return cluster.target.platform == "tpu" and (config.link is None or cluster.num_slices > 1)
 
 
-def _worker_choices(config: ml_collections.ConfigDict, cluster: Cluster) -> Iterator[ml_collections.ConfigDict]:
+def _worker_choices(config: ConfigDict, cluster: Cluster) -> Iterator[ConfigDict]:
     """Sized configs with ever fewer workers. A worker never spans slices of TPUs, or the slow links of `--link`."""
     is_settled = config.num_workers is not None or cluster.is_island or _has_slices_as_workers(config, cluster)
     if is_settled or config.link is not None or is_simulated(config, cluster):
@@ -133,7 +175,7 @@ def _worker_choices(config: ml_collections.ConfigDict, cluster: Cluster) -> Iter
         yield plain_sizes(with_values(config, {"num_workers": cluster.num_hosts // hosts}), cluster)
 
 
-def _fsdp_choices(config: ml_collections.ConfigDict, footprint: Footprint, cluster: Cluster) -> Iterator[int]:
+def _fsdp_choices(config: ConfigDict, footprint: Footprint, cluster: Cluster) -> Iterator[int]:
     """No sharding, then as much as the model's sizes allow: anything between sends about as much, and saves less."""
     yield config.inner.fsdp
     if is_open(config, "inner.fsdp"):
@@ -147,9 +189,7 @@ def _fsdp_choices(config: ml_collections.ConfigDict, footprint: Footprint, clust
         yield min(sorted(held_bytes), key=held_bytes.__getitem__)
 
 
-def _micro_batch_choices(
-    given: ml_collections.ConfigDict, candidate: ml_collections.ConfigDict, cluster: Cluster
-) -> list[int]:
+def _micro_batch_choices(given: ConfigDict, candidate: ConfigDict, cluster: Cluster) -> list[int]:
     if given.micro_batches is not None:
         return [given.micro_batches]
     # A user's loss may need far more for a token than ours.
@@ -161,11 +201,3 @@ def _micro_batch_choices(
 
 def _divisors(number: int) -> list[int]:
     return [divisor for divisor in range(1, number + 1) if number % divisor == 0]
-
-
-def with_values(config: ml_collections.ConfigDict, values: dict[str, object]) -> ml_collections.ConfigDict:
-    """A copy in which the trainer has chosen these values, by their dotted keys."""
-    config = config.copy_and_resolve_references()
-    for key, value in values.items():
-        choose(config, key, value)
-    return config

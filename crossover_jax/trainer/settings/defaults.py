@@ -1,0 +1,143 @@
+"""Small rules that adapt defaults and a preset's values to what the user has set. Each changes a config in place."""
+
+import contextlib
+import datetime
+import itertools
+import os
+
+import numpy as np
+from ml_collections import ConfigDict
+
+from crossover_jax.costs.plan import default_peers
+from crossover_jax.trainer import models, processes, tasks
+from crossover_jax.trainer.configs import finetune
+from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, settings
+from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS
+from crossover_jax.trainer.data import DATASETS, DataMissing, search
+from crossover_jax.trainer.data.rules import rules_of
+from crossover_jax.trainer.files.buckets import BucketError
+from crossover_jax.trainer.settings.checks import flat_settings, options_of
+from crossover_jax.trainer.settings.old_runs import has_ignored_epochs
+from crossover_jax.trainer.settings.stored import Recorded, has_same_causes
+
+PRESET_RECIPES = {"cifar10_resnet": "cifar10", "imagenet": "imagenet2012"}
+
+
+def keep_pins_of_repeated_run(config: ConfigDict) -> None:
+    """A run's config.json names the same commits and date again, unless the model or the data are others."""
+    values = basis(config).repeated or {}
+    for key in DEFAULTS:
+        if KEYS[key].follows and values.get(key) and is_open(config, key) and has_same_causes(config, key, values):
+            choose(config, key, values[key], "stored")
+
+
+def prefer_given_epochs(config: ConfigDict, recorded: Recorded) -> None:
+    """The user's epochs replace a preset's steps."""
+    has_preset_steps = setting(config, "steps").origin == "preset"
+    if is_given(config, "epochs") and has_preset_steps and not has_ignored_epochs(config, recorded):
+        choose(config, "steps", None)
+
+
+def reset_keys_of_other_dataset(config: ConfigDict) -> None:
+    """Reset the folder and the splits that were meant for another data set."""
+    dataset = config.dataset
+    unusable = []
+    is_own_path = dataset.name == tasks.FILES and is_given(config, "dataset.data_dir")
+    path = dataset.data_dir or ""
+    if dataset.name != "text" and not is_own_path and (os.path.isfile(path) or "*" in path):
+        unusable.append("dataset.data_dir")  # images are in a folder
+    if dataset.name in ("fashion_mnist", "mnist", "cifar10", tasks.FILES):
+        unusable += [f"dataset.{key}" for key in ("train_split", "eval_split") if "validation" in (dataset[key] or "")]
+    for key in unusable:
+        if is_given(config, "dataset.name") and setting(config, key).rank < setting(config, "dataset.name").rank:
+            choose(config, key, DEFAULTS[key])
+
+
+def locate_tfds_dataset(config: ConfigDict) -> None:
+    """Choose the folder in which TFDS has prepared the data set, and a held-out split that it has."""
+    dataset = config.dataset
+    if config.task is not None or dataset.name in ("text", tasks.FILES, None) or dataset.data_dir is None:
+        return
+    with contextlib.suppress(ValueError, OSError, BucketError, DataMissing):  # loading the data reports these
+        if not is_given(config, "dataset.data_dir"):
+            choose(config, "dataset.data_dir", search.find_data_dir(dataset.name, dataset.data_dir))
+        if setting(config, "dataset.eval_split").origin not in ("user", "stored"):
+            choose(config, "dataset.eval_split", search.find_eval_split(dataset))
+
+
+def choose_augmentation(config: ConfigDict) -> None:
+    """Another data set of TFDS is augmented as the one that it replaces in the preset."""
+    is_other_dataset = config.task is None and config.dataset.name not in (*DATASETS, tasks.FILES)
+    if is_other_dataset and is_open(config, "dataset.recipe"):
+        choose(config, "dataset.recipe", PRESET_RECIPES.get(basis(config).preset or "", "fashion_mnist"))
+
+
+def prefer_given_test_split(config: ConfigDict) -> None:
+    """With --data, the default `test` stands for the data's split for evaluation, and the user's `test` for itself."""
+    is_asked_for = is_given(config, "dataset.eval_split") and config.dataset.eval_split == "test"
+    if is_asked_for and config.dataset.name == tasks.FILES and is_open(config, "dataset.prefer_test"):
+        choose(config, "dataset.prefer_test", True)
+
+
+def drop_options_of_other_model(config: ConfigDict, recorded: Recorded) -> None:
+    """Drop the options that a preset or a file has for another model, unless this one takes them all."""
+    name = setting(config, "model.name")
+    options = {key: option for key, option in settings(config.model.options).items() if option.origin != "stored"}
+    for rank in {option.rank for option in options.values() if option.rank < name.rank and name.origin == "user"}:
+        inherited = {key for key, option in options.items() if option.rank == rank}
+        keys = [f"model.options.{key}" for key in inherited]
+        is_new = any(is_given(config, key) and key not in (recorded.given or keys) for key in keys)
+        if recorded.values.get("model.name") == name.value and not is_new:  # the rule of the run's version holds
+            is_taken = any(key in recorded.values or key in recorded.may_change for key in keys)
+        else:
+            is_taken = _takes_options(config, inherited)
+        if not is_taken:
+            for key in keys:
+                choose(config, key, ABSENT)
+
+
+def _takes_options(config: ConfigDict, options: set[str]) -> bool:
+    name = config.model.name
+    if name in models.MODELS:
+        of_files = ("image_size", "attention") if config.dataset.name == tasks.FILES else ()
+        return options <= {*options_of(name), *of_files}
+    if config.task is not None and "/" not in name and not os.path.isdir(name):  # a model that only the task knows
+        return True
+    of_our_models = set(itertools.chain(*map(options_of, models.MODELS))) - {"dtype", "remat"}
+    return not options & of_our_models
+
+
+def choose_lora_learning_rate(config: ConfigDict) -> None:
+    key = "schedule.learning_rate"
+    if basis(config).preset == "finetune" and config.lora.rank is not None and is_open(config, key):
+        choose(config, key, finetune.LORA_RATE)
+
+
+def choose_checkpoint_interval(config: ConfigDict) -> None:
+    """Unless the user, a preset or a stored run has a number of steps: 100 take hours on a CPU, or seconds on GPUs."""
+    has_minutes = is_given(config, "checkpoint.minutes") and not is_given(config, "checkpoint.every")
+    if has_minutes or is_open(config, "checkpoint.every"):
+        choose(config, "checkpoint.every", BY_TIME)
+
+
+def take_new_defaults(config: ConfigDict) -> None:
+    """Give open keys their values for new runs, if the run reads them."""
+    values = flat_settings(config)
+    for name, key in KEYS.items():
+        if key.for_new_runs is not ABSENT and is_open(config, name) and not key.unmet_readers(values):
+            choose(config, name, key.for_new_runs)
+
+
+def choose_peers(config: ConfigDict) -> None:
+    """Choose to how many peers `crossover_overlap` sends, from the number of workers."""
+    if config.algorithm == "crossover_overlap" and is_open(config, "crossover_overlap.peers"):
+        choose(config, "crossover_overlap.peers", default_peers(config.num_workers))
+
+
+def pin_date(config: ConfigDict) -> None:
+    """Some chat templates print the date. It must be the same on every host, and when the run resumes."""
+    dataset = config.dataset
+    if dataset.name == tasks.FILES and dataset.date is None and rules_of(dataset.reader_version).records_date:
+        days = processes.fetch(np.array([datetime.date.today().toordinal()], np.int32))
+        choose(config, "dataset.date", datetime.date.fromordinal(int(days[0])).isoformat())

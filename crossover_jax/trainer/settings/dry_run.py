@@ -1,0 +1,89 @@
+"""Describes the settings that a run would use, as a config file that gives the same run."""
+
+import contextlib
+import json
+import os
+import sys
+from collections.abc import Iterable, Mapping
+from functools import partial
+
+import jax
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer import checkpoints, processes, tasks
+from crossover_jax.trainer.configs.config import basis, settings
+from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.keys import KEYS, OPTION_GROUPS
+from crossover_jax.trainer.files.paths import run_path
+from crossover_jax.trainer.hardware.environment import prepare_gpus
+from crossover_jax.trainer.processes import changes
+from crossover_jax.trainer.processes.spare_devices import own_devices
+from crossover_jax.trainer.settings.checks import as_json, is_left_to_task
+from crossover_jax.trainer.settings.effects import facts_of, warn_without_effect
+from crossover_jax.trainer.settings.loading import load_config, with_arguments
+from crossover_jax.trainer.settings.resolve import Devices, choose_devices, settle
+from crossover_jax.trainer.settings.stored import kept_settings
+from crossover_jax.trainer.tasks.variables import first_variables
+
+ORIGINS = {"user": "yours", "chosen": "chosen automatically", "stored": "of the stored run"}
+
+
+@changes.scope()
+def describe_settings(
+    config: ConfigDict,
+    workdir: str | os.PathLike | None = None,
+    *,
+    devices: Devices | None = None,
+    may_change: Iterable[str] = (),
+    resizes: bool = False,
+) -> str:
+    """Return the settings that `train` would use as YAML, with the origin of each in a comment.
+
+    This reads the data and the model, and times a step for --link. `workdir` is only read; `may_change` and `resizes`
+    say how its run would be resumed. All processes must call this. Its messages go to the standard error.
+    """
+    prepare_gpus()
+    config = with_arguments(config)
+    record = None
+    with contextlib.redirect_stdout(sys.stderr):
+        with processes.agreement():
+            if workdir is not None:
+                root = run_path("workdir", workdir)
+                record, _ = checkpoints.newest_whole(root, partial(checkpoints.read_record, root))
+        recorded = kept_settings(record, may_change=may_change, resizes=resizes)
+        cluster, devices = choose_devices(config, devices or own_devices(), recorded)
+        config, task, _ = settle(config, cluster, devices, recorded)
+        facts = facts_of(config, task, jax.eval_shape(partial(first_variables, task, 0)).params, is_island=False)
+        warn_without_effect(config, facts)
+    return _format_yaml(config, facts)
+
+
+def _format_yaml(config: ConfigDict, facts: Mapping[str, bool]) -> str:
+    """Return a YAML line for each key that the run reads, or that neither the file's base nor a rule would restore."""
+    base = _choose_base(config)
+    base_values, values = as_json(load_config(base)), as_json(config)
+    lines = [f"base: {json.dumps(base, ensure_ascii=False)}"]
+    for key, entry in settings(config).items():
+        is_unread = key in KEYS and KEYS[key].unmet_readers(values | dict(facts))
+        is_implied = entry.origin == "chosen" or values.get(key) == base_values.get(key)
+        is_unset_for_task = is_left_to_task(config, key) and entry.origin in ("default", "preset")
+        if entry.value is ABSENT or (is_implied and (is_unread or is_unset_for_task)):
+            continue
+        line = f"{key}: {json.dumps(values[key], ensure_ascii=False)}"
+        comment = ORIGINS.get(entry.origin, entry.origin)
+        adapts_to_data = key in ("dataset.held_out", "dataset.eval_split") and config.dataset.name == tasks.FILES
+        if adapts_to_data and entry.origin != "user" and is_implied:
+            line, comment = f"# {line}", f"{comment}; unless you set it, it adapts to the data"
+        elif key == "link" and entry.value and not basis(config).stored:  # another timing might choose otherwise
+            line, comment = "link: null", f"{entry.value} has chosen the exchange in this file"
+        lines.append(f"{line:<44}  # {comment}")
+    return "\n".join(lines) + "\n"
+
+
+def _choose_base(config: ConfigDict) -> str:
+    """Return the `base` for a YAML file of this config, which can neither add keys nor remove a model's options."""
+    keys = settings(config).keys()
+    python_file, preset = basis(config).python_file, basis(config).preset or "default"
+    if python_file and any(key not in KEYS and not key.startswith(OPTION_GROUPS) for key in keys):
+        return python_file
+    return preset if settings(load_config(preset)).keys() <= keys else "default"

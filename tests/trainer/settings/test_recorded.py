@@ -1,0 +1,57 @@
+"""Presets and the commands of released runs get the settings that version 0.9 gave them, but for the new defaults."""
+
+import json
+import pathlib
+import re
+import sysconfig
+
+import pytest
+
+from crossover_jax.trainer import checkpoints
+from crossover_jax.trainer.hardware.cluster import Cluster
+from crossover_jax.trainer.models.language.target import Target
+from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.resolve import settle
+from crossover_jax.trainer.settings.stored import kept_settings
+from tests.cases import slow_except
+from tests.released import make
+from tests.released.archives import unpack_archive
+from tests.trainer.settings.resolving import ROOT, parsed
+
+COMMANDS = make.COMMANDS | make.ON_FILES
+DEFAULTS = json.loads((make.HERE / "trainer_0.9.json").read_text())["config"]
+RECORDED = dict(map(json.loads, (make.HERE / "resolved_0.9.jsonl").read_text().splitlines()))
+
+
+def resolve_case(case):
+    """Return the values of "NAME new", "NAME resumed" or "HOSTS FLAGS" that differ from the defaults of 0.9."""
+    name, *words = case.split()
+    record = None
+    if name in COMMANDS:
+        unpack_archive(make.HERE / f"{name}.tar.xz", ".")
+        pathlib.Path("experiments").symlink_to(ROOT / "experiments")
+        pathlib.Path("configs").symlink_to(ROOT / "crossover_jax/trainer/configs")
+        if words == ["resumed"]:
+            run = pathlib.Path("run")
+            record = checkpoints.read_record(run, checkpoints.steps(run)[-1]) | {"provenance": {}}
+        words = re.findall(r"--(?:config|model|data|lora|link|task|algorithm|optimizer)\S+", COMMANDS[name])
+    cluster = Cluster(Target("cpu"), "cpu", int(name) if name.isdigit() else 1, 4, None, name.endswith("island"))
+    values = as_json(settle(parsed(*words), cluster, None, kept_settings(record)).config)
+    values["dataset.data_dir"] = values["dataset.data_dir"].replace(sysconfig.get_path("stdlib"), "STDLIB")
+    if record is None:
+        values["dataset.date"] = None
+    released = [key for key in values if key in DEFAULTS or "options." in key]
+    return {key: values[key] for key in released if values[key] != DEFAULTS.get(key)}
+
+
+@pytest.mark.filterwarnings("ignore:.*is a key of version 0.1")
+@pytest.mark.parametrize("case", slow_except(list(RECORDED), *list(RECORDED)[::7]))
+def test_a_command_resolves_as_in_version_0_9(case, tmp_path, monkeypatch):
+    (tmp_path / "empty").mkdir()
+    monkeypatch.chdir(tmp_path / "empty")
+    monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
+    expected = dict(RECORDED[case])
+    is_new_overlap = expected.get("algorithm") == "crossover_overlap" and not case.endswith("resumed")
+    if is_new_overlap and expected.get("num_workers", 8) <= 8:
+        expected["crossover_overlap.peers"] = 1
+    assert resolve_case(case) == expected
