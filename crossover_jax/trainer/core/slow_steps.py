@@ -83,7 +83,9 @@ class SlowStepWatch:
         changes = ["a lower rate in --link, which sends less"]
         if self._config.link != "auto":
             changes.insert(0, "--link=auto, which measures the link")
-        if self._overlaps and self._config.algorithm != "diloco":
+        if self._overlaps and self._config.algorithm == "allreduce":
+            changes.append("--config.allreduce.overlap=False")
+        elif self._overlaps and self._config.algorithm != "diloco":
             changes.append("--config.crossover.during=False, with which --link counts on no overlap")
         processes.say(
             f"WARNING: a step takes {measured:.3g} s, but --link={self._config.link} predicted {predicted:.3g} s from "

@@ -1,4 +1,4 @@
-"""Checks of a config: its values by name, which of them are invalid, and what must be equal on all processes."""
+"""Converts configs to and from plain values, checks them, and lists what must be equal on all processes."""
 
 import importlib.metadata
 import inspect
@@ -51,7 +51,7 @@ UNRECORDED = {name: key.unrecorded for name, key in KEYS.items() if key.unrecord
 
 
 def flat_settings(config: ConfigDict | dict, prefix: str = "") -> dict[str, Any]:
-    """A config's values by their dotted names.
+    """Return a config's values by their dotted keys.
 
     >>> flat_settings({"seed": 0, "model": {"name": "mlp"}})
     {'seed': 0, 'model.name': 'mlp'}
@@ -65,7 +65,7 @@ def flat_settings(config: ConfigDict | dict, prefix: str = "") -> dict[str, Any]
 
 
 def as_json(config: ConfigDict) -> dict[str, Any]:
-    """A config's values by dotted names, as they are after a round trip through JSON.
+    """Return a config's values by their dotted keys, as they are after a round trip through JSON.
 
     >>> as_json(ConfigDict({"model": {"options": {"hidden": (32,)}}}))
     {'model.options.hidden': [32]}
@@ -74,7 +74,7 @@ def as_json(config: ConfigDict) -> dict[str, Any]:
 
 
 def completed(recorded: dict[str, Any]) -> dict[str, Any]:
-    """The config values that a checkpoint recorded, with defaults for keys that were added later.
+    """Return a checkpoint's config values, with defaults for the keys that were added later.
 
     >>> completed({"seed": 3})["seed"], completed({"seed": 3})["period"]
     (3, 1)
@@ -83,7 +83,7 @@ def completed(recorded: dict[str, Any]) -> dict[str, Any]:
 
 
 def config_of(recorded: dict[str, Any]) -> ConfigDict:
-    """The config that `as_json` described, with defaults for keys that were added later.
+    """Build a config from recorded values, with defaults for the keys that were added later.
 
     >>> config = config_of({"seed": 3, "model.options.hidden": [32]})
     >>> config.seed, config.model.options.hidden, config.num_workers
@@ -97,7 +97,7 @@ def config_of(recorded: dict[str, Any]) -> ConfigDict:
 
 
 def upgraded(config: ConfigDict) -> ConfigDict:
-    """A copy of a config of an earlier version that means the same in today's keys. One of today is returned as it is.
+    """Translate a config of an earlier version into today's keys. A current one is returned as it is.
 
     >>> config = default.get_config()
     >>> upgraded(config) is config
@@ -116,7 +116,7 @@ def upgraded(config: ConfigDict) -> ConfigDict:
 
 
 def with_all_keys(config: ConfigDict) -> Config:
-    """A `Config` with the values of any `ConfigDict`, and the defaults of the keys that this lacks."""
+    """Return a `Config` with the values of any `ConfigDict`, and defaults for the keys that it lacks."""
     defaults = default.get_config()
     complete: Any = old_configs.with_todays_keys(config, defaults)
     values = flat_settings(config)
@@ -132,7 +132,10 @@ def with_all_keys(config: ConfigDict) -> Config:
 
 
 def disown_defaults(config: ConfigDict) -> None:
-    """In a config that spells out every key, the default of a key that only some runs read is no setting."""
+    """Mark default values as not set by the user, in a config that spells out every key.
+
+    This applies to keys that only some runs read, which would otherwise be reported as having no effect.
+    """
     for key, value in given_values(config).items():
         is_default = key in DEFAULTS and value == DEFAULTS[key]
         if is_default and KEYS[key].read_by and not key.startswith(f"{config.optimizer}."):
@@ -180,7 +183,7 @@ def check_values(config: ConfigDict) -> None:
 
 
 def unread_keys(config: ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader]]:
-    """The keys that must have their defaults in this run but do not, each with the reader that is missing."""
+    """Yield each changed key that this run would ignore, with the condition under which it would be read."""
     run = flat_settings(config) | facts
     for key, unchanged in DEFAULTS.items():
         is_of_task = config.task is not None and key.startswith(("dataset.", "lora.")) and key not in OF_PARTITION
@@ -189,7 +192,7 @@ def unread_keys(config: ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader
 
 
 def drop_unread(config: ConfigDict) -> None:
-    """Reset what was set for a choice, such as an algorithm, that a setting of higher rank or --link has replaced."""
+    """Reset the keys of an algorithm, optimizer or other choice that a later setting or --link has replaced."""
     for key, reader in unread_keys(config):
         cause = setting(config, reader.cause)
         is_of_link = reader.cause == "algorithm" and cause.replaced is not None
@@ -198,6 +201,7 @@ def drop_unread(config: ConfigDict) -> None:
 
 
 def _refuse_unread(config: ConfigDict) -> None:
+    """Raise `ValueError` for a changed key that this run would ignore."""
     for key, reader in unread_keys(config):
         start = f"`config.{key}` must stay {DEFAULTS[key]!r}"
         if reader.cause in CHOICES and "." in key:
@@ -209,17 +213,19 @@ def _refuse_unread(config: ConfigDict) -> None:
 
 
 def is_left_to_task(config: ConfigDict, key: str) -> bool:
-    """Whether only the user's task can give `key` a meaning."""
+    """Return whether only the user's task, and not the trainer, can read `key`."""
     if config.task is None or key.startswith(NEVER_OF_TASK):
         return False
     return key.startswith(("dataset.", "model.", "lora.", "label_smoothing")) or key not in KEYS
 
 
 def _is_builtin(config: ConfigDict) -> bool:
+    """Return whether the run has a built-in model and a named data set, instead of --task or --data."""
     return config.task is None and config.dataset.name != tasks.FILES
 
 
 def _check_names(config: ConfigDict) -> None:
+    """Raise `ValueError` for an unknown model or data set."""
     if "/" in config.model.name:
         raise ValueError(
             f"`--data` must be given with the model {config.model.name}, got none: name a folder of images, or files "
@@ -230,7 +236,7 @@ def _check_names(config: ConfigDict) -> None:
 
 
 def _joint_requirements(config: ConfigDict) -> dict[str, tuple[bool, str]]:
-    """For each key whose range depends on others, whether its value is valid, and what it must be."""
+    """Return, for each key whose range depends on other keys, whether it is valid and what it must be."""
     schedule = config.schedule
     of_text = config.dataset.name == "text"
     other = optimizer_definition(config).with_allreduce
@@ -254,11 +260,13 @@ def _joint_requirements(config: ConfigDict) -> dict[str, tuple[bool, str]]:
 
 
 def options_of(model: str) -> list[str]:
+    """Return the names of the options that a built-in model takes."""
     taken = inspect.signature(models.MODELS[model]).parameters
     return [name for name in taken if name not in ("depth", "num_classes", "image_shape", "rngs")]
 
 
 def _check_options(config: ConfigDict) -> None:
+    """Raise `ValueError` for options that the built-in model does not take."""
     options = options_of(config.model.name)
     if unknown := [name for name in config.model.options if name not in options]:
         raise ValueError(
@@ -271,7 +279,7 @@ def _check_options(config: ConfigDict) -> None:
 
 
 def run_identity(config: ConfigDict) -> dict[str, Any]:
-    """Config, code and versions by readable names. Data folder and threads are left out: hosts may differ in them."""
+    """Return the config values and versions that must be equal on all hosts of a run."""
     values = flat_settings(config)
     if config.task is not None:  # its arguments may say which host this is
         values["task"] = user_code.without_arguments(config.task)
@@ -280,13 +288,13 @@ def run_identity(config: ConfigDict) -> dict[str, Any]:
 
 
 def versions() -> dict[str, str]:
-    """Versions of this code and of the packages that compute."""
+    """Return the versions of this code and of the numerical packages."""
     names = ("jax", "jaxlib", "flax", "optax", "numpy", "orbax-checkpoint")
     return {"code": processes.code_version(), **{name: importlib.metadata.version(name) for name in names}}
 
 
 def device_counts() -> str:
-    """The number of devices of each process, and their kind.
+    """Describe the number of devices of each process, and their platform.
 
     >>> device_counts()
     '64 cpu'
@@ -298,7 +306,10 @@ def device_counts() -> str:
 
 
 def fingerprint(config: ConfigDict, program: Any, *datasets: data.Split) -> dict[str, Any]:
-    """Digests of what the settings produce: another version of numpy may draw other permutations from the same seed."""
+    """Return digests of a run's exchange and data, which can differ between machines with equal settings.
+
+    Another version of numpy may draw other permutations from the same seed.
+    """
     exchange, table = exchange_digests(program, config.num_workers)
     return {
         "pool and cut": exchange,
@@ -308,7 +319,7 @@ def fingerprint(config: ConfigDict, program: Any, *datasets: data.Split) -> dict
 
 
 def exchange_digests(program: Any, num_workers: int) -> tuple[str, str]:
-    """Digests of the traced exchange (permutations, shares, segments) and of the arrays that it reads (the table)."""
+    """Return digests of the exchange's jaxpr and of its constant arrays."""
     traced = traced_update(program.algorithm, program.shapes.params, num_workers)
     text = re.sub(r"0x[0-9a-f]+", "", str(jaxpr_of(traced)))  # addresses of functions
     return processes.digest(text.encode()), processes.digest(*(np.asarray(x) for x in traced.consts))

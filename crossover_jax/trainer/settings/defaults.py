@@ -25,7 +25,7 @@ PRESET_RECIPES = {"cifar10_resnet": "cifar10", "imagenet": "imagenet2012"}
 
 
 def keep_pins_of_repeated_run(config: ConfigDict) -> None:
-    """A run's config.json names the same commits and date again, unless the model or the data are others."""
+    """Reuse the Hub commits and the date of a run's config.json, unless model or data have changed."""
     values = basis(config).repeated or {}
     for key in DEFAULTS:
         if KEYS[key].follows and values.get(key) and is_open(config, key) and has_same_causes(config, key, values):
@@ -33,7 +33,7 @@ def keep_pins_of_repeated_run(config: ConfigDict) -> None:
 
 
 def prefer_given_epochs(config: ConfigDict, recorded: Recorded) -> None:
-    """The user's epochs replace a preset's steps."""
+    """Unset a preset's number of steps if the user has set the epochs."""
     has_preset_steps = setting(config, "steps").origin == "preset"
     if is_given(config, "epochs") and has_preset_steps and not has_ignored_epochs(config, recorded):
         choose(config, "steps", None)
@@ -67,14 +67,14 @@ def locate_tfds_dataset(config: ConfigDict) -> None:
 
 
 def choose_augmentation(config: ConfigDict) -> None:
-    """Another data set of TFDS is augmented as the one that it replaces in the preset."""
+    """Give a data set of TFDS the augmentation and normalization of the preset's own data set."""
     is_other_dataset = config.task is None and config.dataset.name not in (*DATASETS, tasks.FILES)
     if is_other_dataset and is_open(config, "dataset.recipe"):
         choose(config, "dataset.recipe", PRESET_RECIPES.get(basis(config).preset or "", "fashion_mnist"))
 
 
 def prefer_given_test_split(config: ConfigDict) -> None:
-    """With --data, the default `test` stands for the data's split for evaluation, and the user's `test` for itself."""
+    """Evaluate --data on its test split, and not its validation split, if the user has named `test`."""
     is_asked_for = is_given(config, "dataset.eval_split") and config.dataset.eval_split == "test"
     if is_asked_for and config.dataset.name == tasks.FILES and is_open(config, "dataset.prefer_test"):
         choose(config, "dataset.prefer_test", True)
@@ -98,6 +98,7 @@ def drop_options_of_other_model(config: ConfigDict, recorded: Recorded) -> None:
 
 
 def _takes_options(config: ConfigDict, options: set[str]) -> bool:
+    """Return whether the config's model accepts all of these options."""
     name = config.model.name
     if name in models.MODELS:
         of_files = ("image_size", "attention") if config.dataset.name == tasks.FILES else ()
@@ -115,14 +116,17 @@ def choose_lora_learning_rate(config: ConfigDict) -> None:
 
 
 def choose_checkpoint_interval(config: ConfigDict) -> None:
-    """Unless the user, a preset or a stored run has a number of steps: 100 take hours on a CPU, or seconds on GPUs."""
+    """Save checkpoints by time, unless the user, a preset or a stored run has set a number of steps.
+
+    A hundred steps take hours on a CPU, or seconds on GPUs.
+    """
     has_minutes = is_given(config, "checkpoint.minutes") and not is_given(config, "checkpoint.every")
     if has_minutes or is_open(config, "checkpoint.every"):
         choose(config, "checkpoint.every", BY_TIME)
 
 
 def take_new_defaults(config: ConfigDict) -> None:
-    """Give open keys their values for new runs, if the run reads them."""
+    """Give unset keys the defaults that only new runs get, if the run reads those keys."""
     values = flat_settings(config)
     for name, key in KEYS.items():
         if key.for_new_runs is not ABSENT and is_open(config, name) and not key.unmet_readers(values):
@@ -136,7 +140,7 @@ def choose_peers(config: ConfigDict) -> None:
 
 
 def pin_date(config: ConfigDict) -> None:
-    """Some chat templates print the date. It must be the same on every host, and when the run resumes."""
+    """Fix the date that chat templates print, so that all hosts and later resumes use the same."""
     dataset = config.dataset
     if dataset.name == tasks.FILES and dataset.date is None and rules_of(dataset.reader_version).records_date:
         days = processes.fetch(np.array([datetime.date.today().toordinal()], np.int32))

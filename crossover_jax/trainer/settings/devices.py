@@ -15,7 +15,7 @@ SIZES = ("num_workers", "batch_size", "eval_batch_size")
 
 
 def usable_devices(config: ConfigDict, devices: Sequence[jax.Device], recorded: Recorded = NEW_RUN) -> list[jax.Device]:
-    """The most of `devices` that the config's workers fit, equally many of each process. Says what has to yield.
+    """Return the most devices over which workers and batches divide evenly, equally many of each process.
 
     If they fit none, it returns all, and placing the workers names the cause.
     """
@@ -47,7 +47,7 @@ def usable_devices(config: ConfigDict, devices: Sequence[jax.Device], recorded: 
 
 
 def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: Recorded = NEW_RUN) -> ConfigDict:
-    """The config in which the workers and batches of a preset are the nearest that fit these devices, if any do.
+    """Return the config with a preset's workers and batch sizes rounded to what the devices can share.
 
     A stored run keeps the sizes that it began with, and only its evaluation follows the devices.
     """
@@ -77,11 +77,12 @@ def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: Recorded =
 
 
 def _has_chosen(recorded: Recorded, key: str) -> bool:
-    """Whether the stored run's user left `key` to the trainer. Before version 0.5, that is not known."""
+    """Return whether the stored run's user left `key` to the trainer. Before version 0.5, that is not known."""
     return recorded.given is not None and key not in recorded.given and key in recorded.values
 
 
 def _fits(config: ConfigDict, num_devices: int) -> bool:
+    """Return whether the workers and the batches divide evenly over this many devices."""
     if config.num_workers is None:  # one for each host
         return True
     return _has_layout(config, config.num_workers, num_devices) and all(
@@ -90,7 +91,7 @@ def _fits(config: ConfigDict, num_devices: int) -> bool:
 
 
 def _has_layout(config: ConfigDict, num_workers: int, num_devices: int) -> bool:
-    """Whether each worker can have equally many devices, or each device equally many workers."""
+    """Return whether each worker can have equally many devices, or each device equally many workers."""
     inner = config.inner.fsdp * config.inner.tensor
     if min(num_workers, inner) < 1:
         return False
@@ -99,7 +100,7 @@ def _has_layout(config: ConfigDict, num_workers: int, num_devices: int) -> bool:
 
 
 def _multiples(config: ConfigDict, num_devices: int) -> dict[str, int]:
-    """What each batch must be a multiple of."""
+    """Return the numbers by which the batch sizes of training and evaluation must be divisible."""
     has_own_devices = config.simulate != "yes" and num_devices >= config.num_workers
     shares = num_devices // config.inner.tensor if has_own_devices else config.num_workers
     return {
@@ -109,6 +110,6 @@ def _multiples(config: ConfigDict, num_devices: int) -> dict[str, int]:
 
 
 def _cuts_processes_evenly(config: ConfigDict, num_devices: int, per_process: int) -> bool:
-    """A worker is a part of one process's devices, or has all of several."""
+    """Return whether each worker lies within one process, or consists of whole processes."""
     each = max(1, num_devices // (config.num_workers or num_devices))
     return config.simulate == "yes" or per_process % each == 0 or each % per_process == 0

@@ -1,4 +1,4 @@
-"""What a new run of `diloco` takes and refuses. A stored one goes on as it began."""
+"""Chooses and checks the settings of `diloco`. A stored run keeps its own."""
 
 from ml_collections import ConfigDict
 
@@ -12,12 +12,12 @@ BETWEEN_ISLANDS = {"diloco.stream": True, "diloco.isotropic": False, "diloco.kee
 
 
 def can_stream(config: ConfigDict, every: int) -> bool:
-    """Whether streaming suits the config's outer optimizer, and loses little of a period of `every` steps."""
+    """Return whether DiLoCo can stream its outer steps with this outer optimizer and `every` inner steps."""
     return not config.diloco.isotropic and every >= LEAST_DELAYS * config.diloco.delay
 
 
 def choose_streaming(config: ConfigDict) -> None:
-    """Stream, except between CPU hosts: they overlap nothing, so each step would wait for two latencies."""
+    """Turn on streaming DiLoCo, except between CPU hosts, where each step would wait for two latencies."""
     if config.algorithm == "diloco" and is_open(config, "diloco.stream"):
         choose(config, "diloco.stream", can_stream(config, config.diloco.every) and not cpu_hosts.are_in_use())
 

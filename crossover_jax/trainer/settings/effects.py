@@ -63,7 +63,7 @@ def warn_of_unknown_changes(config: ConfigDict, keys: Collection[str]) -> None:
 
 
 def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps: int | None, is_island: bool) -> None:
-    """Print what the user would not expect of the resolved `config`.
+    """Print notes and warnings on settings that were changed automatically or have no effect.
 
     Args:
       config: with nothing left to choose.
@@ -77,15 +77,15 @@ def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps
     for line in _choices(config):
         processes.say(line)
     warn_without_effect(config, facts_of(config, task, params, is_island=is_island))
-    for line in _partial_effects(config, task, params, num_steps):
+    for line in _describe_partial_effects(config, task, params, num_steps):
         processes.say(line)
     if not is_island:
-        for line in (*_means(config, num_steps), *_advice(config)):
+        for line in (*_describe_averaging(config, num_steps), *_advise_many_workers(config)):
             processes.say(line)
 
 
 def facts_of(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool) -> dict[str, bool]:
-    """What the readers in `configs/keys.py` ask about a run, besides the values of its keys."""
+    """Return the properties of a run, such as `has_text`, that decide which config keys it reads."""
     model = task.language_model
     has_text = model is not None or config.dataset.name == "text"
     is_own = tasks.kind_of(config).is_user_code
@@ -105,12 +105,13 @@ def facts_of(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool)
 
 
 def warn_without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> None:
+    """Print a warning for each setting of the user that the run ignores."""
     for key, reason in without_effect(config, facts).items():
         processes.say(f"WARNING: {format_flag(key)}={given_values(config)[key]} has no effect: {reason}.")
 
 
 def without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> dict[str, str]:
-    """The user's keys whose values the resolved `config` does not use, each with the reason."""
+    """Return the user's keys that the run ignores, each with the reason."""
     run = flat_settings(config) | dict(facts)
     present = settings(config)
     reasons = {}
@@ -132,7 +133,7 @@ def without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> dict[str, s
 
 
 def warn_of_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -> None:
-    """Name the settings of model and data that a user's task did not look at while it was made and traced."""
+    """Warn of settings of model and data that the user's task never read."""
     if isinstance(getattr(config.task, "target", None), Task) and task.language_model is not None:
         return  # it was made from the config beforehand
     has_files = config.dataset.name == tasks.FILES  # launch files set `data_dir` for any task
@@ -143,6 +144,7 @@ def warn_of_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -
 
 
 def _choices(config: ConfigDict) -> Iterator[str]:
+    """Yield messages on the values that rules have kept, dropped or changed."""
     kept, dropped, anew = [], [], []
     values = as_json(config)
     repeated = basis(config).repeated or {}
@@ -200,7 +202,8 @@ def _choices(config: ConfigDict) -> Iterator[str]:
         yield f"taking {config.optimizer} instead of {plain}, so that gossip needs no higher learning rate"
 
 
-def _partial_effects(config: ConfigDict, task: Task, params: PyTree, num_steps: int | None) -> Iterator[str]:
+def _describe_partial_effects(config: ConfigDict, task: Task, params: PyTree, num_steps: int | None) -> Iterator[str]:
+    """Yield messages on settings that apply only to some weights or at some steps."""
     unknown = [name for name, role in (task.roles or {}).items() if role.kind == "unknown"]
     if unknown and (config.optimizer == "muon" or config.get(f"{config.optimizer}.weight_decay")):
         yield (
@@ -225,7 +228,8 @@ def _partial_effects(config: ConfigDict, task: Task, params: PyTree, num_steps: 
         yield f"WARNING: {config.algorithm} exchanges every {every} steps, so never in this run of {num_steps}."
 
 
-def _means(config: ConfigDict, num_steps: int | None) -> Iterator[str]:
+def _describe_averaging(config: ConfigDict, num_steps: int | None) -> Iterator[str]:
+    """Yield notes on when the workers' weights are averaged for evaluations."""
     every = algorithm_definition(config).agrees_every(own_keys(config))
     if every and num_steps and num_steps % every and config.num_workers > 1:
         yield f"note: {num_steps} steps are no multiple of {every}, so the run ends with one mean in float32"
@@ -236,7 +240,8 @@ def _means(config: ConfigDict, num_steps: int | None) -> Iterator[str]:
         )
 
 
-def _advice(config: ConfigDict) -> Iterator[str]:
+def _advise_many_workers(config: ConfigDict) -> Iterator[str]:
+    """Yield advice on the algorithm and optimizer for runs with many workers."""
     if config.num_workers >= plan.MANY and _gossips_once(config):
         yield (
             f"note: with {config.num_workers} workers, one exchange per step costs accuracy; --algorithm=multi_gossip "
@@ -247,7 +252,7 @@ def _advice(config: ConfigDict) -> Iterator[str]:
 
 
 def _gossips_once(config: ConfigDict) -> bool:
-    """Whether each step has a single exchange of whole parameters, and the user has not chosen to send still less."""
+    """Return whether each step sends the whole model once, to one peer, and --link has not chosen that."""
     keys = own_keys(config)
     is_plain = keys.get("rounds", 1) == keys.get("stream", 1) == 1 and not keys.get("momentum_rounds")
     return is_plain and keys.get("peers", 1) == 1 and config.link is None and algorithm_definition(config).gossips(keys)

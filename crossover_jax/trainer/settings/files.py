@@ -1,4 +1,4 @@
-"""Configs as YAML, TOML and JSON files, a run's own config.json among them."""
+"""Reads configs from YAML, TOML and JSON files, such as a run's own config.json."""
 
 import json
 import pathlib
@@ -23,7 +23,7 @@ def is_config_file(source: str) -> bool:
 
 
 def read(path: pathlib.Path) -> dict[str, Any]:
-    """The file's values by their dotted keys. Raises `ValueError` and `OSError`."""
+    """Read a config file's values by their dotted keys. Raises `ValueError` and `OSError`."""
     values = by_dotted_keys(read_nested(path), str(path))
     if path.suffix.lower() == ".toml":  # which has no null
         return {key: None if value == "None" else value for key, value in values.items()}
@@ -31,8 +31,8 @@ def read(path: pathlib.Path) -> dict[str, Any]:
 
 
 def read_nested(path: pathlib.Path) -> dict[str, Any]:
-    """The file's values as it nests them. Raises `ValueError` and `OSError`."""
-    content = _parsed(path, _text(path))
+    """Read a config file as nested dicts. Raises `ValueError` and `OSError`."""
+    content = _parse_text(path, _read_text(path))
     if content is None:  # YAML with comments alone
         return {}
     if not isinstance(content, dict):
@@ -41,16 +41,16 @@ def read_nested(path: pathlib.Path) -> dict[str, Any]:
 
 
 def by_dotted_keys(content: Mapping[str, Any], origin: str) -> dict[str, Any]:
-    """Nested values by their dotted keys. `origin` is for errors."""
+    """Flatten nested values to dotted keys, and refuse duplicates. `origin` names the source in that error."""
     values: dict[str, Any] = {}
-    for key, value in _flat(content):
+    for key, value in _flatten_keys(content):
         if key in values:
             raise ValueError(f"{origin} must set each key once, got `{key}` twice.")
         values[key] = value
     return values
 
 
-def _text(path: pathlib.Path) -> str:
+def _read_text(path: pathlib.Path) -> str:
     with open(path, "rb") as file:
         content = file.read(MAX_CONFIG_BYTES + 1)
     if len(content) > MAX_CONFIG_BYTES:
@@ -63,7 +63,10 @@ def _text(path: pathlib.Path) -> str:
 
 
 class _Loader(BoundedLoader):
-    """Leaves words as they are: to YAML, `simulate: no` would be False. A key's type decides what a word means."""
+    """A YAML loader that refuses duplicate keys and keeps unquoted words as text.
+
+    To YAML, `simulate: no` would be False. Here, a key's type decides what a word means.
+    """
 
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
         seen = set()
@@ -74,6 +77,7 @@ class _Loader(BoundedLoader):
         return super().construct_mapping(node, deep)
 
     def text_or_word(self, node: yaml.ScalarNode) -> str:
+        """Return a quoted scalar as a string, and an unquoted one as a `Word` to be parsed later."""
         return node.value if node.style else Word(node.value)  # the style is that of its quotes
 
 
@@ -81,12 +85,12 @@ _Loader.add_constructor("tag:yaml.org,2002:bool", _Loader.text_or_word)
 _Loader.add_constructor("tag:yaml.org,2002:str", _Loader.text_or_word)
 
 
-def _parsed(path: pathlib.Path, text: str) -> Any:
+def _parse_text(path: pathlib.Path, text: str) -> Any:
     try:
         if path.suffix.lower() == ".json":
-            return _shallow(json.loads(text, object_pairs_hook=_without_repeats))
+            return _check_nesting_depth(json.loads(text, object_pairs_hook=_refuse_duplicate_keys))
         if path.suffix.lower() == ".toml":
-            return _shallow(tomllib.loads(text))
+            return _check_nesting_depth(tomllib.loads(text))
         return yaml.load(text, _Loader)
     except json.JSONDecodeError as error:
         near = f"near {text[max(error.pos - 20, 0) : error.pos + 20]!r}" if text.strip() else "and is empty"
@@ -100,7 +104,7 @@ def _parsed(path: pathlib.Path, text: str) -> Any:
         raise ValueError(f"{path} is not valid {path.suffix[1:].upper()}: {' '.join(str(error).split())}.") from None
 
 
-def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _refuse_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     members = {}
     for key, value in pairs:
         if key in members:
@@ -109,19 +113,19 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return members
 
 
-def _shallow(value: Any, depth: int = 0) -> Any:
+def _check_nesting_depth(value: Any, depth: int = 0) -> Any:
     if depth > MAX_DEPTH:
         raise RecursionError
     if isinstance(value, dict | list):
         for part in value.values() if isinstance(value, dict) else value:
-            _shallow(part, depth + 1)
+            _check_nesting_depth(part, depth + 1)
     return value
 
 
-def _flat(content: Mapping[Any, Any] | ConfigDict, prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten_keys(content: Mapping[Any, Any] | ConfigDict, prefix: str = "") -> Iterator[tuple[str, Any]]:
     for name, value in content.items():
         key = f"{prefix}{name}"
         if isinstance(value, dict | ConfigDict) and not key.startswith(OPTIONS):
-            yield from _flat(value, f"{key}.")
+            yield from _flatten_keys(value, f"{key}.")
         else:
             yield key, value

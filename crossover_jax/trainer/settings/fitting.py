@@ -34,7 +34,7 @@ FITTED = ("dataset.sequence", "batch_size", "epochs", "schedule.warmup")
 
 
 class Goal(NamedTuple):
-    """What the batch of a preset aims at."""
+    """The limits within which a preset's batch size is fitted to the data."""
 
     steps_per_epoch: int
     min_per_worker: int  # examples; BatchNorm needs eight
@@ -45,31 +45,33 @@ GOALS = {"finetune": Goal(TEXT_STEPS, 1, None), "images": Goal(8, 8, 32), "task"
 
 
 def fit_to_sites(config: ConfigDict, cluster: Cluster) -> ConfigDict:
-    """The resolved config of an island, with what it chooses before any data are read. Other configs stay."""
+    """Choose an island's normalization and optimizer for non-IID sites, and which keys follow its data."""
     return sites.with_fitted_keys(config) if cluster.is_island and _has_recipe(config) else config
 
 
 def fit_to_text(config: ConfigDict, cluster: Cluster) -> ConfigDict:
-    """The resolved config of a language model, fitted to its text before any weight is read. Other configs stay."""
+    """Fit a language model's sequence length, batch size, epochs and warm-up to its text, without weights."""
     if not _has_choices(config, cluster) or not tasks.kind_of(config).is_language_model:
         return config
     with silence():  # the run's own task gives the account of the data, and any error
         task = planned_language_task(config, cluster)
         assert task is not None
-        if _is_free(config, "dataset.sequence", cluster):
-            config = _with_sizes(config, {"dataset.sequence": _sequence(config, task, cluster)}, task, cluster)
-        text = _measure(config, task, config.dataset.sequence)
-    return config if text is None else _fitted(config, text.num_rows, task, cluster, ())
+        if _may_fit(config, "dataset.sequence", cluster):
+            config = _with_sizes(
+                config, {"dataset.sequence": _choose_sequence_length(config, task, cluster)}, task, cluster
+            )
+        text = _measure_text(config, task, config.dataset.sequence)
+    return config if text is None else _fit_batch_and_length(config, text.num_rows, task, cluster, ())
 
 
 def fit_to_examples(config: ConfigDict, num_examples: int, cluster: Cluster, fixed: Collection[str] = ()) -> ConfigDict:
-    """The resolved config of images or a user's task, fitted to their number, and any config to its evaluations.
+    """Fit batch size, epochs, warm-up and the interval of evaluations to the number of training examples.
 
     `fixed` are the keys that the task has read, and may rely on.
     """
     if _has_choices(config, cluster) and not tasks.kind_of(config).is_language_model:
         task = None if cluster.pool_bytes is None else planned_language_task(config, cluster)
-        config = _fitted(config, num_examples, task, cluster, fixed)
+        config = _fit_batch_and_length(config, num_examples, task, cluster, fixed)
     if config.min_evaluations is not None:
         epochs = steps_of(config, range(num_examples)) * config.batch_size / num_examples
         config = with_values(config, {"eval_every": min(config.eval_every, epochs / config.min_evaluations)})
@@ -77,12 +79,12 @@ def fit_to_examples(config: ConfigDict, num_examples: int, cluster: Cluster, fix
 
 
 def _with_enough_evaluations(config: ConfigDict, num_examples: int, cluster: Cluster) -> ConfigDict:
-    """Early stopping needs one evaluation with the best score, and its patience after that, before the run ends."""
+    """Evaluate more often if early stopping could not otherwise act before the run ends."""
     epochs = config.epochs if config.steps is None else config.steps * config.batch_size / num_examples
     if (config.early_stopping + 1) * config.eval_every < epochs:
         return config
     eval_every = float(f"{epochs / (PATIENCES_PER_RUN * config.early_stopping):.2g}")
-    if _is_free(config, "eval_every", cluster):
+    if _may_fit(config, "eval_every", cluster):
         processes.say(f"recipe: eval_every={eval_every:g}, so that early stopping can act")
         return with_values(config, {"eval_every": eval_every})
     processes.say(f"WARNING: too few evaluations for early stopping: pass --config.eval_every={eval_every:g}.")
@@ -90,7 +92,10 @@ def _with_enough_evaluations(config: ConfigDict, num_examples: int, cluster: Clu
 
 
 def _has_choices(config: ConfigDict, cluster: Cluster) -> bool:
-    """Whether batch size and length may be fitted. Not with `steps`: another batch size would train more or less."""
+    """Return whether batch size and length may be fitted to the data.
+
+    Not with `steps`: another batch size would then train on more or fewer examples.
+    """
     if not _has_recipe(config) or config.steps is not None:
         return False
     if cluster.is_island:  # a newcomer has choices in a run that has begun
@@ -99,29 +104,31 @@ def _has_choices(config: ConfigDict, cluster: Cluster) -> bool:
 
 
 def _has_recipe(config: ConfigDict) -> bool:
+    """Return whether the run has the user's own data, and a preset that adapts to them."""
     return basis(config).preset in GOALS and not tasks.kind_of(config).has_named_data
 
 
-def _is_free(config: ConfigDict, key: str, cluster: Cluster) -> bool:
+def _may_fit(config: ConfigDict, key: str, cluster: Cluster) -> bool:
+    """Return whether a rule may change `key` to suit the data."""
     if cluster.is_island and key not in sites.fitted_keys(config):
         return False
     return is_open(config, key) or setting(config, key).origin == "chosen"
 
 
-def _fitted(
+def _fit_batch_and_length(
     config: ConfigDict, num_examples: int, task: Task | None, cluster: Cluster, fixed: Collection[str]
 ) -> ConfigDict:
     def is_free(key: str) -> bool:
-        return key not in fixed and _is_free(config, key, cluster)
+        return key not in fixed and _may_fit(config, key, cluster)
 
     config = config.copy_and_resolve_references()
     if is_free("batch_size"):
-        config = _with_sizes(config, {"batch_size": _batch_size(config, num_examples, cluster)}, task, cluster)
+        config = _with_sizes(config, {"batch_size": _choose_batch_size(config, num_examples, cluster)}, task, cluster)
     if is_free("round_up_steps"):
         choose(config, "round_up_steps", True)
     if cluster.is_island:
         sites.stop_fitting(config, [key for key in RUN_RECIPE if key in fixed and is_open(config, key)])
-        if chosen := _chosen(config):
+        if chosen := _format_fitted_keys(config):
             processes.say(
                 f"recipe: {chosen} for this site's {num_examples:,} {tasks.kind_of(config).example_unit}; this island "
                 f"takes {config.batch_size // config.num_workers} per step"
@@ -136,7 +143,7 @@ def _fitted(
     num_steps = steps_of(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
     if is_free("schedule.warmup"):
         choose(config, "schedule.warmup", fitted_warmup(config.schedule, num_steps))
-    if chosen := _chosen(config):
+    if chosen := _format_fitted_keys(config):
         processes.say(
             f"recipe: {chosen}: {num_examples:,} {tasks.kind_of(config).example_unit} make {num_steps:,} "
             f"steps; the aim is {MIN_STEPS} or more, and then a full batch on each device"
@@ -144,12 +151,12 @@ def _fitted(
     return config
 
 
-def _chosen(config: ConfigDict) -> str:
+def _format_fitted_keys(config: ConfigDict) -> str:
     return ", ".join(f"{key}={config[key]:g}" for key in FITTED if setting(config, key).origin == "chosen")
 
 
-def _batch_size(config: ConfigDict, num_examples: int, cluster: Cluster) -> int:
-    """The smallest batch that the devices can share, doubled as long as an epoch keeps its steps."""
+def _choose_batch_size(config: ConfigDict, num_examples: int, cluster: Cluster) -> int:
+    """Return the smallest batch that the devices can share, doubled as long as an epoch keeps enough steps."""
     goal = GOALS[str(basis(config).preset)]
     num_devices = config.num_workers * data_devices(config, cluster)
     is_accumulation_open = setting(config, "micro_batches").origin == "chosen"
@@ -164,20 +171,25 @@ def _batch_size(config: ConfigDict, num_examples: int, cluster: Cluster) -> int:
     return batch_size
 
 
-class Text(NamedTuple):
+class TextSize(NamedTuple):
     num_rows: int
     longest: int  # tokens of a document, for training or evaluation, also of one that is left out
 
 
-def _sequence(config: ConfigDict, task: Task, cluster: Cluster) -> int:
-    """Doubled until the longest chat fits, or else halved until there are enough rows."""
+def _choose_sequence_length(config: ConfigDict, task: Task, cluster: Cluster) -> int:
+    """Return a sequence length: doubled until the longest chat fits, or halved until there are enough sequences."""
     sequence = config.dataset.sequence
-    text = _measure(config, task, sequence)
+    text = _measure_text(config, task, sequence)
     if text is None or text.longest > sequence:
         limit = LONGEST_ON_CPU if cluster.pool_bytes is None else LONGEST_SEQUENCE
         limit = min(limit, task.language_model.source.architecture.max_position_embeddings)
-        text = text or _measure(config, task, limit)  # all chats may have been too long
-        while text and sequence < text.longest and 2 * sequence <= limit and _fits(config, 2 * sequence, task, cluster):
+        text = text or _measure_text(config, task, limit)  # all chats may have been too long
+        while (
+            text
+            and sequence < text.longest
+            and 2 * sequence <= limit
+            and _sequence_fits_memory(config, 2 * sequence, task, cluster)
+        ):
             sequence *= 2
         return sequence
     num_rows = text.num_rows
@@ -189,39 +201,43 @@ def _sequence(config: ConfigDict, task: Task, cluster: Cluster) -> int:
     return sequence
 
 
-def _measure(config: ConfigDict, task: Task, sequence: int) -> Text | None:
-    """None if the text cannot be trained in rows of this length. Its tokens stay in the cache."""
+def _measure_text(config: ConfigDict, task: Task, sequence: int) -> TextSize | None:
+    """Count the packed sequences and the longest document's tokens; return None if this length is unusable."""
     source = task.language_model.source
     dataset = with_values(config, {"dataset.sequence": sequence}).dataset
     with contextlib.suppress(ValueError):
         train, held_out = documents.load_dataset(dataset, source.tokenizer, vocab_size=source.architecture.vocab_size)
-        return Text(len(train), max(train.longest_document(), held_out.longest_document()))
+        return TextSize(len(train), max(train.longest_document(), held_out.longest_document()))
     return None
 
 
-def _fits(config: ConfigDict, sequence: int, task: Task, cluster: Cluster) -> bool:
+def _sequence_fits_memory(config: ConfigDict, sequence: int, task: Task, cluster: Cluster) -> bool:
     if cluster.pool_bytes is None:
         return True
-    layout = best_layout(_reopened(config, {"dataset.sequence": sequence}), task, cluster)
+    layout = best_layout(_reset_layout(config, {"dataset.sequence": sequence}), task, cluster)
     return layout.estimated_bytes <= cluster.usable_bytes
 
 
 def _with_sizes(config: ConfigDict, values: dict[str, object], task: Task | None, cluster: Cluster) -> ConfigDict:
-    """A copy with these values, and the layout that they need inside the same workers."""
-    reopened = _reopened(config, values)
+    """Return a copy with these values, and with sharding and micro-batches chosen anew for them."""
+    reopened = _reset_layout(config, values)
     if task is None or cluster.pool_bytes is None:
         return plain_sizes(reopened, cluster)
     return best_layout(reopened, task, cluster).config
 
 
-def _reopened(config: ConfigDict, values: dict[str, object]) -> ConfigDict:
+def _reset_layout(config: ConfigDict, values: dict[str, object]) -> ConfigDict:
+    """Return a copy with these values, and without the earlier choice of sharding and micro-batches."""
     config = with_values(config, values)
     undo(config, [key for key in keys_with(is_layout=True) if key != "num_workers"])
     return config
 
 
 def check_enough_examples(config: ConfigDict, num_examples: int, cluster: Cluster) -> None:
-    """Warn if they are too few. `config` has its final batch, and still the preset's epochs."""
+    """Warn if the batch is too large for the data set, and name its cause: devices, workers or the user.
+
+    `config` has its final batch size, and still the preset's epochs.
+    """
     if setting(config, "batch_size").origin != "chosen":
         num_parts, part = config.batch_size, "batch row"
     elif is_simulated(config, cluster):

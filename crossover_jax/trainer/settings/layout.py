@@ -39,7 +39,7 @@ class Layout(NamedTuple):
 def choose_sizes(
     config: ConfigDict, cluster: Cluster, recorded: Recorded = NEW_RUN, local_batch_size: int | None = None
 ) -> ConfigDict:
-    """The config with a value for each open size. All processes must call this; it prints and refuses nothing.
+    """Choose the number of workers, batch sizes and sharding where they are unset. All processes must call this.
 
     Where memory is known, a language model gets its `best_layout`, and none of its weights is downloaded for that.
     """
@@ -57,7 +57,7 @@ def choose_sizes(
 
 
 def choose_sharding(config: ConfigDict, task: Task, cluster: Cluster) -> ConfigDict:
-    """The sized config with an `inner.fsdp` for a task that had to be made before its shapes were known."""
+    """Choose `inner.fsdp` for a task whose shapes were unknown until it was made."""
     if cluster.pool_bytes is None or not is_open(config, "inner.fsdp") or data_devices(config, cluster) == 1:
         return config
     return best_layout(config, task, cluster).config
@@ -100,7 +100,7 @@ def choose_remat(config: ConfigDict, cluster: Cluster, recorded: Recorded = NEW_
 
 
 def planned_language_task(config: ConfigDict, cluster: Cluster) -> Task | None:
-    """The task of the config's language model, without weights and data; None if it has no such model.
+    """Return the task of the config's language model without weights and data, or None for other models.
 
     It also stands in for a user's task around that model, whose function may be slow to call.
     """
@@ -109,7 +109,7 @@ def planned_language_task(config: ConfigDict, cluster: Cluster) -> Task | None:
 
 
 def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
-    """Among the values of the open keys, the fastest that are estimated to fit; if none do, those that need least.
+    """Return the fastest workers, sharding and micro-batches that are estimated to fit, or else the smallest.
 
     It first takes fewer rows at a time, then shards the model inside a worker, and last joins hosts to larger workers.
     An island offloads its outer state only if no layout has room for it.
@@ -139,7 +139,7 @@ def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
 
 
 def describe_layout(config: ConfigDict, cluster: Cluster) -> str:
-    """The sizes of a run, by their keys."""
+    """Describe a run's workers, sharding and batch sizes in one line."""
     text = ", ".join(f"{key}={config[key]}" for key in KEYS)
     if not cluster.is_island and config.num_workers < cluster.num_hosts:
         text += f"; a worker spans {cluster.num_hosts // config.num_workers} hosts, which need a fast network"
@@ -149,7 +149,7 @@ def describe_layout(config: ConfigDict, cluster: Cluster) -> str:
 
 
 def plain_sizes(config: ConfigDict, cluster: Cluster) -> ConfigDict:
-    """The sizes that the number of devices gives, whatever their memory."""
+    """Choose workers and batch sizes from the number of devices alone, ignoring their memory."""
     if cluster.is_island:
         return sized_for_islands(config, num_devices=cluster.num_devices)
     if config.num_workers is None and _has_slices_as_workers(config, cluster):
@@ -158,12 +158,15 @@ def plain_sizes(config: ConfigDict, cluster: Cluster) -> ConfigDict:
 
 
 def _has_slices_as_workers(config: ConfigDict, cluster: Cluster) -> bool:
-    """The hosts of a TPU slice share one fast interconnect, unless `--link` can only mean the links between them."""
+    """Return whether each TPU slice, whose hosts share a fast interconnect, should be one worker.
+
+    Not with --link on a single slice, where it can only mean the links between hosts.
+    """
     return cluster.target.platform == "tpu" and (config.link is None or cluster.num_slices > 1)
 
 
 def _worker_choices(config: ConfigDict, cluster: Cluster) -> Iterator[ConfigDict]:
-    """Sized configs with ever fewer workers. A worker never spans slices of TPUs, or the slow links of `--link`."""
+    """Yield configs with ever fewer, larger workers. A worker never spans TPU slices or the links of --link."""
     is_settled = config.num_workers is not None or cluster.is_island or _has_slices_as_workers(config, cluster)
     if is_settled or config.link is not None or is_simulated(config, cluster):
         yield plain_sizes(config, cluster)
@@ -176,7 +179,7 @@ def _worker_choices(config: ConfigDict, cluster: Cluster) -> Iterator[ConfigDict
 
 
 def _fsdp_choices(config: ConfigDict, footprint: Footprint, cluster: Cluster) -> Iterator[int]:
-    """No sharding, then as much as the model's sizes allow: anything between sends about as much, and saves less."""
+    """Yield the FSDP sizes to try: none, then the largest. Those between send about as much, and save less."""
     yield config.inner.fsdp
     if is_open(config, "inner.fsdp"):
         whole = footprint.held(1).total
@@ -190,6 +193,7 @@ def _fsdp_choices(config: ConfigDict, footprint: Footprint, cluster: Cluster) ->
 
 
 def _micro_batch_choices(given: ConfigDict, candidate: ConfigDict, cluster: Cluster) -> list[int]:
+    """Return the numbers of micro-batches to try, the smallest first."""
     if given.micro_batches is not None:
         return [given.micro_batches]
     # A user's loss may need far more for a token than ours.

@@ -1,4 +1,4 @@
-"""The rules of the recipe for a run's length. A mesh applies them once, and islands whenever a site joins."""
+"""Fits epochs and warm-up to small data sets. A mesh does so once, and islands whenever a site joins."""
 
 import math
 
@@ -13,7 +13,7 @@ MAX_STRETCH = 3  # times the preset's epochs; beyond it, a model begins to memor
 
 
 def fitted_epochs(preset_epochs: float, num_examples: float, batch_size: float) -> float:
-    """The preset's epochs, or more to reach `MIN_STEPS`: Adam moves a weight by steps, whatever their batch."""
+    """Return the preset's epochs, or more to reach `MIN_STEPS`: Adam needs enough steps, whatever the batch."""
     return max(preset_epochs, MIN_STEPS * batch_size / num_examples)
 
 
@@ -45,6 +45,6 @@ def warn_of_few_examples(
 
 
 def fitted_warmup(schedule: ConfigDict, num_steps: int) -> float:
-    """The fraction of the steps in `config.schedule`, or more to reach `WARMUP_STEPS`."""
+    """Return the warm-up as a fraction of all steps, raised in short runs to reach `WARMUP_STEPS`."""
     warmup = min(round(WARMUP_STEPS / num_steps, 3), MAX_WARMUP, 1 - schedule.polynomial.tail)
     return max(schedule.warmup, warmup)

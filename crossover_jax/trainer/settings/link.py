@@ -42,7 +42,7 @@ RATE_FACTOR = 2.0  # plain AdamW did best at this multiple of AllReduce's rate, 
 
 
 def parse_link(text: str) -> plan.Link | None:
-    """The link of a rate such as "100mbit"; None for "auto", which is to be measured. Raises `ValueError`.
+    """Parse a bandwidth such as "100mbit"; return None for "auto", which is measured. Raises `ValueError`.
 
     >>> parse_link("100mbit").rate, parse_link("2.5 Gbit/s").rate
     (12500000.0, 312500000.0)
@@ -65,7 +65,7 @@ def choose_exchange(
     recorded: Recorded,
     fits: Callable[[ConfigDict], bool] = lambda config: True,
 ) -> tuple[ConfigDict, SlowStepWatch | None]:
-    """Return the config with the exchange for its link, and a watch on the predicted step time, if there is one.
+    """Choose the algorithm for the bandwidth in --link; return the config, and a check of its step time.
 
     All processes must call this, and all get the same.
     The user's values stay, and so does the choice of the `recorded` run, which `resolve` has restored. `fits` says
@@ -95,14 +95,14 @@ def choose_exchange(
     workload = num_params, config.num_workers, seconds, link
     from_scratch = is_pretraining(config, task)
     overlap = platform != "cpu" and _allows_overlap(config)  # XLA:CPU runs no message beside a matmul
-    advice = _advice(config, workload, workers, overlap=overlap, from_scratch=from_scratch)
+    advice = _get_advice(config, workload, workers, overlap=overlap, from_scratch=from_scratch)
     if advice.overlaps and advice.gossiping > 1 and not advice.is_diloco and not is_given(config, "crossover.during"):
         overlapped = _with_keys(config, keys_of(advice, config) | {"link": None})
-        _suit_optimizer(overlapped, recorded)
+        _adapt_optimizer(overlapped, recorded)
         if not fits(overlapped):
             processes.say("note: an overlapped exchange may not fit in memory; --config.crossover.during=True tries it")
             overlap = False
-            advice = _advice(config, workload, workers, overlap=False, from_scratch=from_scratch)
+            advice = _get_advice(config, workload, workers, overlap=False, from_scratch=from_scratch)
     keys = keys_of(advice, config)
     reason, shortened = advice.reason, ""
     every = f"{keys.get('algorithm', config.algorithm)}.every"
@@ -113,21 +113,21 @@ def choose_exchange(
             keys[every] = longest
             shortened = f" A run of {num_steps} steps needs an exchange every {longest}, and may wait for the link."
     if advice.is_diloco:
-        advice = _for_diloco(config, workload, platform, keys.get(every, config.diloco.every))
+        advice = _plan_diloco(config, workload, platform, keys.get(every, config.diloco.every))
         keys, reason = keys_of(advice, config), advice.reason
     chosen = _with_keys(config, keys)
-    _suit_optimizer(chosen, recorded)
+    _adapt_optimizer(chosen, recorded)
     if advice.is_diloco and from_scratch and not recorded.values:
-        _suit_diloco(chosen)
+        _prefer_muon(chosen)
     if from_scratch and not recorded.values:  # Muon's rate follows the algorithm
         chosen = with_muon_defaults(chosen, task, target=target.current())
     check_settings(chosen)
     processes.say(
         f"--link={config.link}: a step computes for {seconds:.3g} s on {num_params:,} trained parameters. "
-        f"{reason}{shortened} Taking {_as_flags(chosen, config)}"
+        f"{reason}{shortened} Taking {_format_choice(chosen, config)}"
     )
     if chosen.algorithm in ("outer", "diloco"):
-        processes.say(_cost_of_outer_steps(config, plan.for_least_gossip(*workload, overlap=overlap)))
+        processes.say(_describe_cost_of_outer_steps(config, plan.for_least_gossip(*workload, overlap=overlap)))
     if (
         _may_have_random_weights(config, task)
         and plan.recommend(*workload, overlap=overlap, from_scratch=True).is_diloco
@@ -152,12 +152,12 @@ def name_flag(config: ConfigDict, task: Task, num_hosts: int) -> None:
 
 
 def is_pretraining(config: ConfigDict, task: Task) -> bool:
-    """Whether the run is of the kind for which `diloco` was studied: AdamW or Muon, and no pretrained weights."""
+    """Return whether the run trains from scratch with AdamW or Muon, for which `diloco` was studied."""
     return config.optimizer in (*ADAMS, "muon") and task.pretrained is None and task.frozen is None
 
 
 def keys_of(advice: plan.Advice, config: ConfigDict) -> dict[str, Any]:
-    """The values that spell the advice, or come closest to it with the user's algorithm. They omit the user's keys."""
+    """Translate the planner's advice into config values, leaving out the keys that the user has set."""
     algorithm = _choose_algorithm(advice, config)
     keys = {key: DEFAULTS[key] for key in keys_with(is_exchange=True)}
     keys |= {"algorithm": algorithm} | translate_advice(advice, algorithm)
@@ -194,7 +194,7 @@ def _has_fixed_gossip_optimizer(config: ConfigDict) -> bool:
 
 
 def measure(config: ConfigDict, task: Task, workers: Workers) -> tuple[int, float]:
-    """The number of trained parameters, and the slowest process's seconds for a step without an exchange."""
+    """Return the number of trained parameters, and the measured seconds of a step without communication."""
     alone = _with_keys(config, {"algorithm": "alone", "differences": None, "period": 1})
     with processes.agreement():
         program = program_of(alone, task, workers, 1 + TIMED_STEPS)
@@ -211,10 +211,10 @@ def measure(config: ConfigDict, task: Task, workers: Workers) -> tuple[int, floa
     return sum(leaf.size for leaf in jax.tree.leaves(program.shapes.params)), slowest
 
 
-def _advice(
+def _get_advice(
     config: ConfigDict, workload: Workload, workers: Workers, *, overlap: bool, from_scratch: bool
 ) -> plan.Advice:
-    """That of `plan`, among the algorithms that the user's keys allow."""
+    """Return the planner's advice, among the algorithms that the user's keys allow."""
     if is_given(config, "algorithm") and config.algorithm == "diloco":
         return plan.for_diloco(*workload)
     allows_allreduce = not is_given(config, "algorithm") and not _has_fixed_gossip_optimizer(config)
@@ -229,7 +229,7 @@ def _advice(
 
 
 def _allows_overlap(config: ConfigDict) -> bool:
-    """Whether the user has set no key with which messages would wait for the gradient."""
+    """Return whether the user's keys let communication overlap with computing the gradient."""
     if is_given(config, "crossover.during") and not config.crossover.during:
         return False
     keys = [f"crossover.{key}" for key in ("rounds", "local_steps", "momentum_rounds", "in_flight")]
@@ -237,13 +237,13 @@ def _allows_overlap(config: ConfigDict) -> bool:
 
 
 def _allows_diloco(config: ConfigDict) -> bool:
-    """Whether the user has asked for neither an algorithm nor an optimizer that does not suit `diloco`."""
+    """Return whether the user's choice of algorithm and optimizer leaves `diloco` possible."""
     has_gossip_optimizer = is_given(config, "optimizer") and config.optimizer not in ("adamw", "muon")
     return not is_given(config, "algorithm") and not has_gossip_optimizer
 
 
-def _for_diloco(config: ConfigDict, workload: Workload, platform: str, every: int) -> plan.Advice:
-    """The faster form of `diloco` for that many inner steps, among those that the user's keys allow."""
+def _plan_diloco(config: ConfigDict, workload: Workload, platform: str, every: int) -> plan.Advice:
+    """Return the faster of blocking and streaming DiLoCo, as far as the user's keys allow both."""
     stream = None if can_stream(config, every) else False
     if is_given(config, "diloco.stream"):
         stream = config.diloco.stream
@@ -251,16 +251,18 @@ def _for_diloco(config: ConfigDict, workload: Workload, platform: str, every: in
 
 
 def _can_hide_diloco(config: ConfigDict, platform: str) -> bool:
+    """Return whether DiLoCo's messages can overlap with compute on this platform."""
     return platform != "cpu" and config.diloco.delay >= plan.DILOCO_DELAY
 
 
 def _may_have_random_weights(config: ConfigDict, task: Task) -> bool:
-    """Whether a user's task gives its first weights, as a built NNX module does whether or not it was trained."""
+    """Return whether a user's task supplies initial weights that may be untrained, as an NNX module does."""
     is_users_model = config.task is not None and task.language_model is None
     return is_users_model and task.pretrained is not None and task.frozen is None and _allows_diloco(config)
 
 
-def _cost_of_outer_steps(config: ConfigDict, least_gossip: plan.Advice) -> str:
+def _describe_cost_of_outer_steps(config: ConfigDict, least_gossip: plan.Advice) -> str:
+    """Return a message that outer steps cost accuracy, with the step time of gossip instead."""
     alternative = f"--algorithm=crossover gossips at every step instead, at {least_gossip.step:.3g} s a step"
     if config.dataset.partition == "iid":
         return f"note: outer steps cost some accuracy; {alternative}"
@@ -270,8 +272,8 @@ def _cost_of_outer_steps(config: ConfigDict, least_gossip: plan.Advice) -> str:
     )
 
 
-def _suit_optimizer(config: ConfigDict, recorded: Recorded) -> None:
-    """Gossip gets `gossip_adamw`. If plain AdamW must stay, it gets a higher rate, unless the user has set one."""
+def _adapt_optimizer(config: ConfigDict, recorded: Recorded) -> None:
+    """Choose `gossip_adamw` for gossip. If plain AdamW must stay, raise an automatic learning rate instead."""
     choose_optimizer(config, config.num_workers, recorded)
     is_too_slow = optimizer_definition(config).with_gossip and gossips_at_every_step(config, config.num_workers)
     rate = setting(config, "schedule.learning_rate")
@@ -279,8 +281,8 @@ def _suit_optimizer(config: ConfigDict, recorded: Recorded) -> None:
         choose(config, "schedule.learning_rate", rate.value * min(math.sqrt(config.num_workers), RATE_FACTOR))
 
 
-def _suit_diloco(config: ConfigDict) -> None:
-    """Muon replaces an AdamW of which the user has set nothing. Their steps are equally long at one learning rate."""
+def _prefer_muon(config: ConfigDict) -> None:
+    """Replace an AdamW of which the user has set nothing by Muon, whose steps are as long at one learning rate."""
     is_users = any(key == "optimizer" or key.startswith(ADAMS) for key in given_values(config))
     if config.optimizer == "adamw" and not is_users:
         choose(config, "optimizer", "muon")
@@ -288,8 +290,8 @@ def _suit_diloco(config: ConfigDict) -> None:
         drop_unread(config)
 
 
-def _as_flags(chosen: ConfigDict, given: ConfigDict) -> str:
-    """The choice, with every key that it reads and that is not at its default or replaces a preset's value."""
+def _format_choice(chosen: ConfigDict, given: ConfigDict) -> str:
+    """Format the chosen exchange, optimizer and learning rate as command-line flags."""
     keys = [key for key in keys_with(is_exchange=True) if not chosen[key] == given[key] == DEFAULTS[key]]
     keys += ["diloco.stream", "crossover_overlap.peers"]  # without these, a new run chooses for itself
     keys = [key for key in keys if not KEYS[key].unmet_readers({"algorithm": chosen.algorithm})]
@@ -298,6 +300,7 @@ def _as_flags(chosen: ConfigDict, given: ConfigDict) -> str:
 
 
 def _with_keys(config: ConfigDict, keys: Mapping[str, Any]) -> ConfigDict:
+    """Return a copy with these keys chosen, and with the keys that depend on them updated."""
     config = with_values(config, keys)
     take_new_defaults(config)
     drop_unread(config)

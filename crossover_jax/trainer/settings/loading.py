@@ -69,7 +69,7 @@ def load_config(
     algorithm: Callable[..., Algorithm] | str | os.PathLike | None = None,
     **keys: Any,
 ) -> ConfigDict:
-    """The config that `crossover-jax train` makes of the flags with these names.
+    """Return the config that `crossover-jax train` makes of the flags with these names.
 
     Args:
       config: a shipped config's name, or a Python, YAML, TOML or JSON file. None: the shipped one that suits the rest.
@@ -96,39 +96,42 @@ def load_config(
     named = {"model": model, "data": data, "eval_data": eval_data, "lora": lora, "link": link}
     named |= {"task": task, "algorithm": algorithm}
     values = {key: value for key, value in named.items() if value is not None} | keys
-    overrides = _spelled_out(config_files.by_dotted_keys(values, "`load_config`"))
+    overrides = _expand_short_names(config_files.by_dotted_keys(values, "`load_config`"))
     return load(None if config is None else os.fspath(config), overrides).config
 
 
 def load(source: str | None, overrides: Overrides) -> Loaded:
-    """The locked config of `--config=SOURCE` and its keys. Raises `ValueError`; a misspelt key gets a suggestion."""
+    """Load the config of `--config=SOURCE`, apply the overrides, and lock it. Raises `ValueError`."""
     was_old = False
     if source is None:
-        source = _suitable(dict(overrides)) or DEFAULT_CONFIG.stem
-        config = _from_python(source)
+        source = _choose_preset(dict(overrides)) or DEFAULT_CONFIG.stem
+        config = _load_python(source)
         set_basis(config, is_automatic=True)
     elif config_files.is_config_file(source):
-        config, was_old = _from_file(pathlib.Path(source).expanduser(), dict(overrides))
+        config, was_old = _load_file(pathlib.Path(source).expanduser(), dict(overrides))
     else:
-        config = _from_python(source)
-    config, is_old = _overridden(config, overrides)
+        config = _load_python(source)
+    config, is_old = _apply_overrides(config, overrides)
     apply_config_rules(config)  # not on a copy, which would cut the references between a user's keys
     return Loaded(config.lock(), was_old or is_old, source)
 
 
 def with_arguments(config: ConfigDict, **arguments: Any) -> ConfigDict:
-    """A copy of a config of any version, with those arguments of `train` that replace its keys and are not None."""
+    """Copy a caller's config, translate keys of earlier versions, and set the arguments that are not None."""
     overrides = [(key, value) for key, value in arguments.items() if value is not None]
     config = as_given(upgraded(config))
-    return _overridden(config, overrides)[0] if overrides else config
+    return _apply_overrides(config, overrides)[0] if overrides else config
 
 
-def _spelled_out(values: Mapping[str, Any]) -> Overrides:
+def _expand_short_names(values: Mapping[str, Any]) -> Overrides:
     return [override for name, value in values.items() for override in spelled_out(name, value)]
 
 
-def _from_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict, bool]:
-    """The config of a YAML, TOML or JSON file, and whether it is of version 0.1. `later` may decide its base."""
+def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict, bool]:
+    """Load a YAML, TOML or JSON config; return it, and whether it was written for version 0.1.
+
+    The `later` overrides may decide which preset it starts from.
+    """
     try:
         values = config_files.read(path)
     except OSError as error:
@@ -138,22 +141,22 @@ def _from_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict
     base = values.pop("base", None)
     if base is not None:
         _check_base(str(base), path)
-    overrides = _spelled_out(values)
+    overrides = _expand_short_names(values)
     is_of_run = base is None and old_keys.SOURCES.keys() <= values.keys()  # it has the groups of all optimizers
     if is_of_run and path.name == CONFIG and path.with_name(ORIGINS).exists():
         config, edits = read_origins(path.with_name(ORIGINS), values)
-        overrides = _spelled_out(edits)
-        config = _on_suitable_preset(config, {**dict(overrides), **later})
+        overrides = _expand_short_names(edits)
+        config = _switch_preset(config, {**dict(overrides), **later})
         set_basis(config, repeated=values)
-        return _overridden(config, overrides)
+        return _apply_overrides(config, overrides)
     is_other_model = is_of_run and later.get("model.name", values.get("model.name")) != values.get("model.name")
     outdated = {"model.revision": None} if is_other_model else {}
-    source = base or _suitable({**dict(overrides), **outdated, **later})
-    config = default.get_config() if source is None else _from_python(str(source))
+    source = base or _choose_preset({**dict(overrides), **outdated, **later})
+    config = default.get_config() if source is None else _load_python(str(source))
     set_basis(config, is_automatic=base is None)
     if "epochs" in values and "steps" not in values and "steps" in given_values(config):  # those of its base
         overrides = [*overrides, ("steps", None)]
-    config, is_old = _overridden(config, overrides)
+    config, is_old = _apply_overrides(config, overrides)
     if is_of_run:
         _guess_origins(config)
     return config, is_old
@@ -174,7 +177,10 @@ def _suggest_shipped(wrong_name: str) -> str:
 
 
 def _guess_origins(config: ConfigDict) -> None:
-    """A run's config without its origins.json counts as the user's, but for defaults, commits and what --link chose."""
+    """Guess which values of a run's config.json the user had set, where origins.json is missing.
+
+    All count as the user's, but for defaults, commits and what --link chose.
+    """
     set_basis(config, repeated=flat_settings(config))
     disown_defaults(config)
     if config.relative_steps and is_open(config, "step_factor"):  # a run of version 0.5, which had no such key
@@ -188,20 +194,20 @@ def _guess_origins(config: ConfigDict) -> None:
             put(config, key, Setting(config[key], "chosen"))
 
 
-def _on_suitable_preset(config: ConfigDict, later: Mapping[str, Any]) -> ConfigDict:
-    """The user's settings of a run on another shipped config, if its flags and the `later` ones choose another."""
-    source = _suitable({**given_values(config), **later}) if basis(config).is_automatic else None
+def _switch_preset(config: ConfigDict, later: Mapping[str, Any]) -> ConfigDict:
+    """Move the user's settings to another preset if the `later` overrides call for one."""
+    source = _choose_preset({**given_values(config), **later}) if basis(config).is_automatic else None
     if source is None or source.partition(":")[0] == basis(config).preset:
         return config
-    other = _from_python(source)
+    other = _load_python(source)
     set_basis(other, is_automatic=True)
     for key in given_values(config):
         put(other, key, setting(config, key))
     return other
 
 
-def _suitable(values: Mapping[str, Any]) -> str | None:
-    """The shipped config for a task, or for a model on a user's files. None for anything else."""
+def _choose_preset(values: Mapping[str, Any]) -> str | None:
+    """Return the name of the preset for a task, or for a model on the user's files; None for anything else."""
     keys = ("task", "model.name", "model.revision", "dataset.data_dir")
     task, model, revision, source = (typed(key, values.get(key)) for key in keys)
     if task is not None:
@@ -219,7 +225,7 @@ def _suitable(values: Mapping[str, Any]) -> str | None:
 
 
 def _is_pretrained_language_model(name: str | None) -> bool:
-    """A user's task may mean anything by --model, so what cannot be found is no mistake."""
+    """Return whether `name` is a language model. An unknown name is no error, since a task may define it."""
     if name is None or not ("/" in name or os.path.isdir(name)):
         return False
     try:
@@ -228,8 +234,8 @@ def _is_pretrained_language_model(name: str | None) -> bool:
         return False
 
 
-def _from_python(source: str) -> ConfigDict:
-    """The config of a shipped name or of a Python file. What follows a colon goes to its `get_config`."""
+def _load_python(source: str) -> ConfigDict:
+    """Load a shipped config or a Python file. What follows a colon is passed to its `get_config`."""
     name, colon, argument = source.partition(":")
     path = pathlib.Path(name).expanduser()
     if path.is_file():
@@ -253,13 +259,13 @@ def _from_python(source: str) -> ConfigDict:
     return config
 
 
-def _overridden(config: Any, overrides: Overrides) -> tuple[ConfigDict, bool]:
-    """`config` with the keys of the command line or of a file, and whether either was written for version 0.1."""
+def _apply_overrides(config: Any, overrides: Overrides) -> tuple[ConfigDict, bool]:
+    """Apply overrides and translate old keys; return the config, and whether it had keys of version 0.1."""
     begin_layer(config)
     old = {key: str(value) for key, value in overrides if old_flags.is_old_key(key)}
     for key, value in overrides:
         if key not in old:
-            _set(config, key, value)
+            _set_key(config, key, value)
     without_old = flat_settings(config)
     old_flags.set_old_keys(config, old)
     is_old = old_configs.is_old(config)
@@ -269,7 +275,8 @@ def _overridden(config: Any, overrides: Overrides) -> tuple[ConfigDict, bool]:
     return config, is_old
 
 
-def _set(config: ConfigDict, key: str, value: Any) -> None:
+def _set_key(config: ConfigDict, key: str, value: Any) -> None:
+    """Set one key as the user's. Raises `ValueError` for an unknown key or a wrong type."""
     if (item := re.fullmatch(r"(.+)\[(\d+)\]", key)) and isinstance(items := config.get(item[1]), list | tuple):
         index = int(item[2])
         key, value = item[1], [*items[:index], value, *items[index + 1 :]]

@@ -1,4 +1,4 @@
-"""Muon's learning rate, weight decay and precision, where the user has set none."""
+"""Chooses Muon's learning rate, weight decay and precision, where the user has set none."""
 
 from functools import partial
 
@@ -25,7 +25,7 @@ VERSION, IN_BFLOAT16 = "muon.version", 3
 def with_muon_defaults(
     config: ConfigDict, task: Task, *, is_island: bool = False, target: Target | None = None
 ) -> ConfigDict:
-    """The resolved config with `crossover_jax.muon_defaults`, or with the values of the run that it resumes."""
+    """Return the config with Muon's hyperparameters for this model, or with those of the resumed run."""
     if config.optimizer != "muon":
         return config
     config = config.copy_and_resolve_references()
@@ -43,7 +43,9 @@ def with_muon_defaults(
         # Sites have different data, so only `steps` gives them all the same length.
         has_length = config.steps is not None or not (is_island or task.train_data is None)
         num_steps = steps_of(config, task.train_data) if has_length else None
-        defaults = _defaults(config, task, RATE in keys, num_steps, 1 if is_island else _count_gossip_workers(config))
+        defaults = _compute_defaults(
+            config, task, RATE in keys, num_steps, 1 if is_island else _count_gossip_workers(config)
+        )
         for key in keys:
             choose(config, key, defaults[key])
         processes.say(f"recipe: {', '.join(f'{key}={config[key]:g}' for key in keys)}, for Muon on this model")
@@ -51,7 +53,7 @@ def with_muon_defaults(
 
 
 def automatic_muon_keys(config: ConfigDict) -> list[str]:
-    """Return the keys that may differ from a stored run's without the user's leave: they follow the algorithm."""
+    """Return Muon's keys that may change on a resume without permission, since they follow the algorithm."""
     if config.optimizer != "muon" or basis(config).stored.get("optimizer") != "muon":
         return []
     return [key for key in (RATE, DECAY) if key not in given_values(config)]
@@ -62,6 +64,7 @@ def _count_gossip_workers(config: ConfigDict) -> int:
 
 
 def _has_other_algorithm(config: ConfigDict) -> bool:
+    """Return whether the run resumes with another built-in algorithm than it began with."""
     stored = basis(config).stored
     is_left_to_link = config.link is not None and not is_given(config, "algorithm")
     are_ours = config.algorithm in ALGORITHMS and stored["algorithm"] in ALGORITHMS
@@ -76,8 +79,8 @@ def _adapt_to_algorithm(config: ConfigDict, task: Task) -> None:
     if task.roles is None or (old_workers > 1) == (new_workers > 1) or config[RATE] != stored[RATE]:
         return
     num_steps = steps_of(config, task.train_data)
-    old = _defaults(config, task, True, num_steps, old_workers)
-    new = _defaults(config, task, True, num_steps, new_workers)
+    old = _compute_defaults(config, task, True, num_steps, old_workers)
+    new = _compute_defaults(config, task, True, num_steps, new_workers)
     if old[RATE] == new[RATE]:
         return
     keys = automatic_muon_keys(config)
@@ -92,10 +95,13 @@ def _adapt_to_algorithm(config: ConfigDict, task: Task) -> None:
         )
 
 
-def _defaults(
+def _compute_defaults(
     config: ConfigDict, task: Task, is_rate_open: bool, num_steps: int | None, gossip_workers: int
 ) -> dict[str, float]:
-    """Pretrained weights keep the values that their config has for AdamW, whose steps are as long as Muon's."""
+    """Compute Muon's default learning rate, weight decay and b2 for the task.
+
+    Pretrained weights keep the values that their config has for AdamW, whose steps are as long as Muon's.
+    """
     values = {RATE: config[RATE], DECAY: as_given(config).adamw.weight_decay, B2: 0.99}
     if task.pretrained is None and task.frozen is None:
         assert task.roles is not None

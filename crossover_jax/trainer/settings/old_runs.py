@@ -11,13 +11,13 @@ from crossover_jax.trainer.settings.stored import Recorded, is_repeated
 
 
 def has_ignored_epochs(config: ConfigDict, recorded: Recorded) -> bool:
-    """Whether a stored run took its preset's steps although it was assigned these epochs, as in version 0.4."""
+    """Return whether the stored run took its preset's steps despite the user's epochs, as version 0.4 did."""
     is_same = is_repeated(config, "epochs", recorded) and recorded.values["epochs"] == config.epochs
     return is_same and recorded.values["steps"] == config.steps
 
 
 def keeps_hyperparameter(config: ConfigDict, source: str, target: str, recorded: Recorded) -> bool:
-    """Whether a stored run's hyperparameter holds, instead of that in the key `source`."""
+    """Return whether a resumed run keeps its stored optimizer hyperparameter instead of that in `source`."""
     stored_key = key_in_effect(target, recorded.values.get("optimizer", ""))
     forms = forms_of(config["optimizer"])
     if recorded.values.get("optimizer") not in forms or not recorded.has(stored_key) or not recorded.has(source):

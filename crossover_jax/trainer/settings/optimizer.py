@@ -23,7 +23,7 @@ SKETCH = "gossip_adamw.sketch"
 
 
 def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
-    """Whether workers are known to step with their own gradients, and to average the results at once."""
+    """Return whether workers step with their own gradients and gossip in every step."""
     return num_workers > 1 and config.algorithm in ALGORITHMS and algorithm_definition(config).gossips(own_keys(config))
 
 
@@ -41,7 +41,7 @@ def choose_optimizer_and_sizes(
 
 
 def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -> None:
-    """Choose anew, for the config's present algorithm. An open AdamW takes the form that suits it."""
+    """Choose the variant of the optimizer that suits the algorithm, such as `gossip_adamw` for gossip."""
     shared_keys = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
     undo(config, ["optimizer", *shared_keys])
     if setting(config, SKETCH).origin == "chosen":
@@ -71,7 +71,7 @@ def _is_preset_adam_unsuited(config: ConfigDict) -> bool:
 
 
 def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:
-    """Move each hyperparameter to the group of the form that runs, from the group in which it has the highest rank."""
+    """Carry hyperparameters such as `adamw.b2` over to the variant of the optimizer that runs."""
     name = config["optimizer"]
     forms = forms_of(name)
     for key in FAMILIES.get(forms, ()):

@@ -1,4 +1,4 @@
-"""A run's origins.json, with which its config.json stands for the command that began the run."""
+"""Writes and reads a run's origins.json, which records who set each value of its config.json."""
 
 import json
 import pathlib
@@ -14,22 +14,22 @@ from crossover_jax.trainer.configs.values import typed
 
 
 def origins_text(config: ConfigDict) -> str:
-    """The content of origins.json: each value with its origin, and the setting that a rule has replaced by it."""
-    keys = {key: _as_fields(entry) for key, entry in settings(config).items()}
+    """Return the text of origins.json: each value with its origin, and the setting that a rule has replaced."""
+    keys = {key: _setting_to_json(entry) for key, entry in settings(config).items()}
     return json.dumps(
         {"preset": basis(config).preset, "is_automatic": basis(config).is_automatic, "keys": keys}, indent=1
     )
 
 
 def read_origins(path: pathlib.Path, values: Mapping[str, Any]) -> tuple[ConfigDict, dict[str, Any]]:
-    """The config that a run was given, and those `values` of its config.json that have been edited since.
+    """Return the config that a run was given, and those `values` of its config.json that were edited since.
 
     Raises `ValueError` for a damaged file.
     """
     config = default.get_config()
     try:
         content = json.loads(path.read_bytes())
-        recorded = {key: _from_fields(fields) for key, fields in content["keys"].items()}
+        recorded = {key: _setting_from_json(fields) for key, fields in content["keys"].items()}
         for key, entry in recorded.items():
             if key in values or entry.value is ABSENT:
                 put(config, key, entry.replaced or entry)
@@ -45,15 +45,15 @@ def read_origins(path: pathlib.Path, values: Mapping[str, Any]) -> tuple[ConfigD
     return config, {key: value for key, value in values.items() if is_edited[key]}
 
 
-def _as_fields(entry: Setting) -> dict[str, Any]:
+def _setting_to_json(entry: Setting) -> dict[str, Any]:
     fields = {name: value for name, value in entry._asdict().items() if name == "value" or value}
     if entry.value is ABSENT:
         del fields["value"]
-    return fields | ({"replaced": _as_fields(entry.replaced)} if entry.replaced else {})
+    return fields | ({"replaced": _setting_to_json(entry.replaced)} if entry.replaced else {})
 
 
-def _from_fields(fields: Mapping[str, Any]) -> Setting:
+def _setting_from_json(fields: Mapping[str, Any]) -> Setting:
     if fields["origin"] not in PRECEDENCE:
         raise ValueError(f"unknown origin {fields['origin']!r}")
-    replaced = _from_fields(fields["replaced"]) if "replaced" in fields else None
+    replaced = _setting_from_json(fields["replaced"]) if "replaced" in fields else None
     return Setting(fields.get("value", ABSENT), fields["origin"], "is_open" in fields, fields.get("depth", 0), replaced)

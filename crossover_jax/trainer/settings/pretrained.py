@@ -16,7 +16,7 @@ RECIPE = {"schedule.learning_rate": 1e-4, "step_factor": 10.0}
 
 
 def protect_pretrained_layers(config: ConfigDict) -> None:
-    """Choose `relative_steps` for AdamW, whatever the learning rate, and with them the recipe and frozen BatchNorm."""
+    """Choose small relative steps and frozen BatchNorm for fine-tuning a pretrained image classifier."""
     kind = tasks.kind_of(config)
     if not kind.has_head or config.model.name in models.MODELS:
         return

@@ -32,6 +32,7 @@ def pin_revisions(config: ConfigDict) -> None:
 
 
 def _pin_model(config: ConfigDict) -> None:
+    """Set the revisions of the model, and of an adapter's base model, to commits of the Hub."""
     model = config.model
     _pin_if_on_hub(config, "model.revision", model.name)
     with processes.agreement():
@@ -53,6 +54,7 @@ def _pin_if_on_hub(config: ConfigDict, key: str, name: str) -> None:
 
 
 def _pin(config: ConfigDict, key: str, name: str, in_name: str, kind: repository.Kind) -> None:
+    """Set `key` to the commit that its revision names, the same on all processes."""
     revision = setting(config, key)
     commit = repository.shared_commit(name, revision.value or in_name or None, kind=kind)
     is_users = revision.origin == "user" and revision.value is not None

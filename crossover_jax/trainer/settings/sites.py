@@ -32,11 +32,12 @@ SGD_RATE = 0.03
 
 
 def fitted_keys(config: ConfigDict) -> list[str]:
+    """Return the config keys that islands fit to their data."""
     return [] if config.fitted == NOTHING_FITTED else config.fitted.split(",")
 
 
 def with_fitted_keys(config: ConfigDict) -> ConfigDict:
-    """A copy of an island's resolved config, with `fitted` and the normalization and optimizer for non-IID sites."""
+    """Choose which keys islands fit to their data, and the normalization and optimizer for non-IID sites."""
     config = config.copy_and_resolve_references()
     norm = tasks.kind_of(config).fixed_norm(config)
     if is_open(config, "fitted"):
@@ -57,7 +58,10 @@ def with_fitted_keys(config: ConfigDict) -> ConfigDict:
 
 
 def _choose_sgd(config: ConfigDict) -> None:
-    """Adam scales each site's gradient differently, so opposite pulls do not cancel as they do in the pooled data."""
+    """Replace an automatic Adam by SGD for a small ResNet on sites with different data.
+
+    Adam scales each site's gradient differently, so opposite pulls do not cancel as they do in the pooled data.
+    """
     name = config.model.name
     is_small_resnet = getattr(models.MODELS.get(name), "func", None) is small_resnet  # for which the rate is known
     is_tuned = any(key.startswith(ADAMS) for key in given_values(config))
@@ -70,6 +74,7 @@ def _choose_sgd(config: ConfigDict) -> None:
 
 
 def stop_fitting(config: ConfigDict, keys: Collection[str]) -> None:
+    """Remove `keys` from those that islands fit to their data."""
     remaining = [key for key in fitted_keys(config) if key not in keys]
     choose(config, "fitted", ",".join(remaining) or NOTHING_FITTED)
 
@@ -103,7 +108,7 @@ def adopt_run_settings(own: ConfigDict, run_values: dict[str, Any]) -> ConfigDic
 
 
 def _is_site_key(key: str, config: ConfigDict) -> bool:
-    """An island never takes from a peer what it reads or runs, or what its machine decides."""
+    """Return whether an island keeps its own value of `key`: what it reads or runs, or what its machine decides."""
     if config.task is not None and key.startswith("model.options."):  # a task may take them for paths
         return True
     if config.dataset.name == tasks.FILES and key in ("dataset.train_split", "dataset.eval_split"):

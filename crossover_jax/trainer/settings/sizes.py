@@ -1,4 +1,4 @@
-"""The sizes that a config leaves to the trainer, by setting them to None: workers, batches and micro-batches."""
+"""Chooses the sizes that a config sets to None: workers, batches and micro-batches."""
 
 import math
 
@@ -11,7 +11,7 @@ TOKENS_AT_A_TIME = 2048  # on one device
 
 
 def sized(config: ConfigDict, *, num_hosts: int, devices_per_host: int) -> ConfigDict:
-    """The config with a number for each of these sizes; itself if it has them all. Given numbers are not checked.
+    """Return the config with numbers of workers, batch sizes and micro-batches where they are unset.
 
     There is one worker for each host. It takes eight examples per step, or one for each of its devices, in as many
     micro-batches as leave a device 2,048 tokens at a time, or one example. A batch size that is only suggested grows
@@ -35,31 +35,31 @@ def sized(config: ConfigDict, *, num_hosts: int, devices_per_host: int) -> Confi
     at_a_time = rows_at_a_time(config)
     multiple = per_worker * max(1, config.micro_batches or 1)
     if config.batch_size is None:
-        choose(config, "batch_size", num_workers * _rounded_up(ROWS_PER_WORKER, multiple))
+        choose(config, "batch_size", num_workers * _round_up(ROWS_PER_WORKER, multiple))
     elif is_open(config, "batch_size") and config.batch_size % (num_workers * multiple):
         rows_per_worker = max(ROWS_PER_WORKER, config.batch_size / num_workers)
-        choose(config, "batch_size", num_workers * _rounded_up(rows_per_worker, multiple))
+        choose(config, "batch_size", num_workers * _round_up(rows_per_worker, multiple))
     if config.micro_batches is None:
         rows = max(1, config["batch_size"] // num_workers // per_worker)
         choose(config, "micro_batches", next(n for n in range(1, rows + 1) if rows % n == 0 and rows // n <= at_a_time))
     if config.eval_batch_size is None:
         choose(config, "eval_batch_size", sharing * at_a_time)
     elif is_open(config, "eval_batch_size") and config.eval_batch_size % sharing:
-        choose(config, "eval_batch_size", _rounded_up(config.eval_batch_size, sharing))
+        choose(config, "eval_batch_size", _round_up(config.eval_batch_size, sharing))
     return config
 
 
-def _rounded_up(number: float, multiple: int) -> int:
+def _round_up(number: float, multiple: int) -> int:
     return multiple * math.ceil(number / multiple)
 
 
 def rows_at_a_time(config: ConfigDict) -> int:
-    """How many rows of text one device takes in a pass."""
+    """Return how many sequences one device takes in a forward pass."""
     return max(1, TOKENS_AT_A_TIME // max(1, config.dataset.sequence))
 
 
 def sized_for_islands(config: ConfigDict, *, num_devices: int) -> ConfigDict:
-    """As `sized`, for two islands like this one unless the config has their number. Each evaluates alone."""
+    """Choose the unset sizes of an island, assuming two equal islands unless the config has their number."""
     num_islands = config.num_workers or 2
     result = sized(config, num_hosts=num_islands, devices_per_host=num_devices)
     if is_open(config, "eval_batch_size"):

@@ -1,4 +1,4 @@
-"""What a resumed run takes from its checkpoint: it goes on as it began, whatever the trainer would choose today."""
+"""Restores the settings of a resumed run, which goes on as it began whatever the trainer would choose today."""
 
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
@@ -26,6 +26,7 @@ class Recorded(NamedTuple):
     is_island: bool = False
 
     def has(self, key: str) -> bool:
+        """Return whether the stored run has a value for `key` that must be kept."""
         return key in self.values and key not in self.may_change
 
 
@@ -35,7 +36,7 @@ NEW_RUN = Recorded()
 def kept_settings(
     record: Mapping[str, Any] | None, *, may_change: Iterable[str] = (), resizes: bool = False
 ) -> Recorded:
-    """The settings with which a stored run goes on, wherever the user leaves their keys open.
+    """Read from a checkpoint's record the settings that the resumed run keeps unless the user sets them.
 
     Args:
       record: that of the newest checkpoint, a mesh's or an island's; None or empty for a new run.
@@ -57,34 +58,34 @@ def kept_settings(
 
 
 def open_layout(config: ConfigDict) -> list[str]:
-    """The keys that may differ from a stored run's without the user's leave, since only the devices decide them."""
+    """Return the layout keys that may change on a resume without permission, since the devices decide them."""
     return [key for key in keys_with(is_layout=True) if is_open(config, key) and key != "num_workers"]
 
 
 def has_same_causes(config: ConfigDict, key: str, values: Mapping[str, Any]) -> bool:
-    """Whether the value that an earlier run with these `values` had for `key` still applies."""
+    """Return whether the keys on which `key` depends still have the `values` of an earlier run."""
     return all(values.get(cause) == config[cause] for cause in KEYS[key].follows)
 
 
 def has_same_link(config: ConfigDict, recorded: Recorded) -> bool:
-    """Whether --link has already chosen the exchange. Another timing could give another one."""
+    """Return whether the stored run had the same --link. It keeps its exchange, since timings vary."""
     return config.link is not None and recorded.values.get("link") == config.link
 
 
 def has_muon_of_link(config: ConfigDict, recorded: Recorded) -> bool:
-    """Whether --link has replaced the config's optimizer, which is otherwise not open."""
+    """Return whether the stored run uses Muon because --link chose it."""
     is_muon = recorded.values.get("optimizer") == "muon" and recorded.values.get("algorithm") == "diloco"
     return is_muon and has_same_link(config, recorded) and not is_given(config, "optimizer")
 
 
 def has_other_algorithm(config: ConfigDict, recorded: Recorded) -> bool:
-    """Whether a mesh goes on with another of our algorithms. What follows from that is chosen as for a new run."""
+    """Return whether a run on a mesh resumes with another built-in algorithm than it began with."""
     was = recorded.values.get("algorithm")
     return was != config.algorithm and was in ALGORITHMS and config.algorithm in ALGORITHMS and not recorded.is_island
 
 
 def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
-    """Give the open keys their stored values."""
+    """Restore the stored run's values for the keys that the user leaves to the trainer."""
     given_before = recorded.given or {}
     set_basis(config, stored=recorded.values, roles=recorded.roles)
     for key in sorted(DEFAULTS, key=lambda key: bool(KEYS[key].follows)):  # causes first, which may be open too
@@ -112,7 +113,7 @@ def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
 
 
 def is_repeated(config: ConfigDict, key: str, recorded: Recorded) -> bool:
-    """Whether the user gives `key` the value that they gave the stored run, or may have if that is not recorded."""
+    """Return whether the user sets `key` as they did for the stored run, or may have if that is not recorded."""
     if not is_given(config, key) or not recorded.has(key):
         return False
     return recorded.given is None or (key in recorded.given and recorded.given[key] == config[key])

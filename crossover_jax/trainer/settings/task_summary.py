@@ -1,4 +1,4 @@
-"""What set-up says about a user's task, so that a misread model or data set shows before the first step."""
+"""Summarizes a user's task, so that a misread model or data set shows before the first step."""
 
 from typing import Any
 

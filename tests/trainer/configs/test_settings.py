@@ -183,7 +183,13 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
     check_settings(config)
     now = settings.flat_settings(config)
     assert {key: now[key] for key in left} == left
-    unread = "crossover." if "algorithm" in given else "adamw." if "optimizer" in given else "checkpoint.keep"
+    unread = (
+        "crossover."
+        if "algorithm" in given
+        else ("adamw.", "gossip_adamw.sketch")
+        if "optimizer" in given
+        else "checkpoint.keep"
+    )
     assert all(now[key] == value for key, value in before.items() if key not in given and not key.startswith(unread))
 
 

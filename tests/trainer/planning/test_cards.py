@@ -195,7 +195,7 @@ def test_the_estimate_of_memory_is_near_the_compilers(layout, algorithm, optimiz
         assert ("f32", "maximum") not in all_reduce_operations(compiled.as_text())
 
     footprint = Footprint(run.config, run.program.task, cluster)
-    held = footprint.held(run.config.inner.fsdp).total
+    held = footprint.held(run.config.inner.fsdp).total + footprint._saved_bytes(run.config.micro_batches)
     estimate = footprint.estimate(run.config.inner.fsdp, run.config.micro_batches)
     needed = total_bytes(compiled.memory_analysis())
     assert needed <= held + SAFETY_FACTOR * (estimate - held)  # up to which a run is not compiled before its download
@@ -214,6 +214,7 @@ def test_no_message_of_the_overlapped_form_waits_for_the_gradient(model, micro_b
     else:
         config = trainer.load_config("imagenet", model="resnet50", batch_size=2048)
     config.update(algorithm="crossover_overlap", num_workers=8, micro_batches=micro_batches)
+    config.crossover_overlap.peers = 3
     devices = gpu_devices("h100:8x8")
     cluster = cluster_of(devices, available_memory(devices[0]))
     run = planned_run(config, devices, cluster)

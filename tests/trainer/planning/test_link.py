@@ -34,6 +34,7 @@ from crossover_jax.trainer.settings.stored import Recorded
 from crossover_jax.trainer.task import Variables
 from tests.trainer import line
 from tests.trainer.core.test_differences import SIZE, configured
+from tests.trainer.settings.resolving import resolved
 
 PARAMS = jnp.zeros(SIZE)
 
@@ -83,13 +84,13 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
     take_new_defaults(config)
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
     flags.parse_flags(["train.py", "--config=lm", "--config.num_workers=4", *flags_of(advice).split()])
-    assert traced(make_algorithm(flags.CONFIG.value, opt, PARAMS)) == expected
+    assert traced(make_algorithm(resolved(flags.CONFIG.value), opt, PARAMS)) == expected
 
 
 def test_the_guide_s_overlapped_form_is_the_trainer_s():
     page = (pathlib.Path(__file__).parents[3] / "docs/algorithms.md").read_text()
     (code,) = re.findall(r"^algorithm = (cj.crossover_sgd.*overlap=True.*)$", page, re.MULTILINE)
-    config = load_config(num_workers=4, algorithm="crossover_overlap")
+    config = resolved(load_config(num_workers=4, algorithm="crossover_overlap"))
     assert traced(eval(code, {"cj": cj, "n": 4})) == traced(make_algorithm(config, cj.gossip_adamw(1e-3, 4), PARAMS))
 
 
@@ -302,6 +303,15 @@ def test_accelerators_overlap_where_memory_and_the_users_keys_allow_it(keys, fit
     chosen = chosen_for_lm(keys, fits=lambda config: fits)
     assert {key: chosen[key] for key in expected} == expected
     assert chosen_for_lm(keys, chosen) == chosen
+
+
+@pytest.mark.parametrize("keys", [{}, {"allreduce.overlap": False}, {"optimizer": "gossip_adamw"}], ids=str)
+def test_allreduce_overlaps_unless_the_users_keys_rule_it_out(keys):
+    config = load_config("lm", **keys)
+    workload = 1_000_000, 8, 1.0, plan.Link(4e6 * 10, 0.0)  # a blocking all-reduce adds 9 % in bfloat16
+    mesh = cj.make_mesh(8, devices=jax.devices()[:8])
+    advice = link._get_advice(config, workload, mesh, overlap=True, from_scratch=True)
+    assert (advice.gossiping == 1) == link.keys_of(advice, config).get("allreduce.overlap", False) == (not keys)
 
 
 def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsys):
