@@ -225,6 +225,19 @@ def test_a_pickled_state_trains_on_as_in_that_version(name, pickled):
     jax.tree.map(functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6), continued, at_step_6)
 
 
+@pytest.mark.parametrize(("pickled", "name"), [("0.9", "gossip_adamw"), ("0.9", "overlap")], indirect=["pickled"])
+def test_orbax_restores_a_released_state_into_a_new_one(name, pickled, tmp_path):
+    checkpointer = pytest.importorskip("orbax.checkpoint").StandardCheckpointer()
+    at_step_3, at_step_6 = pickled["states"][name]
+    algorithm = pickles.ALGORITHMS[name]()
+    with checkpointer:
+        checkpointer.save(tmp_path / "state", at_step_3)
+        checkpointer.wait_until_finished()
+        restored = checkpointer.restore(tmp_path / "state", pickles.train(algorithm, []))
+    continued = pickles.train(algorithm, range(3, 6), restored)
+    jax.tree.map(functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6), continued, at_step_6)
+
+
 def test_pickled_records_are_today_s(pickled):
     for name, expected in pickles.records().items():
         record = pickled["records"][name]

@@ -39,8 +39,9 @@ def gossip_adamw(
     mask: Callable[[PyTree], PyTree] | PyTree | None = None,
     *,
     sketch: bool = False,
+    signed: bool = False,
 ) -> optax.GradientTransformation:
-    """`optax.adamw` whose steps are those of Adam on the average gradient of `num_workers`: see `scale_by_gossip_adam`.
+    """AdamW for gossip, whose steps are as long as on the workers' average gradient: see `scale_by_gossip_adam`.
 
     Use it with `mix_after`, `mix_during`, `crossover_sgd` and others that exchange parameters at every step or so, with
     the learning rate of AllReduce; plain AdamW under gossip needs one up to √n times as high. `allreduce_sgd`, whose
@@ -54,18 +55,20 @@ def gossip_adamw(
       eps: is added to the second moment's root.
       weight_decay: is multiplied by the learning rate, as in `optax.adamw`.
       mask: which leaves decay, as a tree of booleans or a function of the parameters. None: all.
-      sketch: keep small sketches of earlier gradients instead of a copy, and take no oscillation for noise.
+      sketch: keep small sketches of earlier gradients instead of a copy of the last one. Take it for new runs, as the
+        trainer does. It is off by default only so that stored states keep their shapes.
+      signed: use the estimate of versions up to 0.9, which takes an oscillation for noise, to repeat their runs.
 
     Returns:
       An optax optimizer, whose updates have the shapes of one worker's parameters. It sends nothing itself. Its state
       holds both moments and, without `sketch`, the previous gradient.
 
     >>> from crossover_jax import crossover_sgd
-    >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8), num_workers=8)
+    >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8, sketch=True), num_workers=8)
     >>> state = algorithm.init({"w": jnp.zeros((100, 100))})
     """
     chained = optax.chain(
-        scale_by_gossip_adam(num_workers, b1, b2, eps, sketch=sketch),
+        scale_by_gossip_adam(num_workers, b1, b2, eps, sketch=sketch, signed=signed),
         optax.add_decayed_weights(weight_decay, mask),
         optax.scale_by_learning_rate(learning_rate),
     )
@@ -73,7 +76,13 @@ def gossip_adamw(
 
 
 def scale_by_gossip_adam(
-    num_workers: int | jax.Array, b1: Scalar = 0.9, b2: Scalar = 0.99, eps: Scalar = 1e-8, *, sketch: bool = False
+    num_workers: int | jax.Array,
+    b1: Scalar = 0.9,
+    b2: Scalar = 0.99,
+    eps: Scalar = 1e-8,
+    *,
+    sketch: bool = False,
+    signed: bool = False,
 ) -> optax.GradientTransformation:
     """Adam with the second moment of the average of `num_workers` gradients, estimated without communication.
 
@@ -81,18 +90,19 @@ def scale_by_gossip_adam(
     over n workers, so E[ḡ²] = v / n + (1 − 1/n) μ², v = E[g²]. Plain Adam under gossip divides by √v instead: where v
     is mostly noise, its steps are up to √n times too short, unevenly over the layers. For each leaf
 
-        q_t = g_t · g_(t−1),   r = clip(Σ EMA(q) / Σ EMA(g²), 0, 1),   v' = EMA(g²) (1/n + (1 − 1/n) r).
+        q_t = min(2 |g_t · g_(t−1)|, |g_t|²),   r = clip(EMA(q) / Σ EMA(g²), 0, 1),   v' = EMA(g²) (1/n + (1 − 1/n) r).
 
-    Two batches have only μ in common, so E[q] = μ² if μ hardly changes from one step to the next. Sums are over the
-    whole leaf, because clipping a noisy number at 0 biases it upwards. EMA(q) has the b2 of EMA(g²) and starts one step
-    later; at the first step v' = v. The state keeps the previous gradient: a third model besides the two of Adam.
+    Two batches have only μ in common, so their product estimates |μ|². The magnitude and the factor make a μ that
+    oscillates count as signal too, at the price of steps up to √2 times too short where it is steady. Sums are over the
+    whole leaf, because the magnitude of a noisy number is biased upwards. EMA(q) has the b2 of EMA(g²) and starts one
+    step later; at the first step v' = v. The state keeps the previous gradient: a third model besides the two of Adam.
 
-    The estimate is wrong if the workers' gradients differ by more than batch noise (private data), and if μ changes
-    sign from step to step, where r is 0 and steps are √n times too long. If each worker clips its gradients, the moment
-    is that of an average of clipped gradients. With one worker, the steps are those of `optax.scale_by_adam`.
+    With `sketch`, random projections of each leaf onto at most 4,096 values replace that gradient in the state, and
+    q_t = 2 max(|g_t · g_(t−1)|, |g_t · g_(t−2)|), which also sees an oscillation with a period of four steps. With
+    `signed`, q_t = g_t · g_(t−1). That is unbiased for a steady μ, but feeds an oscillation with √n times longer steps.
 
-    With `sketch`, an oscillating μ counts as signal: q_t = 2 max(|g_t · g_(t−1)|, |g_t · g_(t−2)|). These products come
-    from random projections of each leaf onto at most 4,096 values, which replace the previous gradient in the state.
+    The estimate is wrong if the workers' gradients differ by more than batch noise (private data). If each worker clips
+    its gradients, the moment is that of an average of clipped gradients. With one worker, the steps are Adam's.
 
     One r serves a whole leaf, and its largest gradients decide it. Parts with more noise than these, such as the rare
     rows of an embedding or one of several stacked layers, take shorter steps than with Adam on the average gradient,
@@ -106,7 +116,7 @@ def scale_by_gossip_adam(
     >>> _, state = jax.lax.scan(
     ...     lambda s, key: (tx.update({"w": jax.random.normal(key, (1000,))}, s)[1], None), tx.init(params), keys
     ... )[::-1]
-    >>> abs(float(state.signal[0])) < 10  # no signal in noise: of 1000 numbers of variance 1
+    >>> float(state.signal[0]) < 60  # little signal in noise: of 1000 numbers of variance 1
     True
     """
     if isinstance(num_workers, jax.Array):
@@ -115,6 +125,8 @@ def scale_by_gossip_adam(
             'pass `static_args="num_workers"` to `optax.inject_hyperparams`.'
         )
     at_least(1, num_workers=num_workers)
+    if sketch and signed:
+        raise ValueError("`signed` needs the whole previous gradient, got `sketch=True`: leave out one of the two.")
 
     def init(params: PyTree) -> ScaleByGossipAdamState:
         mu, nu = optax.tree.zeros_like(params), optax.tree.zeros_like(params)
@@ -128,14 +140,21 @@ def scale_by_gossip_adam(
         check_num_workers(num_workers)
         before, count = state.count, jnp.asarray(optax.safe_increment(state.count))
 
-        def product(g: Any, last: Any, s: jax.Array) -> jax.Array:
-            return s if g is None else b2 * s + (1 - b2) * jnp.sum(jnp.real(jnp.conj(g) * last), dtype=jnp.float32)
+        def update_signal(grad: Any, last: Any, signal: jax.Array) -> jax.Array:
+            if grad is None:
+                return signal
+            product = jnp.sum(jnp.real(jnp.conj(grad) * last), dtype=jnp.float32)
+            if not signed:
+                square = jnp.sum(jnp.real(jnp.conj(grad) * grad), dtype=jnp.float32)
+                product = jnp.minimum(jnp.abs(product) / LEAST_CORRELATION, square)
+            return b2 * signal + (1 - b2) * product
 
         grads, treedef = jax.tree.flatten(updates, is_leaf=is_none)
         if sketch:
             signal, last = _update_sketches(grads, state.signal, state.last.tree, b2)
         else:
-            signal, last = tuple(map(product, grads, treedef.flatten_up_to(state.last.tree), state.signal)), updates
+            signal = tuple(map(update_signal, grads, treedef.flatten_up_to(state.last.tree), state.signal))
+            last = updates
         mu = optax.tree.update_moment(updates, state.mu, b1, 1)
         nu = optax.tree.update_moment_per_elem_norm(updates, state.nu, b2, 2)
         m_hat, v_hat = optax.tree.bias_correction(mu, b1, count), optax.tree.bias_correction(nu, b2, count)

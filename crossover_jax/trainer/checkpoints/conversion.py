@@ -76,7 +76,7 @@ def convert_optimizer_state(stored: PyTree, initial: PyTree, was: Settings, now:
     names, leaves, treedef = flatten(initial)
     state = treedef.unflatten(stored_leaves.get(name, leaf) for name, leaf in zip(names, leaves, strict=True))
     if not holds(stored, is_own_gradient):
-        state = jax.tree.map(partial(_enter_gossip_adam, was=was, now=now), state, is_leaf=_is_adam_state)
+        state = jax.tree.map(_enter_gossip_adam, state, is_leaf=_is_adam_state)
     return state
 
 
@@ -86,7 +86,7 @@ def _squares_mean_gradient(settings: Settings) -> bool:
 
 
 def _is_adam_state(node: PyTree) -> bool:
-    return {"count", "mu", "nu"} <= set(getattr(node, "_fields", ()))
+    return isinstance(node, ScaleByGossipAdamState)
 
 
 def _leave_gossip_adam(node: PyTree, was: Settings) -> PyTree:
@@ -105,12 +105,10 @@ def _leave_gossip_adam(node: PyTree, was: Settings) -> PyTree:
     return node._replace(nu=jax.tree.map(scale, signals, node.nu))
 
 
-def _enter_gossip_adam(node: PyTree, was: Settings, now: Settings) -> PyTree:
+def _enter_gossip_adam(node: PyTree) -> PyTree:
     """Keep gossip's Adam from taking a plain second moment for noise, which makes steps up to √n times too long."""
     if isinstance(node, ScaleByGossipAdamState):
         return node._replace(signal=tuple(map(_total, jax.tree.leaves(node.nu, is_leaf=is_none))))
-    if _is_adam_state(node) and holds(node, is_own_gradient) and _squares_mean_gradient(was):
-        return node._replace(nu=jax.tree.map(lambda moment: now["num_workers"] * moment, node.nu))
     return node
 
 

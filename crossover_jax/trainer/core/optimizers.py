@@ -204,6 +204,13 @@ def _gossip_lars(
     return cj.gossip_lars(rate, num_workers, weight_decay=scheduled(weight_decay), mask=mask, **keys)
 
 
+def _gossip_adamw(
+    rate: ScalarOrSchedule, num_workers: int, *, mask: Callable, sketch: bool, **keys: Any
+) -> optax.GradientTransformation:
+    # New runs have the sketch, so one without it goes on with the estimate that it began with.
+    return cj.gossip_adamw(rate, num_workers, mask=mask, sketch=sketch, signed=not sketch, **keys)
+
+
 def _oracle_adamw(rate, *, mask, b1, b2, weight_decay):
     return optax.chain(
         scale_by_oracle_adam(b1, b2),
@@ -257,7 +264,7 @@ OPTIMIZERS: dict[str, OptimizerDefinition] = {
     "lars": OptimizerDefinition(_lars, needs_schedule=True),
     "gossip_lars": OptimizerDefinition(_gossip_lars, needs_schedule=True, with_allreduce="lars"),
     "adamw": OptimizerDefinition(optax.adamw, divisor="second moment", with_gossip="gossip_adamw"),
-    "gossip_adamw": OptimizerDefinition(cj.gossip_adamw, divisor="second moment", with_allreduce="adamw"),
+    "gossip_adamw": OptimizerDefinition(_gossip_adamw, divisor="second moment", with_allreduce="adamw"),
     "oracle_adamw": OptimizerDefinition(_oracle_adamw),  # it needs the gradients of all workers
     "muon": OptimizerDefinition(muon.make_muon, divisor="norm", describe=muon.describe),
 }

@@ -1,7 +1,6 @@
 """A run resumes with another algorithm."""
 
 import itertools
-from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -10,7 +9,6 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax import trainer
-from crossover_jax._base.leaves import OwnGradient
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints.conversion import convert_optimizer_state
 from crossover_jax.trainer.checkpoints.single_replica import get_optimizer_state
@@ -127,20 +125,6 @@ def test_gossip_s_adam_goes_on_with_steps_as_long_as_allreduce_s():
     state = convert_optimizer_state(stored, gossip.init(noise[0, 0]), ALLREDUCE, GOSSIP)
     _, steps = jax.vmap(lambda gradients: take_steps(gossip, state, gradients), 1)(noise[200:])
     assert np.linalg.norm(steps.mean(0)) == pytest.approx(np.linalg.norm(expected), rel=0.2)
-
-
-def test_any_state_with_adam_s_fields_is_converted_without_longer_steps():
-    class State(NamedTuple):
-        count: Any
-        mu: Any
-        nu: Any
-        extras: OwnGradient
-
-    initial = State(0, 0, 0, OwnGradient(0))
-    stored = State(7, 1, 2, OwnGradient(None))
-    assert convert_optimizer_state(optax.ScaleByAdamState(7, 1, 2), initial, ALLREDUCE, GOSSIP) == (7, 1, 32, (0,))
-    assert convert_optimizer_state(stored, initial, GOSSIP, GOSSIP) == (7, 1, 2, (0,))
-    assert convert_optimizer_state(stored, optax.ScaleByAdamState(0, 0, 0), GOSSIP, ALLREDUCE) == (7, 1, 2)
 
 
 def test_an_overlapped_run_of_version_0_9_goes_on_with_the_flags_for_a_hang(tmp_path, monkeypatch):
