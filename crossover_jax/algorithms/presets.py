@@ -163,8 +163,9 @@ def crossover_sgd(
     """Crossover-SGD: x <- W_s(x + u), `mix_after(optimizer, crossover(num_workers, ...))`, arXiv:2012.15198.
 
     Its segments are equal, and its permutations are shifts. `crossover_sgd_paper` is the paper's exact algorithm.
-    Between hosts with GPUs or TPUs, take `peers=3, wire="int8", overlap=True`: no message waits for the gradient.
-    With `overlap`, the largest stable learning rate is about half of AllReduce's: beyond it, workers oscillate apart.
+    Between hosts with GPUs or TPUs, take `wire="int8", overlap=True`, so that no message waits for the gradient, and
+    `peers=3` for more than eight workers. With `overlap`, plain and Nesterov SGD are stable up to about AllReduce's
+    largest learning rate, but heavy-ball momentum only up to half of it. `update_correlation` shows the oscillation.
 
     Args:
       optimizer: any optimizer of optax, with its schedule and clipping.

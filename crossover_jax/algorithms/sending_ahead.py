@@ -25,12 +25,46 @@ from crossover_jax.exchange.rounds import Rounds
 # It exceeds 1 because a worker keeps a share of what it sends, and momentum goes on moving it in the same direction.
 LEAD = 1.2
 CORRELATION_DECAY = 0.9
+# Below this correlation, updates alternate in sign, and a falls with it, to −½ at the least. On a quadratic, that
+# doubles the largest learning rate at which plain SGD keeps the workers together, which then is AllReduce's.
+ALTERNATING = -0.5
 
 
 class AheadState(NamedTuple):
     optimizer: PyTree
     last_update: PyTree  # of the leaves that are sent; a prediction needs no more than bfloat16
     correlation: jax.Array  # shape=(), dtype=float32: a moving average of the cosine between successive updates
+
+
+def is_ahead_state(node: PyTree) -> bool:
+    return isinstance(node, AheadState)
+
+
+def update_correlation(state: PyTree) -> jax.Array:
+    """Return each worker's correlation between successive updates, which shows whether overlapped gossip oscillates.
+
+    It is a moving average of their cosine over about ten steps, and normally near the optimizer's momentum. If it is
+    below −0.2 while the loss rises, lower the learning rate, or leave out `overlap`. Reading it sends nothing.
+
+    Args:
+      state: a tree that holds the state of one `crossover_sgd(..., overlap=True)`, such as a `TrainState`.
+
+    Returns:
+      A number between −1 and 1 for each worker of `state`.
+
+    >>> import crossover_jax as cj
+    >>> algorithm = cj.crossover_sgd(optax.sgd(0.1), 2, overlap=True)
+    >>> update_correlation(cj.copies(algorithm.init(jnp.zeros(3)), 2)).tolist()
+    [0.0, 0.0]
+    """
+    found = list(filter(is_ahead_state, jax.tree.leaves(state, is_leaf=is_ahead_state)))
+    if len(found) != 1:
+        raise ValueError(
+            f"`state` must hold the state of one `crossover_sgd(..., overlap=True)`, got {len(found)}: pass that "
+            "optimizer's state. For other algorithms, watch `consensus_distance`."
+        )
+    (correlation,) = jax.tree.leaves(found[0].correlation)  # flax.nnx wraps it in a variable
+    return correlation
 
 
 def with_last_update(
@@ -56,7 +90,7 @@ def mix_ahead(
     mix: Mix, params: PyTree, last_update: PyTree, correlation: jax.Array, step: Step, reference: PyTree = None
 ) -> PyTree:
     """x + (W y − y). With a `reference` that all workers share, y travels as its difference to that."""
-    factor = LEAD * jnp.maximum(correlation, 0)
+    factor = LEAD * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATING, 0)
 
     def predict(x: Any, update: jax.Array | None, r: jax.Array | None = None) -> Any:
         if update is None:

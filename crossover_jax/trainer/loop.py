@@ -21,6 +21,7 @@ from crossover_jax.trainer.checkpoints.timing import SaveTimer
 from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.configs.keys import BY_TIME
 from crossover_jax.trainer.core.evaluate import Evaluator
+from crossover_jax.trainer.core.instability import InstabilityWatch
 from crossover_jax.trainer.core.sent_bytes import Traffic
 from crossover_jax.trainer.core.shared_weights import RefusalWatch, mend_shared_weights, reset_outliers
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
@@ -120,6 +121,7 @@ class Loop:
         self._traffic = traffic
         self._slow_steps = slow_steps
         self._refusals = RefusalWatch()
+        self._instability = InstabilityWatch((self.history.before or {}).get("loss"))
         self._checked_step: int | None = None  # at which the shared weights were last compared
         self._mended: TrainState | None = None  # of that step, if they differed or had outliers
         self._sent = collections.Counter((start.window or {}).get("sent_bytes", {}))
@@ -271,6 +273,7 @@ class Loop:
             if scores is not None:
                 self._judge(position, scores, row["train/loss"])
             row |= scores or {}
+            row |= self._instability.check(row, state.algorithm)
             self._name_non_finite(row)
             self.log.write(row)
             if self._run.options.on_metrics is not None:

@@ -9,6 +9,7 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax import topology
+from crossover_jax.algorithms.sending_ahead import update_correlation
 from crossover_jax.backends import gpus
 from crossover_jax.exchange import rounds
 
@@ -111,6 +112,33 @@ def test_under_noise_it_removes_most_disagreement_with_momentum_and_adds_none_wi
     algorithms = [cj.mix_during(optax.sgd(1.0, momentum), cj.crossover(8, peers=3), ahead=a) for a in (False, True)]
     plain, ahead = (trained(algorithm, 8, jnp.zeros(300), grads).var(0).mean() for algorithm in algorithms)
     assert ahead < most * plain
+
+
+@pytest.mark.parametrize(
+    ("n", "peers", "optimizer"),
+    [(4, 3, optax.sgd(1.2)), (8, 1, optax.sgd(1.9)), (8, 1, optax.sgd(1.3, 0.9, nesterov=True))],
+)
+def test_it_converges_on_a_quadratic_up_to_the_learning_rates_of_allreduce(n, peers, optimizer):
+    """AllReduce diverges from 2 on, and with Nesterov momentum from 1.36 on."""
+    algorithm = cj.crossover_sgd(optimizer, n, peers=peers, overlap=True)
+    targets = np.random.default_rng(0).normal(size=(n, 56)).astype(np.float32)
+    update = cj.per_worker(lambda s, target, t: algorithm.update(s[0] - target, s[1], s[0], t), n, replicated="t")
+    state = cj.copies((jnp.zeros(56), algorithm.init(jnp.zeros(56))), n)
+    for t in range(200):
+        state = update(state, targets, np.int32(t))
+    np.testing.assert_allclose(state[0].mean(0), targets.mean(0), atol=1e-4)
+    assert np.abs(state[0]).max() < 100
+
+
+def test_the_correlation_of_alternating_updates_tends_to_minus_one():
+    tx = cj.as_optax(cj.crossover_sgd(optax.sgd(1.0), 2, overlap=True))
+    update = cj.per_worker(lambda state, grads: tx.update(grads, state, jnp.zeros(()))[1], 2)
+    state = cj.copies(tx.init(jnp.zeros(())), 2)
+    for t in range(11):
+        state = update(state, np.float32([1, (-1) ** t]))
+    np.testing.assert_allclose(update_correlation(state), [1 - 0.9**10, 0.9**10 - 1], rtol=1e-5)
+    with pytest.raises(ValueError, match="got 0"):
+        update_correlation(SGD.init(jnp.zeros(())))
 
 
 @pytest.mark.parametrize(("all_pairs", "num_permutes"), [(None, 7), (False, 9)])

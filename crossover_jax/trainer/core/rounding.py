@@ -22,13 +22,20 @@ SAMPLE = 1 << 14  # values of each shard from which its rounding error is estima
 
 
 class RoundingWatch:
-    """Warns once, in a run that sends whole weights on a narrow wire. All processes must call `look`."""
+    """Warns once if rounding whole weights keeps the workers apart, in the kinds of run in which that costs loss.
+
+    These are fine-tuning, which moves weights by less than their rounding error, and int4. From scratch, rounding to
+    eight bits or more is most of the distance once the learning rate has decayed, at no cost that the studies show.
+    All processes must call `look`.
+    """
 
     def __init__(self, config: ml_collections.ConfigDict, task: Task):
         has_reference = sends_differences(config, task) or own_keys(config).get("renew_every")
         definition, keys = algorithm_definition(config), own_keys(config)
         agrees = definition.agrees_every(keys) or definition.streams(keys)  # on any wire
         self._wire = None if has_reference or agrees else narrow_wire(config)
+        if task.pretrained is None and task.frozen is None and self._wire != "int4":
+            self._wire = None
         sends_momentum = definition.sends_momentum(keys)
         can_send_differences = config.algorithm in WITH_DIFFERENCES and not sends_momentum
         self._remedy = (

@@ -1,5 +1,6 @@
 """The check of the wire's rounding estimates its error from each device's own shards."""
 
+import dataclasses
 import re
 
 import jax
@@ -17,8 +18,15 @@ from tests.trainer import line
 SPECS = {"columns": P(None, None, "fsdp"), "rows": P(None, "fsdp"), "whole": P()}
 
 
-def watch(wire):
-    return RoundingWatch(trainer.load_config(crossover={"wire": wire}), line.make_task())
+def watch(wire, pretrained="weights"):
+    config = trainer.load_config(crossover={"wire": wire}, differences=False)
+    return RoundingWatch(config, dataclasses.replace(line.make_task(), pretrained=pretrained))
+
+
+@pytest.mark.parametrize(("wire", "warns"), [("int8", False), ("bfloat16", False), ("int4", True)])
+def test_from_scratch_only_int4_is_warned_of(wire, warns, capsys):
+    watch(wire, pretrained=None).look(cj.copies(jnp.linspace(0, 1, 300), 2), 1e-9)
+    assert ("WARNING: rounding" in capsys.readouterr().out) == warns
 
 
 @pytest.mark.parametrize("inner", [None, {}, {"data": 2, "fsdp": 2}])

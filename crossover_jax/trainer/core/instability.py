@@ -1,0 +1,63 @@
+"""Warns when the workers of overlapped gossip oscillate or drift apart."""
+
+import math
+
+import jax
+
+from crossover_jax._base.leaves import PyTree
+from crossover_jax.algorithms.sending_ahead import is_ahead_state, update_correlation
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.files.workdir import Row
+
+OSCILLATING = -0.2  # on a quadratic, diverging workers have a correlation below −0.35; momentum 0.9 alone gives 0.9
+MUCH_HIGHER = 0.25  # of the lower loss
+NEGLIGIBLE = 0.02  # of what training has gained: a loss near zero may double without any harm
+REMEDY = (
+    "Overlapped gossip may not take AllReduce's highest learning rates. Halve the learning rate (--lr), or take the "
+    "blocking form, --algorithm=multi_gossip; this run resumes in it with --allow_config_change=algorithm."
+)
+
+
+class InstabilityWatch:
+    """Reads the rows of a run that sends ahead, and warns once. All processes must use it alike.
+
+    `initial_loss` is the held-out loss before training, if that is known.
+    """
+
+    def __init__(self, initial_loss: float | None):
+        self._initial_loss = initial_loss
+        self._lowest_loss = math.inf
+        self._has_warned = False
+
+    def check(self, row: Row, algorithm_state: PyTree) -> Row:
+        """Warn if this row shows an instability, and return the metric `update_correlation` to add to it."""
+        if sum(map(is_ahead_state, jax.tree.leaves(algorithm_state, is_leaf=is_ahead_state))) != 1:
+            return {}
+        correlation = float(processes.fetch(update_correlation(algorithm_state)).mean())
+        symptom = self._describe_oscillation(row["train/loss"], correlation) or self._describe_drift(row)
+        self._lowest_loss = min(self._lowest_loss, row["train/loss"])
+        if symptom and not self._has_warned:
+            self._has_warned = True
+            processes.say(f"WARNING: at step {row['step']}, {symptom}. {REMEDY}")
+        return {"update_correlation": correlation}
+
+    def _describe_oscillation(self, loss: float, correlation: float) -> str | None:
+        # Without momentum, updates also alternate in a run that converges, so the loss must have risen too.
+        if correlation < OSCILLATING and self._is_much_higher(loss, self._lowest_loss):
+            return (
+                f"the workers oscillate: the correlation of successive updates is {correlation:.2f}, and the loss has "
+                f"risen from {self._lowest_loss:.4g} to {loss:.4g}"
+            )
+        return None
+
+    def _describe_drift(self, row: Row) -> str | None:
+        if "eval/workers/loss" in row and self._is_much_higher(row["eval/workers/loss"], row["eval/mean/loss"]):
+            return (
+                f"the workers drift apart: their own models have a held-out loss of {row['eval/workers/loss']:.4g}, "
+                f"and their average has {row['eval/mean/loss']:.4g}"
+            )
+        return None
+
+    def _is_much_higher(self, loss: float, reference: float) -> bool:
+        gain = 0.0 if self._initial_loss is None else self._initial_loss - reference
+        return loss - reference > max(MUCH_HIGHER * abs(reference), NEGLIGIBLE * gain)

@@ -1,0 +1,63 @@
+"""On a quadratic, the trainer's overlapped gossip ends at the optimum or warns."""
+
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+from crossover_jax import trainer
+from crossover_jax.algorithms.sending_ahead import AheadState
+from crossover_jax.trainer.core.instability import InstabilityWatch
+
+POINTS = 1 + np.random.default_rng(0).normal(size=(512, 56)).astype(np.float32)
+
+
+def make_task():
+    return trainer.Task(
+        init=lambda key: {"w": jnp.zeros(56)},
+        loss=lambda variables, batch, **_: jnp.square(variables.params["w"][None] - batch["x"]).sum(-1) / 2,
+        train_data={"x": POINTS},
+        eval_data={"x": POINTS},
+    )
+
+
+def train(folder, learning_rate, momentum):
+    config = trainer.load_config(
+        task=f"{__file__}:make_task",
+        algorithm="crossover_overlap",
+        num_workers=8,
+        simulate="yes",
+        batch_size=512,
+        steps=80,
+        eval_every=100.0,
+        optimizer="sgd",
+        sgd={"momentum": momentum, "nesterov": False, "weight_decay": 0.0},
+        clip_norm=None,
+        schedule={"learning_rate": learning_rate, "warmup": 0.0, "cosine": {"end": 1.0}},
+        checkpoint={"every": None},
+    )
+    return trainer.train(config, folder)
+
+
+def test_alternating_updates_that_converge_give_no_warning(tmp_path, capsys):
+    state, rows = train(tmp_path, 1.7, momentum=0.0)
+    np.testing.assert_allclose(state.params["w"].mean(0), POINTS.mean(0), atol=1e-4)
+    assert rows[-1]["update_correlation"] < -0.5
+    assert "WARNING" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("learning_rate", "symptom"),
+    [(3.2, "at step 40, the workers oscillate"), pytest.param(2.6, "the workers", marks=pytest.mark.slow)],
+)
+def test_a_rate_that_only_allreduce_takes_is_warned_of_once(learning_rate, symptom, tmp_path, capsys):
+    _, rows = train(tmp_path, learning_rate, momentum=0.9)  # AllReduce's limit is 3.8
+    assert rows[-1]["train/loss"] > POINTS.var(0).sum()  # twice the optimum's
+    (warning,) = (line for line in capsys.readouterr().out.splitlines() if "--algorithm=multi_gossip" in line)
+    assert symptom in warning
+
+
+@pytest.mark.parametrize(("own", "averaged", "warns"), [(2.1, 2.0, False), (3.0, 2.0, True), (0.003, 0.001, False)])
+def test_drift_is_warned_of_where_it_costs_loss(own, averaged, warns, capsys):
+    row = {"step": 20, "train/loss": own, "eval/workers/loss": own, "eval/mean/loss": averaged}
+    InstabilityWatch(5.0).check(row, AheadState((), (), jnp.full(8, 0.9)))
+    assert ("drift apart" in capsys.readouterr().out) == warns
