@@ -41,14 +41,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
     if words[:2] == ["islands", "keys"]:  # else `keys` would be a roster
         words[:2] = ["islands keys"]
-    command = _command_named(words[0])
+    command = _find_command(words[0])
     exit_after_help(command, words[1:])
     try:
         if command in OF_TRAINER and not (command is tools.LAUNCH and tools.has_command(words)):
             require_trainer(command.name)
         text = deprecated_commands.answer(words)
     except ValueError as error:
-        return _refused(error)
+        return _report_error(error)
     if text is not None:
         print(text)
         return 0
@@ -69,7 +69,7 @@ def run() -> NoReturn:
         raise
 
 
-def _command_named(name: str) -> Command:
+def _find_command(name: str) -> Command:
     """Look up a command by its name, or exit with a suggestion."""
     by_name = {command.name: command for command in COMMANDS}
     found = by_name.get(name.replace("_", "-"))
@@ -80,18 +80,18 @@ def _command_named(name: str) -> Command:
     return found
 
 
-def _refused(error: Exception) -> int:
+def _report_error(error: Exception) -> int:
     """Print an error to stderr and return the exit code 2."""
     print(error, file=sys.stderr)
     return 2
 
 
-def _commands(module: str) -> ModuleType:
+def _import_command(module: str) -> ModuleType:
     """Import a command's module on demand, so that `train` does not import the islands."""
     return importlib.import_module(f"crossover_jax.commands.{module}")
 
 
-def _trainer(module: str) -> ModuleType:
+def _import_trainer(module: str) -> ModuleType:
     """Import a module of the trainer on demand."""
     return importlib.import_module(f"crossover_jax.trainer.{module}")
 
@@ -102,48 +102,50 @@ def _print_answer(answer: Callable[[argparse.Namespace], str], command: Command,
     try:
         print(answer(args))
     except (ValueError, OSError) as error:
-        return _refused(error)
+        return _report_error(error)
     return 0
 
 
 def _run_main(module: str, command: Command, words: list[str]) -> int:
     """Run a module of the trainer that parses its words itself, and has its own exit codes."""
     del command
-    return _trainer(module).main(words) or 0
+    return _import_trainer(module).main(words) or 0
 
 
 def _run_under_absl(module: str, command: Command, words: list[str]) -> int:
     """Run a module of the trainer that takes a config. absl ends the process."""
-    program = _trainer(module)
+    program = _import_trainer(module)
     app = importlib.import_module("absl.app")
-    parser = partial(_trainer("cli.flags").parse_flags, command=command)
+    parser = partial(_import_trainer("cli.flags").parse_flags, command=command)
     return app.run(program.main, argv=[PROGRAM, *words], flags_parser=parser)
 
 
 def _generate(command: Command, words: list[str]) -> int:
     """Run the command `generate`, if the packages for Hugging Face models are installed."""
     try:
-        _trainer("huggingface.hub").require_extra()
+        _import_trainer("huggingface.hub").require_extra()
     except ValueError as error:
-        return _refused(error)
+        return _report_error(error)
     return _run_main("generate", command, words)
 
 
 def _doctor(command: Command, words: list[str]) -> int:
     """Run the command `doctor`, and return its exit code."""
     try:
-        return _commands("doctor").run(parse(command, words), lambda folder: _trainer("resume_check").check(folder))
+        return _import_command("doctor").run(
+            parse(command, words), lambda folder: _import_trainer("resume_check").check(folder)
+        )
     except (ValueError, OSError) as error:
-        return _refused(error)
+        return _report_error(error)
 
 
 def _report(args: argparse.Namespace) -> str:
     """Run the command `report`, and return its output."""
-    return _trainer("cli.report").run(args)
+    return _import_trainer("cli.report").run(args)
 
 
 def _write_launch_files(args: argparse.Namespace) -> str:
-    written = _trainer("launch.files").write(args.directory, args.names)
+    written = _import_trainer("launch.files").write(args.directory, args.names)
     return "\n".join(map(str, written))
 
 
@@ -163,8 +165,8 @@ COMMANDS: dict[Command, Callable[[Command, list[str]], int]] = {
     plan.COMMAND: partial(_print_answer, plan.run),
     describe.COMMAND: partial(_print_answer, describe.run),
     tools.DOCTOR: _doctor,
-    tools.ISLANDS: partial(_print_answer, lambda args: _commands("islands").run_view(args)),
-    tools.ISLAND_KEYS: partial(_print_answer, lambda args: _commands("islands").run_keys(args)),
+    tools.ISLANDS: partial(_print_answer, lambda args: _import_command("islands").run_view(args)),
+    tools.ISLAND_KEYS: partial(_print_answer, lambda args: _import_command("islands").run_keys(args)),
 }
 # The commands that need the extra `trainer`.
 OF_TRAINER = (

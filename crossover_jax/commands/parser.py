@@ -22,7 +22,7 @@ def parse(command: Command, words: Sequence[str], fail: Callable[[str], NoReturn
     exit_after_help(command, words)
     parser = _Parser(command, fail)
     for flag in command.flags:
-        parser.add_argument(flag.name, **_options(flag))
+        parser.add_argument(flag.name, **_argparse_options(flag))
     args, unknown = parser.parse_known_args(respelled(words, [flag.name for flag in command.flags]))
     if unknown:
         parser.error(f"unrecognized arguments: {' '.join(unknown)}{_advise_on_flag(command, unknown[0])}")
@@ -82,7 +82,7 @@ class _Parser(argparse.ArgumentParser):
         self.fail(f"error: {message}; --help tells more.")
 
 
-def _options(flag: Flag) -> dict[str, Any]:
+def _argparse_options(flag: Flag) -> dict[str, Any]:
     """Return the keyword arguments of argparse's `add_argument` for a flag."""
     if flag.type is bool:
         return {"action": "store_true"}

@@ -16,7 +16,7 @@ usage: {PROGRAM} COMMAND [FLAGS]
 
 Gossip training and DiLoCo in JAX. `python -m crossover_jax` is the same program.
 
-{_columns([(command.name, command.summary) for command in commands])}
+{_format_columns([(command.name, command.summary) for command in commands])}
 
 `{PROGRAM} COMMAND --help` explains a command, and `{PROGRAM} --version` prints the version.
 Flags take hyphens or underscores alike: --plain-text is --plain_text.
@@ -32,10 +32,10 @@ def screen(command: Command, *, is_full: bool = False) -> str:
     """Format the help of one command. Rare flags are only named, unless it `is_full`."""
     explained = [flag for flag in command.flags if is_full or not flag.is_rare]
     named = [flag.name for flag in command.flags if flag not in explained]
-    parts = [_usage(command), *map(_filled, command.about.split("\n\n"))]
-    parts.append(_columns([(_with_value(flag), _explanation(flag)) for flag in explained]))
+    parts = [_usage(command), *map(_wrap, command.about.split("\n\n"))]
+    parts.append(_format_columns([(_format_flag(flag), _explanation(flag)) for flag in explained]))
     if named:
-        parts.append(_filled(f"--helpfull also explains {', '.join(named)}."))
+        parts.append(_wrap(f"--helpfull also explains {', '.join(named)}."))
     title = "example:" if len(command.examples) == 1 else "examples:"
     examples = [f"  {PROGRAM} {command.name} {example}".rstrip() for example in command.examples]
     parts.append("\n".join([title, *examples]))
@@ -45,7 +45,7 @@ def screen(command: Command, *, is_full: bool = False) -> str:
 def _usage(command: Command) -> str:
     """Format the usage line of a command."""
     words = [PROGRAM, command.name]
-    words += [_with_value(flag) for flag in command.flags if flag.is_positional or flag.required]
+    words += [_format_flag(flag) for flag in command.flags if flag.is_positional or flag.required]
     if any(not flag.is_positional and not flag.required for flag in command.flags):
         # What follows `--` belongs to another program, so our flags come before it.
         place = len(words) - 1 if words[-1].startswith("[-- ") else len(words)
@@ -53,7 +53,7 @@ def _usage(command: Command) -> str:
     return f"usage: {' '.join(words)}"
 
 
-def _with_value(flag: Flag) -> str:
+def _format_flag(flag: Flag) -> str:
     """Format a flag with the placeholder of its value, as in `--lr RATE`."""
     value = flag.metavar
     if flag.nargs in ("*", "+"):
@@ -74,13 +74,13 @@ def _explanation(flag: Flag) -> str:
     return f"{flag.help} (default: {flag.default})"
 
 
-def _columns(rows: Sequence[tuple[str, str]]) -> str:
+def _format_columns(rows: Sequence[tuple[str, str]]) -> str:
     """Format pairs of strings as two aligned columns."""
     width = max(len(left) for left, _ in rows)
-    return "\n".join(_filled(right, f"  {left:<{width}}  ") for left, right in rows)
+    return "\n".join(_wrap(right, f"  {left:<{width}}  ") for left, right in rows)
 
 
-def _filled(text: str, beginning: str = "") -> str:
+def _wrap(text: str, beginning: str = "") -> str:
     """Wrap text to the screen's width, with a hanging indent below `beginning`."""
     indent = " " * len(beginning)
     text = " ".join(text.split())

@@ -63,12 +63,12 @@ def parse_flags(argv: Sequence[str], command: Command | None = None) -> list[str
     rest = parsing.parse_flags([program, *respelled(words, names)])
     if DRY_RUN.value and command not in (None, training.TRAIN):  # after a mere warning, an island would train
         sys.exit("error: --dry_run must be given to `train`; `preflight --island` checks the settings of an island.")
-    for flag, reason in _without_effect(command):
+    for flag, reason in _find_ignored_flags(command):
         print(f"WARNING: {flag} has no effect: {reason}.", file=sys.stderr)
     return rest
 
 
-def _without_effect(command: Command | None) -> Iterator[tuple[str, str]]:
+def _find_ignored_flags(command: Command | None) -> Iterator[tuple[str, str]]:
     """Yield each given flag that this command ignores, with the reason.
 
     All commands that take a config accept the flags of `train`, so that one list of flags serves them all.

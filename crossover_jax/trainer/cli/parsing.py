@@ -24,12 +24,12 @@ from crossover_jax.trainer.settings.loading import DEFAULT_CONFIG, SHIPPED, Over
 CONFIG = config_flags.DEFINE_config_file(
     "config", None, f"A Python, YAML, TOML or JSON file, or one of {', '.join(SHIPPED)}; default {DEFAULT_CONFIG.stem}."
 )
-_chosen = DEFAULT_CONFIG.stem
+_config_name = DEFAULT_CONFIG.stem
 
 
 def parse_flags(argv: Sequence[str]) -> list[str]:
     """Parse absl's flags and load the config. Exits with a one-line error, and a suggestion, on a mistake."""
-    global _chosen
+    global _config_name
     try:
         words = flags.FLAGS.read_flags_from_files(argv[1:])
         source, overrides, others = split_flags(words)
@@ -46,7 +46,7 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
         logging.debug("", exc_info=True)
         sys.exit(for_terminal(f"error: {error}"))
     flags.FLAGS.config = config.lock()
-    _chosen = pathlib.Path(name.partition(":")[0]).stem
+    _config_name = pathlib.Path(name.partition(":")[0]).stem
     if "allow_config_change" in flags.FLAGS:
         resizes = is_old and flags.FLAGS.resume_workers is not None
         allowed = [_find_allowed_key(name, source, config) for name in flags.FLAGS.allow_config_change]
@@ -63,7 +63,7 @@ def _find_allowed_key(name: str, source: str | None, config: Any) -> str:
 
 def config_name() -> str:
     """Return the name of the config that `parse_flags` loaded, without folder and file extension."""
-    return _chosen
+    return _config_name
 
 
 def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]:

@@ -45,7 +45,7 @@ def main(words: Sequence[str]) -> int:
         workdir = None if args.workdir is None else local_path("--workdir", args.workdir)
         if workdir is not None and (workdir / METRICS).exists():
             raise ValueError(f"`--workdir` must be a new folder or a sweep's, got the run {workdir}: name another.")
-        plan = make_plan(_grid(args, base, overrides, workdir))
+        plan = make_plan(_build_grid(args, base, overrides, workdir))
         sweep = placed(plan, workdir or default_workdir(plan))
         return _print_commands(sweep) if args.commands else _train(sweep, args.jobs)
     except KeyboardInterrupt:
@@ -56,7 +56,7 @@ def main(words: Sequence[str]) -> int:
         return 2
 
 
-def _grid(args: argparse.Namespace, base: str | None, overrides: Overrides, workdir: pathlib.Path | None) -> Grid:
+def _build_grid(args: argparse.Namespace, base: str | None, overrides: Overrides, workdir: pathlib.Path | None) -> Grid:
     """Build the sweep's grid from its file and flags, or from the plan in --workdir if they name no arms."""
     has_arms = args.file is not None or args.grid or base is not None or overrides
     if has_arms or workdir is None or not (workdir / PLAN).exists():

@@ -31,15 +31,15 @@ def new_workdir(name: str) -> pathlib.Path:
     number = 1
     while processes.is_first():
         try:
-            _numbered(name, *stamp, number).mkdir(parents=True)
+            _workdir_path(name, *stamp, number).mkdir(parents=True)
             break
         except FileExistsError:  # another run has begun in the same second
             number += 1
     day, second, number = processes.fetch(np.array([[*stamp, number]], np.int32))[0]
-    return _numbered(name, day, second, number)
+    return _workdir_path(name, day, second, number)
 
 
-def _numbered(name: str, day: int, second: int, number: int) -> pathlib.Path:
+def _workdir_path(name: str, day: int, second: int, number: int) -> pathlib.Path:
     """Return the path runs/NAME-DATE-TIME, with a suffix for any `number` above 1."""
     suffix = f"-{number}" if number > 1 else ""
     return pathlib.Path("runs") / f"{name}-{day}-{second:06d}{suffix}"

@@ -16,7 +16,7 @@ def divide(islands: int, environment: Mapping[str, str]) -> list[dict[str, str]]
     """Return the environment variables that give each island its GPUs or TPU chip. Raises `ValueError`."""
     if islands == 1 or environment.get("JAX_PLATFORMS") == "cpu":
         return [{}] * islands
-    if gpus := _visible(environment.get("CUDA_VISIBLE_DEVICES"), GPUS):
+    if gpus := _visible_devices(environment.get("CUDA_VISIBLE_DEVICES"), GPUS):
         if each := len(gpus) // islands:
             _warn_of_idle(each * islands, len(gpus), "GPUs", f"take a number of islands that divides {len(gpus)}")
             return [{"CUDA_VISIBLE_DEVICES": ",".join(gpus[i * each : (i + 1) * each])} for i in range(islands)]
@@ -24,7 +24,7 @@ def divide(islands: int, environment: Mapping[str, str]) -> list[dict[str, str]]
         if not any(name in environment for name in MEMORY_SETTINGS):
             fraction = {MEMORY_SETTINGS[0]: f"{JAX_FRACTION / math.ceil(islands / len(gpus)):.3g}"}
         return [{"CUDA_VISIBLE_DEVICES": gpus[i % len(gpus)], **fraction} for i in range(islands)]
-    if chips := _visible(environment.get("TPU_VISIBLE_CHIPS"), TPUS):
+    if chips := _visible_devices(environment.get("TPU_VISIBLE_CHIPS"), TPUS):
         if len(chips) < islands:
             raise ValueError(
                 f"`--islands` must be at most {len(chips)}, since a TPU chip serves one process, got {islands}: start "
@@ -41,7 +41,7 @@ def _warn_of_idle(num_used: int, num_devices: int, kind: str, remedy: str) -> No
         say(f"WARNING: the islands use only {num_used} of this host's {num_devices} {kind}: {remedy}")
 
 
-def _visible(listed: str | None, device_files: Sequence[str]) -> list[str]:
+def _visible_devices(listed: str | None, device_files: Sequence[str]) -> list[str]:
     """List the device IDs in a value such as CUDA_VISIBLE_DEVICES's, or all of the host's if it is unset."""
     if listed is None:
         return [str(index) for index in range(max(len(glob.glob(pattern)) for pattern in device_files))]

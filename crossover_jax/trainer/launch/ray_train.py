@@ -65,7 +65,7 @@ def ray_trainer(
     except ImportError as error:
         raise ValueError(f"`ray_trainer` needs the extra `ray` ({error}): pip install 'crossover_jax[ray]'.") from error
     run_config = run_config or RunConfig()
-    workdir = _workdir_of(run_config)
+    workdir = _find_workdir(run_config)
     # A pickled config keeps only their names.
     keys = ("task", "algorithm", "optimizer")
     objects = {key: config[key].target for key in keys if isinstance(config.get(key), ObjectName)}
@@ -91,7 +91,7 @@ def ray_trainer(
     return JaxTrainer(train_on_worker, scaling_config=scaling_config, run_config=run_config)
 
 
-def _workdir_of(run_config: "RunConfig") -> RunPath:
+def _find_workdir(run_config: "RunConfig") -> RunPath:
     """Return the workdir inside the storage of Ray's run. Raises `ValueError` for unsupported settings."""
     retention = run_config.checkpoint_config
     if retention.num_to_keep is not None or retention.checkpoint_score_attribute is not None:

@@ -81,8 +81,8 @@ def text_curves(rows: list[Row], title: str, has_peers: bool = True) -> Figure:
     bits = panels[0]
     training, held_out = _labels(has_peers)
     _plot(bits, rows, "train/loss", training, x="step", scale=1 / math.log(2), color="tab:gray")
-    found = [row["bits_per_byte"] for row in rows if "bits_per_byte" in row]
-    label = held_out + (f": {found[-1]:.3f}" if found else "")
+    scores = [row["bits_per_byte"] for row in rows if "bits_per_byte" in row]
+    label = held_out + (f": {scores[-1]:.3f}" if scores else "")
     _plot(bits, rows, "bits_per_byte", label, x="step", color="tab:blue", marker="o")
     bits.set(ylabel="bits per byte", xlabel="step", xlim=(0, rows[-1]["step"] * 1.02), yscale="log")
     bits.yaxis.set_major_locator(FixedLocator([1, 1.25, 1.5, 1.75, 2, 2.25, 2.5, 3, 3.5, 4, 5, 6, 8, 10]))

@@ -57,17 +57,17 @@ def as_csv(rows: Sequence[Sequence[object]]) -> str:
 
 def as_latex(rows: Sequence[Sequence[str]], comments: Sequence[str] = ()) -> str:
     """Format rows as a LaTeX `tabular` for booktabs, with the first row as its header."""
-    head, *body = (" & ".join(map(_escaped, row)) + r" \\" for row in rows)
+    head, *body = (" & ".join(map(_escape_latex, row)) + r" \\" for row in rows)
     columns = "l" + "r" * (len(rows[0]) - 1)
     lines = [f"% {one_line(comment)}" for comment in (r"Needs \usepackage{booktabs}.", *comments)]
     lines += [rf"\begin{{tabular}}{{{columns}}}", r"\toprule", head, r"\midrule", *body, r"\bottomrule"]
     return "\n".join([*lines, r"\end{tabular}", ""])
 
 
-def _escaped(text: str) -> str:
+def _escape_latex(text: str) -> str:
     r"""Escape text for LaTeX, and write a number's sign as a minus.
 
-    >>> print(_escaped("-0.5 ± 0.1"), _escaped("d_psgd, 5 %"))
+    >>> print(_escape_latex("-0.5 ± 0.1"), _escape_latex("d_psgd, 5 %"))
     $-$0.5 $\pm$ 0.1 d\_psgd, 5 \%
     """
     return re.sub(r"^-(?=\d)", "$-$", one_line(text).translate(str.maketrans(LATEX_CHARACTERS)))

@@ -35,12 +35,12 @@ def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
     if config.algorithm == "allreduce":  # it sends only gradients, and warns of workers that begin apart
         return []
     n = config.num_workers
-    one = {f"layer{i}/kernel": jnp.zeros((ROWS, n)) for i in range(LAYERS)}
+    worker_params = {f"layer{i}/kernel": jnp.zeros((ROWS, n)) for i in range(LAYERS)}
     config = config.copy_and_resolve_references()
     config.differences = None  # they change only the rounding, and need workers that begin equal
     if config.algorithm == "diloco":  # the mean itself, without rounding or a longer outer step
         config.diloco.update(wire="float32", learning_rate=1.0, momentum=0.0, isotropic=False, delay=0)
-    algorithm = make_algorithm(config, optax.adam(0.0), one)  # with all momenta that may travel
+    algorithm = make_algorithm(config, optax.adam(0.0), worker_params)  # with all momenta that may travel
 
     def exchange(params: PyTree, step: jax.Array) -> PyTree:
         """Apply one update with zero gradients, which only mixes the parameters."""
@@ -50,8 +50,10 @@ def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
         state = algorithm.init(zeros if is_relative or config.algorithm == "diloco" else params)
         return algorithm.update(zeros, state, params, step)[0]
 
-    apart = jax.tree.map(lambda x: jnp.broadcast_to(jnp.eye(n)[:, None], (n, *x.shape)), one)
+    one_hot_params = jax.tree.map(lambda x: jnp.broadcast_to(jnp.eye(n)[:, None], (n, *x.shape)), worker_params)
     mix = cj.per_worker(exchange, n, replicated=["step"], donate=False)
-    layers = ((step, [np.mean(x, 1) for x in jax.tree.leaves(mix(apart, step))]) for step in range(STEPS))
-    found = (Exchange(step, of_each[0], np.mean(of_each, 0)) for step, of_each in layers)
-    return list(itertools.islice((own for own in found if not np.allclose(own.model, np.eye(n), atol=1e-3)), count))
+    layers = ((step, [np.mean(x, 1) for x in jax.tree.leaves(mix(one_hot_params, step))]) for step in range(STEPS))
+    candidates = (Exchange(step, matrices[0], np.mean(matrices, 0)) for step, matrices in layers)
+    return list(
+        itertools.islice((own for own in candidates if not np.allclose(own.model, np.eye(n), atol=1e-3)), count)
+    )

@@ -18,15 +18,15 @@ class Progress:
 
     def __init__(self, first_step: int, num_steps: int, *, shown: bool):
         self._shown, self._is_terminal = shown, sys.stderr.isatty()
-        self._step = self._told_step = first_step
+        self._step = self._reported_step = first_step
         self._num_steps = num_steps
-        self._told_at = time.perf_counter()
+        self._reported_at = time.perf_counter()
         self._values: dict[str, str] = {}
         self._bar = tqdm(
             total=num_steps,
             initial=first_step,
             unit="step",
-            **_size(),
+            **_bar_size(),
             mininterval=1.0,
             disable=not (shown and self._is_terminal),
         )
@@ -39,8 +39,8 @@ class Progress:
         self._step += steps
         self._bar.update(steps)
         now = time.perf_counter()
-        if self._shown and now - self._told_at >= INTERVAL:
-            rate = (self._step - self._told_step) / (now - self._told_at)
+        if self._shown and now - self._reported_at >= INTERVAL:
+            rate = (self._step - self._reported_step) / (now - self._reported_at)
             values = "".join(f", {name} {value}" for name, value in self._values.items())
             left = tqdm.format_interval((self._num_steps - self._step) / rate)
             processes.say(
@@ -48,7 +48,7 @@ class Progress:
                 f"{rate:.3g} steps/s, {left} left{values}",
                 shown=not self._is_terminal,
             )
-            self._told_step, self._told_at = self._step, now
+            self._reported_step, self._reported_at = self._step, now
 
     def show(self, values: dict[str, str]) -> None:
         """Set the values to show beside the steps from now on."""
@@ -64,7 +64,7 @@ class Progress:
         self._bar.close()
 
 
-def _size() -> dict[str, Any]:
+def _bar_size() -> dict[str, Any]:
     """Return tqdm's arguments for the bar's width. It would draw nothing on a terminal of no size, as in `script`."""
     with contextlib.suppress(OSError):
         if os.get_terminal_size(sys.stderr.fileno()).lines:

@@ -130,9 +130,9 @@ class Log:
         self.rows.append(row)
         if self._workdir is None:
             return
-        self._progress.show(_beside_the_bar(row))
+        self._progress.show(_format_bar_metrics(row))
         if "eval/mean/loss" in row:
-            self._progress.write(_summary(row, self._has_peers))
+            self._progress.write(_format_evaluation(row, self._has_peers))
         numbers = {TAGS.get(name, name): value for name, value in row.items() if isinstance(value, int | float)}
         with saying(EVENTS):  # first, so that a process that dies in between leaves no row that TensorBoard lacks
             self._events.add(numbers)
@@ -169,7 +169,7 @@ class Log:
             self._events.close()
 
 
-def _beside_the_bar(row: Row) -> dict[str, str]:
+def _format_bar_metrics(row: Row) -> dict[str, str]:
     """Format the metrics that are shown next to the progress bar."""
     shown = {name: f"{row[f'train/{name}']:.3f}" for name in ("loss", "accuracy") if f"train/{name}" in row}
     if "tokens_per_second" in row:
@@ -181,7 +181,7 @@ def _beside_the_bar(row: Row) -> dict[str, str]:
     return shown
 
 
-def _summary(row: Row, has_peers: bool) -> str:
+def _format_evaluation(row: Row, has_peers: bool) -> str:
     """Format an evaluation as one line for the terminal."""
     parts = [f"epoch {row['epoch']:5.2f}", f"step {row['step']:6d}", f"loss {row['train/loss']:.3f}"]
     if "bits_per_byte" in row:

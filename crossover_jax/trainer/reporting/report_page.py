@@ -205,13 +205,15 @@ def legend(runs: Sequence[Run]) -> str:
     """Render the HTML list of the runs, each with its colour, algorithm and progress."""
     items = []
     for colour, run in with_colours(runs):
-        c, step = run.config, run.rows[-1]["step"]
-        what = f"{c['algorithm']}, {c['num_workers']} workers, {tasks.subject(c)}" if c else ""
+        config, step = run.config, run.rows[-1]["step"]
+        subject = f"{config['algorithm']}, {config['num_workers']} workers, {tasks.subject(config)}" if config else ""
         if not run.has_peers:
-            what = tasks.subject(c)
-        far = f"step {step}" if run.num_steps in (None, step) else f"step {step} of {run.num_steps}, not at its end"
-        told = html.escape(f"{what}: {far}" if what else far)
-        items.append(f'<li class="c{colour}"><span><b>{html.escape(run.name)}</b> {told}</span></li>')
+            subject = tasks.subject(config)
+        progress = (
+            f"step {step}" if run.num_steps in (None, step) else f"step {step} of {run.num_steps}, not at its end"
+        )
+        description = html.escape(f"{subject}: {progress}" if subject else progress)
+        items.append(f'<li class="c{colour}"><span><b>{html.escape(run.name)}</b> {description}</span></li>')
     return f'<ul class="runs">{"".join(items)}</ul>'
 
 
@@ -236,40 +238,40 @@ def results_table(runs: Sequence[Run]) -> list[Sequence[str]]:
 def results_of(run: Run, has_peers: bool = True) -> dict[str, str]:
     """Format a run's final metrics, throughput and traffic, by their labels."""
     model = "averaged model" if has_peers else "after training"
-    last, ends = run.rows[-1], [row for row in run.rows if "eval/mean/loss" in row]
-    found = {"step": f"{last['step']}", "epoch": f"{last['epoch']:.2f}"}
-    if ends:
-        row = ends[-1]
+    last, evaluated_rows = run.rows[-1], [row for row in run.rows if "eval/mean/loss" in row]
+    cells = {"step": f"{last['step']}", "epoch": f"{last['epoch']:.2f}"}
+    if evaluated_rows:
+        row = evaluated_rows[-1]
         if "bits_per_byte" in row:
-            found[f"bits per byte, {model}"] = f"{row['bits_per_byte']:.4f}"
-            found["lowest of the run"] = f"{min(row['bits_per_byte'] for row in ends):.4f}"
+            cells[f"bits per byte, {model}"] = f"{row['bits_per_byte']:.4f}"
+            cells["lowest of the run"] = f"{min(row['bits_per_byte'] for row in evaluated_rows):.4f}"
         for name in report.evaluated(row):
             if name in run.before:
-                found[f"{name}, before training"] = f"{run.before[name]:.4f}"
-            found[f"{name}, {model}"] = f"{row[f'eval/mean/{name}']:.4f}"
+                cells[f"{name}, before training"] = f"{run.before[name]:.4f}"
+            cells[f"{name}, {model}"] = f"{row[f'eval/mean/{name}']:.4f}"
             if name == "accuracy":
-                found["highest of the run"] = f"{max(row['eval/mean/accuracy'] for row in ends):.4f}"
+                cells["highest of the run"] = f"{max(row['eval/mean/accuracy'] for row in evaluated_rows):.4f}"
             workers = [row.get(f"eval/workers/{name}{end}") for end in ("_min", "_max")]
             if has_peers and None not in workers:
-                found[f"{name}, workers"] = "{:.4f} to {:.4f}".format(*workers)
+                cells[f"{name}, workers"] = "{:.4f} to {:.4f}".format(*workers)
         if has_peers:
-            found["consensus distance"] = f"{row['consensus_distance']:.4f}"
+            cells["consensus distance"] = f"{row['consensus_distance']:.4f}"
     rate = "tokens_per_second" if is_of_text(run) else "examples_per_second"
-    found[f"{rate.replace('_', ' ')}, median"] = f"{np.median([row[rate] for row in run.rows]):.0f}"
+    cells[f"{rate.replace('_', ' ')}, median"] = f"{np.median([row[rate] for row in run.rows]):.0f}"
     if not has_peers:
-        return found
-    found["MB sent by a worker per step"] = f"{last['wire_bytes_per_step'] / 1e6:.4g}"
+        return cells
+    cells["MB sent by a worker per step"] = f"{last['wire_bytes_per_step'] / 1e6:.4g}"
     if "busiest_wire_bytes_per_step" in last:
-        found["MB sent by the busiest worker per step"] = f"{last['busiest_wire_bytes_per_step'] / 1e6:.4g}"
-    found["MB sent by a worker in all"] = f"{megabytes(run.rows)[-1]:.4g}"
+        cells["MB sent by the busiest worker per step"] = f"{last['busiest_wire_bytes_per_step'] / 1e6:.4g}"
+    cells["MB sent by a worker in all"] = f"{megabytes(run.rows)[-1]:.4g}"
     for purpose, label in PURPOSES.items():
         if f"sent_bytes/{purpose}" in last:
-            found[f"of these, {label}"] = f"{last[f'sent_bytes/{purpose}'] / 1e6:.4g}"
+            cells[f"of these, {label}"] = f"{last[f'sent_bytes/{purpose}'] / 1e6:.4g}"
     if "checkpoint_bytes" in last:
-        found["MB of a worker in a checkpoint"] = f"{last['checkpoint_bytes'] / 1e6:.4g}"
+        cells["MB of a worker in a checkpoint"] = f"{last['checkpoint_bytes'] / 1e6:.4g}"
     if is_of_text(run):
-        found["bytes sent per token"] = f"{last['wire_bytes_per_token']:.1f}"
-    return found
+        cells["bytes sent per token"] = f"{last['wire_bytes_per_token']:.1f}"
+    return cells
 
 
 def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -305,7 +307,7 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
         score, sent = loss, lines("eval/mean/loss", "sent")
         if "eval/mean/accuracy" in keys and not of_text:
             score, sent = ACCURACY, lines("eval/mean/accuracy", "sent", 100.0)
-    sent = [own for own in sent if any(own.x)]  # without workers that send nothing
+    sent = [curve for curve in sent if any(curve.x)]  # without workers that send nothing
 
     figures: list[tuple[str, str, list[Line], str, dict[str, bool]]] = []
     for name in report.evaluated(keys):
@@ -314,9 +316,9 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
             caption = "averaged model; the band is from the worst to the best worker"
             curves = lines(f"eval/mean/{name}", scale=scale, band=True)
             figures.append((title, caption, curves, x, {"is_percent": title == ACCURACY}))
-    is_positive = all(value > 0 for own in losses for value in own.y)
-    of_loss = (loss, "thick: held-out data, averaged model; thin: training", losses, x, {"is_log": is_positive})
-    figures.insert(0 if of_text else len(figures), of_loss)
+    is_positive = all(value > 0 for curve in losses for value in curve.y)
+    loss_figure = (loss, "thick: held-out data, averaged model; thin: training", losses, x, {"is_log": is_positive})
+    figures.insert(0 if of_text else len(figures), loss_figure)
     from_zero = {"from_zero": True}
     figures += [
         ("consensus distance", "of the workers from their average", lines("consensus_distance"), x, from_zero),
@@ -338,7 +340,7 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
         ]
     if "learning_rate" in keys:
         figures.append(("learning rate", "of the optimizer", lines("learning_rate", is_thin=True), x, from_zero))
-    drawn = (figure(name, told, lines, unit, **scales) for name, told, lines, unit, scales in figures)
+    drawn = (figure(name, caption, lines, unit, **scales) for name, caption, lines, unit, scales in figures)
     return f'<h2>Curves</h2><div class="charts">{"".join(drawn)}</div>'
 
 
@@ -419,18 +421,18 @@ def island_charts(runs: Sequence[Run]) -> str:
 
     def lines(key: str) -> list[Line]:
         """Return a curve of one metric for each start of each island."""
-        found = []
+        curves = []
         for colour, run in with_colours(runs):
             for life in lives(run):
                 rows = [row for row in life if key in row]
                 xs = [row[x] - first for row in rows]
-                found.append(Line(colour, xs, [row[key] for row in rows], is_thin=len(rows) > 50))
-        return found
+                curves.append(Line(colour, xs, [row[key] for row in rows], is_thin=len(rows) > 50))
+        return curves
 
     present = {key for run in runs for row in run.rows for key in row}
     drawn = [
-        figure(name, told, lines(key), unit, from_zero=True)
-        for key, (name, told) in OF_ISLANDS.items()
+        figure(name, caption, lines(key), unit, from_zero=True)
+        for key, (name, caption) in OF_ISLANDS.items()
         if key in present
     ]
     return f'<h2>Islands over time</h2><div class="charts">{"".join(drawn)}</div>'
@@ -472,18 +474,18 @@ def pattern(run: Run) -> str:
     if run.config["num_workers"] > MOST_WORKERS:
         return f'<p class="none">Of more than {MOST_WORKERS} workers no picture can be read.</p>'
     try:
-        found = exchanges(config_of(run.config), EXCHANGES)
+        measured = exchanges(config_of(run.config), EXCHANGES)
     except (ValueError, KeyError, AttributeError, TypeError) as error:  # the config of another version
         return f'<p class="none">{html.escape(f"This version cannot build the algorithm: {error}")}</p>'
-    if not found:
+    if not measured:
         why = {
             "allreduce": "Gradients are averaged over all workers at every step: parameters are not sent.",
             "alone": "Workers train alone: parameters are not sent.",
         }
         return f'<p class="none">{why.get(run.config["algorithm"], f"No exchange in the first {STEPS} steps.")}</p>'
-    together = functools.reduce(lambda so_far, own: own.model @ so_far, found, np.eye(len(found[0].model)))
-    shown = [(f"layer, step {own.step}", own.layer) for own in found]
-    shown += [(f"model, step {found[0].step}", found[0].model), (f"model, {len(found)} exchanges", together)]
+    together = functools.reduce(lambda so_far, own: own.model @ so_far, measured, np.eye(len(measured[0].model)))
+    shown = [(f"layer, step {own.step}", own.layer) for own in measured]
+    shown += [(f"model, step {measured[0].step}", measured[0].model), (f"model, {len(measured)} exchanges", together)]
     drawn = (f"<figure>{svg.matrix(shares, name)}<figcaption>{name}</figcaption></figure>" for name, shares in shown)
     return f'<div class="strip">{"".join(drawn)}</div>'
 
@@ -501,8 +503,8 @@ def settings(runs: Sequence[Run]) -> str:
     if len(known) == 1:
         columns, title = {"default": as_json(default.get_config()), **columns}, "What is not at its default"
     keys = sorted({key for column in columns.values() for key in column})
-    told = {key: [told_value(column, key) for column in columns.values()] for key in keys}
-    rows = [(key, *values) for key, values in told.items() if len(set(values)) > 1]
+    texts = {key: [told_value(column, key) for column in columns.values()] for key in keys}
+    rows = [(key, *values) for key, values in texts.items() if len(set(values)) > 1]
     return f"<h2>{title}</h2>{table(('key', *columns), rows) if rows else '<p>Nowhere.</p>'}"
 
 
@@ -518,12 +520,12 @@ def details(run: Run) -> str:
     """Render all settings and evaluations of a run as collapsible HTML sections."""
     rows = [row for row in run.rows if "eval/mean/loss" in row] or run.rows[-1:]
     names = list(dict.fromkeys(name for row in rows for name in row if name not in ("time", "life", "errors")))
-    told = [[told_number(row.get(name)) for name in names] for row in rows]
-    whole = table(("key", "value"), [(key, told_value(run.config, key)) for key in sorted(run.config)])
+    cells = [[told_number(row.get(name)) for name in names] for row in rows]
+    config_table = table(("key", "value"), [(key, told_value(run.config, key)) for key in sorted(run.config)])
     name = html.escape(run.name)
     return (
-        f'<details data-run="{name}"><summary>{name}: every evaluation</summary>{table(names, told)}</details>'
-        f"<details><summary>{name}: every setting</summary>{whole}</details>"
+        f'<details data-run="{name}"><summary>{name}: every evaluation</summary>{table(names, cells)}</details>'
+        f"<details><summary>{name}: every setting</summary>{config_table}</details>"
     )
 
 

@@ -166,8 +166,8 @@ def matrix(shares: Float[np.ndarray, "workers workers"], label: str) -> str:
     parts.append('<rect class="frame" width="120" height="120"/>')
     for i, j in np.argwhere(shares > 5e-4).tolist():
         place = f'x="{j * cell:.2f}" y="{i * cell:.2f}" width="{cell:.2f}" height="{cell:.2f}"'
-        told = f"<title>worker {i} takes {shares[i, j]:.3f} of worker {j}</title>" if n <= 16 else ""
-        parts.append(f'<rect {place} fill-opacity="{max(shares[i, j] ** 0.5, 0.1):.2f}">{told}</rect>')
+        tooltip = f"<title>worker {i} takes {shares[i, j]:.3f} of worker {j}</title>" if n <= 16 else ""
+        parts.append(f'<rect {place} fill-opacity="{max(shares[i, j] ** 0.5, 0.1):.2f}">{tooltip}</rect>')
     for k in (0, n - 1):
         place = (k + 0.5) * cell
         parts.append(f'<text x="{place:.2f}" y="-2">{k}</text><text x="-5" y="{place + 3:.2f}">{k}</text>')
@@ -187,7 +187,7 @@ def stacked_bars(counts: Sequence[Sequence[int]], classes: Sequence[str]) -> str
         name = html.escape(names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}")
         place = f'x="{i * width:.2f}" y="{100 - tops[i, k] * unit:.2f}" width="{0.9 * width:.2f}"'
         colour = f"hsl({360 * k // len(starts)} 60% {45 + 20 * (k % 2)}%)"
-        told = f"<title>worker {i} has {sizes[i, k]} of class {name}</title>"
-        parts.append(f'<rect {place} height="{sizes[i, k] * unit:.2f}" fill="{colour}">{told}</rect>')
+        tooltip = f"<title>worker {i} has {sizes[i, k]} of class {name}</title>"
+        parts.append(f'<rect {place} height="{sizes[i, k] * unit:.2f}" fill="{colour}">{tooltip}</rect>')
     parts.append(f'<text y="108">worker 0</text><text x="240" y="108" text-anchor="end">{len(sizes) - 1}</text>')
     return "".join([*parts, "</svg>"])

@@ -98,11 +98,11 @@ class History:
             self.is_best_saved = True
         # Each would also cause the later ones, whose advice would then mislead.
         warning = (
-            _of_sites(criteria)
-            or _of_average(self.before, evaluation, criteria)
-            or _of_overfitting(self.before, self.best, comparable, criteria, self.is_best_saved)
-            or _of_statistics(evaluation, criteria)
-            or _of_no_gain(self.before, evaluation, criteria)
+            _diagnose_site_statistics(criteria)
+            or _diagnose_average(self.before, evaluation, criteria)
+            or _diagnose_overfitting(self.before, self.best, comparable, criteria, self.is_best_saved)
+            or _diagnose_lagging_statistics(evaluation, criteria)
+            or _diagnose_no_gain(self.before, evaluation, criteria)
         )
         self.warnings = [warning] if warning else []
 
@@ -156,7 +156,7 @@ def _is_higher(loss: float, reference: float, fraction: float, before: Figures |
     return loss - reference > max(fraction * abs(reference), NEGLIGIBLE * gain)
 
 
-def _of_sites(criteria: Criteria) -> str | None:
+def _diagnose_site_statistics(criteria: Criteria) -> str | None:
     """Return a warning if BatchNorm's statistics differ much between islands."""
     if criteria.statistics_gap <= LARGE_GAP:
         return None
@@ -167,7 +167,7 @@ def _of_sites(criteria: Criteria) -> str | None:
     )
 
 
-def _of_average(before: Figures | None, last: Evaluation, criteria: Criteria) -> str | None:
+def _diagnose_average(before: Figures | None, last: Evaluation, criteria: Criteria) -> str | None:
     """Return a warning if the averaged model is much worse than the workers' own models."""
     loss = last.figures["loss"]
     if last.workers_loss is None or not _is_higher(loss, last.workers_loss, MUCH_WORSE, before):
@@ -186,7 +186,7 @@ def _of_average(before: Figures | None, last: Evaluation, criteria: Criteria) ->
     return " ".join(sentences)
 
 
-def _of_overfitting(
+def _diagnose_overfitting(
     before: Figures | None, best: Evaluation | None, last: Evaluation, criteria: Criteria, is_best_saved: bool
 ) -> str | None:
     """Return a warning if the last model is clearly worse than an earlier one."""
@@ -213,7 +213,7 @@ def _of_overfitting(
     return f"the model has become worse, on its training data too: {facts} For a new run, lower --lr."
 
 
-def _of_statistics(last: Evaluation, criteria: Criteria) -> str | None:
+def _diagnose_lagging_statistics(last: Evaluation, criteria: Criteria) -> str | None:
     """Return a warning if the run seems too short for BatchNorm's running statistics to settle."""
     loss = last.figures["loss"]
     if not criteria.has_batch_norm or last.step >= SETTLING_STEPS or not _is_higher(loss, last.train_loss, 1.0, None):
@@ -224,7 +224,7 @@ def _of_statistics(last: Evaluation, criteria: Criteria) -> str | None:
     )
 
 
-def _of_no_gain(before: Figures | None, last: Evaluation, criteria: Criteria) -> str | None:
+def _diagnose_no_gain(before: Figures | None, last: Evaluation, criteria: Criteria) -> str | None:
     """Return a warning if training has not improved on the initial model or on guessing."""
     if before is None:
         return None

@@ -63,12 +63,12 @@ class Window:
         unread: list[Metrics] = list(self._unread)
         if jax.process_count() > 1:  # each array is gathered by a program of its own, for which all processes wait
             unread = [_stacked(unread)]
-        found = fetch(self._last_read + 1, unread, self._leaves)
+        fetched = fetch(self._last_read + 1, unread, self._leaves)
         self._unread = []
-        self._last_read += len(found["loss"])
-        self._timed_steps += len(found["loss"])
+        self._last_read += len(fetched["loss"])
+        self._timed_steps += len(fetched["loss"])
         self._timed_seconds += self.lap("training")
-        for name, values in found.items():
+        for name, values in fetched.items():
             if name not in FOR_ERRORS:
                 self._means.setdefault(name, []).extend(values.mean(1, dtype=np.float64).tolist())
 

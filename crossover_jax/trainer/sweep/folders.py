@@ -20,7 +20,9 @@ RUNS = pathlib.Path("runs")
 def default_workdir(plan: Plan) -> pathlib.Path:
     """Return the folder in runs/ of the unnamed sweep that has most of these arms, or else a new one."""
     digests = [digest for arm in plan.arms for digest in (arm.digest, _digest_of_format_1(arm))]
-    counts = {path: sum(bool(_folders(path, digest)) for digest in digests) for path in sorted(RUNS.glob("sweep-*"))}
+    counts = {
+        path: sum(bool(_list_folders(path, digest)) for digest in digests) for path in sorted(RUNS.glob("sweep-*"))
+    }
     unnamed = [path for path, count in counts.items() if count and len(path.name) == len(f"sweep-{digests[0]}")]
     new = RUNS / f"sweep-{processes.digest(repr(digests[::2]).encode())}"
     return max(unnamed, key=counts.__getitem__, default=new)
@@ -28,10 +30,10 @@ def default_workdir(plan: Plan) -> pathlib.Path:
 
 def placed(plan: Plan, workdir: pathlib.Path) -> Sweep:
     """Assign a folder to each arm of a plan, and record the arm's input files there."""
-    return Sweep(plan._replace(arms=[_placed(arm, workdir) for arm in plan.arms]), workdir)
+    return Sweep(plan._replace(arms=[_assign_folder(arm, workdir) for arm in plan.arms]), workdir)
 
 
-def _placed(arm: Arm, workdir: pathlib.Path) -> Arm:
+def _assign_folder(arm: Arm, workdir: pathlib.Path) -> Arm:
     """Find or create the folder of one arm, and record its input files there."""
     arm = _in_stored_folder(arm, workdir) or _in_new_folder(arm, workdir)
     folder = workdir / arm.folder
@@ -46,12 +48,12 @@ def _placed(arm: Arm, workdir: pathlib.Path) -> Arm:
 
 def _in_stored_folder(arm: Arm, workdir: pathlib.Path) -> Arm | None:
     """Return the arm with an existing folder of the same settings and unchanged inputs, or None."""
-    for folder in _folders(workdir, arm.digest):
+    for folder in _list_folders(workdir, arm.digest):
         if not InputRecord(folder).changed_paths():
             return arm._replace(folder=folder.name)
     old_flags = [flag for flag in arm.flags if flag != CURVE_FLAG]  # with which version 0.6 began its cells
     cell_keys = {"seed", *settings_of(arm.validation_flags)[1], *([LEARNING_RATE] if arm.is_tuned else [])}
-    for folder in _folders(workdir, _digest_of_format_1(arm)):
+    for folder in _list_folders(workdir, _digest_of_format_1(arm)):
         record = InputRecord(folder)
         is_of_arm = not any(set(differing_keys(cell, old_flags)) - cell_keys for cell in _cells_in(folder))
         if is_of_arm and record.header.get("digest", arm.digest) == arm.digest and not record.changed_paths():
@@ -68,7 +70,7 @@ def _in_new_folder(arm: Arm, workdir: pathlib.Path) -> Arm:
     return arm._replace(folder=name)
 
 
-def _folders(workdir: pathlib.Path, digest: str) -> list[pathlib.Path]:
+def _list_folders(workdir: pathlib.Path, digest: str) -> list[pathlib.Path]:
     """List the folders whose names contain a digest of settings, the one with most runs first."""
     return sorted(workdir.glob(f"*-{digest}*"), key=lambda folder: (-len(_cells_in(folder)), folder))
 

@@ -45,17 +45,17 @@ def read_grid(path: pathlib.Path, base: str | None = None) -> Grid:
     grid = Grid(base)
     if (own_base := content.pop("base", None)) is not None:
         grid.base = base or str(own_base)
-    for name, keys in _mapping(content.pop("arms", {}), f"`arms` of {path}").items():
+    for name, keys in _require_mapping(content.pop("arms", {}), f"`arms` of {path}").items():
         grid.arms[str(name)] = _settings_in(grid, keys, f"the arm `{name}` of {path}")
     origin = f"`grid` of {path}"
-    for key, values in files.by_dotted_keys(_mapping(content.pop("grid", {}), origin), origin).items():
+    for key, values in files.by_dotted_keys(_require_mapping(content.pop("grid", {}), origin), origin).items():
         _add_axis(grid, key, values)
     if "seeds" in content:
         _set_seeds(grid, f"`seeds` of {path}", content.pop("seeds"))
     if "tuning_seeds" in content:
-        grid.num_tuning_seeds = _count(f"`tuning_seeds` of {path}", content.pop("tuning_seeds"))
+        grid.num_tuning_seeds = _parse_count(f"`tuning_seeds` of {path}", content.pop("tuning_seeds"))
     if "tune" in content:
-        grid.rates = _rates(f"`tune` of {path}", content.pop("tune"))
+        grid.rates = _parse_rates(f"`tune` of {path}", content.pop("tune"))
     grid.validation = _settings_in(grid, content.pop("validation", {}), f"`validation` of {path}")
     grid.shared = _settings_in(grid, content, str(path))
     return grid
@@ -86,9 +86,9 @@ def add_flags(grid: Grid, args: argparse.Namespace, base: str | None, overrides:
     elif "seed" in flag_axes:
         grid.num_seeds = None
     if args.tuning_seeds is not None:
-        grid.num_tuning_seeds = _count("--tuning_seeds", args.tuning_seeds)
+        grid.num_tuning_seeds = _parse_count("--tuning_seeds", args.tuning_seeds)
     if args.tune is not None:
-        grid.rates = _rates("--tune", Word(args.tune))
+        grid.rates = _parse_rates("--tune", Word(args.tune))
     if not (grid.arms or grid.axes or grid.num_seeds or grid.rates):
         raise ValueError("a sweep needs arms, a grid, seeds or rates to tune, as in --grid algorithm=allreduce,sgp.")
 
@@ -124,7 +124,7 @@ def _add_axis(grid: Grid, name: str, values: Any) -> str:
     """Add a setting with the values to try to the grid, and return its key."""
     name = _resolve_name(name, grid.base)
     key = PLAIN_FLAGS[name].keys[0] if name in PLAIN_FLAGS and name not in LATE_FLAGS else name
-    choices = [make_settings([(name, value)]) for value in _listed(f"the grid's `{key}`", values, key in DEFAULTS)]
+    choices = [make_settings([(name, value)]) for value in _parse_list(f"the grid's `{key}`", values, key in DEFAULTS)]
     texts = [choice[key] for choice in choices]
     if len(set(texts)) < len(texts):
         raise ValueError(f"the grid's `{key}` must list each value once, got {', '.join(texts)}.")
@@ -139,10 +139,10 @@ def _set_seeds(grid: Grid, origin: str, seeds: Any) -> None:
     if isinstance(seeds, list) or "," in str(seeds):
         _add_axis(grid, "seed", seeds)
     else:
-        grid.num_seeds = _count(origin, seeds)
+        grid.num_seeds = _parse_count(origin, seeds)
 
 
-def _listed(origin: str, values: Any, unquotes: bool = False) -> Sequence[Any]:
+def _parse_list(origin: str, values: Any, unquotes: bool = False) -> Sequence[Any]:
     """Return a non-empty list of values, given as a list or as text with commas."""
     if isinstance(values, Word):
         words = split_values(values)
@@ -154,7 +154,7 @@ def _listed(origin: str, values: Any, unquotes: bool = False) -> Sequence[Any]:
 
 def _settings_in(grid: Grid, content: Any, origin: str) -> Settings:
     """Convert a nested section of a sweep's file to settings by dotted keys."""
-    values = files.by_dotted_keys(_mapping(content, origin), origin)
+    values = files.by_dotted_keys(_require_mapping(content, origin), origin)
     return make_settings((_resolve_name(name, grid.base), value) for name, value in values.items())
 
 
@@ -196,14 +196,14 @@ def _key_and_text(flag: str, word: str) -> tuple[str, str]:
     return key, text
 
 
-def _mapping(content: Any, origin: str) -> Mapping[str, Any]:
+def _require_mapping(content: Any, origin: str) -> Mapping[str, Any]:
     """Return a section of a sweep's file as a dict, or raise `ValueError` if it is none."""
     if content is not None and not isinstance(content, dict):
         raise ValueError(f"{origin} must map names to values, as in `batch_size: 64`, got {type(content).__name__}.")
     return content or {}
 
 
-def _count(origin: str, value: Any) -> int:
+def _parse_count(origin: str, value: Any) -> int:
     """Parse a positive number of seeds."""
     number = re.fullmatch(r"([1-9]\d{0,8})(\.0)?", str(value))
     if number is None:
@@ -211,9 +211,9 @@ def _count(origin: str, value: Any) -> int:
     return int(number[1])
 
 
-def _rates(origin: str, values: Any) -> list[float]:
+def _parse_rates(origin: str, values: Any) -> list[float]:
     """Parse and sort the learning rates to tune over."""
-    rates = sorted({typed(LEARNING_RATE, value) or 0.0 for value in _listed(origin, values)})
+    rates = sorted({typed(LEARNING_RATE, value) or 0.0 for value in _parse_list(origin, values)})
     if len(rates) < 2 or not all(0 < rate < math.inf for rate in rates):
         raise ValueError(f"{origin} must list at least two positive learning rates, as 0.05,0.1 does, got {values}.")
     return rates

@@ -97,10 +97,10 @@ class InputRecord:
             text, newline, _ = file.read().rpartition(b"\n")
             for line in text.splitlines():
                 with contextlib.suppress(ValueError):  # torn by a power cut
-                    self._take(json.loads(line))
+                    self._store_line(json.loads(line))
             self._num_read_bytes = start + len(text + newline)
 
-    def _take(self, fields: dict[str, Any]) -> None:
+    def _store_line(self, fields: dict[str, Any]) -> None:
         """Store one parsed line of the record in the attribute for its kind."""
         if "path" in fields:
             self.entries.setdefault(Input(fields["path"], fields["kind"]), fields)
@@ -114,7 +114,7 @@ class InputRecord:
 
 def named_inputs(base: str | None, values: Mapping[str, Any]) -> list[Input]:
     """List the files of code, data and models that a run's config names, whether or not they exist here."""
-    names = [_source_of(values[key], key) for key in CODE_KEYS if user_code.needs_import(values[key])]
+    names = [_find_source(values[key], key) for key in CODE_KEYS if user_code.needs_import(values[key])]
     if values["algorithm"] == "gossip" and values["gossip.topology"] not in TOPOLOGIES:
         names.append(values["gossip.topology"])
     if values["model.name"] not in models.MODELS:
@@ -147,7 +147,7 @@ def portable(path: str) -> str:
     return absolute.removeprefix(os.path.join(os.getcwd(), ""))
 
 
-def _source_of(name: str, key: str) -> str | None:
+def _find_source(name: str, key: str) -> str | None:
     """Return the file or installed package that holds a user's FILE:FUNCTION, or None.
 
     A run records other modules as it imports them.

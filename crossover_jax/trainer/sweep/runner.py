@@ -70,7 +70,10 @@ def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slo
                     time.sleep(POLL_SECONDS)
                 ending = jobs.pop(index).close()
                 num_ended += 1
-                lines = [f"{num_ended}/{bar.total} {_line(ending)}", *_new_warnings(ending.cell, said_warnings)]
+                lines = [
+                    f"{num_ended}/{bar.total} {_describe_ending(ending)}",
+                    *_new_warnings(ending.cell, said_warnings),
+                ]
                 bar.write(for_terminal("\n    ".join(lines)))
                 sys.stdout.flush()
                 yield ending
@@ -160,7 +163,7 @@ def _signals_as_interrupt() -> Iterator[None]:
             signal.signal(number, signal.SIG_DFL)
 
 
-def _line(ending: Ending) -> str:
+def _describe_ending(ending: Ending) -> str:
     """Format the line that reports how a run has ended."""
     cell = ending.cell
     if ending.failure:

@@ -40,10 +40,10 @@ def slots_of_machine(num_jobs: int | None = None, *, is_simulated: bool = True) 
             f"--config.simulate=no, got {num_jobs}: leave it out."
         )
     if is_simulated and backend == "gpu":
-        gpus = _visible("CUDA_VISIBLE_DEVICES", num_devices)
+        gpus = _visible_devices("CUDA_VISIBLE_DEVICES", num_devices)
         return [{"CUDA_VISIBLE_DEVICES": gpu} for gpu in gpus[:num_jobs]]
     if is_simulated and backend == "tpu":
-        chips = _visible("TPU_VISIBLE_CHIPS", num_devices)
+        chips = _visible_devices("TPU_VISIBLE_CHIPS", num_devices)
         return [{"TPU_VISIBLE_CHIPS": chip, **ONE_TPU_CHIP} for chip in chips[:num_jobs]]
     return [{}]
 
@@ -53,7 +53,7 @@ def child_environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
 
 
-def _visible(variable: str, num_devices: int) -> list[str]:
+def _visible_devices(variable: str, num_devices: int) -> list[str]:
     """List the devices that an environment variable such as CUDA_VISIBLE_DEVICES names, or else all.
 
     Of several MIG instances, a process sees only the first.

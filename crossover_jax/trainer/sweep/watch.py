@@ -125,7 +125,7 @@ class _Watcher:
             return
         source, status = Input(self._portable(path)), os.stat(path)
         is_new = self._began <= status.st_mtime <= time.time()
-        if (folder := self._named_folder_of(path)) is not None:
+        if (folder := self._find_named_folder(path)) is not None:
             if is_new:
                 self._check(folder, status.st_mtime_ns)
         elif path.endswith(".py"):  # only its import counts, not the lines that a traceback reads later
@@ -141,10 +141,10 @@ class _Watcher:
         is_busy_folder = self._sweep_folder.startswith(os.path.join(path, "")) or path == self._directory
         if is_busy_folder or "__pycache__" in path or path in sys.path or not os.path.isdir(path):
             return
-        if self._named_folder_of(path) is None and os.stat(path).st_mtime < self._began and _is_called_by_user():
+        if self._find_named_folder(path) is None and os.stat(path).st_mtime < self._began and _is_called_by_user():
             self._check(Input(self._portable(path), "listing"), 0)
 
-    def _named_folder_of(self, path: str) -> Input | None:
+    def _find_named_folder(self, path: str) -> Input | None:
         """Return the folder named in the config that contains a path, or None."""
         folders = self._named_folders.items()
         return next((source for folder, source in folders if os.path.commonpath([folder, path]) == folder), None)
