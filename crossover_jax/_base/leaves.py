@@ -104,9 +104,8 @@ def stacked(tree: PyTree) -> PyTree:
     names, leaves, _ = flatten(tree)
     found = {np.shape(x)[:1]: f"{np.shape(x)} of leaf {name!r}" for name, x in zip(names, leaves, strict=True)}
     context = AROUND.get()
-    in_step = context is not OUTSIDE_STEP and found.keys() != {
-        (lax.psum(1, context.axes),)
-    }  # else gathered, or a teacher
+    # Inside a step, leaves may still have that axis if they were all-gathered, or are a teacher's.
+    in_step = context is not OUTSIDE_STEP and found.keys() != {(lax.psum(1, context.axes),)}
     if len(found) > 1 or () in found or in_step:
         raise ValueError(
             f"all leaves must have one leading axis of workers, got shapes {', '.join(list(found.values())[:2])}: pass "

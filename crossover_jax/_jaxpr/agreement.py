@@ -83,9 +83,8 @@ def hoist_synchronization(step: Program, plan: SyncPlan, unbound_axes: Sequence[
     if not rules:
         return step
 
-    def run_rewritten_step(
-        *arguments: jax.Array,
-    ) -> list[jax.Array]:  # traced, because collectives need their axes bound
+    # The rewrite runs inside a trace, because the new collectives need their axes bound.
+    def run_rewritten_step(*arguments: jax.Array) -> list[jax.Array]:
         program = replace(step, lambda x: _jit_name(x) in rules, lambda x, *operands: rules[_jit_name(x)](x, *operands))
         return as_function(program)(*arguments)
 
@@ -132,13 +131,12 @@ class _Dependencies:
         for equation, operands in self._marker_calls(mark):
             axes = _axes_inside(equation)
             for variable, labels in zip(equation.invars, operands, strict=True):
-                if self._may_differ(labels, _shape_and_dtype(variable)):
+                kind = _shape_and_dtype(variable)
+                if self._may_differ(labels, kind):
                     return None
                 if (argument := self._find_argument(labels, variable)) in self._own:
                     result = self._find_result(argument, taken=set())
-                    if result is not None and self._may_differ(
-                        self._results[_shape_and_dtype(variable)][result], _shape_and_dtype(variable)
-                    ):
+                    if result is not None and self._may_differ(self._results[kind][result], kind):
                         return None
                     found[argument] = SharedLeaf(argument, result, axes)
         return tuple(found.values())

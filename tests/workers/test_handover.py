@@ -116,7 +116,20 @@ def test_the_count_is_reduced_only_in_steps_that_can_make_it_differ():
 
 
 @pytest.mark.parametrize(
-    "name", ["_highest", "_agreed", "_restarted", "_successors", "always_true", "_same_on_all_workers", "_begin_equal"]
+    "name",
+    [
+        "_highest",
+        "_agreed",
+        "_restarted",
+        "_successors",
+        "always_true",
+        "_same_on_all_workers",
+        "_begin_equal",
+        "_max_marker",
+        "_equal_marker",
+        "_reset_marker",
+        "_successor_marker",
+    ],
 )
 def test_a_users_function_is_no_mark_whatever_its_name(name):
     def maximum(x):
