@@ -47,6 +47,8 @@ def overlap(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> Ov
     On GPUs, a collective starts only when all earlier ones have started, and messages run one after the other. So from
     a worker's next own collective on, only the last message counts as in flight.
 
+    An all-reduce of a part of the gradient counts whole, and not as dependent, if any matmul runs beside it.
+
     Args:
       text: `compiled.as_text()` of a step.
       mesh: the mesh that it was compiled for.
@@ -59,12 +61,15 @@ def overlap(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> Ov
     spans, sizes = replay.spans, replay.sizes
     if not total or not spans:
         return None
+    # A part of the gradient cannot leave before it is computed, so it counts whole if it travels beside the next part.
+    buckets = {name for name in replay.gradient_sums if spans[name]}
+    shares = {name: 1.0 if name in buckets else span / total for name, span in spans.items()}
     return Overlap(
         share=min(replay.covered / total, 1.0),
         messages=len(spans),
-        dependent=replay.dependent,
+        dependent=replay.dependent - len(buckets),
         least_share=min(spans.values()) / total,
-        byte_share=sum(size * (spans[name] / total) for name, size in sizes.items()) / sum(sizes.values()),
+        byte_share=sum(size * shares[name] for name, size in sizes.items()) / sum(sizes.values()),
         queued=sum(matmuls < total for matmuls in replay.matmuls_before_waits),
         own_permutes=replay.own_permutes,
     )
@@ -79,6 +84,7 @@ class Replay:
         self.in_flight: dict[str, bool] = {}  # in the order of their launches: whether each is a permute
         self.spans: dict[str, int] = {}  # by message: the matmuls during which it is in flight
         self.sizes: dict[str, float] = {}  # by message: the bytes that leave a worker
+        self.gradient_sums: list[str] = []  # the all-reduces that need the result of a matmul
         self.matmuls_before_waits: list[int] = []
         self.matmuls = self.covered = self.dependent = self.own_permutes = 0
 
@@ -109,6 +115,8 @@ class Replay:
         is_permute = traffic[0].operation == "collective-permute"
         if num_bytes := sum(kind.bytes_per_worker for kind in traffic):
             self.dependent += is_dependent
+            if is_dependent and traffic[0].operation == "all-reduce":
+                self.gradient_sums.append(start.name)
             self.spans[start.name] = 0
             self.sizes[start.name] = runs * num_bytes
             if start.operation.endswith(("-start", "send")):

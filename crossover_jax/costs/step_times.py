@@ -23,7 +23,7 @@ from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS
 BACKWARD = 2 / 3  # of a gradient's time, in which gradients of the last layers can already travel
 IDEAL_ALLREDUCE = "allreduce, beside the backward pass"  # a lower bound for any trainer, which none reaches
 OVERLAPPED_ALLREDUCE = "allreduce, overlapped"  # the trainer's `allreduce.overlap`
-OVERLAPPING_SHARE = 0.85  # of its bytes, compiled for a decoder of 8B: the embedding and the head stay exposed
+OVERLAPPING_SHARE = 0.9  # of its bytes, compiled for a decoder of 8B: the embedding and the first layer stay exposed
 ALLREDUCE_BUCKETS = 32  # it sends layer by layer, and each message pays the latency; that decoder has so many layers
 OVERLAP_PEERS = 3  # at once, in int8
 HIDDEN = 1.05  # an exchange counts as hidden if it makes a step at most so many times as long

@@ -230,11 +230,11 @@ def test_what_is_recommended_can_be_written_so(workers, rate):
 
 def test_the_command_says_what_to_take_and_why(capsys):
     given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--dcn-gbps"]
-    assert main([*given, "10"]) == 0
+    assert main([*given, "5"]) == 0
     take, flags, reason, *_ = capsys.readouterr().out.splitlines()
     assert take == 'Take  crossover_sgd(opt, 64, peers=3, wire="int8", overlap=True): 200 ms a step.'
     assert flags == "Flags --algorithm=crossover_overlap --num_workers=64"
-    assert "An overlapped all-reduce in bfloat16 would make a step 1.07 times" in reason  # 15 % of 80.6 + 9.6 ms
+    assert "An overlapped all-reduce in bfloat16 would make a step 1.19 times" in reason  # 171 ms, of which 133 hide
     assert main([*given, "200"]) == 0
     assert "Take  allreduce_sgd(opt): 208.4 ms a step." in capsys.readouterr().out
     with pytest.raises(ValueError, match="`compute` must be positive to hide an exchange behind, got 0"):
@@ -243,7 +243,7 @@ def test_the_command_says_what_to_take_and_why(capsys):
 
 @pytest.mark.parametrize(
     ("transfer", "micro_batches", "latency", "step"),
-    [(1.0, 1, 0.0, 6.15), (10.0, 1, 0.0, 12.0), (1.0, 4, 0.0, 6.15), (2.0, 4, 0.0, 7.0), (2.0, 4, 0.1, 10.2)],
+    [(1.0, 1, 0.0, 6.1), (10.0, 1, 0.0, 12.0), (1.0, 4, 0.0, 6.1), (2.0, 4, 0.0, 7.0), (2.0, 4, 0.1, 10.2)],
 )
 def test_allreduce_hides_most_bytes_behind_the_last_backward_pass(transfer, micro_batches, latency, step):
     ways = plan.ways(1e6, 2, 6.0, plan.Link(4e6 / transfer, latency), micro_batches=micro_batches)
