@@ -49,6 +49,7 @@ from crossover_jax.algorithms.presets import (
 from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.resize import average_matrix, overlap_matrix, resize
 from crossover_jax.algorithms.roles import Role, decay_mask, matrix_axes, weight_roles
+from crossover_jax.algorithms.sending_ahead import update_correlation
 from crossover_jax.backends import gpus
 from crossover_jax.costs import plan
 from crossover_jax.deprecated import names as _old_names
