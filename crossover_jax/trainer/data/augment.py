@@ -78,6 +78,7 @@ def random_crops(
 
 
 def _random_box(rng: np.random.Generator, width: int, height: int) -> Box:
+    """Draw a crop box of random area and aspect ratio inside an image."""
     for _ in range(10):
         area = rng.uniform(0.05, 0.9) * width * height
         aspect = math.exp(rng.uniform(math.log(2 / 3), math.log(3 / 2)))

@@ -228,6 +228,7 @@ class Examples:
         return narrow
 
     def _name_leaf(self, name: str, place: int) -> str:
+        """Name an array of an example for an error message."""
         example = f"example {place} of `{self._name}`"
         return f"{name!r} of {example}" if name else example
 

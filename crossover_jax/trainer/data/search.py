@@ -1,6 +1,7 @@
 """Finds the folder and the held-out split of a data set that TFDS has prepared, or says how to prepare it."""
 
 import difflib
+import json
 import os
 import re
 
@@ -20,7 +21,7 @@ ADVICE = """\
 TFDS needs TensorFlow to prepare a data set, so give it an environment of its own:
   python3 -m venv tfds-env
   tfds-env/bin/pip install tensorflow tensorflow-datasets importlib_resources pillow scipy
-  tfds-env/bin/python -c 'import sys, tensorflow_datasets as t; t.data_source(sys.argv[1], data_dir=sys.argv[2])' """
+  tfds-env/bin/python -c {program}"""
 
 
 def find_data_dir(name: str, default: str) -> str:
@@ -54,7 +55,9 @@ def require_known(name: str, data_dir: str) -> None:
 
 def explain_preparation(name: str, data_dir: str) -> str:
     """Return the shell commands with which TFDS prepares a data set."""
-    return f"{ADVICE}{for_shell(name)} {for_shell(data_dir)}"
+    arguments = f'{json.dumps(name)}, data_dir={json.dumps(data_dir, ensure_ascii=False)}, file_format="array_record"'
+    program = f"import tensorflow_datasets as tfds; tfds.builder({arguments}).download_and_prepare()"
+    return ADVICE.format(program=for_shell(program))
 
 
 def _has_folder(name: str, data_dir: str) -> bool:

@@ -203,6 +203,7 @@ def _call(command: list[str], folder: pathlib.Path) -> str | None:
 
 
 def _home(name: str, scratch: pathlib.Path) -> str | pathlib.Path:
+    """Download Fashion-MNIST from its original site, and return the folder or the reason for a failure."""
     print(f"{name}: fetching it from {FASHION_MNIST_HOME} ({OFFLINE}=1 refuses that).", flush=True)
     for file in SHA256[name]:
         try:

@@ -64,7 +64,7 @@ class Stream(Ordered):
         return super().read(places % len(self._source), draw)
 
     def reader(self) -> Callable[[np.ndarray, Draw | None], PyTree]:
-        """Like `read`, for any rising positions of the stream. It keeps its position, so it is for one thread."""
+        """Return a stateful function, for one thread, that reads batches at rising positions of the stream."""
         examples: Iterator[Any] | None = None
         next_position = 0
 
