@@ -35,7 +35,7 @@ def check_algorithm(algorithm: Any, *, cut: Any, wire: Any, every: int, rounds: 
         )
 
 
-def check_said(label: str, settings: Any) -> None:
+def check_label_and_settings(label: str, settings: Any) -> None:
     """Raise `ValueError` unless the label and the settings fit into a message's header."""
     if not is_label(label):
         raise ValueError(f"`label` must be at most {LONGEST_LABEL} characters of ASCII, got {label!r}.")
@@ -47,7 +47,7 @@ def check_said(label: str, settings: Any) -> None:
         raise ValueError(f"`settings` must have at most {LONGEST_HEAD // 2} bytes as JSON, got {length}.")
 
 
-def check_place(roster: Roster, bind: str | None, advertise: str | None, hosts: int) -> None:
+def check_addresses(roster: Roster, bind: str | None, advertise: str | None, hosts: int) -> None:
     """Raise `ValueError` unless `bind` and `advertise` suit the roster and the number of hosts."""
     if bind is None and advertise is not None:
         raise ValueError(
@@ -84,7 +84,7 @@ def _lacks_port(address: str) -> bool:
     return not (last.isdigit() and len(last) >= 4)
 
 
-def checked_weight(weight: Any) -> float:
+def validate_weight(weight: Any) -> float:
     """Return an averaging coefficient as a float. Raises `ValueError` if it is out of range."""
     number = weight.item() if hasattr(weight, "item") else weight
     if not is_weight(number):
@@ -92,7 +92,7 @@ def checked_weight(weight: Any) -> float:
     return float(number)
 
 
-def checked_terms(terms: Mapping[str, str]) -> dict[str, str]:
+def validate_terms(terms: Mapping[str, str]) -> dict[str, str]:
     """Check the settings that all islands must share, and return them sorted, with long values shortened."""
     if len(terms) > MOST_TERMS or not all(is_label(name) and isinstance(value, str) for name, value in terms.items()):
         raise ValueError(f"`terms` must have at most {MOST_TERMS} texts, by short names in ASCII, got {terms!r}.")

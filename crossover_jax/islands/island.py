@@ -25,8 +25,8 @@ from crossover_jax.islands.gossip.node import GossipNode
 from crossover_jax.islands.gossip.payload import Payload
 from crossover_jax.islands.lifecycle import ending
 from crossover_jax.islands.lifecycle.comparing import Comparisons
-from crossover_jax.islands.lifecycle.ending import Agreed, Ending
-from crossover_jax.islands.lifecycle.joining import Mismatch, NoState, first_state
+from crossover_jax.islands.lifecycle.ending import Ending, FinalMean
+from crossover_jax.islands.lifecycle.joining import Mismatch, NoState, acquire_initial_state
 from crossover_jax.islands.lifecycle.spreading import References
 from crossover_jax.islands.lifecycle.watchdog import Watchdog
 from crossover_jax.islands.membership.census import Census
@@ -42,9 +42,9 @@ from crossover_jax.islands.outer.segments import SegmentedParameters
 from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.protocol.heads import PARAMS, STATE
 from crossover_jax.islands.transfer import boxes
-from crossover_jax.islands.transfer.hosts import Word
+from crossover_jax.islands.transfer.hosts import StepDecision
 from crossover_jax.islands.transfer.mirror import MirroredReceiver
-from crossover_jax.islands.transfer.state import Pieces, Receiver, told
+from crossover_jax.islands.transfer.state import Pieces, Receiver, broadcast_leaves
 
 log = logging.getLogger("crossover_jax.islands")
 BUFFER = 1 << 26  # bytes; or a sixteenth of the parameters' own, if that is more
@@ -139,8 +139,8 @@ class Island:
         at_least(1, every=every, rounds=rounds)
         if not max_lag > 0:
             raise ValueError(f"`max_lag` must be positive, in the unit of `delivered`, got {max_lag}.")
-        arguments.check_said(label, settings)
-        terms = arguments.checked_terms({**(terms or {}), **(algorithm.terms if algorithm else {})})
+        arguments.check_label_and_settings(label, settings)
+        terms = arguments.validate_terms({**(terms or {}), **(algorithm.terms if algorithm else {})})
         if terms:
             base = json.dumps([base, terms])
         self.name, self.every, self.patience = name, every, patience
@@ -155,9 +155,9 @@ class Island:
             payload = SegmentedParameters(like, algorithm, base)
         self._payload = payload
         self._hosts = payload.hosts
-        self._like = payload.leaves_of(like)  # until the first `join`
+        self._like = payload.float_leaves(like)  # until the first `join`
         self._places: list[int | None] = []  # of the parameters among the state's leaves
-        arguments.check_place(roster, bind, advertise, self._hosts.count)
+        arguments.check_addresses(roster, bind, advertise, self._hosts.count)
         if buffer is None:
             buffer = max(BUFFER, sum(leaf.size * leaf.dtype.itemsize for leaf in payload.shapes) // 16)
         at_least(1, buffer=buffer)
@@ -176,12 +176,18 @@ class Island:
         if isinstance(payload, Payload):
             node = GossipNode(name, incarnation, payload.layout, transport, seed=seed, rounds=rounds, **keys)
             self._exchange: Exchange = Gossip(
-                node, payload, self._do, buffer=buffer, seed=seed, pause=self._pause, donate=donate
+                node, payload, self._spawn_threadsafe, buffer=buffer, seed=seed, pause=self._pause, donate=donate
             )
         else:
             node = Node(name, incarnation, payload.layout, transport, **keys)
             self._exchange = OuterSteps(
-                node, payload, self._do, lambda: self._loop.time(), pause=self._pause, timeout=timeout, donate=donate
+                node,
+                payload,
+                self._spawn_threadsafe,
+                lambda: self._loop.time(),
+                pause=self._pause,
+                timeout=timeout,
+                donate=donate,
             )
         self._node: Node = node
         node.life.begin_joining()
@@ -196,14 +202,14 @@ class Island:
         self._failure: BaseException | None = None
         self._called_at: float | None = None
         self._tasks: dict[asyncio.Task, None] = {}
-        self._loop = self._start()
+        self._loop = self._start_network_thread()
         self.census = Census(node, self._loop.time, self._pause)
 
     def _first_incarnation(self) -> int:
         """Return a number that grows with each start of a process: the wall clock in microseconds."""
         return time.time_ns() // 1000
 
-    def _start(self) -> asyncio.AbstractEventLoop:
+    def _start_network_thread(self) -> asyncio.AbstractEventLoop:
         loop = asyncio.new_event_loop()
 
         def run() -> None:
@@ -245,7 +251,7 @@ class Island:
 
         With `Diloco`, an island whose factor leaps 16-fold gains no weight by that, and may be refused as an outlier.
         """
-        self._node.training.weigh(arguments.checked_weight(weight), gradient_scale)
+        self._node.training.weigh(arguments.validate_weight(weight), gradient_scale)
 
     @property
     def is_asked(self) -> bool:
@@ -292,12 +298,12 @@ class Island:
         if self._has_left:
             raise RuntimeError(f"island {self.name!r} has left the run: make a new `Island` to join it again.")
         self._exchange.prepare(state, outer_state)
-        receiver = self._receiver(state, clock is not None, progress)
+        receiver = self._make_receiver(state, clock is not None, progress)
         self._wait_for(self._open(clock, receiver.like.slices()))
         is_taken = self._join_on_all_hosts(receiver, clock is not None, found)
         if is_taken:
             state = receiver.like.placed(receiver.values)
-        self._exchange.begin(self._parameters_in(state), is_taken, outer_state)
+        self._exchange.begin(self._find_parameters(state), is_taken, outer_state)
         self._wait_for(self._begin())
         return state
 
@@ -310,7 +316,7 @@ class Island:
             receiver.serve(None)
         else:
             try:
-                with self._running(self._first_state(receiver, is_restored, found)) as transfer:
+                with self._run_in_background(self._acquire_state(receiver, is_restored, found)) as transfer:
                     receiver.serve(transfer)
                     is_taken = transfer.result()
             except Exception as error:
@@ -329,7 +335,7 @@ class Island:
             node.lineage.adopt(head["branches"], {})
         return head["taken"]
 
-    def _receiver(self, state: PyTree, is_restored: bool, progress: Callable[[int, int], Any] | None) -> Receiver:
+    def _make_receiver(self, state: PyTree, is_restored: bool, progress: Callable[[int, int], Any] | None) -> Receiver:
         """Make the receiver of a peer's state. It may overwrite a fresh state in place, but never a trained one."""
         if self._like:
             places = {id(leaf): place for place, leaf in enumerate(jax.tree.leaves(state))}
@@ -343,7 +349,7 @@ class Island:
             return MirroredReceiver(like, self._hosts, progress, replace=replace)
         return Receiver(like, replace=replace, progress=progress)
 
-    def _parameters_in(self, state: PyTree) -> list[Any] | None:
+    def _find_parameters(self, state: PyTree) -> list[Any] | None:
         """Return the parameter leaves of a state; None unless the first `join` got the very arrays of `like`."""
         leaves = jax.tree.leaves(state)
         parameters = [leaves[place] for place in self._places if place is not None and place < len(leaves)]
@@ -361,7 +367,7 @@ class Island:
         Wait for the step first, with `jax.block_until_ready`: a loop that runs ahead of its devices exchanges less.
         """
         node = self._node
-        self._raise_if_over()
+        self._check_in()
         if self._must_join:
             raise RuntimeError(_NOT_JOINED)
         node.clock.add(self.life, self._exchange.count(float(delivered)))
@@ -373,26 +379,26 @@ class Island:
         self._hosts.in_order((params, state))
         state_order = node.donor.next_order(STATE)
         params_order = node.donor.next_order(PARAMS)
-        own = Word(node.clock.total, self._watchdog.is_away, state_order, params_order, node.lineage.branch)
-        word = self._hosts.agree(own)
+        own = StepDecision(node.clock.total, self._watchdog.is_away, state_order, params_order, node.lineage.branch)
+        decision = self._hosts.agree(own)
         if not self._hosts.is_first:  # the first host compares for all
-            node.lineage.relate([word.branch])
-        self._total = word.total
-        if word.is_away:
+            node.lineage.relate([decision.branch])
+        self._total = decision.total
+        if decision.is_away:
             self._watchdog.reset()
             self._must_join = True
             node.life.fall_behind()
             raise LongAway(
-                f"island {self.name!r} {self._why_away()}: call `join` again and go on from what it returns."
+                f"island {self.name!r} {self._explain_staleness()}: call `join` again and go on from what it returns."
             )
         node.life.catch_up()
-        self._hand_over(STATE, state, self._payload.names, *word.of_state)  # first: `params` may be donated
+        self._hand_over(STATE, state, self._payload.names, *decision.of_state)  # first: `params` may be donated
         params = self._exchange.receive(params, delivered)
-        self._hand_over(PARAMS, self._payload.leaves_of(params), (), *word.of_params)
+        self._hand_over(PARAMS, self._payload.float_leaves(params), (), *decision.of_params)
         self._exchange.offer(params)
         return params
 
-    def _why_away(self) -> str:
+    def _explain_staleness(self) -> str:
         """Return why this island must join again, for the message of `LongAway`."""
         if peer := self._node.lineage.overtaken_by:
             return f"has a stale state, and {peer!r} a newer one"
@@ -434,29 +440,33 @@ class Island:
         gets that mean if a peer is still there, and else keeps its own parameters: `Ending.islands` says whose mean it
         is. One that has got `LongAway`, and no peer's state since, takes the mean and is no part of it. Then `leave`.
         """
-        self._raise_if_over()
+        self._check_in()
         hosts = self._hosts
-        with self._running(self._settle(within)) as settling:
+        with self._run_in_background(self._settle(within)) as settling:
             is_settled = False
             while not is_settled:  # peers may need parts of φ, which only this thread can read
                 params = self._exchange.catch_up(params)
                 is_done = bool(concurrent.futures.wait([settling], self._pause / 10).done)
                 is_settled = hosts.tell({"done": is_done})[0]["done"]
             waited = settling.result()
-        like, own = self._last(params, model_state)
+        like, own = self._collect_final_leaves(params, model_state)
         references = self._exchange.references()
-        agreed = self._wait_for(self._agree(own, references, within, waited)) if hosts.is_first else None
+        agreed = (
+            self._wait_for(self._compute_final_average(own, references, within, waited)) if hosts.is_first else None
+        )
         islands, late = hosts.tell({"names": agreed and [agreed.islands, agreed.late]})[0]["names"]
-        mean = told(hosts, like, None if agreed is None else agreed.mean)
-        return self._ending(params, model_state, like, Agreed(mean, islands, late, self._node.final.work))
+        mean = broadcast_leaves(hosts, like, None if agreed is None else agreed.mean)
+        return self._make_ending(params, model_state, like, FinalMean(mean, islands, late, self._node.final.work))
 
-    def _last(self, params: PyTree, model_state: PyTree) -> tuple[Pieces, list[np.ndarray]]:
+    def _collect_final_leaves(self, params: PyTree, model_state: PyTree) -> tuple[Pieces, list[np.ndarray]]:
         """Apply the last updates, and return the leaves of the final average with a copy of them on the host."""
         params = self._exchange.last(params)
-        leaves = self._payload.leaves_of(params) + [leaf for leaf in jax.tree.leaves(model_state) if _is_averaged(leaf)]
+        leaves = self._payload.float_leaves(params) + [
+            leaf for leaf in jax.tree.leaves(model_state) if _is_averaged(leaf)
+        ]
         return Pieces(leaves), self._hosts.copied(leaves, is_for_all=False)
 
-    def _ending(self, params: PyTree, model_state: PyTree, like: Pieces, agreed: Agreed) -> Ending:
+    def _make_ending(self, params: PyTree, model_state: PyTree, like: Pieces, agreed: FinalMean) -> Ending:
         """Put the averaged leaves back into the trees of parameters and model state, as the result of `finish`."""
         placed = iter(like.placed(agreed.mean))
         params = self._payload.with_leaves(params, [next(placed) for _ in self._payload.names])
@@ -475,7 +485,7 @@ class Island:
         """Return this island's status: steps, sample counts, participation, distance, and each link's last error."""
         return self._node.hello() | self._node.describe(self._loop.time())
 
-    def _raise_if_over(self) -> None:
+    def _check_in(self) -> None:
         """Raise if this island cannot exchange any more; otherwise record that the training loop is alive."""
         if self._node.over is not None:
             raise self._node.over
@@ -502,7 +512,7 @@ class Island:
     # In the network's thread. It owns `_tasks`, `_failure` and `_labels`. The training loop owns the other attributes,
     # and lends them to the coroutines that it waits for: `_open`, `_begin` and `_leave`.
 
-    def _do(self, coroutine: Coroutine) -> None:
+    def _spawn_threadsafe(self, coroutine: Coroutine) -> None:
         """Start a coroutine in the network thread, from any thread."""
         self._loop.call_soon_threadsafe(self._spawn, coroutine)
 
@@ -510,16 +520,16 @@ class Island:
         """Start a background task, which `leave` cancels and whose error the next `exchange` raises."""
         task = self._loop.create_task(coroutine)
         self._tasks[task] = None
-        task.add_done_callback(self._look_at)
+        task.add_done_callback(self._record_task_error)
         return task
 
     def _wait_for(self, coroutine: Coroutine) -> Any:
         """Run a coroutine in the network thread, and return its result."""
-        with self._running(coroutine) as future:
+        with self._run_in_background(coroutine) as future:
             return future.result()
 
     @contextlib.contextmanager
-    def _running(self, coroutine: Coroutine) -> Iterator[concurrent.futures.Future]:
+    def _run_in_background(self, coroutine: Coroutine) -> Iterator[concurrent.futures.Future]:
         """Run a coroutine in the network thread until the `with` block ends, and yield its future."""
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
@@ -527,7 +537,7 @@ class Island:
         finally:
             future.cancel()  # after Ctrl-C
 
-    def _look_at(self, task: asyncio.Task) -> None:
+    def _record_task_error(self, task: asyncio.Task) -> None:
         """Keep the error of a finished background task, so that the next `exchange` raises it."""
         del self._tasks[task]
         error = None if task.cancelled() else task.exception()
@@ -576,8 +586,8 @@ class Island:
             await self._announce()
             self._has_joined = True
             self._spawn(self._exchange.run())
-            self._spawn(self._beat())
-            self._spawn(self._tick())
+            self._spawn(self._refresh_membership())
+            self._spawn(self._feed_watchdog())
             self._spawn(self.census.run())
             if self._hosts.is_first:
                 self._spawn(self._comparisons.run())
@@ -597,12 +607,12 @@ class Island:
             if self._node.clock.total:
                 await self._blocking(self._roster.begun)
 
-    async def _first_state(self, receiver: Receiver, is_restored: bool, found: bool | None) -> bool:
+    async def _acquire_state(self, receiver: Receiver, is_restored: bool, found: bool | None) -> bool:
         """Fetch a peer's state or decide for the own one, and return whether a peer's was taken."""
         has_own = is_restored or self._has_joined  # who joins again holds a state of the run
         if isinstance(self._roster, through) and not self._roster.addresses:
             await asyncio.sleep(3 * self._pause)  # if the run has begun, its islands call by then
-        return await first_state(self._node, receiver, has_own, self._look_around, self._roster, found)
+        return await acquire_initial_state(self._node, receiver, has_own, self._look_around, self._roster, found)
 
     @property
     def _pause(self) -> float:
@@ -613,14 +623,14 @@ class Island:
         """Return whether this process is not suspended. Only a simulation can answer no."""
         return True
 
-    async def _tick(self) -> None:
+    async def _feed_watchdog(self) -> None:
         """Send the watchdog heartbeats, whose gaps show that the process was suspended. A long step leaves none."""
         while True:
             if self._is_running():
                 self._watchdog.beat(self._loop.time(), self.patience)
             await asyncio.sleep(self._pause)
 
-    async def _beat(self) -> None:
+    async def _refresh_membership(self) -> None:
         """Announce this island in the roster and update the list of peers, forever."""
         while True:
             try:
@@ -646,7 +656,9 @@ class Island:
         await self._exchange.settle(within)
         return self._loop.time() - began
 
-    async def _agree(self, own: list[np.ndarray], references: References, within: float, waited: float) -> Agreed:
+    async def _compute_final_average(
+        self, own: list[np.ndarray], references: References, within: float, waited: float
+    ) -> FinalMean:
         return await ending.agree(self._node, own, references, within, self._pause / 4, waited)
 
     async def _leave(self) -> None:

@@ -8,12 +8,12 @@ from collections.abc import Coroutine
 from typing import Any
 
 from crossover_jax._base.leaves import PyTree
-from crossover_jax.islands.lifecycle.ending import Mean
+from crossover_jax.islands.lifecycle.ending import WeightedMean
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.roster import OBSERVER, Roster, through
 from crossover_jax.islands.network.stream import Head, LinkError, OtherVersion
 from crossover_jax.islands.network.transport import Tcp, Tls
-from crossover_jax.islands.protocol.heads import PARAMS, as_dict, hosts_in, is_address, is_island
+from crossover_jax.islands.protocol.heads import PARAMS, as_dict, is_address, is_island, parse_hosts
 from crossover_jax.islands.protocol.layout import Layout
 from crossover_jax.islands.transfer.parameters import Parameters
 from crossover_jax.islands.transfer.state import Pieces, Receiver, Spoiled
@@ -24,7 +24,7 @@ _NOTHING = Layout("", "")
 
 def look(roster: Roster, *, tls: Tls | None, timeout: float = 10.0) -> dict[str, Head]:
     """Return the status of each island in the roster, by name; {"error": ...} for an island that does not answer."""
-    return _run(_look(roster, tls, timeout))
+    return _run(_fetch_all_statuses(roster, tls, timeout))
 
 
 def gather_mean(
@@ -38,16 +38,16 @@ def gather_mean(
     none is left.
     """
     parameters = Parameters(like)
-    observer = _observer(Layout(parameters.model, ""), tls, timeout, patience)
-    return parameters.with_leaves(like, _run(_gather(roster, Pieces(parameters.shapes), observer)))
+    observer = _make_observer(Layout(parameters.model, ""), tls, timeout, patience)
+    return parameters.with_leaves(like, _run(_fetch_and_average(roster, Pieces(parameters.shapes), observer)))
 
 
 def settings_of(roster: Roster, name: str, *, tls: Tls | None, timeout: float = 10.0) -> Any:
     """Fetch the run's `settings` for the newcomer `name`, from the first island that answers. Raises `LinkError`."""
-    return _run(_settings(roster, Node(name, 0, _NOTHING, Tcp("127.0.0.1:0", tls=tls, timeout=timeout))))
+    return _run(_fetch_settings(roster, Node(name, 0, _NOTHING, Tcp("127.0.0.1:0", tls=tls, timeout=timeout))))
 
 
-async def _settings(roster: Roster, node: Node) -> Any:
+async def _fetch_settings(roster: Roster, node: Node) -> Any:
     errors = []
     try:
         for name, address in roster.members().items():
@@ -63,7 +63,7 @@ async def _settings(roster: Roster, node: Node) -> Any:
     raise LinkError("; ".join(errors) or "the roster is empty")
 
 
-async def _members(roster: Roster, node: Node) -> dict[str, str]:
+async def _find_addresses(roster: Roster, node: Node) -> dict[str, str]:
     """Return the roster's addresses; for `through`, those that the first peer to answer knows."""
     given = roster.members()
     if not isinstance(roster, through):
@@ -82,11 +82,11 @@ def _run(coroutine: Coroutine) -> Any:
         return pool.submit(asyncio.run, coroutine).result()
 
 
-async def _look(roster: Roster, tls: Tls | None, timeout: float) -> dict[str, Head]:
-    node = _observer(_NOTHING, tls, timeout)
+async def _fetch_all_statuses(roster: Roster, tls: Tls | None, timeout: float) -> dict[str, Head]:
+    node = _make_observer(_NOTHING, tls, timeout)
     found: dict[str, Head] = {}
 
-    async def of_host(name: str, i: int, address: str) -> dict[str, str]:
+    async def fetch_host_errors(name: str, i: int, address: str) -> dict[str, str]:
         try:
             said = as_dict((await node.status(name, address)).get("errors"))
         except LinkError as error:
@@ -97,17 +97,17 @@ async def _look(roster: Roster, tls: Tls | None, timeout: float) -> dict[str, He
         try:
             head = await node.status(name, address)
             found[head["from"]] = head
-            for i, other in enumerate(hosts_in(head)[1:16], 1):
-                head["errors"] = as_dict(head.get("errors")) | await of_host(head["from"], i, other)
+            for i, other in enumerate(parse_hosts(head)[1:16], 1):
+                head["errors"] = as_dict(head.get("errors")) | await fetch_host_errors(head["from"], i, other)
         except LinkError as error:
             found[name] = {"error": str(error)}
 
-    await asyncio.gather(*(ask(name, address) for name, address in (await _members(roster, node)).items()))
+    await asyncio.gather(*(ask(name, address) for name, address in (await _find_addresses(roster, node)).items()))
     await node.transport.close()
     return dict(sorted(found.items()))
 
 
-async def _gather(roster: Roster, like: Pieces, node: Node) -> list[Any]:
+async def _fetch_and_average(roster: Roster, like: Pieces, node: Node) -> list[Any]:
     """Fetch every island's parameters, and return the leaves of their weighted mean."""
     found: dict[str, tuple[list[Any], float]] = {}  # by name: a DNS name may list several hosts of one island
     errors: list[str] = []
@@ -122,16 +122,16 @@ async def _gather(roster: Roster, like: Pieces, node: Node) -> list[Any]:
         except (LinkError, ValueError) as error:
             errors.append(f"{name}: {error}")
 
-    await asyncio.gather(*(fetch(name, address) for name, address in (await _members(roster, node)).items()))
+    await asyncio.gather(*(fetch(name, address) for name, address in (await _find_addresses(roster, node)).items()))
     await node.transport.close()
-    mean = Mean()
+    mean = WeightedMean()
     errors += [f"{name}: {_NOT_FINITE}" for name in sorted(found) if not mean.add(*found[name])]
     if not mean.count:
         raise LinkError(f"no island has handed over its parameters: {'; '.join(errors) or 'the roster is empty'}")
     return mean.result()
 
 
-def _observer(layout: Layout, tls: Tls | None, timeout: float, patience: float = 0.0) -> Node:
+def _make_observer(layout: Layout, tls: Tls | None, timeout: float, patience: float = 0.0) -> Node:
     """Make a network endpoint that may query islands, but not exchange with them."""
     transport = Tcp("127.0.0.1:0", tls=tls, timeout=timeout)
     return Node(OBSERVER, time.time_ns() // 1000, layout, transport, patience=patience)

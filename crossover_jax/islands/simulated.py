@@ -14,7 +14,7 @@ from crossover_jax.islands.gossip.payload import Payload
 from crossover_jax.islands.island import Island
 from crossover_jax.islands.lifecycle.ending import Ending
 from crossover_jax.islands.network.roster import Roster
-from crossover_jax.islands.network.stream import Head, LinkError, bytes_of
+from crossover_jax.islands.network.stream import Head, LinkError, as_bytes
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.transfer.boxes import Slice
@@ -27,14 +27,14 @@ class VirtualTime(asyncio.SelectorEventLoop):
     """
 
     def __init__(self) -> None:
-        self._jumping = _Jumping()
+        self._jumping = _TimeSkippingSelector()
         super().__init__(self._jumping)
 
     def time(self) -> float:
         return self._jumping.now
 
 
-class _Jumping(selectors.DefaultSelector):
+class _TimeSkippingSelector(selectors.DefaultSelector):
     """A selector that advances a virtual clock instead of sleeping."""
 
     now = 0.0
@@ -104,7 +104,7 @@ class Network:
         del head
         return bool(self.loss) and self._rng.random() < self.loss
 
-    def begin(self, answer: Callable[[Conversation], Awaitable[None]], conversation: "_Queues") -> None:
+    def begin(self, answer: Callable[[Conversation], Awaitable[None]], conversation: "_SimulatedConversation") -> None:
         """Answer a conversation in the background."""
 
         async def answered() -> None:
@@ -144,7 +144,7 @@ class SimulatedTransport:
         if not network.passes(self.name, peer):
             await asyncio.sleep(network.timeout)
             raise LinkError(f"{peer}: nothing moved for the time-out")
-        mine, other = _Queues(network, self.name, peer), _Queues(network, peer, self.name)
+        mine, other = _SimulatedConversation(network, self.name, peer), _SimulatedConversation(network, peer, self.name)
         mine.other, other.other = other, mine
         network.begin(network._answers[peer], other)
         try:
@@ -157,7 +157,7 @@ class SimulatedTransport:
         self.network.hang_up(self.name)
 
 
-class _Queues:
+class _SimulatedConversation:
     """One side of a conversation. After the other side has gone, receiving finds a broken connection."""
 
     def __init__(self, network: Network, name: str, peer: str):
@@ -169,17 +169,17 @@ class _Queues:
         self._arrives_at, self._is_cut = 0.0, False
 
     async def send(self, head: Head, *body: Any) -> None:
-        coded = b"".join(bytes(bytes_of(part)) for part in body)
+        coded = b"".join(bytes(as_bytes(part)) for part in body)
         network = self.network
         left = len(coded)
         while network.packet and left > network.packet:
             await asyncio.sleep(network.delay(self.name, network.packet) - network.round_trip / 2)
             left -= network.packet
         seconds = network.delay(self.name, left)
-        self._put((head, bytearray(coded)), seconds)
+        self._schedule_arrival((head, bytearray(coded)), seconds)
         await asyncio.sleep(0)
 
-    def _put(self, message: Any, seconds: float) -> None:
+    def _schedule_arrival(self, message: Any, seconds: float) -> None:
         """Let a message arrive after `seconds` and after all earlier ones, unless it is lost."""
         head = message[0] if message else {}
         self._is_cut = self._is_cut or self.network.loses(head)
@@ -188,9 +188,9 @@ class _Queues:
         loop = asyncio.get_running_loop()
         self._arrives_at = max(self._arrives_at, loop.time() + seconds)  # in the order in which they were sent
         self._flying.append(message)
-        loop.call_at(self._arrives_at, self._arrive)
+        loop.call_at(self._arrives_at, self._deliver_next_message)
 
-    def _arrive(self) -> None:
+    def _deliver_next_message(self) -> None:
         message = self._flying.popleft()
         if self.network.passes(self.name, str(self.peer)):
             self.other.queue.put_nowait(message)
@@ -214,7 +214,7 @@ class _Queues:
         return 0, 0
 
     def close(self) -> None:
-        self._put(None, 0.0)
+        self._schedule_arrival(None, 0.0)
 
 
 class SimulatedIsland(Island):
@@ -230,7 +230,7 @@ class SimulatedIsland(Island):
     def _first_incarnation(self) -> int:
         return 1  # not from the wall clock, so that a run is a function of its seed
 
-    def _start(self) -> asyncio.AbstractEventLoop:
+    def _start_network_thread(self) -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()
 
     async def _blocking(self, function: Callable, *args: Any) -> Any:
@@ -254,26 +254,26 @@ class SimulatedIsland(Island):
     ) -> PyTree:
         """Join the run in virtual time, as `Island.join` does."""
         self._exchange.prepare(state, outer_state)
-        receiver = self._receiver(state, clock is not None, None)
+        receiver = self._make_receiver(state, clock is not None, None)
         await self._open(clock, receiver.like.slices())
         self._node.life.set_hosts([self._address])
-        is_taken = await self._first_state(receiver, clock is not None, found)
+        is_taken = await self._acquire_state(receiver, clock is not None, found)
         state = receiver.like.placed(receiver.values) if is_taken else state
-        self._exchange.begin(self._parameters_in(state), is_taken, outer_state)
+        self._exchange.begin(self._find_parameters(state), is_taken, outer_state)
         await self._begin()
         return state
 
     async def finished(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
         """End the run with the mean of all islands in virtual time, as `Island.finish` does."""
-        self._raise_if_over()
+        self._check_in()
         settling = self._spawn(self._settle(within))
         while not settling.done():
             params = self._exchange.catch_up(params)
             await asyncio.wait([settling], timeout=self._pause / 10)
         waited = settling.result()
-        like, own = self._last(params, model_state)
-        agreed = await self._agree(own, self._exchange.references(), within, waited)
-        return self._ending(params, model_state, like, agreed)
+        like, own = self._collect_final_leaves(params, model_state)
+        agreed = await self._compute_final_average(own, self._exchange.references(), within, waited)
+        return self._make_ending(params, model_state, like, agreed)
 
     async def left(self) -> None:
         """Leave the run in virtual time, as `Island.leave` does."""

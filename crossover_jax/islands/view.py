@@ -15,7 +15,7 @@ from crossover_jax.islands.observe import look
 from crossover_jax.islands.outer.rounds import MISSED, REFUSED
 from crossover_jax.islands.outer.updates import FETCHED
 from crossover_jax.islands.protocol.clock import Clock
-from crossover_jax.islands.protocol.heads import as_dict, is_island, short
+from crossover_jax.islands.protocol.heads import as_dict, is_island, printable
 
 TIMEOUT = 5.0  # seconds that one island may take to answer
 HEADER = ("island", "steps", "clock", "age", "participation", "delivered", "distance", "state from")
@@ -52,7 +52,7 @@ def watch(show: Callable[[], str], every: float) -> str:
         return ""
 
 
-def overview(said: Mapping[str, Head]) -> dict[str, Any]:
+def overview(reported: Mapping[str, Head]) -> dict[str, Any]:
     """Combine the islands' statuses, and add participation and sample counts, in total and by island.
 
     `gone` has the islands of the clock that are no longer in the roster, and `callers` those that only dial out.
@@ -61,39 +61,45 @@ def overview(said: Mapping[str, Head]) -> dict[str, Any]:
     {'b': 32.0}
     """
     # NaN and the like are not JSON, so they become None.
-    said = json.loads(json.dumps(said), parse_constant=lambda _: None)
-    clock, delivered = Clock(), dict.fromkeys(said, 0.0)
-    for head in said.values():
+    reported = json.loads(json.dumps(reported), parse_constant=lambda _: None)
+    clock, delivered = Clock(), dict.fromkeys(reported, 0.0)
+    for head in reported.values():
         clock.merge(as_dict(head.get("clock")))
     for life, count in clock.counts.items():
         name = life.rpartition("@")[0]
         delivered[name] = delivered.get(name, 0.0) + count
-    for name, head in said.items():
+    for name, head in reported.items():
         exchanged, due = (head.get(key) for key in ("exchanged", "due"))
         head["participation"] = None
         if _is_number(exchanged) and _is_number(due) and due > 0:
             head["participation"] = exchanged / due
         head["delivered"] = delivered[name]
-    callers = {name: delivered.get(name, 0.0) for name in sorted(_callers(said)) if name not in said}
-    gone = {name: count for name, count in sorted(delivered.items()) if name not in said and name not in callers}
-    return {"delivered": float(clock.total), "islands": said, "callers": callers, "gone": gone, "sites": _sites(said)}
+    callers = {name: delivered.get(name, 0.0) for name in sorted(_callers(reported)) if name not in reported}
+    gone = {name: count for name, count in sorted(delivered.items()) if name not in reported and name not in callers}
+    return {
+        "delivered": float(clock.total),
+        "islands": reported,
+        "callers": callers,
+        "gone": gone,
+        "sites": _collect_site_metrics(reported),
+    }
 
 
-def _sites(said: Mapping[str, Head]) -> dict[str, Head]:
+def _collect_site_metrics(reported: Mapping[str, Head]) -> dict[str, Head]:
     """Return the metrics that each island reports; for a silent one, those that its peers have last heard."""
     sites = {}
-    for head in said.values():
+    for head in reported.values():
         for name, row in as_dict(head.get("census")).items():
             if is_island(name) and is_row(row):
                 sites[name] = row[3]
-    sites |= {name: head["figures"] for name, head in said.items() if as_dict(head.get("figures"))}
+    sites |= {name: head["figures"] for name, head in reported.items() if as_dict(head.get("figures"))}
     return dict(sorted(sites.items()))
 
 
-def _callers(said: Mapping[str, Head]) -> set[str]:
+def _callers(reported: Mapping[str, Head]) -> set[str]:
     """Return the islands that only dial out: the peers of which some island has no address."""
     found = set()
-    for head in said.values():
+    for head in reported.values():
         if isinstance(head.get("members"), list) and isinstance(head.get("addresses"), dict):
             found |= {name for name in head["members"] if is_island(name) and name not in head["addresses"]}
     return found
@@ -104,58 +110,66 @@ def as_text(found: Mapping[str, Any]) -> str:
     islands, gone = found["islands"], found["gone"]
     answer = {name: head for name, head in islands.items() if "error" not in head}
     title = f"{len(answer)} of {len(islands)} islands in the roster answer; delivered in all: {found['delivered']:,.0f}"
-    rows = [(short(name), *_row(head)) for name, head in islands.items()]
+    rows = [(printable(name), *_format_row(head)) for name, head in islands.items()]
     for origin, counts in (("only dials out", found["callers"]), ("not in the roster", gone)):
-        rows += [(short(name), *_row({"delivered": count, "origin": origin})) for name, count in counts.items()]
+        rows += [
+            (printable(name), *_format_row({"delivered": count, "origin": origin})) for name, count in counts.items()
+        ]
     lines = [f"{name} does not answer: {head['error']}" for name, head in islands.items() if "error" in head]
     for name, head in answer.items():
-        lines += _outer_steps(name, head) if "period" in head else []
-        lines += [_link(name, peer, head) for peer, rate in as_dict(head.get("rates")).items() if _is_number(rate)]
+        lines += _format_outer_steps(name, head) if "period" in head else []
+        lines += [
+            _format_link(name, peer, head) for peer, rate in as_dict(head.get("rates")).items() if _is_number(rate)
+        ]
         lines += [f"{name}, exchange with {peer}: {why}" for peer, why in as_dict(head.get("errors")).items()]
         lines += [f"{name}, link to {peer}: {why}" for peer, why in as_dict(head.get("impaired")).items()]
         lines += [f"{name} has refused {why}" for why in as_dict(head.get("strangers")).values()]
     tables = [as_table(header, body) for header, body in ((HEADER, rows), _site_table(found.get("sites", {}))) if body]
-    return "\n\n".join([title, *tables, *(["\n".join(map(short, lines))] if lines else [])])
+    return "\n\n".join([title, *tables, *(["\n".join(map(printable, lines))] if lines else [])])
 
 
 def _site_table(sites: Mapping[str, Head]) -> tuple[tuple[str, ...], Sequence[tuple[str, ...]]]:
     """Return header and rows of the table of the sites' data. Only DiLoCo measures actual share and goodput."""
     is_measured = any("goodput" in site for site in sites.values())
     columns = {key: form for key, form in SITES.items() if is_measured or key not in ("actual_share", "goodput")}
-    rows = [(short(name), *(_shown(site, *column) for column in columns.items())) for name, site in sites.items()]
+    rows = [
+        (printable(name), *(_format_field(site, *column) for column in columns.items())) for name, site in sites.items()
+    ]
     return ("site", *(key.replace("_", " ") for key in columns)), rows
 
 
-def _outer_steps(name: str, head: Head) -> list[str]:
+def _format_outer_steps(name: str, head: Head) -> list[str]:
     """Describe an island's DiLoCo period, goodput and faults in one or two lines."""
-    held = f"; the model holds {_shown(head, 'goodput', '.0%')} of them" if head.get("goodput") is not None else ""
+    held = (
+        f"; the model holds {_format_field(head, 'goodput', '.0%')} of them" if head.get("goodput") is not None else ""
+    )
     figures = head | as_dict(head.get("counts"))
-    events = [f"{what} {_shown(figures, key, ',.0f')}" for key, what in EVENTS.items() if figures.get(key)]
-    pace = f"{name} takes an outer step every {_shown(head, 'period', ',.0f')} of its steps{held}"
+    events = [f"{what} {_format_field(figures, key, ',.0f')}" for key, what in EVENTS.items() if figures.get(key)]
+    pace = f"{name} takes an outer step every {_format_field(head, 'period', ',.0f')} of its steps{held}"
     return [pace, f"{name}: {', '.join(events)}"] if events else [pace]
 
 
-def _link(name: str, peer: str, head: Head) -> str:
+def _format_link(name: str, peer: str, head: Head) -> str:
     """Describe the bandwidth and the round-trip time of a link in one line."""
-    achieved = _shown(head.get("achieved_rates"), peer, ",.1f")
-    rate = _shown(head.get("rates"), peer, ",.1f")
-    round_trip = _shown(head.get("round_trips"), peer, ",.0f", unit=1e-3)
+    achieved = _format_field(head.get("achieved_rates"), peer, ",.1f")
+    rate = _format_field(head.get("rates"), peer, ",.1f")
+    round_trip = _format_field(head.get("round_trips"), peer, ",.0f", unit=1e-3)
     return f"{name} to {peer}: {achieved} Mbit/s achieved, {rate} while sending, round trip {round_trip} ms"
 
 
-def _shown(said: Any, key: str, form: str, unit: float = 1.0) -> str:
+def _format_field(reported: Any, key: str, form: str, unit: float = 1.0) -> str:
     """Format a number in a peer's dict, or return "-" if there is none."""
-    value = as_dict(said).get(key)
+    value = as_dict(reported).get(key)
     return f"{value / unit:{form}}" if _is_number(value) else "-"
 
 
-def _row(head: Head) -> tuple[str, ...]:
+def _format_row(head: Head) -> tuple[str, ...]:
     """Format an island's row of the status table. Values from other islands may have any type."""
     numbers = [("steps", ",.0f"), ("total", ",.0f"), ("age", ".1f"), ("participation", ".0%"), ("delivered", ",.0f")]
     shown = [f"{head.get(key):{form}}" if _is_number(head.get(key)) else "-" for key, form in numbers]
     shown[2] += " s" if shown[2] != "-" else ""
     distance = f"{head['distance']:.3g}" if _is_number(head.get("distance")) else "-"
-    return *shown, distance, short(head.get("origin") or "-")
+    return *shown, distance, printable(head.get("origin") or "-")
 
 
 def _is_number(value: Any) -> TypeGuard[float]:

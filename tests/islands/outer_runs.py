@@ -46,7 +46,7 @@ class Trainer:
     def bits(self):
         """Of φ and the momentum on the devices, by part and version."""
         store, local = self.island._exchange._store, self.island._exchange._local
-        bases = {part: local.base_of(part) for part in self.replica if local.bases}
+        bases = {part: local.state_on_devices(part) for part in self.replica if local.bases}
         return {
             (x.segment, x.row, base.stamp.version): store.copy(x.segment, store.stripe_of(x.row))(x.row).tobytes()
             for x, base in bases.items()

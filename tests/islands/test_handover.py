@@ -10,7 +10,7 @@ from crossover_jax import whole
 from crossover_jax.islands import LinkError, static
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.protocol.layout import Layout
-from crossover_jax.islands.simulated import Network, SimulatedIsland, _Queues
+from crossover_jax.islands.simulated import Network, SimulatedIsland, _SimulatedConversation
 from crossover_jax.islands.transfer import boxes, handover
 from crossover_jax.islands.transfer.state import Pieces, Receiver
 from tests.islands.helpers import run
@@ -35,7 +35,7 @@ def sent(monkeypatch):
     class Sent(list):
         window = 4 * PIECE
 
-    found, send = Sent(), _Queues.send
+    found, send = Sent(), _SimulatedConversation.send
 
     async def limited(self, head, *body):
         if "piece" in head:
@@ -43,7 +43,7 @@ def sent(monkeypatch):
             await asyncio.sleep(PIECE / found.window * np.random.default_rng(len(found)).uniform(0.5, 1.5))
         await send(self, head, *body)
 
-    monkeypatch.setattr(_Queues, "send", limited)
+    monkeypatch.setattr(_SimulatedConversation, "send", limited)
     return found
 
 

@@ -57,7 +57,9 @@ async def train(islands, values, seconds, periods=(1.0, 1.1, 0.9, 1.2)):
 
 async def settled(islands, values):
     await asyncio.gather(*(island._settle() for island in islands))
-    return np.stack([vector(island._last(value, None)[1]) for island, value in zip(islands, values, strict=True)])
+    return np.stack(
+        [vector(island._collect_final_leaves(value, None)[1]) for island, value in zip(islands, values, strict=True)]
+    )
 
 
 @pytest.mark.parametrize("wire", [None, "int8"])

@@ -278,7 +278,7 @@ def test_gossip_ends_whenever_it_is_cancelled():
     async def ends(turns):
         (a, _), _ = await pair(Network())
         a.node.ask = conversation
-        a.node._peers = lambda number, segment: ["b"]
+        a.node._choose_peers = lambda number, segment: ["b"]
         gossip = asyncio.create_task(a.node.gossip())
         for _ in range(turns):
             await asyncio.sleep(0)
@@ -296,7 +296,7 @@ def test_who_is_not_there_is_an_error_of_the_link_and_is_left_alone_for_a_while(
         assert not await a.node.exchange(0, "b")
         assert "refused" in a.node.links.errors["b"]
         a.step()
-        assert a.node._peers(a.number, 0) == []
+        assert a.node._choose_peers(a.number, 0) == []
         with pytest.raises(LinkError, match="not in the roster"):
             await a.node.status("c")
 

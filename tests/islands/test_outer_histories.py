@@ -26,9 +26,9 @@ SOON = 40.0  # steps after the last fault; a link that has failed often is tried
 def two_rows_in_a_small_segment():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(segments, "SHORTEST_ROW", 8)
-        segments.segmentation_of.cache_clear()
+        segments.cached_segmentation.cache_clear()
         yield
-    segments.segmentation_of.cache_clear()
+    segments.cached_segmentation.cache_clear()
 
 
 class History:

@@ -155,15 +155,15 @@ JSON = st.recursive(
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(said=JSON, size=st.integers(0, 9))
 def test_whatever_a_peer_says_raises_nothing_but_a_link_error(said, size):
-    stamp = messages.stamp_in([0, 1, 0, "a"])
+    stamp = messages.parse_stamp([0, 1, 0, "a"])
     for read in (
-        lambda: messages.request_in({"request": said}, 2),
-        lambda: messages.request_in({"request": [0, [said]]}, 2),
-        lambda: messages.replies_in([said], [stamp], bytearray(size), 4),
-        lambda: messages.replies_in([[list(stamp), [said]]], [stamp], bytearray(size), 4),
-        lambda: messages.ledger_in([{"a": said}, {}]),
-        lambda: messages.ledger_in([{}, {"a": said}]),
-        lambda: [messages.news_in({"outer": said})],
+        lambda: messages.parse_request({"request": said}, 2),
+        lambda: messages.parse_request({"request": [0, [said]]}, 2),
+        lambda: messages.parse_replies([said], [stamp], bytearray(size), 4),
+        lambda: messages.parse_replies([[list(stamp), [said]]], [stamp], bytearray(size), 4),
+        lambda: messages.parse_ledger([{"a": said}, {}]),
+        lambda: messages.parse_ledger([{}, {"a": said}]),
+        lambda: [messages.parse_news({"outer": said})],
     ):
         with contextlib.suppress(LinkError):
             assert read() is not None

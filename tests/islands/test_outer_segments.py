@@ -39,9 +39,9 @@ def small_cut(monkeypatch):
     monkeypatch.setattr(segments, "LARGEST_WINDOW", 8192)
     monkeypatch.setattr(segments, "BUCKET_BYTES", 16384)
     monkeypatch.setattr("crossover_jax.exchange.changes.BUCKET_BYTES", 16384)
-    segments.segmentation_of.cache_clear()
+    segments.cached_segmentation.cache_clear()
     yield
-    segments.segmentation_of.cache_clear()
+    segments.cached_segmentation.cache_clear()
 
 
 def leaves_of(seed):

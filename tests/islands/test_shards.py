@@ -63,8 +63,8 @@ def test_a_box_is_read_and_written_as_by_numpy(layout, dtype, kind):
     for shape in (1, 5, 17), (2, 1, 4):  # wider and narrower than a shard
         for start in list(np.ndindex(*np.subtract(SHAPE, shape) + 1))[::-5]:
             box = Box(0, start, shape)
-            assert np.asarray(boxes.sliced(leaf, box)).tobytes() == expected[box.slices].tobytes()
-            leaf, expected[box.slices] = boxes.written(leaf, box, other[box.slices]), other[box.slices]
+            assert np.asarray(boxes.read_box(leaf, box)).tobytes() == expected[box.slices].tobytes()
+            leaf, expected[box.slices] = boxes.write_box(leaf, box, other[box.slices]), other[box.slices]
             assert np.asarray(leaf).tobytes() == expected.tobytes()
             other = np.roll(other, 1)
     assert leaf.sharding == sharding(SPECS[layout], kind)
@@ -139,7 +139,7 @@ def programs(leaf, rows):
     bits = [(jax.ShapeDtypeStruct((*by_row, *vector.bits.shape), vector.bits.dtype, sharding=along),)]
     fractions = jax.ShapeDtypeStruct((*by_row, 1), np.float32, sharding=along)
     yield coding.adder(program, shardings, True).trace([leaf], bits, bits, fractions, box.start)
-    yield reference._largest.trace(leaf)
+    yield reference._leaf_max_magnitude.trace(leaf)
     yield reference._checksum.trace(leaf)
 
 
@@ -183,7 +183,8 @@ hosts, like = Hosts(tree), state.Pieces([*tree, 0])
 replicated = hosts._replicated
 hosts._replicated = lambda x: replicated(x) if x.size <= 20 else sys.exit("a leaf is gathered")
 jax.tree.map(np.testing.assert_array_equal, hosts.copied(tree), values)
-*taken, count = like.placed(state.told(hosts, like, [*(-x for x in values), 1 << 70] if hosts.is_first else None))
+negated = [*(-x for x in values), 1 << 70] if hosts.is_first else None
+*taken, count = like.placed(state.broadcast_leaves(hosts, like, negated))
 assert [x.sharding for x in taken] == places and count == 1 << 70
 jax.tree.map(np.testing.assert_array_equal, hosts.copied(taken), [-x for x in values])
 batch, receiver = state.Pieces([*values, 0]).batch(0, 1 << 20, list), state.Receiver(like)

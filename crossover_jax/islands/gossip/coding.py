@@ -60,7 +60,7 @@ class Vector(NamedTuple):
     @property
     def bits(self) -> jax.ShapeDtypeStruct:
         """The shape and dtype of one device's row of the vector, after encoding."""
-        return _bits(self.wire, self.row)
+        return _encoded_shape(self.wire, self.row)
 
     def encode(self, parts: Sequence[jax.Array]) -> jax.Array:
         """Pad and concatenate the leaf slices, and encode them for sending."""
@@ -111,7 +111,7 @@ Program = tuple[tuple[Vector, ...], ...]  # the segments that are packed, and ad
 
 @functools.lru_cache(256)
 def packer(
-    program: Program, shardings: tuple[Any, ...], of_references: tuple[Any, ...], of_bits: Any
+    program: Program, shardings: tuple[Any, ...], reference_shardings: tuple[Any, ...], bits_sharding: Any
 ) -> jax.stages.Wrapped:
     """Build the jitted `pack(leaves, references, shift)`, which encodes segments, as deltas if they have references.
 
@@ -119,16 +119,18 @@ def packer(
     """
 
     def pack(leaves: list[jax.Array], references: list[Any], shift: Any) -> list[Segment]:
-        def part(box: Box) -> jax.Array:
+        def read_delta(box: Box) -> jax.Array:
             values = _read(leaves[box.leaf], box, shift, shardings[box.leaf])
             if references[box.leaf] is None:
                 return values
             wide = widened(values.dtype)
-            return values.astype(wide) - _read(references[box.leaf], box, shift, of_references[box.leaf]).astype(wide)
+            return values.astype(wide) - _read(references[box.leaf], box, shift, reference_shardings[box.leaf]).astype(
+                wide
+            )
 
-        return [tuple(vector.encode([*map(part, vector.boxes)]) for vector in segment) for segment in program]
+        return [tuple(vector.encode([*map(read_delta, vector.boxes)]) for vector in segment) for segment in program]
 
-    return jax.jit(pack, out_shardings=of_bits)
+    return jax.jit(pack, out_shardings=bits_sharding)
 
 
 @functools.lru_cache(256)
@@ -154,7 +156,7 @@ def adder(program: Program, shardings: tuple[Any, ...], donate: bool) -> jax.sta
                 moves = (difference.reshape(vector.rows, -1) * by_row[:, None].astype(difference.dtype)).reshape(-1)
                 for box, offset in zip(vector.boxes, vector.offsets, strict=True):
                     move = moves[offset : offset + box.size].reshape(box.shape)
-                    leaves[box.leaf] = _moved(leaves[box.leaf], move, box, shift, shardings[box.leaf])
+                    leaves[box.leaf] = _add_to_slice(leaves[box.leaf], move, box, shift, shardings[box.leaf])
             squares.append(square)
         return leaves, jnp.stack(squares)
 
@@ -168,7 +170,7 @@ def _read(leaf: jax.Array, box: Box, shift: Any, sharding: Any) -> jax.Array:
     return leaf[box.slices] if shift is None else shards.read(leaf, shift, box.shape, sharding)
 
 
-def _moved(leaf: jax.Array, move: jax.Array, box: Box, shift: Any, sharding: Any) -> jax.Array:
+def _add_to_slice(leaf: jax.Array, move: jax.Array, box: Box, shift: Any, sharding: Any) -> jax.Array:
     """Return the leaf with `move` added to the elements of a box."""
 
     def plus(values: jax.Array, move: jax.Array) -> jax.Array:
@@ -188,7 +190,7 @@ def _encode(wire: Wire, row: jax.Array) -> jax.Array:
 
 
 @functools.lru_cache(1024)
-def _bits(wire: Wire, row: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
+def _encoded_shape(wire: Wire, row: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
     return jax.eval_shape(wire.encode, row)
 
 

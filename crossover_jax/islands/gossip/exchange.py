@@ -85,14 +85,14 @@ class Gossip:
         if not self._is_measured:
             self._is_measured = True
             self._payload.measure(params)
-        self._look_at_differences()
+        self._estimate_consensus_distance()
         params, self._wanted = self._add_arrived(params)
         return params
 
     def offer(self, params: PyTree) -> None:
         """Encode the parameters and pass them to the network thread, unless it is still copying the last ones."""
         if self._hosts.count > 1 or not self._is_publishing:
-            packed = self._payload.pack(params, self._lacking() if self._wanted is None else self._wanted)
+            packed = self._payload.pack(params, self._segments_to_pack() if self._wanted is None else self._wanted)
             if not self._is_publishing:
                 self._is_publishing, self._number = True, self._number + 1
                 self._start(self._publish(self._number, packed))
@@ -125,7 +125,7 @@ class Gossip:
         agreed = wanted = None
         if self._sweep is not None and self._hosts.count > 1:
             count = len(self._differences)
-            marks = self._hosts.united([*ledger.arrived(), *(count + k for k in self._lacking())], 2 * count)
+            marks = self._hosts.union([*ledger.arrived(), *(count + k for k in self._segments_to_pack())], 2 * count)
             agreed = {k for k in marks if k < count}
             wanted = {k - count for k in marks if k >= count}
         arrived = ledger.take(self._number + 1, agreed)
@@ -133,12 +133,12 @@ class Gossip:
             params, self._squares = self._payload.add(params, arrived, ledger.rounds, agreed, donate=self._donate)
         return params, wanted
 
-    def _lacking(self) -> list[int]:
+    def _segments_to_pack(self) -> list[int]:
         """Return the segments of a large model that are about to be sent, and are not packed yet."""
         wanted = self._sweep.wanted if self._sweep is not None else ()
         return [segment for segment in wanted if not self._node.ledger.is_packed(segment)]
 
-    def _look_at_differences(self) -> None:
+    def _estimate_consensus_distance(self) -> None:
         """Estimate the distance for `status`: two islands differ by √2 times their distance to the mean."""
         if self._squares and all(squares.is_ready() for squares in self._squares.values()):
             for segments, squares in self._squares.items():
@@ -152,11 +152,11 @@ class Gossip:
     async def _publish(self, number: int, packed: list[Segment | None]) -> None:
         """Copy encoded segments to the host, and offer them to the peers."""
         try:
-            publication = await self._node.blocking(self._publication, number, packed)
+            publication = await self._node.blocking(self._copy_segments_to_host, number, packed)
             self._node.publish(publication, self._sweep.wanted if self._sweep is not None else ())
         finally:
             self._is_publishing = False
 
-    def _publication(self, number: int, packed: list[Segment | None]) -> Publication:
+    def _copy_segments_to_host(self, number: int, packed: list[Segment | None]) -> Publication:
         segments = [None if segment is None else tuple(map(self._hosts.own_rows, segment)) for segment in packed]
         return Publication(number, segments, self._payload.scale(segments))

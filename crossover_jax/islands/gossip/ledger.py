@@ -109,7 +109,7 @@ class Ledger:
             self._done[segment] += 1
             self._busy.discard(segment)
             del self._reserved[id]
-            self._decide(id, COMMITTED)
+            self._record_outcome(id, COMMITTED)
         return True
 
     def abort(self, id: str) -> str:
@@ -122,10 +122,10 @@ class Ledger:
                 segment, _ = self._reserved.pop(id)
                 self._busy.discard(segment)
             if id not in self._outcomes:
-                self._decide(id, ABORTED)
+                self._record_outcome(id, ABORTED)
             return self._outcomes[id]
 
-    def _decide(self, id: str, outcome: str) -> None:
+    def _record_outcome(self, id: str, outcome: str) -> None:
         self._outcomes[id] = outcome
         if len(self._outcomes) > KEPT:
             self._outcomes.popitem(last=False)

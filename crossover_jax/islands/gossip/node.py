@@ -98,13 +98,13 @@ class GossipNode(Node):
         """Exchange each segment whenever it is offered anew, forever. A peer that hangs delays only one segment."""
         async with asyncio.TaskGroup() as group:
             for segment in range(len(self.layout.segments)):
-                group.create_task(self._gossip_of(segment))
+                group.create_task(self._gossip_segment(segment))
 
-    async def _gossip_of(self, segment: int) -> None:
+    async def _gossip_segment(self, segment: int) -> None:
         """Try peers for one segment whenever it is offered anew, forever."""
         while True:
             published, now = self._published, self.ledger.now
-            peers = self._peers(now.number, segment) if now else []
+            peers = self._choose_peers(now.number, segment) if now else []
             while not published.is_set():
                 for peer in peers:
                     if published.is_set() or not self.ledger.is_offered(segment):
@@ -117,7 +117,7 @@ class GossipNode(Node):
                         await published.wait()
                 peers = deal_again(self.name, self.living(), segment, self._rng, self.links.one_way)
 
-    def _peers(self, number: int, segment: int) -> list[str]:
+    def _choose_peers(self, number: int, segment: int) -> list[str]:
         """Return the peers to ask for a segment. They are drawn once for each offer of parameters."""
         if self._dealt[0] != number:
             count = len(self.layout.segments)
@@ -144,7 +144,7 @@ class GossipNode(Node):
         try:
             async with self.ask(peer, "exchange", **request) as (conversation, head):
                 if "granted" in head:
-                    fraction = _fraction(weight, head)
+                    fraction = _mixing_fraction(weight, head)
                     theirs = await self._swap(conversation, peer, segment, publication)
                     granted = head.get("incarnation")
                     await conversation.send({"confirm": True})
@@ -154,9 +154,9 @@ class GossipNode(Node):
                     outcome = head.get("outcome", ABORTED)
                 self.links.counts["busy"] += "busy" in head
         except LinkError as error:
-            self.failed(peer, error)
+            self.record_failure(peer, error)
             if granted is not None:
-                outcome = await self._outcome(peer, id, granted)
+                outcome = await self._ask_for_outcome(peer, id, granted)
         finally:
             took_place = (
                 outcome == COMMITTED and theirs is not None and self._commit(id, theirs, fraction, segment, peer)
@@ -164,7 +164,7 @@ class GossipNode(Node):
             if not took_place:
                 self.ledger.abort(id)
         if took_place:
-            self.links.works(peer)  # not sooner: a peer may answer, and yet be unable to exchange
+            self.links.record_success(peer)  # not sooner: a peer may answer, and yet be unable to exchange
         return took_place
 
     async def _swap(self, conversation: Conversation, peer: str, segment: int, publication: Publication) -> Segment:
@@ -189,7 +189,7 @@ class GossipNode(Node):
         await conversation.send({"refused": f"segment {segment} {problem}"})
         raise LinkError(f"refused: segment {segment} {problem}")
 
-    async def _outcome(self, peer: str, id: str, incarnation: int) -> str:
+    async def _ask_for_outcome(self, peer: str, id: str, incarnation: int) -> str:
         """Ask whether a peer has committed an exchange whose last message was lost; aborted if it cannot tell."""
         loop = asyncio.get_running_loop()
         until, wait = loop.time() + self.patience, 0.1
@@ -211,22 +211,22 @@ class GossipNode(Node):
         segment, id = head["segment"], head["id"]
         round_trip = head.get("round_trip")
         if head["from"] in self.links.callers and is_count(round_trip) and round_trip:  # only who asks can measure it
-            self.links.has_answered(head["from"], min(round_trip, self.patience))
+            self.links.record_round_trip(head["from"], min(round_trip, self.patience))
         publication = self._reserve(segment, id) if self.lineage.is_related(head) else None
         if publication is None:
             await conversation.send(self.hello() | {"busy": True})
             return
         hello = self.hello()
-        fraction = _fraction(hello["weight"], head)
+        fraction = _mixing_fraction(hello["weight"], head)
         try:
             await conversation.send(hello | {"granted": publication.number})
             theirs = await self._swap(conversation, head["from"], segment, publication)
-            said, _ = await conversation.receive()
-            self.raise_if_refused(said)
-            if said.get("confirm") is True and self._commit(id, theirs, fraction, segment, head["from"]):
+            reply, _ = await conversation.receive()
+            self.raise_if_refused(reply)
+            if reply.get("confirm") is True and self._commit(id, theirs, fraction, segment, head["from"]):
                 self.links.errors.pop(head["from"], None)
         except LinkError as error:
-            self.links.keep_error(head["from"], str(error), "failed")
+            self.links.record_error(head["from"], str(error), "failed")
             raise
         finally:
             outcome = self.ledger.abort(id)  # does nothing once it has been committed
@@ -237,7 +237,7 @@ class GossipNode(Node):
         await conversation.send(self.hello() | {"outcome": self.ledger.abort(head["id"])})
 
 
-def _fraction(weight: float, head: Head) -> float:
+def _mixing_fraction(weight: float, head: Head) -> float:
     """Return how far an island of this weight moves towards the sender of a checked header."""
     peer_weight = head.get("weight", 1)
     return peer_weight / (weight + peer_weight)

@@ -13,7 +13,7 @@ from crossover_jax.exchange.wire import Wire, check_wire
 from crossover_jax.islands.gossip import coding
 from crossover_jax.islands.gossip.coding import Vector
 from crossover_jax.islands.gossip.ledger import Arrival
-from crossover_jax.islands.gossip.reference import largest_of, reference_of
+from crossover_jax.islands.gossip.reference import largest_of, make_reference
 from crossover_jax.islands.protocol.layout import PROTOCOL, Layout, Segment, digest
 from crossover_jax.islands.transfer import boxes
 from crossover_jax.islands.transfer.boxes import Box
@@ -54,14 +54,16 @@ class Payload(Parameters):
         hosts = self.hosts
         check_wire(wire)
         self._wire = Wire(wire)
-        self._reference = reference_of(reference, self.names, [leaf.shape for leaf in self.shapes], is_seeded=is_seeded)
+        self._reference = make_reference(
+            reference, self.names, [leaf.shape for leaf in self.shapes], is_seeded=is_seeded
+        )
         segments, self.is_large = self._cut(cut)
-        self.vectors = [self._vectors(segment) for segment in segments]
-        self._groups = self._grouped(segments)
-        said = [PROTOCOL, self.model, wire, segments, *([hosts.rows, hosts.own] if hosts.count > 1 else [])]
+        self.vectors = [self._group_by_dtype(segment) for segment in segments]
+        self._groups = self._make_groups(segments)
+        identity = [PROTOCOL, self.model, wire, segments, *([hosts.rows, hosts.own] if hosts.count > 1 else [])]
         bits = [[(np.dtype(x.bits.dtype), len(hosts.own) * x.bits.size) for x in each] for each in self.vectors]
         base = digest([base, self._reference.digest]) if base or self._reference.digest else ""
-        self.layout = Layout(self.model, digest(said), bits, self.mixed, self.largest, base)
+        self.layout = Layout(self.model, digest(identity), bits, self.mixed, self.largest, base)
         self._largest = np.zeros(len(segments))  # of each segment, when it was last packed
 
     def _cut(self, cut: Cut) -> tuple[list[list[Box]], bool]:
@@ -69,27 +71,29 @@ class Payload(Parameters):
         shapes = [leaf.shape for leaf in self.shapes]
         packings = cut.packings(self.names, self.shapes)
         if sum(leaf.size for leaf in self.shapes) <= SMALL * boxes.LARGEST_MESSAGE:
-            segments = boxes.of_cut(packings, shapes)
+            segments = boxes.from_packings(packings, shapes)
             if all(sum(box.size for box in segment) <= boxes.LARGEST_MESSAGE for segment in segments):
                 return segments, False
         # Equal leaves lie side by side, so that most segments are alike and share their programs.
         order = sorted(range(len(shapes)), key=lambda i: (self.shapes[i].size, shapes[i], str(self.shapes[i].dtype)))
         return boxes.bounded([[i] for i in order], shapes), True
 
-    def _vectors(self, segment: Sequence[Box]) -> tuple[Vector, ...]:
+    def _group_by_dtype(self, segment: Sequence[Box]) -> tuple[Vector, ...]:
         """Group the leaf slices of a segment into one vector for each dtype."""
-        of_dtype: dict[Any, list[Box]] = {}
+        by_dtype: dict[Any, list[Box]] = {}
         for box in segment:
-            of_dtype.setdefault(self.shapes[box.leaf].dtype, []).append(box)
-        return tuple(Vector(tuple(own), dtype, self._wire, self.hosts.rows) for dtype, own in of_dtype.items())
+            by_dtype.setdefault(self.shapes[box.leaf].dtype, []).append(box)
+        return tuple(Vector(tuple(own), dtype, self._wire, self.hosts.rows) for dtype, own in by_dtype.items())
 
-    def _grouped(self, segments: Sequence[Sequence[Box]]) -> list[_Group]:
+    def _make_groups(self, segments: Sequence[Sequence[Box]]) -> list[_Group]:
         """Assign the segments to compiled programs: one for all of a small model, or one for each of a large one."""
         if not self.is_large:
-            return [self._group(range(len(segments)), None)]
-        return [self._group(range(k, k + 1), own[0].start if len(own) == 1 else None) for k, own in enumerate(segments)]
+            return [self._make_group(range(len(segments)), None)]
+        return [
+            self._make_group(range(k, k + 1), own[0].start if len(own) == 1 else None) for k, own in enumerate(segments)
+        ]
 
-    def _group(self, segments: range, shift: tuple[int, ...] | None) -> _Group:
+    def _make_group(self, segments: range, shift: tuple[int, ...] | None) -> _Group:
         """Describe the program for these segments, with leaves renumbered so that equal segments share it."""
         leaves = list(dict.fromkeys(box.leaf for k in segments for vector in self.vectors[k] for box in vector.boxes))
         numbers = {leaf: number for number, leaf in enumerate(leaves)}
@@ -100,7 +104,7 @@ class Payload(Parameters):
 
         return _Group(segments, leaves, tuple(tuple(map(renumbered, self.vectors[k])) for k in segments), shift)
 
-    def _groups_of(self, segments: Collection[int] | None) -> list[_Group]:
+    def _select_groups(self, segments: Collection[int] | None) -> list[_Group]:
         """Return the groups whose programs pack these segments; all groups for None."""
         if segments is None or not self.is_large:
             return self._groups
@@ -108,17 +112,17 @@ class Payload(Parameters):
 
     def kinds(self) -> list[int]:
         """Return one representative segment for each distinct program that must be compiled."""
-        kinds = {(group.program, *self._like(group)): group.segments.start for group in self._groups}
+        kinds = {(group.program, *self._abstract_leaves(group)): group.segments.start for group in self._groups}
         return sorted(kinds.values())
 
-    def _like(self, group: _Group) -> list[jax.ShapeDtypeStruct]:
+    def _abstract_leaves(self, group: _Group) -> list[jax.ShapeDtypeStruct]:
         """Return the shapes, dtypes and shardings of a group's leaves."""
         return [self.shapes[i].update(sharding=self.shardings[i]) for i in group.leaves]
 
     def compile(self, k: int, *, donate: bool) -> None:
         """Compile the programs that pack and add segment `k` of `kinds`, for one host and the shardings of `like`."""
         group = self._groups[k]
-        leaves = self._like(group)
+        leaves = self._abstract_leaves(group)
         references = [self._reference.leaves[i] for i in group.leaves]
         self._packer(group, leaves, references).lower(leaves, references, group.shift).compile()
         bits = [tuple(vector.bits for vector in self.vectors[segment]) for segment in group.segments]
@@ -128,14 +132,14 @@ class Payload(Parameters):
 
     def _packer(self, group: _Group, leaves: Sequence[Any], references: Sequence[Any]) -> jax.stages.Wrapped:
         """Return the jitted function that encodes a group's segments, for the shardings of these arrays."""
-        shardings, of_references = (tuple(map(named_sharding, arrays)) for arrays in (leaves, references))
-        return coding.packer(group.program, shardings, of_references, self.hosts.along)
+        shardings, reference_shardings = (tuple(map(named_sharding, arrays)) for arrays in (leaves, references))
+        return coding.packer(group.program, shardings, reference_shardings, self.hosts.along)
 
     def pack(self, params: PyTree, wanted: Collection[int] | None = None) -> list[Segment | None]:
         """Encode the parameters as segments on the devices. Of a large model, those not `wanted` are None."""
-        leaves = self.leaves_of(params)
+        leaves = self.float_leaves(params)
         packed: list[Segment | None] = [None] * len(self.vectors)
-        for group in self._groups_of(wanted):
+        for group in self._select_groups(wanted):
             own = [leaves[i] for i in group.leaves]
             references = [self._reference.leaves[i] for i in group.leaves]
             bits = self.hosts.in_order(self._packer(group, own, references)(own, references, group.shift))
@@ -158,27 +162,29 @@ class Payload(Parameters):
         A segment has at most `rounds` arrivals. To stay in step, several hosts add that many to each `agreed` segment,
         if need be zeros. With `donate` the leaves are changed in place; without it, those that change are copied once.
         """
-        leaves = self.leaves_of(params)
-        of_segment: dict[int, list[Arrival]] = {}
+        leaves = self.float_leaves(params)
+        by_segment: dict[int, list[Arrival]] = {}
         for arrival in arrived:
-            of_segment.setdefault(arrival.segment, []).append(arrival)
+            by_segment.setdefault(arrival.segment, []).append(arrival)
         copied: set[int] = set()
         squares: Squares = {}
-        for group in self._groups_of(of_segment if self.hosts.count == 1 else agreed):
-            arrivals = [of_segment.get(k, []) for k in group.segments]
+        for group in self._select_groups(by_segment if self.hosts.count == 1 else agreed):
+            arrivals = [by_segment.get(k, []) for k in group.segments]
             for turn in range(max(map(len, arrivals)) if self.hosts.count == 1 else rounds):
                 own = [leaves[i] for i in group.leaves]
                 in_place = donate or (self.is_large and copied.issuperset(group.leaves))
                 add = coding.adder(group.program, tuple(map(named_sharding, own)), in_place)
-                mine, theirs, fractions = self._sides(group, arrivals, turn)
-                own, of_these = self.hosts.in_order(add(own, mine, theirs, fractions, group.shift))
-                squares.setdefault(group.segments, of_these)
+                mine, theirs, fractions = self._exchange_operands(group, arrivals, turn)
+                own, group_squares = self.hosts.in_order(add(own, mine, theirs, fractions, group.shift))
+                squares.setdefault(group.segments, group_squares)
                 copied.update(group.leaves)
                 for i, leaf in zip(group.leaves, own, strict=True):
                     leaves[i] = leaf
         return self.with_leaves(params, leaves), squares
 
-    def _sides(self, group: _Group, arrivals: Sequence[Sequence[Arrival]], turn: int) -> tuple[list, list, Any]:
+    def _exchange_operands(
+        self, group: _Group, arrivals: Sequence[Sequence[Arrival]], turn: int
+    ) -> tuple[list, list, Any]:
         """Collect our bits, the peer's and the mixing fraction of each segment's `turn`-th exchange, or zeros."""
         mine = []
         theirs = []
@@ -205,7 +211,7 @@ class Payload(Parameters):
     def measure(self, params: PyTree) -> None:
         """Note the largest parameter of a large model, which stands for each segment until that has been packed."""
         if self.is_large:
-            self._largest[:] = largest_of(self.leaves_of(params))
+            self._largest[:] = largest_of(self.float_leaves(params))
 
     def scale(self, segments: Sequence[Segment | None]) -> float:
         """Update and return the model's largest magnitude, by which implausible segments of peers are refused."""
@@ -220,7 +226,7 @@ class Payload(Parameters):
             np.concatenate(
                 [
                     vector.mixed(row, ours, others, fraction)
-                    for row, ours, others in zip(*map(self._rows, bits), strict=True)
+                    for row, ours, others in zip(*map(self._split_by_device, bits), strict=True)
                 ]
             )
             for vector, *bits in zip(self.vectors[k], offered, mine, theirs, strict=True)
@@ -229,7 +235,9 @@ class Payload(Parameters):
     def largest(self, k: int, segment: Segment) -> float:
         """Return the largest magnitude among the numbers of segment `k`; NaN or infinite if one of them is."""
         vectors = zip(self.vectors[k], segment, strict=True)
-        return float(np.max([vector.largest(row) for vector, bits in vectors for row in self._rows(bits)], initial=0))
+        return float(
+            np.max([vector.largest(row) for vector, bits in vectors for row in self._split_by_device(bits)], initial=0)
+        )
 
-    def _rows(self, bits: np.ndarray) -> np.ndarray:
+    def _split_by_device(self, bits: np.ndarray) -> np.ndarray:
         return bits.reshape(len(self.hosts.own), -1)

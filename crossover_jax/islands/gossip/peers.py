@@ -31,8 +31,8 @@ def deal(
     dealt = []
     for segment, first in enumerate(rounds):
         order = [ring[peers[(first + attempt) % count]] for attempt in range(count)]
-        share = len(_asked(name, living, segment, one_way)) / len(living)
-        dealt.append(_asked(name, order, segment, one_way)[:TRIES] if rng.random() < share else [])
+        share = len(_peers_to_ask(name, living, segment, one_way)) / len(living)
+        dealt.append(_peers_to_ask(name, order, segment, one_way)[:TRIES] if rng.random() < share else [])
     return dealt
 
 
@@ -40,11 +40,11 @@ def deal_again(
     name: str, living: Sequence[str], segment: int, rng: np.random.Generator, one_way: Collection[str] = ()
 ) -> list[str]:
     """Draw new peers to ask, in random order, for one segment that has not been exchanged yet."""
-    mine = _asked(name, [living[i] for i in rng.permutation(len(living))], segment, one_way)
+    mine = _peers_to_ask(name, [living[i] for i in rng.permutation(len(living))], segment, one_way)
     return mine[:TRIES] if living and rng.random() < len(mine) / len(living) else []
 
 
-def _asked(name: str, order: Sequence[str], segment: int, one_way: Collection[str]) -> list[str]:
+def _peers_to_ask(name: str, order: Sequence[str], segment: int, one_way: Collection[str]) -> list[str]:
     """Select the peers with which this island is the one to begin a segment's exchange."""
     return [peer for peer in order if peer in one_way or asks(name, peer, segment)]
 

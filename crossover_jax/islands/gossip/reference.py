@@ -21,7 +21,7 @@ class Reference(NamedTuple):
     largest: float
 
 
-def reference_of(
+def make_reference(
     tree: PyTree, names: Sequence[str], shapes: Sequence[tuple[int, ...]], *, is_seeded: bool = False
 ) -> Reference:
     """Copy and hash the initial weights, which may then be donated. Raises `ValueError` if they do not fit.
@@ -29,7 +29,7 @@ def reference_of(
     Numbers drawn from a seed may differ in their last bits between kinds of devices. That does no harm, because an
     exchange keeps the sum under any references. So with `is_seeded`, the digest has only their signs and their scale.
     """
-    given = {name: leaf for name, leaf in zip(*flatten(tree)[:2], strict=True) if _is_weight(leaf)}
+    given = {name: leaf for name, leaf in zip(*flatten(tree)[:2], strict=True) if _is_float_array(leaf)}
     expected = dict(zip(names, shapes, strict=True))
     for name, leaf in given.items():
         if leaf.shape != expected.get(name):
@@ -44,23 +44,23 @@ def reference_of(
     if not np.isfinite(largest):
         raise ValueError(f"`reference` must be finite, got a magnitude of {largest}.")
     if is_seeded:
-        said = [f"{largest:.3g}", *sorted((name, int(_checksum(jnp.sign(leaf)))) for name, leaf in copies.items())]
+        identity = [f"{largest:.3g}", *sorted((name, int(_checksum(jnp.sign(leaf)))) for name, leaf in copies.items())]
     else:
-        said = sorted((name, int(_checksum(leaf))) for name, leaf in copies.items())
-    return Reference([copies.get(name) for name in names], digest(said), largest)
+        identity = sorted((name, int(_checksum(leaf))) for name, leaf in copies.items())
+    return Reference([copies.get(name) for name in names], digest(identity), largest)
 
 
 def largest_of(leaves: Sequence[Any]) -> float:
     """Return the largest magnitude in all leaves, or NaN. It goes leaf by leaf, so equal shapes share a program."""
-    return float(np.max([float(_largest(leaf)) for leaf in leaves]))
+    return float(np.max([float(_leaf_max_magnitude(leaf)) for leaf in leaves]))
 
 
-def _is_weight(leaf: Any) -> bool:
+def _is_float_array(leaf: Any) -> bool:
     return hasattr(leaf, "dtype") and travels(leaf)
 
 
 @jax.jit
-def _largest(leaf: jax.Array) -> jax.Array:
+def _leaf_max_magnitude(leaf: jax.Array) -> jax.Array:
     # XLA:CPU's maximum of a large array may skip a NaN.
     return jnp.where(jnp.isnan(leaf).any(), jnp.nan, jnp.max(jnp.abs(leaf), initial=0))
 

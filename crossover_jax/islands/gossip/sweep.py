@@ -55,7 +55,9 @@ class Sweep:
         self._changed = asyncio.Event()
         node.handlers.add_answer("prepare", self._answer)
         node.register_scheduler(
-            on_exchanged=self._exchanged, on_published=self._change, is_offered_again=lambda: self._window() >= count
+            on_exchanged=self._on_exchanged,
+            on_published=self._update_wanted,
+            is_offered_again=lambda: self._window() >= count,
         )
 
     async def run(self) -> None:
@@ -64,7 +66,10 @@ class Sweep:
             group.create_task(self._keep_exchanging(group))
             while True:
                 self._expire()
-                for peer, count in self._shares().items():  # each in a task, so that one that hangs delays no other
+                for (
+                    peer,
+                    count,
+                ) in self._allocate_proposals().items():  # each in a task, so that one that hangs delays no other
                     taken = {
                         *self._asked,
                         *self._promised,
@@ -82,7 +87,7 @@ class Sweep:
         carried = 2 * links.meter.rate * self._node.stats.interval + 2 * TRIPS * in_flight
         return min(FEWEST + math.ceil(carried / self._size), self._most)
 
-    def _change(self) -> None:
+    def _update_wanted(self) -> None:
         """Update the set of segments that the training loop should pack, and wake the waiting tasks."""
         self.wanted = frozenset([*self._asked, *self._promised])
         if self.wanted and self._window() >= len(self._queue):  # each is due again before a proposal could return
@@ -90,23 +95,23 @@ class Sweep:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    def _pause(self) -> float:
+    def _retry_delay(self) -> float:
         """Draw the seconds until the next attempt: about a tenth of a step."""
         return min(0.1 * self._node.stats.interval, 1.0) * self._rng.uniform(0.5, 1.5)
 
     async def _wait(self) -> None:
         """Sleep until the schedule changes, or the next attempt is due."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._pause()):
+            async with asyncio.timeout(self._retry_delay()):
                 await self._changed.wait()
 
-    def _exchanged(self, segment: int, peer: str) -> None:
+    def _on_exchanged(self, segment: int, peer: str) -> None:
         """Move an exchanged segment to the back of the queue, and remove it from the schedule."""
         self._queue[segment] = self._queue.pop(segment)
         for appointments in (self._asked, self._promised):
             if segment in appointments and appointments[segment].peer == peer:
                 del appointments[segment]
-        self._change()
+        self._update_wanted()
 
     def _expire(self) -> None:
         """Cancel the scheduled exchanges with peers that are gone, and those that are long overdue."""
@@ -117,14 +122,14 @@ class Sweep:
             for segment, appointment in list(appointments.items()):
                 if (appointment.peer in away or appointment.made_at < oldest) and not appointment.is_under_way:
                     del appointments[segment]
-                    self._change()
+                    self._update_wanted()
 
-    def _held(self) -> collections.Counter[str]:
+    def _count_scheduled_by_peer(self) -> collections.Counter[str]:
         return collections.Counter(each.peer for each in (self._promised | self._asked).values())
 
     # Asking
 
-    def _shares(self) -> Mapping[str, int]:
+    def _allocate_proposals(self) -> Mapping[str, int]:
         """Return how many more segments to propose to each peer. Those with the fewest scheduled come first.
 
         So a slow peer holds up only its own segments.
@@ -136,7 +141,7 @@ class Sweep:
         # A peer that is overdue is asked for none, and says whether it still has the old ones.
         overdue = asyncio.get_running_loop().time() - 4 * node.stats.interval
         shares = {each.peer: 0 for each in self._asked.values() if each.made_at < overdue and each.peer in peers}
-        held = self._held()
+        held = self._count_scheduled_by_peer()
         pending = sum(count for count, _ in self._proposing.values())
         for _ in range(min(self._window(), len(self._queue)) - held.total() - pending):
             peer = min(peers, key=held.__getitem__)
@@ -153,23 +158,23 @@ class Sweep:
             async with self._node.ask(peer, "prepare", segments=proposed, count=count, kept=kept) as (_, head):
                 prepared = head["prepared"] if isinstance(head.get("prepared"), list) else []
         except LinkError as error:
-            self._node.failed(peer, error)
+            self._node.record_failure(peer, error)
         for segment in kept:
             if segment not in prepared:
                 self._asked.pop(segment, None)
         accepted = [segment for segment in proposed if segment in prepared][:count]
         for segment in accepted:
             self._asked[segment] = _Appointment(peer, asyncio.get_running_loop().time())
-        self._change()
+        self._update_wanted()
         if len(accepted) < max(count, 1):
             self._proposing[peer] = 0, []
-            await asyncio.sleep(self._pause())
+            await asyncio.sleep(self._retry_delay())
         del self._proposing[peer]
 
     async def _keep_exchanging(self, group: asyncio.TaskGroup) -> None:
         """Start each scheduled exchange as soon as it is ready, forever."""
         while True:
-            segment = self._next(asyncio.get_running_loop().time())
+            segment = self._next_ready_segment(asyncio.get_running_loop().time())
             if segment is None:
                 await self._wait()
             else:
@@ -181,13 +186,13 @@ class Sweep:
         took_place = await self._node.exchange(segment, appointment.peer)
         appointment.is_under_way = False
         if not took_place:  # the peer has not packed it yet, nor what was agreed later
-            again = asyncio.get_running_loop().time() + self._pause()
+            again = asyncio.get_running_loop().time() + self._retry_delay()
             for other in self._asked.values():
                 if other.peer == appointment.peer and other.made_at >= appointment.made_at:
                     other.not_before = again
-        self._change()
+        self._update_wanted()
 
-    def _next(self, now: float) -> int | None:
+    def _next_ready_segment(self, now: float) -> int | None:
         """Return a scheduled segment that is packed and whose link has room, or None."""
         under_way = collections.Counter(each.peer for each in self._asked.values() if each.is_under_way)
         living = self._node.living()
@@ -223,6 +228,6 @@ class Sweep:
         accepted = [segment for segment in dict.fromkeys(head["segments"]) if segment not in taken][:count]
         now = asyncio.get_running_loop().time()
         self._promised |= {segment: _Appointment(peer, now) for segment in accepted}
-        self._change()
+        self._update_wanted()
         prepared = [segment for segment, each in self._promised.items() if each.peer == peer]
         await conversation.send(node.hello() | {"prepared": prepared})

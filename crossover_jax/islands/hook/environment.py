@@ -28,7 +28,7 @@ VARIABLES: dict[str, tuple[str, Callable[[str], Any], str]] = {
 }
 
 
-def arguments_in(environment: Mapping[str, str]) -> dict[str, Any]:
+def parse_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     """Read the arguments of `Member` from environment variables. An empty one counts as unset. Raises `ValueError`."""
     given = {key.removeprefix(PREFIX): text for key, text in environment.items() if key.startswith(PREFIX) and text}
     if missing := [PREFIX + key for key in REQUIRED if key not in given]:
@@ -36,7 +36,7 @@ def arguments_in(environment: Mapping[str, str]) -> dict[str, Any]:
             f"the environment must have {', '.join(missing)}: set each island's, or start this program by "
             "`crossover-jax launch --islands 2 -- COMMAND`."
         )
-    arguments = dict(_argument(key, text) for key, text in given.items())
+    arguments = dict(_parse_variable(key, text) for key, text in given.items())
     arguments["roster"] = roster_of(arguments["roster"])
     name = arguments.setdefault("name", f"island-{arguments['index']}")
     keys, is_plain_text = arguments.pop("keys", None), arguments.pop("plain_text", False)
@@ -48,7 +48,7 @@ def arguments_in(environment: Mapping[str, str]) -> dict[str, Any]:
     return arguments | {"tls": None if keys is None else Tls.of(keys, name)}
 
 
-def _argument(key: str, text: str) -> tuple[str, Any]:
+def _parse_variable(key: str, text: str) -> tuple[str, Any]:
     """Return the name and the value of the argument that one environment variable sets."""
     if key not in VARIABLES:
         raise ValueError(

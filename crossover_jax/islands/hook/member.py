@@ -18,7 +18,7 @@ from crossover_jax._base.leaves import PyTree, arrays_of, travels
 from crossover_jax.exchange.cuts import Cut, by_size
 from crossover_jax.islands.hook import schedules as counters
 from crossover_jax.islands.hook.checksums import checksum
-from crossover_jax.islands.hook.environment import arguments_in
+from crossover_jax.islands.hook.environment import parse_environment
 from crossover_jax.islands.hook.lead import Lead
 from crossover_jax.islands.hook.records import Records
 from crossover_jax.islands.hook.shortfalls import shortfalls
@@ -124,7 +124,7 @@ class Member:
     @classmethod
     def from_env(cls, algorithm: Diloco | None = None) -> Self:
         """Make a member from the variables `CJ_ISLAND_*`. An `algorithm` replaces theirs. Raises `ValueError`."""
-        arguments = arguments_in(os.environ)
+        arguments = parse_environment(os.environ)
         if algorithm is not None:
             arguments["algorithm"] = algorithm
         return cls(**arguments)
@@ -180,7 +180,7 @@ class Member:
         self.has_finished = bool(record.get("mean_of")) and self.is_done
         if self.has_finished:
             return params, opt_state
-        self._schedules = self._schedules_in(opt_state, schedules)
+        self._schedules = self._find_schedule_counters(opt_state, schedules)
         if step and not record:
             log.warning("%s: checkpoint %d has no record of islands, so it counts as initial weights", self.name, step)
         terms = {"num_islands": self.num_islands, "num_steps": num_steps, "frozen weights": checksum(frozen)}
@@ -189,15 +189,15 @@ class Member:
             self.name,
             like=params,
             algorithm=self._algorithm,
-            cut=None if self._algorithm else _cut_of(params),
+            cut=None if self._algorithm else _choose_cut(params),
             donate=donate,
             max_lag=max(LARGEST_LAG * num_steps, FEWEST_STEPS) * self.num_islands,
             label="iid" if self._is_iid else "",
             terms={name: str(value) for name, value in terms.items()},
             **self._options,
         )
-        self._tell(index=self.index, frozen=checksum(frozen, with_positions=True))
-        clock = record.get("counts", {} if _of_first_host(self._has_founded()) else None)
+        self._report_to_peers(index=self.index, frozen=checksum(frozen, with_positions=True))
+        clock = record.get("counts", {} if _broadcast_decision(self._has_founded()) else None)
         outer_state = records.outer_state(record, params) if records and self._algorithm else None
         try:
             state = island.join((params, opt_state), clock, found=self._found, outer_state=outer_state)
@@ -208,11 +208,11 @@ class Member:
         del outer_state  # twice the model
         self._working.enter_context(island.working())  # no hook tells when a trainer compiles, evaluates or saves
         log.info("%s begins from %s", self.name, island.status()["origin"])
-        state = self._gathered(state)
-        self._first_checksum = checksum(_inexact(state))
+        state = self._wait_for_all_islands(state)
+        self._first_checksum = checksum(_float_leaves(state))
         if not self._is_iid:
             self._lead = Lead(self.name, max(LARGEST_LEAD * num_steps, FEWEST_STEPS), self._wait)
-        return self._handed_back(state)
+        return self._sync_with_run(state)
 
     def after_step(self, params: PyTree, opt_state: PyTree, steps: int = 1) -> State:
         """Exchange with the peers; return the new parameters, and the optimizer state with schedules at `run_step`.
@@ -228,8 +228,8 @@ class Member:
         self._warn_of_same_data(state)
         self._own_steps += steps
         for _ in range(steps):  # DiLoCo's period counts calls
-            state = self._exchanged(state, 1)
-        return self._handed_back(state)
+            state = self._exchange_or_rejoin(state, 1)
+        return self._sync_with_run(state)
 
     def save(self, step: int) -> None:
         """Add what this island needs to resume to the trainer's checkpoint `step`. Call it when the trainer saves."""
@@ -238,7 +238,7 @@ class Member:
         if self.has_finished:
             self._records.write(step, self._record, None)
         else:
-            self._records.write(step, self._described(), self.island.outer_state())
+            self._records.write(step, self._make_checkpoint_record(), self.island.outer_state())
 
     def finish(self, params: PyTree, opt_state: PyTree, model_state: PyTree = None) -> Ending:
         """End the run with the mean of all islands, as `Island.finish` does, and leave it.
@@ -248,15 +248,15 @@ class Member:
         """
         if self.has_finished:
             return Ending(params, model_state, tuple(self._record["mean_of"]), ())
-        self._tell(
+        self._report_to_peers(
             has_ended=1,
             ended_at=self.run_step,
             resets=self.island.status().get("resets", 0),
             uncounted_steps=max(self._own_steps - self.island.counts.get(self.island.life, 0), 0),
         )
         lead = Lead(self.name, -math.inf, self._wait)  # so it waits for every peer that steps
-        params, _ = self._waited(
-            (params, opt_state), lambda: lead.awaited(self.island.counts, self._training(), time.monotonic())
+        params, _ = self._wait_while(
+            (params, opt_state), lambda: lead.awaited(self.island.counts, self._training_peers(), time.monotonic())
         )
         ending = self.island.finish(params, model_state, within=self.island.patience)
         if ending.missing:
@@ -266,7 +266,7 @@ class Member:
         self.shortfalls = shortfalls(self.island.counts, figures, self.run_step, is_iid=self._is_iid)
         for name, sentence in self.shortfalls.items():
             log.warning("%s ends with a model that has too little of island %s: %s", self.name, name, sentence)
-        self._record = self._described() | {"mean_of": ending.islands, "shortfalls": self.shortfalls}
+        self._record = self._make_checkpoint_record() | {"mean_of": ending.islands, "shortfalls": self.shortfalls}
         self.has_finished = True
         self.leave()
         return ending
@@ -278,7 +278,7 @@ class Member:
             self._island.leave()
         self._island = None
 
-    def _exchanged(self, state: State, steps: int) -> State:
+    def _exchange_or_rejoin(self, state: State, steps: int) -> State:
         """Exchange parameters with the peers once, or join again if the state is stale. Return the new state."""
         island = self.island
         try:
@@ -289,15 +289,17 @@ class Member:
         self.run_step = int(island.clock // self.num_islands)
         return state
 
-    def _handed_back(self, state: State) -> State:
+    def _sync_with_run(self, state: State) -> State:
         """Wait for peers that are too far behind, and set the optimizer's schedules to the run's step."""
         island, lead = self.island, self._lead
         self.run_step = int(island.clock // self.num_islands)
         if lead is not None:
-            state = self._waited(state, lambda: lead.awaited(island.counts, self._with_steps_left(), time.monotonic()))
+            state = self._wait_while(
+                state, lambda: lead.awaited(island.counts, self._unfinished_peers(), time.monotonic())
+            )
         return state[0], counters.at_step(state[1], self.run_step, self._schedules)
 
-    def _described(self) -> dict[str, Any]:
+    def _make_checkpoint_record(self) -> dict[str, Any]:
         island = self.island
         return {
             "life": island.life,
@@ -308,7 +310,7 @@ class Member:
 
     # The start
 
-    def _schedules_in(self, opt_state: PyTree, names: Collection[str] | None) -> Collection[str]:
+    def _find_schedule_counters(self, opt_state: PyTree, names: Collection[str] | None) -> Collection[str]:
         """Return the paths of the counters in `opt_state` that are kept at the run's step."""
         counters.check_counters(opt_state, names or ())
         if self.num_islands == 1:
@@ -350,7 +352,7 @@ class Member:
         """
         own, peers = self._figures["frozen"], self.island.census.entries()
         others = [name for name, peer in peers.items() if not peer.absence and peer.figures.get("frozen", own) != own]
-        if _of_first_host(bool(others)):
+        if _broadcast_decision(bool(others)):
             raise Mismatch(
                 f"the frozen weights of {self.name} must be those of {', '.join(others) or 'its peers'}, got the same "
                 "values in other places: load the same conversion of the model on all islands."
@@ -358,47 +360,47 @@ class Member:
 
     # Peers
 
-    def _tell(self, **figures: float) -> None:
+    def _report_to_peers(self, **figures: float) -> None:
         self._figures |= figures
         self.island.census.tell(self._figures)
 
-    def _training(self) -> list[str]:
+    def _training_peers(self) -> list[str]:
         """Return the peers that are there, and have not ended."""
         peers = self.island.census.entries()
         return [name for name, peer in peers.items() if not peer.absence and "has_ended" not in peer.figures]
 
-    def _with_steps_left(self) -> set[str]:
+    def _unfinished_peers(self) -> set[str]:
         """Return the peers that have not ended, also those that are away."""
         peers = self.island.census.entries()
         known = {*peers, *(life.rpartition("@")[0] for life in self.island.counts)}
         return known - {self.name, *(name for name, peer in peers.items() if "has_ended" in peer.figures)}
 
-    def _gathered(self, state: State) -> State:
+    def _wait_for_all_islands(self, state: State) -> State:
         """Wait for all islands before a new run's first step, or newcomers would wait while the founder compiles."""
         deadline = time.monotonic() + self._wait
 
         def num_missing() -> int:
-            return 0 if self.island.clock else max(self.num_islands - 1 - len(self._training()), 0)
+            return 0 if self.island.clock else max(self.num_islands - 1 - len(self._training_peers()), 0)
 
         if num_missing():
             log.info("%s waits up to %g s for the other islands", self.name, self._wait)
-        state = self._waited(state, lambda: num_missing() and time.monotonic() < deadline)
+        state = self._wait_while(state, lambda: num_missing() and time.monotonic() < deadline)
         if self._wait and (missing := num_missing()):
             log.warning("%s begins without %d of %d islands; they may join later", self.name, missing, self.num_islands)
         return state
 
-    def _waited(self, state: State, must_wait: Callable[[], Any]) -> State:
+    def _wait_while(self, state: State, must_wait: Callable[[], Any]) -> State:
         """Keep exchanging and serving newcomers, without training, while the first host's `must_wait()` holds."""
-        while not self.is_done and _of_first_host(bool(must_wait())):
-            state = self._exchanged(state, 0)
+        while not self.is_done and _broadcast_decision(bool(must_wait())):
+            state = self._exchange_or_rejoin(state, 0)
             time.sleep(POLL)
         return state
 
     def _warn_of_same_data(self, state: State) -> None:
         """Warn if a peer's first step gave the same bits as ours, which means that both had the same batch."""
         if self._first_checksum is not None:
-            if (after := checksum(_inexact(state))) != self._first_checksum:
-                self._tell(first_step=after)
+            if (after := checksum(_float_leaves(state))) != self._first_checksum:
+                self._report_to_peers(first_step=after)
             self._first_checksum = None
         for name, peer in self.island.census.entries().items():
             if name not in self._twins and peer.figures.get("first_step", -1) == self._figures.get("first_step"):
@@ -410,17 +412,17 @@ class Member:
                 )
 
 
-def _cut_of(params: PyTree) -> Cut:
+def _choose_cut(params: PyTree) -> Cut:
     """Choose how gossip splits the parameters: into `SEGMENTS` equal segments, or fewer for a tiny model."""
     rows = jax.device_count() if jax.process_count() > 1 else 1  # that hosts exchange by themselves
-    return by_size(min(SEGMENTS, max(sum(map(np.size, _inexact(params))) // rows, 1)))
+    return by_size(min(SEGMENTS, max(sum(map(np.size, _float_leaves(params))) // rows, 1)))
 
 
-def _inexact(tree: PyTree) -> list[Any]:
+def _float_leaves(tree: PyTree) -> list[Any]:
     """Return the floating-point leaves. Counters would advance also in a step that changes nothing."""
     return list(filter(travels, jax.tree.leaves(arrays_of(tree))))
 
 
-def _of_first_host(decision: bool) -> bool:
+def _broadcast_decision(decision: bool) -> bool:
     """Return the first host's decision on all hosts, which hear of their peers at different times."""
     return decision if jax.process_count() == 1 else bool(multihost_utils.broadcast_one_to_all(np.bool_(decision)))

@@ -87,17 +87,17 @@ class Records:
         shards: dict[str, list[Shards]] = {field: [{} for _ in likes] for field in FIELDS}
         with contextlib.ExitStack() as files:
             for path in self._folder.glob(f"{record['step']}.{record['life']}.*.npz"):
-                arrays = _opened(files.enter_context(path.open("rb")))
+                arrays = _load_npz_or_empty(files.enter_context(path.open("rb")))
                 for key in arrays:
                     field, number, box = json.loads(key)
                     shards[field][number][tuple(map(tuple, box))] = functools.partial(arrays.__getitem__, key)
-            if any(list(map(_size, shards[field])) != [like.size for like in likes] for field in FIELDS):
+            if any(list(map(_count_elements, shards[field])) != [like.size for like in likes] for field in FIELDS):
                 return None
-            slow, momentum = (tree.unflatten(map(_assembled, shards[field], likes)) for field in FIELDS)
+            slow, momentum = (tree.unflatten(map(_assemble_leaf, shards[field], likes)) for field in FIELDS)
         return OuterState(slow, momentum, record["outer"])
 
 
-def _opened(file: Any) -> Any:
+def _load_npz_or_empty(file: Any) -> Any:
     try:
         return np.load(file)
     except (zipfile.BadZipFile, EOFError):  # its host was killed while it wrote
@@ -113,29 +113,29 @@ def _own_shards(outer_state: OuterState) -> Iterator[tuple[str, Any]]:
             else:
                 shards = [((), leaf)] if jax.process_index() == 0 else []
             for index, values in shards:
-                yield json.dumps([field, number, _box(index, leaf.shape)]), values
+                yield json.dumps([field, number, _index_to_bounds(index, leaf.shape)]), values
 
 
-def _box(index: Any, shape: tuple[int, ...]) -> Box:
+def _index_to_bounds(index: Any, shape: tuple[int, ...]) -> Box:
     """Convert a shard's index into a start and a stop for each axis."""
     slices = index or [slice(None)] * len(shape)
     return tuple(part.indices(length)[:2] for part, length in zip(slices, shape, strict=True))
 
 
-def _size(shards: Shards) -> int:
+def _count_elements(shards: Shards) -> int:
     return sum(math.prod(stop - start for start, stop in box) for box in shards)
 
 
-def _assembled(shards: Shards, like: Any) -> Any:
+def _assemble_leaf(shards: Shards, like: Any) -> Any:
     """Build a leaf from its saved shards, shard by shard: a host may lack the room for a whole model."""
 
     def values_at(index: Any) -> np.ndarray:
-        wanted = _box(index, like.shape)
+        wanted = _index_to_bounds(index, like.shape)
         values = np.empty([stop - start for start, stop in wanted], widened(like.dtype))
         for box, read in shards.items():
             common = [(max(a[0], b[0]), min(a[1], b[1])) for a, b in zip(box, wanted, strict=True)]
             if all(start < stop for start, stop in common):
-                values[_within(wanted, common)] = read()[_within(box, common)]
+                values[_relative_slices(wanted, common)] = read()[_relative_slices(box, common)]
         return values
 
     if len(shards) > 1 and isinstance(like, jax.Array):
@@ -143,6 +143,6 @@ def _assembled(shards: Shards, like: Any) -> Any:
     return values_at(())
 
 
-def _within(box: Box, part: list[tuple[int, int]]) -> tuple[slice, ...]:
+def _relative_slices(box: Box, part: list[tuple[int, int]]) -> tuple[slice, ...]:
     """Return the slices that select the region `part` from an array that covers `box`."""
     return tuple(slice(start - origin, stop - origin) for (origin, _), (start, stop) in zip(box, part, strict=True))

@@ -26,7 +26,7 @@ def known_counters(opt_state: PyTree) -> list[str]:
 
     def positions_in(node: Any) -> list[int]:
         positions = []
-        for state in filter(_is_of_optax, jax.tree.leaves(node, is_leaf=_is_of_optax)):
+        for state in filter(_is_optax_state, jax.tree.leaves(node, is_leaf=_is_optax_state)):
             if type(state).__name__ in SCHEDULE_STATES:
                 positions += jax.tree.leaves(state.count)
             if not isinstance(state, CONDITIONAL_STATES):
@@ -46,16 +46,19 @@ def unknown_counters(opt_state: PyTree) -> list[str]:
     """
 
     def is_known(node: Any) -> bool:
-        return _is_of_optax(node) and not type(node).__module__.startswith("optax.contrib")
+        return _is_optax_state(node) and not type(node).__module__.startswith("optax.contrib")
 
-    return _counters(jax.tree.map(lambda node: None if is_known(node) else node, opt_state, is_leaf=is_known))
+    return _integer_scalar_paths(
+        jax.tree.map(lambda node: None if is_known(node) else node, opt_state, is_leaf=is_known)
+    )
 
 
 def check_counters(opt_state: PyTree, counters: Collection[str]) -> None:
     """Raise `ValueError` unless all `counters` are paths of integer scalars in the optimizer state."""
-    if isinstance(counters, str) or set(counters) - set(_counters(opt_state)):
+    if isinstance(counters, str) or set(counters) - set(_integer_scalar_paths(opt_state)):
         raise ValueError(
-            f"`schedules` must list integers of `opt_state`, got {counters!r}: choose among {_counters(opt_state)}."
+            f"`schedules` must list integers of `opt_state`, got {counters!r}: choose among "
+            f"{_integer_scalar_paths(opt_state)}."
         )
 
 
@@ -80,10 +83,10 @@ def check_is_updated(opt_state: PyTree) -> None:
             )
 
 
-def _counters(tree: PyTree) -> list[str]:
+def _integer_scalar_paths(tree: PyTree) -> list[str]:
     names, leaves, _ = flatten(tree)
     return [name for name, leaf in zip(names, leaves, strict=True) if not np.ndim(leaf) and not travels(leaf)]
 
 
-def _is_of_optax(node: Any) -> bool:
+def _is_optax_state(node: Any) -> bool:
     return isinstance(node, tuple) and type(node).__module__.startswith("optax.")

@@ -16,7 +16,7 @@ class Comparisons:
         self._strangers: asyncio.Queue[str] = asyncio.Queue()
         self._pending: set[str] = set()
         node.handlers.add_answer("compare", self._answer)
-        node.handlers.add_listener(self._hear)
+        node.handlers.add_listener(self._on_header)
 
     async def run(self) -> None:
         """Start a comparison of training progress with each queued peer, forever."""
@@ -24,7 +24,7 @@ class Comparisons:
             while True:
                 group.create_task(self._ask(await self._strangers.get()))
 
-    def _hear(self, head: Head) -> None:
+    def _on_header(self, head: Head) -> None:
         """Queue a message's sender for a comparison, unless its state is known to be related to ours."""
         node = self._node
         peer = head["from"]
@@ -52,7 +52,7 @@ class Comparisons:
                 async with self._node.ask(peer, "compare", **ours) as (_, theirs):
                     self._conclude(ours, theirs)
         except LinkError as error:
-            self._node.failed(peer, error)
+            self._node.record_failure(peer, error)
         await asyncio.sleep(self._pause)
         self._pending.remove(peer)
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from crossover_jax._base.leaves import PyTree, widened
-from crossover_jax.islands.lifecycle.spreading import Plan, References, Spread, digest_of, plan_in
+from crossover_jax.islands.lifecycle.spreading import DistributedMean, Plan, References, hash_references, parse_plan
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.protocol.heads import FINAL, MEAN, as_dict, is_count, is_island
@@ -38,7 +38,7 @@ class Ending(NamedTuple):
     late: tuple[str, ...] = ()  # islands that take the mean, but whose own parameters were too old to be part of it
 
 
-class Agreed(NamedTuple):
+class FinalMean(NamedTuple):
     """The mean, the islands whose mean it is, and those that only take it."""
 
     mean: list[np.ndarray]
@@ -54,7 +54,7 @@ async def agree(
     within: float,
     pause: float,
     waited: float,
-) -> Agreed:
+) -> FinalMean:
     """Average `own` with the other islands' final arrays. `waited` seconds of the wait for them have passed already.
 
     The leader is the first by name of the islands that all can dial. It waits `within` seconds for those that still
@@ -65,14 +65,14 @@ async def agree(
     began = asyncio.get_running_loop().time() - waited
     like = Pieces(own)
     node.donor.keep(FINAL, like.batch(0, EVERYTHING, list))
-    limit = magnitude_limit(await node.blocking(_largest, own), node.limit)
-    with contextlib.closing(Spread(node, own, references, limit)) as spread:
-        return await _agree(node, like, spread, await node.blocking(digest_of, references), within, pause, began)
+    limit = magnitude_limit(await node.blocking(_max_magnitude, own), node.limit)
+    with contextlib.closing(DistributedMean(node, own, references, limit)) as spread:
+        return await _agree(node, like, spread, await node.blocking(hash_references, references), within, pause, began)
 
 
 async def _agree(
-    node: Node, like: Pieces, spread: Spread, reference: str, within: float, pause: float, began: float
-) -> Agreed:
+    node: Node, like: Pieces, spread: DistributedMean, reference: str, within: float, pause: float, began: float
+) -> FinalMean:
     """Poll the peers until this island can lead the final average, take part in it, or fetch its result."""
     now = asyncio.get_running_loop().time
     longest = LONGEST_WAIT * within
@@ -81,24 +81,32 @@ async def _agree(
     peers: set[str] = set()
     has_told = False
     while True:
-        node.final.announce(_readiness(node, reference))
-        peers = {*node.links.peers, *filter(survey.is_there, peers)}
-        endings = await survey.of([peer for peer in sorted(peers) if failures[peer] < TRIES])
+        node.final.announce(_ready_status(node, reference))
+        peers = {*node.links.peers, *filter(survey.is_alive, peers)}
+        endings = await survey.poll([peer for peer in sorted(peers) if failures[peer] < TRIES])
         phases = {peer: ending.get("phase") for peer, ending in endings.items()}
-        plans = [(plan_in(ending), ending) for ending in endings.values()]
+        plans = [(parse_plan(ending), ending) for ending in endings.values()]
         plans = [(plan, ending) for plan, ending in plans if plan and node.name in (*plan.weights, *plan.late)]
         if plans and spread.plan is None:
-            plan, said = plans[0]
-            if agreed := await _follow(node, survey, spread, plan, _work_in(said), within, pause):
+            plan, reported = plans[0]
+            if agreed := await _average_together(node, survey, spread, plan, _parse_work(reported), within, pause):
                 return agreed
             continue
-        node.final.announce(_readiness(node, reference))  # it may just have learnt that it is stale
+        node.final.announce(_ready_status(node, reference))  # it may just have learnt that it is stale
         finished = sorted(peer for peer, phase in phases.items() if phase == AVERAGED)
         if finished:
             mean = await _fetch(node, finished[0], MEAN, like)
             if mean is not None:
-                said = endings[finished[0]]
-                return _kept(node, Agreed(mean, _names(said.get("islands")), _names(said.get("late")), _work_in(said)))
+                reported = endings[finished[0]]
+                return _publish_mean(
+                    node,
+                    FinalMean(
+                        mean,
+                        _parse_island_names(reported.get("islands")),
+                        _parse_island_names(reported.get("late")),
+                        _parse_work(reported),
+                    ),
+                )
             failures[finished[0]] += 1
             continue
         ready = {peer: endings[peer] for peer, phase in phases.items() if phase == READY}
@@ -107,25 +115,27 @@ async def _agree(
         waited = now() - began
         awaited = [peer for peer, phase in phases.items() if phase is None]
         if waited > within:
-            awaited = [peer for peer in awaited if survey.is_on_its_way(peer) and waited <= longest]
+            awaited = [peer for peer in awaited if survey.may_still_finish(peer) and waited <= longest]
             if awaited and not has_told:
                 has_told = True
                 log.warning("%s waits up to %g s for the last step of %s", node.name, longest, ", ".join(awaited))
         # A leader that never begins is given up, but only after its own time for waiting has passed.
         if AVERAGING not in phases.values() and not awaited and (is_leader or waited > 2 * longest + node.patience):
             ready[node.name] = node.final.status
-            plan, works = _plan(node.name, ready), {name: _work_in(ending) for name, ending in ready.items()}
+            plan, works = _make_plan(node.name, ready), {name: _parse_work(ending) for name, ending in ready.items()}
             if spread.plan is not None or len(ready) == 1 or sum(array.nbytes for array in like.leaves) <= SMALL:
                 spread.close()  # the sums need the room of the references
                 if spread.plan is not None:
                     gc.collect()  # the tracebacks of its failed tasks hold them in cycles
-                return await _lead(node, survey, like, plan, works, within, pause)
-            if agreed := await _follow(node, survey, spread, plan, _mean_work(works, plan.weights), within, pause):
+                return await _average_alone(node, survey, like, plan, works, within, pause)
+            if agreed := await _average_together(
+                node, survey, spread, plan, _mean_work(works, plan.weights), within, pause
+            ):
                 return agreed
         await asyncio.sleep(pause)
 
 
-def _readiness(node: Node, reference: str) -> Head:
+def _ready_status(node: Node, reference: str) -> Head:
     """Return the status by which this island tells peers that it is ready for the final average."""
     return {
         "phase": READY,
@@ -137,10 +147,10 @@ def _readiness(node: Node, reference: str) -> Head:
     }
 
 
-def _work_in(ending: Head) -> dict[str, float]:
+def _parse_work(ending: Head) -> dict[str, float]:
     """Return the valid sample counts, by island, in a peer's final status."""
-    said = as_dict(ending.get("work")).items()
-    return {name: samples for name, samples in said if is_island(name) and is_count(samples)}
+    reported = as_dict(ending.get("work")).items()
+    return {name: samples for name, samples in reported if is_island(name) and is_count(samples)}
 
 
 def _mean_work(works: Mapping[str, Mapping[str, float]], weights: Mapping[str, float]) -> dict[str, float]:
@@ -152,7 +162,7 @@ def _mean_work(works: Mapping[str, Mapping[str, float]], weights: Mapping[str, f
     return dict(mean)
 
 
-def _plan(leader: str, endings: Mapping[str, Head]) -> Plan:
+def _make_plan(leader: str, endings: Mapping[str, Head]) -> Plan:
     """Decide which islands enter the final average, with which weights, and which compute a part of it."""
     names = sorted(endings)  # in this order, two leaders of the same islands get the same bits
     late = [name for name in names if endings[name].get("behind") is True]
@@ -167,23 +177,29 @@ def _plan(leader: str, endings: Mapping[str, Head]) -> Plan:
     return Plan({name: endings[name]["weight"] for name in names if name not in late}, owners, late, reference)
 
 
-async def _follow(
-    node: Node, survey: "_Survey", spread: Spread, plan: Plan, work: dict[str, float], within: float, pause: float
-) -> Agreed | None:
+async def _average_together(
+    node: Node,
+    survey: "_Survey",
+    spread: DistributedMean,
+    plan: Plan,
+    work: dict[str, float],
+    within: float,
+    pause: float,
+) -> FinalMean | None:
     """Take part in the distributed final average, and return it; None if it fails."""
     node.final.announce({"phase": AVERAGING, "plan": list(plan), "work": work})
     mean = await spread.follow(plan)
     if mean is None:
         node.final.announce({"phase": AVERAGING})
         return None
-    agreed = _kept(node, Agreed(mean, list(plan.weights), plan.late, work))
+    agreed = _publish_mean(node, FinalMean(mean, list(plan.weights), plan.late, work))
     node.final.announce(node.final.status | {"plan": list(plan)})
     if node.name in plan.owners:
         await _linger(node, survey, plan, within, pause)
     return agreed
 
 
-def _kept(node: Node, agreed: Agreed) -> Agreed:
+def _publish_mean(node: Node, agreed: FinalMean) -> FinalMean:
     """Offer the mean to whoever asks, until this island leaves."""
     node.donor.keep(MEAN, Pieces(agreed.mean).batch(0, EVERYTHING, list))
     node.final.announce({"phase": AVERAGED, "islands": agreed.islands, "late": agreed.late, "work": agreed.work})
@@ -208,16 +224,16 @@ class _Survey:
         self._snapshot: dict[str, Any] = {}  # the last one of each peer
         self._snapshots: collections.Counter[str] = collections.Counter()  # new ones since it was first asked
 
-    async def of(self, peers: Collection[str]) -> dict[str, Head]:
+    async def poll(self, peers: Collection[str]) -> dict[str, Head]:
         """Fetch the final status of each peer that is alive. It is empty for one that still trains."""
-        await asyncio.gather(*(self._ask(peer) for peer in peers if self.is_there(peer)))
-        return {peer: self._said[peer] for peer in peers if peer in self._said and self.is_there(peer)}
+        await asyncio.gather(*(self._ask(peer) for peer in peers if self.is_alive(peer)))
+        return {peer: self._said[peer] for peer in peers if peer in self._said and self.is_alive(peer)}
 
-    def is_there(self, peer: str) -> bool:
+    def is_alive(self, peer: str) -> bool:
         """Return whether a peer has answered recently enough to be waited for."""
         return self._misses[peer] < TRIES or self._now() < self._excused_until.get(peer, -math.inf)
 
-    def is_on_its_way(self, peer: str) -> bool:
+    def may_still_finish(self, peer: str) -> bool:
         """Return whether a peer has stepped too seldom to react to the run's end, of which the first poll tells it."""
         return self._snapshots[peer] < SNAPSHOTS
 
@@ -248,7 +264,7 @@ class _Survey:
         self._snapshot[peer] = snapshot
 
 
-async def _lead(
+async def _average_alone(
     node: Node,
     survey: _Survey,
     like: Pieces,
@@ -256,10 +272,10 @@ async def _lead(
     works: Mapping[str, Mapping[str, float]],
     within: float,
     pause: float,
-) -> Agreed:
+) -> FinalMean:
     """Fetch all islands' final parameters, average them here, and serve the mean until all have it."""
     node.final.announce({"phase": AVERAGING})
-    total = Mean()
+    total = WeightedMean()
     names = []
     for name, weight in plan.weights.items():
         arrays = like.leaves if name == node.name else await _fetch(node, name, FINAL, like)
@@ -268,9 +284,9 @@ async def _lead(
         del arrays  # before the next peer's arrive
     if names:
         work = _mean_work(works, {name: plan.weights[name] for name in names})
-        agreed = _kept(node, Agreed(await node.blocking(total.result), names, plan.late, work))
+        agreed = _publish_mean(node, FinalMean(await node.blocking(total.result), names, plan.late, work))
     else:
-        agreed = _kept(node, Agreed(like.leaves, [node.name], [], node.final.work))
+        agreed = _publish_mean(node, FinalMean(like.leaves, [node.name], [], node.final.work))
     await _linger(node, survey, plan, within, pause)
     return agreed
 
@@ -282,7 +298,7 @@ async def _linger(node: Node, survey: _Survey, plan: Plan, within: float, pause:
     waiting = {*plan.weights, *plan.late} - {node.name}
     while waiting and (now() < deadline or node.donor.active):
         await asyncio.sleep(pause)
-        endings = await survey.of(waiting)
+        endings = await survey.poll(waiting)
         waiting = {peer for peer, ending in endings.items() if ending.get("phase") in (READY, AVERAGING)}
 
 
@@ -295,29 +311,29 @@ async def _fetch(node: Node, peer: str, what: str, like: Pieces) -> list[np.ndar
             raise Spoiled
     except Spoiled:
         why = f"its last parameters must be finite and at most {node.limit:g} times as large as ours, and are not"
-        node.links.keep_error(peer, why, "failed")
+        node.links.record_error(peer, why, "failed")
     except (LinkError, ValueError) as error:
-        node.links.keep_error(peer, str(error), "failed")
+        node.links.record_error(peer, str(error), "failed")
     else:
         return receiver.values
     return None
 
 
-def _names(said: Any) -> list[str]:
-    return [name for name in said if is_island(name)] if isinstance(said, list) else []
+def _parse_island_names(reported: Any) -> list[str]:
+    return [name for name in reported if is_island(name)] if isinstance(reported, list) else []
 
 
 def _is_plausible(theirs: Sequence[np.ndarray], ours: Sequence[np.ndarray], limit: float) -> bool:
     """Return whether a peer's arrays are finite and at most `limit` times as large as ours."""
-    largest = _largest(theirs)
-    return bool(np.isfinite(largest) and not largest > magnitude_limit(_largest(ours), limit))  # ours may be NaN
+    largest = _max_magnitude(theirs)
+    return bool(np.isfinite(largest) and not largest > magnitude_limit(_max_magnitude(ours), limit))  # ours may be NaN
 
 
-def _largest(arrays: Sequence[np.ndarray]) -> float:
+def _max_magnitude(arrays: Sequence[np.ndarray]) -> float:
     return float(np.max([float(np.abs(array).max(initial=0)) for array in arrays]))
 
 
-class Mean:
+class WeightedMean:
     """The weighted mean of lists of arrays, summed in float32 or wider."""
 
     def __init__(self) -> None:

@@ -17,12 +17,12 @@ from crossover_jax.islands.protocol.heads import (
     SAME_VERSION,
     STATE,
     as_dict,
+    describe_model_mismatch,
     is_address,
     is_incarnation,
-    other_run,
-    short,
+    printable,
 )
-from crossover_jax.islands.protocol.lineage import Counts, branches_in, counts_in, is_stale, lead
+from crossover_jax.islands.protocol.lineage import Counts, is_stale, lead, parse_branches, parse_counts
 from crossover_jax.islands.transfer import handover
 from crossover_jax.islands.transfer.state import Receiver, Spoiled
 
@@ -83,15 +83,15 @@ class Poll:
     @functools.cached_property
     def states(self) -> dict[str, Counts]:
         """The sample counts of each peer whose state is not stale compared with the most advanced running one."""
-        states = {peer: counts_in(head) for peer, head in self.heads.items()}
+        states = {peer: parse_counts(head) for peer, head in self.heads.items()}
         running = [counts for peer, counts in states.items() if self.heads[peer].get("origin")]
         best = max(running, key=lambda counts: sum(counts.values()), default={})
         # Related islands differ only by what they have not heard yet.
-        leading = {branch for peer in states if states[peer] is best for branch in branches_in(self.heads[peer])}
+        leading = {branch for peer in states if states[peer] is best for branch in parse_branches(self.heads[peer])}
         return {
             peer: counts
             for peer, counts in states.items()
-            if leading.intersection(branches_in(self.heads[peer])) or not is_stale(counts, best)
+            if leading.intersection(parse_branches(self.heads[peer])) or not is_stale(counts, best)
         }
 
     @property
@@ -117,7 +117,7 @@ class Poll:
 
 
 @dataclasses.dataclass
-class Progress:
+class DownloadProgress:
     """The progress of interrupted downloads of a state, from which the next one may resume."""
 
     num_pieces: int = 0  # that the next one may keep
@@ -131,7 +131,7 @@ class Progress:
 
         States of unrelated branches, or of distant times, make no model together.
         """
-        return self.num_pieces if now <= self.expires and not self.branches.isdisjoint(branches_in(donor)) else 0
+        return self.num_pieces if now <= self.expires and not self.branches.isdisjoint(parse_branches(donor)) else 0
 
     def note_break(self, donor: Head, num_pieces: int, asked_at: float, now: float, patience: float) -> None:
         """Record an interrupted download. Its pieces stay valid for as long as they took, and at least `patience`."""
@@ -140,13 +140,13 @@ class Progress:
             self.began = asked_at
         if num_pieces > first:
             self.expires = now + max(patience, now - self.began)
-        self.num_pieces, self.branches = num_pieces, frozenset(branches_in(donor))
+        self.num_pieces, self.branches = num_pieces, frozenset(parse_branches(donor))
         self.record = max(self.record, num_pieces)
 
 
 def decide(poll: Poll, is_restored: bool, now: float, deadlines: Deadlines) -> Action:
     """Choose a joining island's next action after a poll. `is_restored` says whether it has a trained state."""
-    if not poll.has_tried_fetching and (poll.donors or _last_resorts(poll, is_restored, now, deadlines)):
+    if not poll.has_tried_fetching and (poll.donors or _fallback_donors(poll, is_restored, now, deadlines)):
         return Action.FETCH
     if is_restored:
         # Roster and links may come back, and peers be far ahead of this checkpoint.
@@ -164,7 +164,7 @@ def decide(poll: Poll, is_restored: bool, now: float, deadlines: Deadlines) -> A
     return Action.FAIL
 
 
-def _last_resorts(poll: Poll, is_restored: bool, now: float, deadlines: Deadlines) -> list[str]:
+def _fallback_donors(poll: Poll, is_restored: bool, now: float, deadlines: Deadlines) -> list[str]:
     """Return the peers that have only a checkpoint or the seed, once an island without a state has waited in vain."""
     if is_restored or now <= deadlines.settle:
         return []
@@ -178,7 +178,7 @@ def _seems_new(poll: Poll, now: float, deadlines: Deadlines) -> bool:
     return not poll.problems or now > deadlines.settle
 
 
-async def first_state(
+async def acquire_initial_state(
     node: Node,
     receiver: Receiver,
     is_restored: bool,
@@ -194,10 +194,10 @@ async def first_state(
     run, `Mismatch`, and `ValueError` if a peer's state has other shapes.
     """
     now = asyncio.get_running_loop().time
-    deadlines = _deadlines_from(now(), node.patience)
+    deadlines = _make_deadlines(now(), node.patience)
     rng = random.Random(f"{node.name}@{node.life.incarnation}")
     spoiled: dict[str, str] = {}  # states with a NaN
-    progress = Progress()
+    progress = DownloadProgress()
     while True:
         poll = await poll_peers(node, look_around, spoiled, deadlines)
         if is_restored:
@@ -205,19 +205,19 @@ async def first_state(
             _check_same_run(node, poll)
         while (action := decide(poll, is_restored, now(), deadlines)) is not Action.WAIT:
             if action is Action.FETCH:
-                last_resorts = _last_resorts(poll, is_restored, now(), deadlines)
+                last_resorts = _fallback_donors(poll, is_restored, now(), deadlines)
                 peers = rng.sample(poll.donors, len(poll.donors)) + rng.sample(last_resorts, len(last_resorts))
                 record = progress.record
-                if await _fetch(node, peers, receiver, poll, spoiled, progress):
+                if await _fetch_state(node, peers, receiver, poll, spoiled, progress):
                     return True
                 if progress.record > record and poll.donors:  # a transfer may take much longer than `patience`
-                    deadlines = _deadlines_from(now(), node.patience)
+                    deadlines = _make_deadlines(now(), node.patience)
                 poll.has_tried_fetching = True
-                for peer in (peer for peer in peers if _state_of(peer) in spoiled):
-                    node.lineage.relate(branches_in(poll.heads[peer]))  # or it would overtake this island for ever
+                for peer in (peer for peer in peers if _spoiled_key(peer) in spoiled):
+                    node.lineage.relate(parse_branches(poll.heads[peer]))  # or it would overtake this island for ever
             elif action is Action.CHECKPOINT:
                 node.life.begin_from(node.life.origin or CHECKPOINT)
-                _place_checkpoint(node, poll)
+                _relate_checkpoint(node, poll)
                 return False
             elif action is Action.SEED:
                 if receiver.has_replaced:
@@ -227,34 +227,34 @@ async def first_state(
                     return False
                 poll.has_tried_founding = True
             else:
-                raise NoState(_NO_STATE.format(name=node.name, seconds=2 * node.patience, why=_why_none(poll)))
+                raise NoState(_NO_STATE.format(name=node.name, seconds=2 * node.patience, why=_explain_no_state(poll)))
         if not is_restored:
-            deadlines = _postponed(deadlines, poll, now(), node.patience)
+            deadlines = _extend_deadlines(deadlines, poll, now(), node.patience)
         await asyncio.sleep(min(1.0, node.patience / 10))
 
 
-def _place_checkpoint(node: Node, poll: Poll) -> None:
+def _relate_checkpoint(node: Node, poll: Poll) -> None:
     """Record which peers the own checkpoint may be averaged with, and whether the run has ended without it."""
     counts = node.lineage.counts
     for peer, theirs in poll.states.items():
         if not is_stale(counts, theirs) and not is_stale(theirs, counts):
-            node.lineage.relate(branches_in(poll.heads[peer]))
+            node.lineage.relate(parse_branches(poll.heads[peer]))
     for head in poll.unable.values():
         if head.get("is_outlier") and node.is_same_run(head):
-            node.lineage.relate(branches_in(head))  # or it would overtake this island for ever
-        if head.get("ending") and node.is_same_run(head) and is_stale(counts, counts_in(head)):
+            node.lineage.relate(parse_branches(head))  # or it would overtake this island for ever
+        if head.get("ending") and node.is_same_run(head) and is_stale(counts, parse_counts(head)):
             node.clock.merge(as_dict(head.get("clock")))
             node.life.fall_behind()
 
 
-def _deadlines_from(now: float, patience: float) -> Deadlines:
+def _make_deadlines(now: float, patience: float) -> Deadlines:
     return Deadlines(settle=now + patience, give_up=now + 2 * patience)
 
 
-def _postponed(deadlines: Deadlines, poll: Poll, now: float, patience: float) -> Deadlines:
+def _extend_deadlines(deadlines: Deadlines, poll: Poll, now: float, patience: float) -> Deadlines:
     """Extend both deadlines while a donor exists, and that for giving up while any peer has a state."""
     if poll.donors:
-        return _deadlines_from(now, patience)
+        return _make_deadlines(now, patience)
     if poll.loners:
         return deadlines._replace(give_up=now + patience)
     return deadlines
@@ -271,23 +271,23 @@ async def poll_peers(
     try:
         problems |= await look_around()
     except Exception as error:
-        _note(node, problems, "roster", f"{type(error).__name__}: {error}")
+        _record_problem(node, problems, "roster", f"{type(error).__name__}: {error}")
         has_no_address = getattr(error, "errno", 0) in (socket.EAI_NONAME, socket.EAI_NODATA)
         if has_no_address and asyncio.get_running_loop().time() > deadlines.settle:
             del problems["roster"]  # a DNS name has no address before its first island runs
-    heads = await _ask_all(node, problems)
+    heads = await _fetch_statuses(node, problems)
     has_outer_steps = any("outer" in head for head in heads.values())
     if (node.terms or has_outer_steps) and not node.life.origin:
         await _check_terms(node, heads, problems)
-    is_cut_off = not heads and any(_state_of(peer) not in spoiled for peer in node.links.peers or problems)
+    is_cut_off = not heads and any(_spoiled_key(peer) not in spoiled for peer in node.links.peers or problems)
     has_begun = any(head.get("total") and node.is_same_run(head) for head in heads.values())
     # The last life may have begun on a machine whose clock is ahead of this one's.
-    newest = max((_newest(head, node.name) for head in heads.values()), default=0)
+    newest = max((_newest_incarnation(head, node.name) for head in heads.values()), default=0)
     if newest > node.life.incarnation and not node.life.origin:
         node.life.supersede(newest)
     for peer, head in heads.items():
-        if why := _unable(head, node):
-            _note(node, problems, peer, why)
+        if why := _why_no_donor(head, node):
+            _record_problem(node, problems, peer, why)
     able = {peer: head for peer, head in heads.items() if peer not in problems}
     unable = {peer: head for peer, head in heads.items() if peer in problems}
     return Poll(able, problems, has_begun=has_begun, is_cut_off=is_cut_off, unable=unable)
@@ -295,28 +295,29 @@ async def poll_peers(
 
 async def _check_terms(node: Node, heads: dict[str, Head], problems: dict[str, str]) -> None:
     """Raise `Mismatch` if no running peer has this island's model, version and required settings."""
-    reasons = [_other_terms(node, peer, head) for peer, head in sorted(heads.items()) if head.get("origin")]
+    reasons = [_describe_mismatch(node, peer, head) for peer, head in sorted(heads.items()) if head.get("origin")]
     reasons += [why for why in problems.values() if why.endswith(SAME_VERSION)]
     for address, why in problems.items():
         if is_address(address) and why.startswith("refused: "):  # it does not tell another run its members
             with contextlib.suppress(LinkError):
                 head = await node.status(address, address)
-                reasons.append(_other_terms(node, short(head["from"]), head))
+                reasons.append(_describe_mismatch(node, printable(head["from"]), head))
     if reasons and all(reasons):
         raise Mismatch(f"island {node.name!r} cannot join this run: {reasons[0]}.")
 
 
-def _other_terms(node: Node, peer: str, head: Head) -> str:
+def _describe_mismatch(node: Node, peer: str, head: Head) -> str:
     """Describe how a peer's required settings or model differ from this island's; empty if they do not."""
     theirs = as_dict(head.get("terms"))
     differences = [
-        f"{short(name)} must be as on {peer}, {short(theirs.get(name, 'none'))}, got {node.terms.get(name, 'none')}"
+        f"{printable(name)} must be as on {peer}, {printable(theirs.get(name, 'none'))}, "
+        f"got {node.terms.get(name, 'none')}"
         for name in node.terms | theirs
         if theirs.get(name) != node.terms.get(name)
     ]
     if differences:
         return "; ".join(differences[:8])
-    if why := other_run(head, node.layout):
+    if why := describe_model_mismatch(head, node.layout):
         return f"{peer} has {why}"
     if head.get("fingerprint") != node.layout.fingerprint:
         return f"{peer} has another cut or wire, or other numbers of hosts and devices"
@@ -341,11 +342,11 @@ def _shares_history(counts: Counts, founder: str, status: Head) -> bool:
         return False  # it has trained in the checkpoint's run, and then begun again from the seed
     # Checkpoints up to version 0.9 omit a founder that had not trained yet, but the founder has heard of their samples.
     # A version without branches proves nothing by that: it merges the counts of anybody who asks for its status.
-    return bool(branches_in(status)) and not counts.keys().isdisjoint(as_dict(status.get("clock")))
+    return bool(parse_branches(status)) and not counts.keys().isdisjoint(as_dict(status.get("clock")))
 
 
-async def _fetch(
-    node: Node, peers: list[str], receiver: Receiver, poll: Poll, spoiled: dict[str, str], progress: Progress
+async def _fetch_state(
+    node: Node, peers: list[str], receiver: Receiver, poll: Poll, spoiled: dict[str, str], progress: DownloadProgress
 ) -> bool:
     """Ask `peers` in turn for a state without a NaN, and return whether one gave it. Record why others did not."""
     now = asyncio.get_running_loop().time
@@ -359,43 +360,43 @@ async def _fetch(
         try:
             head = await node.fetch(peer, STATE, receiver, checksums=checksums, first=first)
         except LinkError as error:
-            _note(node, poll.problems, peer, str(error))
+            _record_problem(node, poll.problems, peer, str(error))
             if receiver.num_attempts > num_attempts and receiver.num_bytes > handover.SMALLEST_BATCH:
                 progress.note_break(poll.heads[peer], receiver.num_taken, asked_at, now(), node.patience)
             if progress.record > record:
                 return False  # poll again: what the others have said may be hours old
         except Spoiled:
             progress.num_pieces = 0
-            _note(node, spoiled, _state_of(peer), "it has a NaN in it, and was not taken")
+            _record_problem(node, spoiled, _spoiled_key(peer), "it has a NaN in it, and was not taken")
         else:
-            node.life.begin_from(f"{peer}, at its step {short(head.get('steps'))}")
+            node.life.begin_from(f"{peer}, at its step {printable(head.get('steps'))}")
             node.life.catch_up()
-            node.lineage.adopt(branches_in(head), counts_in(head))
+            node.lineage.adopt(parse_branches(head), parse_counts(head))
             node.hear(head)  # only now is its clock this island's
             node.clock.merge(as_dict(head.get("clock")), keep_zeros=True)
             return True
     return False
 
 
-def _why_none(poll: Poll) -> str:
+def _explain_no_state(poll: Poll) -> str:
     """List why each peer could not give a state, for the message of `NoState`."""
     reasons = dict.fromkeys(poll.heads, "it has none either") | poll.problems
     return "; ".join(f"{peer}: {why}" for peer, why in reasons.items()) or "the roster names no other island"
 
 
-def _state_of(peer: str) -> str:
+def _spoiled_key(peer: str) -> str:
     """Return the error key for a NaN in a peer's state. Its link, whose key is its name, may be fine."""
     return f"the state of {peer}"
 
 
-def _note(node: Node, problems: dict[str, str], who: str, why: str) -> None:
+def _record_problem(node: Node, problems: dict[str, str], who: str, why: str) -> None:
     problems[who] = why
-    node.links.keep_error(who, why, "failed")
+    node.links.record_error(who, why, "failed")
 
 
-def _unable(head: Head, node: Node) -> str:
+def _why_no_donor(head: Head, node: Node) -> str:
     """Return why a peer that answers cannot give its state; empty if it may."""
-    if why := other_run(head, node.layout):
+    if why := describe_model_mismatch(head, node.layout):
         return f"it has {why}"
     if head.get("ending"):
         return "its run has ended"
@@ -404,13 +405,13 @@ def _unable(head: Head, node: Node) -> str:
     return f"its training loop has not called `exchange` for {node.patience:g} s" if head.get("idle") else ""
 
 
-def _newest(head: Head, name: str) -> int:
+def _newest_incarnation(head: Head, name: str) -> int:
     """Return the newest incarnation of the island `name` that a peer's status lists, or 0."""
     found = as_dict(head.get("incarnations")).get(name)
     return found if is_incarnation(found) else 0
 
 
-async def _ask_all(node: Node, problems: dict[str, str]) -> dict[str, Head]:
+async def _fetch_statuses(node: Node, problems: dict[str, str]) -> dict[str, Head]:
     """Fetch the status of each peer whose state has had no NaN, and record failures in `problems`."""
     found: dict[str, Head] = {}
 
@@ -418,7 +419,7 @@ async def _ask_all(node: Node, problems: dict[str, str]) -> dict[str, Head]:
         try:
             found[peer] = await node.status(peer)
         except LinkError as error:
-            _note(node, problems, peer, str(error))
+            _record_problem(node, problems, peer, str(error))
 
-    await asyncio.gather(*(ask(peer) for peer in node.links.peers if _state_of(peer) not in problems))
+    await asyncio.gather(*(ask(peer) for peer in node.links.peers if _spoiled_key(peer) not in problems))
     return found

@@ -9,9 +9,9 @@ import numpy as np
 
 from crossover_jax._base.leaves import widened
 from crossover_jax.islands.membership.node import Node
-from crossover_jax.islands.network.stream import Head, LinkError, bytes_of
+from crossover_jax.islands.network.stream import Head, LinkError, as_bytes
 from crossover_jax.islands.network.transport import Conversation
-from crossover_jax.islands.protocol.heads import is_island, is_weight, short
+from crossover_jax.islands.protocol.heads import is_island, is_weight, printable
 from crossover_jax.islands.transfer.handover import WORKING
 
 CHUNK = 1 << 18  # values in a message
@@ -22,7 +22,7 @@ MOST_NAMES = 4096  # in a plan
 class References(NamedTuple):
     """Weights that all islands may share, so that only deltas to them are sent. The mean takes over their memory."""
 
-    leaves: list[np.ndarray | None]  # `Spread.close` empties it
+    leaves: list[np.ndarray | None]  # `DistributedMean.close` empties it
     code_dtype: type[np.signedinteger] = np.int16  # of a difference
 
 
@@ -35,7 +35,7 @@ class Plan(NamedTuple):
     reference: str  # its digest, if all have the same bits of it: then differences travel
 
 
-def plan_in(ending: Head) -> Plan | None:
+def parse_plan(ending: Head) -> Plan | None:
     """Return the plan for the final average in a peer's status; None unless it is valid."""
     match ending.get("plan"):
         case [dict() as weights, [_, *_] as owners, list() as late, str() as reference]:
@@ -46,13 +46,13 @@ def plan_in(ending: Head) -> Plan | None:
     return None
 
 
-def digest_of(references: References) -> str:
+def hash_references(references: References) -> str:
     """Hash the exact values of the reference weights; empty if there are none."""
     hasher = hashlib.sha256()
     leaves = {number: leaf for number, leaf in enumerate(references.leaves) if leaf is not None}
     for number, leaf in leaves.items():
         hasher.update(str(number).encode())
-        hasher.update(bytes_of(leaf.astype(widened(leaf.dtype), copy=False)))
+        hasher.update(as_bytes(leaf.astype(widened(leaf.dtype), copy=False)))
     return hasher.hexdigest()[:16] if leaves else ""
 
 
@@ -92,7 +92,7 @@ class _Chunk(NamedTuple):
             return self.reference.astype(np.float32) + levels * np.repeat(scales, BLOCK)[: levels.size]
 
 
-class Spread:
+class DistributedMean:
     """One island's side of a reduce-scatter and an all-gather. It follows one plan, once.
 
     Each of n links carries 2 (n − 1) / n models each way. Only its owner computes a part, so all get the same bits.
@@ -124,14 +124,14 @@ class Spread:
             if owner == self._node.name:
                 self._part = await self._average(plan, chunks)
                 self._is_decided.set()
-            async for number, values in self._values(plan, owner, chunks, is_mean=True):
+            async for number, values in self._fetch_chunks(plan, owner, chunks, is_mean=True):
                 self._taken.add(owner)
                 mean[chunks[number].leaf].reshape(-1)[chunks[number].place] = values
 
         try:
-            await _all(map(collect, plan.owners))
+            await _gather_or_cancel(map(collect, plan.owners))
         except LinkError as error:
-            self._node.links.keep_error("the last mean", f"{error}; one island computes it instead", "failed")
+            self._node.links.record_error("the last mean", f"{error}; one island computes it instead", "failed")
             self._part = None  # nobody may complete this plan once the leader has given it up
             return None
         finally:
@@ -172,23 +172,23 @@ class Spread:
         total = sum(plan.weights.values()) / heaviest
 
         async def add(name: str) -> None:
-            async for number, values in self._values(plan, name, chunks, is_mean=False):
+            async for number, values in self._fetch_chunks(plan, name, chunks, is_mean=False):
                 sums[number] += plan.weights[name] / heaviest * values.astype(sums[number].dtype)
 
         def encode() -> list[bytes]:
             return [chunk.encode(sums.pop() / total) for chunk in reversed(chunks)][::-1]  # each sum is freed at once
 
-        await _all(map(add, plan.weights))
+        await _gather_or_cancel(map(add, plan.weights))
         return await self._node.blocking(encode)
 
-    async def _values(
+    async def _fetch_chunks(
         self, plan: Plan, name: str, chunks: Sequence[_Chunk], *, is_mean: bool
     ) -> AsyncIterator[tuple[int, np.ndarray]]:
         """Yield each chunk of an island's mean, or of its own parameters. Raises `LinkError`."""
         if name == self._node.name:
             for number, chunk in enumerate(chunks):
                 values = chunk.decode(self._part[number]) if self._part and is_mean else chunk.values
-                yield number, self._checked(name, values)
+                yield number, self._check_magnitude(name, values)
                 await asyncio.sleep(0)  # peers must be answered meanwhile
             return
         now = asyncio.get_running_loop().time
@@ -200,15 +200,15 @@ class Spread:
                     deadline = now() + WORKING * self._node.patience
             if "ready" not in head:
                 raise LinkError(
-                    f"{name} has not handed over its part: {short(head.get('refused', 'it took too long'))}"
+                    f"{name} has not handed over its part: {printable(head.get('refused', 'it took too long'))}"
                 )
             for number, chunk in enumerate(chunks):
                 _, body = await conversation.receive(chunk.num_bytes)
                 if len(body) != chunk.num_bytes:
                     raise LinkError(f"{chunk.num_bytes} bytes were asked of {name}, and {len(body)} have come")
-                yield number, self._checked(name, chunk.decode(body))
+                yield number, self._check_magnitude(name, chunk.decode(body))
 
-    def _checked(self, name: str, values: np.ndarray) -> np.ndarray:
+    def _check_magnitude(self, name: str, values: np.ndarray) -> np.ndarray:
         """Return the values, or raise `LinkError` if they are not finite or too large."""
         if not np.isfinite(values).all() or float(np.abs(values).max()) > self._limit:
             raise LinkError(f"the last parameters of {name} must be finite and at most {self._limit:.3g}, and are not")
@@ -217,12 +217,12 @@ class Spread:
     async def _answer(self, conversation: Conversation, head: Head) -> None:
         """Send a peer the part of this island's parameters, or of the mean, that it asks for."""
         await conversation.send(self._node.hello() | {"wait": True})
-        plan = plan_in(head)
+        plan = parse_plan(head)
         bodies = None
         if plan is not None and head.get("mean"):
-            bodies = await self._awaited_part(conversation, plan)
+            bodies = await self._wait_for_own_mean(conversation, plan)
         elif plan is not None and head["from"] in plan.owners and self._leaves:
-            bodies = self._own_bodies(plan, head["from"])
+            bodies = self._encode_own_chunks(plan, head["from"])
         if bodies is None:
             await conversation.send({"refused": "it has no part of this mean"})
             return
@@ -231,7 +231,7 @@ class Spread:
             for body in bodies:
                 await conversation.send({}, body)
 
-    def _own_bodies(self, plan: Plan, owner: str) -> Iterator[bytes]:
+    def _encode_own_chunks(self, plan: Plan, owner: str) -> Iterator[bytes]:
         """Yield the encoded chunks of this island's parameters that `owner` averages."""
         for chunk in self._chunks(plan, owner):
             # An owner has all changes before it has a mean. So only a second leader, or a second life, gets this.
@@ -239,7 +239,7 @@ class Spread:
                 raise LinkError(f"{owner} asks for a part that a mean has replaced")
             yield chunk.encode(chunk.values)
 
-    async def _awaited_part(self, conversation: Conversation, plan: Plan) -> list[bytes] | None:
+    async def _wait_for_own_mean(self, conversation: Conversation, plan: Plan) -> list[bytes] | None:
         """Wait for this island's part of the mean, with keep-alives to the asker; None if there will be none."""
         now = asyncio.get_running_loop().time
         deadline = now() + self._node.patience  # for this island to hear of the plan
@@ -253,7 +253,7 @@ class Spread:
         return None
 
 
-async def _all(awaitables: Iterable[Awaitable[Any]]) -> None:
+async def _gather_or_cancel(awaitables: Iterable[Awaitable[Any]]) -> None:
     """Run awaitables concurrently. The first error cancels the others, and is raised as it is."""
     tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:

@@ -56,13 +56,13 @@ class Census:
         self._numbers = itertools.count()
         self._asking: set[str] = set()
         node.handlers.add_answer("census", self._answer)
-        node.handlers.add_listener(self._hear)
+        node.handlers.add_listener(self._on_header)
         node.handlers.add_to_hello(lambda: self._message)
         node.handlers.add_to_status(lambda: {"census": self.table()})
 
     def tell(self, figures: Mapping[str, float]) -> None:
         """Set the metrics that this island reports to all peers. Raises `ValueError` if they would not accept them."""
-        if not _are_figures(dict(figures)) or len(figures) == MOST_FIGURES:
+        if not _are_valid_metrics(dict(figures)) or len(figures) == MOST_FIGURES:
             raise ValueError(
                 f"`figures` must be fewer than {MOST_FIGURES} named numbers from 0 to 1e18, got {figures}."
             )
@@ -92,7 +92,7 @@ class Census:
     async def run(self) -> None:
         """Swap tables of metrics with one peer in turn, and with all silent ones, forever."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._watch_loop())
+            group.create_task(self._report_pauses())
             for beat in itertools.count():
                 await asyncio.sleep(self._pause)
                 if not self._figures or self._node.is_idle(self._now()):
@@ -105,7 +105,7 @@ class Census:
                     if (is_silent or index == beat % len(peers)) and peer not in self._asking:
                         group.create_task(self._ask(peer))
 
-    async def _watch_loop(self) -> None:
+    async def _report_pauses(self) -> None:
         """Keep the peers informed whether the training loop pauses for an evaluation or a save."""
         node = self._node
         while True:
@@ -144,7 +144,7 @@ class Census:
             figures = {**self._figures, PAUSED: 1} if self._is_paused else self._figures
             self._message = {"number": next(self._numbers), "figures": figures}
 
-    def _hear(self, head: Head) -> None:
+    def _on_header(self, head: Head) -> None:
         """Merge the sender's metrics, and any table that it has sent, into this island's table."""
         seconds_left = 0.0 if head.get("leaves") else self._silence
         row = [head["incarnation"], head.get("number"), head.get("label"), head.get("figures"), seconds_left]
@@ -172,7 +172,7 @@ class Census:
         known = self._news.get(peer)
         try:
             async with self._node.ask(peer, "census", census=self.table()):
-                pass  # `_hear` has read the answer
+                pass  # `_on_header` has read the answer
         except LinkError:
             # A process that has ended refuses at once. One of which others still bring news is only cut off from us.
             is_silent = known is not None and known.expires_at < self._now() + self._silence - 3 * self._pause
@@ -187,21 +187,21 @@ class Census:
         await conversation.send(self._node.hello() | {"census": self.table()})
 
 
-def is_row(said: Any) -> bool:
+def is_row(value: Any) -> bool:
     """Return whether this can be a row of `Census.table`."""
-    match said:
+    match value:
         case [incarnation, number, label, figures, int() | float() as seconds_left]:
             is_version = is_incarnation(incarnation) and is_incarnation(number)
-            return is_version and is_label(label) and _are_figures(figures) and is_count(abs(seconds_left))
+            return is_version and is_label(label) and _are_valid_metrics(figures) and is_count(abs(seconds_left))
     return False
 
 
-def _are_figures(said: Any) -> bool:
-    if not isinstance(said, dict) or not 0 < len(said) <= MOST_FIGURES:
+def _are_valid_metrics(value: Any) -> bool:
+    if not isinstance(value, dict) or not 0 < len(value) <= MOST_FIGURES:
         return False
-    return _are_names(tuple(said)) and all(map(is_count, said.values()))
+    return _are_valid_metric_names(tuple(value)) and all(map(is_count, value.values()))
 
 
 @functools.lru_cache(16)  # every message has the same ones
-def _are_names(names: tuple[Any, ...]) -> bool:
+def _are_valid_metric_names(names: tuple[Any, ...]) -> bool:
     return all(is_label(name) and name.isidentifier() for name in names)

@@ -7,7 +7,7 @@ from crossover_jax.islands.membership.members import Members
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.roster import Roster, through
 from crossover_jax.islands.network.stream import LinkError
-from crossover_jax.islands.protocol.heads import hosts_in
+from crossover_jax.islands.protocol.heads import parse_hosts
 from crossover_jax.islands.transfer.hosts import Hosts
 
 
@@ -34,7 +34,7 @@ class Discovery:
             silent = await self._read_roster()
             if not node.listens:
                 await self._members.poll(links.members, seconds, learns=False)
-        links.keep_callers(asyncio.get_running_loop().time() - node.patience)
+        links.prune_callers(asyncio.get_running_loop().time() - node.patience)
         return silent
 
     async def _read_roster(self) -> dict[str, str]:
@@ -52,10 +52,10 @@ class Discovery:
                     silent[address] = str(error)
             if name not in (node.name, address):
                 found[name] = address
-        links.members = found if self._hosts.count == 1 else await self._hosts_of(found, silent)
+        links.members = found if self._hosts.count == 1 else await self._find_counterparts(found, silent)
         return silent
 
-    async def _hosts_of(self, firsts: Mapping[str, str], silent: dict[str, str]) -> dict[str, str]:
+    async def _find_counterparts(self, firsts: Mapping[str, str], silent: dict[str, str]) -> dict[str, str]:
         """Ask each other island's first host for the address of the host that holds the same shards as this one."""
         node, known = self._node, firsts.keys() - self._node.links.errors.keys()
         moved = {name for name in known if self._lives.get(name) != node.incarnations.get(name)}  # or may have
@@ -64,7 +64,7 @@ class Discovery:
         async def ask(name: str, address: str) -> None:
             try:
                 head = await node.status(name, address)
-                found[name], self._lives[name] = hosts_in(head)[self._hosts.index], head["incarnation"]
+                found[name], self._lives[name] = parse_hosts(head)[self._hosts.index], head["incarnation"]
             except (LinkError, IndexError) as error:
                 silent[name] = str(error) if isinstance(error, LinkError) else "its hosts have not met"
 

@@ -90,13 +90,13 @@ class Members:
             ) as (conversation, head):
                 self._learn(head, address)
                 if head.get("turn") is True:
-                    await self._answer_turned(conversation, (name, address))
+                    await self._answer_reverse_request(conversation, (name, address))
         except LinkError as error:
             self._silent[address] = str(error)
         else:
             self._silent.pop(address, None)
 
-    async def _answer_turned(self, conversation: Conversation, target: tuple[str | None, str]) -> None:
+    async def _answer_reverse_request(self, conversation: Conversation, target: tuple[str | None, str]) -> None:
         """Answer a request on a connection that this island has opened, because the peer cannot dial it."""
         self._polls.pop(target, None)  # a state may take hours, and polling must go on
         await self._node.answer(conversation)
@@ -108,15 +108,15 @@ class Members:
         if name == node.name or not is_island(name):
             return
         now = asyncio.get_running_loop().time()
-        _put(self._known, name, (address, now))
-        node.links.dials_us(name, head.get("dials") is True)
+        _insert_bounded(self._known, name, (address, now))
+        node.links.record_reachability(name, head.get("dials") is True)
         answering = self.answering()
         for other, where in list(as_dict(head.get("members")).items())[:MOST]:
             if is_island(other) and is_address(where) and other != node.name and other not in answering:
-                _put(self._hints, other, where)
+                _insert_bounded(self._hints, other, where)
         for other, label in list(as_dict(head.get("callers")).items())[:MOST]:
             if is_island(other) and is_label(label) and other != node.name:
-                _put(self._distant, other, (label, now))
+                _insert_bounded(self._distant, other, (label, now))
 
     async def _answer(self, conversation: Conversation, head: Head) -> None:
         """Tell a peer which islands this one knows, and lend its connection to a request that waits for it."""
@@ -129,9 +129,9 @@ class Members:
         turn = None
         if is_island(name) and name != node.name:
             if is_address(head.get("address")) and head["address"] != self.answering().get(name):
-                _put(self._hints, name, head["address"])
-            links.has_called(name, asyncio.get_running_loop().time())
-            turn = node.next_turn(name)
+                _insert_bounded(self._hints, name, head["address"])
+            links.record_call(name, asyncio.get_running_loop().time())
+            turn = node.find_waiting_request(name)
         await conversation.send(said | {"turn": turn is not None})
         if turn is not None:
             await turn(conversation)
@@ -142,7 +142,7 @@ class Members:
         await conversation.send(self._node.hello() | {"settings": self._settings})
 
 
-def _put(table: dict[str, Any], name: str, value: Any) -> None:
+def _insert_bounded(table: dict[str, Any], name: str, value: Any) -> None:
     """Insert an entry as the newest, and drop the oldest of too many: anybody can invent names."""
     table.pop(name, None)
     table[name] = value

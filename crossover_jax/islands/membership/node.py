@@ -17,13 +17,13 @@ from crossover_jax.islands.network.transport import Conversation, Transport
 from crossover_jax.islands.protocol.clock import Clock
 from crossover_jax.islands.protocol.heads import (
     TREES,
+    describe_model_mismatch,
+    describe_version_mismatch,
     is_incarnation,
     is_label,
     is_name,
-    other_run,
-    other_version,
+    printable,
     refusal,
-    short,
     weight_problem,
 )
 from crossover_jax.islands.protocol.layout import PROTOCOL, Layout
@@ -115,7 +115,7 @@ class Node:
 
     def is_same_run(self, head: Head) -> bool:
         """Return whether the sender of a message trains what this island trains."""
-        return not other_run(head, self.layout)
+        return not describe_model_mismatch(head, self.layout)
 
     def is_donor(self) -> bool:
         """Return whether newcomers prefer this island's state: it has exchanged or founded, and is not behind."""
@@ -128,11 +128,11 @@ class Node:
 
     # Asking
 
-    def failed(self, peer: str, error: LinkError) -> None:
+    def record_failure(self, peer: str, error: LinkError) -> None:
         """Record a link's error, and back off from that peer for a while."""
-        self.links.leave_alone(peer, asyncio.get_running_loop().time())
+        self.links.back_off(peer, asyncio.get_running_loop().time())
         if not self.life.is_closed:  # by then peers leave
-            self.links.keep_error(peer, str(error), "failed")
+            self.links.record_error(peer, str(error), "failed")
 
     async def status(self, peer: str, address: str | None = None) -> Head:
         """Fetch the status of a peer, or of the island at an address. Raises `LinkError`."""
@@ -201,7 +201,7 @@ class Node:
         if where is None and peer not in self.links.callers:
             raise LinkError(f"{peer} is not in the roster")
         began = asyncio.get_running_loop().time()
-        opened = self.transport.connect(where, None if address else peer) if where else self._turned(peer)
+        opened = self.transport.connect(where, None if address else peer) if where else self._borrow_connection(peer)
         async with opened as conversation:
             asked_at = asyncio.get_running_loop().time()
             await conversation.send(self.hello() | {"do": do} | request)
@@ -210,15 +210,15 @@ class Node:
             head, _ = await conversation.receive()
             if where:
                 self.answer_seconds += 0.1 * (asyncio.get_running_loop().time() - began - self.answer_seconds)
-            if (self.name, do) != (OBSERVER, "status") and "from" in head and (why := other_version(head)):
+            if (self.name, do) != (OBSERVER, "status") and "from" in head and (why := describe_version_mismatch(head)):
                 raise OtherVersion(why)
             self.raise_if_refused(head)
             self.hear(head, conversation.peer or (None if address else peer))
-            self.links.has_answered(head["from"], asyncio.get_running_loop().time() - asked_at)
+            self.links.record_round_trip(head["from"], asyncio.get_running_loop().time() - asked_at)
             yield conversation, head
 
     @contextlib.asynccontextmanager
-    async def _turned(self, caller: str) -> AsyncIterator[Conversation]:
+    async def _borrow_connection(self, caller: str) -> AsyncIterator[Conversation]:
         """Yield a conversation with a peer that cannot be dialled, on the connection of its next call."""
         turn = asyncio.get_running_loop().create_future()
         self._turns.setdefault(caller, []).append(turn)
@@ -237,7 +237,7 @@ class Node:
             if not turn.cancel() and not turn.result().has_completed.done():
                 turn.result().has_completed.set_result(is_whole)
 
-    def next_turn(self, caller: str) -> Callable[[Conversation], Awaitable[None]] | None:
+    def find_waiting_request(self, caller: str) -> Callable[[Conversation], Awaitable[None]] | None:
         """Return a function that lends a caller's connection to a request that waits for it; None if none waits."""
         turn = next((turn for turn in self._turns.get(caller, ()) if not turn.done()), None)
 
@@ -253,8 +253,8 @@ class Node:
 
     def raise_if_refused(self, head: Head) -> None:
         if "refused" in head:
-            self._supersede(head.get("superseded"))
-            raise LinkError(f"refused: {short(head['refused'])}")
+            self._check_superseded(head.get("superseded"))
+            raise LinkError(f"refused: {printable(head['refused'])}")
 
     # Answering
 
@@ -263,7 +263,7 @@ class Node:
         head, _ = await conversation.receive()
         refused = refusal(head, conversation.peer, self.layout, self.incarnations)
         if refused:
-            self.links.keep_error(short(head.get("from")), f"it was refused: {refused['refused']}", "refused")
+            self.links.record_error(printable(head.get("from")), f"it was refused: {refused['refused']}", "refused")
             await conversation.send(self.hello() | refused)
             return
         self.hear(head)
@@ -319,26 +319,26 @@ class Node:
         if why := weight_problem(head):
             raise LinkError(why)
         if expected not in (None, name):
-            raise LinkError(f"{expected!r} was asked, and {short(name)} has answered")
+            raise LinkError(f"{expected!r} was asked, and {printable(name)} has answered")
         if name == self.name:
-            self._supersede(incarnation)
+            self._check_superseded(incarnation)
         if incarnation > self.incarnations.get(name, incarnation):
-            self.links.has_restarted(name)
+            self.links.reset_backoff(name)
         self.incarnations[name] = max(incarnation, self.incarnations.pop(name, 0))
-        self.links.forget_the_oldest(self.incarnations)
+        self.links.evict_oldest(self.incarnations)
         # A first host speaks for its island. Others know only their own rows, so they speak to their counterparts.
         if not self.is_same_run(head) or head.get("host", 0) not in (0, self.host):
             return
         if is_label(head.get("label")):
             self.labels.pop(name, None)
             self.labels[name] = head["label"]
-            self.links.forget_the_oldest(self.labels)
+            self.links.evict_oldest(self.labels)
         # An island without a state must not merge: it might keep the sample counts of a run that then dies.
         if self.life.origin and isinstance(counts, dict) and self.lineage.is_related(head):
             self.clock.merge(counts)
         self.handlers.notify(head)
 
-    def _supersede(self, incarnation: Any) -> None:
+    def _check_superseded(self, incarnation: Any) -> None:
         """Mark this process as replaced if `incarnation` is newer than its own."""
         if is_incarnation(incarnation) and incarnation > self.life.incarnation:
             self.over = Superseded(

@@ -44,9 +44,9 @@ def make_keys(directory: str, names: Iterable[str], *, days: float = 90.0) -> di
             raise ValueError(f"an island's name must not be {AUTHORITY!r}, which names the authority's own files.")
     if not 0 < days < 366 * YEARS:
         raise ValueError(f"`days` must be above 0 and less than {YEARS} years, got {days:g}.")
-    _cryptography()
+    _import_x509()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    signer = _signer(folder)
+    signer = _load_or_create_authority(folder)
     if not (folder / f"{OBSERVER}.key").exists():
         names.append(OBSERVER)
     begins = _now()
@@ -66,7 +66,7 @@ def _now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC)
 
 
-def _cryptography() -> Any:
+def _import_x509() -> Any:
     try:
         from cryptography import x509
     except ImportError as error:
@@ -77,9 +77,9 @@ def _cryptography() -> Any:
     return x509
 
 
-def _signer(folder: pathlib.Path) -> Signer:
+def _load_or_create_authority(folder: pathlib.Path) -> Signer:
     """Load the run's certificate authority, so that its islands trust later ones, or create it if there is none."""
-    x509 = _cryptography()
+    x509 = _import_x509()
     from cryptography.hazmat.primitives import serialization
 
     certificate, key = folder / f"{AUTHORITY}.crt", folder / f"{AUTHORITY}.key"
@@ -100,7 +100,7 @@ def _signer(folder: pathlib.Path) -> Signer:
 
 def _issue(name: str | None, begins: datetime.datetime, ends: datetime.datetime, signer: Signer | None) -> Signer:
     """Create a key and its certificate: for an island or, without `name` and `signer`, for an authority."""
-    x509 = _cryptography()
+    x509 = _import_x509()
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -114,7 +114,7 @@ def _issue(name: str | None, begins: datetime.datetime, ends: datetime.datetime,
     extensions: list[tuple[Any, bool]] = [
         # Python 3.13 verifies strictly: it refuses chains that lack one of these four.
         (x509.BasicConstraints(is_authority, 0 if is_authority else None), True),
-        (_usage(x509, is_authority), True),
+        (_key_usage_extension(x509, is_authority), True),
         (x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False),
         (x509.AuthorityKeyIdentifier.from_issuer_public_key(signing.public_key()), False),
     ]
@@ -126,7 +126,7 @@ def _issue(name: str | None, begins: datetime.datetime, ends: datetime.datetime,
     return Signer(builder.sign(signing, hashes.SHA256()), key)
 
 
-def _usage(x509: Any, is_authority: bool) -> Any:
+def _key_usage_extension(x509: Any, is_authority: bool) -> Any:
     others = ("content_commitment", "key_encipherment", "data_encipherment", "key_agreement", "encipher_only")
     return x509.KeyUsage(
         digital_signature=not is_authority,

@@ -43,7 +43,7 @@ class Roster(Protocol):
         """Record that the run has trained, so that nobody begins it from the seed again."""
 
 
-class _Given:
+class _ReadOnlyRoster:
     """A roster that is kept elsewhere: there is nothing to write, and an island founds a run only if it is told to."""
 
     def announce(self, name: str, address: str, incarnation: int) -> None:
@@ -65,7 +65,7 @@ class _Given:
         pass
 
 
-class static(_Given):
+class static(_ReadOnlyRoster):
     """A fixed list of addresses by name, as from Slurm's host list.
 
     No island founds the run by itself: call `Island.join(state, found=True)` on one island, until the run has begun.
@@ -84,7 +84,7 @@ class static(_Given):
         return dict(self._members)
 
 
-class dns(_Given):
+class dns(_ReadOnlyRoster):
     """All addresses of a DNS name, "trainers.default.svc:7000": a headless service of Kubernetes.
 
     An island's name comes from its certificate or, in plain text, from its answer. Founding works as with `static`.
@@ -101,7 +101,7 @@ class dns(_Given):
         return {address: address for address in addresses}
 
 
-class through(_Given):
+class through(_ReadOnlyRoster):
     """A roster without a list: an island learns its peers from any one of them, at addresses like "10.0.3.7:7000".
 
     From then on it asks all that it knows, so the run goes on without that peer. The founder needs no address.
@@ -146,14 +146,14 @@ class directory:
         """Return the addresses of the islands whose files have changed within `patience` seconds."""
         now, found = self._now(), {}
         for path in sorted(self.path.glob("*.island")):
-            said = _read(path)
+            entry = _read_json_or_none(path)
             name = path.name.removesuffix(".island")
-            if said is None or not isinstance(said.get("address"), str):
+            if entry is None or not isinstance(entry.get("address"), str):
                 continue  # half written, or just removed
-            if self._seen.get(name, (None, 0.0))[0] != said:
-                self._seen[name] = said, now
+            if self._seen.get(name, (None, 0.0))[0] != entry:
+                self._seen[name] = entry, now
             if now - self._seen[name][1] <= self.patience:
-                found[name] = said["address"]
+                found[name] = entry["address"]
         return found
 
     def announce(self, name: str, address: str, incarnation: int) -> None:
@@ -169,7 +169,7 @@ class directory:
 
     def incarnation(self, name: str) -> int:
         """Return the number of the island's last start from its file, or 0."""
-        found = (_read(self.path / f"{name}.island") or {}).get("incarnation")
+        found = (_read_json_or_none(self.path / f"{name}.island") or {}).get("incarnation")
         return found if isinstance(found, int) else 0
 
     def withdraw(self, name: str, incarnation: int) -> None:
@@ -216,12 +216,12 @@ def check_name(name: str) -> None:
         raise ValueError(f"an island's name must not be {name!r}, which is who looks from outside: choose another.")
 
 
-def _read(path: Any) -> dict[str, Any] | None:
+def _read_json_or_none(path: Any) -> dict[str, Any] | None:
     try:
-        said = json.loads(path.read_text())
+        entry = json.loads(path.read_text())
     except (OSError, ValueError):
         return None
-    return said if isinstance(said, dict) else None
+    return entry if isinstance(entry, dict) else None
 
 
 def roster_of(text: str) -> Roster:

@@ -85,7 +85,7 @@ class Stream:
         coded, flag = json.dumps(head).encode(), 0
         if self._deflater is not None:
             coded, flag = self._deflater.compress(coded) + self._deflater.flush(zlib.Z_SYNC_FLUSH), DEFLATED
-        views = [bytes_of(part) for part in body]
+        views = [as_bytes(part) for part in body]
         with as_link_error(self.whom, self.if_mute):
             lengths = struct.pack("!IQ", flag + len(coded), sum(map(len, views)))
             chunks = (view[start : start + CHUNK] for view in views for start in range(0, len(view), CHUNK))
@@ -113,21 +113,23 @@ class Stream:
             async with asyncio.timeout(self.timeout):
                 begun, self._begun = self._begun, b""
                 lengths = begun + await self.reader.readexactly(12 - len(begun))
-            of_head, of_body = struct.unpack("!IQ", lengths)
-            is_deflated, of_head = divmod(of_head, DEFLATED)
-            if of_head > LONGEST_HEAD or of_body > longest:
-                raise LinkError(f"{self.whom}: a message of {of_head} + {of_body} bytes where {longest} were expected")
+            head_bytes, body_bytes = struct.unpack("!IQ", lengths)
+            is_deflated, head_bytes = divmod(head_bytes, DEFLATED)
+            if head_bytes > LONGEST_HEAD or body_bytes > longest:
+                raise LinkError(
+                    f"{self.whom}: a message of {head_bytes} + {body_bytes} bytes where {longest} were expected"
+                )
             async with asyncio.timeout(self.timeout):
-                coded = await self.reader.readexactly(of_head)
-            head = json.loads(self._inflated(coded) if is_deflated else coded)
+                coded = await self.reader.readexactly(head_bytes)
+            head = json.loads(self._decompress_header(coded) if is_deflated else coded)
             if not isinstance(head, dict):
                 raise LinkError(f"{self.whom}: a message whose head is no JSON object")
             self.on_head()
             self._note_purpose(head)
             self.if_mute = ""
-            body = bytearray(of_body)
-            for start in range(0, of_body, CHUNK):
-                end = min(start + CHUNK, of_body)
+            body = bytearray(body_bytes)
+            for start in range(0, body_bytes, CHUNK):
+                end = min(start + CHUNK, body_bytes)
                 async with asyncio.timeout(self.timeout):
                     body[start:end] = await self.reader.readexactly(end - start)
         return head, body
@@ -139,7 +141,7 @@ class Stream:
         if head.get("do") == DEFLATING and self._deflater is None:
             self._deflater = zlib.compressobj(wbits=-zlib.MAX_WBITS)
 
-    def _inflated(self, coded: bytes) -> bytes:
+    def _decompress_header(self, coded: bytes) -> bytes:
         try:
             head = self._inflater.decompress(coded, LONGEST_HEAD + 1)
         except zlib.error as error:
@@ -175,7 +177,7 @@ class Stream:
                 await self.writer.wait_closed()
 
 
-def bytes_of(part: Any) -> memoryview:
+def as_bytes(part: Any) -> memoryview:
     """View an array as bytes. Python's own buffers know neither bfloat16 nor arrays without elements."""
     return part.reshape(-1).view(np.uint8).data if isinstance(part, np.ndarray) else memoryview(part).cast("B")
 
@@ -192,10 +194,10 @@ def as_link_error(whom: str, if_ended: str = "") -> Iterator[None]:
     except (EOFError, ConnectionResetError, BrokenPipeError) as error:
         raise LinkError(f"{whom}: the connection has ended{if_ended}") from error
     except (OSError, ValueError, RecursionError) as error:
-        raise LinkError(f"{whom}: {_reason(error)}") from error
+        raise LinkError(f"{whom}: {_describe_error(error)}") from error
 
 
-def _reason(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in (18, 19, 20):  # OpenSSL's text depends on what the other side has sent
             return "its certificate is refused: it is not of this run's authority"

@@ -79,11 +79,11 @@ class Tls(NamedTuple):
 
     def context(self, *, server: bool, check_name: bool = True) -> ssl.SSLContext:
         """Return a TLS 1.3 context that requires certificates of the run's authority on both sides."""
-        return _context(self, server, check_name, tuple(os.stat(path).st_mtime_ns for path in self))
+        return _load_ssl_context(self, server, check_name, tuple(os.stat(path).st_mtime_ns for path in self))
 
 
 @functools.lru_cache(64)  # each takes a millisecond, in the thread of all conversations
-def _context(tls: Tls, server: bool, check_name: bool, changed: tuple[int, ...]) -> ssl.SSLContext:
+def _load_ssl_context(tls: Tls, server: bool, check_name: bool, changed: tuple[int, ...]) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_verify_locations(tls.ca)
@@ -129,7 +129,7 @@ class Tcp:
         # Debian's /etc/hosts maps a host's own name to 127.0.1.1.
         if ip.is_loopback and self.host != str(ip) and "localhost" not in self.host:
             raise ValueError(_NOT_ONE.format(f"{self.host}:{self.port}", f"{ip}, and only for this machine"))
-        self._secure(server=True)  # errors in the files are raised here
+        self._tls_arguments(server=True)  # errors in the files are raised here
         self._listener = socket.create_server(address, family=family, backlog=1024)
         self._listener.setblocking(False)
         loop.add_reader(self._listener, self._accept, self._listener, answer)
@@ -150,9 +150,9 @@ class Tcp:
             return
         if len(self._answering) >= OPEN:
             sock.close()
-            self._refuse(host, f"a connection from {host}: {OPEN} others are being answered")
+            self._record_refusal(host, f"a connection from {host}: {OPEN} others are being answered")
             return
-        task = self._keep(self._answering, self._answered(sock, host, answer))
+        task = self._spawn(self._answering, self._serve_connection(sock, host, answer))
         task.add_done_callback(lambda _: sock.close())
         self._waiting[task] = host
         if len(self._waiting) > WAITING:  # drop the oldest of the host that has most
@@ -161,7 +161,7 @@ class Tcp:
             del self._waiting[oldest]
             oldest.cancel()
 
-    async def _answered(
+    async def _serve_connection(
         self, sock: socket.socket, host: str, answer: Callable[[Conversation], Awaitable[None]]
     ) -> None:
         """Answer requests on an accepted socket until it is closed, fails or stays idle."""
@@ -175,14 +175,16 @@ class Tcp:
         seconds = 0.0  # no wait for a connection that has said nothing, or if this transport is closed
         try:
             with as_link_error(whom, self._if_mute):
-                stream = Stream(*await self._opened(sock), whom, self.timeout, on_head=on_head, sent=self.sent_bytes)
+                stream = Stream(
+                    *await self._open_streams(sock), whom, self.timeout, on_head=on_head, sent=self.sent_bytes
+                )
             await answer(stream)
             while await stream.begins():
                 await answer(stream)
             seconds = self.timeout
         except LinkError as error:
             if task in self._waiting:
-                self._refuse(host, str(error))
+                self._record_refusal(host, str(error))
             else:
                 seconds = self.timeout  # the last message may say why
         except Exception:  # an error of ours must not end other conversations
@@ -192,12 +194,14 @@ class Tcp:
             if stream:
                 await stream.end(seconds)
 
-    async def _opened(self, sock: socket.socket) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def _open_streams(self, sock: socket.socket) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Wrap an accepted socket in asyncio streams, after the TLS handshake if there is one."""
         loop = asyncio.get_running_loop()
         reader = asyncio.StreamReader(limit=CHUNK, loop=loop)
         protocol = asyncio.StreamReaderProtocol(reader, loop=loop)
-        opening = loop.create_task(loop.connect_accepted_socket(lambda: protocol, sock, **self._secure(server=True)))
+        opening = loop.create_task(
+            loop.connect_accepted_socket(lambda: protocol, sock, **self._tls_arguments(server=True))
+        )
         try:
             transport, _ = await asyncio.shield(opening)
         except asyncio.CancelledError:
@@ -209,7 +213,7 @@ class Tcp:
             raise
         return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
 
-    def _refuse(self, host: str, why: str) -> None:
+    def _record_refusal(self, host: str, why: str) -> None:
         if self.refused.pop(host, None) != why:  # a scanner must not fill the log
             log.warning("%s", why)
         self.refused[host] = why
@@ -220,9 +224,9 @@ class Tcp:
     async def connect(self, address: str, name: str | None):
         whom, is_whole = f"{name} at {address}" if name else address, False
         with as_link_error(whom):
-            secure = self._secure(server=False, check_name=name is not None)
-            context = self._secure(server=False).get("ssl")  # a new one if the files have changed
-            if not (stream := self._kept_one(address, name, context)):
+            secure = self._tls_arguments(server=False, check_name=name is not None)
+            context = self._tls_arguments(server=False).get("ssl")  # a new one if the files have changed
+            if not (stream := self._take_from_pool(address, name, context)):
                 host, port = split_address(address)
                 secure |= {"server_hostname": name or ""} if self.tls else {}
                 async with asyncio.timeout(self.timeout):
@@ -233,14 +237,14 @@ class Tcp:
             is_whole = True
         finally:
             if is_whole:  # whatever was said has been heard
-                timer = asyncio.get_running_loop().call_later(self.timeout / 2, self._let_go, stream)
+                timer = asyncio.get_running_loop().call_later(self.timeout / 2, self._close_in_background, stream)
                 self._kept[stream] = (address, name or stream.peer, context), timer
                 if len(self._kept) > KEPT:
-                    self._let_go(next(iter(self._kept)))
+                    self._close_in_background(next(iter(self._kept)))
             else:
-                self._let_go(stream)
+                self._close_in_background(stream)
 
-    def _kept_one(self, address: str, name: str | None, context: ssl.SSLContext | None) -> Stream | None:
+    def _take_from_pool(self, address: str, name: str | None, context: ssl.SSLContext | None) -> Stream | None:
         """Take the most recently used idle connection to this peer, if one is still open.
 
         One that was opened to a bare address serves for the name in its certificate, which saves a join a handshake.
@@ -251,13 +255,13 @@ class Tcp:
             self._kept.pop(stream)[1].cancel()
             if stream.can_be_kept():
                 return stream
-            self._let_go(stream)
+            self._close_in_background(stream)
         return None
 
-    def _let_go(self, stream: Stream) -> None:
+    def _close_in_background(self, stream: Stream) -> None:
         if stream in self._kept:
             self._kept.pop(stream)[1].cancel()
-        self._keep(self._ending, stream.end(self.timeout))
+        self._spawn(self._ending, stream.end(self.timeout))
 
     async def close(self) -> None:
         if self._again:
@@ -266,18 +270,18 @@ class Tcp:
             asyncio.get_running_loop().remove_reader(self._listener)
             self._listener.close()
         for stream in [*self._kept]:
-            self._let_go(stream)
+            self._close_in_background(stream)
         await asyncio.sleep(0)  # a task that is cancelled before it has begun closes nothing
         tasks = [*self._answering, *self._ending]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _secure(self, **how: bool) -> dict[str, Any]:
+    def _tls_arguments(self, **how: bool) -> dict[str, Any]:
         """Return asyncio's keyword arguments for TLS; none for plain text."""
         return {"ssl": self.tls.context(**how), "ssl_handshake_timeout": self.timeout} if self.tls else {}
 
-    def _keep(self, tasks: set[asyncio.Task], coroutine: Coroutine) -> asyncio.Task:
+    def _spawn(self, tasks: set[asyncio.Task], coroutine: Coroutine) -> asyncio.Task:
         """Start a task, and keep it in `tasks` until it is done."""
         task = asyncio.get_running_loop().create_task(coroutine)
         tasks.add(task)

@@ -18,7 +18,7 @@ def check_keys(tls: Tls, name: str) -> str:
     now = datetime.datetime.now(datetime.UTC)
     renew = f"make a new one with `crossover-jax islands keys DIR {name}`"
     try:
-        begins, ends = _validity(tls.certificate)
+        begins, ends = _read_validity(tls.certificate)
     except (ValueError, IndexError) as error:
         raise ValueError(f"{tls.certificate} must be a certificate in PEM format, and is none: {renew}.") from error
     if now > ends:
@@ -49,21 +49,21 @@ def _shake_hands(tls: Tls, name: str) -> None:
             side.do_handshake()
 
 
-def _validity(path: str) -> list[datetime.datetime]:
+def _read_validity(path: str) -> list[datetime.datetime]:
     """Read start and expiry of a file's first certificate (RFC 5280, 4.1). `ssl` tells only those of a valid one."""
     text = pathlib.Path(path).read_text()
     begin = text.index("-----BEGIN CERTIFICATE-----")
     footer = "-----END CERTIFICATE-----"
-    _, certificate = _elements(ssl.PEM_cert_to_DER_cert(text[begin : text.index(footer)] + footer))[0]
-    _, signed = _elements(certificate)[0]
-    _serial, _algorithm, _issuer, validity, *_ = (content for tag, content in _elements(signed) if tag != _VERSION)
+    _, certificate = _parse_der(ssl.PEM_cert_to_DER_cert(text[begin : text.index(footer)] + footer))[0]
+    _, signed = _parse_der(certificate)[0]
+    _serial, _algorithm, _issuer, validity, *_ = (content for tag, content in _parse_der(signed) if tag != _VERSION)
     return [
         datetime.datetime.strptime(date.decode(), f"{'%y' if tag == _UTC_TIME else '%Y'}%m%d%H%M%S%z")
-        for tag, date in _elements(validity)
+        for tag, date in _parse_der(validity)
     ]
 
 
-def _elements(der: bytes) -> list[tuple[int, bytes]]:
+def _parse_der(der: bytes) -> list[tuple[int, bytes]]:
     """Return the tag and content of each element of a sequence."""
     elements = []
     while der:

@@ -78,10 +78,12 @@ class Arithmetic:
     def begin(self, slow: Rows, momentum: Rows | None) -> tuple[Values, jax.Array]:
         """Initialize a part's outer state from the global parameters `slow`. Also return their largest magnitude."""
         zeros = [jnp.zeros(row.shape, row.dtype) for row in self._narrow]
-        slow = list(map(_flushed, slow))
-        momentum = [_flushed(x).astype(y.dtype) for x, y in zip(momentum, zeros, strict=True)] if momentum else zeros
+        slow = list(map(_flush_to_zero, slow))
+        momentum = (
+            [_flush_to_zero(x).astype(y.dtype) for x, y in zip(momentum, zeros, strict=True)] if momentum else zeros
+        )
         values = Values(slow, momentum, zeros if self.has_error else [], _checksum(slow, momentum))
-        return values, _largest(slow)
+        return values, _max_finite_magnitude(slow)
 
     def encode(self, row: jax.Array, values: Values, fast: Rows, scale: jax.Array) -> tuple[jax.Array, Rows]:
         """Quantize the pseudo-gradient `scale` × (φ − θ) plus error feedback; return the message and the new error.
@@ -95,7 +97,9 @@ class Arithmetic:
         message = lax.optimization_barrier(self._codec.encode(wanted, row))  # or XLA:CPU encodes again to decode
         quantized = self._codec.decode(message, row)
         error = [(x - y).astype(old.dtype) for x, y, old in zip(wanted, quantized, values.error, strict=False)]
-        sizes = jnp.stack([_norm(change), _norm(list(map(changes.finite_values, values.slow))), _largest(fast)])
+        sizes = jnp.stack(
+            [_norm(change), _norm(list(map(changes.finite_values, values.slow))), _max_finite_magnitude(fast)]
+        )
         return jnp.concatenate([message, sizes.view(jnp.uint8), _trailer(values).view(jnp.uint8)]), error
 
     def step(
@@ -111,9 +115,9 @@ class Arithmetic:
         slow, momentum = [], []
         for x, old, change in zip(values.slow, values.momentum, self._codec.decode(mean, row), strict=True):
             change = _pinned(change)
-            new = _flushed(_pinned(decay * old.astype(x.dtype)) + change)
-            update = _pinned(rate * _flushed(_pinned(decay * new) + change))
-            slow.append(jnp.where(has_mean, _flushed(x - update), x))
+            new = _flush_to_zero(_pinned(decay * old.astype(x.dtype)) + change)
+            update = _pinned(rate * _flush_to_zero(_pinned(decay * new) + change))
+            slow.append(jnp.where(has_mean, _flush_to_zero(x - update), x))
             momentum.append(jnp.where(has_mean, new.astype(old.dtype), old))
         error = []
         for old, new, rest in zip(values.error, next_error, self._residual_codec.decode(residual, row), strict=False):
@@ -145,28 +149,28 @@ class Arithmetic:
         return Values(rows[: len(values.slow)], rows[len(values.slow) :], values.error, checksum)
 
 
-def offset_of(write: Write, slow: jax.Array, earlier: jax.Array, origin: jax.Array, sent: jax.Array) -> jax.Array:
+def write_offset(write: Write, slow: jax.Array, earlier: jax.Array, origin: jax.Array, sent: jax.Array) -> jax.Array:
     """Compute what a `Write` of arrays adds to the local parameters. A factor of zero also cancels NaN and inf."""
     shift = difference(slow, jnp.where(write.is_from_origin == 1, origin, earlier))
     terms = (write.slow, slow), (write.shift, shift), (-write.sent, changes.finite_values(sent))
     return functools.reduce(jnp.add, [jnp.where(x == 0, 0, jnp.asarray(x, slow.dtype) * y) for x, y in terms])
 
 
-def _by_bits(function: Callable[[jax.Array, jax.Array], jax.Array], x: jax.Array) -> jax.Array:
+def _map_bits(function: Callable[[jax.Array, jax.Array], jax.Array], x: jax.Array) -> jax.Array:
     """Apply `function(bits, bits of SMALLEST)` to the bit pattern of each real number in `x`."""
     if jnp.iscomplexobj(x):
-        return lax.complex(_by_bits(function, x.real), _by_bits(function, x.imag))
+        return lax.complex(_map_bits(function, x.real), _map_bits(function, x.imag))
     words = jnp.dtype(f"uint{8 * x.dtype.itemsize}")
     return function(x.view(words), jnp.asarray(SMALLEST, x.dtype).view(words)).view(x.dtype)
 
 
-def _flushed(x: jax.Array) -> jax.Array:
-    return _by_bits(lambda bits, smallest: jnp.where(bits << 1 < smallest << 1, 0, bits), x)
+def _flush_to_zero(x: jax.Array) -> jax.Array:
+    return _map_bits(lambda bits, smallest: jnp.where(bits << 1 < smallest << 1, 0, bits), x)
 
 
 def _pinned(product: jax.Array) -> jax.Array:
     """Clear a product's last bit, so that it is rounded before it is added, unlike in a fused multiply-add."""
-    return _by_bits(lambda bits, _: bits >> 1 << 1, _flushed(product))
+    return _map_bits(lambda bits, _: bits >> 1 << 1, _flush_to_zero(product))
 
 
 def _checksum(slow: Rows, momentum: Rows) -> jax.Array:
@@ -174,11 +178,11 @@ def _checksum(slow: Rows, momentum: Rows) -> jax.Array:
     total = jnp.uint32(0)
     for x in (*slow, *momentum):
         words = x.view(jnp.uint16).astype(jnp.uint32) if x.dtype.itemsize == 2 else x.view(jnp.uint32)
-        total = _scrambled(total) + _scrambled(words + _scrambled(lax.iota(jnp.uint32, words.size))).sum(dtype="u4")
+        total = _mix_bits(total) + _mix_bits(words + _mix_bits(lax.iota(jnp.uint32, words.size))).sum(dtype="u4")
     return total
 
 
-def _scrambled(words: jax.Array) -> jax.Array:
+def _mix_bits(words: jax.Array) -> jax.Array:
     """Scramble 32-bit words by a bijective hash."""
     words = (words ^ words >> 16) * jnp.uint32(0x9E3779B1)
     return words ^ words >> 15
@@ -194,6 +198,6 @@ def _norm(rows: Rows) -> jax.Array:
     return jnp.sqrt(sum(jnp.square(jnp.abs(x)).sum().astype(jnp.float32) for x in rows))
 
 
-def _largest(rows: Rows) -> jax.Array:
+def _max_finite_magnitude(rows: Rows) -> jax.Array:
     """Return the largest magnitude in all rows, ignoring NaN and infinity."""
     return jnp.stack([jnp.abs(changes.finite_values(x)).max().astype(jnp.float32) for x in rows]).max()

@@ -11,7 +11,7 @@ from jax import lax
 from crossover_jax._base.host import on_host
 from crossover_jax.exchange import changes
 from crossover_jax.exchange.changes import Codec
-from crossover_jax.islands.outer.coding import joined
+from crossover_jax.islands.outer.coding import join_buckets
 from crossover_jax.islands.outer.segments import Segmentation
 
 
@@ -58,8 +58,8 @@ class Averaging:
 
         buckets = zip(self._codec.codecs, self._residual_codec.codecs, self._codec.split(messages), strict=True)
         averages = [lax.map(functools.partial(average, x, y), windows.swapaxes(0, 1)) for x, y, windows in buckets]
-        message, residual = map(joined, zip(*averages, strict=True))
+        message, residual = map(join_buckets, zip(*averages, strict=True))
         return message, residual if self._has_error else None
 
 
-averaging_of = functools.lru_cache(16)(Averaging)  # islands of one process share their programs
+cached_averaging = functools.lru_cache(16)(Averaging)  # islands of one process share their programs

@@ -11,7 +11,7 @@ from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.outer.averaging import Averaging
 from crossover_jax.islands.outer.copies import Copies
-from crossover_jax.islands.outer.messages import News, news_in
+from crossover_jax.islands.outer.messages import OuterStatus, parse_news
 from crossover_jax.islands.outer.norms import Norms, Report
 from crossover_jax.islands.outer.peers import Peers
 from crossover_jax.islands.outer.repairs import Repairs
@@ -19,7 +19,7 @@ from crossover_jax.islands.outer.replica import Mean, Part, Replica
 from crossover_jax.islands.outer.rounds import Rounds
 from crossover_jax.islands.outer.schedule import Schedule
 from crossover_jax.islands.outer.sender import Sender, Snapshot
-from crossover_jax.islands.outer.shares import Member, Shares
+from crossover_jax.islands.outer.shares import Participant, Shares
 from crossover_jax.islands.outer.sizes import Sizes
 from crossover_jax.islands.outer.store import Upload
 from crossover_jax.islands.outer.updates import Updates
@@ -53,7 +53,7 @@ class Background:
     ):
         self.called_at = -float("inf")  # when the training loop last called
         self.norms = Norms(schedule.every, refuse_outliers=refuse_outliers)
-        self.shares = Shares(node.name, lambda: Member(node.label, *self.report()), now, node.patience)
+        self.shares = Shares(node.name, lambda: Participant(node.label, *self.report()), now, node.patience)
         self.updates = Updates(node, replica, averaging, self.shares)
         self.copies = Copies()
         self.uploads: dict[int, Upload] = {}  # by segment; the loop takes them out
@@ -84,10 +84,10 @@ class Background:
         self._reminders: dict[str, dict[Part, None]] = {}  # by peer
         self._settling_since = 0.0
         self._has_ticked = asyncio.Event()
-        node.handlers.add_answer("outer", self._if_taking_part(self._rounds.answer))
-        node.handlers.add_answer("repair", self._if_taking_part(self._repairs.answer))
+        node.handlers.add_answer("outer", self._guard_handler(self._rounds.answer))
+        node.handlers.add_answer("repair", self._guard_handler(self._repairs.answer))
         node.handlers.add_answer("greet", self._answer_greeting)
-        node.handlers.add_listener(self._hear)
+        node.handlers.add_listener(self._on_header)
         if is_first_host:
             node.handlers.add_to_hello(self._hello)
 
@@ -114,7 +114,7 @@ class Background:
                 for peer in self._node.living():
                     if peer not in self.present or self._node.life.is_closed:
                         self._greet(peer)
-                self._repair()
+                self._start_repairs()
                 await asyncio.sleep(self._pause)
 
     async def settle(self, within: float) -> None:
@@ -123,7 +123,9 @@ class Background:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within):
                 self._greet_all()
-                while self._takes_part and (self._schedule.under_way or self._awaited() or self._needy_peers()):
+                while self._takes_part and (
+                    self._schedule.under_way or self._outdated_segments() or self._needy_peers()
+                ):
                     if not self._schedule.under_way and not self._schedule.is_due:
                         await self._make_up_for_missed_ticks()
                     await asyncio.sleep(self._pause / 10)
@@ -132,26 +134,26 @@ class Background:
         """Catch up on outer steps that were missed at the run's end. Earlier, a segment's next turn does that."""
         for part in filter(self._rounds.is_gathering, self._replica):
             self._rounds.serve(part, self._schedule.tick)
-        if not self._awaited():
+        if not self._outdated_segments():
             for peer in self._differing_peers():
                 await self._repairs.compare(peer, list(self._replica))
-        self._repair()
+        self._start_repairs()
 
-    def _awaited(self) -> list[int]:
+    def _outdated_segments(self) -> list[int]:
         """Return the segments of which a peer has a better state."""
         return sorted({part.segment for part in self._replica if part.donor})
 
     def _needy_peers(self) -> list[str]:
         """Return the peers that still train, or may need to fetch global parameters from this island."""
         needy = [peer for peer, news in self._peers.present.items() if news.last_digest is None or news.lacking]
-        return self._living(needy) + self._differing_peers()
+        return self._filter_alive(needy) + self._differing_peers()
 
     def _differing_peers(self) -> list[str]:
         """Return the peers that have finished with other global parameters than this island's."""
         digests = {peer: x.last_digest for peer, x in self._peers.present.items() if x.last_digest is not None}
-        return self._living([peer for peer, digest in digests.items() if digest != self._replica.digest])
+        return self._filter_alive([peer for peer, digest in digests.items() if digest != self._replica.digest])
 
-    def _living(self, peers: list[str]) -> list[str]:
+    def _filter_alive(self, peers: list[str]) -> list[str]:
         """Select the peers that have been heard recently, while this island finishes.
 
         Between two long steps a peer is silent too, so silence counts only since this island greets it.
@@ -167,7 +169,7 @@ class Background:
                 await self._upload_ahead(tick % self._schedule.every)
         finally:
             self._schedule.arrive(tick % self._schedule.every)
-        self._repair()
+        self._start_repairs()
 
     async def _upload_ahead(self, segment: int) -> None:
         """Put a segment's next mean pseudo-gradients on the devices, before the training loop needs them."""
@@ -175,7 +177,7 @@ class Background:
         if means := {row: x for row, x in firsts.items() if isinstance(x, Mean) and x.message is not None}:
             self.uploads[segment] = await self._node.blocking(self._upload, means)
 
-    def _repair(self) -> None:
+    def _start_repairs(self) -> None:
         """Start a download from each peer that has newer parts of the global parameters."""
         for donor in self._repairs.new_donors():
             self._spawn(self._fetch(donor))
@@ -183,7 +185,7 @@ class Background:
     async def _fetch(self, donor: str) -> None:
         """Download outdated parts from a peer, and then start the next downloads."""
         await self._repairs.fetch(donor)
-        self._repair()
+        self._start_repairs()
 
     def _remind(self, peer: str, part: Part) -> None:
         """Schedule a comparison of a part's version with a peer whose pseudo-gradient has not come."""
@@ -228,10 +230,10 @@ class Background:
             return {}
         tick, peak, num_peers = self._schedule.tick, self.norms.peak, len(self._peers.present)
         is_closed = self._node.life.is_closed
-        lacking = self._awaited() if is_closed else self._replica.lacking
+        lacking = self._outdated_segments() if is_closed else self._replica.lacking
         fetching = self._repairs.fetching
         digest = self._replica.digest if is_closed and not self._schedule.under_way else None
-        return {"outer": News(tick, self.report(), peak, lacking, fetching, num_peers, digest)}
+        return {"outer": OuterStatus(tick, self.report(), peak, lacking, fetching, num_peers, digest)}
 
     def report(self) -> Report:
         """Return this island's averaging weight and pseudo-gradient norm, by which peers detect outliers."""
@@ -247,21 +249,21 @@ class Background:
             and node.lineage.is_related(head)
         )
 
-    def _hear(self, head: Head) -> None:
+    def _on_header(self, head: Head) -> None:
         """Record a peer's DiLoCo status from its header, or drop the peer if it does not take part."""
-        peer, news = head["from"], news_in(head)
+        peer, news = head["from"], parse_news(head)
         if news is None or not self._is_partner(head) or peer == self._node.name:
             self._peers.give_up(peer)
             return
         label = head["label"] if is_label(head.get("label")) else ""
-        self.shares.hear(peer, Member(label, *news.report))
+        self.shares.hear(peer, Participant(label, *news.report))
         self.norms.peak = max(self.norms.peak, news.peak)
         self._peers.hear(peer, news)
         self._schedule.hear(news.tick)
         if self._schedule.is_due:
             self._has_ticked.set()
 
-    def _if_taking_part(self, answer: Answer) -> Answer:
+    def _guard_handler(self, answer: Answer) -> Answer:
         """Wrap a request handler so that it refuses while either island is joining or stale."""
 
         async def guarded(conversation: Conversation, head: Head) -> None:
@@ -282,19 +284,19 @@ class Background:
         """Schedule a swap of DiLoCo statuses with a peer, one at a time."""
         if self._takes_part:
             if peer not in self._greeting:
-                self._spawn(self._tell_news(peer))
+                self._spawn(self._swap_status(peer))
             self._greeting[peer] = True
 
-    async def _tell_news(self, peer: str) -> None:
+    async def _swap_status(self, peer: str) -> None:
         """Swap DiLoCo statuses with a peer, and again if another swap was asked for meanwhile."""
         try:
             while self._greeting[peer]:
                 self._greeting[peer] = False
                 async with self._node.ask(peer, "greet"):
-                    pass  # `_hear` has read the answer
+                    pass  # `_on_header` has read the answer
         except LinkError as error:
             self._peers.give_up(peer)
-            self._node.failed(peer, error)
+            self._node.record_failure(peer, error)
         finally:
             del self._greeting[peer]
 

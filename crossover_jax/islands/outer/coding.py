@@ -30,16 +30,18 @@ class PartCodec:
 
     def encode(self, vectors: Rows, row: Any) -> jax.Array:
         buckets = zip(self.codecs, vectors, self._num_windows, strict=True)
-        return joined([_by_window(codec.encode, [x.reshape(count, -1)], row) for codec, x, count in buckets])
+        return join_buckets(
+            [_vmap_over_windows(codec.encode, [x.reshape(count, -1)], row) for codec, x, count in buckets]
+        )
 
     def decode(self, message: jax.Array, row: Any) -> Rows:
         buckets = zip(self.codecs, self.split(message), strict=True)
-        return [_by_window(codec.decode, windows, row)[0].reshape(-1) for codec, windows in buckets]
+        return [_vmap_over_windows(codec.decode, windows, row)[0].reshape(-1) for codec, windows in buckets]
 
     def largest(self, message: jax.Array, row: Any) -> jax.Array:
         """Bound the magnitudes in an encoded message. The bound is infinite if a value is not finite."""
         buckets = zip(self.codecs, self.split(message), strict=True)
-        return functools.reduce(jnp.maximum, [_by_window(codec.largest, x, row).max() for codec, x in buckets])
+        return functools.reduce(jnp.maximum, [_vmap_over_windows(codec.largest, x, row).max() for codec, x in buckets])
 
     def split(self, messages: jax.Array) -> list[jax.Array]:
         """Split messages into an array `[..., windows, bytes]` for each bucket of leaves."""
@@ -47,10 +49,10 @@ class PartCodec:
         return [x.reshape(*x.shape[:-1], count, -1) for x, count in zip(pieces, self._num_windows, strict=True)]
 
 
-def joined(buckets: Sequence[jax.Array]) -> jax.Array:
+def join_buckets(buckets: Sequence[jax.Array]) -> jax.Array:
     """Concatenate the buckets' encoded windows into one message, as the inverse of `PartCodec.split`."""
     return jnp.concatenate([windows.reshape(-1) for windows in buckets])
 
 
-def _by_window(function: Callable, windows: Any, row: Any) -> Any:
+def _vmap_over_windows(function: Callable, windows: Any, row: Any) -> Any:
     return jax.vmap(function, in_axes=(0, None))(windows, row)

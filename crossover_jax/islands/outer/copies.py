@@ -33,13 +33,13 @@ class Copies:
         """Ask the training loop for copies of parts, and yield their futures. One that the devices lack gives None."""
         futures = {part: asyncio.get_running_loop().create_future() for part in parts}
         self._orders += futures.items()
-        self._sort_out()
+        self._drop_finished_orders()
         try:
             yield futures
         finally:
             for future in futures.values():
                 future.cancel()
-            self._sort_out()
+            self._drop_finished_orders()
 
     def deliver(self, copies: Mapping[Part, Copy | None], now: float) -> None:
         """Resolve the waiting futures with the parts that the training loop has copied."""
@@ -47,8 +47,8 @@ class Copies:
         for part, future in self._orders:
             if part in copies and not future.done():
                 future.set_result(copies[part])
-        self._sort_out()
+        self._drop_finished_orders()
 
-    def _sort_out(self) -> None:
+    def _drop_finished_orders(self) -> None:
         self._orders = [(part, future) for part, future in self._orders if not future.done()]
         self.wanted = list(dict.fromkeys(part for part, _ in self._orders))

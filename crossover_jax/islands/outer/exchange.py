@@ -16,18 +16,18 @@ from crossover_jax.islands.lifecycle.spreading import References
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.outer import saved
-from crossover_jax.islands.outer.averaging import averaging_of
+from crossover_jax.islands.outer.averaging import cached_averaging
 from crossover_jax.islands.outer.background import Background
 from crossover_jax.islands.outer.copies import Copy
 from crossover_jax.islands.outer.ledger import Ledger, Receipt, weighted_sum
-from crossover_jax.islands.outer.local import LocalModel, Updates
+from crossover_jax.islands.outer.local import LocalModel, SegmentUpdates
 from crossover_jax.islands.outer.replica import Part, Replica, Stamp, State
 from crossover_jax.islands.outer.rows import Progress
 from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.outer.schedule import Departure, Schedule
 from crossover_jax.islands.outer.segments import SegmentedParameters
 from crossover_jax.islands.outer.sender import Snapshot
-from crossover_jax.islands.outer.sizes import sizes_of
+from crossover_jax.islands.outer.sizes import compute_sizes
 from crossover_jax.islands.outer.store import Plan, Store
 
 log = logging.getLogger("crossover_jax.islands")
@@ -61,8 +61,8 @@ class OuterSteps:
         self._donate = donate
         self._store = Store(parameters)
         segmentation, arithmetic = parameters.segmentation, self._store.arithmetic
-        self._averaging = averaging_of(segmentation, arithmetic.has_error)
-        self._sizes = sizes = sizes_of(segmentation, arithmetic, self._hosts.count)
+        self._averaging = cached_averaging(segmentation, arithmetic.has_error)
+        self._sizes = sizes = compute_sizes(segmentation, arithmetic, self._hosts.count)
         self.replica = Replica(settings, segmentation.num_parts, sizes.num_means, sizes.backlog_bytes)
         self._schedule = Schedule(settings.every)
         self._background = Background(
@@ -116,7 +116,7 @@ class OuterSteps:
         elif leaves is not None and is_fetched:
             self._begin_provisionally(list(leaves))
         elif leaves is not None:
-            self._begin_from(list(leaves))
+            self._init_from_parameters(list(leaves))
         if total and outer_state is None and not is_taken and self._hosts.is_first:
             log.warning(
                 "%s resumes without an `outer_state`, so φ begins anew from the islands' parameters, and its momentum "
@@ -127,15 +127,15 @@ class OuterSteps:
     def _restore(self, outer_state: OuterState, *, has_its_steps: bool) -> None:
         """Restore global parameters, momentum, peers' weights, norms and schedule from a checkpoint."""
         record, background = outer_state.record, self._background
-        background.updates.note_size(self._store.restore(*map(jax.tree.leaves, outer_state[:2])))
+        background.updates.record_magnitude(self._store.restore(*map(jax.tree.leaves, outer_state[:2])))
         pending = Progress(*record["pending"]) if has_its_steps else Progress()
-        self._begin_with(saved.states_of(record, self._store.checksums()), pending)
+        self._init_versions(saved.states_from_record(record, self._store.checksums()), pending)
         background.shares.restore(record["peers"])
         background.norms.restore(record["norms"])
         background.norms.usual = record.get("usual_norm", 0.0)  # runs of 0.8 go on with the bound that they had
         self._schedule.resume(record["due_tick"], served_tick=record["tick"])
 
-    def _begin_from(self, leaves: list[Any]) -> None:
+    def _init_from_parameters(self, leaves: list[Any]) -> None:
         """Initialize the global parameters as a copy of these local ones."""
         self._has_bases = True
         node, ledger = self._node, Ledger({}, {})
@@ -144,12 +144,12 @@ class OuterSteps:
             kept = 1.0 if self._local.keeps_all_steps else 1 - self._settings.delay / self._settings.every
             work = weighted_sum((count, {life.rpartition("@")[0]: kept}) for life, count in node.clock.counts.items())
             ledger = Ledger(work, {node.name: Receipt(-1, node.training.weight, is_refused=False)})
-        self._background.updates.note_size(self._store.begin(leaves))
+        self._background.updates.record_magnitude(self._store.begin(leaves))
         # With no work in its stamps, it gives way to any φ that a peer has saved.
         states = [[State(Stamp(-1, x, 0.0, ""), ledger) for x in checksums] for checksums in self._store.checksums()]
-        self._begin_with(states, Progress())
+        self._init_versions(states, Progress())
 
-    def _begin_with(self, segments: Sequence[Sequence[State]], pending: Progress) -> None:
+    def _init_versions(self, segments: Sequence[Sequence[State]], pending: Progress) -> None:
         """Record the version of each part that the devices hold, and the local steps that these lack."""
         bases = [
             [part.begin(state.stamp, state.ledger) for part, state in zip(parts, states, strict=True)]
@@ -160,7 +160,7 @@ class OuterSteps:
     def _begin_provisionally(self, leaves: list[Any]) -> None:
         """Let training start from these parameters while the global ones are still being fetched."""
         self._has_bases = True
-        self._background.updates.note_size(self._store.begin_provisionally(leaves))
+        self._background.updates.record_magnitude(self._store.begin_provisionally(leaves))
         nothing = State(Stamp(-1, 0, 0.0, ""), Ledger({}, {}))
         bases = self._local.bases or [[nothing] * len(parts) for parts in self.replica.segments]
         self._local.begin(bases, Progress(), is_provisional=True)
@@ -170,7 +170,7 @@ class OuterSteps:
         local, store, hosts = self._local, self._store, self._hosts
         if not hosts.tell({"has": self._has_bases and not local.provisional})[0]["has"]:
             return None
-        record = saved.record_of([state for states in local.bases for state in states], store.checksums())
+        record = saved.states_to_record([state for states in local.bases for state in states], store.checksums())
         record |= {
             "pending": local.pending,
             "norms": self._background.norms.record(),
@@ -181,11 +181,11 @@ class OuterSteps:
         text = json.dumps(record).encode() if hosts.is_first else b""
         record = json.loads(hosts.tell({"body": len(text)}, text)[1].tobytes())
 
-        def tree_of(field: str) -> PyTree:
+        def read_tree(field: str) -> PyTree:
             leaves = store.leaves(field)
             return self._parameters.tree_of(jax.device_get(leaves) if hosts.count == 1 else leaves)
 
-        return OuterState(tree_of("slow"), tree_of("momentum"), record)
+        return OuterState(read_tree("slow"), read_tree("momentum"), record)
 
     async def run(self) -> None:
         """Run the network side of the outer steps, on the first host only."""
@@ -203,19 +203,19 @@ class OuterSteps:
         schedule = self._schedule
         self._background.called_at = self._now()
         if not self._has_bases:  # `join` has not seen the parameters
-            self._begin_provisionally(self._parameters.leaves_of(params))
+            self._begin_provisionally(self._parameters.float_leaves(params))
         if not self._hosts.is_first:
-            return self._carry_out(params, {})
+            return self._apply_updates(params, {})
         arrived = {x for x in range(schedule.every) if schedule.may_overwrite(x, self._settings.delay)}
         self._departures = schedule.step(has_trained=bool(delivered))
         leaving = [departure.tick % schedule.every for departure in self._departures]
-        updates = self._follow(sorted(arrived.union(leaving)))
-        self._local.warn_of_gap(schedule.tick)
-        return self._carry_out(params, updates, leaving)
+        updates = self._plan_updates(sorted(arrived.union(leaving)))
+        self._local.warn_of_low_goodput(schedule.tick)
+        return self._apply_updates(params, updates, leaving)
 
     def offer(self, params: PyTree) -> None:
         """Encode the pseudo-gradients of the segments that are due, and send them in the background."""
-        leaves = self._parameters.leaves_of(params)
+        leaves = self._parameters.float_leaves(params)
         if not self._hosts.is_first:  # it launches the same programs as the first host, and sends nothing
             for segment in self._leaving:
                 self._store.encode(leaves, segment, {})
@@ -230,25 +230,27 @@ class OuterSteps:
         """Record the time of a training step, in the network thread."""
         self._node.stats.note_publication(number, self._now())
 
-    def _follow(self, segments: Iterable[int]) -> Updates:
+    def _plan_updates(self, segments: Iterable[int]) -> SegmentUpdates:
         """Decide, on the first host, how these segments catch up with the newest global parameters."""
         if not self._hosts.is_first:
             return {}
         known, self._num_faults = self._num_faults, self._background.num_faults
         return self._local.follow(list(segments), is_spoiled=self._num_faults > known)
 
-    def _carry_out(self, params: PyTree, updates: Updates, leaving: Sequence[int] = ()) -> PyTree:
+    def _apply_updates(self, params: PyTree, updates: SegmentUpdates, leaving: Sequence[int] = ()) -> PyTree:
         """Apply the first host's updates on all hosts, and copy the parts that peers have requested.
 
         It also tells all hosts which segments are sent next.
         """
         store, local = self._store, self._local
-        leaves = self._parameters.leaves_of(params)
+        leaves = self._parameters.float_leaves(params)
         store.enter(leaves)
         if not self._has_compiled:  # only now the layout is certain, and a later stall would make changes late
             self._has_compiled = True
             store.compilation(donate=self._donate)()
-        ordered = {part: local.base_of(part) for part in self._background.copies.wanted[: self._sizes.parts_per_step]}
+        ordered = {
+            part: local.state_on_devices(part) for part in self._background.copies.wanted[: self._sizes.parts_per_step]
+        }
         told, _ = self._hosts.tell(
             {
                 "plans": [store.plan(segment, its_updates) for segment, its_updates in updates.items()],
@@ -269,10 +271,12 @@ class OuterSteps:
             if base is not None:
                 copies[part] = Copy(base, functools.partial(stripes[part.segment, store.stripe_of(part.row)], part.row))
         parts = [self.replica.segments[segment][row] for segment, rows in updates.items() for row in rows]
-        self._start(self._note_call({part: local.base_of(part) for part in parts}, copies))
+        self._start(self._acknowledge_updates({part: local.state_on_devices(part) for part in parts}, copies))
         return self._parameters.with_leaves(params, leaves) if told["plans"] else params
 
-    async def _note_call(self, bases: Mapping[Part, State | None], copies: Mapping[Part, Copy | None]) -> None:
+    async def _acknowledge_updates(
+        self, bases: Mapping[Part, State | None], copies: Mapping[Part, Copy | None]
+    ) -> None:
         """Tell the network thread which outer steps the devices have applied, and pass it the copies for peers."""
         for part, base in bases.items():
             if base is not None:
@@ -289,9 +293,11 @@ class OuterSteps:
     def catch_up(self, params: PyTree) -> PyTree:
         """Apply the completed outer steps to the parameters, without sending anything new."""
         if not self._has_bases:  # neither `join` nor `exchange` has seen the parameters
-            self._begin_provisionally(self._parameters.leaves_of(params))
+            self._begin_provisionally(self._parameters.float_leaves(params))
         under_way = self._schedule.under_way
-        return self._carry_out(params, self._follow(x for x in range(self._schedule.every) if x not in under_way))
+        return self._apply_updates(
+            params, self._plan_updates(x for x in range(self._schedule.every) if x not in under_way)
+        )
 
     def last(self, params: PyTree) -> PyTree:
         """Return this island's input to the final average: the global parameters plus its last local progress.
@@ -299,8 +305,8 @@ class OuterSteps:
         That progress is left out if it is an outlier. Absent sites keep their share of the average.
         """
         node, background, every = self._node, self._background, self._schedule.every
-        params = self._carry_out(params, self._follow(range(every)))
-        leaves = self._parameters.leaves_of(params)
+        params = self._apply_updates(params, self._plan_updates(range(every)))
+        leaves = self._parameters.float_leaves(params)
         is_finite = True
         for segment in range(every):
             square = self._local.square(segment, self._store.encode(leaves, segment, {})())
@@ -315,7 +321,7 @@ class OuterSteps:
         node.final.note_work(self._local.work(keep))
         if self._local.provisional:
             node.life.fall_behind()
-        return self._carry_out(params, self._local.shrunk(keep))
+        return self._apply_updates(params, self._local.plan_shrinking(keep))
 
     def references(self) -> References:
         """Return the global parameters, against which the final average sends deltas.

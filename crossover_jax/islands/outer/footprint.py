@@ -9,9 +9,9 @@ from crossover_jax._base.leaves import PyTree
 from crossover_jax.islands.outer import offload
 from crossover_jax.islands.outer.arithmetic import Arithmetic
 from crossover_jax.islands.outer.schedule import DELAYS_IN_A_PERIOD
-from crossover_jax.islands.outer.segments import segmentation_of
+from crossover_jax.islands.outer.segments import cached_segmentation
 from crossover_jax.islands.outer.settings import Diloco
-from crossover_jax.islands.outer.sizes import sizes_of
+from crossover_jax.islands.outer.sizes import compute_sizes
 
 
 class OuterFootprint:
@@ -19,7 +19,7 @@ class OuterFootprint:
 
     def __init__(self, leaves: Sequence[jax.ShapeDtypeStruct], settings: Diloco, num_devices: int, num_hosts: int):
         self.settings = settings
-        self.segmentation = segmentation = segmentation_of(tuple(leaves), settings.every, settings.wire)
+        self.segmentation = segmentation = cached_segmentation(tuple(leaves), settings.every, settings.wire)
         arithmetic = Arithmetic(segmentation, settings)
         part, _ = jax.eval_shape(arithmetic.begin, segmentation.codec.vectors, None)
         depth = math.ceil(segmentation.num_parts / num_devices)
@@ -30,7 +30,7 @@ class OuterFootprint:
         self._sent_bytes_per_device = depth * _num_bytes([part.slow, part.error])  # of a segment
         self.message_bytes = segmentation.num_parts * segmentation.message_bytes  # of a segment
 
-        sizes = sizes_of(segmentation, arithmetic, num_hosts)
+        sizes = compute_sizes(segmentation, arithmetic, num_hosts)
         self.means_bytes = num_parts * sizes.num_means * sizes.message_bytes + sizes.backlog_bytes  # on the first host
         self.fetched_bytes = num_parts * sizes.values_bytes  # by a newcomer: φ and the momentum
         self.fetch_steps = math.ceil(num_parts / sizes.parts_per_step)  # in which a donor's loop copies them

@@ -23,7 +23,7 @@ class Ledger(NamedTuple):
     """The samples and receipts, by island, of a part's state or of one outer step. Its mappings are never changed.
 
     >>> ledger = Ledger({"a": 64.0}, {"a": Receipt(3, 1.0, False)}).plus(Ledger({"a": 32.0, "b": 8.0}, {}), 0.5)
-    >>> ledger.work, ledger.applied, ledger.tick_of("a"), ledger.tick_of("b")
+    >>> ledger.work, ledger.applied, ledger.last_receipt_tick("a"), ledger.last_receipt_tick("b")
     ({'a': 96.0, 'b': 8.0}, {'a': 88.0, 'b': 6.0}, 3, -2)
     """
 
@@ -48,7 +48,7 @@ class Ledger(NamedTuple):
             in_momentum = {name: samples for name, samples in in_momentum.items() if name in work}
         return Ledger(work, receipts, in_momentum)
 
-    def tick_of(self, name: str) -> int:
+    def last_receipt_tick(self, name: str) -> int:
         """Return when an island sent the last pseudo-gradient that this state has averaged or refused."""
         return self.receipts[name].tick if name in self.receipts else NEVER
 
@@ -61,6 +61,6 @@ def weighted_sum(terms: Iterable[tuple[float, Work]]) -> dict[str, float]:
     return total
 
 
-def rounded(number: float) -> float:
+def round_for_header(number: float) -> float:
     """Round to four significant digits: with a small model, headers are a good part of all bytes."""
     return float(f"{number:.4g}")

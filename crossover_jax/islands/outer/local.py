@@ -17,7 +17,7 @@ from crossover_jax.islands.outer.shares import Shares
 from crossover_jax.islands.outer.store import Encoded, Update
 
 log = logging.getLogger("crossover_jax.islands")
-Updates = dict[int, dict[int, Update]]  # by segment and row
+SegmentUpdates = dict[int, dict[int, Update]]  # by segment and row
 
 
 class LocalModel:
@@ -57,7 +57,7 @@ class LocalModel:
         """The segments whose last pseudo-gradient may still be averaged."""
         return [segment for segment, rows in enumerate(self._rows) if any(row.sent_tick is not None for row in rows)]
 
-    def base_of(self, part: Part) -> State | None:
+    def state_on_devices(self, part: Part) -> State | None:
         """Return the state of a part's global parameters on the devices; None if they have not been fetched yet."""
         row = self._rows[part.segment][part.row]
         return None if row.is_provisional else row.base
@@ -65,12 +65,12 @@ class LocalModel:
     @property
     def pending(self) -> Progress:
         """The local steps and samples that the global parameters still lack, as a mean over the parts."""
-        return Progress(*np.mean([row.pending(self._progress) for _, row in self._pairs()], 0).tolist())
+        return Progress(*np.mean([row.pending(self._progress) for _, row in self._parts_with_rows()], 0).tolist())
 
     def begin(self, bases: Sequence[Sequence[State]], pending: Progress, *, is_provisional: bool) -> None:
         """Restart the bookkeeping from these global states plus `pending` local work. Earlier local work is lost."""
-        for _, row in self._pairs():
-            self._book(row.pending(self._progress).samples)
+        for _, row in self._parts_with_rows():
+            self._record_goodput(row.pending(self._progress).samples)
         self.goodput.samples += pending.samples
         origin = self._progress.minus(pending)
         self._rows = [[Row(self._name, x, origin, is_provisional=is_provisional) for x in states] for states in bases]
@@ -90,28 +90,28 @@ class LocalModel:
             self._periods[segment] = departure.steps
         return [row.depart(departure.tick, pace) for row in self._rows[segment]]
 
-    def follow(self, segments: Sequence[int], *, is_spoiled: bool) -> Updates:
+    def follow(self, segments: Sequence[int], *, is_spoiled: bool) -> SegmentUpdates:
         """Plan the updates that bring these segments to the newest global parameters.
 
         If a pseudo-gradient was refused, all local parameters are reset.
         """
         pace, updates = self._pace(), collections.defaultdict(dict)
-        for part, row in self._pairs(segments):
+        for part, row in self._parts_with_rows(segments):
             state = part.state
             # A backlog is applied also if a peer has a better state: until then there may be no room to fetch that.
             is_due = state is not None and (state.backlog or (part.is_confirmed and not part.donor))
-            if state is not None and is_due and not row.has_followed(state):
+            if state is not None and is_due and not row.is_up_to_date(state):
                 pending = row.pending(pace.progress).samples
                 outcome = row.follow(state, pace)
-                self._book(pending - row.pending(pace.progress).samples, outcome)
+                self._record_goodput(pending - row.pending(pace.progress).samples, outcome)
                 updates[part.segment][part.row] = outcome.update
                 is_spoiled |= outcome.is_refused
                 if outcome.counted_steps and not part.row:
                     self._counted_steps.append(outcome.counted_steps)
         if is_spoiled:  # otherwise the other segments would spoil the one that was overwritten
             self.num_resets += 1
-            for part, row in self._pairs():
-                self._book(row.pending(pace.progress).samples)
+            for part, row in self._parts_with_rows():
+                self._record_goodput(row.pending(pace.progress).samples)
                 write = row.reset(pace, is_refused=True)
                 update = updates[part.segment].get(part.row, Update(write))
                 updates[part.segment][part.row] = update._replace(write=write)
@@ -120,9 +120,11 @@ class LocalModel:
 
     def _forget_oldest_changes(self, segments: Sequence[int]) -> None:
         """Give up on the oldest unacknowledged pseudo-gradients: they seldom count later, and take device memory."""
-        ticks = {part.segment: row.sent_tick for part, row in self._pairs(segments) if row.sent_tick is not None}
+        ticks = {
+            part.segment: row.sent_tick for part, row in self._parts_with_rows(segments) if row.sent_tick is not None
+        }
         oldest = sorted(ticks, key=ticks.__getitem__)[: -max(self._settings.every // DELAYS_IN_A_PERIOD, 2)]
-        for _, row in self._pairs(oldest):
+        for _, row in self._parts_with_rows(oldest):
             row.forget_sent()
 
     def square(self, segment: int, changes: Sequence[Encoded]) -> float:
@@ -130,21 +132,21 @@ class LocalModel:
         pace, pairs = self._pace(), zip(self._rows[segment], changes, strict=True)
         return sum((change.norm * row.to_period(pace) * (not row.is_provisional)) ** 2 for row, change in pairs)
 
-    def shrunk(self, keep: float) -> Updates:
+    def plan_shrinking(self, keep: float) -> SegmentUpdates:
         """Plan the updates that keep only the share `keep` of the local parameters' difference to the global ones."""
-        updates: Updates = collections.defaultdict(dict)
+        updates: SegmentUpdates = collections.defaultdict(dict)
         if keep < 1 - 1e-6:
-            for part, row in self._pairs():
+            for part, row in self._parts_with_rows():
                 updates[part.segment][part.row] = Update(row.towards_base(keep))
         return updates
 
     def work(self, keep: float) -> dict[str, float]:
         """Return the samples, by island, that the local parameters hold if the share `keep` of local progress stays."""
         pace, num_rows = self._pace(), len(list(self._replica))
-        terms = [term for _, row in self._pairs() for term in row.work_in(keep, pace)]
+        terms = [term for _, row in self._parts_with_rows() for term in row.sample_terms(keep, pace)]
         return weighted_sum((factor / num_rows, work) for factor, work in terms)
 
-    def warn_of_gap(self, tick: int) -> None:
+    def warn_of_low_goodput(self, tick: int) -> None:
         """Log a warning, with the likely cause, if most of this island's steps keep missing the global parameters."""
         goodput = self.goodput.lasting_gap(tick, expected=1 - self._settings.delay / self._settings.every)
         if goodput is None:
@@ -160,7 +162,7 @@ class LocalModel:
         sentence = "%s: the model holds %.0f %% of its steps of the last %d periods: %s."
         log.warning(sentence, self._name, 100 * goodput, WINDOW, cause)
 
-    def _pairs(self, segments: Iterable[int] | None = None) -> Iterator[tuple[Part, Row]]:
+    def _parts_with_rows(self, segments: Iterable[int] | None = None) -> Iterator[tuple[Part, Row]]:
         """Yield each part of these segments, or of all, together with its local bookkeeping."""
         if not self._rows:
             return
@@ -185,7 +187,7 @@ class LocalModel:
             gain=settings.gain,
         )
 
-    def _book(self, samples: float, outcome: Outcome | None = None) -> None:
+    def _record_goodput(self, samples: float, outcome: Outcome | None = None) -> None:
         """Record whether so many pending samples of one part were used, overwritten or lost."""
         num_rows = len(self._rows) * len(self._rows[0])
         held, overwritten = (outcome.held / num_rows, outcome.overwritten / num_rows) if outcome else (0.0, 0.0)

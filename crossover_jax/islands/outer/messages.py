@@ -8,11 +8,11 @@ import numpy as np
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.outer.ledger import MOST_NAMES, Ledger, Receipt, Work
 from crossover_jax.islands.outer.norms import Report
-from crossover_jax.islands.outer.replica import Mean, Part, Stamp, Version, version_of
-from crossover_jax.islands.protocol.heads import is_count, is_incarnation, is_island, is_weight, short
+from crossover_jax.islands.outer.replica import Mean, Part, Stamp, Version, version_or_none
+from crossover_jax.islands.protocol.heads import is_count, is_incarnation, is_island, is_weight, printable
 
 
-class News(NamedTuple):
+class OuterStatus(NamedTuple):
     """The DiLoCo status that a participating island puts into each request and answer."""
 
     tick: int
@@ -57,90 +57,90 @@ class Reply(NamedTuple):
 
 def reply_to(part: Part, theirs: Stamp | None) -> Reply:
     """Build the reply with the outer steps that lead from a peer's version of a part to ours."""
-    return Reply(part.stamp, part.means_since(version_of(theirs)))
+    return Reply(part.stamp, part.means_since(version_or_none(theirs)))
 
 
-def is_tick(said: Any) -> TypeGuard[int]:
+def is_tick(raw: Any) -> TypeGuard[int]:
     """Return whether a value from a peer is a valid position in the outer steps' schedule."""
-    return isinstance(said, int) and is_incarnation(said + 1)
+    return isinstance(raw, int) and is_incarnation(raw + 1)
 
 
-def news_in(head: Head) -> News | None:
+def parse_news(head: Head) -> OuterStatus | None:
     """Parse a peer's DiLoCo status from a header; None if the peer does not take part."""
     match head.get("outer"):
         case [tick, [weight, norm, is_unusual], peak, list() as lacking, list() as fetching, num_peers, digest]:
             if is_tick(tick) and is_weight(weight) and all(map(is_count, (norm, peak, num_peers))):
                 report = Report(weight, norm, is_unusual is True)
-                return News(
+                return OuterStatus(
                     tick, report, peak, lacking, fetching, num_peers, digest if isinstance(digest, int) else None
                 )
     return None
 
 
-def request_in(head: Head, num_rows: int) -> Request:
+def parse_request(head: Head, num_rows: int) -> Request:
     match head.get("request"):
-        case [tick, list() as said] if is_tick(tick):
-            offers = [_offer_in(offer, num_rows) for offer in said]
+        case [tick, list() as raw] if is_tick(tick):
+            offers = [_parse_offer(offer, num_rows) for offer in raw]
             if len({offer.row for offer in offers}) == len(offers):
                 return Request(tick, offers)
-    raise LinkError(f"a request must have a tick and distinct rows, got {short(head.get('request'))}")
+    raise LinkError(f"a request must have a tick and distinct rows, got {printable(head.get('request'))}")
 
 
-def _offer_in(said: Any, num_rows: int) -> Offer:
+def _parse_offer(raw: Any, num_rows: int) -> Offer:
     """Parse the description of one part's pseudo-gradient."""
-    match said:
+    match raw:
         case [int() as row, stamp, samples, work] if 0 <= row < num_rows and is_count(samples):
-            return Offer(row, stamp_in(stamp), samples, None if work is None else _work_in(work))
-    raise LinkError(f"an offer must have one of {num_rows} rows, a stamp, a count and work, got {short(said)}")
+            return Offer(row, parse_stamp(stamp), samples, None if work is None else _parse_sample_counts(work))
+    raise LinkError(f"an offer must have one of {num_rows} rows, a stamp, a count and work, got {printable(raw)}")
 
 
-def stamp_in(said: Any) -> Stamp | None:
+def parse_stamp(raw: Any) -> Stamp | None:
     """Parse a peer's version stamp of a part; None if the peer lacks the part."""
-    match said:
+    match raw:
         case None:
             return None
         case [tick, int() as digest, work, owner] if is_tick(tick) and is_count(work):
             if owner == "" or is_island(owner):
                 return Stamp(tick, digest, work, owner)
-    raise LinkError(f"a stamp must have a tick, a digest, a count and a name, got {short(said)}")
+    raise LinkError(f"a stamp must have a tick, a digest, a count and a name, got {printable(raw)}")
 
 
-def ledger_in(said: Any) -> Ledger:
+def parse_ledger(raw: Any) -> Ledger:
     """Parse a part's sample counts and receipts, by island."""
-    match said:
+    match raw:
         case [work, dict() as receipts, *rest] if len(receipts) <= MOST_NAMES and all(map(is_island, receipts)):
-            receipts = {name: _receipt_in(receipt) for name, receipt in receipts.items()}
-            return Ledger(_work_in(work), receipts, _work_in(rest[0]) if rest else {})
-    raise LinkError(f"a ledger must have work and receipts by name, got {short(said)}")
+            receipts = {name: _parse_receipt(receipt) for name, receipt in receipts.items()}
+            return Ledger(_parse_sample_counts(work), receipts, _parse_sample_counts(rest[0]) if rest else {})
+    raise LinkError(f"a ledger must have work and receipts by name, got {printable(raw)}")
 
 
-def _work_in(said: Any) -> Work:
-    has_names = isinstance(said, dict) and len(said) <= MOST_NAMES and all(map(is_island, said))
-    if has_names and all(isinstance(samples, int | float) and is_count(abs(samples)) for samples in said.values()):
-        return said
-    raise LinkError(f"work must be numbers of samples by name, got {short(said)}")
+def _parse_sample_counts(raw: Any) -> Work:
+    has_names = isinstance(raw, dict) and len(raw) <= MOST_NAMES and all(map(is_island, raw))
+    if has_names and all(isinstance(samples, int | float) and is_count(abs(samples)) for samples in raw.values()):
+        return raw
+    raise LinkError(f"work must be numbers of samples by name, got {printable(raw)}")
 
 
-def _receipt_in(said: Any) -> Receipt:
+def _parse_receipt(raw: Any) -> Receipt:
     """Parse the record that an island's pseudo-gradient was averaged or refused."""
-    match said:
+    match raw:
         case [tick, weight, bool() as is_refused] if is_tick(tick) and is_weight(weight):
             return Receipt(tick, weight, is_refused)
-    raise LinkError(f"a receipt must have a tick, a weight and a flag, got {short(said)}")
+    raise LinkError(f"a receipt must have a tick, a weight and a flag, got {printable(raw)}")
 
 
-def replies_in(said: Any, asked: Sequence[Stamp | None], body: bytearray, message_bytes: int) -> list[Reply]:
+def parse_replies(raw: Any, asked: Sequence[Stamp | None], body: bytearray, message_bytes: int) -> list[Reply]:
     """Parse the outer steps that a peer has sent for each part, which begin at the versions in `asked`."""
-    if not isinstance(said, list) or len(said) != len(asked):
-        raise LinkError(f"an answer must have {len(asked)} replies, got {short(said)}")
-    messages = [np.frombuffer(body, np.uint8, message_bytes, at).copy() for at in _starts(body, message_bytes)]
-    replies = [_reply_in(reply, version_of(stamp), messages) for reply, stamp in zip(said, asked, strict=True)]
+    if not isinstance(raw, list) or len(raw) != len(asked):
+        raise LinkError(f"an answer must have {len(asked)} replies, got {printable(raw)}")
+    messages = [np.frombuffer(body, np.uint8, message_bytes, at).copy() for at in _message_offsets(body, message_bytes)]
+    replies = [_parse_reply(reply, version_or_none(stamp), messages) for reply, stamp in zip(raw, asked, strict=True)]
     if messages:
         raise LinkError(f"an answer has {len(messages) * message_bytes} bytes more than its means")
     return replies
 
 
-def changes_in(request: Request, body: bytearray, message_bytes: int) -> dict[int, np.ndarray]:
+def parse_changes(request: Request, body: bytearray, message_bytes: int) -> dict[int, np.ndarray]:
     """Split a request's body into the encoded pseudo-gradient of each part."""
     rows = [offer.row for offer in request.offers if offer.work is not None]
     if len(body) != len(rows) * message_bytes:
@@ -148,19 +148,19 @@ def changes_in(request: Request, body: bytearray, message_bytes: int) -> dict[in
     return dict(zip(rows, np.frombuffer(body, np.uint8).reshape(len(rows), message_bytes), strict=True))
 
 
-def _starts(body: bytearray, message_bytes: int) -> range:
+def _message_offsets(body: bytearray, message_bytes: int) -> range:
     if len(body) % message_bytes:
         raise LinkError(f"means must have {message_bytes} bytes each, got {len(body)} in all")
     return range(0, len(body), message_bytes)
 
 
-def _reply_in(said: Any, parent: Version | None, messages: list[np.ndarray]) -> Reply:
+def _parse_reply(raw: Any, parent: Version | None, messages: list[np.ndarray]) -> Reply:
     """Parse one part's chain of outer steps, and pop their encoded means from the front of `messages`."""
-    match said:
+    match raw:
         case [stamp, list() as steps]:
-            stamp, means = stamp_in(stamp), []
+            stamp, means = parse_stamp(stamp), []
         case _:
-            raise LinkError(f"a reply must have a stamp and means, got {short(said)}")
+            raise LinkError(f"a reply must have a stamp and means, got {printable(raw)}")
     for step in steps:
         match step:
             case [int() as tick, int() as digest, bool() as has_message, ledger, int() | None as checksum] if (
@@ -169,10 +169,10 @@ def _reply_in(said: Any, parent: Version | None, messages: list[np.ndarray]) -> 
                 if has_message and not messages:
                     raise LinkError("an answer has fewer bytes than its means")
                 message = messages.pop(0) if has_message else None
-                means.append(Mean(parent, (tick, digest), message, ledger_in(ledger), checksum))
+                means.append(Mean(parent, (tick, digest), message, parse_ledger(ledger), checksum))
                 parent = tick, digest
             case _:
-                raise LinkError(f"a mean must lead to a later version than {parent}, got {short(step)}")
-    if means and parent != version_of(stamp):
-        raise LinkError(f"means must end at the version of their stamp, {short(stamp)}, got {parent}")
+                raise LinkError(f"a mean must lead to a later version than {parent}, got {printable(step)}")
+    if means and parent != version_or_none(stamp):
+        raise LinkError(f"means must end at the version of their stamp, {printable(stamp)}, got {parent}")
     return Reply(stamp, means)

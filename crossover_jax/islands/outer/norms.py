@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from crossover_jax.exchange.changes import GROWTH, HARMLESS_SHARE, LEAST_RATIO
-from crossover_jax.islands.outer.ledger import rounded
+from crossover_jax.islands.outer.ledger import round_for_header
 from crossover_jax.islands.protocol.heads import LIGHTEST
 
 HISTORY = 5  # periods. A shorter one would take the small changes of a warm-up for the usual.
@@ -62,7 +62,7 @@ class Norms:
         One just below the outlier bound must not become the usual.
         """
         norm = self.norm
-        if self.usual is not None and self._has_history() and norm > GROWTH * max(self.usual, median):
+        if self.usual is not None and self._is_history_full() and norm > GROWTH * max(self.usual, median):
             norm = self.usual
         self._accepted.append(_Accepted(norm, scale))
         self._usual_scale = self._accepted[0].scale or self._usual_scale
@@ -85,14 +85,14 @@ class Norms:
             weight, norm = max(weight / leap, LIGHTEST), norm * leap
         if self.usual is None:
             bound = LEAST_RATIO * max(self.peak, self._slow_norm)
-        elif has_peers and self._has_history():
+        elif has_peers and self._is_history_full():
             bound = GROWTH * self.usual
         else:
             bound = LEAST_RATIO * max(self.peak, self.usual)
         is_unusual = self._refuses and norm > max(bound, HARMLESS_SHARE * self._slow_norm)
-        return Report(rounded(weight), rounded(min(norm, 1e18)), is_unusual)
+        return Report(round_for_header(weight), round_for_header(min(norm, 1e18)), is_unusual)
 
-    def _has_history(self) -> bool:
+    def _is_history_full(self) -> bool:
         return len(self._accepted) == self._accepted.maxlen
 
     def record(self) -> list[float | None]:

@@ -33,7 +33,7 @@ class _HostShards:
         return jax.make_array_from_single_device_arrays(self._shape, self._sharding, shards)
 
 
-class Shelf(Generic[Tree]):
+class OffloadedTrees(Generic[Tree]):
     """An offloadable tree of arrays for each segment. Moving runs no program, so each host decides for itself.
 
     If `is_offloaded` is None, they rest in the host's memory until the first steps have shown that they fit.
@@ -53,7 +53,7 @@ class Shelf(Generic[Tree]):
         return len(self._trees)
 
     def __getitem__(self, segment: int) -> Tree:
-        return self.part_of(segment, lambda tree: tree)
+        return self.load(segment, lambda tree: tree)
 
     def __setitem__(self, segment: int, tree: Tree) -> None:
         self._trees[segment] = tree
@@ -65,12 +65,12 @@ class Shelf(Generic[Tree]):
         """Return a segment's arrays on the devices, or None if there are none."""
         return self[segment] if segment in self._trees else None
 
-    def part_of(self, segment: int, select: Callable[[Tree], Any]) -> Any:
+    def load(self, segment: int, select: Callable[[Tree], Any]) -> Any:
         """Return the arrays that `select` picks from a segment's tree, on the devices."""
         tree = select(self._trees[segment])
         return jax.tree.map(_on_devices, tree) if self._is_offloaded else tree
 
-    def share(self, segment: int, other: "Shelf", select: Callable[[Any], Tree]) -> None:
+    def share(self, segment: int, other: "OffloadedTrees", select: Callable[[Any], Tree]) -> None:
         """Store the arrays that `select` picks from another shelf's segment, without copying them."""
         self._is_offloaded |= other._is_offloaded
         self[segment] = select(other._trees[segment])
@@ -83,16 +83,16 @@ class Shelf(Generic[Tree]):
     def clear(self) -> None:
         self.keep_only(())
 
-    def rest(self, *, may_return: bool = False) -> None:
+    def offload_recent(self, *, may_return: bool = False) -> None:
         """Offload the arrays that were set since the last call. With `may_return`, count a training step."""
         while self._on_devices:
             segment = self._on_devices.pop()
-            self._trees[segment] = jax.tree.map(_on_host, self._trees[segment])
+            self._trees[segment] = jax.tree.map(_move_to_host, self._trees[segment])
         self._num_steps += may_return
         if self._is_undecided and self._num_steps >= OBSERVED_STEPS:
-            self._decide()
+            self._decide_offloading()
 
-    def _decide(self) -> None:
+    def _decide_offloading(self) -> None:
         """Move the state to the devices for good if they have room, or else warn that it stays offloaded."""
         self._is_undecided = False
         needed = sum(shards.bytes_per_device for shards in jax.tree.leaves(self._trees))
@@ -111,7 +111,7 @@ def _to_numpy(shard: jax.Shard) -> np.ndarray:
     return np.array(shard.data) if shard.device.platform == "cpu" else np.asarray(shard.data)
 
 
-def _on_host(array: Any) -> Any:
+def _move_to_host(array: Any) -> Any:
     return _HostShards(array) if isinstance(array, jax.Array) else array
 
 

@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Iterator
 
 from crossover_jax.islands.membership.node import Node
-from crossover_jax.islands.outer.messages import News
+from crossover_jax.islands.outer.messages import OuterStatus
 from crossover_jax.islands.outer.replica import Part
 
 MOST_PEERS = 256
@@ -22,14 +22,14 @@ class Peers:
     def __init__(self, node: Node, pause: float):
         self._node = node
         self._pause = pause
-        self._present: dict[str, News] = {}
+        self._present: dict[str, OuterStatus] = {}
         self._overdue: set[str] = set()  # they have missed a deadline, and were not heard since
         self._lateness: dict[str, collections.deque[float]] = {}  # seconds
         self._sending: collections.Counter[tuple[str, int]] = collections.Counter()  # by peer and segment
         self._news = asyncio.Event()
 
     @property
-    def present(self) -> dict[str, News]:
+    def present(self) -> dict[str, OuterStatus]:
         """The latest DiLoCo status of each peer that takes part. Any thread may ask."""
         return self._present.copy()
 
@@ -41,7 +41,7 @@ class Peers:
         """Return the peers that are downloading this segment's global parameters."""
         return {peer for peer, news in self._present.items() if segment in news.fetching}
 
-    def hear(self, peer: str, news: News) -> None:
+    def hear(self, peer: str, news: OuterStatus) -> None:
         """Record a peer's DiLoCo status, and wake the waiting tasks if its segments have changed."""
         known = self._present.get(peer)
         if known is None and len(self._present) >= MOST_PEERS:
@@ -67,7 +67,7 @@ class Peers:
         self._news.set()
         self._news = asyncio.Event()
 
-    async def news(self, seconds: float) -> None:
+    async def wait_for_change(self, seconds: float) -> None:
         """Wait for `notify`, for at most so long."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -79,7 +79,7 @@ class Peers:
     def sending(self, peer: str, segment: int, lateness: float) -> Iterator[None]:
         """Mark a peer's pseudo-gradient as arriving during the `with` block, `lateness` seconds after our own."""
         self._lateness.setdefault(peer, collections.deque(maxlen=TIMED)).append(lateness)
-        self._node.links.forget_the_oldest(self._lateness)
+        self._node.links.evict_oldest(self._lateness)
         self._sending[peer, segment] += 1
         try:
             yield
@@ -120,12 +120,12 @@ class Peers:
         if part.served_tick < tick:
             present |= self._self_if_dialled()
 
-        def place(name: str) -> tuple[bool, int, str]:
+        def sort_key(name: str) -> tuple[bool, int, str]:
             return name != named, zlib.crc32(f"{name} {part.segment} {part.row} {name}".encode()), name
 
         # Others could not fetch the mean from an island that only dials out. It rather sends its change again later.
         is_last_resort = node.name not in present and (self._self_if_dialled() or not present)
-        return sorted(present, key=place) + ([node.name] if is_last_resort else [])
+        return sorted(present, key=sort_key) + ([node.name] if is_last_resort else [])
 
     def _self_if_dialled(self) -> set[str]:
         """Return a set with this island's name if peers can connect to it, and else an empty one."""

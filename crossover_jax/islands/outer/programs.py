@@ -18,7 +18,7 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.leaves import PyTree, widened
 from crossover_jax.exchange.changes import Rows
-from crossover_jax.islands.outer.arithmetic import Arithmetic, Values, Write, offset_of
+from crossover_jax.islands.outer.arithmetic import Arithmetic, Values, Write, write_offset
 from crossover_jax.islands.outer.segments import LONGEST_ROW, Bucket, Segmentation
 from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.outer.shards import Axes
@@ -32,7 +32,7 @@ class Programs:
     def __init__(self, segmentation: Segmentation, settings: Diloco, shardings: Shardings):
         self.arithmetic = Arithmetic(segmentation, settings)
         self._segmentation = segmentation
-        self._mesh = mesh = _mesh_of(shardings)
+        self._mesh = mesh = _find_mesh(shardings)
         self._names: tuple[str, ...] = tuple(x for x in mesh.axis_names if mesh.shape[x] > 1) if mesh else ()
         self._specs = [x.spec if isinstance(x, NamedSharding) and x.mesh == mesh else P() for x in shardings]
         self.num_devices: int = mesh.size if mesh else 1
@@ -40,17 +40,17 @@ class Programs:
         parts = P(self._names or None)
         self.sharding = NamedSharding(mesh, parts) if mesh else None
 
-        self.read = jax.jit(self._on_devices(self._read, (self._specs, P()), parts))
-        write = self._on_devices(self._write, (self._specs, P(), parts, parts, parts), self._specs)
+        self.read = jax.jit(self._shard_map(self._read, (self._specs, P()), parts))
+        write = self._shard_map(self._write, (self._specs, P(), parts, parts, parts), self._specs)
         self.write = {
             donate: jax.jit(write, out_shardings=list(shardings), donate_argnums=(0,) if donate else ())
             for donate in (False, True)
         }
-        self.begin = self._by_part(lambda row, slow, momentum: self.arithmetic.begin(slow, momentum))
-        self.encode = self._by_part(self.arithmetic.encode)
-        self.step = self._by_part(self.arithmetic.step)
-        self.copy = jax.jit(self._on_devices(self._copy, (parts, P()), parts))
-        self.with_copy = jax.jit(self._on_devices(self._with_copy, (parts, P(), parts, parts), parts), donate_argnums=0)
+        self.begin = self._jit_over_parts(lambda row, slow, momentum: self.arithmetic.begin(slow, momentum))
+        self.encode = self._jit_over_parts(self.arithmetic.encode)
+        self.step = self._jit_over_parts(self.arithmetic.step)
+        self.copy = jax.jit(self._shard_map(self._copy, (parts, P()), parts))
+        self.with_copy = jax.jit(self._shard_map(self._with_copy, (parts, P(), parts, parts), parts), donate_argnums=0)
         self.duplicate = jax.jit(lambda values: jax.tree.map(jnp.copy, values), out_shardings=self.sharding)
         self._compiling = threading.Lock()
 
@@ -89,7 +89,7 @@ class Programs:
             "with_copy": self.with_copy.trace(values, number, like(copy.out_info), is_taken),
         }
 
-    def _on_devices(self, function: Callable, in_specs: Any, out_specs: Any) -> Callable:
+    def _shard_map(self, function: Callable, in_specs: Any, out_specs: Any) -> Callable:
         """Wrap a function in `shard_map` over the island's mesh, if there is one."""
         mesh = self._mesh
         if mesh is None:
@@ -104,7 +104,7 @@ class Programs:
 
         return on_devices
 
-    def _by_part(self, function: Callable) -> jax.stages.Wrapped:
+    def _jit_over_parts(self, function: Callable) -> jax.stages.Wrapped:
         """Build a jitted program that maps `function(row, *args)` over the parts of a segment."""
         segmentation, parts = self._segmentation, P(self._names or None)
         at_a_time = max(LONGEST_ROW // sum(row.size for row in segmentation.codec.vectors), 1)
@@ -119,14 +119,14 @@ class Programs:
             return jax.tree.map(lambda x: x[None], results)
 
         by_part.__name__ = function.__name__
-        return jax.jit(self._on_devices(by_part, parts, parts))
+        return jax.jit(self._shard_map(by_part, parts, parts))
 
     # Each of these sees one device's shards.
 
     def _device_number(self) -> jax.Array | int:
         return lax.axis_index(self._names) if self._names else 0
 
-    def _axes_of(self, leaf: int, rank: int) -> Axes:
+    def _leaf_axes(self, leaf: int, rank: int) -> Axes:
         """Return the mesh axes over which each dimension of a leaf is sharded."""
         entries = (*self._specs[leaf], *[None] * rank)[:rank]
         return tuple(tuple(name for name in jax.tree.leaves(entry) if name in self._names) for entry in entries)
@@ -147,7 +147,7 @@ class Programs:
 
     def _read_window(self, bucket: Bucket, shards: list[jax.Array], number: jax.Array) -> jax.Array:
         """Read one chunk of each leaf in a bucket, and reduce-scatter them to the devices that hold their parts."""
-        axes = [self._axes_of(i, shard.ndim) for i, shard in zip(bucket.leaves, shards, strict=True)]
+        axes = [self._leaf_axes(i, shard.ndim) for i, shard in zip(bucket.leaves, shards, strict=True)]
         is_sharded, vectors = any(map(any, axes)), []
         for windows, shard, its_axes in zip(bucket.windows, shards, axes, strict=True):
             vector = windows.read(shard, its_axes, number).astype(widened(shard.dtype))
@@ -168,11 +168,11 @@ class Programs:
     ) -> list[jax.Array]:
         """Update a segment of the local parameters by each part's `Write`. A corrupt part writes nothing.
 
-        `terms` are the arguments of `offset_of`.
+        `terms` are the arguments of `write_offset`.
         """
         writes = jnp.where(is_damaged[0, :, None], jnp.array(Write(), writes.dtype), writes[0])
         write, leaves = Write(*writes.T[:, :, None]), list(leaves)
-        keep = self._of_all_parts(jnp.asarray(write.keep))
+        keep = self._all_gather_parts(jnp.asarray(write.keep))
         for bucket, *its_terms in zip(self._segmentation.buckets, *terms, strict=True):
             write_window = functools.partial(self._write_window, bucket, segment, write, keep, its_terms)
             shards = [leaves[i] for i in bucket.leaves]
@@ -196,18 +196,18 @@ class Programs:
     ) -> list[jax.Array]:
         """All-gather the update of a bucket's `k`-th chunk, and apply it to this device's shards of the leaves."""
         length = bucket.layout.row[0].size
-        offset = offset_of(write, *(lax.dynamic_slice_in_dim(x[0], k * length, length, axis=1) for x in terms))
-        offset = self._of_all_parts(offset)
+        offset = write_offset(write, *(lax.dynamic_slice_in_dim(x[0], k * length, length, axis=1) for x in terms))
+        offset = self._all_gather_parts(offset)
         keeps, offsets = (bucket.layout.to_leaves([jnp.broadcast_to(x, offset.shape)]) for x in (keep, offset))
         number = self._window_numbers(bucket, segment)[k]
         return [
-            windows.write(shard, self._axes_of(i, shard.ndim), number, its_keep.astype(offset.dtype), its_offset)
+            windows.write(shard, self._leaf_axes(i, shard.ndim), number, its_keep.astype(offset.dtype), its_offset)
             for i, windows, shard, its_keep, its_offset in zip(
                 bucket.leaves, bucket.windows, shards, keeps, offsets, strict=True
             )
         ]
 
-    def _of_all_parts(self, rows: jax.Array) -> jax.Array:
+    def _all_gather_parts(self, rows: jax.Array) -> jax.Array:
         """All-gather each device's `[depth, length]` into `[parts, length]`."""
         if self._names:
             rows = lax.all_gather(rows, self._names).swapaxes(0, 1).reshape(-1, rows.shape[-1])
@@ -226,7 +226,7 @@ class Programs:
         return written._replace(error=values.error)  # writing it back unchanged would double the time
 
 
-def _mesh_of(shardings: Shardings) -> Mesh | None:
+def _find_mesh(shardings: Shardings) -> Mesh | None:
     """Return the parameters' mesh, or None if they are all uncommitted.
 
     A single chosen device gets one too: JAX would compile anew for each mix of committed and uncommitted arguments.

@@ -17,7 +17,7 @@ from crossover_jax.islands.outer.peers import Peers
 from crossover_jax.islands.outer.replica import Part, Replica, Stamp
 from crossover_jax.islands.outer.sizes import Sizes
 from crossover_jax.islands.outer.updates import Updates
-from crossover_jax.islands.protocol.heads import short
+from crossover_jax.islands.protocol.heads import printable
 from crossover_jax.islands.transfer.handover import CONNECTIONS, WORKING
 
 HELD_SECONDS = 2.0  # of a fetch; more segments in it would save round trips, but hold up more rounds
@@ -93,9 +93,9 @@ class Repairs:
             self._num_segments = max(4 * num_segments if now() - began < HELD_SECONDS else num_segments // 2, 1)
             self._announce()
         if any("busy" in head for head in heads.values()):
-            await self._pass_over(donor)
+            await self._switch_donor(donor)
 
-    async def _pass_over(self, donor: str) -> None:
+    async def _switch_donor(self, donor: str) -> None:
         """Turn to the next peer that has the parts. If there is none, ask the same again after a pause."""
         for part in self._replica:
             if part.donor == donor:
@@ -119,17 +119,17 @@ class Repairs:
         try:
             async with self._node.ask(peer, "repair", parts=wanted, whole=whole) as (conversation, _):
                 for part, stamp in stamps.items():
-                    heads[part] = await self._take(conversation, peer, part, stamp)
+                    heads[part] = await self._receive_part(conversation, peer, part, stamp)
                     if whole and part.donor == peer and "busy" not in heads[part]:
                         part.donor = ""
         except LinkError as error:
-            self._node.failed(peer, error)
+            self._node.record_failure(peer, error)
             for part in self._replica:
                 if part.donor == peer:
                     part.donor = ""  # its next outer step shows who else has it
         return heads
 
-    async def _take(self, conversation: Conversation, donor: str, part: Part, stamp: Stamp | None) -> Head:
+    async def _receive_part(self, conversation: Conversation, donor: str, part: Part, stamp: Stamp | None) -> Head:
         """Receive and store one part's missed outer steps or its full copy, and return the header."""
         message_bytes, values_bytes = self._sizes.message_bytes, self._sizes.values_bytes
         now = asyncio.get_running_loop().time
@@ -137,15 +137,15 @@ class Repairs:
         head, body = await conversation.receive(longest)
         while "wait" in head and now() < until:
             head, body = await conversation.receive(longest)
-        whole = messages.stamp_in(head.get("whole"))
+        whole = messages.parse_stamp(head.get("whole"))
         if whole is None:
-            (reply,) = messages.replies_in(head.get("replies"), [stamp], body, message_bytes)
+            (reply,) = messages.parse_replies(head.get("replies"), [stamp], body, message_bytes)
             await self._updates.take_replies({part: reply}, donor)
             return head
         if len(body) < values_bytes:
             raise LinkError(f"a part must have {values_bytes} bytes, got {len(body)}")
-        (reply,) = messages.replies_in(head.get("replies"), [whole], body[values_bytes:], message_bytes)
-        values, ledger = np.frombuffer(body, np.uint8, values_bytes), messages.ledger_in(head.get("ledger"))
+        (reply,) = messages.parse_replies(head.get("replies"), [whole], body[values_bytes:], message_bytes)
+        values, ledger = np.frombuffer(body, np.uint8, values_bytes), messages.parse_ledger(head.get("ledger"))
         await self._updates.take_whole(part, whole, ledger, values, head.get("crc"), reply, donor)
         return head
 
@@ -155,9 +155,9 @@ class Repairs:
         """Send a peer the outer steps that it has missed, or full copies of parts where these do not suffice."""
         node = self._node
         try:
-            wanted = self._wanted_in(head.get("parts"))
+            wanted = self._parse_requested_parts(head.get("parts"))
         except LinkError as error:
-            node.links.keep_error(head["from"], f"it was refused: {error}", "refused")
+            node.links.record_error(head["from"], f"it was refused: {error}", "refused")
             await conversation.send(node.hello() | {"refused": str(error)})
             return
         await conversation.send(node.hello())
@@ -165,7 +165,7 @@ class Repairs:
             part.compare(theirs, head["from"])
         needed = [part for part, theirs in wanted.items() if head.get("whole") is True and _needs_whole(part, theirs)]
         with self._copies.ordered(needed[: self._sizes.parts_per_step]) as futures:
-            await self._await_loop(conversation, futures.values())
+            await self._wait_for_copies(conversation, futures.values())
             copies = {part: future.result() for part, future in futures.items() if future.done()}
         for part, theirs in wanted.items():
             if not await self._send_whole(conversation, part, copies.pop(part, None)):
@@ -175,7 +175,7 @@ class Repairs:
                 await conversation.send(said | {"busy": True} if is_busy else said, *reply.messages)
             await asyncio.sleep(0)  # a short message never waits, and other conversations need their turn
 
-    async def _await_loop(self, conversation: Conversation, futures: Collection[asyncio.Future]) -> None:
+    async def _wait_for_copies(self, conversation: Conversation, futures: Collection[asyncio.Future]) -> None:
         """Wait briefly for the training loop to copy the requested parts, and send keep-alives meanwhile."""
         now = asyncio.get_running_loop().time
         while pending := [future for future in futures if not future.done()]:
@@ -201,14 +201,14 @@ class Repairs:
         await conversation.send(head, body, *reply.messages)
         return True
 
-    def _wanted_in(self, said: Any) -> dict[Part, Stamp | None]:
+    def _parse_requested_parts(self, said: Any) -> dict[Part, Stamp | None]:
         segments, wanted = self._replica.segments, {}
         for entry in said if isinstance(said, list) else [said]:
             match entry:
                 case [int() as s, int() as row, stamp] if 0 <= s < len(segments) and 0 <= row < len(segments[s]):
-                    wanted[segments[s][row]] = messages.stamp_in(stamp)
+                    wanted[segments[s][row]] = messages.parse_stamp(stamp)
                 case _:
-                    raise LinkError(f"there is no part {short(entry)}")
+                    raise LinkError(f"there is no part {printable(entry)}")
         return wanted
 
 

@@ -37,7 +37,7 @@ class Stamp(NamedTuple):
         return self.work, self.version
 
 
-def version_of(stamp: Stamp | None) -> Version | None:
+def version_or_none(stamp: Stamp | None) -> Version | None:
     return None if stamp is None else stamp.version
 
 
@@ -101,7 +101,7 @@ class Part:
 
     @property
     def version(self) -> Version | None:
-        return version_of(self.stamp)
+        return version_or_none(self.stamp)
 
     @property
     def is_current(self) -> bool:
@@ -112,7 +112,7 @@ class Part:
         """Initialize the part's version for values that the devices hold already."""
         self.drop(is_damaged=False)
         self._is_damaged = False
-        return self._take(stamp, ledger, ())
+        return self._set_state(stamp, ledger, ())
 
     def drop(self, *, is_damaged: bool) -> None:
         """Forget the part's state and history, so that it must be fetched or initialized again."""
@@ -124,7 +124,7 @@ class Part:
     def restart(self, stamp: Stamp, ledger: Ledger, body: np.ndarray | None) -> None:
         """Queue a replacement of the part's values by a peer's `body`, or by the local parameters if that is None."""
         self.drop(is_damaged=False)
-        self._take(stamp, ledger, [Restart(body, self._is_damaged)])
+        self._set_state(stamp, ledger, [Restart(body, self._is_damaged)])
 
     def advance(self, means: Sequence[Mean], stamp: Stamp) -> None:
         """Queue these outer steps for the devices, and move on to the version that they lead to."""
@@ -134,19 +134,22 @@ class Part:
         for mean in means:
             ledger = ledger.plus(mean.ledger, self._momentum)
         self.means.extend(mean._replace(residual=None) for mean in means)
-        self._take(stamp, ledger, means)
+        self._set_state(stamp, ledger, means)
 
     def note_applied(self, serial: int) -> None:
         """Drop the queued updates up to number `serial`, which the devices have applied."""
         if self.state is not None:
             backlog = self.state.backlog_since(serial)
             self._is_damaged &= any(isinstance(entry, Restart) for entry in backlog)
-            self.state, self.backlog_bytes = self.state._replace(backlog=backlog), sum(map(_bytes_in, backlog))
+            self.state, self.backlog_bytes = (
+                self.state._replace(backlog=backlog),
+                sum(map(_backlog_entry_bytes, backlog)),
+            )
 
-    def _take(self, stamp: Stamp, ledger: Ledger, entries: Sequence[Mean | Restart]) -> State:
+    def _set_state(self, stamp: Stamp, ledger: Ledger, entries: Sequence[Mean | Restart]) -> State:
         """Set the part's version, and queue the updates that bring the devices to it."""
         self._serial += len(entries)
-        self.backlog_bytes += sum(map(_bytes_in, entries))
+        self.backlog_bytes += sum(map(_backlog_entry_bytes, entries))
         backlog = (*(self.state.backlog if self.state else ()), *entries)
         self.state, self.donor, self.is_confirmed = State(stamp, ledger, self._serial, backlog), "", True
         return self.state
@@ -200,5 +203,5 @@ class Replica:
         return sum(part.backlog_bytes for parts in self.segments for part in parts) / self._capacity
 
 
-def _bytes_in(entry: Mean | Restart) -> int:
+def _backlog_entry_bytes(entry: Mean | Restart) -> int:
     return ENTRY_BYTES + sum(field.nbytes for field in entry if isinstance(field, np.ndarray))

@@ -14,7 +14,7 @@ from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.outer import messages
 from crossover_jax.islands.outer.averaging import Average, Averaging
-from crossover_jax.islands.outer.ledger import Ledger, Receipt, Work, rounded, weighted_sum
+from crossover_jax.islands.outer.ledger import Ledger, Receipt, Work, round_for_header, weighted_sum
 from crossover_jax.islands.outer.messages import Offer, Reply, Request
 from crossover_jax.islands.outer.peers import Peers
 from crossover_jax.islands.outer.replica import Mean, Part, Replica, State, Version, digest_after
@@ -119,14 +119,14 @@ class Rounds:
         """Wait for the peers' pseudo-gradients of a current part, and take the outer step on those that have come."""
         node, state = self._node, part.state
         assert state is not None
-        round = self._enter(part, state.stamp.version, tick, node.name, change)
+        round = self._add_to_round(part, state.stamp.version, tick, node.name, change)
         await self._gather(part, round)
         if self._is_open(part, round):
             await self._average(part, state, round)
         if self._rounds.get(part) is round:
             self._end(part)
 
-    def _enter(self, part: Part, version: Version, tick: int, sender: str, change: Change | None) -> _Round:
+    def _add_to_round(self, part: Part, version: Version, tick: int, sender: str, change: Change | None) -> _Round:
         """Add a sender's pseudo-gradient to the round for this version of a part, which is opened if necessary."""
         if part in self._rounds and self._rounds[part].version != version:
             self._end(part)
@@ -166,7 +166,7 @@ class Rounds:
                 for peer in (*silent, *sorted(fetching)):
                     self._remind(peer, part)
             elif not overdue:
-                await peers.news(min([self._keep_alive, remind_at - now(), *left.values()]))
+                await peers.wait_for_change(min([self._keep_alive, remind_at - now(), *left.values()]))
 
     async def _average(self, part: Part, state: State, round: _Round) -> None:
         """Average a round's accepted pseudo-gradients, queue the outer step, and name the part's next owner."""
@@ -177,11 +177,14 @@ class Rounds:
         message = residual = None
         digest = state.stamp.digest
         if counted:
-            (message, residual), digest = await node.blocking(self._averaged, part.row, digest, counted, shares)
+            (message, residual), digest = await node.blocking(self._compute_mean, part.row, digest, counted, shares)
         work = weighted_sum((shares[sender], change.work) for sender, change in counted.items())
         ledger = Ledger(
-            {name: rounded(samples) for name, samples in work.items()},
-            {name: Receipt(x.tick, self._shares.weight_of(name), name not in counted) for name, x in sent.items()},
+            {name: round_for_header(samples) for name, samples in work.items()},
+            {
+                name: Receipt(x.tick, self._shares.last_known_weight(name), name not in counted)
+                for name, x in sent.items()
+            },
         )
         segments = self._replica.segments
         stamp = state.stamp._replace(
@@ -194,7 +197,7 @@ class Rounds:
         if part.version == parent and part.is_current:
             part.advance([Mean(parent, stamp.version, message, ledger, part.checksums.get(parent), residual)], stamp)
 
-    def _averaged(
+    def _compute_mean(
         self, row: int, digest: int, changes: dict[str, Change], shares: dict[str, float]
     ) -> tuple[Average, int]:
         """Return the encoded weighted mean of the pseudo-gradients, and the part's new hash.
@@ -214,7 +217,7 @@ class Rounds:
         is_outlier = self._shares.is_outlier(sender)
         if is_outlier:
             why = "its change was left out, because its norm is far above the others' and its own earlier ones"
-            self._node.links.keep_error(sender, why, REFUSED)
+            self._node.links.record_error(sender, why, REFUSED)
         return is_outlier
 
     # Answering
@@ -223,19 +226,21 @@ class Rounds:
         """Receive a peer's pseudo-gradients of a segment, and answer with the means that it lacks."""
         node, sender = self._node, head["from"]
         try:
-            request = messages.request_in(head, len(self._replica.segments[0]))
-            async with self._kept_alive(conversation):
-                replies = await self._replies(request, sender, await self._receive(conversation, head, request))
+            request = messages.parse_request(head, len(self._replica.segments[0]))
+            async with self._send_keep_alives(conversation):
+                replies = await self._wait_for_replies(
+                    request, sender, await self._receive(conversation, head, request)
+                )
         except LinkError as error:
             self._peers.give_up(sender)
-            node.links.keep_error(sender, f"it was refused: {error}", "refused")
+            node.links.record_error(sender, f"it was refused: {error}", "refused")
             await conversation.send(node.hello() | {"refused": str(error)})
             raise
         await conversation.send(node.hello() | {"replies": [reply.as_json() for reply in replies]})
         await conversation.send({}, *(message for reply in replies for message in reply.messages))
 
     @contextlib.asynccontextmanager
-    async def _kept_alive(self, conversation: Conversation) -> AsyncIterator[None]:
+    async def _send_keep_alives(self, conversation: Conversation) -> AsyncIterator[None]:
         """Tell the peer regularly, during the `with` block, that the answer will come."""
 
         async def keep_alive() -> None:
@@ -250,22 +255,22 @@ class Rounds:
         finally:
             task.cancel()
 
-    async def _replies(self, request: Request, sender: str, changes: dict[int, Change]) -> list[Reply]:
+    async def _wait_for_replies(self, request: Request, sender: str, changes: dict[int, Change]) -> list[Reply]:
         """Add a sender's pseudo-gradients to their rounds, wait for these to end, and return the replies."""
         segment = request.tick % len(self._replica.segments)
         parts = self._replica.segments[segment]
-        rounds = [self._offered(parts[x.row], x, request.tick, sender, changes.get(x.row)) for x in request.offers]
+        rounds = [self._admit(parts[x.row], x, request.tick, sender, changes.get(x.row)) for x in request.offers]
         rounds = list(filter(None, rounds))
         try:
             # While this island's own change is under way, bytes move or deadlines run: the sender would fork φ.
-            while not await self._have_ended(rounds) and segment in self._delivering:
+            while not await self._wait_for_rounds(rounds) and segment in self._delivering:
                 pass
         finally:
             for round in rounds:
                 round.changes.pop(sender, None)  # it sends that change to somebody else
         return [messages.reply_to(parts[offer.row], offer.stamp) for offer in request.offers]
 
-    async def _have_ended(self, rounds: list[_Round]) -> bool:
+    async def _wait_for_rounds(self, rounds: list[_Round]) -> bool:
         """Wait for these rounds to end, and return False after a timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(2 * self._node.longest_pause):
@@ -281,13 +286,13 @@ class Rounds:
         lateness = now - self._began.get(request.tick, now)
         with self._peers.sending(sender, request.tick % len(self._replica.segments), lateness):
             body = (await conversation.receive(len(offers) * size))[1] if offers else bytearray()
-            sent = messages.changes_in(request, body, size)
+            sent = messages.parse_changes(request, body, size)
             # Such a sender is refused and not dismissed: it would close rounds of its own, and spoil its φ.
-            if why := await self._updates.absurdity("a change", list(sent.items())):
-                self._node.links.keep_error(sender, why, REFUSED)
+            if why := await self._updates.find_invalid_values("a change", list(sent.items())):
+                self._node.links.record_error(sender, why, REFUSED)
         return {x.row: Change(sent[x.row], request.tick, x.samples, x.work or {}, bool(why)) for x in offers}
 
-    def _offered(self, part: Part, offer: Offer, tick: int, sender: str, change: Change | None) -> _Round | None:
+    def _admit(self, part: Part, offer: Offer, tick: int, sender: str, change: Change | None) -> _Round | None:
         """Add a peer's pseudo-gradient to its round and return that; None if it is late or for another version."""
         part.compare(offer.stamp, sender)
         if not part.is_current:  # the sender goes to a successor, and so must all others
@@ -296,6 +301,6 @@ class Rounds:
         # Islands that take each other for the owner would wait for ever. The answer tells the sender whom to ask.
         if ours is not None and theirs is not None and (ours.version, ours.owner) == (theirs.version, theirs.owner):
             is_open = part.is_current and tick > max(theirs.tick, part.served_tick)
-            return self._enter(part, theirs.version, tick, sender, change) if is_open else None
+            return self._add_to_round(part, theirs.version, tick, sender, change) if is_open else None
         self._peers.notify()
         return None

@@ -8,7 +8,7 @@ import math
 from typing import NamedTuple
 
 from crossover_jax.islands.outer.arithmetic import Feedback, Write
-from crossover_jax.islands.outer.ledger import Ledger, Work, rounded, weighted_sum
+from crossover_jax.islands.outer.ledger import Ledger, Work, round_for_header, weighted_sum
 from crossover_jax.islands.outer.replica import Mean, Restart, State
 from crossover_jax.islands.outer.store import Update
 from crossover_jax.islands.protocol.lineage import lead
@@ -89,12 +89,12 @@ class Row:
         forked = self._forked_work.get(self._name, 0.0) - self.base.ledger.applied.get(self._name, 0.0)
         return pending._replace(samples=pending.samples + forked)
 
-    def work_in(self, keep: float, pace: Pace) -> list[tuple[float, Work]]:
+    def sample_terms(self, keep: float, pace: Pace) -> list[tuple[float, Work]]:
         """Return weighted terms of the samples, by island, that `base` + `keep` × (local − `base`) holds."""
         base, own = self.base.ledger.applied, {self._name: pace.progress.minus(self._origin).work}
         return [(1 - keep, base), (keep, self._forked_work or base), (keep / pace.gain, own)]
 
-    def has_followed(self, state: State) -> bool:
+    def is_up_to_date(self, state: State) -> bool:
         """Return whether the local parameters have been updated to this state of the global ones."""
         return state.serial == self.base.serial and not self.is_provisional
 
@@ -126,20 +126,20 @@ class Row:
         terms = [(scale, {self._name: own_work})]
         if self._forked_work is not None:
             terms += [(scale * pace.gain, self._forked_work), (-scale * pace.gain, self.base.ledger.applied)]
-        work = {name: rounded(amount) for name, amount in weighted_sum(terms).items() if amount}
-        return Outgoing(self.base, scale, self.to_period(pace), rounded(samples), work)
+        work = {name: round_for_header(amount) for name, amount in weighted_sum(terms).items() if amount}
+        return Outgoing(self.base, scale, self.to_period(pace), round_for_header(samples), work)
 
     def follow(self, state: State, pace: Pace) -> Outcome:
         """Plan the device update that brings this part to a newer state of the global parameters."""
         backlog = state.backlog_since(self.base.serial)
         restart = backlog[0] if backlog and isinstance(backlog[0], Restart) else None
         means = [entry for entry in backlog if isinstance(entry, Mean) and entry.message is not None]
-        outcome = self._follow(state._replace(backlog=()), restart, pace)
+        outcome = self._rebase(state._replace(backlog=()), restart, pace)
         return outcome._replace(update=outcome.update._replace(restart=restart, means=means))
 
-    def _follow(self, state: State, restart: Restart | None, pace: Pace) -> Outcome:
+    def _rebase(self, state: State, restart: Restart | None, pace: Pace) -> Outcome:
         """Move to a new global state, and keep the local progress that it has neither averaged nor refused."""
-        before, receipt = self.base.ledger.tick_of(self._name), state.ledger.tick_of(self._name)
+        before, receipt = self.base.ledger.last_receipt_tick(self._name), state.ledger.last_receipt_tick(self._name)
         held = 0.0
         if not self.is_provisional:
             held = state.ledger.work.get(self._name, 0.0) - self.base.ledger.work.get(self._name, 0.0)

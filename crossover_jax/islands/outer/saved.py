@@ -13,7 +13,7 @@ from crossover_jax.islands.outer.replica import Stamp, State
 from crossover_jax.islands.outer.segments import SegmentedParameters
 
 
-def record_of(states: Sequence[State], checksums: Sequence[Sequence[int]]) -> dict[str, Any]:
+def states_to_record(states: Sequence[State], checksums: Sequence[Sequence[int]]) -> dict[str, Any]:
     """Summarize all parts' bookkeeping as JSON, with their versions, which hold for values of these checksums."""
     receipts: dict[str, Receipt] = {}
     for state in states:
@@ -25,18 +25,18 @@ def record_of(states: Sequence[State], checksums: Sequence[Sequence[int]]) -> di
         "work": weighted_sum((1 / len(states), state.ledger.work) for state in states),
         "in_momentum": weighted_sum((1 / len(states), state.ledger.in_momentum) for state in states),
         "receipts": {name: list(receipt) for name, receipt in receipts.items()},
-        "checksum": _checksum_of(checksums),
+        "checksum": _combine_checksums(checksums),
         "versions": " ".join(f"{tick},{digest:x}" for tick, digest in (state.stamp.version for state in states)),
     }
 
 
-def states_of(record: dict[str, Any], checksums: Sequence[Sequence[int]]) -> list[list[State]]:
+def states_from_record(record: dict[str, Any], checksums: Sequence[Sequence[int]]) -> list[list[State]]:
     """Rebuild each part's state from a checkpoint's record, by segment and row.
 
     Under another cut, islands that have saved the same φ still get the same versions.
     """
     every, segments = len(checksums), []
-    versions = iter(record["versions"].split() if record.get("checksum") == _checksum_of(checksums) else ())
+    versions = iter(record["versions"].split() if record.get("checksum") == _combine_checksums(checksums) else ())
     for segment, its_checksums in enumerate(checksums):
 
         def last_turn(tick: int, segment: int = segment) -> int:
@@ -52,7 +52,7 @@ def states_of(record: dict[str, Any], checksums: Sequence[Sequence[int]]) -> lis
     return segments
 
 
-def _checksum_of(checksums: Sequence[Sequence[int]]) -> int:
+def _combine_checksums(checksums: Sequence[Sequence[int]]) -> int:
     return zlib.crc32(repr(checksums).encode())
 
 

@@ -38,7 +38,7 @@ class Segmentation:
 
     def __init__(self, shapes: tuple[jax.ShapeDtypeStruct, ...], every: int, wire: str | None):
         self.every = every
-        windows = [_windows_of(leaf.shape, every) for leaf in shapes]
+        windows = [_split_leaf(leaf.shape, every) for leaf in shapes]
         dtypes = [widened(leaf.dtype) for leaf in shapes]
         self.num_parts = num_parts = _num_parts(sum(x.size * x.count // every for x in windows))
         vectors = [jax.ShapeDtypeStruct((x.size,), dtype) for x, dtype in zip(windows, dtypes, strict=True)]
@@ -58,7 +58,7 @@ class Segmentation:
         self.row_bytes = sum(vector.size * vector.dtype.itemsize for vector in self.codec.vectors)
 
 
-segmentation_of = functools.lru_cache(16)(Segmentation)  # islands of one process share their programs
+cached_segmentation = functools.lru_cache(16)(Segmentation)  # islands of one process share their programs
 
 
 class SegmentedParameters(Parameters):
@@ -67,12 +67,12 @@ class SegmentedParameters(Parameters):
     def __init__(self, like: PyTree, settings: Diloco, base: str):
         super().__init__(like)
         self.settings = settings
-        self.segmentation = segmentation_of(tuple(self.shapes), settings.every, settings.wire)
-        said = [PROTOCOL, self.model, settings.terms, self.segmentation.num_parts]
-        self.layout = Layout(self.model, digest(said), base=digest(base))
+        self.segmentation = cached_segmentation(tuple(self.shapes), settings.every, settings.wire)
+        identity = [PROTOCOL, self.model, settings.terms, self.segmentation.num_parts]
+        self.layout = Layout(self.model, digest(identity), base=digest(base))
 
 
-def _windows_of(shape: tuple[int, ...], every: int) -> Windows:
+def _split_leaf(shape: tuple[int, ...], every: int) -> Windows:
     """Split a leaf into equal chunks: one for each segment, or several if they would be too large."""
     per_segment = max(math.ceil(math.prod(shape) / every / LARGEST_WINDOW), 1)
     return Windows(shape, every * per_segment, Segments(every, axis="").has_rows(shape))

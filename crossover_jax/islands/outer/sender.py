@@ -34,7 +34,7 @@ class Snapshot(NamedTuple):
 
 
 @dataclasses.dataclass
-class _Row:
+class _Delivery:
     """A part on its way through one outer step."""
 
     part: Part
@@ -44,7 +44,7 @@ class _Row:
     asked: set[tuple[str, Any]] = dataclasses.field(default_factory=set)
 
     @property
-    def question(self) -> tuple[Version, str] | None:
+    def request_key(self) -> tuple[Version, str] | None:
         """The part's version and named owner. An island is asked again only once these have changed."""
         stamp = self.part.stamp
         return None if stamp is None else (stamp.version, stamp.owner)
@@ -53,7 +53,11 @@ class _Row:
     def valid_change(self) -> Change | None:
         """The pseudo-gradient, or None if the global parameters have since got our work, which would count twice."""
         state = self.part.state
-        return self.change if state is not None and state.ledger.tick_of(self.name) == self.receipt_tick else None
+        return (
+            self.change
+            if state is not None and state.ledger.last_receipt_tick(self.name) == self.receipt_tick
+            else None
+        )
 
     @property
     def is_counted(self) -> bool:
@@ -93,9 +97,9 @@ class Sender:
         """Send a due segment's pseudo-gradients to the islands that average them, and store the means."""
         node = self._node
         parts = self._replica.segments[tick % len(self._replica.segments)]
-        rows = [_Row(part, node.name) for part in parts]
+        rows = [_Delivery(part, node.name) for part in parts]
         if snapshot is not None:
-            await self._take_changes(rows, tick, snapshot)
+            await self._load_changes(rows, tick, snapshot)
         with self._rounds.delivering(tick):
             await self._deliver(rows, tick)
         num_counted = sum(row.is_counted for row in rows)
@@ -107,12 +111,12 @@ class Sender:
             pairs = zip(snapshot.outgoing, parts, strict=True)
             node.stats.count_due(sum(outgoing is not None or not part.is_current for outgoing, part in pairs))
             for part in parts:
-                self._begin_anew(part, tick)
+                self._reinitialize_if_lost(part, tick)
 
-    async def _take_changes(self, rows: list[_Row], tick: int, snapshot: Snapshot) -> None:
+    async def _load_changes(self, rows: list[_Delivery], tick: int, snapshot: Snapshot) -> None:
         """Copy a segment's encoded pseudo-gradients from the devices, check them, and record their norms."""
         node, every = self._node, len(self._replica.segments)
-        changes: list[tuple[_Row, Outgoing, Encoded]] = []
+        changes: list[tuple[_Delivery, Outgoing, Encoded]] = []
         for row, outgoing, encoded in zip(rows, snapshot.outgoing, await node.blocking(snapshot.encoded), strict=True):
             if outgoing is not None and encoded.is_damaged:
                 self._updates.drop_damaged(row.part)
@@ -120,7 +124,7 @@ class Sender:
                 row.part.checksums = {outgoing.base.stamp.version: encoded.checksum % CHECKSUMS}
                 changes.append((row, outgoing, encoded))
         if not all(math.isfinite(x.norm) for *_, x in changes):
-            node.links.keep_error(node.name, "its own change is not finite, and is not sent", REFUSED)
+            node.links.record_error(node.name, "its own change is not finite, and is not sent", REFUSED)
             self.num_faults += 1
             return
         if measured := [(outgoing.to_period, x) for _, outgoing, x in changes if outgoing.to_period]:
@@ -128,11 +132,11 @@ class Sender:
             self._norms.measure(tick % every, change_square, sum(x.slow_norm**2 for _, x in measured))
             self._distance = self._norms.norm if math.isfinite(self._norms.norm) else None
         for row, outgoing, encoded in changes:
-            self._updates.note_size(encoded.largest)
+            self._updates.record_magnitude(encoded.largest)
             row.change = Change(encoded.message, tick, outgoing.samples, outgoing.work)
-            row.receipt_tick = outgoing.base.ledger.tick_of(node.name)
+            row.receipt_tick = outgoing.base.ledger.last_receipt_tick(node.name)
 
-    def _begin_anew(self, part: Part, tick: int) -> None:
+    def _reinitialize_if_lost(self, part: Part, tick: int) -> None:
         """Initialize a part of the global parameters from the local ones, if no island has it.
 
         No other island has those values, so none may have their digest.
@@ -143,30 +147,32 @@ class Sender:
 
     # Finding the owner
 
-    async def _deliver(self, rows: Sequence[_Row], tick: int) -> None:
+    async def _deliver(self, rows: Sequence[_Delivery], tick: int) -> None:
         """Send each part to one owner after another, until it has its outer step, must be fetched, or none is left."""
         by_owner = collections.defaultdict(list)
         for row in rows:
             if owner := self._next_owner(row, tick):
-                row.asked.add((owner, row.question))
+                row.asked.add((owner, row.request_key))
                 by_owner[owner].append(row)
             else:
                 self._rounds.serve(row.part, tick)
         async with asyncio.TaskGroup() as group:
             has_room = self._node.name in by_owner and self._replica.fullness < 1
             for row in by_owner.pop(self._node.name, []):
-                group.create_task(self._close(row, tick, has_room=has_room))
+                group.create_task(self._average_here(row, tick, has_room=has_room))
             for owner, its_rows in by_owner.items():
-                group.create_task(self._ask(owner, its_rows, tick))
+                group.create_task(self._average_at_peer(owner, its_rows, tick))
 
-    def _next_owner(self, row: _Row, tick: int) -> str:
+    def _next_owner(self, row: _Delivery, tick: int) -> str:
         """Return the next island to ask to average a part; empty if there is no need or nobody is left."""
         part = row.part
         if part.donor or self._node.life.is_joining or (part.stamp is not None and part.stamp.tick >= tick):
             return ""
-        return next((name for name in self._peers.succession(part, tick) if (name, row.question) not in row.asked), "")
+        return next(
+            (name for name in self._peers.succession(part, tick) if (name, row.request_key) not in row.asked), ""
+        )
 
-    async def _close(self, row: _Row, tick: int, *, has_room: bool) -> None:
+    async def _average_here(self, row: _Delivery, tick: int, *, has_room: bool) -> None:
         """Average a part on this island, and turn to the next owner if that gives no outer step."""
         if not has_room:  # those who have sent their changes here turn to a successor
             self._rounds.serve(row.part, tick)
@@ -174,16 +180,16 @@ class Sender:
             await self._rounds.close(row.part, tick, row.valid_change)
         await self._deliver([row], tick)
 
-    async def _ask(self, owner: str, rows: list[_Row], tick: int) -> None:
+    async def _average_at_peer(self, owner: str, rows: list[_Delivery], tick: int) -> None:
         """Have a peer average these parts, and turn to the next owner for those that get no outer step."""
         try:
-            await self._converse(owner, rows, tick)
+            await self._request_means(owner, rows, tick)
         except LinkError as error:
             self._peers.give_up(owner)
-            self._node.failed(owner, error)
+            self._node.record_failure(owner, error)
         await self._deliver(rows, tick)
 
-    async def _converse(self, owner: str, rows: list[_Row], tick: int) -> None:
+    async def _request_means(self, owner: str, rows: list[_Delivery], tick: int) -> None:
         """Send pseudo-gradients to one peer, and store the means that it answers with. Raises `LinkError`."""
         node, size, now = self._node, self._message_bytes, asyncio.get_running_loop().time
         changes = [row.valid_change for row in rows]
@@ -202,6 +208,6 @@ class Sender:
                     raise LinkError("it has not answered with a mean")
                 _, means = await conversation.receive(sum(size * (row.part.means.maxlen or 0) for row in rows))
                 node.links.count_packets(owner, conversation.packets())
-        replies = messages.replies_in(head["replies"], [offer.stamp for offer in offers], means, size)
+        replies = messages.parse_replies(head["replies"], [offer.stamp for offer in offers], means, size)
         await self._updates.take_replies({row.part: reply for row, reply in zip(rows, replies, strict=True)}, owner)
-        node.links.works(owner)
+        node.links.record_success(owner)

@@ -28,7 +28,7 @@ class Windows(NamedTuple):
     @property
     def size(self) -> int:
         """The number of values in each of the leaf's chunks."""
-        return -(-math.prod(self._leading) // self.count) * self._width
+        return -(-math.prod(self._leading_shape) // self.count) * self._row_length
 
     def read(self, shard: jax.Array, axes: Axes, number: jax.Array) -> jax.Array:
         """Read chunk `number` of the leaf from this device's shard, with zeros for what other devices hold."""
@@ -39,7 +39,7 @@ class Windows(NamedTuple):
             return jnp.where(is_inside, rows, 0).reshape(-1)
         values = shard.at[self._index(shard, axes, number)].get(mode="fill", fill_value=0)
         if self.has_rows and axes[-1]:
-            whole = jnp.zeros((len(values), self._width), values.dtype)
+            whole = jnp.zeros((len(values), self._row_length), values.dtype)
             values = lax.dynamic_update_slice_in_dim(whole, values, _offset(axes[-1], shard.shape[-1]), axis=1)
         return values.reshape(-1)
 
@@ -49,48 +49,54 @@ class Windows(NamedTuple):
             return shard
         if not any(axes):
             start, is_inside, old = self._slice(shard, number)
-            new = jnp.where(is_inside, _mixed(old, keep.reshape(old.shape), offset.reshape(old.shape)), old)
-            return lax.dynamic_update_slice_in_dim(shard.reshape(-1, self._width), new, start, 0).reshape(shard.shape)
+            new = jnp.where(is_inside, _scale_and_add(old, keep.reshape(old.shape), offset.reshape(old.shape)), old)
+            return lax.dynamic_update_slice_in_dim(shard.reshape(-1, self._row_length), new, start, 0).reshape(
+                shard.shape
+            )
 
         def own_columns(window: jax.Array) -> jax.Array:
             if not self.has_rows:
                 return window
-            rows = window.reshape(-1, self._width)
+            rows = window.reshape(-1, self._row_length)
             return lax.dynamic_slice_in_dim(rows, _offset(axes[-1], shard.shape[-1]), shard.shape[-1], axis=1)
 
         place = shard.at[self._index(shard, axes, number)]
         old = place.get(mode="fill", fill_value=0)
-        return place.set(_mixed(old, own_columns(keep), own_columns(offset)), mode="drop")
+        return place.set(_scale_and_add(old, own_columns(keep), own_columns(offset)), mode="drop")
 
     @property
-    def _leading(self) -> tuple[int, ...]:
+    def _leading_shape(self) -> tuple[int, ...]:
         """The dimensions along which the leaf is cut into chunks."""
         return self.shape[:-1] if self.has_rows else self.shape
 
     @property
-    def _width(self) -> int:
+    def _row_length(self) -> int:
         return self.shape[-1] if self.has_rows else 1
 
     def _rows(self, number: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Return the first row of the slice that holds chunk `number`, and a mask of the chunk's rows in it."""
-        return Segments(self.count, axis="").window(math.prod(self._leading), number)
+        return Segments(self.count, axis="").window(math.prod(self._leading_shape), number)
 
     def _slice(self, leaf: jax.Array, number: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
         """Slice a chunk out of an unsharded leaf. Return its start, a mask of the chunk's rows, and the slice."""
         start, is_inside = self._rows(number)
-        return start, is_inside[:, None], lax.dynamic_slice_in_dim(leaf.reshape(-1, self._width), start, len(is_inside))
+        return (
+            start,
+            is_inside[:, None],
+            lax.dynamic_slice_in_dim(leaf.reshape(-1, self._row_length), start, len(is_inside)),
+        )
 
     def _index(self, shard: jax.Array, axes: Axes, number: jax.Array) -> tuple[jax.Array, ...]:
         """Return the indices of a chunk's rows in this device's shard; out of bounds for rows that it lacks."""
         start, is_inside = self._rows(number)
-        places = jnp.unravel_index(start + jnp.arange(len(is_inside), dtype=jnp.int32), self._leading)
+        places = jnp.unravel_index(start + jnp.arange(len(is_inside), dtype=jnp.int32), self._leading_shape)
         places = [x - _offset(names, size) for x, names, size in zip(places, axes, shard.shape, strict=False)]
         is_held = [(x >= 0) & (x < size) for x, size in zip(places, shard.shape, strict=False)]
         is_held = functools.reduce(jnp.logical_and, is_held, is_inside)
         return tuple(jnp.where(is_held, x, size) for x, size in zip(places, shard.shape, strict=False))
 
 
-def _mixed(old: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Array:
+def _scale_and_add(old: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Array:
     """Return `keep` × `old` + `offset`. Where `keep` is 0, a NaN in `old` does not spread."""
     return jnp.where(keep == 0, offset, keep * old.astype(offset.dtype) + offset).astype(old.dtype)
 

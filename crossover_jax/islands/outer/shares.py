@@ -12,7 +12,7 @@ MOST_MEMBERS = 256
 REMEMBERED = 10  # times `patience`, for which an island that is gone still helps to tell outliers
 
 
-class Member(NamedTuple):
+class Participant(NamedTuple):
     """The latest news of an island."""
 
     label: str  # islands with the same one have the same data; one without is a site of its own
@@ -27,42 +27,42 @@ class Shares:
 
     An island keeps its weight while it pauses, recovers or is late, and until it has been silent for `patience`.
 
-    >>> shares = Shares("small", lambda: Member("y", weight=2.0), now=lambda: 0.0, patience=60.0)
+    >>> shares = Shares("small", lambda: Participant("y", weight=2.0), now=lambda: 0.0, patience=60.0)
     >>> for name in "large-1", "large-2":
-    ...     shares.hear(name, Member("x", weight=49.0))
+    ...     shares.hear(name, Participant("x", weight=49.0))
     >>> shares.in_mean(["small"]), shares.in_mean(["small", "large-1"])
     ({'small': 0.02}, {'small': 0.02, 'large-1': 0.98})
     """
 
-    def __init__(self, name: str, own: Callable[[], Member], now: Callable[[], float], patience: float):
+    def __init__(self, name: str, own: Callable[[], Participant], now: Callable[[], float], patience: float):
         self._name = name
         self._own = own
         self._now = now
         self._patience = patience
-        self._peers: dict[str, Member] = {}  # replaced, not changed: the training loop reads it
+        self._peers: dict[str, Participant] = {}  # replaced, not changed: the training loop reads it
 
-    def hear(self, name: str, member: Member) -> None:
+    def hear(self, name: str, member: Participant) -> None:
         """Record a peer's latest averaging weight and pseudo-gradient norm."""
         peers = dict(self._peers)
         if name not in peers:  # a newcomer takes the place of an island of its site that is gone
-            gone = [peer for peer in peers.keys() - self._members().keys() if peers[peer].label == member.label]
+            gone = [peer for peer in peers.keys() - self._recent_members().keys() if peers[peer].label == member.label]
             if gone or len(peers) >= MOST_MEMBERS:
                 del peers[min(sorted(gone or peers), key=lambda peer: peers[peer].heard_at)]
         self._peers = peers | {name: member._replace(heard_at=self._now())}
 
-    def hear_of(self, name: str, weight: float) -> None:
+    def record_contributor(self, name: str, weight: float) -> None:
         """Record the weight of an island that has contributed to a mean, and may be unable to reach this one."""
         if name != self._name:
-            self.hear(name, self._peers.get(name, Member("", weight))._replace(weight=weight))
+            self.hear(name, self._peers.get(name, Participant("", weight))._replace(weight=weight))
 
     def record(self) -> dict[str, tuple[str, float, float]]:
         """Return label, weight and norm of each peer that is not gone, for a checkpoint."""
-        return {name: peer[:3] for name, peer in self._members().items() if name != self._name}
+        return {name: peer[:3] for name, peer in self._recent_members().items() if name != self._name}
 
     def restore(self, record: Mapping[str, tuple[str, float, float]]) -> None:
         """Restore the peers of a checkpoint, so that they keep their weight while they restart too."""
         for name in sorted(record.keys() - self._peers.keys()):
-            self.hear(name, Member(*record[name]))
+            self.hear(name, Participant(*record[name]))
 
     def silence(self, peer: str) -> float:
         """Return the seconds since a peer was last heard of."""
@@ -74,13 +74,13 @@ class Shares:
         weight = self._own().weight
         return weight / (weight + sum(peer.weight for peer in self._peers.values()))
 
-    def weight_of(self, name: str) -> float:
-        return self._members(math.inf).get(name, Member("", LIGHTEST)).weight
+    def last_known_weight(self, name: str) -> float:
+        return self._recent_members(math.inf).get(name, Participant("", LIGHTEST)).weight
 
     def in_mean(self, senders: Collection[str]) -> dict[str, float]:
         """Return each sender's coefficient in the mean pseudo-gradient. A site without a sender counts as zeros."""
-        known = self._members(math.inf)
-        members = self._members() | {name: known.get(name, Member("", LIGHTEST)) for name in senders}
+        known = self._recent_members(math.inf)
+        members = self._recent_members() | {name: known.get(name, Participant("", LIGHTEST)) for name in senders}
         sites = {name: member.label or (name,) for name, member in members.items()}
         planned: dict[object, float] = collections.defaultdict(float)
         sent: dict[object, float] = collections.defaultdict(float)
@@ -93,7 +93,7 @@ class Shares:
     @property
     def median_norm(self) -> float:
         """The weighted median of the islands' pseudo-gradient norms. Islands without any do not lower it."""
-        members = sorted((x.norm, x.weight) for x in self._members(REMEMBERED).values() if x.norm > 0)
+        members = sorted((x.norm, x.weight) for x in self._recent_members(REMEMBERED).values() if x.norm > 0)
         rest = sum(weight for _, weight in members) / 2
         for norm, weight in members:
             rest -= weight
@@ -107,14 +107,14 @@ class Shares:
         A healthy site may have any two of these. One that has just joined a run that has converged is far above the
         median. So is a small site whose gradient balances that of a large one, but weight × norm is the same for both.
         """
-        members = self._members(REMEMBERED)
+        members = self._recent_members(REMEMBERED)
         bound = LEAST_RATIO * self.median_norm
         member = members.get(name)
         if member is None or not member.is_unusual or member.norm <= bound:
             return False
         return member.weight * member.norm > 2 * sum(x.weight * x.norm for x in members.values() if x.norm <= bound)
 
-    def _members(self, patiences: float = 1.0) -> dict[str, Member]:
+    def _recent_members(self, patiences: float = 1.0) -> dict[str, Participant]:
         """Return this island and the peers that were heard within `patiences` × `patience` seconds."""
         since = self._now() - patiences * self._patience
         return {name: peer for name, peer in self._peers.items() if peer.heard_at >= since} | {self._name: self._own()}

@@ -18,7 +18,7 @@ class Sizes(NamedTuple):
     backlog_bytes: int  # of all parts
 
 
-def sizes_of(segmentation: Segmentation, arithmetic: Arithmetic, num_hosts: int) -> Sizes:
+def compute_sizes(segmentation: Segmentation, arithmetic: Arithmetic, num_hosts: int) -> Sizes:
     """Compute the host's buffer limits. Kept means and the backlog may each take half of a host's share of a model."""
     num_parts = segmentation.every * segmentation.num_parts
     spare_bytes = segmentation.row_bytes // (2 * num_hosts)

@@ -61,7 +61,7 @@ class Upload(NamedTuple):
     relay: Relay
     arrays: list[jax.Array]
 
-    def is_of(self, means: Mapping[int, Mean], relay: Relay) -> bool:
+    def matches(self, means: Mapping[int, Mean], relay: Relay) -> bool:
         """Return whether this upload holds exactly these means, in the current device layout."""
         is_alike = relay is self.relay and means.keys() == self.means.keys()
         return is_alike and all(mean is self.means[row] for row, mean in means.items())
@@ -82,8 +82,8 @@ class Store:
         self._parameters = parameters
         self._segmentation = parameters.segmentation
         self._in_order = parameters.hosts.in_order
-        self._values = offload.Shelf[Values](parameters.settings.offload)
-        self._origins = offload.Shelf[Rows](is_offloaded=None)  # θ at the join, until φ has come
+        self._values = offload.OffloadedTrees[Values](parameters.settings.offload)
+        self._origins = offload.OffloadedTrees[Rows](is_offloaded=None)  # θ at the join, until φ has come
         self._sent: dict[int, _Sent] = {}
         self._shardings = tuple(parameters.shardings)
         self._programs = programs_of(self._segmentation, parameters.settings, self._shardings)
@@ -99,20 +99,20 @@ class Store:
 
     def begin(self, leaves: Leaves, momentum: Leaves | None = None) -> float:
         """Initialize the global parameters from these leaves, and return their largest magnitude."""
-        self._follow_layout(leaves)
+        self._reshard_if_needed(leaves)
         self._values.clear()
         self.release(sent=(), origins=())
         largest = 0.0
         for segment in range(self._segmentation.every):
             rows = self._read(leaves, segment), momentum and self._read(momentum, segment)
             self._values[segment], sizes = self._programs.begin(*rows)
-            largest = max(largest, *map(float, self._on_first_host(sizes)()))
-            self._values.rest()
+            largest = max(largest, *map(float, self._gather_parts(sizes)()))
+            self._values.offload_recent()
         return largest
 
     def restore(self, slow: Leaves, momentum: Leaves) -> float:
         """Load saved global parameters and momentum onto the devices, and return the parameters' largest magnitude."""
-        return self.begin(*([*map(_placed, leaves, self._shardings)] for leaves in (slow, momentum)))
+        return self.begin(*([*map(_device_put, leaves, self._shardings)] for leaves in (slow, momentum)))
 
     def begin_provisionally(self, leaves: Leaves) -> float:
         """Keep these leaves as the starting point of local training until the global parameters have been fetched.
@@ -124,14 +124,14 @@ class Store:
             for segment in range(self._segmentation.every):
                 self._origins.share(segment, self._values, lambda values: values.slow)
             return largest
-        self._follow_layout(leaves)
+        self._reshard_if_needed(leaves)
         self.release(sent=(), origins=())
         for segment in range(self._segmentation.every):
             values = self._values[segment]
             self._values[segment] = values._replace(error=list(map(jnp.zeros_like, values.error)))
             self._origins[segment] = self._read(leaves, segment)
-            self._values.rest()
-            self._origins.rest()
+            self._values.offload_recent()
+            self._origins.offload_recent()
         return 0.0
 
     # Each step
@@ -149,9 +149,9 @@ class Store:
 
     def enter(self, leaves: Leaves) -> None:
         """Adapt to the parameters' shardings, and offload what the last step's programs have finished with."""
-        self._follow_layout(leaves)
-        self._values.rest(may_return=True)
-        self._origins.rest()
+        self._reshard_if_needed(leaves)
+        self._values.offload_recent(may_return=True)
+        self._origins.offload_recent()
 
     def upload(self, means: Mapping[int, Mean]) -> Upload:
         """Put one encoded mean of each part on the devices.
@@ -159,8 +159,8 @@ class Store:
         Another thread may do this ahead: at 70B it would cost the loop a third of a step.
         """
         sizes, relay = self._segmentation, self._relay
-        messages = self._by_part({row: x.message for row, x in means.items()}, np.uint8, sizes.message_bytes)
-        residuals = self._by_part({row: x.residual for row, x in means.items()}, np.uint8, sizes.residual_bytes)
+        messages = self._stack_parts({row: x.message for row, x in means.items()}, np.uint8, sizes.message_bytes)
+        residuals = self._stack_parts({row: x.residual for row, x in means.items()}, np.uint8, sizes.residual_bytes)
         return Upload(means, relay, relay.upload([messages, residuals]))
 
     def update(
@@ -169,23 +169,23 @@ class Store:
         """Apply a segment's outer steps, and return the updated local parameters. A matching `upload` is reused."""
         segment, programs = plan.segment, self._programs
         earlier = self._values[segment]
-        values = self._restarted(earlier, leaves, plan, updates)
+        values = self._replace_parts(earlier, leaves, plan, updates)
         sent = self._sent.get(segment, _Sent(earlier.slow, earlier.error))
         is_damaged = None
         for number in range(max(plan.num_steps, 1)):
             means = {row: x.means[number] for row, x in updates.items() if number < len(x.means)}
             flags = {row: (row in means, Feedback.KEEP if number else x.feedback) for row, x in updates.items()}
-            if upload is None or not upload.is_of(means, self._relay):
+            if upload is None or not upload.matches(means, self._relay):
                 upload = self.upload(means)
-            on_devices = *self._relay.pass_on(upload.arrays), self._relay.scatter(self._by_part(flags, np.uint8, 2))
+            on_devices = *self._relay.pass_on(upload.arrays), self._relay.scatter(self._stack_parts(flags, np.uint8, 2))
             values, is_damaged = programs.step(values, sent.error, *on_devices)
         self._values[segment] = values
         origin = self._origins.get(segment) or earlier.slow
-        writes = self._writes({row: update.write for row, update in updates.items()}, others=Write())
+        writes = self._scatter_writes({row: update.write for row, update in updates.items()}, others=Write())
         terms = values.slow, earlier.slow, origin, sent.fast
         return self._in_order(programs.write[donate](leaves, np.int32(segment), terms, is_damaged, writes))
 
-    def _restarted(self, values: Values, leaves: Leaves, plan: Plan, updates: Mapping[int, Update]) -> Values:
+    def _replace_parts(self, values: Values, leaves: Leaves, plan: Plan, updates: Mapping[int, Update]) -> Values:
         """Overwrite the parts of a segment's outer state that were fetched from peers or are initialized anew."""
         if not plan.fetched and not plan.begun:
             return values
@@ -202,7 +202,7 @@ class Store:
             )
         if plan.begun:
             begun, _ = programs.begin(self._read(leaves, plan.segment), None)
-            is_begun = self._by_part({row: restart.body is None for row, restart in restarts.items()}, bool)
+            is_begun = self._stack_parts({row: restart.body is None for row, restart in restarts.items()}, bool)
             for stripe in plan.begun:
                 body = programs.copy(begun, np.int32(stripe))
                 values = programs.with_copy(values, np.int32(stripe), body, self._relay.scatter(is_begun[:, stripe]))
@@ -210,10 +210,10 @@ class Store:
 
     def encode(self, leaves: Leaves, segment: int, scales: Mapping[int, float]) -> Callable[[], list[Encoded]]:
         """Start encoding a segment's pseudo-gradients; return a function that waits for them. Leaves may be donated."""
-        fast, on_devices = self._read(leaves, segment), self._relay.scatter(self._by_part(scales, np.float32))
+        fast, on_devices = self._read(leaves, segment), self._relay.scatter(self._stack_parts(scales, np.float32))
         messages, error = self._programs.encode(self._values[segment], fast, on_devices)
         self._sent[segment] = _Sent(fast, error)
-        messages, size = self._on_first_host(messages), self._segmentation.message_bytes
+        messages, size = self._gather_parts(messages), self._segmentation.message_bytes
         return lambda: [Encoded(x[:size], *x[size:].view(STATISTICS).item()) for x in messages()]
 
     def copy(self, segment: int, stripe: int) -> Callable[[int], np.ndarray]:
@@ -231,17 +231,17 @@ class Store:
 
     def checksums(self) -> list[list[int]]:
         """Return the checksum of each part's outer state, by segment and row."""
-        checksums = [self._values.part_of(segment, lambda values: values.checksum) for segment in self._values]
-        return [list(map(int, self._on_first_host(each)())) for each in checksums]
+        checksums = [self._values.load(segment, lambda values: values.checksum) for segment in self._values]
+        return [list(map(int, self._gather_parts(each)())) for each in checksums]
 
     def leaves(self, field: str) -> Leaves:
         """Return the global parameters (`"slow"`) or the `"momentum"`, laid out as the model, in float32 or wider."""
         shapes = zip(self._parameters.shapes, self._shardings, strict=True)
         leaves = [jnp.zeros(leaf.shape, widened(leaf.dtype), device=sharding) for leaf, sharding in shapes]
-        writes = self._writes({}, others=Write(keep=0.0, slow=1.0))
-        is_damaged = self._relay.scatter(self._by_part({}, bool))
+        writes = self._scatter_writes({}, others=Write(keep=0.0, slow=1.0))
+        is_damaged = self._relay.scatter(self._stack_parts({}, bool))
         for segment in self._values:
-            rows = self._values.part_of(segment, lambda values: getattr(values, field))
+            rows = self._values.load(segment, lambda values: getattr(values, field))
             terms = ([row.astype(widened(row.dtype)) for row in rows],) * 4
             leaves = self._programs.write[True](leaves, np.int32(segment), terms, is_damaged, writes)
             jax.block_until_ready(leaves)  # or the copies of all segments would be on the devices at once
@@ -253,7 +253,7 @@ class Store:
         """Extract a segment from the leaves, with whole parts on each device."""
         return self._in_order(self._programs.read(leaves, np.int32(segment)))
 
-    def _by_part(self, by_row: Mapping[int, Any], dtype: Any, *shape: int) -> np.ndarray:
+    def _stack_parts(self, by_row: Mapping[int, Any], dtype: Any, *shape: int) -> np.ndarray:
         """Stack the parts' values into a host array `[devices, depth, ...]`, with zeros for missing ones and None."""
         count = self._programs.num_devices
         array = np.zeros((count, self._programs.depth, *shape), dtype)
@@ -262,12 +262,12 @@ class Store:
                 array[row % count, row // count] = value
         return array
 
-    def _writes(self, by_row: Mapping[int, Write], *, others: Write) -> Any:
+    def _scatter_writes(self, by_row: Mapping[int, Write], *, others: Write) -> Any:
         """Put each part's update coefficients on its device, with `others` as the default."""
         writes = {row: by_row.get(row, others) for row in range(self._segmentation.num_parts)}
-        return self._relay.scatter(self._by_part(writes, np.float32, len(Write._fields)))
+        return self._relay.scatter(self._stack_parts(writes, np.float32, len(Write._fields)))
 
-    def _on_first_host(self, array: jax.Array) -> Callable[[], list[np.ndarray]]:
+    def _gather_parts(self, array: jax.Array) -> Callable[[], list[np.ndarray]]:
         """Start gathering a segment's array to the first host, and return a function that waits for its parts."""
         relay, gathered, num_parts = self._relay, self._relay.gather(array), self._segmentation.num_parts
 
@@ -277,7 +277,7 @@ class Store:
 
         return by_row
 
-    def _follow_layout(self, leaves: Leaves) -> None:
+    def _reshard_if_needed(self, leaves: Leaves) -> None:
         """Reshard the outer state if the parameters' shardings have changed, as a first step may do."""
         shardings, before = tuple(map(committed_sharding, leaves)), self._programs
         if shardings == self._shardings:
@@ -291,17 +291,17 @@ class Store:
         def moved(array: Any) -> jax.Array:
             if programs.num_devices != before.num_devices:
                 parts = np.asarray(array).swapaxes(0, 1).reshape(-1, *array.shape[2:])[: self._segmentation.num_parts]
-                array = self._by_part(dict(enumerate(parts)), array.dtype, *array.shape[2:])
+                array = self._stack_parts(dict(enumerate(parts)), array.dtype, *array.shape[2:])
             return jax.device_put(array, programs.sharding) if programs.sharding else jnp.asarray(np.asarray(array))
 
         self._sent = jax.tree.map(moved, self._sent)
         for shelf in self._values, self._origins:
             for segment in shelf:
                 shelf[segment] = jax.tree.map(moved, shelf[segment])
-                shelf.rest()
+                shelf.offload_recent()
 
 
-def _placed(leaf: PyTree, sharding: jax.sharding.Sharding | None) -> jax.Array:
+def _device_put(leaf: PyTree, sharding: jax.sharding.Sharding | None) -> jax.Array:
     if sharding is None:
         return jnp.asarray(np.asarray(leaf))
     if isinstance(leaf, jax.Array):

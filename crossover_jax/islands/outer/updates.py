@@ -30,7 +30,7 @@ class Updates:
         self._shares = shares
         self._largest = 0.0
 
-    def note_size(self, largest: float) -> None:
+    def record_magnitude(self, largest: float) -> None:
         """Track the largest magnitude of this island's parameters, by which implausible messages are refused."""
         self._largest = max(self._largest, largest)
 
@@ -38,9 +38,9 @@ class Updates:
         """Discard a part that is corrupt in device memory, so that it is fetched from a peer."""
         if part.state is not None:
             part.drop(is_damaged=True)
-            self._count(DAMAGED, "bits of φ have changed in its memory: it takes those parts from its peers")
+            self._report_fault(DAMAGED, "bits of φ have changed in its memory: it takes those parts from its peers")
 
-    async def absurdity(self, what: str, sent: Sequence[tuple[int, np.ndarray]]) -> str:
+    async def find_invalid_values(self, what: str, sent: Sequence[tuple[int, np.ndarray]]) -> str:
         """Return an error text if these encoded messages are not finite or far too large; empty if they are usable."""
         if not sent:
             return ""
@@ -79,7 +79,7 @@ class Updates:
     async def _check(self, replies: Mapping[Part, Reply]) -> None:
         """Raise `LinkError` if a received mean has implausible values or the wrong hash."""
         sent = [(part.row, message) for part, reply in replies.items() for message in reply.messages]
-        if why := await self.absurdity("a mean", sent):
+        if why := await self.find_invalid_values("a mean", sent):
             raise LinkError(why)
         means = [mean for reply in replies.values() for mean in reply.means]
 
@@ -98,14 +98,16 @@ class Updates:
         checksums = {means[0].checksum, part.checksums.get(means[0].parent)} - {None}
         if len(checksums) > 1:
             part.drop(is_damaged=False)
-            self._count(DEVIATING, f"an outer step gave other bits than on {peer}: it takes that part from there")
+            self._report_fault(
+                DEVIATING, f"an outer step gave other bits than on {peer}: it takes that part from there"
+            )
             return
         part.advance(means, reply.stamp)
         if part.row == 0:  # once for each segment
             for name, receipt in means[-1].ledger.receipts.items():
-                self._shares.hear_of(name, receipt.weight)
+                self._shares.record_contributor(name, receipt.weight)
 
-    def _count(self, fault: str, sentence: str) -> None:
+    def _report_fault(self, fault: str, sentence: str) -> None:
         """Count a fault, and log it each time its count doubles."""
         counts = self._node.links.counts
         counts[fault] += 1

@@ -46,7 +46,7 @@ class Clock:
         delivered = float(delivered)  # may be an array's element
         with self._lock:
             self._own = {life: self.counts.get(life, 0.0) + delivered}
-            self._grow({})
+            self._store_counts({})
 
     def merge(self, counts: Mapping[str, Any], *, keep_zeros: bool = False) -> None:
         """Merge another island's counts; entries that cannot be counts are left out.
@@ -64,9 +64,9 @@ class Clock:
                 is_news = count > known.get(life, 0.0) or (keep_zeros and life not in known)
                 if is_news and LIFE.fullmatch(life):
                     grown[life] = float(count)
-            self._grow(grown)
+            self._store_counts(grown)
 
-    def _grow(self, grown: dict[str, float]) -> None:
+    def _store_counts(self, grown: dict[str, float]) -> None:
         """Store the counts that have grown as the most recent. The own count comes last, so it is always sent."""
         grown |= self._own
         counts = {life: count for life, count in self.counts.items() if life not in grown} | grown

@@ -20,86 +20,86 @@ LONGEST_LABEL = 64
 OTHERS = 64  # how many names outside the roster have their last error kept
 
 
-def is_name(said: Any) -> TypeGuard[str]:
+def is_name(value: Any) -> TypeGuard[str]:
     """Return whether this can be an island's name."""
-    return isinstance(said, str) and len(said) < 64
+    return isinstance(value, str) and len(value) < 64
 
 
-def is_island(said: Any) -> TypeGuard[str]:
+def is_island(value: Any) -> TypeGuard[str]:
     """Return whether this is a name that `Island` accepts."""
-    return isinstance(said, str) and said != OBSERVER and NAME.fullmatch(said) is not None
+    return isinstance(value, str) and value != OBSERVER and NAME.fullmatch(value) is not None
 
 
-def is_address(said: Any) -> TypeGuard[str]:
+def is_address(value: Any) -> TypeGuard[str]:
     """Return whether this can be a "host:port"."""
-    return isinstance(said, str) and re.fullmatch(r"[][A-Za-z0-9_.:%-]{1,255}:[0-9]{1,5}", said) is not None
+    return isinstance(value, str) and re.fullmatch(r"[][A-Za-z0-9_.:%-]{1,255}:[0-9]{1,5}", value) is not None
 
 
-def is_label(said: Any) -> TypeGuard[str]:
+def is_label(value: Any) -> TypeGuard[str]:
     """Return whether this can be an island's label."""
-    return isinstance(said, str) and len(said) <= LONGEST_LABEL and said.isascii()
+    return isinstance(value, str) and len(value) <= LONGEST_LABEL and value.isascii()
 
 
-def is_incarnation(said: Any) -> TypeGuard[int]:
+def is_incarnation(value: Any) -> TypeGuard[int]:
     """Return whether this can be an incarnation, the number that tells the starts of an island apart."""
-    return isinstance(said, int) and 0 <= said < 1 << 62
+    return isinstance(value, int) and 0 <= value < 1 << 62
 
 
-def is_count(said: Any) -> TypeGuard[float]:
+def is_count(value: Any) -> TypeGuard[float]:
     """Return whether this can be an amount of examples, tokens or seconds."""
-    return isinstance(said, int | float) and 0 <= said <= 1e18
+    return isinstance(value, int | float) and 0 <= value <= 1e18
 
 
-def is_weight(said: Any) -> TypeGuard[float]:
+def is_weight(value: Any) -> TypeGuard[float]:
     """Return whether this can be an island's weight."""
-    return is_count(said) and LIGHTEST <= said <= HEAVIEST
+    return is_count(value) and LIGHTEST <= value <= HEAVIEST
 
 
 def weight_problem(head: Head) -> str:
     """Return why the averaging coefficient in a header is invalid; empty if it is valid."""
     if is_weight(head.get("weight", 1)):
         return ""
-    return f"a weight must be a number from {LIGHTEST:g} to {HEAVIEST:g}, got {short(head['weight'])}"
+    return f"a weight must be a number from {LIGHTEST:g} to {HEAVIEST:g}, got {printable(head['weight'])}"
 
 
-def short(said: Any) -> str:
+def printable(value: Any) -> str:
     """Turn any value from a peer into short, printable text for an error message.
 
-    >>> short("a\\x1b[2J" + 1000 * "b")[:6]
+    >>> printable("a\\x1b[2J" + 1000 * "b")[:6]
     'a?[2Jb'
     """
-    text = said[:300] if isinstance(said, str) else reprlib.repr(said)
+    text = value[:300] if isinstance(value, str) else reprlib.repr(value)
     return "".join(letter if letter.isprintable() else "?" for letter in text)
 
 
-def as_dict(said: Any) -> dict[str, Any]:
+def as_dict(value: Any) -> dict[str, Any]:
     """Return a value from a peer if it is a dict, and else an empty dict."""
-    return said if isinstance(said, dict) else {}
+    return value if isinstance(value, dict) else {}
 
 
-def hosts_in(head: Head) -> list[str]:
+def parse_hosts(head: Head) -> list[str]:
     """Return the addresses of an island's hosts, if it has named any."""
-    said = head.get("hosts")
-    return said if isinstance(said, list) and all(isinstance(address, str) for address in said) else []
+    value = head.get("hosts")
+    return value if isinstance(value, list) and all(isinstance(address, str) for address in value) else []
 
 
-def other_version(head: Head) -> str:
+def describe_version_mismatch(head: Head) -> str:
     """Return the error message for a header of another protocol version; empty for one of ours.
 
-    >>> print(other_version({}))
+    >>> print(describe_version_mismatch({}))
     islands of crossover-jax 0.2 (protocol 1) and 0.4 (protocol 3) cannot work together: install the same version on all
     """
-    said = head.get("protocol", 1)  # the first version did not say it
-    if said == PROTOCOL:
+    value = head.get("protocol", 1)  # the first version did not say it
+    if value == PROTOCOL:
         return ""
-    version = VERSIONS.get(said, "of another version") if isinstance(said, int) else "of another version"
+    version = VERSIONS.get(value, "of another version") if isinstance(value, int) else "of another version"
     return (
-        f"islands of crossover-jax {version} (protocol {short(said)}) and {VERSIONS[PROTOCOL]} (protocol {PROTOCOL}) "
-        f"cannot work together: {SAME_VERSION}"
+        f"islands of crossover-jax {version} (protocol {printable(value)}) and {VERSIONS[PROTOCOL]} "
+        f"(protocol {PROTOCOL}) cannot work together: {SAME_VERSION}"
     )
 
 
-def other_run(head: Head, layout: Layout) -> str:
+def describe_model_mismatch(head: Head, layout: Layout) -> str:
     """Describe how the model of a message's sender differs from ours; empty if it does not."""
     if head.get("model") != layout.model:
         return "another model: names, shapes or dtypes of its parameters differ"
@@ -113,30 +113,30 @@ def refusal(head: Head, certified: str | None, layout: Layout, incarnations: Map
     name, incarnation, do = head.get("from"), head.get("incarnation"), head.get("do")
     if not is_name(name) or not is_incarnation(incarnation) or not isinstance(head.get("clock"), dict):
         return {"refused": "a message that is not in this protocol"}
-    if (name, do) != (OBSERVER, "status") and (why := other_version(head)):
+    if (name, do) != (OBSERVER, "status") and (why := describe_version_mismatch(head)):
         return {"refused": why}
     if do not in REQUESTS:
-        return {"refused": f"{short(do)} is nothing that can be asked for"}
+        return {"refused": f"{printable(do)} is nothing that can be asked for"}
     if why := weight_problem(head):
         return {"refused": why}
     if certified not in (None, name):
-        return {"refused": f"the certificate is that of {certified!r}, not of {short(name)!r}"}
+        return {"refused": f"the certificate is that of {certified!r}, not of {printable(name)!r}"}
     if name == OBSERVER:
         if do not in ("status", "members", PARAMS):
             return {"refused": f"{OBSERVER!r} may look, and nothing else"}
         is_other = do == PARAMS and head.get("model") != layout.model  # it has neither base nor reference
-        return {"refused": other_run(head, layout)} if is_other else None
-    if do not in ("status", "settings") and (why := other_run(head, layout)):
+        return {"refused": describe_model_mismatch(head, layout)} if is_other else None
+    if do not in ("status", "settings") and (why := describe_model_mismatch(head, layout)):
         return {"refused": why}
     # An id must belong to the asker. Otherwise an island could decide on an exchange between two others.
     id, life = head.get("id"), f"{name}@{incarnation}:"
     if do in ("exchange", "outcome") and not (isinstance(id, str) and id.startswith(life) and len(id) < 200):
-        return {"refused": f"{short(id)} is no exchange of this asker"}
+        return {"refused": f"{printable(id)} is no exchange of this asker"}
     is_exchange = do in ("exchange", "prepare", *OF_OUTER_STEPS)
-    return _refusal_of_exchange(head, layout, incarnations.get(name, 0)) if is_exchange else None
+    return _validate_exchange(head, layout, incarnations.get(name, 0)) if is_exchange else None
 
 
-def _refusal_of_exchange(head: Head, layout: Layout, newest: int) -> Head | None:
+def _validate_exchange(head: Head, layout: Layout, newest: int) -> Head | None:
     """Return the reply that refuses an exchange of another layout, an old process or a bad segment; or None."""
     if head.get("fingerprint") != layout.fingerprint:
         return {"refused": "another cut, wire or version of the protocol: fingerprints differ"}
@@ -152,5 +152,5 @@ def _refusal_of_exchange(head: Head, layout: Layout, newest: int) -> Head | None
         return {"refused": "a message that is not in this protocol"}
     for segment in segments:
         if not isinstance(segment, int) or not 0 <= segment < len(layout.segments):
-            return {"refused": f"there is no segment {short(segment)}"}
+            return {"refused": f"there is no segment {printable(segment)}"}
     return None

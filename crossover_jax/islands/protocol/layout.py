@@ -59,6 +59,6 @@ def magnitude_limit(scale: float, factor: float) -> float:
     return factor * (scale or 1.0)
 
 
-def digest(said: Any) -> str:
+def digest(value: Any) -> str:
     """Return a short hash of something that must be the same on both sides."""
-    return hashlib.sha256(json.dumps(said).encode()).hexdigest()[:16]
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:16]

@@ -29,21 +29,21 @@ def lead(counts: Counts, other: Counts) -> float:
     return sum(max(count - other.get(life, 0.0), 0.0) for life, count in counts.items())
 
 
-def counts_in(head: Head) -> Counts:
+def parse_counts(head: Head) -> Counts:
     """Return the sample counts that a peer's state has trained on, from its `Lineage.summary`."""
     clock = Clock()
     clock.merge(as_dict(head.get("clock")) | as_dict(head.get("held")))
     return clock.counts
 
 
-def branches_in(head: Head) -> list[int]:
+def parse_branches(head: Head) -> list[int]:
     """Return the ids of the training histories that a peer's state may be averaged with."""
-    said = head.get("branches")
-    return list(filter(_is_branch, said[-BRANCHES:])) if isinstance(said, list) else []
+    value = head.get("branches")
+    return list(filter(_is_valid_branch_id, value[-BRANCHES:])) if isinstance(value, list) else []
 
 
-def _is_branch(said: Any) -> TypeGuard[int]:
-    return isinstance(said, int) and 0 < said < 1 << 48
+def _is_valid_branch_id(value: Any) -> TypeGuard[int]:
+    return isinstance(value, int) and 0 < value < 1 << 48
 
 
 class Lineage:
@@ -111,11 +111,11 @@ class Lineage:
 
         The peer has the same two summaries, so it draws the matching conclusion.
         """
-        if set(branches_in(ours)).isdisjoint(branches_in(theirs)):
-            if is_stale(counts_in(ours), counts_in(theirs)):
+        if set(parse_branches(ours)).isdisjoint(parse_branches(theirs)):
+            if is_stale(parse_counts(ours), parse_counts(theirs)):
                 if not theirs.get("idle"):  # or it would hand nothing over
                     self.overtaken_by = theirs["from"]
                 return
-            if is_stale(counts_in(theirs), counts_in(ours)):
+            if is_stale(parse_counts(theirs), parse_counts(ours)):
                 return
-        self.relate(branches_in(theirs))
+        self.relate(parse_branches(theirs))

@@ -130,17 +130,17 @@ class Links:
         """The names of all peers, also of those that only dial out. Any thread may ask."""
         return sorted({*self.members, *self.callers})
 
-    def has_called(self, peer: str, now: float) -> None:
+    def record_call(self, peer: str, now: float) -> None:
         """Note that an island is there, although this one may be unable to dial it."""
         if peer not in self.members and (peer in self.callers or len(self.callers) < CALLERS):
             self.callers = self.callers | {peer: now}
 
-    def keep_callers(self, since: float) -> None:
+    def prune_callers(self, since: float) -> None:
         """Forget the peers that only dial out if they have been silent, or can now be dialled."""
         self.callers = {peer: at for peer, at in self.callers.items() if at >= since and peer not in self.members}
         self.one_way &= self.members.keys()
 
-    def dials_us(self, peer: str, does: bool) -> None:
+    def record_reachability(self, peer: str, does: bool) -> None:
         """Note whether a peer can dial this island."""
         if does:
             self.one_way.discard(peer)
@@ -151,7 +151,7 @@ class Links:
     def carrying(self, peer: str, num_bytes: int, now: Callable[[], float]) -> Iterator[None]:
         """Measure a transfer of so many bytes each way."""
         meter = self._meters[peer] = self._meters.pop(peer, None) or Meter()
-        self.forget_the_oldest(self._meters)
+        self.evict_oldest(self._meters)
         with self.meter.carrying(num_bytes, now), meter.carrying(num_bytes, now):
             yield
 
@@ -165,10 +165,10 @@ class Links:
         meters = self._meters.copy()
         return {peer: 8e-6 * meters[peer].achieved(now) for peer in self.peers if peer in meters}
 
-    def has_answered(self, peer: str, seconds: float) -> None:
+    def record_round_trip(self, peer: str, seconds: float) -> None:
         """Note how long a peer took to answer on an open connection."""
         self._trips[peer] = [*self._trips.pop(peer, [])[-TRIPS:], seconds]
-        self.forget_the_oldest(self._trips)
+        self.evict_oldest(self._trips)
 
     def round_trip(self, peer: str) -> float:
         """Return the seconds to a peer and back; 0 until they are known. Any thread may ask."""
@@ -182,28 +182,28 @@ class Links:
         """Return the peers that can be dialled, without those that have failed recently."""
         return [peer for peer in self.members if self._not_before.get(peer, (0.0, 0.0))[0] <= now]
 
-    def works(self, peer: str) -> None:
+    def record_success(self, peer: str) -> None:
         """Clear a peer's last error and its backoff, after a successful exchange."""
         self._not_before.pop(peer, None)
         self.errors.pop(peer, None)
 
-    def has_restarted(self, peer: str) -> None:
+    def reset_backoff(self, peer: str) -> None:
         """End the backoff of a peer that has restarted: the failures were those of its last process."""
         self._not_before.pop(peer, None)
 
-    def leave_alone(self, peer: str, now: float) -> None:
+    def back_off(self, peer: str, now: float) -> None:
         """Ask this peer for nothing for a while, longer each time. Exchanges that fail together count once."""
         until, wait = self._not_before.get(peer, (now, 1.0))
         if until <= now:
             self._not_before[peer] = now + wait, min(2 * wait, 30.0)
 
-    def keep_error(self, peer: str, why: str, count: str) -> None:
+    def record_error(self, peer: str, why: str, count: str) -> None:
         """Keep a link's last error, and log it if its words are new. Unknown peers may be many, so the oldest go."""
         self.counts[count] += 1
         if NUMBER.sub("", self.errors.pop(peer, "")) != NUMBER.sub("", why):
             log.warning("%s, exchange with %s: %s", self.name, peer, why)
         self.errors[peer] = why
-        self.forget_the_oldest(self.errors)
+        self.evict_oldest(self.errors)
 
     def count(self, peer: str, num_bytes: int, seconds: float, packets: tuple[int, int]) -> None:
         """Record an exchange's bytes, seconds and packets (sent, resent), and log if the link turns slow or lossy."""
@@ -215,8 +215,8 @@ class Links:
             is_lossy=is_judged and _is_lossy(record),
         )
         self._records[peer] = record
-        self.forget_the_oldest(self._records)
-        why = _impairment(record, median)
+        self.evict_oldest(self._records)
+        why = _describe_impairment(record, median)
         was_impaired = self.impaired.pop(peer, None) is not None
         if why:
             self.impaired[peer] = why
@@ -227,10 +227,10 @@ class Links:
         """Record only the packet loss of an exchange that has waited for others, and so says nothing about speed."""
         self.count(peer, 1, 1.0, packets)
 
-    def forget_the_oldest(self, of_peers: dict[str, Any]) -> None:
+    def evict_oldest(self, by_peer: dict[str, Any]) -> None:
         """Drop the oldest entry of a table that has many more names than there are peers: anybody can invent names."""
-        if len(of_peers) > OTHERS + len(self.members) + len(self.callers):
-            del of_peers[next(iter(of_peers))]
+        if len(by_peer) > OTHERS + len(self.members) + len(self.callers):
+            del by_peer[next(iter(by_peer))]
 
     def _median_pace(self, without: str) -> float:
         """Return the median throughput of the other links that have enough measurements, or 0."""
@@ -254,7 +254,7 @@ def _is_lossy(record: _Record) -> bool:
     return record.packets > 0 and record.resent / record.packets > limit
 
 
-def _impairment(record: _Record, median: float) -> str:
+def _describe_impairment(record: _Record, median: float) -> str:
     """Describe how slow or lossy a link is; empty if it is neither."""
     found = []
     if record.is_slow:

@@ -32,7 +32,7 @@ class Box(NamedTuple):
         return tuple(slice(start, start + length) for start, length in zip(self.start, self.shape, strict=True))
 
 
-def of_cut(packings: Sequence[Packing], shapes: Sequence[Shape]) -> list[list[Box]]:
+def from_packings(packings: Sequence[Packing], shapes: Sequence[Shape]) -> list[list[Box]]:
     """Return the rectangular leaf slices that make up each segment of a cut."""
     segments: list[list[Box]] = [[] for _ in packings[0].bounds[1:]]
     for packing in packings:
@@ -42,7 +42,7 @@ def of_cut(packings: Sequence[Packing], shapes: Sequence[Shape]) -> list[list[Bo
                 size = math.prod(shapes[i])
                 begin = max(packing.bounds[k] - offset, 0)
                 end = min(packing.bounds[k + 1] - offset, size)
-                boxes += [Box(i, *box) for box in _between(shapes[i], begin, end)]
+                boxes += [Box(i, *box) for box in _cover_flat_range(shapes[i], begin, end)]
                 offset += size
             for i, dimension, length in packing.split:
                 start = tuple(k * length if d == dimension else 0 for d in range(len(shapes[i])))
@@ -50,10 +50,10 @@ def of_cut(packings: Sequence[Packing], shapes: Sequence[Shape]) -> list[list[Bo
     return segments
 
 
-def _between(shape: Shape, begin: int, end: int) -> Iterator[tuple[Shape, Shape]]:
+def _cover_flat_range(shape: Shape, begin: int, end: int) -> Iterator[tuple[Shape, Shape]]:
     """Yield starts and shapes of the boxes that cover the elements from `begin` to `end` of a flattened leaf.
 
-    >>> list(_between((4, 10), 7, 32))
+    >>> list(_cover_flat_range((4, 10), 7, 32))
     [((0, 7), (1, 3)), ((1, 0), (2, 10)), ((3, 0), (1, 2))]
     """
     if not shape and begin < end:
@@ -68,7 +68,7 @@ def _between(shape: Shape, begin: int, end: int) -> Iterator[tuple[Shape, Shape]
             begin += rows * row
         else:
             until = min(row, end - first * row)
-            for start, part in _between(shape[1:], inside, until):
+            for start, part in _cover_flat_range(shape[1:], inside, until):
                 yield (first, *start), (1, *part)
             begin = first * row + until
 
@@ -85,7 +85,7 @@ def bounded(families: Sequence[Sequence[int]], shapes: Sequence[Shape]) -> list[
         size = len(family) * math.prod(shape)
         if size > LARGEST_MESSAGE:
             most = max(LARGEST_MESSAGE // len(family), 1)
-            messages += [[Box(i, *box) for i in family] for box in _rows(shape, most)]
+            messages += [[Box(i, *box) for i in family] for box in _split_by_rows(shape, most)]
             room = 0
         elif size:
             if size > room:
@@ -96,16 +96,16 @@ def bounded(families: Sequence[Sequence[int]], shapes: Sequence[Shape]) -> list[
     return messages
 
 
-def _rows(shape: Shape, most: int) -> Iterator[tuple[Shape, Shape]]:
+def _split_by_rows(shape: Shape, most: int) -> Iterator[tuple[Shape, Shape]]:
     """Yield starts and shapes of boxes of at most `most` elements that cover a leaf. They have at most two shapes.
 
-    >>> list(_rows((5, 2), 6))
+    >>> list(_split_by_rows((5, 2), 6))
     [((0, 0), (3, 2)), ((3, 0), (2, 2))]
     """
     row = math.prod(shape[1:])
     if row > most:
         for first in range(shape[0]):
-            for start, part in _rows(shape[1:], most):
+            for start, part in _split_by_rows(shape[1:], most):
                 yield (first, *start), (1, *part)
         return
     count = math.ceil(shape[0] / (most // row))
@@ -114,7 +114,7 @@ def _rows(shape: Shape, most: int) -> Iterator[tuple[Shape, Shape]]:
         yield (first, *[0] * len(shape[1:])), (min(rows, shape[0] - first), *shape[1:])
 
 
-def sliced(leaf: Any, box: Box) -> Any:
+def read_box(leaf: Any, box: Box) -> Any:
     """Slice a box out of a device or host array. Return the array itself if the box covers it."""
     if box.shape == leaf.shape:
         return leaf
@@ -138,7 +138,7 @@ def committed_sharding(leaf: Any) -> Any:
     return getattr(leaf, "sharding", None)
 
 
-def written(leaf: jax.Array, box: Box, values: np.ndarray) -> jax.Array:
+def write_box(leaf: jax.Array, box: Box, values: np.ndarray) -> jax.Array:
     """Overwrite a slice of a donated array, and return it with the same sharding."""
     return writer(committed_sharding(leaf))(leaf, box.start, np.asarray(values, leaf.dtype))
 

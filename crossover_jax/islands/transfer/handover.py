@@ -16,7 +16,7 @@ import numpy as np
 
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
-from crossover_jax.islands.protocol.heads import PARAMS, STATE, short
+from crossover_jax.islands.protocol.heads import PARAMS, STATE, printable
 from crossover_jax.islands.transfer.state import Batch, Receiver, checksum
 
 SMALLEST_BATCH = 1 << 24  # bytes; a state up to this size is of one step
@@ -108,18 +108,18 @@ class Donor:
         """
         with self.serving():
             if "handover" in request:
-                await self._help(conversation, request, waiting)
+                await self._serve_extra_connection(conversation, request, waiting)
             elif len(self._handovers) >= AT_ONCE:
                 await conversation.send({"refused": f"it hands something over to {AT_ONCE} others"})
             else:
-                await self._lead(conversation, request, waiting, last)
+                await self._serve_first_connection(conversation, request, waiting, last)
 
-    async def _lead(
+    async def _serve_first_connection(
         self, conversation: Conversation, request: Head, waiting: Callable[[], Head], last: Callable[[], Head]
     ) -> None:
         """Register a new transfer of a tree, and send it on the connection that has requested it."""
         what, first, checksums = request["do"], request.get("first"), request.get("checksums")
-        if what in self._kept or not _is_number(first):
+        if what in self._kept or not _is_valid_index(first):
             first = 0
         number = next(self._numbers)
         handover = _Handover(
@@ -134,11 +134,13 @@ class Donor:
             if what in self.orders:
                 self.orders[what] = [order for order in self.orders[what] if not order.future.done()]
 
-    async def _help(self, conversation: Conversation, request: Head, waiting: Callable[[], Head]) -> None:
+    async def _serve_extra_connection(
+        self, conversation: Conversation, request: Head, waiting: Callable[[], Head]
+    ) -> None:
         """Send pieces of a running transfer on one more connection."""
         await conversation.receive()  # no piece may be lost on a connection that the receiver has given up
         number = request["handover"]
-        if _is_number(number) and (handover := self._handovers.get((request["from"], number))):
+        if _is_valid_index(number) and (handover := self._handovers.get((request["from"], number))):
             await handover.send_pieces(conversation, waiting)
         await conversation.send({"end": True})
 
@@ -189,7 +191,7 @@ class _Handover:
         """Wait until the training loop has copied more pieces, and send keep-alives meanwhile."""
         while not self._pieces and self._values is None and not self._refusal:
             if self._future.done():
-                self._open(self._future.result())
+                self._enqueue_batch(self._future.result())
                 continue
             self._has_run_dry = self._description is not None
             if not (await asyncio.wait([self._future], timeout=1.0))[0]:
@@ -199,7 +201,7 @@ class _Handover:
                 else:
                     await conversation.send(head)  # so that the other side sees that we are still here
 
-    def _open(self, batch: Batch | str) -> None:
+    def _enqueue_batch(self, batch: Batch | str) -> None:
         """Queue the pieces of a copied batch for sending, and order the next batch."""
         if isinstance(batch, str):
             self._refusal = batch
@@ -248,7 +250,7 @@ async def take(
     """
     name = head["from"]
     if "ready" not in head:
-        head, _ = await _after_waits(lambda: receive(0), what, patience)
+        head, _ = await _skip_keep_alives(lambda: receive(0), what, patience)
     if "ready" not in head or head.get("first", 0) not in (0, first):
         raise LinkError("an answer that is not in this protocol")
     if head.get("digest") != receiver.digest:
@@ -263,10 +265,10 @@ async def take(
     try:
         inbox.read(receive, first)
         while receiver.missing:
-            head, body = await _after_waits(inbox.get, what, patience)
+            head, body = await _skip_keep_alives(inbox.get, what, patience)
             number = head["piece"]
-            if not _is_number(number) or number not in receiver.missing:
-                raise LinkError(f"piece {short(number)} of {what} has come, and was not asked for")
+            if not _is_valid_index(number) or number not in receiver.missing:
+                raise LinkError(f"piece {printable(number)} of {what} has come, and was not asked for")
             if head.get("same") is True and number < num_checksums:
                 body = await blocking(receiver.like.body, number)
             if len(body) != sizes[number]:
@@ -280,7 +282,7 @@ async def take(
     return last
 
 
-async def _after_waits(
+async def _skip_keep_alives(
     receive: Callable[[], Awaitable[tuple[Head, bytearray]]], what: str, patience: float
 ) -> tuple[Head, bytearray]:
     """Return the next message that is no keep-alive. Raises `LinkError` if it takes too long."""
@@ -302,7 +304,7 @@ class _Inbox:
 
     def __init__(self, sizes: Sequence[int], connect: Connect | None, handover: Any):
         self._longest, self._last = max(sizes), len(sizes) - 1
-        self._connect = connect if _is_number(handover) else None
+        self._connect = connect if _is_valid_index(handover) else None
         self._handover = handover
         self._queue: asyncio.Queue[tuple[Head, bytearray] | Exception | None] = asyncio.Queue(1)  # None: one has ended
         self._tasks: list[asyncio.Task] = []
@@ -310,7 +312,7 @@ class _Inbox:
 
     def read(self, receive: Receive, first: int) -> None:
         """Start a task that reads pieces from the first connection."""
-        self._tasks.append(asyncio.create_task(self._reported(self._read_first, receive, first)))
+        self._tasks.append(asyncio.create_task(self._run_reader(self._read_first, receive, first)))
 
     async def get(self) -> tuple[Head, bytearray]:
         """Return the next piece or keep-alive from any connection. Raises the error of a broken one."""
@@ -328,7 +330,7 @@ class _Inbox:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _reported(self, read: Callable[..., Awaitable[None]], *args: Any) -> None:
+    async def _run_reader(self, read: Callable[..., Awaitable[None]], *args: Any) -> None:
         """Run a connection's reader, and queue its error or its end."""
         try:
             await read(*args)
@@ -353,7 +355,7 @@ class _Inbox:
             number += 1
             if len(self._tasks) == 1 and self._connect and num_bytes >= FAST * max(now() - began, 1):
                 for _ in range(min(CONNECTIONS - 1, self._last - number - 1)):
-                    self._tasks.append(asyncio.create_task(self._reported(self._read_further, self._connect)))
+                    self._tasks.append(asyncio.create_task(self._run_reader(self._read_further, self._connect)))
 
     async def _read_further(self, connect: Connect) -> None:
         """Open one more connection, and queue its messages until it ends."""
@@ -366,5 +368,5 @@ class _Inbox:
                 await self._queue.put(({"piece": None} | message[0], message[1]))
 
 
-def _is_number(said: Any) -> TypeGuard[int]:
-    return isinstance(said, int) and 0 <= said < 1 << 31
+def _is_valid_index(value: Any) -> TypeGuard[int]:
+    return isinstance(value, int) and 0 <= value < 1 << 31

@@ -18,7 +18,7 @@ HEAD_BYTES = 16384  # of the first host's message, and of an address: all hosts 
 PART_BYTES = 1 << 28  # of a state that travels through the devices
 
 
-class Word(NamedTuple):
+class StepDecision(NamedTuple):
     """What the first host knows. All hosts must act on it at the same step, or their programs would deadlock."""
 
     total: float  # of the run's clock
@@ -42,22 +42,22 @@ class Hosts:
         self.index, self.count = jax.process_index(), jax.process_count()
         self.rows, self.own, self._is_cpu = 1, [0], False
         self.along: Any = None  # the rows over all devices
-        self._said: Any = None
-        self._marked: Any = None
+        self._last_decision: Any = None
+        self._last_union: Any = None
         if self.count > 1:
-            mesh = _mesh_of(like)
+            mesh = _find_global_mesh(like)
             self._is_cpu = mesh.devices.flat[0].platform == "cpu"
             self.rows = mesh.size
             self.along, whole = NamedSharding(mesh, P(mesh.axis_names)), NamedSharding(mesh, P())
             places = self.along.devices_indices_map((self.rows,))
             starts = {device: row.start or 0 for device, (row,) in places.items()}
             self.own = sorted(row for device, row in starts.items() if device.process_index == jax.process_index())
-            self._firsts = min(row for device, row in starts.items() if device.process_index == 0)
+            self._first_row = min(row for device, row in starts.items() if device.process_index == 0)
             # Hosts are numbered by their rows: two TPU slices may number the processes along their rings differently.
             self._processes = list(dict.fromkeys([0, *(device.process_index for device in mesh.devices.flat)]))
             self.index = self._processes.index(jax.process_index())
             self._replicated = jax.jit(lambda x: x, out_shardings=whole)
-            self._told = jax.jit(lambda words: words[self._firsts], out_shardings=whole)
+            self._broadcast_first_row = jax.jit(lambda words: words[self._first_row], out_shardings=whole)
             self._any = jax.jit(lambda marks: marks.max(0), out_shardings=whole)
 
     @property
@@ -88,14 +88,17 @@ class Hosts:
     def copied(self, arrays: Iterable[Any], *, is_for_all: bool = True) -> list[np.ndarray]:
         """Copy arrays into every host's memory, or only the first's while the others get zeros. All must call this."""
         is_kept = is_for_all or self.is_first
-        return [self._assembled(x, is_kept) if _is_spread(x) else np.array(self.in_order(x), order="C") for x in arrays]
+        return [
+            self._gather_to_host(x, is_kept) if _is_sharded_across_hosts(x) else np.array(self.in_order(x), order="C")
+            for x in arrays
+        ]
 
-    def _assembled(self, array: jax.Array, is_kept: bool) -> np.ndarray:
+    def _gather_to_host(self, array: jax.Array, is_kept: bool) -> np.ndarray:
         """Gather a multi-host array into host memory slice by slice: a device may lack the room for a whole leaf."""
         whole = np.zeros(array.shape, array.dtype)  # it takes memory only when it is written
         for (box,) in boxes.bounded([[0]], [array.shape]):
-            part = self.in_order(boxes.sliced(array, box))
-            part = jax.block_until_ready(self._replicated(part) if _is_spread(part) else part)
+            part = self.in_order(boxes.read_box(array, box))
+            part = jax.block_until_ready(self._replicated(part) if _is_sharded_across_hosts(part) else part)
             if is_kept:
                 whole[box.slices] = part
         return whole
@@ -109,68 +112,72 @@ class Hosts:
 
     # What the first host says
 
-    def agree(self, word: Word) -> Word:
+    def agree(self, decision: StepDecision) -> StepDecision:
         """Broadcast the first host's decision without blocking: return that of the previous call, if there was one.
 
         With a single host, return the given one.
         """
         if self.count == 1:
-            return word
-        said = self._said
-        fields = [word.total, word.is_away, *word.of_state, *word.of_params, word.branch]
+            return decision
+        message = self._last_decision
+        fields = [decision.total, decision.is_away, *decision.of_state, *decision.of_params, decision.branch]
         own = np.array(fields, np.float64).view(np.uint32)  # JAX would round float64
-        self._said = self.in_order(self._told(self.with_rows(np.tile(own, len(self.own)))))
-        found = np.asarray(self._said if said is None else said)  # the first call after `tell` has no previous one
+        self._last_decision = self.in_order(self._broadcast_first_row(self.with_rows(np.tile(own, len(self.own)))))
+        found = np.asarray(
+            self._last_decision if message is None else message
+        )  # the first call after `tell` has no previous one
         total, *rest = found.view(np.float64).tolist()
         is_away, *orders, branch = map(int, rest)
-        return Word(total, bool(is_away), (orders[0], orders[1]), (orders[2], orders[3]), branch)
+        return StepDecision(total, bool(is_away), (orders[0], orders[1]), (orders[2], orders[3]), branch)
 
-    def united(self, numbers: Collection[int], count: int) -> set[int]:
+    def union(self, numbers: Collection[int], count: int) -> set[int]:
         """Return the union of all hosts' `numbers` below `count` from the previous call; with one host, `numbers`."""
         if self.count == 1:
             return set(numbers)
-        marked = self._marked
+        marked = self._last_union
         own = np.isin(np.arange(count), list(numbers)).astype(np.uint8)
-        self._marked = self.in_order(self._any(self.with_rows(np.tile(own, len(self.own)))))
+        self._last_union = self.in_order(self._any(self.with_rows(np.tile(own, len(self.own)))))
         return set() if marked is None else set(np.flatnonzero(np.asarray(marked)).tolist())
 
     def tell(self, head: dict[str, Any], body: bytes | bytearray | memoryview = b"") -> tuple[dict, np.ndarray]:
         """Broadcast the first host's JSON `head`, and its `body` of `head["body"]` bytes. All hosts wait for it."""
         if self.count == 1:
             return head, np.frombuffer(body, np.uint8)
-        self._said = None  # of a life that has ended
-        whole = _padded(json.dumps(head).encode() + b"\0", HEAD_BYTES)
-        said = multihost_utils.broadcast_one_to_all(whole, is_source=self.is_first)
-        head = _head(said)
-        found = _padded(body, head.get("body", 0))
+        self._last_decision = None  # of a life that has ended
+        whole = _pad_with_zeros(json.dumps(head).encode() + b"\0", HEAD_BYTES)
+        message = multihost_utils.broadcast_one_to_all(whole, is_source=self.is_first)
+        head = _decode_padded_json(message)
+        found = _pad_with_zeros(body, head.get("body", 0))
         for start in range(0, found.size, PART_BYTES):
             part = found[start : start + PART_BYTES]
             part[:] = multihost_utils.broadcast_one_to_all(part, is_source=self.is_first)
         return head, found
 
-    def gather(self, said: str) -> list[str]:
+    def gather(self, message: str) -> list[str]:
         """All-gather one string from each host, in the order of the hosts. All hosts wait for it."""
         if self.count == 1:
-            return [said]
-        own = _padded(json.dumps(said).encode() + b"\0", HEAD_BYTES)
-        return [_head(each) for each in np.asarray(multihost_utils.process_allgather(own))[self._processes]]
+            return [message]
+        own = _pad_with_zeros(json.dumps(message).encode() + b"\0", HEAD_BYTES)
+        return [
+            _decode_padded_json(each) for each in np.asarray(multihost_utils.process_allgather(own))[self._processes]
+        ]
 
 
-def _is_spread(array: Any) -> bool:
+def _is_sharded_across_hosts(array: Any) -> bool:
     return isinstance(array, jax.Array) and not (array.is_fully_addressable or array.is_fully_replicated)
 
 
-def _head(said: Any) -> Any:
-    return json.loads(np.asarray(said, np.uint8).tobytes().split(b"\0", 1)[0])
+def _decode_padded_json(message: Any) -> Any:
+    return json.loads(np.asarray(message, np.uint8).tobytes().split(b"\0", 1)[0])
 
 
-def _padded(said: bytes | bytearray | memoryview, length: int) -> np.ndarray:
+def _pad_with_zeros(message: bytes | bytearray | memoryview, length: int) -> np.ndarray:
     whole = np.zeros(length, np.uint8)
-    whole[: len(said)] = np.frombuffer(said, np.uint8)
+    whole[: len(message)] = np.frombuffer(message, np.uint8)
     return whole
 
 
-def _mesh_of(like: PyTree) -> Any:
+def _find_global_mesh(like: PyTree) -> Any:
     for leaf in jax.tree.leaves(like):
         sharding = getattr(leaf, "sharding", None)
         if isinstance(sharding, NamedSharding) and sharding.mesh.size == jax.device_count():

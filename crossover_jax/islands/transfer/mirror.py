@@ -35,9 +35,9 @@ class MirroredReceiver(Receiver):
         """Store a received piece on all hosts."""
         self._call({"do": "take", "number": number}, body)
 
-    def end(self, said: Any) -> None:
+    def end(self, received: Any) -> None:
         """Store the tree's scalars on all hosts, which completes the download."""
-        self._call({"do": "end"}, json.dumps(said).encode())
+        self._call({"do": "end"}, json.dumps(received).encode())
 
     def serve(self, transfer: concurrent.futures.Future | None) -> None:
         """Replay the first host's calls in every host's training thread, until its `transfer` is done."""
@@ -59,7 +59,7 @@ class MirroredReceiver(Receiver):
             if head["do"] == "stop":
                 return
             try:
-                result.set_result(self._carry_out(head, bytearray(body.data)))
+                result.set_result(self._dispatch(head, bytearray(body.data)))
             except Exception as error:  # the first host decides what follows from it
                 if not self._hosts.is_first and not isinstance(error, LinkError | Spoiled):
                     raise  # the first has not had it, as with a lack of memory
@@ -74,7 +74,7 @@ class MirroredReceiver(Receiver):
             raise LinkError("this island has stopped joining")
         return result.result()
 
-    def _carry_out(self, head: Head, body: bytearray) -> Any:
+    def _dispatch(self, head: Head, body: bytearray) -> Any:
         """Run the method of `Receiver` that a broadcast call names."""
         match head["do"]:
             case "begin":

@@ -25,31 +25,31 @@ class Parameters:
             for i, leaf in enumerate(self._tree.flatten_up_to(seal(like)))
             if not isinstance(leaf, Constant)  # a function in an Equinox module stays at home
         }
-        self._moving = [i for i, leaf in shapes.items() if travels(leaf)]
-        if not self._moving:
+        self._float_indices = [i for i, leaf in shapes.items() if travels(leaf)]
+        if not self._float_indices:
             raise ValueError("`like` must have a leaf of floating-point numbers, or nothing would travel; it has none.")
-        self.names = [names[i] for i in self._moving]
-        self.shapes = [shapes[i] for i in self._moving]
-        self.shardings = [boxes.committed_sharding(leaf) for leaf in self.leaves_of(like)]
+        self.names = [names[i] for i in self._float_indices]
+        self.shapes = [shapes[i] for i in self._float_indices]
+        self.shardings = [boxes.committed_sharding(leaf) for leaf in self.float_leaves(like)]
         self.model = digest([[names[i], list(x.shape), str(x.dtype)] for i, x in shapes.items()])
 
-    def leaves_of(self, params: PyTree) -> list[Any]:
+    def float_leaves(self, params: PyTree) -> list[Any]:
         """Return the floating-point leaves, which are exchanged. Raises `ValueError` for a tree unlike `like`."""
         leaves = jax.tree.leaves(params)
         if len(leaves) != self._tree.num_leaves:
             raise ValueError(f"`params` must have the {self._tree.num_leaves} leaves of `like`, got {len(leaves)}.")
-        return [leaves[i] for i in self._moving]
+        return [leaves[i] for i in self._float_indices]
 
     def with_leaves(self, params: PyTree, moved: Sequence[Any]) -> PyTree:
         """Return the parameters with their floating-point leaves replaced."""
         leaves = jax.tree.leaves(params)
-        for i, leaf in zip(self._moving, moved, strict=True):
+        for i, leaf in zip(self._float_indices, moved, strict=True):
             leaves[i] = leaf
         return self._tree.unflatten(leaves)
 
     def tree_of(self, moving: Sequence[Any]) -> PyTree:
         """Build a tree like the parameters from floating-point leaves, with None for all other leaves."""
-        leaves = dict(zip(self._moving, moving, strict=True))
+        leaves = dict(zip(self._float_indices, moving, strict=True))
         return self._tree.unflatten(leaves.get(i) for i in range(self._tree.num_leaves))
 
 

@@ -43,7 +43,7 @@ class Relay:
         """Put arrays on this host's devices, for `pass_on`. On the first host any thread may, as no program runs."""
         if self._hosts.count == 1:
             return jax.device_put(tree, self._sharding)
-        return jax.tree.map(self._on_own_devices, tree)
+        return jax.tree.map(self._upload_array, tree)
 
     def pass_on(self, uploaded: PyTree) -> PyTree:
         """Send each uploaded row from the first host's devices to the device that it belongs to."""
@@ -51,13 +51,13 @@ class Relay:
             return uploaded
         with jax.set_mesh(self._mesh):
             tree = self._hosts.in_order(_scatterer(self._mesh)(uploaded))
-        return jax.tree.map(lambda array: _relabelled(array, self._sharding), tree)
+        return jax.tree.map(lambda array: _reinterpret_sharding(array, self._sharding), tree)
 
     def gather(self, array: jax.Array) -> jax.Array:
         """Begin to bring an array to the first host, which reads it by `rows`."""
         if self._hosts.count > 1:
             with jax.set_mesh(self._mesh):
-                array = self._hosts.in_order(_gatherer(self._mesh)(_relabelled(array, self._on_grid)))
+                array = self._hosts.in_order(_gatherer(self._mesh)(_reinterpret_sharding(array, self._on_grid)))
         return array
 
     def rows(self, gathered: jax.Array) -> list[np.ndarray]:
@@ -74,7 +74,7 @@ class Relay:
             rows.update(zip(numbers, np.asarray(shards[device]), strict=True))
         return [rows[number] for number in range(len(rows))]
 
-    def _on_own_devices(self, array: np.ndarray) -> jax.Array:
+    def _upload_array(self, array: np.ndarray) -> jax.Array:
         """Build a global array with all rows on the first host's devices, and zeros on the others."""
         shards = []
         for device, numbers in self._passing.items():
@@ -88,7 +88,7 @@ class Relay:
         return jax.make_array_from_single_device_arrays(shape, self._on_grid, shards)
 
 
-def _relabelled(array: jax.Array, sharding: Any) -> jax.Array:
+def _reinterpret_sharding(array: jax.Array, sharding: Any) -> jax.Array:
     """Give an array another sharding without moving data: each device keeps its row, under a new index."""
     return jax.make_array_from_single_device_arrays(array.shape, sharding, [x.data for x in array.addressable_shards])
 

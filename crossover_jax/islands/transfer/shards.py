@@ -26,7 +26,7 @@ def read(leaf: jax.Array, start: Start, shape: tuple[int, ...], sharding: Any) -
 
     def on_device(shard: jax.Array, start: Start) -> jax.Array:
         _, window, places = _window(shard, start, shape, axes)
-        return _united(window, lambda x: _moved(x, places, shape), sum(axes.values(), ()))
+        return _psum_windows(window, lambda x: _place_in_zeros(x, places, shape), sum(axes.values(), ()))
 
     return _on_shards(on_device, sharding, P(), leaf, tuple(start))
 
@@ -48,7 +48,7 @@ def update(
     def on_device(shard: jax.Array, start: Start, values: jax.Array) -> jax.Array:
         corner, window, places = _window(shard, start, values.shape, _axes(sharding))
         back = {dimension: -place for dimension, place in places.items()}
-        new, is_inside = (_moved(x, back, window.shape) for x in (values, jnp.ones(values.shape, bool)))
+        new, is_inside = (_place_in_zeros(x, back, window.shape) for x in (values, jnp.ones(values.shape, bool)))
         return lax.dynamic_update_slice(shard, lax.select(is_inside, combine(window, new), window), corner)
 
     return _on_shards(on_device, sharding, sharding.spec, leaf, tuple(start), values)
@@ -89,7 +89,7 @@ def _window(
     return corner, lax.dynamic_slice(shard, corner, lengths), places
 
 
-def _moved(x: jax.Array, places: dict[int, jax.Array], shape: tuple[int, ...]) -> jax.Array:
+def _place_in_zeros(x: jax.Array, places: dict[int, jax.Array], shape: tuple[int, ...]) -> jax.Array:
     """Place `x` at these offsets in zeros of `shape`, and cut off what sticks out. Slices are faster than a gather."""
     for dimension, place in places.items():
         length = shape[dimension]
@@ -98,9 +98,9 @@ def _moved(x: jax.Array, places: dict[int, jax.Array], shape: tuple[int, ...]) -
     return x
 
 
-def _united(window: jax.Array, into_box: Callable[[jax.Array], jax.Array], names: tuple[str, ...]) -> jax.Array:
+def _psum_windows(window: jax.Array, into_box: Callable[[jax.Array], jax.Array], names: tuple[str, ...]) -> jax.Array:
     """Assemble a slice by summing all devices' windows. It adds bits: floats would lose −0 and subnormal numbers."""
-    united = functools.partial(_united, into_box=into_box, names=names)
+    united = functools.partial(_psum_windows, into_box=into_box, names=names)
     if jnp.issubdtype(window.dtype, jnp.complexfloating):
         return lax.complex(united(window.real), united(window.imag))
     if jnp.issubdtype(window.dtype, jnp.floating):

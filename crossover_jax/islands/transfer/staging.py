@@ -12,24 +12,24 @@ class StagedShards:
     def __init__(self, like: jax.Array):
         self._shape, self._dtype, self._sharding = like.shape, like.dtype, like.sharding
         shard_shape = like.sharding.shard_shape(like.shape)
-        corners = {_corner(shard.index) for shard in like.addressable_shards}
+        corners = {_slice_starts(shard.index) for shard in like.addressable_shards}
         self._shards = {corner: np.empty(shard_shape, like.dtype) for corner in corners}
 
     def __setitem__(self, box: Index, values: np.ndarray) -> None:
         for corner, shard in self._shards.items():
-            offset = np.subtract(_corner(box), corner)
+            offset = np.subtract(_slice_starts(box), corner)
             begin, end = np.maximum(offset, 0), np.minimum(offset + values.shape, shard.shape)
             if (begin < end).all():
                 shard[tuple(map(slice, begin, end))] = values[tuple(map(slice, begin - offset, end - offset))]
 
     def on_devices(self) -> jax.Array:
         """Put the collected shards on their devices, as one global array."""
-        return jax.make_array_from_callback(self._shape, self._sharding, self._shard, dtype=self._dtype)
+        return jax.make_array_from_callback(self._shape, self._sharding, self._get_shard, dtype=self._dtype)
 
-    def _shard(self, index: Index | None) -> np.ndarray:
+    def _get_shard(self, index: Index | None) -> np.ndarray:
         assert index is not None
-        return self._shards[_corner(index)]
+        return self._shards[_slice_starts(index)]
 
 
-def _corner(index: Index) -> tuple[int, ...]:
+def _slice_starts(index: Index) -> tuple[int, ...]:
     return tuple(axis.start or 0 for axis in index)

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from crossover_jax._base.leaves import PyTree, flatten, seal, unseal
-from crossover_jax.islands.network.stream import Head, LinkError, bytes_of
+from crossover_jax.islands.network.stream import Head, LinkError, as_bytes
 from crossover_jax.islands.protocol.layout import digest
 from crossover_jax.islands.transfer import boxes
 from crossover_jax.islands.transfer.hosts import Hosts
@@ -46,7 +46,7 @@ class Pieces:
 
     def __init__(self, tree: PyTree, parameters: Collection[str] = ()):
         names, self.leaves, self._tree = flatten(seal(tree))
-        kinds = [_kind(name, leaf) for name, leaf in zip(names, self.leaves, strict=True)]
+        kinds = [_shape_and_dtype(name, leaf) for name, leaf in zip(names, self.leaves, strict=True)]
         self.digest = digest([[name, *kind] for name, kind in zip(names, kinds, strict=True)])
         self.shapes = [shape for shape, _ in kinds]
         self.dtypes = [dtype for _, dtype in kinds]
@@ -55,7 +55,7 @@ class Pieces:
         parameters = set(parameters)
         for i, (name, shape) in enumerate(zip(names, self.shapes, strict=True)):
             if shape:
-                families.setdefault((_ending(name, parameters), shape), []).append(i)
+                families.setdefault((_parameter_suffix(name, parameters), shape), []).append(i)
         self.boxes = boxes.bounded(list(families.values()), self.shapes) or [[]]
 
     def describe(self) -> Head:
@@ -71,16 +71,19 @@ class Pieces:
             if pieces and num_bytes <= 0:
                 return Batch(self.describe(), pieces, None)
             # One after the other: on CPU hosts, the collectives of two programs could meet each other.
-            pieces.append([copied([boxes.sliced(_words(self.leaves[box.leaf]), box)])[0] for box in piece])
+            pieces.append([copied([boxes.read_box(_unwrap_prng_key(self.leaves[box.leaf]), box)])[0] for box in piece])
             num_bytes -= sum(box.size * jnp.dtype(self.dtypes[box.leaf]).itemsize for box in piece)
         scalars = [self.leaves[i] for i in self.scalars]
-        values = [_as_json(copied([leaf])[0] if isinstance(leaf, jax.Array) else leaf) for leaf in scalars]
+        values = [_scalar_to_json(copied([leaf])[0] if isinstance(leaf, jax.Array) else leaf) for leaf in scalars]
         return Batch(self.describe(), pieces, values)
 
     def body(self, number: int) -> bytearray:
         """Serialize one piece as a peer would send it. This host must hold all of it."""
-        arrays = [np.array(boxes.sliced(_words(self.leaves[box.leaf]), box), order="C") for box in self.boxes[number]]
-        return bytearray().join(map(bytes_of, arrays))
+        arrays = [
+            np.array(boxes.read_box(_unwrap_prng_key(self.leaves[box.leaf]), box), order="C")
+            for box in self.boxes[number]
+        ]
+        return bytearray().join(map(as_bytes, arrays))
 
     def checksums(self) -> list[str]:
         """Hash the first pieces, so that a peer can skip those that are equal. Empty if leaves span several hosts."""
@@ -93,14 +96,14 @@ class Pieces:
         found = []
         for box in itertools.chain.from_iterable(self.boxes):
             leaf = self.leaves[box.leaf]
-            if isinstance(leaf, jax.Array) and not _is_typed(leaf) and box.shape != leaf.shape:
+            if isinstance(leaf, jax.Array) and not _is_prng_key(leaf) and box.shape != leaf.shape:
                 sharding = boxes.committed_sharding(leaf)
                 found.append((jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), box.shape))
         return list(dict.fromkeys(found))
 
     def placed(self, values: Sequence[Any]) -> PyTree:
         """Build a tree from these leaf values, with this tree's structure and shardings."""
-        return unseal(self._tree.unflatten(itertools.starmap(_placed, zip(values, self.leaves, strict=True))))
+        return unseal(self._tree.unflatten(itertools.starmap(_device_put_like, zip(values, self.leaves, strict=True))))
 
 
 class Receiver:
@@ -137,10 +140,10 @@ class Receiver:
         dtypes = {}
         for i in (i for i, shape in enumerate(like.shapes) if shape):
             own = like.dtypes[i]
-            said = wide.get(str(i), own) if isinstance(wide, dict) else None
-            if said != own and not (said in WIDE and jax.dtypes.canonicalize_dtype(said).name == own):
+            received = wide.get(str(i), own) if isinstance(wide, dict) else None
+            if received != own and not (received in WIDE and jax.dtypes.canonicalize_dtype(received).name == own):
                 raise LinkError("a description of arrays that is not in this protocol")
-            dtypes[i] = jnp.dtype(said)
+            dtypes[i] = jnp.dtype(received)
         self.num_attempts += 1
         if not first:
             self._dtypes = dtypes
@@ -162,7 +165,7 @@ class Receiver:
             i = box.leaf
             part = np.frombuffer(body, self._dtypes[i], box.size, offset).reshape(box.shape)
             offset += part.nbytes
-            _check(part)
+            _raise_if_nan(part)
             self._write(box, part)
         self.missing.remove(number)
         self._done += len(body)
@@ -175,23 +178,23 @@ class Receiver:
         leaf = self.like.leaves[i]
         # JAX cannot write from a device into a leaf that a trainer has offloaded.
         is_on_devices = isinstance(leaf, jax.Array) and leaf.sharding.memory_kind != "pinned_host"
-        if self._replace and is_on_devices and not _is_typed(leaf):
+        if self._replace and is_on_devices and not _is_prng_key(leaf):
             self.has_replaced = True
             if i in self._shared:
                 self._shared.remove(i)
                 leaf = jnp.copy(leaf)
-            self.values[i] = self.like.leaves[i] = jax.block_until_ready(boxes.written(leaf, box, part))
+            self.values[i] = self.like.leaves[i] = jax.block_until_ready(boxes.write_box(leaf, box, part))
             return
         if self.values[i] is None:
-            spans_hosts = isinstance(leaf, jax.Array) and not leaf.is_fully_addressable and not _is_typed(leaf)
+            spans_hosts = isinstance(leaf, jax.Array) and not leaf.is_fully_addressable and not _is_prng_key(leaf)
             self.values[i] = StagedShards(leaf) if spans_hosts else np.empty(self.like.shapes[i], part.dtype)
         self.values[i][box.slices] = part
 
-    def end(self, said: Any) -> None:
+    def end(self, received: Any) -> None:
         """Complete a download with the tree's scalars. Raises `Spoiled`, and `LinkError` if they do not fit."""
         try:
-            for i, value in zip(self.like.scalars, said or (), strict=True):
-                self.values[i] = _from_json(value, self.like.leaves[i])
+            for i, value in zip(self.like.scalars, received or (), strict=True):
+                self.values[i] = _scalar_from_json(value, self.like.leaves[i])
         except (TypeError, ValueError, OverflowError) as error:
             raise LinkError(f"its scalars do not fit ours: {str(error)[:200]}") from error
 
@@ -203,11 +206,11 @@ def checksum(parts: Sequence[Any]) -> str:
     """Hash the bytes of a piece."""
     sha = hashlib.sha256()
     for part in parts:
-        sha.update(bytes_of(part))
+        sha.update(as_bytes(part))
     return sha.hexdigest()[:20]
 
 
-def told(hosts: Hosts, like: Pieces, values: Sequence[Any] | None) -> list[Any]:
+def broadcast_leaves(hosts: Hosts, like: Pieces, values: Sequence[Any] | None) -> list[Any]:
     """Broadcast the first host's leaf `values` to all hosts, for `like.placed`. All of them must call this.
 
     Each leaf goes to the devices before the next one is told, so that no other host holds the whole tree.
@@ -215,27 +218,27 @@ def told(hosts: Hosts, like: Pieces, values: Sequence[Any] | None) -> list[Any]:
     if hosts.count == 1:
         assert values is not None
         return list(values)
-    said = b""
+    received = b""
     if values is not None:
-        plain = [x.dtype.name if shape else _as_json(x) for x, shape in zip(values, like.shapes, strict=True)]
-        said = json.dumps(plain).encode()
-    _, said = hosts.tell({"body": len(said)}, said)
+        plain = [x.dtype.name if shape else _scalar_to_json(x) for x, shape in zip(values, like.shapes, strict=True)]
+        received = json.dumps(plain).encode()
+    _, received = hosts.tell({"body": len(received)}, received)
     found = []
-    for i, (leaf, shape, word) in enumerate(zip(like.leaves, like.shapes, json.loads(said.tobytes()), strict=True)):
+    for i, (leaf, shape, word) in enumerate(zip(like.leaves, like.shapes, json.loads(received.tobytes()), strict=True)):
         if shape:
-            body = b"" if values is None else bytes_of(values[i])
+            body = b"" if values is None else as_bytes(values[i])
             _, body = hosts.tell({"body": len(body)}, body)
-            found.append(_placed(body.view(jnp.dtype(word)).reshape(shape), leaf))
+            found.append(_device_put_like(body.view(jnp.dtype(word)).reshape(shape), leaf))
         else:
-            found.append(_from_json(word, leaf))
+            found.append(_scalar_from_json(word, leaf))
     return found
 
 
-def _kind(name: str, leaf: Any) -> tuple[tuple[int, ...], str]:
+def _shape_and_dtype(name: str, leaf: Any) -> tuple[tuple[int, ...], str]:
     """Return shape and dtype as JAX sees them: a counter may be a Python integer at first, and an array later."""
     if isinstance(leaf, str):
         return (), "str"
-    if _is_typed(leaf):
+    if _is_prng_key(leaf):
         return jax.eval_shape(jax.random.key_data, jax.ShapeDtypeStruct(leaf.shape, leaf.dtype)).shape, "uint32"
     dtype = getattr(leaf, "dtype", None)
     if dtype is None:
@@ -245,10 +248,10 @@ def _kind(name: str, leaf: Any) -> tuple[tuple[int, ...], str]:
     return np.shape(leaf) if hasattr(leaf, "dtype") else (), jax.dtypes.canonicalize_dtype(dtype).name
 
 
-def _ending(name: str, parameters: Collection[str]) -> str:
+def _parameter_suffix(name: str, parameters: Collection[str]) -> str:
     """Return the longest name of a parameter in which `name` ends; else `name` itself.
 
-    >>> _ending("1/mu/head/kernel", {"kernel", "head/kernel"})
+    >>> _parameter_suffix("1/mu/head/kernel", {"kernel", "head/kernel"})
     'head/kernel'
     """
     keys = name.split("/")
@@ -256,36 +259,36 @@ def _ending(name: str, parameters: Collection[str]) -> str:
     return next((ending for ending in endings if ending in parameters), name)
 
 
-def _as_json(leaf: Any) -> Any:
+def _scalar_to_json(leaf: Any) -> Any:
     value = leaf.item() if hasattr(leaf, "item") else leaf
     return [value.real, value.imag] if isinstance(value, complex) else value
 
 
-def _from_json(said: Any, like: Any) -> Any:
-    value = complex(*said) if isinstance(said, list) else said
+def _scalar_from_json(received: Any, like: Any) -> Any:
+    value = complex(*received) if isinstance(received, list) else received
     if not isinstance(value, PYTHON) or isinstance(value, str) != isinstance(like, str):
         raise TypeError(f"got {type(value).__name__} for {type(like).__name__}")
     if isinstance(value, float | complex):
-        _check(np.asarray(value))
+        _raise_if_nan(np.asarray(value))
     if not hasattr(like, "dtype"):
         return value
     array = np.array(value, like.dtype)
     return array[()] if isinstance(like, np.generic) else array
 
 
-def _check(array: np.ndarray) -> None:
+def _raise_if_nan(array: np.ndarray) -> None:
     if jnp.issubdtype(array.dtype, jnp.inexact) and np.isnan(array).any():
         raise Spoiled
 
 
-def _placed(value: Any, like: Any) -> Any:
+def _device_put_like(value: Any, like: Any) -> Any:
     """Give a received value the dtype and the sharding of `like`, if that is a JAX array."""
     if isinstance(value, StagedShards):
         return value.on_devices()
     if isinstance(value, jax.Array) or not isinstance(like, jax.Array):
         return value
-    if _is_typed(like):
-        return jax.random.wrap_key_data(_placed(value, _words(like)), impl=jax.random.key_impl(like))
+    if _is_prng_key(like):
+        return jax.random.wrap_key_data(_device_put_like(value, _unwrap_prng_key(like)), impl=jax.random.key_impl(like))
     value = np.asarray(value, like.dtype)
     if like.sharding.is_fully_addressable:
         # `jit` moves uncommitted arrays, such as optax's counters, to the devices of the others.
@@ -294,9 +297,9 @@ def _placed(value: Any, like: Any) -> Any:
     return jax.make_array_from_callback(value.shape, like.sharding, lambda index: value[index], dtype=value.dtype)
 
 
-def _words(leaf: Any) -> Any:
-    return jax.random.key_data(leaf) if _is_typed(leaf) else leaf
+def _unwrap_prng_key(leaf: Any) -> Any:
+    return jax.random.key_data(leaf) if _is_prng_key(leaf) else leaf
 
 
-def _is_typed(leaf: Any) -> bool:
+def _is_prng_key(leaf: Any) -> bool:
     return hasattr(leaf, "dtype") and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
