@@ -26,7 +26,7 @@ from experiments.kernel_times import TimedReplay
 from experiments.links import RESULTS, read_rows
 
 TOPOLOGY = "h100:8x8"
-WORKLOAD = {
+WORKLOAD: dict[str, Any] = {
     "num_workers": 8,
     "inner.fsdp": 8,
     "batch_size": 512,
@@ -42,7 +42,7 @@ LINES = {
     "diloco": {"algorithm": "diloco", "diloco.every": 27, "diloco.stream": True},
 }
 # These save compile time on the code inside kernels, and change neither their order nor their buffers.
-QUICK_KERNELS = {"xla_backend_optimization_level": 0, "xla_gpu_disable_gpuasm_optimizations": True}
+QUICK_KERNELS: dict[str, Any] = {"xla_backend_optimization_level": 0, "xla_gpu_disable_gpuasm_optimizations": True}
 
 
 def make_config(settings: dict[str, Any], folder: pathlib.Path, **model_fields: Any) -> ml_collections.ConfigDict:

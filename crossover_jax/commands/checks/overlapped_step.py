@@ -17,6 +17,7 @@ from crossover_jax.commands.checks import hosts
 from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
 from crossover_jax.commands.checks.sharded_model import Model, compute_gradient_in_numpy, count_shards
 from crossover_jax.costs.plan import default_peers
+from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.rounds import Rounds
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS
 from crossover_jax.workers.state import copies
@@ -35,7 +36,7 @@ def make_blocking_algorithm(optimizer: optax.GradientTransformation, model: Mode
     """Make an algorithm that sends the same messages as overlapped Crossover, but after the update."""
     mix = crossover(**_exchange_arguments(model))
 
-    def exchange(weights: jax.Array, step: jax.Array) -> jax.Array:
+    def exchange(weights: jax.Array, step: Step) -> jax.Array:
         # In this context it chooses the overlapped form's collective, so that their times compare.
         return beside_gradient(lambda weights: mix(weights, step), weights, updates=weights)
 
