@@ -41,9 +41,9 @@ def gossip_adamw(
     sketch: bool = False,
     signed: bool = False,
 ) -> optax.GradientTransformation:
-    """AdamW for gossip, whose steps are as long as on the workers' average gradient: see `scale_by_gossip_adam`.
+    """Create an AdamW for gossip that corrects for the noise in one worker's gradient (`scale_by_gossip_adam`).
 
-    Use it with `mix_after`, `mix_during`, `crossover_sgd` and others that exchange parameters at every step or so, with
+    Use it with `crossover_sgd` and the other algorithms that exchange parameters at every step or so, with
     the learning rate of AllReduce; plain AdamW under gossip needs one up to √n times as high. `allreduce_sgd`, whose
     optimizer sees the average gradient, refuses it.
 

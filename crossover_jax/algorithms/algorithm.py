@@ -48,7 +48,7 @@ _COUNT: contextvars.ContextVar[tuple[Any, Any]] = contextvars.ContextVar("count"
 
 
 def age_of_state(step: Step) -> Step:
-    """A number that is 0 in a state's first update. `as_optax` knows that also if the caller's steps begin later."""
+    """Return a step count that is 0 in a state's first update, under `as_optax` also if steps begin later."""
     count, trace = _COUNT.get()
     if count is not None and trace == current_trace():  # the cache of an inner `jit` would keep it
         return count
@@ -56,6 +56,7 @@ def age_of_state(step: Step) -> Step:
 
 
 def params_as_they_are(params: PyTree, state: PyTree) -> PyTree:
+    """Return the parameters unchanged. This is the default `Algorithm.model`."""
     del state
     return params
 
@@ -92,7 +93,7 @@ class Algorithm(NamedTuple("Functions", [("init", Callable), ("update", Callable
 
     @classmethod
     def _make(cls, iterable: Iterable[Callable]) -> "Algorithm":
-        """`_replace` ends here. A named tuple's own `_make` would go around the constructor."""
+        """Build an algorithm through the constructor, which a named tuple's `_replace` would otherwise bypass."""
         return cls(*iterable)
 
 
@@ -135,6 +136,7 @@ class _SkipFrozenLeaves:
     def _update_trained(
         self, grads: PyTree, state: PyTree, params: PyTree, step: Step, extra: dict[str, Any]
     ) -> tuple[PyTree, PyTree]:
+        """Update the parameters that have a gradient, and merge them and their state back with the frozen ones."""
         grads = jax.tree.map(  # a None may stand for a whole layer
             lambda g, x: jax.tree.map(lambda _: None, x) if g is None else g, grads, params, is_leaf=is_none
         )
@@ -149,12 +151,14 @@ class _SkipFrozenLeaves:
 
 
 def _trained(params: PyTree, grads: PyTree) -> PyTree:
-    """The parameters, with None wherever the gradient is None."""
+    """Return the parameters with None wherever the gradient is None."""
     return jax.tree.map(lambda g, x: None if g is None else x, grads, params, is_leaf=is_none)
 
 
 def mix_after(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
-    """Step, then mix: x <- W(x + u). "Adapt then combine", the order of Crossover-SGD and SGP.
+    """Create an algorithm that applies the optimizer's update, then mixes parameters with peers: x <- W(x + u).
+
+    This is "adapt then combine", the order of Crossover-SGD and SGP.
 
     Args:
       optimizer: any optimizer of optax.
@@ -187,7 +191,10 @@ def mix_after(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
 
 
 def mix_during(optimizer: Optimizer, mix: AnyMix, *, ahead: bool = False) -> Algorithm:
-    """Mix while the gradient is computed: x <- W x + u. The exchange needs no result of this step, so both can overlap.
+    """Create an algorithm that mixes parameters with peers while the gradient is computed: x <- W x + u.
+
+    The exchange needs no result of this step, so it overlaps with compute. Use `crossover_sgd(..., overlap=True)`
+    unless you have a mix of your own.
 
     The price is disagreement: under gradient noise, with one peer and a share of ½, its mean square is about twice that
     of `mix_after`. An optimizer's bounds, as of `optax.keep_params_nonnegative`, do not hold, because its update is
@@ -236,7 +243,7 @@ def _update_beside(
     *others: PyTree,
     extra: dict[str, Any],
 ) -> tuple[PyTree, ...]:
-    """Adds the update to the first result of `exchange(params, *others)`, which does not wait for the gradient.
+    """Take an optimizer step while `exchange(params, *others)` runs, and add the update to its first result.
 
     Returns the parameters, the optimizer's state, and the other results.
     """
@@ -257,7 +264,7 @@ def _update_ahead(
     reference: PyTree = None,
     extra: dict[str, Any],
 ) -> tuple[PyTree, ...]:
-    """`_update_beside` for an optimizer `with_last_update`."""
+    """Take an overlapped step whose messages include a predicted update. The optimizer is from `with_last_update`."""
 
     def exchange(params: PyTree, last_update: PyTree, correlation: jax.Array, reference: PyTree) -> list[PyTree]:
         return [mix_ahead(mix, params, last_update, correlation, step, reference)]
@@ -268,7 +275,9 @@ def _update_ahead(
 
 @renamed_arguments(of_momentum="momentum_mix")
 def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | None = None) -> Algorithm:
-    """Step, then mix parameters and momentum: x <- W(x + u), m <- V m. Sends two models, and with Adam three.
+    """Create an algorithm that mixes parameters and momentum after each update: x <- W(x + u), m <- V m.
+
+    It sends two models, and with Adam three.
 
     Everything that the optimizer keeps in the shape of the parameters is mixed too, by `momentum_mix` or else by `mix`.
     Workers that share their momentum disagree less, because the memory in their own momentum drives them apart.
@@ -315,12 +324,14 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
 
 
 def _momenta(state: PyTree, params: PyTree) -> list[PyTree]:
+    """Return the subtrees of an optimizer's state that have the shapes of the parameters."""
     found = []
     _map_momenta(found.append, state, params)
     return found
 
 
 def _map_momenta(function: Callable[[PyTree], PyTree], state: PyTree, params: PyTree) -> PyTree:
+    """Apply `function` to each subtree of an optimizer's state that has the shapes of the parameters."""
     is_momentum = is_like(params)
 
     def is_whole(node: PyTree) -> bool:  # the first two belong to one worker, whatever the shapes in them
@@ -345,11 +356,14 @@ def mix_relative(
     ahead: bool = False,
     reference_dtype: DTypeLike | None = None,
 ) -> Algorithm:
-    """Step x <- x + u, then mix the difference to a reference r that all share: x <- x + (W d − d), d = x − r.
+    """Create an algorithm that sends weight deltas from a shared reference r, instead of whole weights.
 
-    In exact arithmetic this is `mix_after`; with `overlap` it is `mix_during`. A narrow wire rounds relative to the
+    It steps x <- x + u, then mixes x <- x + (W d − d), d = x − r. Use `crossover_sgd(..., relative=True)` unless you
+    have a mix of your own or need `renew_every`.
+
+    In exact arithmetic this is `mix_after`; with `overlap` it is `mix_during`. Quantization rounds relative to the
     largest of 256 values. Here these are distances to r, not whole parameters, so the workers can agree more closely.
-    r is the first parameters, which must be the same on all workers. If `mix` is `average(wire=...)`, r also moves by
+    r is the initial weights, which must be the same on all workers. If `mix` is `average(wire=...)`, r also moves by
     its mean at every step, and d is little more than one update.
 
     Args:
@@ -359,15 +373,15 @@ def mix_relative(
         renewals and no all-reduce. That suits fine-tuning, where weights stay near the first ones.
       overlap: send while the gradient is computed, as `mix_during` does.
       ahead: with `overlap`, add a prediction of the update to what is sent, as in `mix_during`.
-      reference_dtype: keeps r in a narrower dtype. Nothing is lost if the first parameters came in that dtype;
-        otherwise the differences also hold what its rounding left out.
+      reference_dtype: keeps r in a narrower dtype. Nothing is lost if the initial weights came in that dtype;
+        otherwise the deltas also hold what its rounding left out.
 
     Returns:
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
       shapes. `state.reference` is r, with the shapes of the parameters.
 
     Raises `ValueError` for `renew_every` below 1, and for a `reference_dtype` that is not floating-point. If parameters
-    are narrower than float32, their differences are sent as float32, or in the wire's dtype. If a loop resets or
+    are narrower than float32, their deltas are sent as float32, or in the wire's dtype. If a loop resets or
     restores one worker's state, `per_worker` averages the workers' r.
 
     >>> import crossover_jax as cj
@@ -430,7 +444,7 @@ def mix_relative(
 
 
 def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
-    """The algorithm as an optax optimizer for an unchanged training loop: updates are `new − old parameters`.
+    """Wrap an algorithm as an optax optimizer for an unchanged training loop: updates are `new − old parameters`.
 
     It must be the outermost, last transformation. Its updates contain the exchange: scaling, clipping or averaging them
     undoes it. Put clipping, schedules and weight decay into the optimizer that the algorithm is made of.
@@ -498,6 +512,7 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
 
 
 def _update_to(new: jax.Array, old: jax.Array) -> jax.Array:
+    """Return the optax update that turns `old` into `new`, or zeros for a leaf that is not numeric."""
     if travels(new):
         return difference(new, old).astype(new.dtype)
     return new - old if jnp.issubdtype(new.dtype, jnp.integer) else jnp.zeros_like(new)

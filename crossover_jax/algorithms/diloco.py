@@ -1,4 +1,4 @@
-"""Outer steps on the mean of all workers' changes, which travels in a few bits with error feedback."""
+"""DiLoCo: outer steps on the workers' mean pseudo-gradient, which is quantized with error feedback."""
 
 from typing import Any, NamedTuple
 
@@ -30,7 +30,10 @@ class ErrorFeedbackState(NamedTuple):
 
 
 class UnfilteredFeedbackState(ErrorFeedbackState):
-    """Tells `final_model` of `refuse_outliers=False`. A type adds no leaf to checkpoints."""
+    """The error feedback of a run with `refuse_outliers=False`.
+
+    `final_model` reads that setting from this type, which adds no leaf to checkpoints.
+    """
 
 
 def is_diloco_state(node: Any) -> bool:
@@ -39,7 +42,7 @@ def is_diloco_state(node: Any) -> bool:
 
 
 def unstable_feedback(name: str, error_decay: float, wire: str | None) -> str | None:
-    """Why training would diverge with this `error_decay`, which the caller knows by `name`; None if it would not."""
+    """Return a warning if error feedback would diverge with this decay and wire, else None. It cites `name`."""
     if wire not in SIGN_BITS or error_decay <= LARGEST_DECAY:
         return None
     return (
@@ -63,7 +66,9 @@ def diloco(
     leaves: Leaves = None,
     specs: PyTree = None,
 ) -> Algorithm:
-    """Average the workers' changes after every `every` steps, then optimize: φ <- φ + u(mean(φ − θ)), θ <- φ.
+    """Create DiLoCo: workers train locally for `every` steps, then an outer optimizer applies their mean change.
+
+    The outer step is φ <- φ + u(mean(φ − θ)), θ <- φ.
 
     θ are a worker's parameters, φ those after the last outer step, and u is the outer optimizer's update. All workers
     must begin with the same parameters. They all decode the same mean, so φ has the same bits on all of them.
@@ -156,6 +161,7 @@ def diloco(
     has_marks = marks.ARE_NEEDED.get()
 
     def agreed(values: Values) -> Values:
+        """Mark the slow weights and the outer optimizer's state as values that must be equal on all workers."""
         if not has_marks:
             return values
         slow, optimizer_state = marks.agreed((values.slow, values.optimizer_state), all_axes(axis))

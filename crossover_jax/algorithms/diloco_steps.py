@@ -1,4 +1,7 @@
-"""The outer step of `diloco`, blocking and streamed: take the changes, average them, and apply the mean."""
+"""The outer step of `diloco`, blocking and streamed: compute pseudo-gradients, average them, and apply the mean.
+
+θ are a worker's own (fast) weights and φ the shared (slow) weights. A change is the pseudo-gradient φ − θ.
+"""
 
 from functools import partial
 from typing import NamedTuple
@@ -20,7 +23,7 @@ from crossover_jax.exchange.shards import sums_by_device
 
 
 class Values(NamedTuple):
-    """What an outer step changes."""
+    """The weights, error feedback and optimizer state that an outer step updates."""
 
     fast: PyTree  # θ
     slow: PyTree  # φ
@@ -29,7 +32,7 @@ class Values(NamedTuple):
 
 
 class OuterStep(NamedTuple):
-    """All values take their outer step at once."""
+    """A blocking outer step, which updates the whole model at once."""
 
     owners: Owners
     optimizer: optax.GradientTransformation
@@ -38,6 +41,7 @@ class OuterStep(NamedTuple):
     has_history: jax.typing.ArrayLike  # whether the outer momentum has seen whole periods
 
     def __call__(self, values: Values) -> Values:
+        """Average the pseudo-gradients, apply the outer optimizer, and reset the worker to the new slow weights."""
         fast, slow, error, state = values
         change = self.with_feedback(_change(fast, slow), error)
         is_finite = all_finite(jax.tree.leaves(change))
@@ -49,12 +53,13 @@ class OuterStep(NamedTuple):
         return Values(slow, slow, error, with_refusals(state, num_refused))
 
     def with_feedback(self, change: PyTree, error: PyTree) -> PyTree:
+        """Add the decayed quantization error of earlier steps to a pseudo-gradient."""
         if error is None:
             return change
         return jax.tree.map(lambda x, error: x + self.error_decay * error.astype(x.dtype), change, error)
 
     def squares(self, fast: PyTree, slow: PyTree, optimizer_state: PyTree) -> jax.Array | None:
-        """The squared norms by which `Owners` refuses a change."""
+        """Return the squared norms of pseudo-gradient, weights and momentum for outlier detection, if it is on."""
         momentum = momentum_of(optimizer_state, slow)
         lists = [jax.tree.leaves(tree) for tree in (fast, slow, slow if momentum is None else momentum)]
         if not self.refuses_outliers or not lists[0]:
@@ -70,7 +75,7 @@ class OuterStep(NamedTuple):
 
 
 class StreamedOuterStep:
-    """The share of one step: a segment leaves for its owners, and the mean of an earlier one arrives.
+    """One step of Streaming DiLoCo: a segment is sent to its owners, and the mean of an earlier one arrives.
 
     In between, a mean waits in its owner's error buffer. So streaming adds nothing to the state.
 
@@ -91,7 +96,7 @@ class StreamedOuterStep:
         self._read: tuple[PyTree, PyTree, jax.Array | None] | None = None
 
     def before_inner_step(self, grads: PyTree, params: PyTree, values: Values) -> tuple[PyTree, PyTree]:
-        """Take the change up to the last step. Returns gradients and parameters for this step's inner update."""
+        """Read the outgoing pseudo-gradient, and return the `grads` and `params` to use in the inner update."""
         if not self._delay:
             return grads, params
         # What is overwritten must wait until it has been read. Otherwise XLA:GPU reads from a copy of all of it.
@@ -100,6 +105,7 @@ class StreamedOuterStep:
         return fenced((grads, params))
 
     def __call__(self, values: Values) -> Values:
+        """Send one segment's pseudo-gradient, and apply the outer optimizer to the segment whose mean arrives."""
         fast, slow, error, state = values
         owners, segments = self._whole.owners, self._segments
         change, before, squares = self._read or self._read_leaving(fast, slow, state)
@@ -133,7 +139,10 @@ class StreamedOuterStep:
         return Values(fast, slow, error, state)
 
     def _restart_leaving(self, fast: PyTree, slow: PyTree, before: PyTree) -> tuple[PyTree, PyTree, list[PyTree]]:
-        """θ, whose leaving segment is now φ plus this step's update; φ; and the arriving segments of φ and θ."""
+        """Reset the outgoing segment of the fast weights to the slow weights plus this step's update.
+
+        Returns θ, φ, and the arriving segments of φ and θ.
+        """
         read = self._segments.read
         # The numbers too: XLA:GPU fuses reads that share a mask, and the messages would wait for the gradient.
         fast, slow, leaving, arriving = fenced((fast, slow, self._leaving, self._arriving))
@@ -142,19 +151,19 @@ class StreamedOuterStep:
         return fenced((fast, slow, [read(slow, arriving), read(fast, arriving)]))
 
     def _read_leaving(self, fast: PyTree, slow: PyTree, state: PyTree) -> tuple[PyTree, PyTree, jax.Array | None]:
-        """The change of the segment that leaves, its θ if that is needed later, and the squared norms."""
+        """Return the outgoing segment's pseudo-gradient, its fast weights if needed later, and the squared norms."""
         segment = self._segments.read(fast, self._leaving)
         change = _change(segment, self._segments.read(slow, self._leaving))
         return change, segment if self._keeps_work else None, self._whole.squares(fast, slow, state)
 
 
 def _change(fast: PyTree, slow: PyTree) -> PyTree:
-    """φ − θ."""
+    """Return slow minus fast weights, in float32 or wider."""
     return jax.tree.map(lambda x, y: _widened(difference(x, y).astype(x.dtype)), slow, fast)
 
 
 def _with_work(weights: PyTree, before: PyTree, after: PyTree) -> PyTree:
-    """weights + (after − before), where that difference is finite."""
+    """Add `after − before` to the weights, wherever that difference is finite."""
     return jax.tree.map(lambda x, old, new: _widened(x) + finite_values(difference(new, old)), weights, before, after)
 
 

@@ -1,4 +1,4 @@
-"""The model with which a run ends. Like `resize`, this sees the values of all workers."""
+"""Averages the workers into the final model, without DiLoCo's outliers. This sees the values of all workers."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -22,14 +22,14 @@ from crossover_jax.exchange import changes
 
 
 class Verdict(NamedTuple):
-    """What an outer step would make of the workers' changes φ − θ."""
+    """The workers whose pseudo-gradients an outer step would reject, or accept although they are unusually large."""
 
     outliers: tuple[int, ...] = ()  # the workers that it would refuse
     suspects: tuple[int, ...] = ()  # those that it would accept, although they are far above their peers
     num_refused: int = 0  # by earlier outer steps, if they were counted
 
     def warning(self, setting: str) -> str:
-        """Empty if all is well. `setting` is how the reader turns refusals off."""
+        """Return a warning about outliers, or "" without any. `setting` is how the user turns rejection off."""
         sentences = []
         if self.outliers:
             sentences.append(
@@ -49,7 +49,7 @@ class Verdict(NamedTuple):
 
 
 def final_model(params: PyTree, state: PyTree) -> PyTree:
-    """The model to evaluate and to keep: `mean_over_workers(params)`, without the changes that `diloco` would refuse.
+    """Average the workers' parameters into the model to evaluate and keep, leaving out outliers of `diloco`.
 
     Unless it has just taken a blocking outer step, a worker of `diloco` holds steps that nobody has judged yet. One
     that is an outlier by the rule of `refuse_outliers` counts as φ here, and a warning names it. Its leaves outside of
@@ -84,7 +84,10 @@ def final_model(params: PyTree, state: PyTree) -> PyTree:
 
 
 def verdict_on(params: PyTree, state: OuterState) -> Verdict:
-    """For a state of `diloco`. Only norms travel, and all processes get the result."""
+    """Find the workers whose pseudo-gradients `diloco` would reject.
+
+    Only norms are sent, and all processes get the result.
+    """
     feedback, optimizer_state = state.outer
     fast, shared = _by_name(params), _by_name(state.slow)
     for name, leaf in shared.items():
@@ -104,7 +107,7 @@ def verdict_on(params: PyTree, state: OuterState) -> Verdict:
 
 
 def with_workers_reset(tree: PyTree, slow: PyTree, workers: Sequence[int]) -> PyTree:
-    """The tree, in which these workers have φ. In leaves that φ lacks, they have the mean of the other workers."""
+    """Reset these workers to the slow weights, and in leaves without any to the mean of the other workers."""
     shared = _by_name(slow)
 
     def reset(name: str, leaf: Array) -> Array:
@@ -126,7 +129,10 @@ def _by_name(tree: PyTree) -> dict[str, Array]:
 
 
 def _judge(fast: list[Array], slow: PyTree, optimizer_state: PyTree) -> tuple[Array, Array, Array | int]:
-    """Which workers are accepted, which would be by their peers' norms alone, and the number of earlier refusals."""
+    """Apply the outlier rule to the norm of each worker's pseudo-gradient.
+
+    Returns which workers are accepted, which would be by their peers' norms alone, and the number of earlier refusals.
+    """
     leaves = jax.tree.leaves(slow)
     momentum = jax.tree.leaves(momentum_of(optimizer_state, slow)) or list(map(jnp.zeros_like, leaves))
     of_changes, *of_shared = jnp.sqrt(stacked_results(_squared_norms, fast, leaves, momentum).sum(0))
@@ -141,5 +147,6 @@ def _judge(fast: list[Array], slow: PyTree, optimizer_state: PyTree) -> tuple[Ar
 
 @jax.jit
 def _squared_norms(fast: Array, slow: Array, momentum: Array) -> Float[Array, "3 workers"]:
+    """Return each worker's squared norms of one leaf's pseudo-gradient, slow weights and momentum."""
     arrays = difference(slow, fast), changes.finite_values(slow), momentum
     return jnp.stack([jnp.square(jnp.abs(x).astype(jnp.float32)).sum(tuple(range(1, x.ndim))) for x in arrays])

@@ -47,6 +47,7 @@ def equalize_singular_values(
 
 
 def _equalized(leaf: jax.Array, axes: MatrixAxes | None, keep_zeros: bool) -> jax.Array:
+    """Replace the singular values of each matrix in a leaf by their mean."""
     if axes is None or not leaf.size:
         return leaf
     inputs, outputs = ((side,) if isinstance(side, int) else tuple(side) for side in axes)

@@ -30,7 +30,7 @@ class GossipTrustRatioState(NamedTuple):
 
 
 def matrices(params: PyTree) -> PyTree:
-    """Leaves with two dimensions or more, so neither biases nor the scales of normalisation.
+    """Return a mask of the leaves with two dimensions or more, which excludes biases and normalization scales.
 
     >>> matrices({"kernel": jnp.zeros((2, 3)), "bias": jnp.zeros(3)})
     {'bias': False, 'kernel': True}
@@ -89,7 +89,7 @@ def gossip_lars(
     nesterov: bool = False,
     mask: Mask = matrices,
 ) -> optax.GradientTransformationExtraArgs:
-    """`lars` whose trust ratios are those of the mean gradient of `num_workers`, estimated without communication.
+    """Create a LARS for gossip, which estimates the mean gradient's trust ratios without communication.
 
     A worker's own gradient is up to √n times as long as the mean of n, so under gossip `lars` takes too short steps.
     With independent noise, |mean g|² = |g|² (1/n + (1 − 1/n) r), where r = |E g|² / |g|². Two batches have only E g in
@@ -180,12 +180,13 @@ def scale_by_trust_ratio(
 def _with_momentum(
     trust_ratio: optax.GradientTransformation, learning_rate: ScalarOrSchedule, momentum: float, nesterov: bool
 ) -> optax.GradientTransformationExtraArgs:
+    """Chain a trust ratio with the learning rate and momentum, which completes LARS."""
     chained = optax.chain(trust_ratio, optax.scale_by_learning_rate(learning_rate), optax.trace(momentum, nesterov))
     return with_standard_promotion(chained)
 
 
 def _masked(tree: PyTree, params: PyTree, mask: Mask) -> list[jax.Array]:
-    """The leaves of `tree` whose parameters have a trust ratio."""
+    """Return the leaves of `tree` whose parameters have a trust ratio."""
     if params is None:
         raise ValueError("`params` must be passed to `update`, as `tx.update(grads, state, params)`, got None.")
     leaves, treedef = jax.tree.flatten(tree)
@@ -195,7 +196,10 @@ def _masked(tree: PyTree, params: PyTree, mask: Mask) -> list[jax.Array]:
 def _with_trust_ratios(
     updates: PyTree, params: PyTree, mask: Mask, norms: Any, coefficient: float, decay: Any, eps: float
 ) -> PyTree:
-    """`norms` has a pair for each masked leaf: the norm of its weights, and that of the gradient."""
+    """Add weight decay to each masked gradient, and scale it by its trust ratio.
+
+    `norms` has a pair for each masked leaf: the norm of its weights, and that of the gradient.
+    """
     grads, treedef = jax.tree.flatten(updates)
     weights = treedef.flatten_up_to(params)
     places = itertools.compress(range(len(grads)), treedef.flatten_up_to(mask(params)))
@@ -207,7 +211,7 @@ def _with_trust_ratios(
 
 
 def _moved_cosine(average: jax.Array, grad: jax.Array, last: jax.Array) -> jax.Array:
-    """The moving average after one more pair of gradients. It stays if one is zero, as before the first step."""
+    """Update the moving average of the cosine between consecutive gradients, unless one is zero (the first step)."""
     lengths = _norm(grad) * _norm(last)
     cosine = jnp.sum(grad.astype(jnp.float32) * last.astype(jnp.float32)) / lengths
     return jnp.where(lengths > 0, COSINE_DECAY * average + (1 - COSINE_DECAY) * cosine, average)
@@ -218,7 +222,7 @@ def _norm(leaf: jax.Array) -> jax.Array:
 
 
 def _norms(pairs: list[tuple[Any, Any]], axis: str | None) -> jax.Array | list:
-    """Norms of the parameter and the gradient in each pair, `[pairs, 2]`."""
+    """Return the norms of each (parameter, gradient) pair as `[pairs, 2]`, averaged over `axis` if given."""
     if not pairs:
         return []
     norms = jnp.stack([jnp.stack([_norm(x) for x in pair]) for pair in pairs])

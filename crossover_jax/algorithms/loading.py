@@ -25,7 +25,7 @@ UNSENT = {ErrorFeedbackState: ("error",), UnfilteredFeedbackState: ("error",), A
 
 
 def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | None = None) -> tuple[PyTree, PyTree]:
-    """Give all workers these weights, and make the algorithm go on from them.
+    """Load new weights into all workers' parameters, and into the copies that the algorithm's state keeps.
 
     Replacing only the parameters is wrong for outer steps, which would take the difference for something learned, and
     multiply it. This also sets their φ, the reference of weight deltas, and the divisors of push-sum. It drops what is
@@ -129,6 +129,7 @@ def _floats_by_name(tree: PyTree) -> dict[str, Any]:
 
 
 def _check_weights(new: dict[str, Any], old: dict[str, Any], *, is_in_step: bool) -> None:
+    """Raise `ValueError` unless each new weight has the name and shape of one worker's parameter."""
     if not new:
         raise ValueError("`weights` must have floating-point leaves, got none: pass a model's parameters.")
     for name, leaf in new.items():

@@ -1,4 +1,4 @@
-"""The empty Variables that `optax.partition` leaves in the state of a model of Flax NNX, in a form that Tunix takes.
+"""Makes the empty Flax NNX Variables that `optax.partition` leaves in its state acceptable to Tunix.
 
 Checkpoints name these Variables, so they must stay. But Tunix asks each for the dtype of its value, and maps it
 together with its PartitionSpec, which fits no empty node but None. Only Flax's hooks can give both, and Flax warns that
@@ -22,7 +22,7 @@ class _Masked(optax.MaskedNode):
 
 
 def for_tunix(partition: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
-    """The same transformation. Its `update` takes a state in either form, and returns that form."""
+    """Wrap `optax.partition` so that Tunix accepts its state. `update` keeps a state in the form that it gets."""
 
     def init(params: PyTree) -> optax.OptState:
         state = partition.init(params)
@@ -40,7 +40,7 @@ def for_tunix(partition: optax.GradientTransformationExtraArgs) -> optax.Gradien
 
 
 def _without_value(node: Any) -> Any:
-    """An empty Variable holds None, loses its sharding, and reads as a masked node with a dtype."""
+    """Replace a masked Variable by one that holds None, has no sharding, and reads as a masked node with a dtype."""
     if not is_variable(node) or not is_masked(node.get_raw_value()):
         return node
     metadata = {key: value for key, value in node.get_metadata().items() if key not in ANNOTATIONS}

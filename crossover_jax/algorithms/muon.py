@@ -43,7 +43,7 @@ def muon(
     b2: float = 0.99,
     bfloat16: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
-    """Muon for each hidden matrix, and AdamW with Nesterov momentum for tables, heads and all other weights.
+    """Create an optimizer that uses Muon for hidden matrices, and Nesterov AdamW for embeddings, heads and the rest.
 
     m <- β m + g, w <- w − γ (0.2 √max(inputs, outputs) O(g + β m) + λ w), where O is optax's Newton-Schulz iteration.
     The factor gives the steps the length of AdamW's, so a learning rate that suits AdamW suits both parts. Where a
@@ -94,7 +94,7 @@ def muon(
 
 
 def _check_state(state: Any, updates: PyTree, roles: Roles) -> None:
-    """Raise `ValueError` for a stored state that was made under other roles."""
+    """Raise `ValueError` if a restored state divides the weights between Muon and AdamW differently than `roles`."""
     of_muon = set(flatten(state[0].inner_states["muon"].inner_state[0].trace)[0])
     for name, leaf in zip(*flatten(updates)[:2], strict=True):
         if (role_of(name, leaf, roles).kind == "matrix") != (name in of_muon):
@@ -115,7 +115,7 @@ def unchecked_muon(
     bfloat16: bool,
     b1: float = 0.9,
 ) -> optax.GradientTransformationExtraArgs:
-    """`muon` without its warnings, for a caller that tells its user which weights are matrices."""
+    """Create `muon` without its warnings, for a caller that tells its user which weights are matrices."""
 
     def labels(params: PyTree) -> PyTree:
         return map_roles(lambda role, _: "muon" if role.kind == "matrix" else "adam", roles, params)
@@ -139,7 +139,7 @@ def unchecked_muon(
 def muon_defaults(
     params: PyTree, roles: Roles, num_steps: int, learning_rate: float | None = None, *, gossip_workers: int = 1
 ) -> MuonDefaults:
-    """The peak learning rate and the weight decay of `muon` for training from scratch, to two digits.
+    """Return the peak learning rate and the weight decay of `muon` for training from scratch, to two digits.
 
     The rate is 1.25 / width, at most 0.02. The width is the shorter side of the hidden matrix in which the median
     weight lies. The decay is 1.5 / (rate × steps), at most 0.3, so that runs of any length forget as much. Under
@@ -178,7 +178,7 @@ def muon_defaults(
 
 
 def default_rate(params: PyTree, roles: Roles, gossip_workers: int = 1) -> float:
-    """That of `muon_defaults`, without its checks."""
+    """Derive Muon's peak learning rate from the model's width, without the checks of `muon_defaults`."""
     sizes = sorted((min(_sides(x, role)), x.size) for x, role in _with_roles(params, roles) if role.kind == "matrix")
     if not sizes:
         return HIGHEST_RATE
@@ -190,7 +190,7 @@ def default_rate(params: PyTree, roles: Roles, gossip_workers: int = 1) -> float
 
 
 def _with_roles(params: PyTree, roles: Roles) -> list[tuple[Any, Role]]:
-    """The leaves that have a role, each with it. Raises `ValueError` for one that does not fit."""
+    """Return `(leaf, role)` for each leaf that has a role. Raises `ValueError` for one that does not fit."""
     names, leaves, _ = flatten(params)
     return [(x, role_of(name, x, roles)) for name, x in zip(names, leaves, strict=True) if name in roles]
 
@@ -200,7 +200,10 @@ def _has_matrix(roles: Collection[Role]) -> bool:
 
 
 def _axis_of_workers(weights: Collection[tuple[Any, Role]]) -> str | None:
-    """What is wrong if all leaves begin with the same axis, and no role names the last one; else None."""
+    """Return an error message if the weights seem to have a leading axis of workers, else None.
+
+    They do if all leaves begin with the same axis, and no role names the last one.
+    """
     matrices = [(x, role) for x, role in weights if role.kind in MATRIX_KINDS]
     is_shifted = all(np.ndim(x) - 1 not in (*role.inputs, *role.outputs) for x, role in matrices)
     if not matrices or not is_shifted or len({np.shape(x)[:1] for x, _ in weights}) > 1:
@@ -212,7 +215,7 @@ def _axis_of_workers(weights: Collection[tuple[Any, Role]]) -> str | None:
 
 
 def _sides(leaf: jax.Array, role: Role) -> tuple[int, int]:
-    """The number of inputs and of outputs of each matrix in a leaf."""
+    """Return the number of inputs and of outputs of each matrix in a leaf."""
     return math.prod(leaf.shape[axis] for axis in role.inputs), math.prod(leaf.shape[axis] for axis in role.outputs)
 
 

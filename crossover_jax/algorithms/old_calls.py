@@ -11,6 +11,7 @@ from crossover_jax.exchange.old_calls import completed, with_cut_at
 
 
 def push_sum(today: Function, /, *args: Any, **kwargs: Any) -> Any:
+    """Call `push_sum`, also accepting the order of arguments of version 0.1."""
     return with_cut_at(2, today, args, kwargs)
 
 
@@ -25,6 +26,7 @@ def mix_relative(
     specs: PyTree = None,
     **options: Any,
 ) -> Any:
+    """Call `mix_relative`, moving the deprecated `axis` and `specs` into the mix."""
     if axis is not None or specs is not None:
         warn(
             "`mix_relative(..., axis, specs=...)` is of version 0.1: leave both out, or give them to a mix of your "

@@ -19,6 +19,7 @@ ORDERS = ("during", "local_steps", "rounds", "momentum_rounds", "renew")  # keyw
 def crossover_sgd(
     today: Function, crossover: Function, /, optimizer: Optimizer, num_workers: int, **options: Any
 ) -> Algorithm:
+    """Call `crossover_sgd`, translating the deprecated keywords of version 0.1."""
     if options.get("pool") is None and (pool := _pool_for_a_refused_cut(num_workers, options)) is not None:
         options["pool"] = pool
     order = {key: options.pop(key) for key in ORDERS if key in options}
@@ -32,7 +33,7 @@ def crossover_sgd(
 
 
 def _pool_for_a_refused_cut(num_workers: int, options: dict[str, Any]) -> topology.Pool | None:
-    """The pool of version 0.1 if `crossover` finds no good one for the number of segments; else None."""
+    """Return version 0.1's pool of permutations if no good one suits the number of segments, else None."""
     cut = options.get("cut")
     if not isinstance(cut, Cut) or not cut.is_equal:
         return None
@@ -56,6 +57,7 @@ def _in_order(
     momentum_rounds: int = 0,
     renew: int = 0,
 ) -> Algorithm:
+    """Build the algorithm that the keywords of version 0.1 describe, from the single exchange `once`."""
     if during + (momentum_rounds > 0) + (renew > 0) > 1:
         raise ValueError(
             f"of `during`, `momentum_rounds` and `renew` one may be set, got {during}, {momentum_rounds}, {renew}."
@@ -82,6 +84,7 @@ def crossover_sgd_phases(
     axis: str | None = None,
     specs: PyTree = None,
 ) -> Algorithm:
+    """Call `crossover_sgd_phases`, translating the deprecated keyword `during`."""
     if during is not None:
         warn(
             "`crossover_sgd_phases(during=...)` is of version 0.1: leave it out, or use `mix_during(optimizer, "
@@ -95,7 +98,9 @@ def crossover_sgd_phases(
 
 
 def pool_size(num_workers: int, cut: Cut | None = None) -> int:
-    """About 2 log2 n shifts, at least 8, at most n − 1; for equal segments their largest divisor up to that.
+    """Return the number of permutations that version 0.1 used by default.
+
+    About 2 log2 n shifts, at least 8, at most n − 1; for equal segments their largest divisor up to that.
 
     >>> pool_size(64), pool_size(64, Cut(26))
     (12, 2)

@@ -1,4 +1,4 @@
-"""How algorithms use the optimizers of optax, and which of these they refuse."""
+"""Helpers around optax optimizers: skipping non-finite updates, inspecting states, and refusing unsuitable ones."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -38,7 +38,7 @@ def is_tracker(node: Any) -> bool:
 
 
 def track_finite() -> optax.GradientTransformation:
-    """Chain this into an algorithm's optimizer to see in the state which updates the algorithm skipped.
+    """Create a transformation that counts the non-finite updates an algorithm skips. Chain it into the optimizer.
 
     Every algorithm skips an update that is not finite, so a run that skips all of them ends without having learned. The
     fields are named as in `optax.apply_if_finite`: `last_finite` tells whether the last update was applied, and
@@ -71,7 +71,7 @@ def track_finite() -> optax.GradientTransformation:
 
 
 def of_class(*names: str) -> Callable[[Any], bool]:
-    """Whether a part of a state is of one of these classes, known by name because old versions of optax lack some."""
+    """Return a predicate that matches nodes by class name, because old versions of optax lack some classes."""
     return lambda node: type(node).__name__ in names
 
 
@@ -79,7 +79,7 @@ is_line_search = of_class("ScaleByZoomLinesearchState", "ScaleByBacktrackingLine
 
 
 def evaluated_anew(state: PyTree) -> PyTree:
-    """The state, in which line searches store an infinite loss: `optax.value_and_grad_from_state` then computes anew.
+    """Set the loss that line searches cache to infinity, so that `optax.value_and_grad_from_state` recomputes it.
 
     Done after each step, because an exchange moves the parameters away from the point whose loss they store.
     """
@@ -91,7 +91,7 @@ def evaluated_anew(state: PyTree) -> PyTree:
 
 
 def is_like(params: PyTree) -> Callable[[PyTree], bool]:
-    """Whether a part of a state has the shapes of the parameters, wherever it has a value."""
+    """Return a predicate for subtrees that have the shapes of `params`, apart from masked or absent leaves."""
 
     def is_absent(x: Any) -> bool:  # it may stand for several parameters
         return x is None or is_masked(x)
@@ -112,7 +112,9 @@ def is_like(params: PyTree) -> Callable[[PyTree], bool]:
 def apply_if_finite(
     params: PyTree, updates: PyTree, new: PyTree, old: PyTree, *, onto: PyTree = None, sent: PyTree = ()
 ) -> tuple[PyTree, PyTree]:
-    """`(onto + updates, new)`, or `(onto, old)` if `updates` or `sent` are not finite or overflow.
+    """Apply an optimizer's updates and take its new state, or skip the step if it is not finite.
+
+    Returns `(onto + updates, new)`, or `(onto, old)` if `updates` or `sent` are not finite or overflow.
 
     With it an algorithm keeps one worker's bad step from all others. `new` and `old` are the optimizer's state after
     and before. The updates are added to `onto`, by default `params`; `sent` is the part of `new` that travels too.
@@ -133,7 +135,7 @@ def apply_if_finite(
 
 
 def _step_of(x: Any, update: Any) -> Any:
-    """The update; for narrow dtypes, where adding it may overflow, the new values of all finite parameters."""
+    """Return what must be finite: the update, or the updated parameter in narrow dtypes, where adding may overflow."""
     _check_shape(x, update)
     if not travels(x) or jnp.finfo(x.dtype).bits >= 32:
         return update
@@ -149,6 +151,7 @@ def _check_shape(x: Any, other: Any) -> None:
 
 
 def _choose(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
+    """Return `new` if `ok` and otherwise `old`. Counters and schedules always advance."""
     is_schedule = of_class("ReduceLROnPlateauState")  # its scale and its counters belong together
     is_sum = of_class("MultiStepsState")
 
@@ -167,7 +170,7 @@ def _choose(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
 
 
 def difference(new: jax.Array, old: jax.Array) -> jax.Array:
-    """`new − old`, and 0 for equal infinities, as in a mask of −inf among the parameters."""
+    """Return `new − old` in float32 or wider, and 0 for equal infinities, as in a mask of −inf among parameters."""
     _check_shape(new, old)
     wide = widened(new.dtype)
     with jax.numpy_dtype_promotion("standard"):  # a reference may be narrower
@@ -176,7 +179,7 @@ def difference(new: jax.Array, old: jax.Array) -> jax.Array:
 
 
 def as_optimizer(optimizer: Any, argument: str = "optimizer") -> optax.GradientTransformationExtraArgs:
-    """The optimizer, made to accept extra arguments. Raises `ValueError` if it is none, or contains `as_optax`."""
+    """Make an optax optimizer accept extra arguments. Raises `ValueError` if it is none, or contains `as_optax`."""
     if not hasattr(optimizer, "init") or hasattr(optimizer, "model"):  # as an `Algorithm` has
         raise ValueError(f"`{argument}` must be one of optax, as `optax.adam(1e-3)`, got {type(optimizer).__name__}.")
     if isinstance(getattr(optimizer.update, "__self__", None), optax.MultiSteps):  # it takes them, but does not say so
@@ -196,7 +199,7 @@ def as_optimizer(optimizer: Any, argument: str = "optimizer") -> optax.GradientT
 
 
 def init_of(optimizer: optax.GradientTransformation) -> Callable[[PyTree], PyTree]:
-    """The optimizer's `init`; it refuses optimizers that move parameters of their own, which would drift apart."""
+    """Return an `init` that refuses an optimizer with its own copy of the parameters, which would drift apart."""
 
     def init(params: PyTree) -> PyTree:
         state = optimizer.init(params)
@@ -228,7 +231,7 @@ def updates_in_some_calls(update: Callable[[PyTree], tuple[PyTree, PyTree]], sta
 
 
 def kept_parameters(optimizer: Any, params: PyTree) -> list[str]:
-    """Names of the state's leaves that start as the parameters and then change on their own; also of an algorithm."""
+    """Return the names of the leaves of an optimizer's or algorithm's state that start as parameters and then move."""
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params)
     made, state = jax.make_jaxpr(optimizer.init, return_shape=True)(like)
     copied = [i for i, depends in enumerate(depends_on_arguments(jaxpr_of(made))) if depends]

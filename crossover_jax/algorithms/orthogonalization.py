@@ -24,7 +24,7 @@ COEFFICIENTS, NUM_ITERATIONS = (3.4445, -4.7750, 2.0315), 5  # optax's, from Jor
 
 
 def orthogonalized(leaves: Sequence[jax.Array], roles: Sequence[Role], *, bfloat16: bool = False) -> list[jax.Array]:
-    """Each leaf with about U Vᵀ in the place of each of its matrices U S Vᵀ, computed in float32 or wider.
+    """Replace each matrix U S Vᵀ in the leaves by about U Vᵀ, with Newton-Schulz iterations in float32 or wider.
 
     With `bfloat16`, real matrices travel between devices and are multiplied in that dtype.
     """
@@ -42,7 +42,7 @@ def orthogonalized(leaves: Sequence[jax.Array], roles: Sequence[Role], *, bfloat
 
 
 def temporary_bytes(leaves: Sequence[Any], roles: Sequence[Role], num_devices: int, num_shards: int) -> float:
-    """What a device needs for the largest stack: its shard before and after, and the iteration. It is an estimate."""
+    """Estimate a device's memory for orthogonalizing the largest stack: its shard before and after, and scratch."""
     sizes = [0.0]
     for places in _equal_leaves(leaves, roles):
         leaf, role = leaves[places[0]], roles[places[0]]
@@ -54,6 +54,7 @@ def temporary_bytes(leaves: Sequence[Any], roles: Sequence[Role], num_devices: i
 
 
 def _equal_leaves(leaves: Sequence[Any], roles: Sequence[Role]) -> list[list[int]]:
+    """Group the indices of leaves that have the same shape, dtype and role."""
     groups: dict[tuple, list[int]] = {}
     for i, (leaf, role) in enumerate(zip(leaves, roles, strict=True)):
         groups.setdefault((leaf.shape, leaf.dtype, role), []).append(i)
@@ -61,7 +62,7 @@ def _equal_leaves(leaves: Sequence[Any], roles: Sequence[Role]) -> list[list[int
 
 
 def _turns(num_matrices: int, matrix_bytes: int, num_devices: int) -> tuple[int, int]:
-    """The number of turns in which the devices orthogonalize a stack, and the matrices of a device in each.
+    """Return in how many batches a stack of matrices is orthogonalized, and a device's matrices in each.
 
     >>> _turns(30, 1 << 20, num_devices=8), _turns(30, 1 << 28, num_devices=8)
     ((1, 4), (4, 1))
@@ -73,6 +74,7 @@ def _turns(num_matrices: int, matrix_bytes: int, num_devices: int) -> tuple[int,
 
 @partial(jax.jit, static_argnames=("role", "bfloat16"))
 def _of_equal_leaves(leaves: list[jax.Array], role: Role, bfloat16: bool) -> list[jax.Array]:
+    """Stack leaves of one shape, orthogonalize them in batches of bounded memory, and unstack them."""
     shape, dtype = leaves[0].shape, leaves[0].dtype
     if not leaves[0].size:
         return leaves
@@ -98,6 +100,7 @@ def _of_equal_leaves(leaves: list[jax.Array], role: Role, bfloat16: bool) -> lis
 
 
 def _of_stack(stack: jax.Array, num_inputs: int, iterate: Callable[[jax.Array], jax.Array]) -> jax.Array:
+    """Reshard a stack so that each device has whole matrices, orthogonalize them, and reshard it back."""
     mesh = jax.sharding.get_abstract_mesh()
     is_shared = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)
 
@@ -112,7 +115,7 @@ def _of_stack(stack: jax.Array, num_inputs: int, iterate: Callable[[jax.Array], 
 
 
 def _newton_schulz(matrix: jax.Array) -> jax.Array:
-    """optax offers the iteration only inside its Muon, which is nothing else without momentum."""
+    """Orthogonalize a matrix by optax's Muon without momentum, since optax does not export the iteration alone."""
     iteration = optax.contrib.scale_by_muon(
         beta=0.0, nesterov=False, weight_dimension_numbers=optax.contrib.MuonDimensionNumbers()
     )
@@ -121,7 +124,10 @@ def _newton_schulz(matrix: jax.Array) -> jax.Array:
 
 
 def _newton_schulz_in_bfloat16(matrix: jax.Array) -> jax.Array:
-    """X <- a X + (b A + c A²) X with A = X Xᵀ. optax would round a, b and c too, and err by 6 % instead of 2 %."""
+    """Orthogonalize a matrix with bfloat16 matmuls.
+
+    X <- a X + (b A + c A²) X with A = X Xᵀ. optax would round a, b and c too, and err by 6 % instead of 2 %.
+    """
     if matrix.shape[0] > matrix.shape[1]:
         return _newton_schulz_in_bfloat16(matrix.T).T
 

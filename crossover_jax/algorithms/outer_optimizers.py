@@ -1,4 +1,4 @@
-"""The outer optimizer of `diloco`: which ones it refuses, and how one applies a mean to φ, or to a segment of it."""
+"""Checks the outer optimizer of `diloco`, and applies it to the slow weights φ or to a segment of them."""
 
 from typing import Any, NamedTuple
 
@@ -28,7 +28,7 @@ def is_refusals(node: Any) -> bool:
 
 
 def count_refusals() -> optax.GradientTransformation:
-    """Chain this into the outer optimizer of `diloco` to count the changes that it has left out of its means.
+    """Create a counter of the pseudo-gradients that `diloco` rejects. Chain it into the outer optimizer.
 
     `total_refused` counts those of all workers, and is the same on each. If outer steps stream, a worker sends one
     change per step. Updates pass through unchanged.
@@ -46,7 +46,7 @@ def count_refusals() -> optax.GradientTransformation:
 
 
 def with_refusals(state: PyTree, num_refused: Array) -> PyTree:
-    """The outer optimizer's state, in which `count_refusals` has counted these."""
+    """Add `num_refused` to the counter of rejected pseudo-gradients in the outer optimizer's state."""
 
     def counted(node: Any) -> Any:
         return RefusalsState(node.total_refused + num_refused) if is_refusals(node) else node
@@ -55,7 +55,7 @@ def with_refusals(state: PyTree, num_refused: Array) -> PyTree:
 
 
 def momentum_of(state: PyTree, slow: PyTree) -> PyTree | None:
-    """The running sum of the earlier means, like φ; None unless the optimizer has that of `optax.sgd`."""
+    """Return the momentum of `optax.sgd` in the outer optimizer's state, or None if it has none."""
 
     def is_momentum(node: Any) -> bool:
         return isinstance(node, optax.TraceState) and is_like(slow)(node.trace)
@@ -66,7 +66,10 @@ def momentum_of(state: PyTree, slow: PyTree) -> PyTree | None:
 def apply_mean(
     optimizer: optax.GradientTransformation, mean: PyTree, slow: PyTree, state: PyTree
 ) -> tuple[PyTree, PyTree]:
-    """φ + u(mean) and the optimizer's next state, unless that step is not finite. The trees may be one segment."""
+    """Step the slow weights by the outer optimizer on the mean pseudo-gradient, unless that step is not finite.
+
+    Returns them and the optimizer's next state. The trees may be one segment.
+    """
     updates, new = optimizer.update(jax.tree.map(lambda x, like: x.astype(like.dtype), mean, slow), state, slow)
     return apply_if_finite(slow, updates, new, state)
 
@@ -79,7 +82,7 @@ def apply_mean_to_segment(
     segments: Segments,
     number: Array,
 ) -> tuple[PyTree, PyTree, PyTree]:
-    """`apply_mean` to a segment of the whole φ and state: that segment of the new φ, all of it, and the new state.
+    """Take the outer step on one segment, and return that segment, all slow weights, and the optimizer's state.
 
     Counters advance after the last segment, so each segment's step sees the number of its own earlier steps.
     """
@@ -126,6 +129,7 @@ def check_elementwise(optimizer: optax.GradientTransformation, slow: PyTree) -> 
 
 
 def _couples_values(equation: Equation) -> bool:
+    """Whether a jaxpr equation combines different elements of a parameter, and so is not elementwise."""
     # Checks for NaN reduce flags. They may as well look at a segment.
     operands = [var.aval for var in equation.invars if travels(var.aval) and var.aval.shape[:1] == (PROBE_SIZE,)]
     if not operands or bodies(equation):

@@ -52,7 +52,9 @@ def outer(
     relative: bool = False,
     reference_dtype: DTypeLike | None = None,
 ) -> Algorithm:
-    """Take an outer step after every `every` inner steps: φ <- W(φ + u(φ − θ)), θ <- φ.
+    """Create an algorithm that takes an outer optimizer's step and mixes with peers after every `every` inner steps.
+
+    The outer step is φ <- W(φ + u(φ − θ)), θ <- φ.
 
     θ are the parameters, φ those after the last outer step. The outer optimizer takes φ − θ as its gradient and gives
     the update u; for `None`, u = θ − φ, so φ <- W θ. Nothing is sent between two outer steps.
@@ -70,9 +72,9 @@ def outer(
       mix: the exchange; its step is the number of earlier outer steps. Leaves that it does not send take no outer step.
       every: the number of inner steps per outer step.
       overlap: mix φ from before the inner steps, so that the exchange need not wait for them.
-      relative: send differences to the first parameters, as `mix_relative` does: the same in exact arithmetic, but a
-        narrow wire rounds them more finely. The first parameters must be the same on all workers.
-      reference_dtype: as in `mix_relative`.
+      relative: send deltas from the initial weights, as in `crossover_sgd`: the same in exact arithmetic, but
+        quantization rounds them more finely. The initial weights must be the same on all workers.
+      reference_dtype: with `relative`, the dtype in which the initial weights are kept; by default their own.
 
     Returns:
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
@@ -152,7 +154,7 @@ def outer(
 def from_loaded_weights(
     update: Callable, leaves: Leaves, is_under_way: Callable[[Step], bool] = lambda step: False
 ) -> Callable:
-    """The update, with marks by which φ follows weights that a loop has loaded or edited.
+    """Wrap `update` with marks by which the slow weights φ follow parameters that a loop has loaded or edited.
 
     While φ `is_under_way` in a period, the step must not write it, or its exchange would wait for the loop.
     """
@@ -170,7 +172,7 @@ def from_loaded_weights(
 
 
 def as_inner(inner: Algorithm | optax.GradientTransformation) -> Algorithm:
-    """The inner steps as an algorithm. Raises `ValueError` for push-sum."""
+    """Return the inner optimizer as an `Algorithm`. Raises `ValueError` for push-sum."""
     algorithm = inner if isinstance(inner, Algorithm) else mix_after(as_optimizer(inner, "inner"), chain())
     if algorithm.model is not params_as_they_are:
         raise ValueError("`inner` must train its parameters as they are, but push-sum trains x / w: use `mix_after`.")
@@ -178,7 +180,7 @@ def as_inner(inner: Algorithm | optax.GradientTransformation) -> Algorithm:
 
 
 def first_slow_weights(inner: Algorithm | optax.GradientTransformation, params: PyTree, leaves: Leaves) -> PyTree:
-    """φ before the first step. Raises `ValueError` if `inner` keeps parameters of its own."""
+    """Copy the exchanged parameters as initial slow weights. Raises `ValueError` if `inner` keeps its own copy."""
     # φ needs its own buffer: a loop that donates parameters and state would donate a shared one twice.
     slow = jax.tree.map(jnp.copy, moving_part(params, leaves))
     if isinstance(inner, Algorithm) and (kept := kept_parameters(inner, params)):
@@ -190,11 +192,12 @@ def first_slow_weights(inner: Algorithm | optax.GradientTransformation, params: 
 
 
 def _at_home(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:
+    """Take `old` for the elements that this exchange does not send, and `new` for the others."""
     return jax.tree.map(jnp.where, stays, old, new)
 
 
 def _state_at_home(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:
-    """Momenta of elements that take no outer step stay as they are."""
+    """Return the new optimizer state, with the old momenta of elements that take no outer step."""
     is_momentum = is_like(stays)
     return jax.tree.map(
         lambda x, y: _at_home(stays, x, y) if is_momentum(x) else y,

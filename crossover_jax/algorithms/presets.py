@@ -1,4 +1,4 @@
-"""Named algorithms: "my optimizer, but gossiping". Each is a composition of a pool, a cut, a table and an order.
+"""Ready-made algorithms and exchanges: Crossover-SGD, SGP, D-PSGD, AllReduce and local SGD.
 
 `axis` and `specs` mean the same as in `gossip`: the axis of the workers, and how leaves lie inside a worker.
 """
@@ -52,7 +52,9 @@ def crossover(
     leaves: Leaves = None,
     specs: PyTree = None,
 ) -> Mix:
-    """The exchange of Crossover-SGD: x_s <- W_s x_s for every segment s, with new random peers at each step.
+    """Create the exchange of Crossover-SGD, which averages each segment of the model with its own random peers.
+
+    For every segment s, x_s <- W_s x_s, with new peers at each step.
 
     The default is a pool of P = `advised_pool_size` distinct shifts (`latin`) and P equal segments (`by_size`). Each
     step assigns the shifts to the segments at random (`shuffle`). Each worker sends and receives 1/P of the model per
@@ -160,7 +162,9 @@ def crossover_sgd(
     leaves: Leaves = None,
     specs: PyTree = None,
 ) -> Algorithm:
-    """Crossover-SGD: x <- W_s(x + u), `mix_after(optimizer, crossover(num_workers, ...))`, arXiv:2012.15198.
+    """Create Crossover-SGD: each worker takes an optimizer step, then averages model segments with random peers.
+
+    By default x <- W_s(x + u), which is `mix_after(optimizer, crossover(num_workers, ...))`; see arXiv:2012.15198.
 
     Its segments are equal, and its permutations are shifts. `crossover_sgd_paper` is the paper's exact algorithm.
     Between hosts with GPUs or TPUs, take `wire="int8", overlap=True`, so that no message waits for the gradient, and
@@ -171,8 +175,8 @@ def crossover_sgd(
       optimizer: any optimizer of optax, with its schedule and clipping.
       num_workers: how many workers exchange.
       peers: how many workers get each segment at once, or all others if they are fewer. Each costs one model a step.
-      overlap: send while the gradient is computed, with a prediction of the update: `mix_during(..., ahead=True)`.
-      relative: send deltas from the initial weights (`mix_relative`). Use it to fine-tune with a `wire`, which would
+      overlap: send while the gradient is computed, with a prediction of the update.
+      relative: send deltas from the initial weights. Use it to fine-tune with a `wire`, which would
         round whole weights by more than training moves them.
       reference_dtype: with `relative`, the dtype in which the initial weights are kept; by default their own.
       pool: who receives from whom; by default `topology.latin`, random shifts.
@@ -236,7 +240,9 @@ def crossover_sgd(
 def multi_gossip(
     num_workers: int, *, rounds: int = 3, wire: str | None = "int8", axis: str | None = None, specs: PyTree = None
 ) -> Mix:
-    """The exchange for many workers: three quantized rounds along the exponential graph, for 0.76 of a float32 model.
+    """Create an exchange for many workers: several quantized gossip rounds per step along the exponential graph.
+
+    The default of three rounds in int8 sends 0.76 of a float32 model.
 
     Segments take the hops 1, 2, 4, ... in turn, each in its own phase. For 2**k workers, any k rounds in a row average
     them exactly, up to the wire's rounding. Rounds wait for each other, so a step pays the link's latency for each.
@@ -265,10 +271,10 @@ def multi_gossip(
 def advised(
     optimizer: Optimizer, advice: Advice, *, relative: bool = False, axis: str | None = None, specs: PyTree = None
 ) -> Algorithm:
-    """The algorithm that `plan.recommend` advises.
+    """Build the algorithm that `plan.recommend` advises.
 
-    Pass `relative` to fine-tune: a narrow wire then carries differences to the first parameters. Outer steps by gossip
-    take SGD with a rate of 0.7 and Nesterov's momentum of 0.5.
+    Pass `relative=True` to fine-tune: quantized messages then carry deltas from the initial weights. Outer steps by
+    gossip take SGD with a rate of 0.7 and Nesterov's momentum of 0.5.
 
     >>> from crossover_jax.costs import plan
     >>> advice = plan.recommend(25.6e6, 8, compute=0.2, link=plan.Link(100e6 / 8, 1e-4))
@@ -344,7 +350,7 @@ def crossover_sgd_paper(
 def crossover_sgd_phases(
     optimizer: Optimizer, num_workers: int, *, axis: str | None = None, specs: PyTree = None
 ) -> Algorithm:
-    """The one-peer exponential graph with every segment in its own phase: exact averages, many peers per step.
+    """Create Crossover-SGD on the one-peer exponential graph, with each segment at a different hop.
 
     At step t, segment s takes hop 2**((s + t) mod log2 n). If n is a power of two, each segment is averaged exactly
     every log2 n steps, and a worker receives from log2 n different peers at each step.
@@ -368,10 +374,10 @@ def sgp(
     axis: str | None = None,
     specs: PyTree = None,
 ) -> Algorithm:
-    """Stochastic gradient push: the whole model is sent along the exponential graph, and z = x / w is trained.
+    """Create stochastic gradient push (SGP), which gossips the whole model along the exponential graph.
 
     On the exponential graph (the default, with any number of peers) every W is doubly stochastic: all weights w stay 1
-    and are not stored. A `pool` that keeps only mass needs them (see `push_sum`).
+    and are not stored. A `pool` that keeps only mass needs them, and z = x / w is trained (see `push_sum`).
     Reference: Assran et al., Stochastic Gradient Push, arXiv:1811.10792.
 
     Args:

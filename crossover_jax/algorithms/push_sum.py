@@ -1,4 +1,4 @@
-"""Stochastic gradient push: gossip over pools that keep only mass, with weights that correct the resulting bias."""
+"""Push-sum: gossip with column-stochastic mixing matrices, with weights that correct the resulting bias."""
 
 from typing import NamedTuple
 
@@ -42,7 +42,9 @@ def push_sum(
     wire: str | None = None,
     in_flight: int | None = None,
 ) -> Algorithm:
-    """Stochastic gradient push: x <- W(x + u(z)), w <- W w, z = x / w, for pools that keep only mass.
+    """Create stochastic gradient push for mixing matrices that keep only mass, that is, whose columns sum to 1.
+
+    A step is x <- W(x + u(z)), w <- W w, z = x / w.
 
     Gradient, optimizer and weight decay see the unbiased z; the optimizer's update is added to the biased x, so that
     bounds do not hold (see `mix_during`). If a pool also keeps agreement, w stays 1 and this is `mix_after`. The
@@ -93,7 +95,7 @@ def push_sum(
 
 
 def _pushed(weights: Array, pool: Pool, row: Array) -> Array:
-    """The weights of all workers after a round: w[s] <- W w[s], W = pool.matrix(row[s]); −1 changes nothing."""
+    """Return all workers' push-sum weights after a round: w[s] <- pool.matrix(row[s]) w[s]; −1 changes nothing."""
     own, *others = jnp.moveaxis(jnp.asarray(pool.share, weights.dtype)[row], 1, 0)
     pushed = own * weights
     for k, part in enumerate(others):
@@ -102,7 +104,7 @@ def _pushed(weights: Array, pool: Pool, row: Array) -> Array:
 
 
 def _unbiased(arrays: list[Array], pieces: Pieces, weights: Array) -> list[Array]:
-    """z = x / w, with the weight of each segment."""
+    """Divide each segment of the parameters by its push-sum weight."""
     wide = [x.astype(widened(x.dtype)) for x in arrays]
     scales = [by_segment(weights, x, d, bounds) for x, (d, bounds) in zip(wide, pieces, strict=True)]
     return [(w / scale).astype(x.dtype) for x, w, scale in zip(arrays, wide, scales, strict=True)]

@@ -1,4 +1,4 @@
-"""Differences to a reference that all workers share: a narrow wire rounds these more finely than whole parameters."""
+"""Weight deltas from a reference that all workers share, which quantization rounds more finely than whole weights."""
 
 from typing import Any
 
@@ -27,7 +27,7 @@ def check_reference_dtype(dtype: DTypeLike | None, *, relative: bool = True) -> 
 
 
 def make_reference(params: PyTree, dtype: DTypeLike | None) -> PyTree:
-    """A copy of the parameters, in `dtype` wherever that is narrower than their own."""
+    """Copy the parameters as the reference for weight deltas, in `dtype` wherever that is narrower than their own."""
 
     def copy(x: Any) -> Any:
         if not travels(x):
@@ -42,12 +42,12 @@ def make_reference(params: PyTree, dtype: DTypeLike | None) -> PyTree:
 
 
 def stored_as(values: PyTree, reference: PyTree) -> PyTree:
-    """The values as a new reference, in the dtypes of the old one."""
+    """Cast the values to the dtypes of the reference that they replace."""
     return jax.tree.map(lambda x, r: _narrowed(x, r.dtype) if travels(x) else x, values, reference)
 
 
 def _narrowed(x: jax.Array, dtype: DTypeLike) -> jax.Array:
-    """A finite value stays finite: its difference to an infinite reference could not be mixed."""
+    """Cast to `dtype` without overflow, because a delta from an infinite reference could not be mixed."""
     if x.dtype == dtype:
         return x
     largest = jnp.asarray(jnp.finfo(dtype).max, x.dtype)
@@ -55,7 +55,9 @@ def _narrowed(x: jax.Array, dtype: DTypeLike) -> jax.Array:
 
 
 def mix_differences(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> tuple[PyTree, PyTree]:
-    """x + (W d − d) for d = x − r, and the next reference: it follows a mean that `mix` gives to all workers alike.
+    """Mix the parameters' deltas from the reference with peers, and return the new parameters and reference.
+
+    The parameters become x + (W d − d) for d = x − r. The reference follows a mean that `mix` gives to all workers.
 
     The reference may be None for leaves that `mix` does not send.
     """
@@ -87,5 +89,5 @@ def mix_differences(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> 
 
 
 def _moved(x: jax.Array, before: Any, after: jax.Array) -> jax.Array:
-    """x + (after − before), and not r + after: values that are not sent must not change in any bit."""
+    """Return x + (after − before). Unlike reference + after, that keeps every bit of values that are not sent."""
     return x.astype(after.dtype) + (after - before)

@@ -16,7 +16,9 @@ from crossover_jax.backends.placement import on_callers_axes, without_set_mesh
 
 
 def overlap_matrix(n: int, m: int) -> Float64[np.ndarray, "m n"]:
-    """R[j, i] = m·|[j/m, (j+1)/m) ∩ [i/n, (i+1)/n)|: each of m workers is made from the old workers in its place.
+    """Return the matrix for `resize` that makes each of m new workers from the nearest of n old ones.
+
+    R[j, i] = m·|[j/m, (j+1)/m) ∩ [i/n, (i+1)/n)|.
 
     This is the identity for n = m. It averages neighbours if m divides n, and copies workers if n divides m. Rows sum
     to 1, columns to m/n, which keeps the mean over workers. Raises `ValueError` for fewer than one worker.
@@ -31,7 +33,9 @@ def overlap_matrix(n: int, m: int) -> Float64[np.ndarray, "m n"]:
 
 
 def average_matrix(n: int, m: int) -> Float64[np.ndarray, "m n"]:
-    """Every entry 1/n: all m workers start from the average of n. Raises `ValueError` for fewer than one worker.
+    """Return the matrix for `resize` that starts all m workers from the average of n.
+
+    Raises `ValueError` for fewer than one worker.
 
     >>> average_matrix(4, 1)
     array([[0.25, 0.25, 0.25, 0.25]])
@@ -41,7 +45,7 @@ def average_matrix(n: int, m: int) -> Float64[np.ndarray, "m n"]:
 
 
 def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
-    """The state of m workers from that of n: floating-point leaves `[n, ...]` become `matrix @ leaf`, `[m, ...]`.
+    """Convert the state of n workers to that of m: floating-point leaves `[n, ...]` become `matrix @ leaf`.
 
     `matrix` is `[m, n]` on the host, and its rows sum to 1. Sums are taken in float32 at least, over differences to one
     of the row's workers: equal workers stay equal in every bit, and a row with a single 1 copies a worker bit for bit.
@@ -88,7 +92,9 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
 
 @jax.jit
 def _resized(tree: PyTree, sources: jax.Array, shares: jax.Array, earlier: jax.Array) -> PyTree:
-    """Worker j becomes Σ_k shares[k, j]·(worker sources[k, j]), where the first source takes what is left to 1.
+    """Compute each new worker as a weighted sum of old workers.
+
+    Worker j becomes Σ_k shares[k, j]·(worker sources[k, j]), where the first source takes what is left to 1.
 
     This is a loop of gathers. A matrix product would hold n models on each device, and one diverged worker would spoil
     all others, because zero times infinity is NaN.
@@ -140,6 +146,9 @@ def _resized(tree: PyTree, sources: jax.Array, shares: jax.Array, earlier: jax.A
 
 
 def _with_all_workers(x: jax.Array) -> jax.Array:
-    """Inside the caller's `jit`, axes may be Explicit, and JAX refuses to gather along those."""
+    """Reshard an array so that its leading axis of workers is not sharded.
+
+    Inside the caller's `jit`, axes may be Explicit, and JAX refuses to gather along those.
+    """
     at = jax.typeof(x).sharding
     return x if at.spec[0] is None else jax.sharding.reshard(x, at.update(spec=jax.P(None, *at.spec[1:])))

@@ -25,7 +25,7 @@ def weight_roles(
     overrides: Mapping[str, Role | Kind] | None = None,
     axes: Collection[str] = (),
 ) -> dict[str, Role]:
-    """The `Role` of each weight by its name, read from how the traced `loss(params, *args)` uses it.
+    """Classify each weight (hidden matrix, head, embedding table, ...) by how `loss(params, *args)` uses it.
 
     Nothing is computed, so shapes may stand for arrays. A weight that enters an operation which cannot be looked into,
     such as a kernel, is "unknown", and a warning names it. Another names the heads that may be hidden layers, since a
@@ -83,7 +83,7 @@ def weight_roles(
 def traced_loss(
     loss: Callable[..., Any], params: PyTree, args: tuple, axes: Collection[str] = ()
 ) -> tuple[Program, dict[str, int]]:
-    """The program of a loss, and by name the position of each array of `params` among its arguments."""
+    """Trace a loss, and return its jaxpr and, by name, the position of each parameter among its arguments."""
     names, _, _ = flatten(params)
     leaves, treedef = jax.tree.flatten((params, args))
     places = [i for i, leaf in enumerate(leaves) if hasattr(leaf, "shape")]  # a module of Equinox holds functions too
@@ -99,7 +99,7 @@ def traced_loss(
 
 
 def _buffers(params: PyTree) -> set[str]:
-    """The leaves beside the parameters of a module of Flax NNX, such as statistics and constant matrices."""
+    """Return the names of an NNX module's leaves that are not parameters, such as statistics and constants."""
     nodes = jax.tree.leaves(params, is_leaf=is_variable)
     are_parameters = [is_parameter(node) for node in nodes for _ in jax.tree.leaves(node)]
     if not any(are_parameters):
@@ -108,7 +108,7 @@ def _buffers(params: PyTree) -> set[str]:
 
 
 def overridden(roles: Roles, params: PyTree, overrides: Mapping[str, Role | Kind], argument: str) -> dict[str, Role]:
-    """The roles after the `overrides` of `weight_roles`, which errors call `argument`. Later ones win."""
+    """Apply the user's `overrides` to the weights' roles. Later ones win, and errors call them `argument`."""
     roles = dict(roles)
     leaves = dict(zip(*flatten(params)[:2], strict=True))
     for pattern, role in overrides.items():
@@ -121,7 +121,7 @@ def overridden(roles: Roles, params: PyTree, overrides: Mapping[str, Role | Kind
 
 
 def matching(names: Collection[str], pattern: str, argument: str) -> list[str]:
-    """The names that a pattern matches, whole or by some of their parts in a row. Raises `ValueError` for none.
+    """Return the names in which a glob pattern matches consecutive path components. Raises `ValueError` for none.
 
     >>> matching(["a/fc/kernel", "a/fc2/kernel"], "fc/ker*", "overrides")
     ['a/fc/kernel']
@@ -136,7 +136,9 @@ def matching(names: Collection[str], pattern: str, argument: str) -> list[str]:
 
 
 def decay_mask(roles: Roles) -> Callable[[PyTree], PyTree]:
-    """The `mask` of `optax.adamw` or `lars`: matrices, heads and tables, and unknown leaves of two axes or more.
+    """Return a weight-decay `mask` that selects matrices, heads, tables, and unknown leaves of two axes or more.
+
+    It suits `optax.adamw` and `lars`.
 
     Args:
       roles: from `weight_roles`.
@@ -156,7 +158,7 @@ def decay_mask(roles: Roles) -> Callable[[PyTree], PyTree]:
 
 
 def matrix_axes(roles: Roles) -> Callable[[PyTree], PyTree]:
-    """The `matrix_axes` of `equalize_singular_values`: those of matrices, heads and tables.
+    """Return a function that gives each weight matrix's input and output axes, for `equalize_singular_values`.
 
     >>> matrix_axes({"kernels": Role("matrix", (1,), (2,))})({"kernels": np.ones((3, 4, 4))})
     {'kernels': ((1,), (2,))}
@@ -169,19 +171,19 @@ def matrix_axes(roles: Roles) -> Callable[[PyTree], PyTree]:
 
 
 def map_roles(function: Callable[[Role, Any], Any], roles: Roles, params: PyTree) -> PyTree:
-    """The tree of `function(role, leaf)`. Raises `ValueError` for a leaf without a role that fits it."""
+    """Map `function(role, leaf)` over the parameters. Raises `ValueError` for a leaf without a role that fits it."""
     names, leaves, treedef = flatten(params)
     return treedef.unflatten(function(role_of(name, x, roles), x) for name, x in zip(names, leaves, strict=True))
 
 
 def check_roles(roles: Any) -> None:
-    """Raise `ValueError` for what is no mapping of roles, such as the parameters."""
+    """Raise `ValueError` unless `roles` is a mapping as `weight_roles` returns it."""
     if not isinstance(roles, Mapping) or not isinstance(next(iter(roles.values()), ()), tuple | list):
         raise ValueError(f"`roles` must be what `weight_roles(loss, params, batch)` gives, got {type(roles).__name__}.")
 
 
 def role_of(name: str, leaf: Any, roles: Roles) -> Role:
-    """The leaf's role, with axes that count from 0. Raises `ValueError` if it has none, or one that does not fit."""
+    """Look up a leaf's role and make its axes non-negative. Raises `ValueError` if it is missing or does not fit."""
     check_roles(roles)
     if name not in roles:
         raise ValueError(

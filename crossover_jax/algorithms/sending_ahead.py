@@ -1,4 +1,6 @@
-"""An overlapped exchange leaves before the update is known, so it carries a prediction of the update instead.
+"""Predicts the optimizer's update for `crossover_sgd(..., overlap=True)`.
+
+An overlapped exchange leaves before the update is known, so it carries a prediction of the update instead.
 
     y = x + a u',   x <- x + u + (W y − y)
 
@@ -37,6 +39,7 @@ class AheadState(NamedTuple):
 
 
 def is_ahead_state(node: PyTree) -> bool:
+    """Whether a node is the state in which overlapped gossip keeps its previous update."""
     return isinstance(node, AheadState)
 
 
@@ -70,7 +73,7 @@ def update_correlation(state: PyTree) -> jax.Array:
 def with_last_update(
     optimizer: optax.GradientTransformationExtraArgs, leaves: Leaves
 ) -> optax.GradientTransformationExtraArgs:
-    """The optimizer, with an `AheadState` around its own."""
+    """Wrap an optimizer so that its state also keeps the last update and the correlation of successive updates."""
 
     def init(params: PyTree) -> AheadState:
         zeros = jax.tree.map(lambda x: jnp.zeros_like(_narrowed(x)), moving_part(params, leaves))
@@ -89,7 +92,10 @@ def with_last_update(
 def mix_ahead(
     mix: Mix, params: PyTree, last_update: PyTree, correlation: jax.Array, step: Step, reference: PyTree = None
 ) -> PyTree:
-    """x + (W y − y). With a `reference` that all workers share, y travels as its difference to that."""
+    """Mix y, the parameters x plus their predicted update, with peers, and return x + (W y − y).
+
+    With a `reference` that all workers share, y is sent as its delta from that.
+    """
     factor = LEAD * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATING, 0)
 
     def predict(x: Any, update: jax.Array | None, r: jax.Array | None = None) -> Any:
@@ -108,6 +114,7 @@ def mix_ahead(
 
 
 def _change(mix: Mix, tree: PyTree, step: Step) -> PyTree:
+    """Return `mix(tree, step) − tree`, which some exchanges compute directly."""
     if isinstance(mix.function, Rounds) and mix.function.computes_change(tree):
         return mix.function.change(tree, step)
     return jax.tree.map(lambda new, old: difference(new, old) if travels(old) else old, mix(tree, step), tree)
@@ -118,7 +125,7 @@ def _narrowed(x: jax.Array) -> jax.Array:
 
 
 def _cosine(first: PyTree, second: PyTree) -> jax.Array:
-    """0 if one of the trees is zero, or so large that its square overflows."""
+    """Return the cosine similarity of two trees, or 0 if one is zero or so large that its square overflows."""
     products = jax.tree.leaves(jax.tree.map(_inner_products, first, second)) or [jnp.zeros(3, jnp.float32)]
     product, first_square, second_square = concatenate(products).reshape(-1, 3).sum(0)
     norms = jnp.sqrt(first_square) * jnp.sqrt(second_square)
@@ -128,5 +135,6 @@ def _cosine(first: PyTree, second: PyTree) -> jax.Array:
 
 @partial(jax.jit, inline=True)  # traced once for each shape
 def _inner_products(x: jax.Array, y: jax.Array) -> jax.Array:
+    """Return x·y, x·x and y·y in float32."""
     x, y = x.astype(widened(x.dtype)), y.astype(widened(y.dtype))
     return jnp.stack([jnp.real(jnp.conj(a) * b).sum() for a, b in ((x, y), (x, x), (y, y))]).astype(jnp.float32)

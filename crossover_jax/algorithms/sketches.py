@@ -39,6 +39,7 @@ def sketch_leaf(leaf: jax.Array) -> jax.Array:
 
 
 def _fold_axis(x: jax.Array, axis: int, num_buckets: int) -> jax.Array:
+    """Shorten an axis by summing its entries into `num_buckets` buckets with fixed random signs."""
     length = x.shape[axis]
     is_positive = np.random.default_rng([axis, length]).random((length, 1)) < 0.5
     buckets = jax.nn.one_hot(jnp.arange(length) % num_buckets, num_buckets, dtype=x.dtype)

@@ -1,4 +1,7 @@
-"""The parts of a training loop, for a mesh and for an island: step, evaluate, log, save."""
+"""The parts of a training loop, for a mesh and for an island: step, evaluate, log, save.
+
+A row is one logged line of metrics.jsonl, and a record is a checkpoint's JSON metadata.
+"""
 
 import collections
 import contextlib
@@ -55,7 +58,7 @@ class Job(Protocol):
 
     @property
     def num_steps(self) -> int:
-        """The progress at which the run ends."""
+        """The length of the whole run, in global batches."""
 
     @property
     def steps_per_epoch(self) -> float: ...
@@ -71,13 +74,13 @@ class Job(Protocol):
     def criteria(self) -> Criteria: ...
 
     def row(self, position: Position, summary: Summary) -> Row:
-        """The metrics of training for a row."""
+        """Return the training metrics to log at this position."""
 
     def record(self, position: Position) -> dict[str, Any]:
-        """What a checkpoint says about the run: examples, config, versions."""
+        """Return the metadata that a checkpoint stores about the run: examples, config, versions."""
 
     def outer_state(self) -> OuterState | None:
-        """What a checkpoint must hold beside the state."""
+        """Return the slow weights and outer momentum to save beside the state, if the job keeps any."""
 
 
 class _Stopping(Exception):
@@ -85,7 +88,7 @@ class _Stopping(Exception):
 
 
 class Loop:
-    """Steps, evaluations, rows and checkpoints of a run from `start` on, as a context. All processes call every method.
+    """A context that runs steps, evaluations, logging and checkpoints. All processes call every method.
 
     `position` is that of the start. With `rewinds`, rows of later steps are dropped, because these steps come again.
     With `traffic`, rows count the bytes sent, and `slow_steps` times the first steps. An island counts its own bytes.
@@ -148,6 +151,7 @@ class Loop:
 
     @property
     def stops_early(self) -> bool:
+        """Whether early stopping ends the run, because evaluations have stopped improving."""
         return self.history.is_exhausted(self._run.config.early_stopping)
 
     def begin(self, state: TrainState) -> None:
@@ -162,11 +166,11 @@ class Loop:
             self._save(self._before, state)  # an island that has joined at the very end keeps what it was given
 
     def latest(self, state: TrainState) -> TrainState:
-        """The state to go on with after `begin` or `after_step`: the one that they got, unless they mended it."""
+        """Return the state to train on: `state`, or its replacement if `begin` or `after_step` has repaired it."""
         return state if self._mended is None else self._mended
 
     def step(self, number: int, compute: Callable[..., tuple[TrainState, Metrics]], *args: Any) -> TrainState:
-        """Dispatch `compute(*args)`, which ends with step `number`, and keep its metrics for the next row."""
+        """Dispatch the training step `compute(*args)`, which ends with step `number`, and keep its metrics to log."""
         began = time.perf_counter()
         self._mended = None
         with self._profile.named(number):
@@ -205,6 +209,7 @@ class Loop:
                 self._checkpoints.end()
 
     def _dispatch(self, number: int, compute: Callable[..., Any], args: tuple) -> tuple[TrainState, Metrics]:
+        """Call the step function, and time it during the first steps, which are checked for a slow link."""
         if self._slow_steps is None or self._traffic is None or not self._slow_steps.is_timing:
             return compute(*args)
         if self._checkpoints is not None:
@@ -216,7 +221,7 @@ class Loop:
         self._shown_progress = int(position.progress)
 
     def _maybe_evaluate(self, position: Position, state: TrainState) -> Row | None:
-        """The scores, if an evaluation is due. It may take longer than a scheduler's notice, so SIGTERM puts it off."""
+        """Evaluate if that is due, and return the scores. SIGTERM postpones it, as it may outlast the grace period."""
         every = self._run.config.eval_every * self._job.steps_per_epoch
         now, before = map(self._job.evaluator.latest_occasion, (position.progress, self._before.progress))
         if position.is_last or is_due(now, every, before):
@@ -245,7 +250,7 @@ class Loop:
         return scores
 
     def _checked(self, position: Position, state: TrainState) -> TrainState:
-        """The state, in which all workers have the same shared weights, and at the end none is an outlier."""
+        """Repair DiLoCo's slow weights if they differ between workers, and at the last step reset outliers."""
         if self._checked_step != position.step:
             self._checked_step = position.step
             if mended := mend_shared_weights(position.step, state):
@@ -256,6 +261,7 @@ class Loop:
         return self.latest(state)
 
     def _count_bytes(self, position: Position, *, has_evaluated: bool) -> None:
+        """Add the network traffic of the latest steps, and of their evaluation, to the run's totals."""
         if self._traffic is not None:
             self._sent.update(self._traffic.of_steps(self._before.step, position.step))
             if has_evaluated:
@@ -297,6 +303,7 @@ class Loop:
         self.log.set_history(self.history.as_json())
 
     def _maybe_save(self, position: Position, state: TrainState, scores: Row | None) -> None:
+        """Save a checkpoint if one is due or requested, if the run is ending, or if the model is the best so far."""
         if self._checkpoints is None:
             return
         score = None if scores is None else goodness(scores, self._job.task.best)
@@ -317,12 +324,14 @@ class Loop:
             )
 
     def _has_time_for_best(self, saving_seconds: float) -> bool:
+        """Whether the time budget for checkpoints allows an extra save of a new best model."""
         config = self._run.config
         if config.checkpoint.every != BY_TIME or config.early_stopping is not None:  # whose result is the best model
             return True
         return self._save_timer.allows_extra_save(saving_seconds)
 
     def _save(self, position: Position, state: TrainState, score: float | None = None) -> None:
+        """Flush the metrics and start saving a checkpoint, or only update its metadata if this step is saved."""
         assert self._checkpoints is not None
         state = self._checked(position, state)
         self._save_timer.restart()
@@ -342,6 +351,7 @@ class Loop:
             self._checkpoints.save(position.step, stored, record | outer_record, score=score, wins_tie=wins_tie)
 
     def _what_is_left(self, position: Position) -> str:
+        """Wait for the last save, and return a message that says where the run stopped and where it will resume."""
         cause = self._run.preemption.cause
         ended = f"ended at step {position.step} by {cause}, at {position.progress / self._job.num_steps:.0%} of the run"
         if self._checkpoints is None:
@@ -352,6 +362,7 @@ class Loop:
         return f"{ended}: the same command goes on from step {last}, that of step {position.step} could not be saved."
 
     def _open_log(self, start: Start, position: Position, rewinds: bool) -> report.Log:
+        """Write the config to the run's folder and open the log of metrics. Only the first process writes."""
         config = self._run.config
         storage = self._run.storage
         if not processes.is_first():
@@ -377,13 +388,13 @@ class Loop:
 
 
 def title(config: ml_collections.ConfigDict) -> str:
-    """The run in a few words."""
+    """Return a short title for the run, from its algorithm, number of workers and task."""
     subject = tasks.subject(as_json(config))
     return subject if config.num_workers == 1 else f"{config.algorithm}, {config.num_workers} workers, {subject}"
 
 
 def goodness(scores: Row, best: str | None = None) -> float:
-    """The evaluated model's score by `Task.best`, higher is better. None stands for that of the built-in tasks.
+    """Return the metric that `Task.best` names, signed so that higher is better. None takes the built-in tasks'.
 
     >>> goodness({"eval/mean/loss": 2.0, "eval/mean/f1": 0.5}, "-loss")
     -2.0

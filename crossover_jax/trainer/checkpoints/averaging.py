@@ -1,4 +1,4 @@
-"""One model out of a checkpoint: the mean of its workers, or one of them. The optimizer's state is not read."""
+"""Reads one model from a checkpoint: the mean of its workers, or one of them. The optimizer's state is not read."""
 
 import math
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ ALIGNMENT = 64  # bytes; a CPU device takes an array that is aligned so without 
 
 
 class Model(NamedTuple):
-    """numpy arrays."""
+    """One model's parameters and state, as numpy arrays."""
 
     params: PyTree
     state: PyTree
@@ -68,7 +68,7 @@ class StoredModels:
             self._computed = self._by_algorithm(algorithm)
 
     def read(self, worker: int | None = None, *, dtype: Any = None, with_distance: bool = True) -> Model:
-        """The model of `worker`, or the mean. Real parameters get `dtype`, if one is given.
+        """Read the model of `worker`, or the workers' mean. Real parameters get `dtype`, if one is given.
 
         Without the distance, only `worker` is read once the checksums have been compared.
         """
@@ -96,7 +96,7 @@ class StoredModels:
         return Model(treedef.unflatten(params), jax.device_get(state), math.sqrt(max(squared_distance, 0.0)))
 
     def _average_into(self, leaf: np.ndarray, name: str) -> float:
-        """Returns the workers' mean squared distance to their mean.
+        """Write the workers' mean of a parameter into `leaf`, and return their mean squared distance to it.
 
         It sums differences to the first worker. So equal workers give their own bits, and the distance does not drown
         in the size of the weights.
@@ -120,6 +120,7 @@ class StoredModels:
         return squares
 
     def _pieces(self, name: str, only: int | None = None) -> Iterator[tuple[int, Box, np.ndarray]]:
+        """Yield `(worker, slices, values)` for each chunk of a parameter, as `algorithm.model` gives it."""
         if self._computed:
             for worker in range(self.num_workers) if only is None else [only]:
                 yield worker, (), self._computed[name][worker, ...]
@@ -128,7 +129,7 @@ class StoredModels:
             yield worker, box, piece if self._weights is None else np.asarray(piece / self._weights[worker])
 
     def _by_algorithm(self, algorithm: cj.Algorithm) -> dict[str, np.ndarray]:
-        """Any other `model` may look at other workers, so it gets the leaves that it reads of all of them."""
+        """Run `algorithm.model` on all workers at once, since it may communicate. Only leaves that it uses are read."""
         arguments = self.shapes.params, self.shapes.algorithm
         shapes, treedef = jax.tree.flatten(arguments)
         names = jax.tree.leaves((self._names.params, self._names.algorithm))
@@ -151,6 +152,7 @@ def _squared_norm(x: np.ndarray) -> float:
 
 
 def _aligned_empty(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
+    """Allocate an uninitialized array that is aligned, so that a CPU device takes it without a copy."""
     size = math.prod(shape) * dtype.itemsize
     buffer = np.empty(size + ALIGNMENT, np.uint8)
     start = -buffer.ctypes.data % ALIGNMENT

@@ -22,34 +22,41 @@ SEEDS = (1, 0x7F4A7C15)
 
 
 def inspect(state: PyTree) -> tuple[jax.Array, jax.Array, jax.Array]:
-    """Checksums of leaves `[leaves, 2]` and of workers `[workers, 2]`, and which are finite, `[leaves, workers]`."""
+    """Compute a state's checksums, and find out which of its leaves are finite.
+
+    Returns checksums of leaves `[leaves, 2]` and of workers `[workers, 2]`, and flags `[leaves, workers]`.
+    """
     return _totals(stacked_results(_summary_in_place, jax.tree.leaves(state)))
 
 
 def _summary_in_place(leaf: Any) -> jax.Array:
-    """A leaf in the host's memory may be too large for one accelerator."""
+    """Checksum a leaf where it is stored, because one in host memory may be too large for an accelerator."""
     return jnp.asarray(on_host(_leaf_summary)(leaf)) if isinstance(leaf, np.ndarray) else _leaf_summary(leaf)
 
 
 def of_each_worker(leaves: Sequence[jax.Array]) -> jax.Array:
-    """Checksums `[leaves, workers, 2]` that are the same for workers with the same bits."""
+    """Return checksums `[leaves, workers, 2]` that are the same for workers with the same bits."""
     return stacked_results(_without_worker, leaves)
 
 
 @jax.jit
 def _without_worker(x: jax.Array) -> jax.Array:
+    """Checksum each worker's part of a leaf, independently of the worker's index."""
     return jax.vmap(lambda own: _leaf_summary(own[None])[0, :2])(x)
 
 
 @jax.jit
 def _totals(summaries: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Sum the checksums by leaf and by worker, and split off the flags of finiteness."""
     sums = summaries[..., :2]
     return sums.sum(1, dtype=jnp.uint32), sums.sum(0, dtype=jnp.uint32), summaries[..., 2].astype(bool)
 
 
 @jax.jit
 def _leaf_summary(x: jax.Array) -> jax.Array:
-    """For each worker, two sums modulo 2**32 of every word mixed with its position, and whether all values are finite.
+    """Return two checksums of each worker's part of a leaf, and whether all its values are finite.
+
+    A checksum is the sum modulo 2**32 of every word mixed with its position.
 
     Integer sums do not depend on their order, so the checksum does not depend on the sharding. The mixing is one to one
     in the word: it detects every change of a single word, and misses other changes with probability 2**-64.
@@ -74,7 +81,7 @@ def _merge(left: Summary, right: Summary) -> Summary:
 
 
 def piece_checksums(piece: np.ndarray, origin: Sequence[int], leaf_shape: Sequence[int]) -> np.ndarray:
-    """What the `piece` at `origin` adds to the two checksums of its leaf, computed on the host."""
+    """Compute on the host what the `piece` at `origin` adds to the two checksums of its leaf."""
     words = np.ascontiguousarray(piece).view(f"u{min(piece.itemsize, 4)}").reshape(*piece.shape, -1)
     stride = words.shape[-1]
     place = np.arange(stride, dtype=np.uint32)
@@ -86,7 +93,7 @@ def piece_checksums(piece: np.ndarray, origin: Sequence[int], leaf_shape: Sequen
 
 
 def _mixed(words: Any, place: Any, seed: int) -> Any:
-    """For arrays of JAX and of numpy."""
+    """Hash each word together with its position. It takes arrays of JAX and of numpy."""
     mixed = words ^ (place * np.uint32(0x9E3779B1) + np.uint32(seed))
     for factor in (0x85EBCA6B, 0xC2B2AE35):  # the finaliser of MurmurHash3
         mixed ^= mixed >> np.uint32(16)
@@ -95,7 +102,7 @@ def _mixed(words: Any, place: Any, seed: int) -> Any:
 
 
 def _words(x: jax.Array) -> jax.Array:
-    """The bits as uint32: one word per element; 64-bit dtypes give two, on a new last axis."""
+    """Return an array's bits as uint32: one word per element, or for 64-bit dtypes two on a new last axis."""
     if jnp.iscomplexobj(x):
         return _words(jnp.stack([x.real, x.imag], -1))
     if x.dtype == bool:

@@ -17,9 +17,10 @@ OF_LENGTH = ("steps", "epochs")
 
 
 def with_fingerprint(start: Start, config: ml_collections.ConfigDict, task: Task) -> Start:
-    """The start with the fingerprint of a user's task. Warns if its checkpoint has another. All processes must call it.
+    """Add the fingerprint of a user's task to `start`, and warn if the task has changed since the checkpoint.
 
-    A change is not refused, because another version of JAX traces the same code differently.
+    A change is not refused, because another version of JAX traces the same code differently. All processes must
+    call this.
     """
     if not tasks.kind_of(config).is_user_code:
         return start
@@ -47,7 +48,7 @@ def with_fingerprint(start: Start, config: ml_collections.ConfigDict, task: Task
 
 
 def warn_of_unused_changes(start: Start, workdir: RunPath, kind: tasks.Kind) -> bool:
-    """For a run that is already complete. Returns whether anything has changed that its results do not show."""
+    """Warn if settings have changed for a run that is already complete, and return whether any have."""
     changed = [key for key in start.changed if key not in OF_LENGTH]
     if changed:
         weights = "MODEL's arrays as `Task.pretrained`" if kind.is_user_code else "--model=MODEL and --data"
@@ -62,7 +63,10 @@ def warn_of_unused_changes(start: Start, workdir: RunPath, kind: tasks.Kind) -> 
 def warn_of_unread_examples(
     start: Start, *, num_steps: int, num_examples: int, batch_size: int, period: int, seed: int
 ) -> None:
-    """Other data, or another seed, are shuffled anew, and a mesh goes on at its old position in that order."""
+    """Warn if a run that resumes with new data or a new seed will leave out some training examples.
+
+    Other data, or another seed, are shuffled anew, and a mesh goes on at its old position in that order.
+    """
     causes = [key for key in start.changed if key in ("data", "seed")]
     if not causes:
         return
@@ -78,7 +82,10 @@ def warn_of_unread_examples(
 
 
 def warn_of_new_site_data(start: Start) -> None:
-    """How many steps an island has left depends on its peers, so its unread examples cannot be counted."""
+    """Warn that an island which resumes with changed data may leave out new examples.
+
+    How many steps an island has left depends on its peers, so its unread examples cannot be counted.
+    """
     if "data" in start.changed:
         processes.say(
             "WARNING: this island's data have changed, and it goes on in the middle of their new order. Each new "

@@ -25,7 +25,7 @@ Settings = Mapping[str, Any]
 
 
 def find_earlier_shapes(was: Settings, config: ConfigDict, program: Program) -> TrainState | None:
-    """Return the shapes of one worker's state under the algorithm, and the form of the optimizer, that `was` names.
+    """Return the shapes of one worker's state under the algorithm and optimizer of the checkpoint's settings `was`.
 
     Returns None if these have not changed, or cannot be converted. All other settings are those of `config`, so the
     checkpoint of another model or optimizer does not fit these shapes, and is refused.
@@ -53,7 +53,7 @@ def _has_known_state(config: ConfigDict, program: Program, shapes: TrainState) -
 
 
 def start_workers(replica: TrainState, was: Settings, now: Settings, program: Program, workers: Workers) -> TrainState:
-    """Return the state of equal workers of `program`, from the replica of a run with the settings `was`."""
+    """Initialize all workers from a single replica, which a run with the settings `was` has saved."""
 
     def start_worker(replica: TrainState) -> TrainState:
         params, model_state, stored = jax.tree.map(lambda leaf: leaf[0], replica)
@@ -69,7 +69,7 @@ def start_workers(replica: TrainState, was: Settings, now: Settings, program: Pr
 
 
 def convert_optimizer_state(stored: PyTree, initial: PyTree, was: Settings, now: Settings) -> PyTree:
-    """Return the `initial` state with all leaves that `stored` has too. An optimizer's forms name them alike."""
+    """Copy the `stored` optimizer's leaves into the `initial` state, by the names that its variants share."""
     if _squares_mean_gradient(now):
         stored = jax.tree.map(partial(_leave_gossip_adam, was=was), stored, is_leaf=_is_adam_state)
     stored_leaves = by_name(stored)
@@ -106,7 +106,10 @@ def _leave_gossip_adam(node: PyTree, was: Settings) -> PyTree:
 
 
 def _enter_gossip_adam(node: PyTree) -> PyTree:
-    """Keep gossip's Adam from taking a plain second moment for noise, which makes steps up to √n times too long."""
+    """Initialize gossip Adam's estimate of the signal from the second moment of plain Adam.
+
+    Otherwise it would take that moment for noise, which makes steps up to √n times too long.
+    """
     if isinstance(node, ScaleByGossipAdamState):
         return node._replace(signal=tuple(map(_total, jax.tree.leaves(node.nu, is_leaf=is_none))))
     return node

@@ -1,4 +1,4 @@
-"""The room and the time that a save takes: its time-out, and what a run says about both."""
+"""Limits on the time and memory of saving a checkpoint, and warnings about slow saves and small disks."""
 
 import math
 import os
@@ -22,7 +22,7 @@ DEFAULT_NOTICE = 30.0  # that of Kubernetes, and of Slurm's KillWait
 
 
 def timeout(num_bytes: int) -> int:
-    """The seconds after which a save counts as failed.
+    """Return the seconds after which a save of this size counts as failed.
 
     >>> timeout(771 * 10**9) // 3600
     11
@@ -31,16 +31,17 @@ def timeout(num_bytes: int) -> int:
 
 
 def gigabytes_in_writing(state: PyTree) -> int:
-    """How much of a state orbax may compress and write at once. It refuses a limit that one shard reaches."""
+    """Return how many gigabytes orbax may compress and write at once. The limit must exceed the largest shard."""
     return max(map(memory.bytes_per_chip, jax.tree.leaves(state)), default=0) // GB + 1
 
 
 def gigabytes_in_reading(state: PyTree) -> int:
-    """The same for a restore. A shard counts with all chunks that it touches, which may be its whole leaf."""
+    """Return how many gigabytes orbax may read at once. A shard counts with all its chunks, up to its whole leaf."""
     return max(map(memory.num_bytes, jax.tree.leaves(state)), default=0) // GB + 1
 
 
 def notice() -> float:
+    """Return the seconds between SIGTERM and the kill, as the environment gives them."""
     try:
         return float(os.environ.get(NOTICE) or DEFAULT_NOTICE)
     except ValueError:
@@ -48,7 +49,7 @@ def notice() -> float:
 
 
 def report_save(num_bytes: int, seconds: float, notice_seconds: float) -> None:
-    """Say what a save took; that of a small state goes only to the log."""
+    """Log a save's size and duration, and warn if it outlasts the grace period. Small saves are not printed."""
     took = f"a checkpoint holds {_size(num_bytes)}, and saving it took {seconds:.1f} s"
     with tqdm.external_write_mode():
         if seconds > notice_seconds:
@@ -61,7 +62,7 @@ def report_save(num_bytes: int, seconds: float, notice_seconds: float) -> None:
 
 
 def warn_of_small_disk(workdir: RunPath, num_bytes: int, keep: int) -> None:
-    """Before the first step. Besides those that are kept, a disk holds the best and the one that is being written."""
+    """Warn if the disk lacks room for the kept checkpoints, the best one, and the one that is being written."""
     if is_bucket(workdir):
         return
     free = shutil.disk_usage(workdir).free

@@ -58,7 +58,7 @@ def reading(folder: RunPath, what: str = "it") -> Iterator[None]:
 
 
 def common_cause(errors: Iterable[Damaged]) -> str:
-    """A sentence to append if a library has raised the same error for all checkpoints, as damage seldom makes it do."""
+    """Return a hint if all checkpoints failed with the same error of a library, which damage seldom causes."""
     causes = [list(_chain(error))[-1] for error in errors]
     summaries = {re.sub(r"\d+", "", _summary(cause)) for cause in causes}  # they may name their steps
     if len(causes) < 2 or len(summaries) > 1 or isinstance(causes[0], Damaged):
@@ -67,7 +67,7 @@ def common_cause(errors: Iterable[Damaged]) -> str:
 
 
 def without_locals(error: Damaged) -> Damaged:
-    """The error, whose traceback no longer keeps a damaged state in memory while the next one is read."""
+    """Clear the locals in an error's traceback, which would keep a damaged state in memory, and return the error."""
     for cause in _chain(error):
         traceback.clear_frames(cause.__traceback__)
     return error
@@ -79,11 +79,12 @@ def _check_orbax() -> str:
 
 
 def _is_of_files(error: BaseException) -> bool:
-    """Whether files that are missing, cut short or changed can cause this."""
+    """Whether missing, truncated or changed files can cause this error."""
     return isinstance(error, ValueError | LookupError | EOFError | OSError) or getattr(error, "code", None) == 404
 
 
 def _is_of_machine(error: BaseException) -> bool:
+    """Whether the error comes from memory, permissions or the network, and not from the checkpoint's content."""
     if isinstance(error, FileNotFoundError | NotADirectoryError | IsADirectoryError):
         return False
     if isinstance(error, OSError | MemoryError | jax.errors.JaxRuntimeError):
@@ -94,13 +95,14 @@ def _is_of_machine(error: BaseException) -> bool:
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and then each of its causes."""
     while error is not None:
         yield error
         error = error.__cause__
 
 
 def _first_refusal(path: RunPath) -> OSError | None:
-    """Why a file below `path` cannot be opened. To orbax, one in a folder that it may not enter is missing."""
+    """Return the error of the first file below `path` that cannot be opened. orbax may report it as missing."""
     if is_bucket(path):
         return None
     try:

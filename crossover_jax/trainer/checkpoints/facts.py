@@ -1,4 +1,4 @@
-"""What a record says about its model, so that a reader can do without the run's data and a user's code."""
+"""Describes the model in a checkpoint's metadata, so that a reader needs neither the run's data nor a user's code."""
 
 from typing import Any
 
@@ -8,7 +8,7 @@ from crossover_jax.trainer.task import Task, language_model_of
 
 
 def model_facts(task: Task, algorithm: cj.Algorithm, *, is_shared_weights: bool = False) -> dict[str, Any]:
-    """The entry "model" of a record. Records before format 4 lack it.
+    """Return the description of the model that a checkpoint's record stores as "model", since format 4.
 
     `is_shared_weights` says that evaluations at its step take φ of `diloco`, and not the workers' mean.
     """
@@ -27,6 +27,6 @@ def model_facts(task: Task, algorithm: cj.Algorithm, *, is_shared_weights: bool 
 
 
 def starts_from_files(task: Task) -> bool:
-    """Whether all first parameters are a language model's tensors, which have the same bits on every machine."""
+    """Whether all initial weights come from a pretrained language model, and so have the same bits on every machine."""
     model = language_model_of(task)
     return model is not None and task.pretrained is not None and model.source.adapter is None

@@ -23,7 +23,7 @@ UNFINISHED = re.compile(r"[0-9]+\.(orbax-checkpoint-tmp.*|deleted)")  # on a dis
 
 
 def steps(workdir: RunPath) -> list[int]:
-    """The steps that have a checkpoint, damaged or not. Unfinished checkpoints are not listed."""
+    """List the steps that have a finished checkpoint, damaged or not."""
     return sorted(int(path.name) for path in _children(workdir) if path.name.isdigit() and _is_finished(path))
 
 
@@ -56,6 +56,7 @@ def set_aside(workdir: RunPath, damaged: Sequence[int]) -> None:
 
 
 def _set_aside(workdir: RunPath, step: int) -> None:
+    """Move one checkpoint into the folder of damaged ones, under a name that is still free."""
     source = workdir / FOLDER / str(step)
     names = itertools.chain([str(step)], (f"{step}.{i}" for i in itertools.count(1)))
     target = next(path for name in names if not (path := workdir / DAMAGED / name).exists())

@@ -1,4 +1,4 @@
-"""The model in a run's checkpoint."""
+"""Loads the model, or the whole state, from a run's last, best or numbered checkpoint."""
 
 import math
 import os
@@ -44,7 +44,7 @@ class Restored(NamedTuple):
 def read_model(
     workdir: str | os.PathLike, step: str = "last", *, base: str | None = None, no_user_code: bool = False
 ) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
-    """A run's config, its `task_without_data`, and its averaged model. Raises `ValueError` and `Damaged`."""
+    """Load a run's config, its task without data, and its averaged model. Raises `ValueError` and `Damaged`."""
     root = run_path("WORKDIR", workdir)
 
     def read(number: int) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
@@ -60,7 +60,7 @@ def read_model(
 def stored_models(
     workdir: RunPath, record: dict[str, Any], config: ml_collections.ConfigDict, task: Task | None
 ) -> StoredModels:
-    """The reader of a checkpoint's models: trees like the task's, or without one nested dicts.
+    """Return a reader of a checkpoint's models, which gives trees like the task's, or without a task nested dicts.
 
     The algorithm is made only if it may have a `model` of its own.
     """
@@ -98,7 +98,7 @@ def stored_models(
 
 
 def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restored:
-    """All of the verified checkpoint of `step`, on one device. Raises `Damaged`; for "last" only if all are damaged."""
+    """Restore and verify a whole checkpoint on one device. Raises `Damaged`; for "last" only if all are damaged."""
 
     def read(number: int) -> Restored:
         record = checkpoints.read_record(workdir, number)
@@ -118,7 +118,7 @@ def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restore
 
 
 def at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
-    """What `read` makes of a checkpoint: "last" is the newest undamaged one, "best" that of the best evaluation."""
+    """Call `read` with the checkpoint that `step` names: a number, "last" (the newest undamaged one) or "best"."""
 
     def attempt(number: int) -> T:
         try:

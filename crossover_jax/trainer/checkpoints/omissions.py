@@ -1,7 +1,7 @@
-"""What a large checkpoint leaves out, because the run can make it again.
+"""Leaves out of a large checkpoint what the run can make again.
 
 * All of the state before the first step.
-* A reference of differences, as long as it has the checksums with which it came from a model's files.
+* The reference of weight deltas, as long as it has the checksums with which it came from a model's files.
 
 The record lists these leaves under "omitted", with their checksums like all others. Small states are saved whole: that
 costs little, and they then depend on no other file.
@@ -25,7 +25,7 @@ REFERENCE = "algorithm/reference/"
 
 
 def omitted_leaves(record: Record, previous: Record | None, num_bytes: int) -> list[str]:
-    """The names to leave out of the checkpoint with this record, after that of the `previous` one."""
+    """Return the names of the leaves that this checkpoint need not store, given the `previous` checkpoint's record."""
     if num_bytes < LARGE or "clock" in record:  # an island's first state may be a peer's
         return []
     if record["step"] == 0 and "model" in record:
@@ -37,17 +37,18 @@ def omitted_leaves(record: Record, previous: Record | None, num_bytes: int) -> l
 
 
 def has_state(record: Record) -> bool:
+    """Whether a checkpoint stores any arrays, and not only its record."""
     return len(record.get("omitted", ())) < len(record["leaves"])
 
 
 def without(state: PyTree, omitted: Collection[str]) -> PyTree:
-    """The state with None for these leaves."""
+    """Return the state with None in place of the named leaves."""
     names, leaves, treedef = flatten(state)
     return treedef.unflatten(None if name in omitted else leaf for name, leaf in zip(names, leaves, strict=True))
 
 
 def with_reference(saved: PyTree, like: PyTree, first_params: PyTree) -> PyTree:
-    """The state `like`, of the leaves that were `saved` and for the others each worker's copy of `first_params`."""
+    """Complete a restored state by rebuilding the omitted reference of weight deltas from the initial weights."""
     restored = by_name(saved)
     sources = {REFERENCE + name: leaf for name, leaf in by_name(first_params).items()}
     names, shapes, treedef = flatten(like)
@@ -62,5 +63,6 @@ def with_reference(saved: PyTree, like: PyTree, first_params: PyTree) -> PyTree:
 
 
 def _copies(source: Any, like: jax.ShapeDtypeStruct, index: Any) -> np.ndarray:
+    """Build one device's shard of a leaf by repeating a slice of `source` for each of its workers."""
     part = np.asarray(source[index[1:]], like.dtype)
     return np.stack([part] * len(range(like.shape[0])[index[0]]))

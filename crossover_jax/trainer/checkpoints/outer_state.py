@@ -1,4 +1,4 @@
-"""φ and its momentum in an island's checkpoint: two more trees like the parameters."""
+"""Stores DiLoCo's slow weights and outer momentum in an island's checkpoint, as two more trees like the parameters."""
 
 from typing import Any, NamedTuple
 
@@ -13,7 +13,7 @@ KEY = "outer_state"  # in the record
 
 
 class IslandState(NamedTuple):
-    """A `TrainState` whose leaves keep their names."""
+    """A `TrainState` plus slow weights and outer momentum. It is flat, so that the stored leaves keep their names."""
 
     params: PyTree
     model_state: PyTree
@@ -23,14 +23,14 @@ class IslandState(NamedTuple):
 
 
 def joined(state: TrainState, outer_state: OuterState | None) -> tuple[TrainState | IslandState, dict[str, Any]]:
-    """What to save, and what to add to its record."""
+    """Combine the training state and the outer optimizer's into the tree to save and the entries for its record."""
     if outer_state is None:
         return state, {}
     return IslandState(*state, outer_state.slow, outer_state.momentum), {KEY: outer_state.record}
 
 
 def stored_like(record: dict[str, Any], like: TrainState) -> TrainState | IslandState:
-    """What the checkpoint with this record holds of a state."""
+    """Return the shapes to restore: `like`, plus slow weights and outer momentum if the checkpoint has them."""
     if KEY not in record:
         return like
     slow = jax.tree.map(lambda leaf: _outer_like(leaf) if travels(leaf) else None, like.params)
@@ -38,13 +38,17 @@ def stored_like(record: dict[str, Any], like: TrainState) -> TrainState | Island
 
 
 def _outer_like(leaf: jax.ShapeDtypeStruct) -> Any:
-    """One host reads it into its own memory, which leaves the devices room. Of several, each reads only its shards."""
+    """Return the restore target for a leaf of slow weights or outer momentum, in float32 or wider.
+
+    One host reads it into its own memory, which leaves the devices room. Of several, each reads only its shards.
+    """
     if jax.process_count() > 1:
         return leaf.update(dtype=widened(leaf.dtype))
     return np.broadcast_to(np.zeros((), widened(leaf.dtype)), leaf.shape)
 
 
 def split(record: dict[str, Any], stored: TrainState | IslandState) -> tuple[TrainState, OuterState | None]:
+    """Split a restored tree into the training state and the outer optimizer's state, if it has one."""
     if isinstance(stored, TrainState):
         return stored, None
     state = TrainState(stored.params, stored.model_state, stored.algorithm)

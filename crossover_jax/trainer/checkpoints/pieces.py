@@ -50,12 +50,12 @@ class StoredLeaves:
             self._arrays[name] = leaf.name
 
     def shape(self, name: str) -> jax.ShapeDtypeStruct:
-        """Of one worker's leaf."""
+        """Return the shape and dtype of a stored leaf, without the axis of workers."""
         shape, dtype = self._described[name]["array"]
         return jax.ShapeDtypeStruct(shape[1:], jnp.dtype(dtype))
 
     def nested_shapes(self, part: str) -> Any:
-        """One worker's "params" or "model_state" as nested dicts, for a reader that lacks the task."""
+        """Return the shapes of one worker's "params" or "model_state" as nested dicts, for a reader without a task."""
         tree: dict[str, Any] = {part: {}}
         for name in self._described:
             if name.partition("/")[0] == part:
@@ -68,11 +68,11 @@ class StoredLeaves:
         return tree[part]
 
     def recorded_name(self, name: str) -> str:
-        """The record's name for a leaf of `nested_shapes`, or of the task's own tree."""
+        """Translate a leaf's path, in `nested_shapes` or in the task's tree, to its name in the checkpoint's record."""
         return name if name in self._described else name.rpartition("/")[0]
 
     def whole(self, name: str) -> np.ndarray:
-        """A leaf of all workers."""
+        """Read a whole leaf, of all workers, into a numpy array."""
         shape, dtype = self._described[name]["array"]
         leaf = np.empty(shape, jnp.dtype(dtype))
         for worker, box, piece in self.pieces(name):
@@ -80,7 +80,7 @@ class StoredLeaves:
         return leaf
 
     def pieces(self, name: str, only: int | None = None) -> Iterator[tuple[int, Box, np.ndarray]]:
-        """`(worker, box, values)`: box by box, and in each all workers in order, or `only` one.
+        """Read a leaf chunk by chunk, and yield `(worker, slices, values)` for all workers in order, or `only` one.
 
         The checksum is compared after the last piece. It covers all workers, so the first pass reads them all.
         """
@@ -110,7 +110,7 @@ class StoredLeaves:
 
 
 def boxes(shape: Sequence[int], box_shape: Sequence[int]) -> list[Box]:
-    """The grid of boxes that covers an array."""
+    """Return the slices that tile an array with boxes of `box_shape`."""
     edges = [
         [slice(start, min(start + step, size)) for start in range(0, size, step)]
         for size, step in zip(shape, box_shape, strict=True)
@@ -119,11 +119,12 @@ def boxes(shape: Sequence[int], box_shape: Sequence[int]) -> list[Box]:
 
 
 def blocks(shape: Sequence[int]) -> list[Box]:
-    """Contiguous boxes of at most `BLOCK` elements."""
+    """Return the slices that split an array into contiguous blocks of at most `BLOCK` elements."""
     return boxes(shape, [max(1, BLOCK // math.prod(shape[axis + 1 :])) for axis in range(len(shape))])
 
 
 def _checksums(chunk: np.ndarray, box: Box, leaf_shape: Sequence[int]) -> np.ndarray:
+    """Return what a chunk adds to the two checksums of its leaf."""
     sums = np.zeros(2, np.uint32)
     for block in blocks(chunk.shape):
         origin = [outer.start + inner.start for outer, inner in zip(box, block, strict=True)]

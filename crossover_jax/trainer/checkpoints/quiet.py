@@ -13,7 +13,7 @@ from crossover_jax.trainer.processes import changes
 
 @functools.cache
 def quieten() -> None:
-    """For one failed read or write, orbax and its threads print ten pages; `NotSaved` and `Damaged` summarise them."""
+    """Suppress the pages that orbax logs for a failed read or write, which `NotSaved` and `Damaged` summarize."""
     changes.undo_later(quieten.cache_clear)
     _add_filter(absl.logging.get_absl_handler(), lambda record: f"{os.sep}orbax{os.sep}" not in record.pathname)
     for name in ("asyncio", "concurrent.futures"):
@@ -31,6 +31,7 @@ def quieten() -> None:
 
 
 def _add_filter(owner: logging.Filterer, keeps: Callable[[logging.LogRecord], bool]) -> None:
+    """Add a logging filter until the trainer returns to its caller."""
     if keeps not in owner.filters:
         owner.addFilter(keeps)
         changes.undo_later(owner.removeFilter, keeps)

@@ -39,7 +39,7 @@ SINGLE_REPLICA_FORMAT = 6  # so that earlier releases refuse it, instead of taki
 def newest_whole(
     workdir: RunPath, attempt: Callable[[int], T], tell: Callable[[int, Damaged], None] = lambda *_: None
 ) -> tuple[T | None, dict[int, Damaged]]:
-    """Try the steps, newest first, until `attempt` does not raise `Damaged`. Returns its result and the damaged steps.
+    """Call `attempt` on checkpoints, newest first, until one is undamaged. Return its result and the damaged steps.
 
     The result is None if no step is whole. `tell` is called for each damaged one.
     """
@@ -54,7 +54,7 @@ def newest_whole(
 
 
 def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
-    """The record that was saved with the state, in today's keys also if its format is an earlier one.
+    """Read and verify a checkpoint's record (its JSON metadata), and migrate it if its format is an earlier one.
 
     Raises `Damaged`, `Unreadable`, and `ValueError` for a format of a later version.
     """
@@ -77,7 +77,7 @@ def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
 
 
 def restore(workdir: RunPath, record: dict[str, Any], like: PyTree, first_params: PyTree = None) -> PyTree:
-    """The state that belongs to `record`, each array placed as its ShapeDtypeStruct in `like` says.
+    """Restore a checkpoint's state, with each array placed as its ShapeDtypeStruct in `like` says.
 
     `first_params` are the task's pretrained ones, which give a reference that was omitted. Does not wait for other
     processes. Raises `Damaged`, `Unreadable`, and `ValueError` if `like` has other leaves than the checkpoint.
@@ -97,6 +97,7 @@ def restore(workdir: RunPath, record: dict[str, Any], like: PyTree, first_params
 
 
 def require_state(record: dict[str, Any]) -> None:
+    """Raise `ValueError` if a checkpoint has only metadata, as that of a large model has at step 0."""
     if not omissions.has_state(record):
         raise ValueError(
             f"the checkpoint of step {record['step']} is only a record, since nothing had been trained: take a later "
@@ -119,6 +120,7 @@ def require_leaves(record: dict[str, Any], like: PyTree, parts: tuple[str, ...] 
 
 
 def _read_state(workdir: RunPath, record: dict[str, Any], like: PyTree) -> PyTree:
+    """Read the stored arrays with orbax, and give each worker those that were stored once for all."""
     require_leaves(record, like)
     like = omissions.without(like, record.get("omitted", ()))
     path = workdir / FOLDER / str(record["step"]) / "state"
@@ -173,6 +175,7 @@ def _verify_kept(record: dict[str, Any], stored: PyTree) -> None:
 
 
 def _compare(record: dict[str, Any], names: list[str], sums: np.ndarray) -> None:
+    """Raise `Damaged` if the checksums of these leaves differ from the recorded ones."""
     wrong = [name for name, found in zip(names, sums.tolist(), strict=True) if found != record["leaves"][name]["sums"]]
     if wrong:
         raise Damaged(f"{wrong[0]} is not as it was saved ({len(wrong)} of {len(record['leaves'])} leaves)")
@@ -194,7 +197,7 @@ def _rows(workdir: RunPath, last_step: int) -> list[dict[str, Any]]:
 
 
 def spread(states: PyTree, workers: Workers) -> PyTree:
-    """The shapes `[workers, ...]` for another number of workers, each sharded along an axis other than the workers'.
+    """Assign shardings to an abstract state of another number of workers, along axes other than the workers'.
 
     The state can then be resized in place, in the memory that one state takes. Only leaves without a dimension that the
     number of devices divides are replicated on every device.
@@ -213,6 +216,7 @@ def spread(states: PyTree, workers: Workers) -> PyTree:
 
 
 def record_digest(record: dict[str, Any]) -> str:
+    """Hash a checkpoint's JSON metadata."""
     return processes.digest(json.dumps(record, sort_keys=True).encode())
 
 

@@ -1,4 +1,4 @@
-"""A large checkpoint holds a leaf once if all workers have the same bits of it: φ, or the whole state of AllReduce.
+"""Stores a leaf of a large checkpoint once if all workers have the same: slow weights, or the state of AllReduce.
 
 The record lists these leaves under "stored_once". Its shapes and checksums remain those of all workers, so a restored
 state is verified like any other. Nothing here moves a leaf between devices, for workers may be far apart.
@@ -25,7 +25,7 @@ OF_ALLREDUCE = ("params", "algorithm")
 
 
 def equal_leaves(state: PyTree, algorithm: str | None = None) -> list[str]:
-    """The names of the leaves to store once. All processes must call this."""
+    """Return the names of the leaves to store once because all workers have the same. All processes must call this."""
     names, leaves, _ = flatten(state)
     pairs = zip(names, leaves, strict=True)
     prefixes = OF_ALLREDUCE if algorithm == "allreduce" else OF_OUTER_STEPS
@@ -37,17 +37,18 @@ def equal_leaves(state: PyTree, algorithm: str | None = None) -> list[str]:
 
 
 def once(state: PyTree, names: Collection[str]) -> PyTree:
-    """The state, or its shapes, with these leaves as `[1, ...]`. Every worker's devices hold them."""
+    """Reduce the named leaves of a state, or of its shapes, to one copy `[1, ...]` that is replicated over workers."""
     all_names, leaves, treedef = flatten(state)
     return treedef.unflatten(_one(x) if name in names else x for name, x in zip(all_names, leaves, strict=True))
 
 
 def repeated(stored: PyTree, like: PyTree) -> PyTree:
-    """The inverse of `once`, for a state that is placed as `like` says."""
+    """Repeat the leaves that were stored once for every worker, with the shardings of `like`."""
     return jax.tree.map(lambda x, own: x if x.shape == own.shape else _repeated(x, own), stored, like)
 
 
 def _one(leaf: Any) -> Any:
+    """Turn a leaf that is equal on all workers into a replicated `[1, ...]` array, without communication."""
     shape, sharding = (1, *leaf.shape[1:]), leaf.sharding
     if isinstance(sharding, NamedSharding):
         sharding = sharding.update(spec=P(None, *sharding.spec[1:]))
@@ -58,6 +59,7 @@ def _one(leaf: Any) -> Any:
 
 
 def _repeated(leaf: jax.Array | np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Array | np.ndarray:
+    """Broadcast a `[1, ...]` leaf to all workers, without communication."""
     if isinstance(leaf, np.ndarray):  # as orbax restores a shape without a sharding
         return np.repeat(leaf, like.shape[0], axis=0)
     shape = like.sharding.shard_shape(like.shape)

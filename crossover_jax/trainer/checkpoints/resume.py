@@ -67,7 +67,7 @@ def first_or_restored(
     provenance: dict[str, Any],
     resume: Resume,
 ) -> Start:
-    """The newest undamaged checkpoint of `workdir`, or the first state if there is none. Sets damaged ones aside.
+    """Restore the newest undamaged checkpoint, or initialize a new state if there is none. Sets damaged ones aside.
 
     `provenance` holds versions and digests, which are compared with those in the checkpoint. All processes must call
     this. Raises `ValueError` if the checkpoint was made with another config, and if all are damaged.
@@ -117,7 +117,7 @@ def _first(program: Program, workers: Workers) -> Start:
 
 
 def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState, resume: Resume) -> Start:
-    """An island's newest undamaged checkpoint, or else `first`, which need only have shapes and shardings.
+    """Restore an island's newest undamaged checkpoint, or else start from `first`, which may be abstract.
 
     `described` is what the island records as its config. All its processes must call this. Damaged checkpoints are set
     aside if an older one is whole. Raises `ValueError` if the checkpoint was made with another config.
@@ -156,7 +156,7 @@ def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState,
 def _hand_over(
     state: TrainState, record: dict[str, Any], now: dict[str, Any], program: Program, workers: Workers, resume: Resume
 ) -> TrainState:
-    """Return the state of this run's workers, from that of the checkpoint, which may be deleted."""
+    """Convert a restored state to this run's algorithm and number of workers. Its arrays may be deleted."""
     was = completed(record["config"])
     old = record["num_workers"]
     new = now["num_workers"]
@@ -188,6 +188,8 @@ def _hand_over(
 
 
 def _has_same_leaves(state: TrainState, other: TrainState) -> bool:
+    """Whether two states have leaves of the same names, shapes and dtypes."""
+
     def describe(tree: TrainState) -> dict[str, Any]:
         return {name: (leaf.shape, leaf.dtype) for name, leaf in by_name(tree).items()}
 
@@ -195,7 +197,7 @@ def _has_same_leaves(state: TrainState, other: TrainState) -> bool:
 
 
 def _best(record: dict[str, Any], digests: str) -> Best | None:
-    """The best checkpoint so far, unless it was evaluated on other data."""
+    """Return the step and score of the best checkpoint so far, unless it was evaluated on other data."""
     if record["best"] is None or not _has_same_held_out(record, digests):
         return None
     best = Best(*record["best"])
@@ -210,7 +212,7 @@ def _has_same_held_out(record: dict[str, Any], digests: str) -> bool:
 def read_newest(
     workdir: RunPath, like: Callable[[dict[str, Any]], TrainState], first_params: Any = None
 ) -> tuple[tuple[dict[str, Any], TrainState | None] | None, dict[int, Damaged]]:
-    """What `read` finds in the newest whole checkpoint, None if there is none, and the damaged steps."""
+    """Return the record and state of the newest undamaged checkpoint, or None, and the damaged steps."""
 
     def attempt(step: int) -> tuple[dict[str, Any], TrainState | None]:
         if is_bucket(workdir):  # a listing waits until an outage is over
@@ -229,7 +231,7 @@ def read_newest(
 def read(
     workdir: RunPath, step: int, like: Callable[[dict[str, Any]], TrainState], first_params: Any = None
 ) -> tuple[dict[str, Any], TrainState | None]:
-    """The record of one checkpoint, and its state if it has one; `like` gives the state's placement for a record.
+    """Restore and verify one checkpoint's record and, if it has one, its state, placed as `like(record)` says.
 
     All processes raise if one does: `Damaged` only if none has met anything else.
     """
@@ -253,7 +255,7 @@ def read(
 
 
 def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record: dict[str, Any]) -> None:
-    """Name the settings that were allowed to change, and whatever else gives other bits than the run would have had."""
+    """Report the settings and versions that have changed since the checkpoint, and so may change the results."""
     was = completed(record["config"])
     changed = _changed_keys(record["config"], now)
     for key in changed:
@@ -272,7 +274,7 @@ def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record
 
 
 def _changed_keys(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
-    """The keys that differ and matter, without those that only follow from another."""
+    """Return the config keys whose change matters to a resumed run, without those that only follow from another."""
     was = {key: value for key, value in completed(was).items() if key in now or key in was}
     for old in [key for key in was if key.startswith(f"{was.get('optimizer')}.")]:
         if (new := key_in_effect(old, now.get("optimizer", ""))) != old:  # it has moved to another optimizer's group
@@ -296,7 +298,9 @@ def _changed_keys(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
 
 
 def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, resizes: bool = True) -> None:
-    """Raise `ValueError` with the keys that differ but must not. A run that `resizes` holds the state of all workers.
+    """Raise `ValueError` if the config differs from the checkpoint's in keys that `resume` does not allow.
+
+    A run that `resizes` holds the state of all workers.
 
     >>> check_config({"seed": 0, "on_nan": "stop"}, {"seed": 1, "on_nan": "rollback"}, Resume(allow=["seed"]))
     >>> check_config({"seed": 0}, {"seed": 1}, Resume())
@@ -351,7 +355,7 @@ def _stored_like(
 
 
 def _like(old: int, new: int, program: Program, workers: Workers) -> TrainState:
-    """Shapes and placement of the state of `old` workers, which is spread over the devices of the `new` ones."""
+    """Return shapes and shardings for the state of `old` workers on the devices of the `new` ones."""
     if old == new:
         return cj.abstract_copies(program.shapes, workers, specs=program.specs)
     # Made from the new state: a program for the old workers may be impossible with settings that are for the new ones.

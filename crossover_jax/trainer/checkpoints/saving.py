@@ -107,7 +107,7 @@ class Checkpoints:
 
     @property
     def save_seconds(self) -> float:
-        """What the last save took on this process, or has taken so far."""
+        """The duration of the last save on this process, or of the current one so far."""
         saving = self._saving
         if saving is not None and not saving.done.done():
             return time.monotonic() - saving.began
@@ -154,7 +154,7 @@ class Checkpoints:
                     leaf.delete()
 
     def amend(self, step: int, changes: dict[str, Any], *, score: float | None = None, wins_tie: bool = False) -> None:
-        """Change the record of the last checkpoint, which is of `step`: it has been evaluated after it was saved."""
+        """Update the metadata of the last checkpoint, of `step`, with an evaluation that came after it was saved."""
         self.wait()
         self.best = self._best_with(step, score, wins_tie)
         if processes.is_first():
@@ -188,12 +188,12 @@ class Checkpoints:
         return self._has_succeeded
 
     def poll(self, state: PyTree) -> None:
-        """Take note of a save that has ended on all processes. `state` is what the devices are computing."""
+        """Finish a background save if all processes have written it. `state` is what the devices are computing."""
         if self._saving is not None and not processes.any_process(not self._saving.done.done(), after=state):
             self.wait()
 
     def end(self) -> None:
-        """Wait as `wait` does at the end of a run. Raises `NotSaved` if its last state could not be saved."""
+        """Wait for the final save of a run, and raise `NotSaved` if it has failed."""
         if not self.wait():
             raise NotSaved(
                 f"the run is complete, but its last state could not be saved: make room, and the same command repeats "
@@ -205,11 +205,13 @@ class Checkpoints:
         self._thread.shutdown()
 
     def _best_with(self, step: int, score: float | None, wins_tie: bool) -> Best | None:
+        """Return the best checkpoint, counting a new one with this score."""
         if score is not None and self.is_best(score, wins_tie):
             return Best(step, score)
         return self.best
 
     def _note(self, written: _Written) -> None:
+        """Remember a finished save's record and duration, and log the cost of the first."""
         self._last_record = written.record
         self._last_seconds = written.seconds
         self.total_seconds += written.seconds
@@ -218,7 +220,10 @@ class Checkpoints:
             self._has_reported = True
 
     def _begin(self, state: PyTree, record: dict[str, Any], inspected: tuple[jax.Array, ...]) -> _Begun:
-        """Copy the state to the host. Each save has a checkpointer of its own, so that no error outlives it."""
+        """Copy the state to the host, and start writing it with orbax.
+
+        Each save has a checkpointer of its own, so that no error outlives it.
+        """
         with jax.transfer_guard("allow"):  # the copy to the host is intended
             record = record | _described_leaves(record["step"], state, inspected, self._last_record)
             began = time.monotonic()  # after the checksums, which a first save has to compile
@@ -247,6 +252,7 @@ class Checkpoints:
         return _Begun(checkpointer, record, _bytes_of(saved), began)
 
     def _finish(self, begun: Future, best: Best | None) -> _Written:
+        """Wait until orbax has written the checkpoint, and then delete old ones."""
         checkpointer, record, num_bytes, began = begun.result()
         checkpointer.wait_until_finished()
         checkpointer.close()
@@ -256,7 +262,10 @@ class Checkpoints:
         return _Written(record, num_bytes, seconds)
 
     def _delete_old(self, best: Best | None) -> None:
-        """Only after a save has succeeded. A checkpoint that cannot be deleted takes room, and does no other harm."""
+        """Delete all checkpoints but the last `keep` and the best. Call it only after a save has succeeded.
+
+        A checkpoint that cannot be deleted takes room, and does no other harm.
+        """
         try:
             old = folders.steps(self._workdir)[: -self._keep]
         except (OSError, buckets.BucketError):  # the next save deletes them
@@ -277,6 +286,7 @@ class Checkpoints:
             processes.say(f"WARNING: an unfinished checkpoint could not be deleted: {_reason(error)}")
 
     def _report_failure(self, step: int, error: BaseException | None) -> None:
+        """Clean up after a failed save and warn, or raise `NotSaved` if no earlier state is saved."""
         if processes.is_first():
             self._delete_unfinished()  # it takes up room
         if error is not None:
@@ -293,7 +303,7 @@ class Checkpoints:
 
 
 def _handler(state: PyTree) -> ocp.CompositeCheckpointHandler:
-    """By default, orbax holds up to 96 GB a second time while it writes them."""
+    """Create an orbax handler with bounded memory. By default, it holds up to 96 GB twice while it writes them."""
     of_state = ocp.PyTreeCheckpointHandler(
         save_concurrent_gb=costs.gigabytes_in_writing(state),
         enable_pinned_host_transfer=False,  # XLA's pool of pinned memory ends at 64 GB
@@ -303,7 +313,7 @@ def _handler(state: PyTree) -> ocp.CompositeCheckpointHandler:
 
 
 def in_chunks(tree: PyTree) -> PyTree:
-    """orbax's arguments for chunks of at most `CHUNK`. By itself it makes one of each device's part, up to 2 GB."""
+    """Return `SaveArgs` that limit chunks to `CHUNK` bytes. By default, a chunk is a device's shard, up to 2 GB."""
     return jax.tree.map(lambda leaf: ocp.SaveArgs(chunk_byte_size=CHUNK if leaf.nbytes > CHUNK else None), tree)
 
 
@@ -312,7 +322,7 @@ def _bytes_of(tree: PyTree) -> int:
 
 
 def _reason(error: BaseException) -> str:
-    """The cause in a few words. On a full disk, tensorstore and orbax raise various types, with pages of context."""
+    """Return an error's cause in a few words. On a full disk, orbax raises various types, with pages of context."""
     if isinstance(error, OSError) and error.strerror:
         return error.strerror
     if isinstance(error, TimeoutError):
@@ -342,7 +352,7 @@ def _require_shared(workdir: pathlib.Path) -> None:
 
 
 def _gathered(state: PyTree) -> PyTree:
-    """Small leaves as numpy arrays. Orbax would write sharded arrays as one piece per device, each a write of its own.
+    """Copy small leaves to numpy arrays, because orbax would make a separate write for each of their shards.
 
     They are copies: on a CPU, a view would change when the next step writes into the donated state.
     """
@@ -360,7 +370,7 @@ def _copied(state: PyTree) -> PyTree:
 def _described_leaves(
     step: int, state: PyTree, inspected: tuple[jax.Array, ...], last_record: dict[str, Any] | None
 ) -> dict[str, Any]:
-    """Shape, dtype and checksum of every leaf by name, plus the checksums of every worker. Raises `Diverged`."""
+    """Return each leaf's shape, dtype and checksum, and each worker's checksum, for the record. Raises `Diverged`."""
     names, leaves, _ = flatten(state)
     of_leaves, of_workers, finite = processes.fetch(inspected)
     if last_record is None:  # a model's state may be infinite from its start, as a mask or a running minimum is

@@ -40,11 +40,12 @@ WRAPPERS: dict[type, str] = {
 
 
 def has_different_workers(settings: Mapping[str, Any]) -> bool:
+    """Whether the workers of a run can have different weights, which they cannot under AllReduce."""
     return settings["num_workers"] > 1 and settings["algorithm"] != "allreduce"
 
 
 def is_wanted(settings: Mapping[str, Any]) -> bool:
-    """Whether a run stores single replicas. Where workers are equal, an exact checkpoint is as small."""
+    """Whether checkpoints store only the workers' mean. Where workers are equal, an exact checkpoint is as small."""
     return bool(settings.get(SETTING)) and has_different_workers(settings)
 
 
@@ -75,7 +76,7 @@ def replace_optimizer_state(state: PyTree, optimizer_state: PyTree) -> PyTree:
 
 
 def select_leaves(state: TrainState) -> TrainState:
-    """Return the parts of a state, or of its shapes, that a replica has."""
+    """Reduce a state, or its shapes, to what a single replica stores: weights, model state and optimizer state."""
     optimizer_state = jax.tree.map(
         lambda node: OwnGradient(None) if is_own_gradient(node) else node,
         get_optimizer_state(state.algorithm),
@@ -117,7 +118,7 @@ def make_replica(state: TrainState, *, takes_shared_weights: bool = False) -> Tr
 
 
 def _choose_sharding(leaf: Any) -> Sharding:
-    """Divide a leaf's mean among the workers, along a dimension of its shards. If none allows it, each has all."""
+    """Return a sharding that splits a leaf's mean among the workers, or replicates it if no dimension allows that."""
     sharding = leaf.sharding
     if not _is_sharded_by_workers(sharding):
         return sharding

@@ -1,4 +1,4 @@
-"""The config and the task of a stored run, made again on any machine with no more than their reader needs."""
+"""Rebuilds the config and the task of a stored run on any machine, loading no more than the caller needs."""
 
 import dataclasses
 import glob
@@ -26,7 +26,7 @@ OF_DEVICES = ("model.options.attention",)  # this machine may lack the kernel
 def config_from(
     record: Record, *, base: str | None = None, data_dir: str | None = None, no_user_code: bool = False
 ) -> ml_collections.ConfigDict:
-    """The config of the run, with undivided batches in BatchNorm: evaluation does not need the division.
+    """Rebuild a run's config from a checkpoint's record, without the BatchNorm groups that only training needs.
 
     `base` and `data_dir` say where the model that it began from and its data are now. With `no_user_code`, the
     config cannot import the run's own task, algorithm or optimizer.
@@ -57,7 +57,7 @@ def config_from(
 
 
 def announce_import(name: str | None, key: str) -> None:
-    """Name a run's own task or algorithm before its code runs: the run's folder may be someone else's."""
+    """Tell the user that a run's own Python code is about to be imported, since the run may be someone else's."""
     if name is not None and user_code.needs_import(name):
         source = one_line(user_code.split(name, key)[0])
         processes.say(f"importing {source}, the Python code of the run's {key}; --no_user_code forbids that")
@@ -69,7 +69,10 @@ def is_available(name: str | None) -> bool:
 
 
 def task_with_data(record: Record, config: ml_collections.ConfigDict) -> Task:
-    """Raises `ValueError` and `DataMissing` unless the data and the frozen weights are those of the run."""
+    """Rebuild a stored run's task, with its data.
+
+    Raises `ValueError` and `DataMissing` unless the data and the frozen weights are those of the run.
+    """
     task = tasks.make_task(config)
     require_same_frozen(record, config, task)
     require_same_data(record, config, task)
@@ -77,7 +80,9 @@ def task_with_data(record: Record, config: ml_collections.ConfigDict) -> Task:
 
 
 def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with_frozen: bool) -> Task | None:
-    """The task, without data where it can be made so; None if the run got it in Python, and it is no language task.
+    """Rebuild a stored run's task, without loading its data where that is possible.
+
+    Returns None if the run got the task as a Python object, and it is no language task.
 
     A language model's weights are not downloaded, unless they are frozen and wanted.
     """
@@ -149,6 +154,7 @@ def require_same_data(record: Record, config: ml_collections.ConfigDict, task: T
 
 
 def _warn_of_other_task(record: Record, name: str, task: Task) -> None:
+    """Warn if the task's loss, classes or evaluation data have changed since the checkpoint."""
     before = record.get("fingerprint")
     if before is None or task.language_model is not None:  # whose kernels and dtype follow this machine
         return
@@ -158,6 +164,7 @@ def _warn_of_other_task(record: Record, name: str, task: Task) -> None:
 
 
 def _kind_of(config: ml_collections.ConfigDict) -> tasks.Kind:
+    """Return the config's kind of task, and advise `--base` if its pretrained model cannot be found."""
     try:
         return tasks.kind_of(config)
     except ValueError as error:
@@ -165,7 +172,7 @@ def _kind_of(config: ml_collections.ConfigDict) -> tasks.Kind:
 
 
 def _find_files(config: ml_collections.ConfigDict, directory: str) -> None:
-    """Relative paths are those of the folder in which the run was started, as long as that has them."""
+    """Resolve the config's relative paths against the folder in which the run was started, where they still exist."""
 
     def located(path: str) -> str:
         there = os.path.join(directory, path)

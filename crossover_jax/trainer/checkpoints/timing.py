@@ -12,7 +12,7 @@ MOST_CALLS = 100  # between two looks at the clock, in case the steps become slo
 
 
 class SaveTimer:
-    """Counts from the beginning of one save to the next. All processes call its methods after the same steps."""
+    """Measures the time between the beginnings of saves. All processes call its methods after the same steps."""
 
     def __init__(self, seconds: float, now: Callable[[], float] = time.monotonic):
         self._seconds = seconds
@@ -21,7 +21,7 @@ class SaveTimer:
         self.restart()
 
     def restart(self) -> None:
-        """A save begins."""
+        """Restart the interval, at the beginning of a save."""
         self._began = self._now()
         self._num_calls = 0
         self._next_look = 1

@@ -1,4 +1,4 @@
-"""What a config describes: algorithm, optimizer, step and evaluation.
+"""Builds a run's algorithm, optimizer, training step and evaluation from its config.
 
 An evaluation sends one mean and no examples. Workers share the examples for the averaged model, and each reads all of
 them for its own, or before the end a sample. A mesh computes its bytes instead of metering them, so a resumed or

@@ -23,7 +23,10 @@ TRIAL_SIZE = 8  # of each dimension of a parameter, at most
 
 
 def applied_schedule(config: ConfigDict, params: PyTree, num_steps: int) -> optax.Schedule | None:
-    """The config's schedule if the run's updates follow it. Else None, and a warning. `params` are shapes."""
+    """Return the config's learning-rate schedule, or warn and return None if a user's code does not follow it.
+
+    `params` are shapes.
+    """
     if config.optimizer == NO_OPTIMIZER:
         return None
     rate = _trial_rate(config)
@@ -49,18 +52,20 @@ def applied_schedule(config: ConfigDict, params: PyTree, num_steps: int) -> opta
 
 
 def trial_optimizer(config: ConfigDict) -> optax.GradientTransformation:
-    """The optimizer of optax or of the user by itself, without the trainer's clipping and at a trial rate."""
+    """Build optax's or the user's optimizer at a recognizable trial learning rate, without the trainer's clipping."""
     options = config.optimizer_options.to_dict()
     return optimizer_definition(config).build(_trial_rate(config), config.num_workers, **options)
 
 
 def _trial_rate(config: ConfigDict) -> float | Callable:
+    """Return a learning rate, or a schedule, whose values can be recognized in a traced update."""
     if config.schedule.decay == "constant" and config.schedule.warmup == 0:  # the run gives a number then, too
         return TRIAL_RATE
     return lambda count: TRIAL_RATE * (1 + count % TRIAL_STEPS)
 
 
 def _alone(optimizer: optax.GradientTransformation) -> cj.Algorithm:
+    """Give an optimizer the signature of an `Algorithm`, so that both can be traced alike."""
     return cj.Algorithm(optimizer.init, lambda grads, state, params, step: optimizer.update(grads, state, params))
 
 
@@ -71,7 +76,7 @@ def _follows(
     num_workers: int,
     num_steps: int,
 ) -> bool:
-    """Whether each of the first two steps, and one near the end, multiplies what it makes of its gradient by `rate`."""
+    """Whether the algorithm scales its updates by `rate` in the first two steps, and in one near the end."""
     params = jax.tree.map(lambda x: np.ones(np.minimum(x.shape, TRIAL_SIZE).astype(int), np.float32), shapes)
     algorithm = make(params)
     last = TRIAL_STEPS - 1

@@ -1,4 +1,4 @@
-"""The averaged model of an evaluation, and the workers' distances to it, from one mean over the links."""
+"""Computes the averaged model for an evaluation, and the workers' distances to it, with a single mean over workers."""
 
 from functools import partial
 from typing import Any, NamedTuple
@@ -27,18 +27,18 @@ WIRE = "int8"
 
 
 class Agreement(NamedTuple):
-    """In place of a reference: weights that all workers share stand for their mean, so only the model state travels."""
+    """Weights that are equal on all workers and stand for their mean, so that only the model state is averaged."""
 
     weights: PyTree = None  # None for leaves that are the parameters
 
 
 def agreement_of(state: TrainState) -> Agreement:
-    """φ of `diloco`. Any other algorithm that agrees does so in its parameters."""
+    """Return the weights that all workers share: the slow weights of `diloco`, or else a marker for the parameters."""
     return Agreement(state.algorithm.slow if is_diloco_state(state.algorithm) else None)
 
 
 def shared_reference(state: TrainState) -> PyTree | None:
-    """The parameters to which the algorithm sends differences; None unless it keeps them for every averaged leaf."""
+    """Return the reference from which the algorithm sends weight deltas, or None unless it has one for every leaf."""
 
     def has_reference(node: Any) -> bool:
         return isinstance(node, RelativeState | RelativeOuterState)
@@ -50,7 +50,7 @@ def shared_reference(state: TrainState) -> PyTree | None:
 
 
 def mean_on_worker(model: Model, reference: PyTree | None, specs: PyTree = None) -> Model:
-    """One worker's part in the mean. With a `reference`, parameters travel as differences to it, rounded to `WIRE`."""
+    """Average the model over all workers, inside `per_worker`. With a `reference`, quantized weight deltas are sent."""
     params, model_state = model
     model_state = cj.average(specs=P())(model_state, 0)
     if isinstance(reference, Agreement):
@@ -67,7 +67,7 @@ def mean_on_worker(model: Model, reference: PyTree | None, specs: PyTree = None)
 def mean_and_distances(
     models: Model, reference: PyTree | None, *, workers: Workers, specs: TrainState | None
 ) -> tuple[Model, jax.Array]:
-    """The averaged model, and each worker's squared distances to it, `[workers, parameters]`.
+    """Return the averaged model, and each worker's squared distances to it, `[workers, parameters]`.
 
     On a mesh every worker holds the mean. Simulated workers share one, with a leading axis of 1.
     """
@@ -86,7 +86,7 @@ def mean_and_distances(
 
 
 def by_segment(params: PyTree, values: np.ndarray) -> dict[str, float]:
-    """Sums one value for each parameter over the paper's segments of a model, which are the same for any cut."""
+    """Sum one value per parameter over each group of layers. These are the paper's segments, whatever the run's cut."""
     names, _, _ = flatten(params)
     sums = dict.fromkeys(sorted(map(fine, names)), 0.0)
     for name, value in zip(names, values, strict=True):
@@ -96,6 +96,7 @@ def by_segment(params: PyTree, values: np.ndarray) -> dict[str, float]:
 
 @partial(jax.jit, static_argnames="is_sharded")
 def _squared_distances(leaf: jax.Array, mean: jax.Array, *, is_sharded: bool) -> jax.Array:
+    """Return each worker's squared distance to the mean, for one leaf."""
     if not travels(leaf):
         return jnp.zeros(len(leaf))
     squares = jnp.square(jnp.abs(difference(leaf, jnp.broadcast_to(mean, leaf.shape))))

@@ -22,7 +22,7 @@ Predict = Callable[[PyTree, PyTree, jax.Array], jax.Array]
 def make_evaluate(
     predict: Predict, algorithm: Algorithm, workers: Workers, specs: TrainState | None = None, *, each: bool = True
 ) -> Callable[[int, TrainState, Iterable[PyTree]], Row]:
-    """For a classifier, a function `(step, state, batches) -> metrics`, with the keys of `metrics.jsonl`.
+    """Build a classifier's evaluation function `(step, state, batches) -> metrics`, with the keys of metrics.jsonl.
 
     Batches are numpy arrays `image`, `label` and `mask` (which examples count), `[rows, ...]`, the same for all
     workers. The averaged model has the averages of the workers' parameters and of their BatchNorm statistics. On a
@@ -55,7 +55,7 @@ def make_evaluate(
 
 
 def on_split(evaluate: Callable, dataset: data.Dataset, batch_size: int) -> Callable[[int, TrainState], Row]:
-    """What `make_evaluate` returns, on all of `dataset`. For text, rows also have `bits_per_byte`."""
+    """Bind a function from `make_evaluate` to all of `dataset`. For text, the metrics also have `bits_per_byte`."""
 
     def evaluate_all(step: int, state: TrainState) -> Row:
         row = evaluate(step, state, data.eval_batches(dataset, batch_size=batch_size))

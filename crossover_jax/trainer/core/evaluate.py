@@ -1,4 +1,4 @@
-"""Loss and metrics of the averaged model and of the workers' own models.
+"""Evaluates the loss and metrics of the averaged model and of the workers' own models.
 
 Only the mean crosses the links between workers. They share the examples for the averaged model, and each reads all of
 them for its own, or a sample. Where the loss couples its examples, they share whole batches, which nothing pads.
@@ -63,14 +63,14 @@ class Stages(NamedTuple):
 
     models: Any  # state -> the workers' models, if these are not its parameters
     average: Any  # (models, None) -> the averaged model and the distances to it, if there are several workers
-    rounded_average: Any  # the same of (models, reference), in a run that sends differences on a narrow wire
+    rounded_average: Any  # the same for (models, reference), in a run that sends quantized weight deltas
     of_mean: Any  # (averaged model, frozen, (examples, mask)) -> totals, with a leading axis
     of_workers: Any  # the same for the workers' models, if they are evaluated; on a mesh the same program
     agreed_average: Any = None  # `average` of (models, agreement_of(state)), where shared weights stand for the mean
 
 
 class _WeightlessSample(Exception):
-    """Nothing in the workers' sample counts, so they need all examples."""
+    """All examples in the workers' sample have the weight zero, so the workers need the whole data set."""
 
 
 class Evaluator:
@@ -108,11 +108,13 @@ class Evaluator:
     def __call__(
         self, step: int, state: TrainState, between_batches: Callable[[], object] = lambda: None, exact: bool = True
     ) -> Row:
-        """The metrics, with the keys of `metrics.jsonl`. All processes must call it. Raises `Diverged`, naming `step`.
+        """Evaluate `state`, and return the metrics with the keys of `metrics.jsonl`.
+
+        All processes must call it. Raises `Diverged`, naming `step`.
 
         `between_batches` is called before each batch, equally often on all processes. It may raise to end the
-        evaluation; no thread is left then. Unless `exact`, a run that sends differences on a narrow wire takes the mean
-        from rounded differences, for a quarter of the bytes, and the workers' own metrics are estimated from `sample`.
+        evaluation; no thread is left then. Unless `exact`, a run that sends quantized weight deltas takes the mean
+        from such deltas too, for a quarter of the bytes, and the workers' own metrics are estimated from `sample`.
         """
         stages = self.stages._replace(rounded_average=None) if exact else self.stages
         needs_mean = exact if self.agrees_every is None else step % self.agrees_every
@@ -125,11 +127,11 @@ class Evaluator:
         return evaluate(partial(self._batches, between_batches, None))
 
     def latest_occasion(self, progress: float) -> float:
-        """The latest step up to `progress` at which an evaluation should be: one at which workers agree, if they do."""
+        """Round `progress` down to a step after which all workers are equal, if the algorithm has such steps."""
         return progress if self.agrees_every is None else progress - progress % self.agrees_every
 
     def at_start(self, state: TrainState, between_batches: Callable[[], object] = lambda: None) -> Row:
-        """The metrics "eval/mean/..." of workers that are still equal, so that no mean is sent."""
+        """Evaluate the initial model. The workers are still equal, so no mean is sent."""
         models = _models_of(self.stages, state)
         if self.sharding is None and _count(models) > 1:
             models = _first_worker(models)
@@ -165,7 +167,7 @@ class Evaluator:
         return stages
 
     def memory(self, state: TrainState, compiler_options: dict[str, Any] | None = None) -> tuple[int, int]:
-        """`compile`, and return a device's bytes at the peak: temporary ones, and all, with the state of the run."""
+        """Compile the evaluation, and return a device's peak bytes: the temporaries, and the total with the state."""
         stages = self.compile(state, compiler_options)
         held = bytes_per_chip((state, self.frozen, self.batch_shapes()))
         held += bytes_per_chip([stage.out_info for stage in (stages.models, stages.average) if stage is not None])
@@ -173,7 +175,7 @@ class Evaluator:
         return temporary, held + temporary
 
     def batch_shapes(self) -> PyTree:
-        """Shapes, dtypes and shardings of one batch, with its mask and, if it is whole, its places."""
+        """Return an abstract batch with its mask and, if `is_whole`, the indices of its examples."""
         size = self._whole_spans(self.dataset)[0][1] if self.is_whole else self.batch_size
         shapes = [self.dataset.shapes(size), jax.ShapeDtypeStruct((size,), np.bool_)]
         if self.is_whole:
@@ -181,12 +183,16 @@ class Evaluator:
         return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=self.sharding), tuple(shapes))
 
     def _whole_spans(self, examples: data.Split) -> list[tuple[range, int]]:
-        """Each span with the rows of one call of a stage, in which every worker of a mesh has a batch of its own."""
+        """Split the examples into ranges of equal, unpadded batches, each with the number of rows in one call.
+
+        In a call, every worker of a mesh has a batch of its own.
+        """
         return [(span, self.num_parts * size) for span, size in spans_of(len(examples), self.batch_size)]
 
     def _batches(
         self, between_batches: Callable[[], object], sample: Sample | None, repeats: int
     ) -> Generator[dict[str, PyTree], None, None]:
+        """Yield all batches of one evaluation, each keyed by the names of the programs that take it."""
         read = partial(self._read, between_batches)
         examples = self.dataset
         of_mean = "of_mean"
@@ -203,6 +209,7 @@ class Evaluator:
     def _read(
         self, between_batches: Callable[[], object], examples: data.Split, repeats: int, *stages: str
     ) -> Generator[dict[str, PyTree], None, None]:
+        """Yield the batches of one pass over `examples` on the devices, with their rows tiled `repeats` times."""
         for span, num_rows in self._whole_spans(examples) if self.is_whole else [(None, self.batch_size)]:
             size = num_rows // repeats
             rows, places = np.unique(local_rows(self.sharding, num_rows) % size, return_inverse=True)
@@ -215,6 +222,7 @@ class Evaluator:
                     )
 
     def _place(self, batch: PyTree, num_rows: int) -> PyTree:
+        """Turn this process's rows of a batch into global arrays on the devices."""
         sharding = self.sharding
         if sharding is None:
             return jax.device_put(batch)
@@ -235,13 +243,13 @@ def make_evaluator(
     frozen: PyTree = None,
     each: bool = True,
 ) -> Evaluator:
-    """The evaluation of a run on `dataset`. `each=False` evaluates only the averaged model.
+    """Build the evaluator of a run on `dataset`. `each=False` evaluates only the averaged model.
 
     `frozen` are the task's frozen variables on the devices, or their shapes if the evaluation is only compiled.
     """
     task = program.task
     stages = make_stages(task.loss, program.algorithm, workers, program.specs, each and config.eval_workers)
-    # We do not know the wire of a user's algorithm, but a reference serves only a narrow one.
+    # We do not know the wire of a user's algorithm, but a reference serves only quantized messages.
     is_narrow = narrow_wire(config) is not None or user_code.is_user_code(config.algorithm)
     if is_narrow and stages.average is not None and shared_reference(program.shapes) is not None:
         stages = stages._replace(rounded_average=stages.average)
@@ -263,7 +271,10 @@ def make_evaluator(
 def evaluator_for_training(
     config: ml_collections.ConfigDict, program: Evaluable, workers: Workers, frozen: PyTree
 ) -> Evaluator:
-    """`make_evaluator` with the savings that a plan cannot know, since it has neither the examples nor the devices."""
+    """Build the training loop's evaluator, with a sample and a batch size that suit the actual data and devices.
+
+    A plan has neither, so it uses `make_evaluator`.
+    """
     task = program.task
     evaluator = make_evaluator(config, program, workers, task.eval_data, frozen=frozen)
     if config.eval_workers and config.sample_eval_workers:
@@ -282,12 +293,12 @@ def evaluator_for_training(
 
 
 def _num_parts(workers: Workers) -> int:
-    """Of a batch: one for each worker, unless a single device evaluates their models in turn."""
+    """Return into how many parts a batch is split: one per worker, or one if a single device simulates them."""
     return 1 if mesh_of(workers) is None else axis_sizes(workers, "worker")[0]
 
 
 def _even_batch_size(num_examples: int, limit: int, multiple: int) -> int:
-    """The smallest batch that needs no more steps than `limit` does. Padding costs as much as examples do.
+    """Return the smallest batch size that needs no more batches than `limit`. Padding costs as much as examples do.
 
     >>> _even_batch_size(2, 32, 1), _even_batch_size(33, 32, 1), _even_batch_size(33, 32, 8)
     (2, 17, 24)
@@ -297,12 +308,12 @@ def _even_batch_size(num_examples: int, limit: int, multiple: int) -> int:
 
 
 def batch_axes(mesh: Mesh) -> tuple[str, ...]:
-    """The axes inside a worker whose devices split its examples. Devices along "tensor" work on the same ones."""
+    """Return the mesh axes that split a worker's batch. Devices along "tensor" work on the same examples."""
     return tuple(name for name in mesh.axis_names if name not in ("worker", "tensor"))
 
 
 def local_rows(sharding: NamedSharding | None, batch_size: int) -> np.ndarray:
-    """The rows of a batch that the devices of this process hold, in ascending order."""
+    """Return the indices of a batch's rows that the devices of this process hold, in ascending order."""
     rows = np.arange(batch_size)
     if sharding is None:
         return rows
@@ -311,7 +322,7 @@ def local_rows(sharding: NamedSharding | None, batch_size: int) -> np.ndarray:
 
 
 def batch_sharding(workers: Workers, is_whole: bool = False) -> NamedSharding | None:
-    """All workers share a batch's examples. None where one device simulates them.
+    """Return the sharding that splits an evaluation batch among all workers, or None if one device simulates them.
 
     The devices of a worker need not divide a whole batch, so each gets all of it, and they split it in the program.
     """
@@ -328,6 +339,8 @@ def rows_of(batch: PyTree, rows: np.ndarray) -> PyTree:
 def make_stages(
     loss: LossFunction, algorithm: Algorithm, workers: Workers, specs: TrainState | None, each: bool
 ) -> Stages:
+    """Build the jitted programs that average the workers and evaluate a batch; with `each`, on every worker's model."""
+
     def model_of(state: TrainState) -> Model:
         return algorithm.model(state.params, state.algorithm), state.model_state
 
@@ -351,7 +364,7 @@ def make_stages(
 
 
 def _on_parts(of_model: Callable, workers: Workers, models: Model, frozen: PyTree, batch: PyTree) -> Totals:
-    """Every worker's totals on its part of the batch. Nothing leaves a worker."""
+    """Evaluate each worker's model on its own part of the batch, without communication between workers."""
     mesh = mesh_of(workers)
     assert mesh is not None
     parts = deal_out(batch, _num_parts(workers))
@@ -360,7 +373,7 @@ def _on_parts(of_model: Callable, workers: Workers, models: Model, frozen: PyTre
 
 
 def _in_turn(of_model: Callable, models: Model, frozen: PyTree, batch: PyTree) -> Totals:
-    """Every model's totals on the whole batch, on one device."""
+    """Evaluate one model after another on the whole batch, on one device."""
     if _count(models) == 1:  # a loop would copy the model
         return jax.tree.map(lambda x: x[None], of_model(jax.tree.map(lambda x: x[0], models), frozen, batch))
     return lax.map(lambda model: of_model(model, frozen, batch), models)
@@ -371,6 +384,7 @@ def _count(models: Model) -> int:
 
 
 def _summed(programs: Mapping[str, Callable], batches: Generator[dict[str, PyTree], None, None]) -> dict[str, Totals]:
+    """Run each evaluation program on its batches, and return the summed metrics on the host."""
     sums = {}
     with contextlib.closing(batches):
         for batch in batches:
@@ -387,7 +401,7 @@ def _summed(programs: Mapping[str, Callable], batches: Generator[dict[str, PyTre
 def evaluate_state(
     stages: Stages, step: int, state: TrainState, batches: Batches, frozen: PyTree = None, scores: Scores | None = None
 ) -> Row:
-    """The metrics of `state`."""
+    """Return the metrics of the averaged model and of the workers' models, and their consensus distance."""
     mean = models = _models_of(stages, state)
     squares = np.zeros(len(jax.tree.leaves(models[0])))
     if stages.average is not None:
@@ -424,10 +438,12 @@ def evaluate_state(
 
 
 def _models_of(stages: Stages, state: TrainState) -> Model:
+    """Return all workers' parameters, as `algorithm.model` gives them, and their model states."""
     return (state.params, state.model_state) if stages.models is None else stages.models(state)
 
 
 def _mean_row(of_mean: Totals, scores: Scores | None) -> Row:
+    """Turn the averaged model's sums into the metrics "eval/mean/...", and add the task's scores."""
     means = of_mean.means()
     row = {f"eval/mean/{name}": mean for name, mean in means.items()}
     if scores is not None:
@@ -436,6 +452,7 @@ def _mean_row(of_mean: Totals, scores: Scores | None) -> Row:
 
 
 def _check_finite(step: int, of_mean: Totals, of_each: Totals | None) -> None:
+    """Raise `Diverged` if an evaluation loss is not finite, and `ValueError` if no example has any weight."""
     if not of_mean.weight > 0:
         raise ValueError(
             f"the held-out data must have a positive weight, got {of_mean.weight}: nothing in them counts."

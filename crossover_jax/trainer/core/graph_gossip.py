@@ -19,7 +19,7 @@ NAME = "gossip"
 def graph_gossip(
     optimizer: optax.GradientTransformation, num_workers: int, params: PyTree, specs: PyTree, **keys: Any
 ) -> cj.Algorithm:
-    """The algorithm of the config's group `gossip`. Drawn pools take their rounds at random, and all others in turn."""
+    """Build the algorithm that gossips the whole model along the graph of `config.gossip.topology`."""
     del params
     pool = _pool(keys["topology"], num_workers, keys["seed"])
     table = _table(keys["topology"], pool, keys["seed"])
@@ -37,16 +37,16 @@ def check_topology(config: ml_collections.ConfigDict) -> None:
 
 
 def messages_per_step(config: ml_collections.ConfigDict) -> np.ndarray:
-    """How many models each worker sends in a step, on average."""
+    """Return how many models each worker sends in a step, on average."""
     keys = config.gossip
     pool = _pool(keys.topology, config.num_workers, keys.seed)
-    # A permutation that anybody listens to is sent whole, also where it only fills up.
+    # If any worker gives a permutation weight, all its messages are sent, also those with the weight zero.
     is_sent = pool.share[:, 1:].any(-1, keepdims=True) & (pool.receive_from != np.arange(pool.num_workers))
     return is_sent.sum(1)[_table(keys.topology, pool, keys.seed)[:, 0]].mean(0)
 
 
 def busiest_bytes(config: ml_collections.ConfigDict, mean_bytes: float) -> dict[str, float]:
-    """The bytes per step of the worker that sends most, as an entry of a row. Nothing for other algorithms."""
+    """Return the metric of the bytes per step that the busiest worker sends, or {} for other algorithms."""
     if config.algorithm != NAME or not mean_bytes:
         return {}
     messages = messages_per_step(config)
@@ -54,7 +54,7 @@ def busiest_bytes(config: ml_collections.ConfigDict, mean_bytes: float) -> dict[
 
 
 def describe_graph(config: ml_collections.ConfigDict) -> Iterator[str]:
-    """Lines for the start of a run."""
+    """Yield log lines about the gossip graph and its traffic, for the start of a run."""
     if config.algorithm != NAME or config.num_workers == 1:
         return
     name, messages = config.gossip.topology, messages_per_step(config)
@@ -66,6 +66,7 @@ def describe_graph(config: ml_collections.ConfigDict) -> Iterator[str]:
 
 
 def _pool(name: str, num_workers: int, seed: int) -> topology.Pool:
+    """Build or read the named topology, and check that the rows of its mixing matrices sum to 1."""
     pool = pool_of(name, num_workers, seed=seed)
     if not pool.keeps_agreement:
         sums = pool.share.sum(1)
@@ -78,6 +79,7 @@ def _pool(name: str, num_workers: int, seed: int) -> topology.Pool:
 
 
 def _table(name: str, pool: topology.Pool, seed: int) -> np.ndarray:
+    """Return which round of the topology each step takes: shuffled for random topologies, and otherwise in turn."""
     if TOPOLOGIES.get(name) in DRAWN:
         return topology.shuffle(1, pool.num_rounds, seed=seed)
     return topology.cycle(1, pool.num_rounds)

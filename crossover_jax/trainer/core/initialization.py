@@ -1,4 +1,4 @@
-"""Draws the first variables of a small model. That runs once, so nearly all of its time is compilation."""
+"""Initializes a small model with little compilation, which is nearly all the time of a program that runs once."""
 
 from collections.abc import Callable
 
@@ -19,7 +19,7 @@ UNOPTIMIZED = {"xla_backend_optimization_level": 0, "xla_cpu_parallel_codegen_sp
 
 
 def drawn_on_host(init: Callable[[], Variables], shapes: Variables) -> Variables | None:
-    """What `init` returns, as numpy arrays. None if it is better made in place, by the program that makes the state."""
+    """Run a small model's `init`, and return numpy arrays. Return None for a model that is better made in place."""
     leaves = jax.tree.leaves(shapes)
     num_elements = sum(leaf.size for leaf in leaves)
     if len(leaves) >= MANY_LEAVES and num_elements <= MAX_ELEMENTS:
@@ -31,14 +31,17 @@ def drawn_on_host(init: Callable[[], Variables], shapes: Variables) -> Variables
 
 
 def _operation_by_operation(init: Callable[[], Variables]) -> Variables:
-    """Layers of one shape share their programs. What `jit` would drop, such as Linen's forward pass, does not run."""
+    """Run `init` one operation at a time, instead of compiling it as a whole.
+
+    Layers of one shape share their programs. What `jit` would drop, such as Linen's forward pass, does not run.
+    """
     program, shapes = jax.make_jaxpr(init, return_shape=True)()
     leaves = evaluate(without_dead_code(program)[0], [], _with_dynamic_start)
     return jax.tree.unflatten(jax.tree.structure(shapes), map(jnp.asarray, leaves))  # a constant may be a number
 
 
 def _with_dynamic_start(equation: Equation, *operands: jax.Array) -> list[jax.Array]:
-    """A static slice is compiled for each place, so `keys[i]` would be for each layer."""
+    """Run a jaxpr equation, with a static slice made dynamic so that `keys[i]` is not compiled for each layer."""
     if equation.primitive is not lax.slice_p or set(equation.params["strides"] or ()) - {1}:
         return bind(equation, *operands)
     starts = np.array(equation.params["start_indices"], np.int32)

@@ -19,7 +19,7 @@ REMEDY = (
 
 
 class InstabilityWatch:
-    """Reads the rows of a run that sends ahead, and warns once. All processes must use it alike.
+    """Watches the logged metrics of overlapped gossip, and warns once. All processes must use it alike.
 
     `initial_loss` is the held-out loss before training, if that is known.
     """
@@ -42,6 +42,7 @@ class InstabilityWatch:
         return {"update_correlation": correlation}
 
     def _describe_oscillation(self, loss: float, correlation: float) -> str | None:
+        """Return a message if successive updates alternate in sign while the loss has risen."""
         # Without momentum, updates also alternate in a run that converges, so the loss must have risen too.
         if correlation < OSCILLATING and self._is_much_higher(loss, self._lowest_loss):
             return (
@@ -51,6 +52,7 @@ class InstabilityWatch:
         return None
 
     def _describe_drift(self, row: Row) -> str | None:
+        """Return a message if the workers' own models have a much higher loss than their average."""
         if "eval/workers/loss" in row and self._is_much_higher(row["eval/workers/loss"], row["eval/mean/loss"]):
             return (
                 f"the workers drift apart: their own models have a held-out loss of {row['eval/workers/loss']:.4g}, "
@@ -59,5 +61,6 @@ class InstabilityWatch:
         return None
 
     def _is_much_higher(self, loss: float, reference: float) -> bool:
+        """Whether `loss` exceeds `reference` by much, relative both to it and to what training has gained."""
         gain = 0.0 if self._initial_loss is None else self._initial_loss - reference
         return loss - reference > max(MUCH_HIGHER * abs(reference), NEGLIGIBLE * gain)

@@ -1,4 +1,4 @@
-"""The library's Muon by the config's keys, and a line that says which weights it takes."""
+"""Builds Muon from the config's keys, and describes which weights it updates."""
 
 from typing import Any
 
@@ -30,7 +30,10 @@ def make_muon(
 
 
 def roles_for_muon(roles: Roles, include: str | None, exclude: str | None) -> dict[str, cj.Role]:
-    """Muon takes the kind "matrix". A head decays like one, and is left to AdamW."""
+    """Move matrices between Muon and AdamW by the `include` and `exclude` patterns, and return the new roles.
+
+    Muon takes the kind "matrix". A head decays like one, and is left to AdamW.
+    """
     roles = dict(roles)
     for key, patterns, kind in (("include", include, "matrix"), ("exclude", exclude, "head")):
         for pattern in patterns.split(",") if patterns else ():
@@ -43,7 +46,7 @@ def roles_for_muon(roles: Roles, include: str | None, exclude: str | None) -> di
 def describe(
     params: PyTree, *, roles: Roles | None, version: int, include: str | None, exclude: str | None, **_: Any
 ) -> str:
-    """Muon's share of the model, and the matrices that it leaves to AdamW."""
+    """Return a log line with the number of parameters that Muon updates, and the matrices that it leaves to AdamW."""
     leaves = by_name(params)
     if roles is None or version == 1:
         kinds = roles_by_name.kinds(params, version, include, exclude)

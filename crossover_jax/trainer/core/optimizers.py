@@ -31,7 +31,7 @@ def make_optimizer(
     learning_rate: jax.Array | None = None,
     roles: Roles | None = None,
 ) -> optax.GradientTransformation:
-    """The optimizer that `config.optimizer` names, with its keys.
+    """Build the optimizer that `config.optimizer` names, with its options, schedule and clipping.
 
     Ours decay only matrices, heads and tables. `roles` are the task's; without them, names tell which these are.
 
@@ -58,7 +58,7 @@ def make_optimizer(
 def optimizer_at(
     config: ml_collections.ConfigDict, rate: ScalarOrSchedule, roles: Roles | None = None
 ) -> optax.GradientTransformation:
-    """The optimizer of `make_optimizer`, with the same state, at a learning rate that the caller gives.
+    """Build the optimizer of `make_optimizer`, with the same state, at a learning rate that the caller gives.
 
     `rate` is a schedule, or a number, which may be traced. `config.schedule` is not read. Raises `ValueError` for
     an optimizer that needs that schedule, as LARS does for its weight decay.
@@ -71,7 +71,7 @@ def optimizer_at(
 
 
 def optimizer_definition(config: ml_collections.ConfigDict) -> OptimizerDefinition:
-    """The record of the chosen optimizer: ours, optax's or the user's."""
+    """Look up the definition of `config.optimizer`, which is built in, optax's or the user's."""
     name = config["optimizer"]
     if name == NO_OPTIMIZER:
         return OptimizerDefinition(lambda rate, num_workers: optax.identity())
@@ -105,12 +105,12 @@ def _is_constant(schedule: ml_collections.ConfigDict) -> bool:
 
 
 def optimizer_for_allreduce(name: str) -> str:
-    """The optimizer `name`, or the one that replaces it where it would see the average gradient."""
+    """Return the name of an optimizer's counterpart for averaged gradients, such as "adamw" for "gossip_adamw"."""
     return (OPTIMIZERS[name].with_allreduce if name in OPTIMIZERS else None) or name
 
 
 def learning_rate_schedule(config: ml_collections.ConfigDict, num_steps: int) -> optax.Schedule:
-    """The learning rate of a run's update by the number of updates before it."""
+    """Build a run's learning-rate schedule from its config."""
     return make_schedule(config.schedule, num_steps, config.schedule.learning_rate)
 
 
@@ -120,6 +120,7 @@ def _chain(
     scheduled: Callable[[float], optax.Schedule] | None,
     roles: Roles | None,
 ) -> optax.GradientTransformation:
+    """Chain gradient clipping, the config's optimizer and the counter of non-finite updates."""
     clip = [] if config.clip_norm is None else [optax.clip_by_global_norm(config.clip_norm)]
     definition = optimizer_definition(config)
     keys = dict(config[config.optimizer]) if config.optimizer in OPTIMIZERS else config.optimizer_options.to_dict()
@@ -137,12 +138,12 @@ def _chain(
 
 
 def decayed_leaves(roles: Roles | None) -> Callable[[PyTree], PyTree]:
-    """The mask of weight decay and of trust ratios."""
+    """Return the mask function that selects the leaves with weight decay and trust ratios."""
     return matrices if roles is None else cj.decay_mask(roles)
 
 
 def _with_relative_steps(optimizer: optax.GradientTransformation, factor: float) -> optax.GradientTransformation:
-    """Multiplies steps by `factor` and the root mean square of their leaf. The state stays, so a run may switch."""
+    """Scale an optimizer's updates by `factor` and their parameter's RMS. The state stays, so a run may switch."""
     scale = optax.masked(optax.scale_by_param_block_rms(), outside_head)
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
@@ -154,7 +155,9 @@ def _with_relative_steps(optimizer: optax.GradientTransformation, factor: float)
 
 
 def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float) -> optax.Schedule:
-    """Linear warm-up to `peak`, then a constant, a cosine to `cosine.end` of it, or (1 - t) ** `polynomial.power`.
+    """Build a schedule with a linear warm-up to `peak`, followed by a constant, cosine or polynomial decay.
+
+    The cosine ends at `cosine.end` of the peak, and the polynomial is (1 - t) ** `polynomial.power`.
 
     `config` is `config.schedule`. The first of w warm-up steps uses 1 / (w + 1) of the peak. A polynomial decay ends at
     `polynomial.end` of the peak. `warmup` and `polynomial.tail`, the time at that end, are fractions of all steps.
@@ -212,6 +215,7 @@ def _gossip_adamw(
 
 
 def _oracle_adamw(rate, *, mask, b1, b2, weight_decay):
+    """Build an AdamW that takes its second moment from the all-reduced gradient."""
     return optax.chain(
         scale_by_oracle_adam(b1, b2),
         optax.add_decayed_weights(weight_decay, mask=mask),
@@ -220,7 +224,7 @@ def _oracle_adamw(rate, *, mask, b1, b2, weight_decay):
 
 
 def outside_head(params: PyTree) -> PyTree:
-    """All leaves but those of a classifier's last layer.
+    """Return a mask of all leaves but those of a classifier's last layer.
 
     >>> outside_head({"fc": {"bias": 0.0}, "stem": {"bias": 0.0}})
     {'fc': {'bias': False}, 'stem': {'bias': True}}

@@ -1,4 +1,4 @@
-"""Algorithms of others, implemented from their equations for comparison: NoLoCo and DES-LOC."""
+"""Published baselines, implemented from their equations for comparison: NoLoCo and DES-LOC."""
 
 from typing import Any, NamedTuple
 
@@ -24,7 +24,9 @@ class NoLoCoState(NamedTuple):
 def noloco(
     optimizer: optax.GradientTransformation, mix: cj.Mix, every: int, learning_rate: float, momentum: float
 ) -> cj.Algorithm:
-    """After every `every` inner steps m <- μ m − η WΔ + η (Wφ − φ), φ <- φ + m, θ <- φ, with Δ = φ − θ.
+    """Create NoLoCo: after every `every` local steps, workers take an outer momentum step with their gossip peers.
+
+    That step is m <- μ m − η WΔ + η (Wφ − φ), φ <- φ + m, θ <- φ, with Δ = φ − θ.
 
     W is one exchange of both Δ and φ: two models per period, where `crossover_jax.outer` sends one. In the paper, `mix`
     averages pairs (`pairs`). All parameters must be floating-point.
@@ -64,7 +66,7 @@ def noloco(
 
 
 def pairs(num_workers: int, pool_size: int, seed: int = 0) -> topology.Pool:
-    """Rounds of random pairs, each of which averages its two models. Raises `ValueError` for an odd number of workers.
+    """Draw rounds of random pairs of workers, which average their models. Raises `ValueError` for an odd number.
 
     >>> pairs(2, pool_size=1).matrix(0).tolist()
     [[0.5, 0.5], [0.5, 0.5]]
@@ -82,7 +84,7 @@ def pairs(num_workers: int, pool_size: int, seed: int = 0) -> topology.Pool:
 def des_loc(
     optimizer: optax.GradientTransformation, mix: cj.Mix, every: int, first_every: int, second_every: int
 ) -> cj.Algorithm:
-    """Adam whose moments have exchange periods of their own: x after `every` steps, m and v after several of those.
+    """Create DES-LOC: local Adam that mixes parameters every `every` steps, and each moment at a multiple of that.
 
     x <- W x, m <- W m, v <- W v, each by `mix` with the number of its own exchanges so far. Periods of 3 and 6 send
     1 + 1/3 + 1/6 times the bytes of x alone. Raises `ValueError` if the optimizer's state has no `mu` and `nu`.

@@ -18,17 +18,19 @@ LARGE_MESSAGES = 2  # timed, after one that opens the connections and their wind
 
 
 def message_bytes(num_params: int) -> int:
-    """A sixteenth of a float32 model, within bounds: near the size of the messages that slow links will carry."""
+    """Return the size of a probe's message: a sixteenth of a float32 model within bounds, like real messages."""
     return min(max(num_params // 4, 1 << 18), 1 << 28)
 
 
 def probe_bytes(num_params: int) -> int:
-    """What a worker sends in `measure_link`."""
+    """Return how many bytes a worker sends to measure its link."""
     return (1 + LARGE_MESSAGES) * message_bytes(num_params)
 
 
 def measure_link(mesh: Mesh, num_params: int) -> plan.Link:
-    """The slowest link of a ring of the workers. All processes must call this, and all get the same.
+    """Measure the bandwidth and latency of the slowest link in a ring of the workers.
+
+    All processes must call this, and all get the same.
 
     The latency is the time of a whole exchange of a few bytes, with the handshake of the library that sends it.
     """
@@ -40,11 +42,12 @@ def measure_link(mesh: Mesh, num_params: int) -> plan.Link:
 
 
 def slowest(seconds: float) -> float:
-    """The longest of all processes' times."""
+    """Return the maximum of a duration over all processes."""
     return float(processes.fetch(np.array([seconds], np.float32)).max())
 
 
 def _exchange_seconds(mesh: Mesh, num_bytes: int, repeats: int) -> float:
+    """Return the mean seconds of an exchange in which each worker sends `num_bytes` to its neighbour."""
     num_workers = mesh.shape["worker"]
     num_devices = mesh.size // num_workers
     spec = P(tuple(name for name in mesh.axis_names if name != "worker"))

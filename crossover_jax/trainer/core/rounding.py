@@ -1,4 +1,4 @@
-"""Tells whether the wire's rounding, and not the training, is what keeps workers apart."""
+"""Warns if the quantization of messages, and not the training, is what keeps workers apart."""
 
 import math
 from functools import partial
@@ -43,7 +43,7 @@ class RoundingWatch:
         )
 
     def temporary_bytes(self, params: PyTree) -> int:
-        """What `look` needs on a device beside the state. `params` may be shapes."""
+        """Return the device memory that estimating the quantization error needs. `params` may be shapes."""
         if self._wire is None:
             return 0
         memory = _squared_errors.lower(params, self._wire, _shardings(params)).compile().memory_analysis()
@@ -51,7 +51,7 @@ class RoundingWatch:
         return memory.temp_size_in_bytes
 
     def look(self, params: PyTree, distance: float) -> None:
-        """`params` are those of all workers, and `distance` is their consensus distance."""
+        """Warn if the quantization error of all workers' `params` explains most of their consensus `distance`."""
         if self._wire is None:
             return
         with jax.transfer_guard("allow"):
@@ -66,7 +66,7 @@ class RoundingWatch:
 
 
 def _rounding_error(params: PyTree, wire: str) -> float:
-    """The norm of what rounding takes from the first worker's parameters."""
+    """Estimate the norm of the quantization error of the first worker's parameters."""
     return math.sqrt(processes.fetch(_squared_errors(params, wire, _shardings(params)))[0].mean())
 
 
@@ -76,7 +76,10 @@ def _shardings(params: PyTree) -> tuple[Sharding, ...]:
 
 @partial(jax.jit, static_argnums=(1, 2))
 def _squared_errors(params: PyTree, wire: str, shardings: tuple[Sharding, ...]) -> jax.Array:
-    """`[workers, devices of one]`. Each device samples its own shards: to flatten a whole leaf, XLA would gather it."""
+    """Estimate the parameters' squared quantization error on each device, as `[workers, devices per worker]`.
+
+    Each device samples its own shards: to flatten a whole leaf, XLA would gather it.
+    """
     leaves = jax.tree.leaves(params)
     sizes = [math.prod(leaf.shape[1:]) for leaf in leaves]
 

@@ -1,4 +1,4 @@
-"""Watches what `diloco` keeps equal on all workers, φ and the outer optimizer's state. A difference never heals."""
+"""Checks that DiLoCo's slow weights and outer optimizer are equal on all workers, since a difference never heals."""
 
 import collections
 from typing import Any
@@ -21,7 +21,7 @@ IF_HEALTHY = "If the workers' data explain it, pass --config.diloco.refuse_outli
 
 
 def mend_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] | None:
-    """Compare a digest of each worker. If some differ, they take the values that most have, and a warning says so.
+    """Give the majority's slow weights and outer optimizer state to workers whose checksums differ, with a warning.
 
     Returns None if all are equal. Otherwise `state` is donated, and the result is the mended one with the bytes of the
     values. All processes must call this.
@@ -50,7 +50,9 @@ def mend_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] 
 
 
 def reset_outliers(step: int, state: TrainState) -> TrainState | None:
-    """The state, whose mean is `final_model`. So the last evaluation, the checkpoint and its export all get that model.
+    """Reset DiLoCo's outliers to the slow weights, so that the mean of all workers is `final_model`.
+
+    The last evaluation, the checkpoint and its export then all get that model.
 
     Returns None if no worker is an outlier. Otherwise `state` is donated. All processes must call this.
     """
@@ -70,12 +72,13 @@ def reset_outliers(step: int, state: TrainState) -> TrainState | None:
 
 
 def _shared(state: TrainState) -> dict[str, PyTree]:
+    """Return the parts of DiLoCo's state that must be equal on all workers."""
     return {"weights": state.algorithm.slow, "outer_optimizer": state.algorithm.outer[1]}
 
 
 @jax.jit
 def _digests(shared: PyTree) -> tuple[jax.Array, jax.Array]:
-    """Four bytes for each worker, and whether its values are finite."""
+    """Return a 32-bit checksum of each worker's values, and whether they are finite."""
     leaves = jax.tree.leaves(shared)
     return checksums(stacked_results(checksums, leaves).T), stacked_results(_is_finite, leaves).all(0)
 
@@ -86,7 +89,10 @@ def _is_finite(leaf: jax.Array) -> jax.Array:
 
 
 def _mended(state: TrainState, source: int, differs: np.ndarray) -> TrainState:
-    """Workers that differ also begin their inner steps anew: their changes were made to other weights."""
+    """Give all workers the slow weights and the outer optimizer's state of the worker `source`.
+
+    Workers that differ also begin their inner steps anew, because their changes were made to other weights.
+    """
     shared = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf[source][None], leaf.shape), _shared(state))
 
     def restarted(slow: jax.Array | None, fast: jax.Array) -> jax.Array:
@@ -100,13 +106,16 @@ def _mended(state: TrainState, source: int, differs: np.ndarray) -> TrainState:
 
 
 class RefusalWatch:
-    """Reports the changes that `diloco` has left out of its means, and warns of the first."""
+    """Reports the pseudo-gradients that `diloco` has rejected, and warns of the first."""
 
     def __init__(self) -> None:
         self._has_warned = False
 
     def row(self, step: int, state: TrainState) -> dict[str, int]:
-        """Their number since the run began; nothing if the algorithm counts none. All processes must call this."""
+        """Return the metric of how many pseudo-gradients were rejected so far, or {} if the algorithm counts none.
+
+        All processes must call this.
+        """
         counters = list(filter(is_refusals, jax.tree.leaves(state.algorithm, is_leaf=is_refusals)))
         if not counters:
             return {}

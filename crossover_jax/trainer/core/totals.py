@@ -1,4 +1,4 @@
-"""The sums of an evaluation: of one batch, and of several batches or workers together."""
+"""Accumulates an evaluation's metrics as weighted sums: over one batch, and over several batches or workers."""
 
 from functools import partial
 from typing import Any, NamedTuple
@@ -15,7 +15,7 @@ PyTree = Any
 
 
 class Totals(NamedTuple):
-    """The task's metrics and its "loss", by name, over the terms that count."""
+    """The weighted sums and the extremes of the task's metrics and its "loss", by name."""
 
     sums: dict[str, Any]  # weighted
     weight: Any
@@ -23,14 +23,14 @@ class Totals(NamedTuple):
     highest: dict[str, Any]
 
     def means(self) -> dict[str, float]:
-        """Last the loss."""
+        """Return the weighted mean of each metric, with the loss last."""
         return {name: float(self.sums[name] / self.weight) for name in sorted(self.sums, key="loss".__eq__)}
 
 
 def totals(
     loss: LossFunction, variables: Variables, batch: PyTree, mask: jax.Array, places: jax.Array | None = None
 ) -> Totals:
-    """Those of one batch, over the examples that `mask` lets count.
+    """Evaluate one batch, and sum its loss and metrics over the examples that `mask` selects.
 
     With the `places` of its examples in the held-out data, the batch is a whole one, as on a single device: it has a
     key of its own, and the axis "worker" has size 1.
@@ -52,12 +52,13 @@ def totals(
 
 @jax.jit
 def added(first: Totals, second: Totals) -> Totals:
+    """Merge the metric sums and extremes of two batches."""
     combine = (jnp.add, jnp.add, jnp.minimum, jnp.maximum)
     return Totals(*map(jax.tree.map, combine, first, second))
 
 
 def reduced(parts: Totals) -> Totals:
-    """The totals of all parts along the first axis, on the host."""
+    """Merge metric sums and extremes along their leading axis, on the host."""
     combine = (np.sum, np.sum, np.min, np.max)
     with np.errstate(invalid="ignore"):  # a metric may be infinite in both directions
         return Totals(*map(jax.tree.map, combine, parts))

@@ -17,7 +17,7 @@ MIN_TERMS = 256  # of the loss: images, or tokens
 
 @dataclasses.dataclass(frozen=True)
 class Sample:
-    """The `Split` of the examples at `places` in another."""
+    """A subset of a `Split`: its examples at the indices `places`."""
 
     whole: Split
     places: np.ndarray
@@ -43,14 +43,17 @@ class Sample:
 def sample_for_workers(
     examples: Split, num_workers: int, terms_per_example: float, batch_size: int = 1
 ) -> Sample | None:
-    """A sample on which all workers together read about as much as the averaged model; None if that saves little."""
+    """Choose the examples on which each worker's own model is evaluated, or None if sampling saves little.
+
+    All workers together then read about as much as the averaged model.
+    """
     size = math.ceil(max(len(examples) / num_workers, MIN_TERMS / terms_per_example, MIN_EXAMPLES))
     sample = sample_of(examples, size, batch_size)
     return sample if 2 * len(sample) < len(examples) else None
 
 
 def sample_of(examples: Split, size: int, batch_size: int = 1) -> Sample:
-    """At least `size` examples, in whole batches, or else all.
+    """Draw a fixed random sample of at least `size` examples in whole batches, or all if there are no more.
 
     It is random, because examples may be sorted by class, and the same in every process and evaluation.
     """
@@ -62,7 +65,7 @@ def sample_of(examples: Split, size: int, batch_size: int = 1) -> Sample:
 
 
 def estimated_totals(workers_on_sample: Totals, mean_on_sample: Totals, mean_on_all: Totals) -> Totals:
-    """Each worker's totals on all examples: the averaged model's, plus the difference between both on the sample.
+    """Estimate each worker's metrics on all examples: the averaged model's, plus their difference on the sample.
 
     The averaged model is a control variate. Without it, an easy sample would put all workers ahead of it. An estimate
     stays within the values that single terms have had, so it is one that the metric can have.

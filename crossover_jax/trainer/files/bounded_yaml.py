@@ -10,9 +10,10 @@ TOO_DEEP = f"values must be nested at most {MAX_DEPTH} deep"
 
 
 class BoundedLoader(yaml.SafeLoader):
-    """Raises `yaml.MarkedYAMLError` before it makes any value."""
+    """A YAML loader that refuses too large or too deep documents, before it constructs any value."""
 
     def get_single_node(self) -> Any:
+        """Parse the document, and raise `yaml.MarkedYAMLError` if it is too large or deep with its aliases expanded."""
         try:
             root = super().get_single_node()
         except RecursionError:

@@ -1,4 +1,4 @@
-"""Requests to Google Cloud Storage that outlast an outage, and whose failure is one sentence."""
+"""Requests to Google Cloud Storage, with retries during an outage and short error messages."""
 
 import contextlib
 import logging
@@ -22,7 +22,7 @@ class BucketError(Exception):
 
 
 def patiently(path: RunPath, request: Callable[[], T], patience: float | None = None) -> T:
-    """The result of `request`, which is repeated for `patience` seconds while the bucket of `path` does not answer.
+    """Call `request`, and retry it for `patience` seconds while the bucket of `path` does not answer.
 
     Raises `BucketError`. `FileNotFoundError` is an answer, and is passed on.
     """
@@ -52,6 +52,7 @@ def patiently(path: RunPath, request: Callable[[], T], patience: float | None = 
 
 
 def _is_outage(error: Exception) -> bool:
+    """Whether a request's error is transient, and so worth a retry."""
     from gcsfs.retry import is_retriable
 
     status = getattr(error, "code", None)
@@ -61,7 +62,7 @@ def _is_outage(error: Exception) -> bool:
 
 
 def children(folder: RunPath) -> list[RunPath]:
-    """What is in a folder of a bucket. A folder without objects does not exist there, and counts as empty."""
+    """List a folder of a bucket. A folder without objects does not exist there, and counts as empty."""
     try:
         found = patiently(folder, lambda: list(folder.iterdir()))
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Data or a model in a bucket, copied once to this host's disk: read in place, each example would cost a request.
+"""Caches data and models from a bucket on this host's disk. Read in place, each example would cost a request.
 
 In the cache folder, `objects/BUCKET/NAME` is the copy of an object, and `versions/BUCKET/NAME` says of which version.
 The latter is written last, so a copy that was interrupted never counts.
@@ -43,22 +43,23 @@ class Object(NamedTuple):
 
     @property
     def version(self) -> str:
+        """A string that changes whenever the object's content does."""
         return f"{self.generation} {self.size} {self.crc32c}"
 
 
 def folder() -> pathlib.Path:
-    """The cache folder of this host. It may be deleted while no run reads from it."""
+    """Return the cache folder of this host. It may be deleted while no run reads from it."""
     default = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache") / "crossover_jax"
     return pathlib.Path(os.environ.get(VARIABLE) or default).expanduser().absolute()
 
 
 def place_of(url: RunPath) -> pathlib.Path:
-    """Where `download` puts an object, or the objects of a folder."""
+    """Return the local path at which `download` puts an object, or the objects of a folder."""
     return folder() / "objects" / _name(url)
 
 
 def objects(url: RunPath) -> list[Object]:
-    """The object `url`, those below it, or the matches of it as a pattern. As on a disk, hidden ones are left out."""
+    """List the objects that `url` names as a file, a folder or a glob. As on a disk, hidden ones are left out."""
     name = _name(url)
     fixed = name
     found = _listed(url, partial(_filesystem().find, name, detail=True))
@@ -71,7 +72,7 @@ def objects(url: RunPath) -> list[Object]:
 
 
 def download(url: RunPath, wanted: Sequence[Object]) -> list[pathlib.Path]:
-    """The copies of these objects of `url`. Those that are missing or of another version are made first.
+    """Download the objects that the cache lacks or has in another version, and return the local paths of all.
 
     Of several processes on a host, one copies and the others wait. Raises `DataMissing` if the disk is too small or
     cannot be written.
@@ -89,7 +90,7 @@ def download(url: RunPath, wanted: Sequence[Object]) -> list[pathlib.Path]:
 
 
 def on_disk(argument: str, path: str | os.PathLike, names: Sequence[str]) -> pathlib.Path:
-    """The folder `path` or, for a bucket, one on this host with copies of its files or folders `names`."""
+    """Return `path` as a local folder. From a bucket, its files or folders `names` are first downloaded."""
     url = run_path(argument, path)
     if not is_bucket(url):
         return pathlib.Path(url)
@@ -115,7 +116,10 @@ def upload(paths: Sequence[pathlib.Path], url: RunPath) -> None:
 
 @contextlib.contextmanager
 def staging(url: RunPath, name: str) -> Iterator[pathlib.Path]:
-    """A folder in which to prepare data set `name` for `url`. It outlives an error, so that only the upload repeats."""
+    """Provide a local folder in which to prepare a data set for upload to `url`.
+
+    It outlives an error, so that only the upload repeats.
+    """
     path = folder() / "staging" / _name(url) / name
     yield path
     shutil.rmtree(path, ignore_errors=True)
@@ -132,6 +136,7 @@ def _name(url: RunPath) -> str:
 
 
 def _listed(url: RunPath, request: Callable[[], dict[str, dict[str, Any]]]) -> list[Object]:
+    """Run a listing request with retries, and return the files among its results."""
     try:
         listing = patiently(url, request)
     except FileNotFoundError:
@@ -145,14 +150,17 @@ def _listed(url: RunPath, request: Callable[[], dict[str, dict[str, Any]]]) -> l
 
 
 def _copy_of(wanted: Object) -> pathlib.Path:
+    """Return the path of an object's local copy."""
     return folder() / "objects" / wanted.name
 
 
 def _version_file(wanted: Object) -> pathlib.Path:
+    """Return the path of the file that records which version of an object is cached."""
     return folder() / "versions" / wanted.name
 
 
 def _is_copied(wanted: Object) -> bool:
+    """Whether the cache has a complete copy of this version of the object."""
     try:
         return _version_file(wanted).read_text() == wanted.version and _copy_of(wanted).stat().st_size == wanted.size
     except OSError:
@@ -173,6 +181,7 @@ def locked(path: pathlib.Path, activity: str) -> Iterator[None]:
 
 
 def _download_missing(url: RunPath, missing: Sequence[Object], scratch: pathlib.Path) -> None:
+    """Check that the disk has room, and download these objects in parallel."""
     if not missing:
         return
     shutil.rmtree(scratch, ignore_errors=True)  # what a killed process has left
@@ -195,6 +204,7 @@ def _download_missing(url: RunPath, missing: Sequence[Object], scratch: pathlib.
 def _download_one(
     url: RunPath, scratch: pathlib.Path, advance: Callable[[int], None], stop: threading.Event, wanted: Object
 ) -> None:
+    """Download an object in chunks, verify its checksum, and move it into the cache."""
     import google_crc32c  # comes with gcsfs
 
     changed = f"gs://{wanted.name} was changed or damaged while it was copied: start again."
@@ -223,7 +233,10 @@ def _download_one(
 
 
 def _on_threads(work: Callable[[Any], None], items: Sequence[Any], on_end: Callable[[], None] = lambda: None) -> None:
-    """After an error or Ctrl-C, no further item is begun, and `on_end` can cut short those that have begun."""
+    """Call `work` on each item in a thread pool.
+
+    After an error or Ctrl-C, no further item is begun, and `on_end` can cut short those that have begun.
+    """
     pool = concurrent.futures.ThreadPoolExecutor(THREADS)
     try:
         list(pool.map(work, items))
@@ -234,7 +247,7 @@ def _on_threads(work: Callable[[Any], None], items: Sequence[Any], on_end: Calla
 
 @contextlib.contextmanager
 def progress(title: str, num_bytes: int) -> Iterator[Callable[[int], None]]:
-    """A bar, and a function that advances it from any thread. In a log, the bar is drawn twice a minute."""
+    """Show a progress bar of bytes, and yield a thread-safe function that advances it. A log gets two a minute."""
     print(one_line(title), file=sys.stderr, flush=True)
     interval = 0.1 if sys.stderr.isatty() else 30.0
     lock = threading.Lock()

@@ -77,7 +77,7 @@ def turn_off_unless_shared() -> None:
 
 
 def add_checksums(folder: pathlib.Path | None) -> None:
-    """Let later runs use what has been compiled so far, even if this one is killed."""
+    """Write checksums for the cache's new entries, so that later runs can use them even if this one is killed."""
     if folder is None:
         return
     with contextlib.suppress(OSError), _locked(folder):
@@ -88,6 +88,7 @@ def add_checksums(folder: pathlib.Path | None) -> None:
 
 
 def _our_options(folder: pathlib.Path) -> dict[str, Any]:
+    """Return the JAX options for a cache in `folder`, without those that the user has set."""
     options: dict[str, Any] = {DIRECTORY: os.fspath(folder)}
     for name, (of_jax, ours) in DEFAULTS.items():
         if jax.config.values[name] == of_jax and name.upper() not in os.environ:
@@ -98,6 +99,7 @@ def _our_options(folder: pathlib.Path) -> dict[str, Any]:
 
 
 def _open_folder() -> pathlib.Path | None:
+    """Create the private cache folder and delete old and damaged entries. Return None if it cannot be used."""
     try:
         folder = (cache.folder() / f"compiled-{_user_and_processor()}").resolve()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -112,7 +114,10 @@ def _open_folder() -> pathlib.Path | None:
 
 
 def _user_and_processor() -> str:
-    """Hosts may share a home folder, and XLA:CPU compiles for the instructions and cores that it finds."""
+    """Return a hash of the user and the CPU, for the name of the cache folder.
+
+    Hosts may share a home folder, and XLA:CPU compiles for the instructions and cores that it finds.
+    """
     lines = CPU_INFO.read_text().splitlines() if CPU_INFO.exists() else [f"model name: {platform.node()}"]
     processor = sorted({line for line in lines if line.startswith(CPU_FIELDS)})
     num_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
@@ -120,7 +125,7 @@ def _user_and_processor() -> str:
 
 
 def _require_private(folder: pathlib.Path) -> None:
-    """Whoever can write an entry, or replace the folder, can run code in this process."""
+    """Raise `PermissionError` if others can enter or replace the folder, which would let them run code here."""
     status = folder.stat()
     if status.st_uid != os.getuid() or status.st_mode & 0o077:
         raise PermissionError(f"{folder} is open to other users")
@@ -132,17 +137,19 @@ def _require_private(folder: pathlib.Path) -> None:
 
 
 def _locked(folder: pathlib.Path) -> filelock.BaseFileLock:
-    """The lock that JAX holds while it reads or writes an entry."""
+    """Return the file lock that JAX holds while it reads or writes an entry."""
     return filelock.FileLock(folder / ".lockfile", timeout=LOCK_SECONDS)
 
 
 def _delete_old(folder: pathlib.Path) -> None:
+    """Evict the least recently used entries beyond `MAX_ENTRIES`."""
     by_last_use = sorted(folder.glob("*-atime"), key=lambda path: int.from_bytes(path.read_bytes(), "little"))
     for access_time in by_last_use[:-MAX_ENTRIES]:
         access_time.unlink()  # the rest of its entry then counts as damaged
 
 
 def _delete_damaged(folder: pathlib.Path) -> None:
+    """Delete the entries that are incomplete or do not match their checksum."""
     for key in {path.name.rpartition("-")[0] for path in folder.glob("*-*")}:
         entry, access_time, checksum = (folder / f"{key}-{kind}" for kind in ("cache", "atime", "crc32"))
         with contextlib.suppress(OSError):

@@ -13,7 +13,7 @@ Row = dict[str, Any]
 
 
 def read(path: pathlib.Path, parse: Callable[[str], Any] | None = None) -> list[Row]:
-    """The rows of earlier calls; `parse` converts the cells (default: `number`), but names and digests stay text.
+    """Read a CSV file's complete rows. `parse` (default: `number`) converts all cells but names and digests.
 
     Empty if the file does not exist.
     """
@@ -29,7 +29,7 @@ def read(path: pathlib.Path, parse: Callable[[str], Any] | None = None) -> list[
 
 
 def number(text: str) -> Any:
-    """The cell as an integer or a float if it is one, else as text.
+    """Parse a cell as an integer or a float, or else return its text.
 
     >>> number("8"), number("0.5"), number("crossover")
     (8, 0.5, 'crossover')

@@ -59,7 +59,7 @@ class Lease:
             self._generation = ABSENT if holder is None else holder.generation
 
     def renew(self, patience: float | None = None) -> None:
-        """Say that the holder is alive. Raises `BucketError`, also if another run has taken the lock."""
+        """Rewrite the lock to show that its holder is alive. Raises `BucketError`, also if another run has taken it."""
         if time.monotonic() - self._written_at < LEASE / 30:  # a bucket takes one write per second to an object
             return
         if not buckets.patiently(self._path, self._write, patience):
@@ -91,7 +91,7 @@ class Lease:
         return True
 
     def _write(self) -> bool:
-        """Replace the generation that is known; False if another process has written in between."""
+        """Write the lock by compare-and-swap. Return False if another process has written it in between."""
         from google.api_core import exceptions
 
         with self._writing:
@@ -112,6 +112,7 @@ class Lease:
             return True
 
     def _read(self) -> _Holder | None:
+        """Return the lock's generation and holder, or None if there is no lock."""
         from google.api_core import exceptions
 
         blob = self._bucket.blob(self._name)
@@ -127,7 +128,7 @@ class Lease:
 
 
 def _pids() -> str | None:
-    """Identifies where this process's number means this process: the host, its boot and the container."""
+    """Identify the host, boot and container within which this process's id is valid."""
     try:
         boot = pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{socket.gethostname()} {boot} {os.readlink('/proc/self/ns/pid')}"

@@ -29,7 +29,10 @@ def check_vacant(out: RunPath) -> None:
 
 
 def publish(out: RunPath, fill: Callable[[pathlib.Path], None]) -> None:
-    """Make `out` of what `fill` writes into an empty local folder. Raises `ValueError` or `BucketError`."""
+    """Create the folder `out`, completely or not at all, from what `fill` writes into an empty local one.
+
+    Raises `ValueError` or `BucketError`.
+    """
     if not is_bucket(out):
         _rename_into_place(pathlib.Path(out), fill)
         return
@@ -39,6 +42,7 @@ def publish(out: RunPath, fill: Callable[[pathlib.Path], None]) -> None:
 
 
 def _rename_into_place(out: pathlib.Path, fill: Callable[[pathlib.Path], None]) -> None:
+    """Let `fill` write a temporary folder, and rename it to `out`."""
     unfinished = out.with_name(f".{out.name}.{os.getpid()}")
     try:
         unfinished.mkdir()
@@ -51,6 +55,7 @@ def _rename_into_place(out: pathlib.Path, fill: Callable[[pathlib.Path], None]) 
 
 
 def _upload(folder: pathlib.Path, out: RunPath) -> None:
+    """Upload a folder with its README last, and delete the uploaded part after an error."""
     files = sorted((path for path in folder.rglob("*") if path.is_file()), key=lambda path: path == folder / LAST)
     try:
         for path in files:

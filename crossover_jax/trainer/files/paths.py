@@ -13,7 +13,7 @@ RunPath = pathlib.Path | epath.Path
 
 
 def local_path(name: str, path: str | os.PathLike) -> pathlib.Path:
-    """A path on this machine. Raises `ValueError` for a URL.
+    """Parse an argument as a path on this machine. Raises `ValueError` for a URL.
 
     >>> local_path("--out", "gs://bucket/table.csv")
     Traceback (most recent call last):
@@ -25,7 +25,7 @@ def local_path(name: str, path: str | os.PathLike) -> pathlib.Path:
 
 
 def run_path(name: str, path: str | os.PathLike) -> RunPath:
-    """A path on this machine, or an `epath.Path` for gs://. Raises `ValueError` for any other URL.
+    """Parse an argument as a local path, or as an `epath.Path` for gs://. Raises `ValueError` for any other URL.
 
     >>> run_path("workdir", "s3://bucket/run")
     Traceback (most recent call last):
@@ -61,7 +61,7 @@ def is_bucket(path: str | os.PathLike) -> bool:
 
 
 def _list_afresh() -> None:
-    """gcsfs would answer from listings that it has cached, which lack what other processes have written since."""
+    """Turn off gcsfs's cache of listings, which would lack what other processes have written since."""
     import fsspec.config
 
     options = fsspec.config.conf.setdefault("gcs", {})

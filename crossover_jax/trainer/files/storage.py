@@ -34,23 +34,23 @@ class Storage(Protocol):
 
     @property
     def local(self) -> pathlib.Path:
-        """Where this process writes small files."""
+        """The local folder into which this process writes logs and metrics."""
 
     def lock(self) -> None:
-        """Take the folder for this run, and get its rows; only the first process does. Raises `ValueError`."""
+        """Lock the run's folder and fetch its earlier metrics. Only the first process does. Raises `ValueError`."""
 
     def start(self) -> None:
         """Begin to write to `root`, now that the run is known to have the lock."""
 
     def sync(self) -> None:
-        """Return when `root` has the rows of metrics so far. Raises `BucketError`, also if the lock was lost."""
+        """Flush the metrics so far to `root`. Raises `BucketError`, also if the lock was lost."""
 
     def close(self) -> None:
         """Write what is left, and release the lock."""
 
 
 def open_storage(workdir: str | os.PathLike) -> Storage:
-    """The folder, created if it is missing. Raises `ValueError` or `BucketError` if it cannot be used."""
+    """Open a run's folder on a disk or in a bucket, creating it if needed. Raises `ValueError` or `BucketError`."""
     root = run_path("workdir", workdir)
     if is_bucket(root):
         return Bucket(root)
@@ -83,10 +83,10 @@ class Disk:
         self._require_renames()
 
     def start(self) -> None:
-        """Everything is written in place."""
+        """Do nothing, because files on a disk need no background upload."""
 
     def sync(self) -> None:
-        """Everything is written in place."""
+        """Do nothing, because files on a disk are written in place."""
 
     def close(self) -> None:
         if self._lock is not None:
@@ -94,6 +94,7 @@ class Disk:
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
+        """Turn an `OSError` in the block into a `ValueError` that says that `workdir` must be writable."""
         try:
             yield
         except OSError as error:
@@ -102,7 +103,7 @@ class Disk:
             ) from None
 
     def _require_renames(self) -> None:
-        """A checkpoint gets its name by renaming its folder, which most mounts of buckets cannot do."""
+        """Raise `ValueError` unless folders can be renamed, as checkpoints need. Most mounted buckets cannot do so."""
         before = self.root / ".rename"
         after = self.root / ".renamed"
         try:
@@ -144,6 +145,7 @@ class Bucket:
             (self.local / METRICS).touch()
 
     def start(self) -> None:
+        """Start the thread that uploads files and renews the lock."""
         self._thread.start()
 
     def sync(self) -> None:
@@ -166,7 +168,7 @@ class Bucket:
             self._lease.release(patience)
 
     def _download(self, name: str) -> None:
-        """Continue a file that an earlier start of this run left."""
+        """Download a file that an earlier start of this run left, so that this one can append to it."""
         path = self.local / name
         buckets.download(self.root / name, path)
         if path.exists():
@@ -178,11 +180,12 @@ class Bucket:
                 self._upload(self._files(), patience=0.0)
 
     def _files(self) -> list[pathlib.Path]:
-        """All but files that are about to be renamed, and what Weights & Biases keeps for itself."""
+        """List the local files, without those that are about to be renamed and those of Weights & Biases."""
         found = [path for path in self.local.rglob("*") if path.is_file() and path.suffix != ".new"]
         return sorted(path for path in found if path.relative_to(self.local).parts[0] != "wandb")
 
     def _upload(self, paths: list[pathlib.Path], patience: float | None = None) -> None:
+        """Renew the lock, and upload those of the files that have changed."""
         with self._uploading:  # an older version must not overtake a newer one
             if self._lease is not None:
                 self._lease.renew(patience)

@@ -25,7 +25,7 @@ OF_SEGMENT = "eval/consensus/"  # how the key of a segment's consensus distance 
 
 @contextlib.contextmanager
 def readable(workdir: RunPath) -> Iterator[pathlib.Path]:
-    """A folder on this machine with the metrics, config and status of the run, or of the runs one level below it."""
+    """Provide a local folder with the metrics, config and status of a run, or of the runs one level below it."""
     if not is_bucket(workdir):
         yield pathlib.Path(workdir)
         return
@@ -41,7 +41,7 @@ def readable(workdir: RunPath) -> Iterator[pathlib.Path]:
 
 
 def all_rows(workdir: RunPath) -> Iterator[Row]:
-    """The rows as they were written; ignores a line that a dying process left unfinished."""
+    """Yield the logged steps of metrics.jsonl, ignoring a line that a dying process left unfinished."""
     for line in (workdir / METRICS).read_bytes().decode(errors="replace").splitlines():
         with contextlib.suppress(ValueError, TypeError, KeyError):
             if (row := json.loads(line))["step"] > 0:
@@ -49,7 +49,7 @@ def all_rows(workdir: RunPath) -> Iterator[Row]:
 
 
 def read_rows(workdir: RunPath, last_step: int) -> list[Row]:
-    """The rows up to `last_step`, each step once."""
+    """Read the logged metrics up to `last_step`, each step once."""
     rows = []
     for row in all_rows(workdir):
         if (rows[-1]["step"] if rows else 0) < row["step"] <= last_step:
@@ -87,7 +87,7 @@ def rewrite(path: pathlib.Path, text: str) -> None:
 
 
 def record_outcome(workdir: pathlib.Path, outcome: str, best: str) -> None:
-    """Add to the status how the run has ended, and its `Task.best`. The next start of the run drops both."""
+    """Write to status.json how the run has ended, and its `Task.best`. The next start of the run drops both."""
     if processes.is_first():
         with saying(STATUS):
             status = json.loads((workdir / STATUS).read_text())

@@ -15,7 +15,7 @@ INTERVAL = 60.0  # seconds between later lines
 
 @contextlib.contextmanager
 def busy_with(activity: str, *, is_routine: bool = False) -> Iterator[None]:
-    """Name the `activity` if the block takes long, and again every minute. A routine one is quiet for its first."""
+    """Log the `activity` if the block takes a few seconds, and every minute. A routine one waits a whole minute."""
     has_ended = threading.Event()
     began = time.perf_counter()
 

@@ -38,7 +38,7 @@ def agreement() -> Iterator[dict[str, Any]]:
 
 
 def failures(error: Exception | None) -> str:
-    """Wait for all processes; the errors of any of them, the same text on all. Empty if there are none."""
+    """Gather the errors of all processes into one message, which is the same on all, and empty if there are none."""
     fields = {} if error is None else {"error": f"{type(error).__name__}: {error}"}
     reports = _gather(fields)
     return "; ".join(
@@ -65,7 +65,7 @@ def barrier() -> None:
 
 
 def differences(reports: Sequence[dict[str, str]]) -> str:
-    """Describes in a sentence what is wrong with the reports of all processes; empty if nothing is.
+    """Describe which processes failed to start, or which of their settings differ. Return "" if all is well.
 
     >>> differences([{"seed": "0"}, {"seed": "0"}, {"seed": "1"}])
     'the processes must be started alike: seed is 0 on processes 0, 1 and 1 on process 2.'
@@ -93,7 +93,7 @@ def _listed(indices: list[int]) -> str:
 
 
 def _gather(fields: dict[str, Any]) -> list[dict[str, str]]:
-    """The fields of all processes, with digests in place of long values. They are sent only if any differ."""
+    """All-gather each process's fields, with digests in place of long values. They are sent only if any differ."""
     if jax.process_count() == 1:
         return [fields]
     short = {name: _shortened(str(value), name) for name, value in fields.items()}
@@ -107,11 +107,12 @@ def _gather(fields: dict[str, Any]) -> list[dict[str, str]]:
 
 
 def _from_all(data: bytes) -> list[bytes]:
-    """All processes must send the same number of bytes."""
+    """Gather a byte string from every process. All must send the same number of bytes."""
     return [bytes(row) for row in fetch(np.frombuffer(data, np.uint8)).reshape(-1, len(data))]
 
 
 def _shortened(value: str, name: str) -> str:
+    """Truncate a long error, or replace a long value by its beginning and a hash."""
     if name == "error":
         return value[:4000]
     return value if len(value) <= 64 else f"{value[:32]}… ({digest(value.encode())})"

@@ -15,9 +15,9 @@ _has_one_arena = False
 
 
 def use_one_arena() -> None:
-    """Call this before JAX starts its threads, whose own arenas could keep no block of more than 64 MiB.
+    """Limit glibc's malloc to one arena, because those of threads can keep no block of more than 64 MiB.
 
-    It leaves an allocator alone that the user has set up.
+    Call this before JAX starts its threads. It leaves an allocator alone that the user has set up.
     """
     global _has_one_arena
     is_set_up = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
@@ -26,7 +26,10 @@ def use_one_arena() -> None:
 
 
 def keep_freed_memory() -> None:
-    """From now on, after `use_one_arena`. The heap then holds a few times the largest temporaries."""
+    """Make malloc reuse freed memory instead of returning it to the system, if `use_one_arena` has succeeded.
+
+    The heap then holds a few times the largest temporaries.
+    """
     if _has_one_arena:
         ctypes.CDLL(None).mallopt(M_MMAP_MAX, 0)
         ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, KEPT_BYTES)

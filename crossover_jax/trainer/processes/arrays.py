@@ -28,7 +28,7 @@ def place(tree: PyTree, sharding: Sharding) -> PyTree:
 
 
 def fetch(tree: PyTree) -> PyTree:
-    """Global arrays as numpy arrays, whole on every process; all processes must call it."""
+    """Gather global arrays into whole numpy arrays on every process. All processes must call this."""
     if jax.process_count() == 1:
         return jax.device_get(tree)
     leaves, structure = jax.tree.flatten(tree)
@@ -42,7 +42,7 @@ def fetch(tree: PyTree) -> PyTree:
 
 
 def _groups(leaves: list[Any]) -> list[list[int]]:
-    """The places of arrays that can travel as one. For small arrays, the messages of a gather cost more than they."""
+    """Group the indices of small arrays that can share one all-gather, whose overhead exceeds their size."""
     groups = collections.defaultdict(list)
     for place, leaf in enumerate(leaves):
         groups[(leaf.dtype, len(leaf), leaf.sharding.mesh) if _is_small_per_worker(leaf) else place].append(place)
@@ -50,6 +50,7 @@ def _groups(leaves: list[Any]) -> list[list[int]]:
 
 
 def _is_small_per_worker(leaf: Any) -> bool:
+    """Whether a leaf is a small array across processes that is sharded only along the axis of workers."""
     if not isinstance(leaf, jax.Array) or not isinstance(leaf.sharding, NamedSharding) or leaf.is_fully_addressable:
         return False
     spec = tuple(leaf.sharding.spec)
@@ -58,9 +59,11 @@ def _is_small_per_worker(leaf: Any) -> bool:
 
 @jax.jit
 def _side_by_side(arrays: list[jax.Array]) -> jax.Array:
+    """Flatten and concatenate arrays into one of shape `[workers, values]`."""
     return jnp.concatenate([array.reshape(len(array), -1) for array in arrays], axis=1)
 
 
 def _apart(whole: np.ndarray, arrays: list[jax.Array]) -> list[np.ndarray]:
+    """Split a packed `[workers, values]` array back into the shapes of `arrays`."""
     ends = np.cumsum([math.prod(array.shape[1:]) for array in arrays])
     return [part.reshape(array.shape) for part, array in zip(np.split(whole, ends[:-1], axis=1), arrays, strict=True)]

@@ -12,7 +12,7 @@ _suspended: contextvars.ContextVar[Mesh | None] = contextvars.ContextVar("suspen
 
 @contextlib.contextmanager
 def suspended() -> Iterator[None]:
-    """A block without the caller's mesh."""
+    """Unset the caller's `jax.set_mesh` for the duration of a block."""
     token = _suspended.set(_mesh())
     try:
         with jax.set_mesh(None):
@@ -22,7 +22,7 @@ def suspended() -> Iterator[None]:
 
 
 def restored() -> contextlib.AbstractContextManager:
-    """A block for the user's code, under the caller's mesh. A mesh that the block sets ends with it."""
+    """Return a context that sets the caller's mesh again for a user's code. A mesh that it sets ends with it."""
     return jax.set_mesh(_mesh())
 
 

@@ -18,7 +18,10 @@ _undo = contextlib.ExitStack()
 
 @contextlib.contextmanager
 def scope(*, undo: bool = True) -> Iterator[None]:
-    """A block or function whose changes are undone once no scope is open. A command keeps them: it owns its process."""
+    """Open a scope for changes to process-wide settings, which are undone when the last open scope ends.
+
+    A command owns its process, and keeps them by `undo=False`.
+    """
     token = object()
     with _lock:
         _open_scopes.append(token)
@@ -35,13 +38,14 @@ def scope(*, undo: bool = True) -> Iterator[None]:
 
 
 def undo_later(callback: Callable[..., object], *args: Any) -> None:
-    """Call this when the last scope ends. Outside of any scope, a change stays."""
+    """Register a callback that undoes a global change when the last scope ends. Outside of any, the change stays."""
     with _lock:
         if _open_scopes:
             _undo.callback(callback, *args)
 
 
 def set_attribute(owner: object, name: str, value: Any) -> None:
+    """Set an attribute until the trainer returns to its caller."""
     with _lock:
         if getattr(owner, name) != value:
             undo_later(setattr, owner, name, getattr(owner, name))
@@ -49,19 +53,23 @@ def set_attribute(owner: object, name: str, value: Any) -> None:
 
 
 def set_jax_option(name: str, value: Any) -> None:
+    """Set an option of `jax.config` until the trainer returns to its caller."""
     with _lock:
         undo_later(jax.config.update, name, jax.config.values[name])
         jax.config.update(name, value)
 
 
 def add_variable(name: str, value: str) -> None:
-    """Set an environment variable that has no value."""
+    """Set an environment variable that was unset, until the trainer returns to its caller."""
     undo_later(os.environ.pop, name, None)
     os.environ[name] = value
 
 
 def ignore_warnings(message: str = "", category: type[Warning] = Warning, module: str = "") -> None:
-    """Only this filter is removed later: `warnings.catch_warnings` would also drop those of the user's code."""
+    """Ignore the matching warnings until the trainer returns to its caller.
+
+    Only this filter is removed later: `warnings.catch_warnings` would also drop those of the user's code.
+    """
     with _lock:
         before = list(warnings.filters)
         warnings.filterwarnings("ignore", message, category, module)

@@ -10,7 +10,7 @@ SOURCES = [pathlib.Path(__file__).resolve().parents[2]]
 
 
 def digest(*parts: bytes | np.ndarray) -> str:
-    """A digest of twelve characters."""
+    """Return the first twelve hexadecimal digits of the SHA-256 of these bytes and arrays."""
     found = hashlib.sha256()
     for part in parts:
         found.update(np.ascontiguousarray(part).data if isinstance(part, np.ndarray) else part)
@@ -19,6 +19,6 @@ def digest(*parts: bytes | np.ndarray) -> str:
 
 @functools.cache
 def code_version() -> str:
-    """A digest of the source code of the library and of the trainer, as it was when this process first asked."""
+    """Return a hash of the package's source code, as it was when this process first asked."""
     files = sorted(path for source in SOURCES for path in source.rglob("*.py"))
     return digest(*(part for path in files for part in (path.name.encode(), path.read_bytes())))

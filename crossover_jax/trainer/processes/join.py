@@ -26,14 +26,14 @@ def has_accelerator() -> bool:
 
 
 def slurm_gpus() -> str | None:
-    """The variable, with its value, by which Slurm says that this process has GPUs. None if it has none."""
+    """Return the environment variable by which Slurm gives this process GPUs, as "NAME=VALUE", or None."""
     if os.environ.get("SLURM_GPUS_ON_NODE") == "0":
         return None
     return next((f"{name}={os.environ[name]}" for name in SLURM_GPUS if os.environ.get(name)), None)
 
 
 def has_only_cpus() -> bool:
-    """Whether that is known without starting JAX, and the user has named no platform."""
+    """Whether this machine is known, without starting JAX, to have no accelerator, and JAX_PLATFORMS is unset."""
     return sys.platform == "linux" and "JAX_PLATFORMS" not in os.environ and not has_accelerator() and not slurm_gpus()
 
 
@@ -47,12 +47,12 @@ def choose_platform() -> None:
 
 
 def take_cpu() -> None:
-    """Leave the accelerators to a run that may be using them. Call it before JAX starts."""
+    """Make JAX use the CPU, which leaves the accelerators to a run that may be training. Call it before JAX starts."""
     jax.config.update("jax_platforms", "cpu")
 
 
 def share_accelerator() -> None:
-    """Start JAX for a command beside which a run may be training: without a pool on GPUs, or else on the CPU."""
+    """Start JAX without preallocating GPU memory, since a run may be training, and fall back to the CPU."""
     choose_platform()
     os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
     try:

@@ -23,16 +23,16 @@ LOG.propagate = False  # `say` prints the messages for the terminal
 
 
 class _RunLog(logging.FileHandler):
-    """Tells a run's file from those of the program around it."""
+    """The handler of a run's log file. Its type tells it from the handlers of the calling program."""
 
 
 def is_first() -> bool:
-    """Whether this process prints and writes for all of them."""
+    """Whether this is process 0, which prints and writes for all."""
     return jax.process_index() == 0
 
 
 def log_name() -> str:
-    """This process's log, in the folder of the run."""
+    """Return the path of this process's log file, relative to the run's folder."""
     return f"logs/process-{jax.process_index()}.log"
 
 
@@ -66,6 +66,7 @@ def log_to(workdir: pathlib.Path) -> None:
 
 
 def _restore_output(stdout: TextIO, terminal: TextIO) -> None:
+    """Undo the redirection of standard output to the log file."""
     with contextlib.suppress(OSError):  # a full disk
         stdout.flush()
     os.dup2(terminal.fileno(), stdout.fileno())
@@ -75,7 +76,7 @@ def _restore_output(stdout: TextIO, terminal: TextIO) -> None:
 
 
 def log_traceback(error: BaseException) -> None:
-    """Keep in the log what the terminal gets only one sentence of."""
+    """Write an error's traceback to the log file, and not to the terminal."""
     LOG.info("the traceback of the next message:", exc_info=error)
 
 
@@ -100,7 +101,7 @@ def say(message: str, *, shown: bool = True) -> None:
 
 @contextlib.contextmanager
 def silence() -> Iterator[None]:
-    """`say` nothing in a block that only tries something out. Progress bars stay."""
+    """Suppress the trainer's messages in a block that only tries something out. Progress bars stay."""
     token = _is_silent.set(True)
     try:
         yield

@@ -28,7 +28,7 @@ class Preempted(Exception):
 
 
 class Interrupted(Preempted, KeyboardInterrupt):
-    """It was told so by Ctrl-C, so nothing should start it again by itself."""
+    """The run was ended by Ctrl-C, so nothing should restart it automatically."""
 
 
 class _Interrupt(KeyboardInterrupt):
@@ -76,7 +76,7 @@ class Preemption:
 
     @property
     def cause(self) -> str:
-        """What has asked this process to end."""
+        """The name of what has asked this process to end: SIGTERM, Ctrl-C or `should_stop`."""
         if self._is_stopped_by_caller:
             return "`should_stop`"
         return "Ctrl-C" if self._is_ctrl_c else "SIGTERM"
@@ -87,7 +87,7 @@ class Preemption:
         return self._handles or self._polls or jax.distributed.is_initialized()
 
     def error(self, message: str) -> Preempted:
-        """What to raise once the state is saved."""
+        """Return the exception to raise once the state is saved: `Interrupted` after Ctrl-C, or else `Preempted`."""
         return Interrupted(message) if self._is_ctrl_c else Preempted(message)
 
     def reached(self) -> bool:
@@ -100,7 +100,7 @@ class Preemption:
         return self._asked
 
     def poll(self, state: Any = None) -> bool:
-        """As `reached`, but it also asks `should_stop`. `state` is what the devices are computing."""
+        """Whether a signal or the caller's `should_stop` ends the run. `state` is what the devices are computing."""
         if not self.reached() and self._polls:
             wants_to_stop = self._should_stop is not None and bool(self._should_stop())
             if any_process(wants_to_stop, after=state):
@@ -109,7 +109,7 @@ class Preemption:
 
     @contextlib.contextmanager
     def setting_up(self) -> Iterator[None]:
-        """Inside, nothing needs to be saved, so SIGTERM raises `Preempted` as soon as it can.
+        """Mark a block as set-up, in which nothing needs saving, so SIGTERM raises `Preempted` as soon as it can.
 
         Reading data and compiling may take longer than a scheduler's notice, and cannot always be interrupted. If the
         block has not ended `GRACE` seconds after the signal, the process exits with `PREEMPTED`.
@@ -134,6 +134,7 @@ class Preemption:
         self._polls = any_process(self._polls)
 
     def _on_ctrl_c(self, *_: object) -> None:
+        """Ask the run to save and stop. During set-up, or the second time, raise `KeyboardInterrupt`."""
         if self._interrupts or self._is_ctrl_c:
             raise KeyboardInterrupt
         self._is_ctrl_c = True
@@ -145,6 +146,7 @@ class Preemption:
             os.write(2, b"\nsaving after this step; another Ctrl-C ends at once\n")
 
     def _ask(self, *_: object) -> None:
+        """Ask the run to stop, and let a second SIGTERM kill the process."""
         self._asked = True
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         if self._interrupts:
@@ -152,7 +154,10 @@ class Preemption:
 
     @contextlib.contextmanager
     def _watched(self) -> Iterator[None]:
-        """Look for the signal from another thread: Python runs a handler only once the main thread is in Python."""
+        """Watch for SIGTERM from a thread, and exit the process if the block does not end soon after it.
+
+        Python runs a signal's handler only once the main thread is in Python.
+        """
         has_ended = threading.Event()
         signals, notified = socket.socketpair()
         signals.setblocking(False)
@@ -188,7 +193,7 @@ class Preemption:
             notified.close()
 
     def _catch_up(self) -> None:
-        """The threads of the processes have asked JAX unequally often: from here on, all name the same numbers."""
+        """Bring all processes to the same number of preemption checks, which their threads made unequally often."""
         if jax.process_count() > 1:
             calls, asked = fetch(np.array([[Preemption._calls, self._asked]], np.int32)).max(0)
             self._asked = bool(asked)

@@ -23,10 +23,10 @@ def request_spare_devices(count: int) -> None:
 
 
 def spare_devices() -> list[jax.Device]:
-    """The devices that `request_spare_devices` has added, if the run computes on the CPU."""
+    """Return the virtual CPU devices that `request_spare_devices` has added, if the run computes on the CPU."""
     return jax.devices()[1:] if _num_requested and jax.default_backend() == "cpu" else []
 
 
 def own_devices() -> list[jax.Device]:
-    """All devices, as JAX would have made them without the request."""
+    """Return JAX's devices without the virtual CPU devices that the trainer has added."""
     return jax.devices()[:1] if spare_devices() else jax.devices()
