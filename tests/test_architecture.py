@@ -238,7 +238,7 @@ def test_settings_are_chosen_in_one_folder():
 
 
 def test_no_later_function_writes_to_the_config_that_it_is_given():
-    write = re.compile(r"^ *(\w+\.)?(?<!jax\.)config((\.\w+|\[.*?\])+ \S?= |[.\w]*\.update\w*\()", re.MULTILINE)
+    write = re.compile(r"^ *(\w+\.)?(?<!jax\.)config((\.\w+|\[.*?\])+ [-+*|]?= |[.\w]*\.update\w*\()", re.MULTILINE)
     for module, path in PATHS.items():
         # `stored_run` builds a config from a record, and Hugging Face's configs are not ours.
         if re.match(r"crossover_jax\.trainer\.(?!settings|configs|huggingface|checkpoints\.stored_run)", module):

@@ -13,7 +13,7 @@ from ml_collections import ConfigDict
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.configs.config import basis, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import KEYS, OPTION_GROUPS
+from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, OPTION_GROUPS
 from crossover_jax.trainer.files.paths import run_path
 from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.processes import changes
@@ -61,7 +61,8 @@ def describe_settings(
 def _format_yaml(config: ConfigDict, facts: Mapping[str, bool]) -> str:
     """Return a YAML line for each key that the run reads, or that neither the file's base nor a rule would restore."""
     base = _choose_base(config)
-    base_values, values = as_json(load_config(base)), as_json(config)
+    base_values = DEFAULTS if base == "default" else as_json(load_config(base))
+    values = as_json(config)
     lines = [f"base: {json.dumps(base, ensure_ascii=False)}"]
     for key, entry in settings(config).items():
         is_unread = key in KEYS and KEYS[key].unmet_readers(values | dict(facts))
@@ -83,7 +84,7 @@ def _format_yaml(config: ConfigDict, facts: Mapping[str, bool]) -> str:
 def _choose_base(config: ConfigDict) -> str:
     """Return the `base` for a YAML file of this config, which can neither add keys nor remove a model's options."""
     keys = settings(config).keys()
-    python_file, preset = basis(config).python_file, basis(config).preset or "default"
+    python_file, preset = basis(config).python_file, basis(config).preset
     if python_file and any(key not in KEYS and not key.startswith(OPTION_GROUPS) for key in keys):
         return python_file
-    return preset if settings(load_config(preset)).keys() <= keys else "default"
+    return preset if preset and settings(load_config(preset)).keys() <= keys else "default"

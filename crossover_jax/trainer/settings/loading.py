@@ -152,7 +152,7 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict
     is_other_model = is_of_run and later.get("model.name", values.get("model.name")) != values.get("model.name")
     outdated = {"model.revision": None} if is_other_model else {}
     source = base or _choose_preset({**dict(overrides), **outdated, **later})
-    config = default.get_config() if source is None else _load_python(str(source))
+    config = default.get_config() if source in (None, "default") else _load_python(str(source))
     set_basis(config, is_automatic=base is None)
     if "epochs" in values and "steps" not in values and "steps" in given_values(config):  # those of its base
         overrides = [*overrides, ("steps", None)]
@@ -243,7 +243,7 @@ def _load_python(source: str) -> ConfigDict:
         old_modules.install()
         user_code.add_to_path(os.getcwd())
         module = user_code.run_file(path, "config")
-    elif name in (*SHIPPED, "default"):
+    elif name in SHIPPED:
         module = importlib.import_module(f"{default.__package__}.{name}")
     else:
         raise ValueError(f"--config must be a Python, YAML, TOML or JSON file or {_suggest_shipped(source)}")

@@ -234,7 +234,7 @@ def test_the_command_line_s_own_keys_that_nothing_reads_are_refused(words, messa
         ("--config.steps", r"--config\.steps must have a value"),
         (
             "--config=fashion",
-            r"--config must be a Python, .* file or one of cifar10_resnet, .*, task, got 'fashion'\.$",
+            r"--config must be a Python, .* file or one of cifar10_resnet, .*, task, got 'fashion'\. Did you",
         ),
         ("--config=default", r"--config must be a Python, .* file or one of "),
     ],

@@ -88,10 +88,12 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
 
 
 def test_the_guide_s_overlapped_form_is_the_trainer_s():
-    page = (pathlib.Path(__file__).parents[3] / "docs/algorithms.md").read_text()
+    page = (pathlib.Path(__file__).parents[3] / "docs/overlap.md").read_text()
     (code,) = re.findall(r"^algorithm = (cj.crossover_sgd.*overlap=True.*)$", page, re.MULTILINE)
-    config = resolved(load_config(num_workers=4, algorithm="crossover_overlap"))
-    assert traced(eval(code, {"cj": cj, "n": 4})) == traced(make_algorithm(config, cj.gossip_adamw(1e-3, 4), PARAMS))
+    n = 16 if "peers=3" in code else 4
+    config = resolved(load_config(num_workers=n, algorithm="crossover_overlap"))
+    optimizer = cj.gossip_adamw(1e-3, n, sketch="sketch=True" in code)
+    assert traced(eval(code, {"cj": cj, "n": n}), n) == traced(make_algorithm(config, optimizer, PARAMS), n)
 
 
 def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover():

@@ -57,7 +57,7 @@ def make_task():
 """
 KEYS = {"task": "mine.py", "num_workers": 2, "steps": STEPS, "batch_size": 16, "eval_every": 100}
 KEYS |= {"checkpoint.every": 20, "schedule.learning_rate": 0.1}
-OVERLAPPED = KEYS | {"algorithm": "crossover_overlap", "num_workers": 4}
+OVERLAPPED = KEYS | {"algorithm": "crossover_overlap", "num_workers": 4, "crossover_overlap.peers": 3}
 ALGORITHMS = {
     "crossover": KEYS | {"algorithm": "crossover"},
     "overlapped": OVERLAPPED | {"crossover_overlap.collective": "all_to_all"},

@@ -20,7 +20,7 @@ STEPS = 120
 KEYS = {"algorithm": "crossover_overlap", "steps": STEPS, "batch_size": 24, "schedule.learning_rate": 0.004}
 KEYS |= {"dataset.sequence": 16, "dataset.eval_split": "validation[0%:1%]", "eval_every": 100, "eval_workers": False}
 KEYS |= {"model.options.num_layers": 1, "model.options.width": 16, "model.options.mlp_width": 32}
-KEYS |= {"checkpoint.every": 20}
+KEYS |= {"checkpoint.every": 20, "crossover_overlap.peers": 3}
 
 
 @contextlib.contextmanager
