@@ -138,7 +138,7 @@ def scale_by_gossip_adam(
     def update(updates: PyTree, state: Any, params: PyTree = None) -> tuple[PyTree, ScaleByGossipAdamState]:
         del params
         check_num_workers(num_workers)
-        before, count = state.count, jnp.asarray(optax.safe_increment(state.count))
+        previous_count, count = state.count, jnp.asarray(optax.safe_increment(state.count))
 
         def update_signal(grad: Any, last: Any, signal: jax.Array) -> jax.Array:
             if grad is None:
@@ -159,10 +159,10 @@ def scale_by_gossip_adam(
         nu = optax.tree.update_moment_per_elem_norm(updates, state.nu, b2, 2)
         m_hat, v_hat = optax.tree.bias_correction(mu, b1, count), optax.tree.bias_correction(nu, b2, count)
 
-        def step(m: Any, v: Any, s: jax.Array) -> jax.Array | None:
+        def scale_leaf(m: Any, v: Any, s: jax.Array) -> jax.Array | None:
             if m is None:
                 return None
-            q = s / (1 - b2 ** jnp.maximum(before, 1))  # there is one q less than there are gradients
+            q = s / (1 - b2 ** jnp.maximum(previous_count, 1))  # there is one q less than there are gradients
             total = jnp.sum(jnp.real(v), dtype=jnp.float32)
             r = jnp.clip(q / jnp.maximum(total, 1e-30), 0, 1)
             r = jnp.where(s == 0, 1.0, r)  # no two gradients yet: the first ones may be zero, or left out
@@ -170,8 +170,8 @@ def scale_by_gossip_adam(
             r = jnp.where(jnp.isfinite(total), r, jnp.nan)
             return m / (jnp.sqrt(v * (1 / num_workers + (1 - 1 / num_workers) * r).astype(v.dtype)) + eps)
 
-        new = ScaleByGossipAdamState(count, mu, nu, signal, OwnGradient(last))
-        return jax.tree.map(step, m_hat, v_hat, treedef.unflatten(signal), is_leaf=is_none), new
+        new_state = ScaleByGossipAdamState(count, mu, nu, signal, OwnGradient(last))
+        return jax.tree.map(scale_leaf, m_hat, v_hat, treedef.unflatten(signal), is_leaf=is_none), new_state
 
     return with_standard_promotion(optax.GradientTransformation(init, update))
 

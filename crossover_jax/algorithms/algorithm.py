@@ -334,10 +334,10 @@ def _map_momenta(function: Callable[[PyTree], PyTree], state: PyTree, params: Py
     """Apply `function` to each subtree of an optimizer's state that has the shapes of the parameters."""
     is_momentum = is_like(params)
 
-    def is_whole(node: PyTree) -> bool:  # the first two belong to one worker, whatever the shapes in them
+    def is_leaf(node: PyTree) -> bool:  # the first two belong to one worker, whatever the shapes in them
         return is_own_gradient(node) or is_tracker(node) or is_momentum(node)
 
-    return jax.tree.map(lambda x: function(x) if is_momentum(x) else x, state, is_leaf=is_whole)
+    return jax.tree.map(lambda x: function(x) if is_momentum(x) else x, state, is_leaf=is_leaf)
 
 
 class RelativeState(NamedTuple):
@@ -406,39 +406,41 @@ def mix_relative(
         )
     if ahead:
         optimizer = with_last_update(optimizer, mix.leaves)
-    first, mean = init_of(optimizer), average(mix.axis, leaves=mix.leaves, specs=mix.specs)
-    mixed = functools.partial(mix_differences, mix)
+    init_optimizer, mean = init_of(optimizer), average(mix.axis, leaves=mix.leaves, specs=mix.specs)
+    mix_deltas = functools.partial(mix_differences, mix)
     has_marks = marks.ARE_NEEDED.get()
 
-    def renew(pair, step):
+    def renew_reference(pair, step):
         params, reference = pair
         return params, stored_as(mean(params, step), reference)
 
     def init(params):
         # A renewal replaces the whole tree. Without one, leaves that are not sent need no copy.
         kept = moving_part(params, mix.leaves) if renew_every is None else params
-        return RelativeState(first(params), make_reference(kept, reference_dtype))
+        return RelativeState(init_optimizer(params), make_reference(kept, reference_dtype))
 
     def update(grads, state, params, step, **extra):
         if has_marks:
             state = state._replace(reference=marks.agreed(state.reference, all_axes(mix.axis)))
         if ahead:
             reference = state.reference
-            params, new = _update_ahead(
+            params, optimizer_state = _update_ahead(
                 mix, optimizer, grads, state.optimizer, params, step, reference=reference, extra=extra
             )
         elif overlap:
-            exchange = functools.partial(mixed, step=step)
-            params, new, reference = _update_beside(
+            exchange = functools.partial(mix_deltas, step=step)
+            params, optimizer_state, reference = _update_beside(
                 exchange, optimizer, grads, state.optimizer, params, state.reference, extra=extra
             )
         else:
-            updates, new = optimizer.update(grads, state.optimizer, params, **extra)
-            params, new = apply_if_finite(params, updates, new, state.optimizer)
-            params, reference = mixed(params, state.reference, step)
+            updates, optimizer_state = optimizer.update(grads, state.optimizer, params, **extra)
+            params, optimizer_state = apply_if_finite(params, updates, optimizer_state, state.optimizer)
+            params, reference = mix_deltas(params, state.reference, step)
         if renew_every is not None:
-            _, reference = every(renew_every, Mix(renew, mix.axis))((params, reference), step)
-        return params, RelativeState(new, marks.successors(reference, state.reference) if has_marks else reference)
+            _, reference = every(renew_every, Mix(renew_reference, mix.axis))((params, reference), step)
+        return params, RelativeState(
+            optimizer_state, marks.successors(reference, state.reference) if has_marks else reference
+        )
 
     return Algorithm(init, update)
 

@@ -160,7 +160,7 @@ def diloco(
     has_error = stream or (wire not in (None, "float32") and error_decay > 0)
     has_marks = marks.ARE_NEEDED.get()
 
-    def agreed(values: Values) -> Values:
+    def mark_shared(values: Values) -> Values:
         """Mark the slow weights and the outer optimizer's state as values that must be equal on all workers."""
         if not has_marks:
             return values
@@ -192,7 +192,7 @@ def diloco(
         feedback, optimizer_state = state.outer
         values = Values(None, state.slow, feedback.error, optimizer_state)
         if stream:
-            values = agreed(values)
+            values = mark_shared(values)
             lag = delay if owners.num_workers > 1 else 0
             keeps_work = lag > 0 and updates_in_some_calls(inner_step, state.inner)
             if not keeps_work and every < LEAST_DELAYS * lag:
@@ -210,7 +210,7 @@ def diloco(
         if stream:
             values = outer_step(values)
         else:
-            values = after_each(every, step, lambda x, _: outer_step(agreed(x)), values, axis)
+            values = after_each(every, step, lambda x, _: outer_step(mark_shared(x)), values, axis)
         params = jax.tree.map(lambda x, y: x if y is None else y, params, values.fast)
         stepped = marks.successors(values.optimizer_state, optimizer_state) if has_marks else values.optimizer_state
         return params, OuterState(inner_state, values.slow, (feedback._replace(error=values.error), stepped))

@@ -65,11 +65,13 @@ class OuterStep(NamedTuple):
         if not self.refuses_outliers or not lists[0]:
             return None
 
-        def of_leaf(fast: jax.Array, slow: jax.Array, momentum: jax.Array) -> jax.Array:
+        def leaf_squared_norms(fast: jax.Array, slow: jax.Array, momentum: jax.Array) -> jax.Array:
             arrays = difference(slow, fast), finite_values(slow), momentum
             return jnp.stack([jnp.square(jnp.abs(x).astype(jnp.float32)).sum() for x in arrays])
 
-        squares = sums_by_device(of_leaf, lists, spec_of_each_leaf(self.owners.specs, slow), self.owners.axes[0])
+        squares = sums_by_device(
+            leaf_squared_norms, lists, spec_of_each_leaf(self.owners.specs, slow), self.owners.axes[0]
+        )
         is_known = jnp.array([[True, True, False]]) | (momentum is not None and self.has_history)
         return jnp.where(is_known, squares, jnp.inf)
 
@@ -84,15 +86,15 @@ class StreamedOuterStep:
     """
 
     def __init__(self, whole: OuterStep, step: Step, every: int, delay: int, keeps_work: bool):
-        def taken_after(earlier_step: Step) -> jax.Array:
+        def segment_due_after(earlier_step: Step) -> jax.Array:
             return jnp.where(earlier_step < 0, -1, earlier_step % every)
 
         self._whole = whole
         self._segments = Segments(every, whole.owners.axes[0], whole.owners.specs)
         self._delay = delay
         self._keeps_work = keeps_work
-        self._leaving = taken_after(step - min(self._delay, 1))
-        self._arriving = taken_after(step - self._delay)
+        self._leaving = segment_due_after(step - min(self._delay, 1))
+        self._arriving = segment_due_after(step - self._delay)
         self._read: tuple[PyTree, PyTree, jax.Array | None] | None = None
 
     def before_inner_step(self, grads: PyTree, params: PyTree, values: Values) -> tuple[PyTree, PyTree]:
@@ -113,16 +115,18 @@ class StreamedOuterStep:
         waiting = jax.tree.map(_widened, segments.read(error, self._arriving))
         error, change, waiting = fenced((error, change, waiting))
 
-        hidden = partial(beside_gradient, updates=fast)
+        run_overlapped = partial(beside_gradient, updates=fast)
         if self._delay > 1 and needs_single_collective():
-            (left, num_refused, is_far_off), (mean, rest) = hidden(owners.scatter_and_gather, change, waiting, squares)
+            (left, num_refused, is_far_off), (mean, rest) = run_overlapped(
+                owners.scatter_and_gather, change, waiting, squares
+            )
             error = segments.write(error, self._leaving, left)
         elif self._delay > 1:
-            left, num_refused, is_far_off = hidden(owners.scatter, change, squares)
+            left, num_refused, is_far_off = run_overlapped(owners.scatter, change, squares)
             error = segments.write(error, self._leaving, left)
-            mean, rest = hidden(owners.gather, waiting)
+            mean, rest = run_overlapped(owners.gather, waiting)
         else:  # the segment that leaves is the one that arrives
-            scatter = partial(hidden, owners.scatter) if self._delay else owners.scatter
+            scatter = partial(run_overlapped, owners.scatter) if self._delay else owners.scatter
             left, num_refused, is_far_off = scatter(change, squares)
             mean, rest = owners.gather(left)
         error = segments.write(error, self._arriving, rest)

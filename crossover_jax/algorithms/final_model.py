@@ -98,9 +98,9 @@ def verdict_on(params: PyTree, state: OuterState) -> Verdict:
             )
     if not shared or isinstance(feedback, UnfilteredFeedbackState):
         return Verdict()
-    at = getattr(next(iter(shared.values())), "sharding", None)
-    everywhere = NamedSharding(at.mesh, P()) if isinstance(at, NamedSharding) else None
-    judge = jax.jit(_judge, out_shardings=everywhere)
+    sharding = getattr(next(iter(shared.values())), "sharding", None)
+    replicated = NamedSharding(sharding.mesh, P()) if isinstance(sharding, NamedSharding) else None
+    judge = jax.jit(_judge, out_shardings=replicated)
     is_accepted, is_usual, num_refused = jax.device_get(judge([fast[x] for x in shared], state.slow, optimizer_state))
     outliers, suspects = (tuple(np.flatnonzero(flags).tolist()) for flags in (~is_accepted, is_accepted & ~is_usual))
     return Verdict(outliers, suspects, int(num_refused))
@@ -135,12 +135,12 @@ def _judge(fast: list[Array], slow: PyTree, optimizer_state: PyTree) -> tuple[Ar
     """
     leaves = jax.tree.leaves(slow)
     momentum = jax.tree.leaves(momentum_of(optimizer_state, slow)) or list(map(jnp.zeros_like, leaves))
-    of_changes, *of_shared = jnp.sqrt(stacked_results(_squared_norms, fast, leaves, momentum).sum(0))
-    of_weights, of_momentum = map(jnp.median, of_shared)  # groups may differ in these
+    change_norms, *shared_norms = jnp.sqrt(stacked_results(_squared_norms, fast, leaves, momentum).sum(0))
+    weight_norm, momentum_norm = map(jnp.median, shared_norms)  # groups may differ in these
     counters = filter(is_refusals, jax.tree.leaves(optimizer_state, is_leaf=is_refusals))
     return (
-        changes.accepted(of_changes, of_weights, jnp.where(of_momentum > 0, of_momentum, jnp.inf)),
-        changes.accepted(of_changes, of_weights),
+        changes.accepted(change_norms, weight_norm, jnp.where(momentum_norm > 0, momentum_norm, jnp.inf)),
+        changes.accepted(change_norms, weight_norm),
         next((counter.total_refused.max() for counter in counters), 0),
     )
 

@@ -37,13 +37,13 @@ def equalize_singular_values(
     >>> outer_optimizer = optax.chain(tx, optax.sgd(1.0, momentum=0.5, nesterov=True))
     """
 
-    def equalized(updates: PyTree, params: PyTree) -> PyTree:
+    def equalize(updates: PyTree, params: PyTree) -> PyTree:
         del params
         if matrix_axes is None:
             return jax.tree.map(lambda leaf: _equalized(leaf, (0, 1) if leaf.ndim == 2 else None, keep_zeros), updates)
         return jax.tree.map(partial(_equalized, keep_zeros=keep_zeros), updates, matrix_axes(updates))
 
-    return optax.stateless(equalized)
+    return optax.stateless(equalize)
 
 
 def _equalized(leaf: jax.Array, axes: MatrixAxes | None, keep_zeros: bool) -> jax.Array:

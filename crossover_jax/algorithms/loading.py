@@ -56,7 +56,7 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
     old, new = _floats_by_name(params), _floats_by_name(weights)
     _check_weights(new, old, is_in_step=any(map(is_bound, AROUND.get().axes if axis is None else [axis])))
 
-    def replaced(tree: PyTree, value_of: Callable[[str], Any]) -> PyTree:
+    def replace_leaves(tree: PyTree, get_value: Callable[[str], Any]) -> PyTree:
         names, leaves, treedef = flatten(tree)
         if missing := _floats_by_name(tree).keys() - old.keys():
             raise ValueError(
@@ -64,23 +64,23 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
                 "parameters without a tree around them, and the state of their own optimizer."
             )
         pairs = zip(names, leaves, strict=True)
-        return treedef.unflatten(broadcast_like(value_of(name), x) if name in new else x for name, x in pairs)
+        return treedef.unflatten(broadcast_like(get_value(name), x) if name in new else x for name, x in pairs)
 
-    def loaded(node: Any) -> Any:
+    def load_into_state(node: Any) -> Any:
         if not _is_of_algorithm(node):
             return node
-        fields = jax.tree.map(loaded, node._asdict(), is_leaf=_is_of_algorithm)
+        fields = jax.tree.map(load_into_state, node._asdict(), is_leaf=_is_of_algorithm)
         for name in COPIES.get(type(node), ()):
-            fields[name] = replaced(fields[name], new.get)
+            fields[name] = replace_leaves(fields[name], new.get)
         for name in UNSENT.get(type(node), ()):
-            fields[name] = replaced(fields[name], lambda _: 0)
+            fields[name] = replace_leaves(fields[name], lambda _: 0)
         if isinstance(node, PushSumState):
             if missing := old.keys() - new.keys():
                 raise ValueError(f"`weights` must be a whole model for push-sum, got no {min(missing)!r}: add it.")
             fields["weights"] = jax.tree.map(lambda x: broadcast_like(1, x), node.weights)
         return type(node)(**fields)
 
-    result = replaced(params, new.get), jax.tree.map(loaded, state, is_leaf=_is_of_algorithm)
+    result = replace_leaves(params, new.get), jax.tree.map(load_into_state, state, is_leaf=_is_of_algorithm)
     _warn_of_several_algorithms(state, new)
     _warn_of_master_weights(state, {name: old[name] for name in new})
     return result
@@ -102,11 +102,11 @@ def _warn_of_several_algorithms(state: PyTree, weights: dict[str, Any]) -> None:
 def _warn_of_master_weights(state: PyTree, params: dict[str, Any]) -> None:
     """Warn if the user's own part of the state has a leaf like a parameter, but in a wider dtype."""
 
-    def is_known(node: Any) -> bool:
+    def is_library_state(node: Any) -> bool:
         package = type(node).__module__.partition(".")[0]
         return package in ("optax", "crossover_jax") and not isinstance(node, CountedState)
 
-    own_state = jax.tree.map(lambda node: None if is_known(node) else node, state, is_leaf=is_known)
+    own_state = jax.tree.map(lambda node: None if is_library_state(node) else node, state, is_leaf=is_library_state)
     for name, leaf in _floats_by_name(own_state).items():
         parts = name.split("/")
         for ending in params.keys() & {"/".join(parts[i:]) for i in range(len(parts) + 1)}:

@@ -74,13 +74,13 @@ def muon(
     optimizer = unchecked_muon(
         learning_rate, roles, weight_decay=weight_decay, beta=beta, b1=b1, b2=b2, bfloat16=bfloat16
     )
-    is_said = not _has_matrix(roles.values())
-    if is_said:
+    has_warned = not _has_matrix(roles.values())
+    if has_warned:
         warn_caller(NO_MATRIX)
 
     def init(params: PyTree) -> optax.OptState:
         state, weights = optimizer.init(params), _with_roles(params, roles)
-        if weights and not is_said and not _has_matrix([role for _, role in weights]):  # all of them are frozen
+        if weights and not has_warned and not _has_matrix([role for _, role in weights]):  # all of them are frozen
             warn_caller(NO_MATRIX)
         if problem := _axis_of_workers(weights):
             warn_caller(problem)
@@ -95,12 +95,12 @@ def muon(
 
 def _check_state(state: Any, updates: PyTree, roles: Roles) -> None:
     """Raise `ValueError` if a restored state divides the weights between Muon and AdamW differently than `roles`."""
-    of_muon = set(flatten(state[0].inner_states["muon"].inner_state[0].trace)[0])
+    muon_names = set(flatten(state[0].inner_states["muon"].inner_state[0].trace)[0])
     for name, leaf in zip(*flatten(updates)[:2], strict=True):
-        if (role_of(name, leaf, roles).kind == "matrix") != (name in of_muon):
+        if (role_of(name, leaf, roles).kind == "matrix") != (name in muon_names):
             raise ValueError(
                 f"`roles` must be those that the state began with, got {roles[name][0]!r} for {name!r}, which has "
-                f"{'Muon' if name in of_muon else 'AdamW'}'s moments: give such weights their former roles by the "
+                f"{'Muon' if name in muon_names else 'AdamW'}'s moments: give such weights their former roles by the "
                 "`overrides` of `weight_roles`."
             )
 
@@ -127,9 +127,9 @@ def unchecked_muon(
         steps = zip(orthogonalized(leaves, leaf_roles, bfloat16=bfloat16), leaf_roles, strict=True)
         return treedef.unflatten(ADAM_RMS * math.sqrt(max(_sides(x, role))) * x for x, role in steps)
 
-    of_matrices = optax.chain(optax.trace(beta, nesterov=True), optax.stateless(orthogonal_steps))
+    for_matrices = optax.chain(optax.trace(beta, nesterov=True), optax.stateless(orthogonal_steps))
     optimizer = optax.chain(
-        for_tunix(optax.partition({"muon": of_matrices, "adam": optax.scale_by_adam(b1, b2, nesterov=True)}, labels)),
+        for_tunix(optax.partition({"muon": for_matrices, "adam": optax.scale_by_adam(b1, b2, nesterov=True)}, labels)),
         optax.add_decayed_weights(weight_decay, mask=decay_mask(roles)),
         optax.scale_by_learning_rate(learning_rate),
     )

@@ -96,17 +96,17 @@ def is_like(params: PyTree) -> Callable[[PyTree], bool]:
     def is_absent(x: Any) -> bool:  # it may stand for several parameters
         return x is None or is_masked(x)
 
-    def fits(x: Any, below: Any) -> bool | None:
-        return None if is_absent(x) else jax.tree_util.all_leaves([below]) and jnp.shape(x) == jnp.shape(below)
+    def has_same_shape(x: Any, parameter: Any) -> bool | None:
+        return None if is_absent(x) else jax.tree_util.all_leaves([parameter]) and jnp.shape(x) == jnp.shape(parameter)
 
-    def is_like(x: PyTree) -> bool:
+    def has_parameter_shapes(x: PyTree) -> bool:
         try:
-            parts = jax.tree.leaves(jax.tree.map(fits, x, params, is_leaf=is_absent))
+            parts = jax.tree.leaves(jax.tree.map(has_same_shape, x, params, is_leaf=is_absent))
         except (TypeError, ValueError):
             return False
         return bool(parts) and all(parts)
 
-    return is_like
+    return has_parameter_shapes
 
 
 def apply_if_finite(
@@ -128,9 +128,9 @@ def apply_if_finite(
     """
     onto = params if onto is None else onto
     # Do not check `onto`: the check would wait for the exchange, which could then not overlap with the gradient.
-    looked_at = [_step_of(x, u) for x, u in zip(jax.tree.leaves(params), jax.tree.leaves(updates), strict=True)]
-    looked_at = [x for x in (*looked_at, *jax.tree.leaves(sent)) if travels(x)]
-    ok = all_finite(looked_at)  # for the whole worker: no optimizer means to update only some of the layers
+    checked = [_step_of(x, u) for x, u in zip(jax.tree.leaves(params), jax.tree.leaves(updates), strict=True)]
+    checked = [x for x in (*checked, *jax.tree.leaves(sent)) if travels(x)]
+    ok = all_finite(checked)  # for the whole worker: no optimizer means to update only some of the layers
     return _choose(ok, optax.apply_updates(onto, updates), onto), _choose(ok, new, old)
 
 
@@ -153,20 +153,20 @@ def _check_shape(x: Any, other: Any) -> None:
 def _choose(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
     """Return `new` if `ok` and otherwise `old`. Counters and schedules always advance."""
     is_schedule = of_class("ReduceLROnPlateauState")  # its scale and its counters belong together
-    is_sum = of_class("MultiStepsState")
+    is_accumulator = of_class("MultiStepsState")
 
-    def choose(x: Any, y: Any) -> Any:
+    def select_node(x: Any, y: Any) -> Any:
         if is_tracker(x):
             total = jnp.where(ok, y.total_notfinite, optax.safe_increment(y.total_notfinite))
             return TrackFiniteState(last_finite=ok, total_notfinite=total)
-        if is_sum(x):
+        if is_accumulator(x):
             x = type(x)(*(_choose(ok, *fields) for fields in zip(x, y, strict=True)))
             is_used = x.mini_step == 0  # also if its update was not finite
             return x._replace(acc_grads=jax.tree.map(lambda g: jnp.where(is_used, 0, g), x.acc_grads))
         is_counter = is_schedule(x) or not (travels(x) or getattr(x, "dtype", None) == jnp.bool_)
         return x if is_counter else jnp.where(ok, x, y)
 
-    return jax.tree.map(choose, new, old, is_leaf=lambda x: is_schedule(x) or is_sum(x) or is_tracker(x))
+    return jax.tree.map(select_node, new, old, is_leaf=lambda x: is_schedule(x) or is_accumulator(x) or is_tracker(x))
 
 
 def difference(new: jax.Array, old: jax.Array) -> jax.Array:
@@ -217,24 +217,24 @@ def init_of(optimizer: optax.GradientTransformation) -> Callable[[PyTree], PyTre
 def updates_in_some_calls(update: Callable[[PyTree], tuple[PyTree, PyTree]], state: PyTree) -> bool:
     """Whether `update(state) -> (params, state)` moves the parameters only in some calls, as `MultiSteps` does."""
     leaves, treedef = jax.tree.flatten(state)
-    places = [
+    indices = [
         i for i, x in enumerate(leaves) if getattr(x, "shape", None) == () and jnp.issubdtype(x.dtype, jnp.integer)
     ]
 
-    def of_counters(*counters: jax.Array) -> list[jax.Array]:
-        by_place = dict(zip(places, counters, strict=True))
-        params, new = update(treedef.unflatten(by_place.get(i, x) for i, x in enumerate(leaves)))
+    def update_with_counters(*counters: jax.Array) -> list[jax.Array]:
+        by_index = dict(zip(indices, counters, strict=True))
+        params, new = update(treedef.unflatten(by_index.get(i, x) for i, x in enumerate(leaves)))
         new = treedef.flatten_up_to(new)
-        return [new[i] for i in places] + jax.tree.leaves(arrays_of(params))
+        return [new[i] for i in indices] + jax.tree.leaves(arrays_of(params))
 
-    return bool(places) and pauses(jax.make_jaxpr(of_counters)(*(leaves[i] for i in places)))
+    return bool(indices) and pauses(jax.make_jaxpr(update_with_counters)(*(leaves[i] for i in indices)))
 
 
 def kept_parameters(optimizer: Any, params: PyTree) -> list[str]:
     """Return the names of the leaves of an optimizer's or algorithm's state that start as parameters and then move."""
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params)
-    made, state = jax.make_jaxpr(optimizer.init, return_shape=True)(like)
-    copied = [i for i, depends in enumerate(depends_on_arguments(jaxpr_of(made))) if depends]
+    init_program, state = jax.make_jaxpr(optimizer.init, return_shape=True)(like)
+    copied = [i for i, depends in enumerate(depends_on_arguments(jaxpr_of(init_program))) if depends]
     if not copied:
         return []
     goes_back = holds(state, of_class("COCOBState", "MadgradState"))  # to x₀ + f(own gradients), undoing exchanges
@@ -243,7 +243,7 @@ def kept_parameters(optimizer: Any, params: PyTree) -> list[str]:
     except Exception:  # it needs more than gradients, or an axis: assume that it moves what it keeps
         moved = copied
     else:
-        changed = depends_on_arguments(jaxpr_of(step), first=len(made.out_avals))  # on gradients or parameters
+        changed = depends_on_arguments(jaxpr_of(step), first=len(init_program.out_avals))  # on gradients or parameters
         moved = [i for i in copied if goes_back or changed[i]]  # else it only remembers the first ones
     names, leaves, _ = flatten(state)
     # Values merely computed from the parameters have other shapes, or none, as a norm and perhaps a parameter too.

@@ -48,8 +48,8 @@ def temporary_bytes(leaves: Sequence[Any], roles: Sequence[Role], num_devices: i
         leaf, role = leaves[places[0]], roles[places[0]]
         matrix_size = max(1, math.prod(leaf.shape[axis] for axis in (*role.inputs, *role.outputs)))
         matrix_bytes = matrix_size * widened(leaf.dtype).itemsize
-        num_turns, per_device = _turns(max(1, len(places) * leaf.size // matrix_size), matrix_bytes, num_devices)
-        sizes.append(per_device * matrix_bytes * (2 * num_turns * num_devices / num_shards + 4))
+        num_batches, per_device = _turns(max(1, len(places) * leaf.size // matrix_size), matrix_bytes, num_devices)
+        sizes.append(per_device * matrix_bytes * (2 * num_batches * num_devices / num_shards + 4))
     return max(sizes)
 
 
@@ -68,8 +68,8 @@ def _turns(num_matrices: int, matrix_bytes: int, num_devices: int) -> tuple[int,
     ((1, 4), (4, 1))
     """
     per_device = math.ceil(num_matrices / num_devices)
-    num_turns = math.ceil(per_device / max(1, BYTES_AT_A_TIME // matrix_bytes))
-    return num_turns, math.ceil(per_device / num_turns)
+    num_batches = math.ceil(per_device / max(1, BYTES_AT_A_TIME // matrix_bytes))
+    return num_batches, math.ceil(per_device / num_batches)
 
 
 @partial(jax.jit, static_argnames=("role", "bfloat16"))
@@ -89,13 +89,13 @@ def _of_equal_leaves(leaves: list[jax.Array], role: Role, bfloat16: bool) -> lis
     mesh = jax.sharding.get_abstract_mesh()
     num_devices = math.prod(mesh.shape[axis] for axis in mesh.auto_axes)
     matrix_bytes = math.prod(matrix_shape) * widened(dtype).itemsize
-    num_turns, per_device = _turns(len(stack), matrix_bytes, num_devices)
-    padding = num_turns * per_device * num_devices - len(stack)
-    turns = jnp.pad(stack, [(0, padding)] + [(0, 0)] * len(matrix_shape)).reshape(num_turns, -1, *matrix_shape)
-    one_turn = partial(_of_stack, num_inputs=math.prod(shape[axis] for axis in role.inputs), iterate=iterate)
-    turns = one_turn(turns[0]) if num_turns == 1 else lax.map(one_turn, turns)
+    num_batches, per_device = _turns(len(stack), matrix_bytes, num_devices)
+    padding = num_batches * per_device * num_devices - len(stack)
+    batches = jnp.pad(stack, [(0, padding)] + [(0, 0)] * len(matrix_shape)).reshape(num_batches, -1, *matrix_shape)
+    run_batch = partial(_of_stack, num_inputs=math.prod(shape[axis] for axis in role.inputs), iterate=iterate)
+    batches = run_batch(batches[0]) if num_batches == 1 else lax.map(run_batch, batches)
 
-    parts = jnp.split(turns.reshape(-1, *matrix_shape)[: len(stack)].astype(dtype), len(leaves))
+    parts = jnp.split(batches.reshape(-1, *matrix_shape)[: len(stack)].astype(dtype), len(leaves))
     return [part.reshape([shape[axis] for axis in order]).transpose(np.argsort(order).tolist()) for part in parts]
 
 
@@ -104,14 +104,14 @@ def _of_stack(stack: jax.Array, num_inputs: int, iterate: Callable[[jax.Array], 
     mesh = jax.sharding.get_abstract_mesh()
     is_shared = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)
 
-    def placed(x: jax.Array, spec: P) -> jax.Array:
+    def constrain_sharding(x: jax.Array, spec: P) -> jax.Array:
         return lax.with_sharding_constraint(x, spec) if is_shared else x
 
     as_weights = P(None, *[P.UNCONSTRAINED] * (stack.ndim - 1))
-    whole = placed(placed(stack, as_weights), P(mesh.auto_axes))
+    whole = constrain_sharding(constrain_sharding(stack, as_weights), P(mesh.auto_axes))
     matrices = whole.reshape(len(stack), num_inputs, -1).astype(widened(stack.dtype))
     whole = jax.vmap(iterate)(matrices).astype(stack.dtype).reshape(stack.shape)
-    return placed(placed(whole, P(mesh.auto_axes)), as_weights)
+    return constrain_sharding(constrain_sharding(whole, P(mesh.auto_axes)), as_weights)
 
 
 def _newton_schulz(matrix: jax.Array) -> jax.Array:
@@ -131,12 +131,12 @@ def _newton_schulz_in_bfloat16(matrix: jax.Array) -> jax.Array:
     if matrix.shape[0] > matrix.shape[1]:
         return _newton_schulz_in_bfloat16(matrix.T).T
 
-    def product(left: jax.Array, right: jax.Array) -> jax.Array:
+    def matmul(left: jax.Array, right: jax.Array) -> jax.Array:
         return jnp.matmul(left.astype(jnp.bfloat16), right.astype(jnp.bfloat16)).astype(matrix.dtype)
 
     a, b, c = COEFFICIENTS
     x = matrix / (jnp.linalg.norm(matrix) + 1e-8)
     for _ in range(NUM_ITERATIONS):
-        gram = product(x, x.T)
-        x = (a * x + product(b * gram + c * product(gram, gram), x)).astype(jnp.bfloat16).astype(matrix.dtype)
+        gram = matmul(x, x.T)
+        x = (a * x + matmul(b * gram + c * matmul(gram, gram), x)).astype(jnp.bfloat16).astype(matrix.dtype)
     return x

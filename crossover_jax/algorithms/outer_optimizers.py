@@ -48,10 +48,10 @@ def count_refusals() -> optax.GradientTransformation:
 def with_refusals(state: PyTree, num_refused: Array) -> PyTree:
     """Add `num_refused` to the counter of rejected pseudo-gradients in the outer optimizer's state."""
 
-    def counted(node: Any) -> Any:
+    def add_to_counter(node: Any) -> Any:
         return RefusalsState(node.total_refused + num_refused) if is_refusals(node) else node
 
-    return jax.tree.map(counted, state, is_leaf=is_refusals)
+    return jax.tree.map(add_to_counter, state, is_leaf=is_refusals)
 
 
 def momentum_of(state: PyTree, slow: PyTree) -> PyTree | None:
@@ -91,7 +91,7 @@ def apply_mean_to_segment(
     def is_momentum(node: PyTree) -> bool:
         return has_shapes(node) and all(map(travels, jax.tree.leaves(node))) and not is_tracker(node)
 
-    def is_whole(node: PyTree) -> bool:
+    def is_leaf(node: PyTree) -> bool:
         return is_tracker(node) or is_momentum(node)
 
     def read(node: PyTree) -> PyTree:
@@ -103,8 +103,8 @@ def apply_mean_to_segment(
         is_taken = number >= 0 if is_tracker(old) else number == segments.num_segments - 1
         return jax.tree.map(lambda x, y: jnp.where(is_taken, y, x), old, new)
 
-    stepped, new = apply_mean(optimizer, mean, segments.read(slow, number), jax.tree.map(read, state, is_leaf=is_whole))
-    return stepped, segments.write(slow, number, stepped), jax.tree.map(write, state, new, is_leaf=is_whole)
+    stepped, new = apply_mean(optimizer, mean, segments.read(slow, number), jax.tree.map(read, state, is_leaf=is_leaf))
+    return stepped, segments.write(slow, number, stepped), jax.tree.map(write, state, new, is_leaf=is_leaf)
 
 
 def check_deterministic(state: PyTree) -> None:

@@ -97,13 +97,13 @@ def outer(
     """
     at_least(1, every=every)
     check_reference_dtype(reference_dtype, relative=relative)
-    own, mix = as_inner(inner), as_mix(mix)
+    inner_algorithm, mix = as_inner(inner), as_mix(mix)
     outer_optimizer = as_optimizer(optax.sgd(1.0) if outer_optimizer is None else outer_optimizer, "outer_optimizer")
     has_marks = marks.ARE_NEEDED.get()
 
     def init(params):
         slow = first_slow_weights(inner, params, mix.leaves)
-        state = OuterState(own.init(params), slow, outer_optimizer.init(slow))
+        state = OuterState(inner_algorithm.init(params), slow, outer_optimizer.init(slow))
         if relative:
             return RelativeOuterState(*state, make_reference(slow, reference_dtype))
         return state
@@ -136,7 +136,7 @@ def outer(
         return fast, slow, _state_at_home(stays, state, new), reference
 
     def update(grads, state, params, step, **extra):
-        params, stepped = own.update(grads, state.inner, params, step, **extra)
+        params, stepped = inner_algorithm.update(grads, state.inner, params, step, **extra)
         carried = (moving_part(params, mix.leaves), state.slow, state.outer, state.reference if relative else None)
         fast, slow, outer_state, reference = after_each(every, step, outer_step, carried, mix.axis)
         params = jax.tree.map(lambda x, y: x if y is None else y, params, fast)
@@ -145,10 +145,10 @@ def outer(
             return params, RelativeOuterState(stepped, slow, outer_state, reference)
         return params, OuterState(stepped, slow, outer_state)
 
-    def is_under_way(step):
+    def is_exchange_in_flight(step):
         return overlap and is_due(step, every) is False
 
-    return Algorithm(init, from_loaded_weights(update, mix.leaves, is_under_way) if has_marks else update)
+    return Algorithm(init, from_loaded_weights(update, mix.leaves, is_exchange_in_flight) if has_marks else update)
 
 
 def from_loaded_weights(
@@ -159,7 +159,7 @@ def from_loaded_weights(
     While φ `is_under_way` in a period, the step must not write it, or its exchange would wait for the loop.
     """
 
-    def marked(grads: PyTree, state: Any, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
+    def update_with_marks(grads: PyTree, state: Any, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
         fast = moving_part(params, leaves)
         slow = marks.restarted(age_of_state(step), fast, state.slow)
         if not is_under_way(step):
@@ -168,7 +168,7 @@ def from_loaded_weights(
         fast, slow = marks.successors((moving_part(params, leaves), new.slow), (fast, state.slow))
         return jax.tree.map(lambda x, y: x if y is None else y, params, fast), new._replace(slow=slow)
 
-    return marked
+    return update_with_marks
 
 
 def as_inner(inner: Algorithm | optax.GradientTransformation) -> Algorithm:

@@ -72,26 +72,26 @@ def push_sum(
         raise ValueError("`pool` must keep mass (columns of W sum to 1) for push-sum, this one does not: transpose it?")
     optimizer, table = as_optimizer(optimizer), make_table(table, pool, cut)
     mix = exchange(pool, cut, table, axis, leaves, specs, wire, in_flight)
-    first = init_of(optimizer)
+    init_optimizer = init_of(optimizer)
 
-    def z(params, state):
-        along = axis_or_default(axis)
-        check_axis(along)
-        return map_packed(_unbiased, params, cut, along, leaves, specs, state.weights[:, lax.axis_index(along)])
+    def debiased_params(params, state):
+        axis_name = axis_or_default(axis)
+        check_axis(axis_name)
+        return map_packed(_unbiased, params, cut, axis_name, leaves, specs, state.weights[:, lax.axis_index(axis_name)])
 
     def init(params):
         weights = jnp.ones((cut.num_segments, pool.num_workers), jax.dtypes.canonicalize_dtype(np.float64))
-        return PushSumState(first(params), weights)
+        return PushSumState(init_optimizer(params), weights)
 
     def update(grads, state, params, step, **extra):
-        updates, new = optimizer.update(grads, state.optimizer, z(params, state), **extra)
+        updates, new = optimizer.update(grads, state.optimizer, debiased_params(params, state), **extra)
         params, new = apply_if_finite(params, updates, new, state.optimizer)
-        along = axis_or_default(axis)
+        axis_name = axis_or_default(axis)
         # Column i from worker i itself: what its peers hold is too new if its state was restored.
-        weights = vary(lax.all_gather(state.weights[:, lax.axis_index(along)], along, axis=1), along)
+        weights = vary(lax.all_gather(state.weights[:, lax.axis_index(axis_name)], axis_name, axis=1), axis_name)
         return mix(params, step), PushSumState(new, _pushed(weights, pool, row_at(table, jnp.asarray(step))))
 
-    return Algorithm(init, update, z)
+    return Algorithm(init, update, debiased_params)
 
 
 def _pushed(weights: Array, pool: Pool, row: Array) -> Array:

@@ -62,17 +62,17 @@ def mix_differences(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> 
     The reference may be None for leaves that `mix` does not send.
     """
 
-    def subtract(x: Any, r: Any) -> Any:
+    def subtract_reference(x: Any, r: Any) -> Any:
         if r is None or not travels(x):
             return x
         return difference(x, r)
 
-    def add(x: Any, r: Any, before: Any, after: Any) -> Any:
+    def add_mixed_delta(x: Any, r: Any, before: Any, after: Any) -> Any:
         if r is None or not travels(x):
             return x
         return _moved(x, before, after).astype(x.dtype)
 
-    def follow(x: Any, r: Any, mean: Any) -> Any:
+    def move_reference(x: Any, r: Any, mean: Any) -> Any:
         if r is None or not travels(x):
             return r
         moved = _moved(r, 0, mean)
@@ -80,12 +80,12 @@ def mix_differences(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> 
             return moved.astype(r.dtype)
         return _narrowed(moved, r.dtype)
 
-    differences = jax.tree.map(subtract, params, reference)
+    differences = jax.tree.map(subtract_reference, params, reference)
     if mix.with_mean is None:
-        return jax.tree.map(add, params, reference, differences, mix(differences, step)), reference
+        return jax.tree.map(add_mixed_delta, params, reference, differences, mix(differences, step)), reference
     mixed, mean = mix.with_mean(differences, step)
-    followed = jax.tree.map(follow, params, reference, mean)
-    return jax.tree.map(add, params, reference, differences, mixed), followed
+    followed = jax.tree.map(move_reference, params, reference, mean)
+    return jax.tree.map(add_mixed_delta, params, reference, differences, mixed), followed
 
 
 def _moved(x: jax.Array, before: Any, after: jax.Array) -> jax.Array:

@@ -101,20 +101,20 @@ def _resized(tree: PyTree, sources: jax.Array, shares: jax.Array, earlier: jax.A
     """
     tree = jax.tree.map(_with_all_workers, tree)
 
-    def mixed(x):
+    def weighted_sum(x):
         wide = widened(x.dtype)
         first = x[sources[0]]
         parts = shares.reshape(*shares.shape, *[1] * (x.ndim - 1)).astype(wide)
 
-        def add(k, total):
-            here, ours = x[sources[k]].astype(wide), first.astype(wide)
-            nothing = (parts[k] == 0) | (here == ours)  # also for equal infinities
-            return total + parts[k] * jnp.where(nothing, 0, here - ours)
+        def add_source(k, total):
+            source, base = x[sources[k]].astype(wide), first.astype(wide)
+            adds_nothing = (parts[k] == 0) | (source == base)  # also for equal infinities
+            return total + parts[k] * jnp.where(adds_nothing, 0, source - base)
 
-        change = lax.fori_loop(1, len(sources), add, jnp.zeros_like(first, wide))
+        change = lax.fori_loop(1, len(sources), add_source, jnp.zeros_like(first, wide))
         return jnp.where(change == 0, first, (first.astype(wide) + change).astype(x.dtype))  # −0 + 0 would be +0
 
-    def copied(x):
+    def resize_non_float(x):
         if is_key(x, leading=1):
             # The purpose is the new number of workers: with that of `copies`, one could get an old key again.
             return jax.vmap(partial(fold_in, purpose=len(earlier)))(x[sources[0]], earlier)
@@ -122,27 +122,29 @@ def _resized(tree: PyTree, sources: jax.Array, shares: jax.Array, earlier: jax.A
             return jnp.broadcast_to(x.max(), sources.shape[1:])
         return x[sources[0]]
 
-    def weights(w):
+    def resize_push_sum_weights(w):
         if w.shape[2:] != w.shape[:1]:
             raise ValueError(f"push-sum weights must be [n, segments, n], got {w.shape}: stack them with `copies`.")
         own = jnp.diagonal(w, axis1=0, axis2=2)  # [segments, n]: what each worker says of itself
-        return jnp.broadcast_to(mixed(own.T).T, (sources.shape[1], w.shape[1], sources.shape[1]))
+        return jnp.broadcast_to(weighted_sum(own.T).T, (sources.shape[1], w.shape[1], sources.shape[1]))
 
-    def worst(tracker):
+    def merge_finite_trackers(tracker):
         takes_part = shares != 0
         return TrackFiniteState(
             last_finite=jnp.all(tracker.last_finite[sources], axis=0, where=takes_part),
             total_notfinite=jnp.max(tracker.total_notfinite[sources], axis=0, where=takes_part, initial=0),
         )
 
-    def one(node):
+    def resize_node(node):
         if is_tracker(node):
-            return worst(node)
+            return merge_finite_trackers(node)
         if isinstance(node, PushSumState):
-            return PushSumState(jax.tree.map(one, node.optimizer, is_leaf=is_tracker), weights(node.weights))
-        return mixed(node) if travels(node) else copied(node)
+            return PushSumState(
+                jax.tree.map(resize_node, node.optimizer, is_leaf=is_tracker), resize_push_sum_weights(node.weights)
+            )
+        return weighted_sum(node) if travels(node) else resize_non_float(node)
 
-    return jax.tree.map(one, tree, is_leaf=lambda node: isinstance(node, PushSumState) or is_tracker(node))
+    return jax.tree.map(resize_node, tree, is_leaf=lambda node: isinstance(node, PushSumState) or is_tracker(node))
 
 
 def _with_all_workers(x: jax.Array) -> jax.Array:

@@ -55,8 +55,8 @@ def weight_roles(
     program, positions = traced_loss(loss, params, args, axes)
     found = roles_of_arguments(program, list(positions.values()))
     if buffers := _buffers(params):  # they have roles, but are no layers to the parameters
-        of_parameters = roles_of_arguments(program, [i for name, i in positions.items() if name not in buffers])
-        found = of_parameters._replace(roles=found.roles | of_parameters.roles)
+        without_buffers = roles_of_arguments(program, [i for name, i in positions.items() if name not in buffers])
+        found = without_buffers._replace(roles=found.roles | without_buffers.roles)
     leaves = dict(zip(*flatten(params)[:2], strict=True))
     roles = {name: found.roles[i] for name, i in positions.items() if travels(leaves[name])}
     roles = overridden(roles, params, overrides or {}, "overrides")
@@ -86,16 +86,18 @@ def traced_loss(
     """Trace a loss, and return its jaxpr and, by name, the position of each parameter among its arguments."""
     names, _, _ = flatten(params)
     leaves, treedef = jax.tree.flatten((params, args))
-    places = [i for i, leaf in enumerate(leaves) if hasattr(leaf, "shape")]  # a module of Equinox holds functions too
+    array_indices = [
+        i for i, leaf in enumerate(leaves) if hasattr(leaf, "shape")
+    ]  # a module of Equinox holds functions too
 
-    def of_arrays(*arrays: jax.Array) -> list[jax.Array]:
-        traced = dict(zip(places, arrays, strict=True))
+    def flat_loss(*arrays: jax.Array) -> list[jax.Array]:
+        traced = dict(zip(array_indices, arrays, strict=True))
         params, args = treedef.unflatten(traced.get(i, leaf) for i, leaf in enumerate(leaves))
         return [x for x in jax.tree.leaves(loss(params, *args)) if isinstance(x, jax.Array)]
 
     axis_env = [(name, 1) for name in dict.fromkeys((*AROUND.get().axes, *axes))]
-    program = jax.make_jaxpr(of_arrays, axis_env=axis_env)(*(leaves[i] for i in places))
-    return program, {names[i]: position for position, i in enumerate(places) if i < len(names)}
+    program = jax.make_jaxpr(flat_loss, axis_env=axis_env)(*(leaves[i] for i in array_indices))
+    return program, {names[i]: position for position, i in enumerate(array_indices) if i < len(names)}
 
 
 def _buffers(params: PyTree) -> set[str]:

@@ -106,11 +106,11 @@ def mix_ahead(
         y = (x.astype(wide) + factor.astype(wide) * update.astype(wide)).astype(x.dtype)
         return jnp.where(jnp.isfinite(y), y, x)  # a prediction that overflows must not reach the peers
 
-    def move(x: Any, update: jax.Array | None, change: jax.Array) -> Any:
+    def add_change(x: Any, update: jax.Array | None, change: jax.Array) -> Any:
         return x if update is None else (jnp.asarray(x, change.dtype) + change).astype(jnp.result_type(x))
 
     predicted = jax.tree.map(predict, params, last_update, *([] if reference is None else [reference]))
-    return jax.tree.map(move, params, last_update, _change(mix, predicted, step))
+    return jax.tree.map(add_change, params, last_update, _change(mix, predicted, step))
 
 
 def _change(mix: Mix, tree: PyTree, step: Step) -> PyTree:

@@ -108,7 +108,7 @@ class Loop:
         config = run.config
         self._run = run
         self._job = job
-        self._before = position  # after the previous step
+        self._previous_position = position  # after the previous step
         self._is_evaluation_due = start.is_evaluation_due
         self._is_stopping = False
         self._is_save_asked = False
@@ -126,10 +126,10 @@ class Loop:
         self._refusals = RefusalWatch()
         self._instability = InstabilityWatch((self.history.before or {}).get("loss"))
         self._checked_step: int | None = None  # at which the shared weights were last compared
-        self._mended: TrainState | None = None  # of that step, if they differed or had outliers
-        self._sent = collections.Counter((start.window or {}).get("sent_bytes", {}))
-        if traffic is not None and not self._sent:  # older checkpoints have no count
-            self._sent.update(traffic.of_steps(0, start.step))
+        self._repaired_state: TrainState | None = None  # of that step, if they differed or had outliers
+        self._sent_bytes = collections.Counter((start.window or {}).get("sent_bytes", {}))
+        if traffic is not None and not self._sent_bytes:  # older checkpoints have no count
+            self._sent_bytes.update(traffic.of_steps(0, start.step))
         with contextlib.ExitStack() as resources:
             self.log = self._open_log(start, position, rewinds)
             resources.callback(self.log.close)
@@ -158,21 +158,29 @@ class Loop:
         """Save the first state of a new run, or catch up on the evaluation that SIGTERM cut short."""
         if self._checkpoints is not None and self._checkpoints.last is None:
             with processes.busy_with("writing the first checkpoint"):
-                self._save(self._before, state)  # before the first row: metrics without a checkpoint match no config
+                self._save(
+                    self._previous_position, state
+                )  # before the first row: metrics without a checkpoint match no config
                 self._checkpoints.wait()
         if self._is_evaluation_due:
-            self.after_step(self._before, self.latest(state))
-        elif self._checkpoints is not None and self._before.is_last and self._checkpoints.last != self._before.step:
-            self._save(self._before, state)  # an island that has joined at the very end keeps what it was given
+            self.after_step(self._previous_position, self.latest(state))
+        elif (
+            self._checkpoints is not None
+            and self._previous_position.is_last
+            and self._checkpoints.last != self._previous_position.step
+        ):
+            self._save(
+                self._previous_position, state
+            )  # an island that has joined at the very end keeps what it was given
 
     def latest(self, state: TrainState) -> TrainState:
         """Return the state to train on: `state`, or its replacement if `begin` or `after_step` has repaired it."""
-        return state if self._mended is None else self._mended
+        return state if self._repaired_state is None else self._repaired_state
 
     def step(self, number: int, compute: Callable[..., tuple[TrainState, Metrics]], *args: Any) -> TrainState:
         """Dispatch the training step `compute(*args)`, which ends with step `number`, and keep its metrics to log."""
         began = time.perf_counter()
-        self._mended = None
+        self._repaired_state = None
         with self._profile.named(number):
             state, metrics = self._dispatch(number, compute, args)
         self._profile.end(number, metrics)
@@ -186,7 +194,7 @@ class Loop:
 
         Raises `Diverged`, `NotSaved` and, after SIGTERM, `Preempted`.
         """
-        self._show_progress(self._before)  # the devices may still be computing this step
+        self._show_progress(self._previous_position)  # the devices may still be computing this step
         if self._checkpoints is not None and self._reports_checkpoints:
             self._checkpoints.poll(state)
         self._is_stopping = self._run.preemption.poll(state)
@@ -196,9 +204,9 @@ class Loop:
         self._maybe_save(position, self.latest(state), scores)
         if position.is_last:
             self._show_progress(position)
-        self._before = position
+        self._previous_position = position
         if self._is_stopping and (self._is_evaluation_due or not position.is_last):
-            raise self._run.preemption.error(self._what_is_left(position))
+            raise self._run.preemption.error(self._describe_interruption(position))
         return scores
 
     def end(self) -> None:
@@ -214,7 +222,7 @@ class Loop:
             return compute(*args)
         if self._checkpoints is not None:
             self._checkpoints.wait()  # a save in the background may share the link
-        return self._slow_steps.time_steps(compute, args, self._traffic.exchange[self._before.step : number])
+        return self._slow_steps.time_steps(compute, args, self._traffic.exchange[self._previous_position.step : number])
 
     def _show_progress(self, position: Position) -> None:
         self.log.tick(int(position.progress) - self._shown_progress)
@@ -223,7 +231,7 @@ class Loop:
     def _maybe_evaluate(self, position: Position, state: TrainState) -> Row | None:
         """Evaluate if that is due, and return the scores. SIGTERM postpones it, as it may outlast the grace period."""
         every = self._run.config.eval_every * self._job.steps_per_epoch
-        now, before = map(self._job.evaluator.latest_occasion, (position.progress, self._before.progress))
+        now, before = map(self._job.evaluator.latest_occasion, (position.progress, self._previous_position.progress))
         if position.is_last or is_due(now, every, before):
             self._is_evaluation_due = True
         if not self._is_evaluation_due:
@@ -237,7 +245,7 @@ class Loop:
                 raise _Stopping
 
         self.window.read()  # an error of training names an earlier step than one of evaluation would
-        state = self._checked(position, state)
+        state = self._repair_state(position, state)
         try:
             with processes.busy_with("evaluating", is_routine=self._has_evaluated and not position.is_last):
                 scores = self._job.evaluator(position.step, state, stop_if_asked, position.is_last)
@@ -249,43 +257,43 @@ class Loop:
         self._has_evaluated = True
         return scores
 
-    def _checked(self, position: Position, state: TrainState) -> TrainState:
+    def _repair_state(self, position: Position, state: TrainState) -> TrainState:
         """Repair DiLoCo's slow weights if they differ between workers, and at the last step reset outliers."""
         if self._checked_step != position.step:
             self._checked_step = position.step
             if mended := mend_shared_weights(position.step, state):
-                self._mended, num_bytes = mended
-                self._sent.update(evaluation=num_bytes)
+                self._repaired_state, num_bytes = mended
+                self._sent_bytes.update(evaluation=num_bytes)
             if position.is_last:
-                self._mended = reset_outliers(position.step, self.latest(state)) or self._mended
+                self._repaired_state = reset_outliers(position.step, self.latest(state)) or self._repaired_state
         return self.latest(state)
 
     def _count_bytes(self, position: Position, *, has_evaluated: bool) -> None:
         """Add the network traffic of the latest steps, and of their evaluation, to the run's totals."""
         if self._traffic is not None:
-            self._sent.update(self._traffic.of_steps(self._before.step, position.step))
+            self._sent_bytes.update(self._traffic.of_steps(self._previous_position.step, position.step))
             if has_evaluated:
-                self._sent.update(self._traffic.of_evaluation(is_last=position.is_last))
+                self._sent_bytes.update(self._traffic.of_evaluation(is_last=position.is_last))
 
     def _maybe_log(self, position: Position, state: TrainState, scores: Row | None) -> None:
         if self._is_evaluation_due:  # the next start writes this row, with its scores
             return
-        if scores is not None or is_due(position.step, self._run.config.log_every, self._before.step):
+        if scores is not None or is_due(position.step, self._run.config.log_every, self._previous_position.step):
             summary = self.window.close()
             row = self._job.row(position, summary) | self._utilization.row(summary.steps_per_second, state.params)
             row |= self._refusals.row(position.step, state)
             if self._traffic is not None:
-                row |= self._traffic.row(self._sent)
+                row |= self._traffic.row(self._sent_bytes)
             if scores is not None:
-                self._judge(position, scores, row["train/loss"])
+                self._add_evaluation_to_history(position, scores, row["train/loss"])
             row |= scores or {}
             row |= self._instability.check(row, state.algorithm)
-            self._name_non_finite(row)
+            self._warn_of_non_finite_metrics(row)
             self.log.write(row)
             if self._run.options.on_metrics is not None:
                 self._run.options.on_metrics(copy.deepcopy(row))
 
-    def _name_non_finite(self, row: Row) -> None:
+    def _warn_of_non_finite_metrics(self, row: Row) -> None:
         for key, value in row.items():
             is_metric = key.startswith(("train/", "eval/mean/"))
             if is_metric and not math.isfinite(value) and key not in self._non_finite_keys:
@@ -295,7 +303,7 @@ class Loop:
                     "on: look for an example on which that metric is undefined."
                 )
 
-    def _judge(self, position: Position, scores: Row, train_loss: float) -> None:
+    def _add_evaluation_to_history(self, position: Position, scores: Row, train_loss: float) -> None:
         criteria = self._job.criteria
         workers_loss = scores.get("eval/workers/loss")
         figures = figures_in(scores, criteria.metric)
@@ -312,7 +320,7 @@ class Loop:
         if every == BY_TIME:
             is_regular = self._save_timer.is_due(self._checkpoints.save_seconds)
         else:
-            is_regular = is_due(position.step, every, self._before.step)
+            is_regular = is_due(position.step, every, self._previous_position.step)
         is_needed = is_regular or self._is_save_asked or position.is_last or self._is_stopping or self.stops_early
         if is_needed or (is_best and self._has_time_for_best(self._checkpoints.total_seconds)):
             self._save(position, state, score)
@@ -333,9 +341,9 @@ class Loop:
     def _save(self, position: Position, state: TrainState, score: float | None = None) -> None:
         """Flush the metrics and start saving a checkpoint, or only update its metadata if this step is saved."""
         assert self._checkpoints is not None
-        state = self._checked(position, state)
+        state = self._repair_state(position, state)
         self._save_timer.restart()
-        log = self.window.state() | {"sent_bytes": dict(self._sent)}
+        log = self.window.state() | {"sent_bytes": dict(self._sent_bytes)}
         progress = {"log": log, "evaluation_due": self._is_evaluation_due, "history": self.history.as_json()}
         wins_tie = self.history.is_best(position.step)
         with saying(METRICS):  # no checkpoint may be newer than its rows
@@ -350,7 +358,7 @@ class Loop:
             stored, outer_record = outer_state.joined(state, self._job.outer_state())
             self._checkpoints.save(position.step, stored, record | outer_record, score=score, wins_tie=wins_tie)
 
-    def _what_is_left(self, position: Position) -> str:
+    def _describe_interruption(self, position: Position) -> str:
         """Wait for the last save, and return a message that says where the run stopped and where it will resume."""
         cause = self._run.preemption.cause
         ended = f"ended at step {position.step} by {cause}, at {position.progress / self._job.num_steps:.0%} of the run"

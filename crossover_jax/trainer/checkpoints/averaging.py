@@ -65,7 +65,7 @@ class StoredModels:
         if is_built_in and isinstance(shapes.algorithm, PushSumState) and shapes.algorithm.weights.shape[0] == 1:
             self._weights = leaves.whole(self._names.algorithm.weights)[:, 0].diagonal()
         else:
-            self._computed = self._by_algorithm(algorithm)
+            self._computed = self._compute_models(algorithm)
 
     def read(self, worker: int | None = None, *, dtype: Any = None, with_distance: bool = True) -> Model:
         """Read the model of `worker`, or the workers' mean. Real parameters get `dtype`, if one is given.
@@ -128,7 +128,7 @@ class StoredModels:
         for worker, box, piece in self._leaves.pieces(name, only):
             yield worker, box, piece if self._weights is None else np.asarray(piece / self._weights[worker])
 
-    def _by_algorithm(self, algorithm: cj.Algorithm) -> dict[str, np.ndarray]:
+    def _compute_models(self, algorithm: cj.Algorithm) -> dict[str, np.ndarray]:
         """Run `algorithm.model` on all workers at once, since it may communicate. Only leaves that it uses are read."""
         arguments = self.shapes.params, self.shapes.algorithm
         shapes, treedef = jax.tree.flatten(arguments)

@@ -120,7 +120,7 @@ def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restore
 def at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
     """Call `read` with the checkpoint that `step` names: a number, "last" (the newest undamaged one) or "best"."""
 
-    def attempt(number: int) -> T:
+    def read_or_explain(number: int) -> T:
         try:
             return read(number)
         except Damaged as error:
@@ -133,18 +133,18 @@ def at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
         raise ValueError(
             f"`WORKDIR` must hold the checkpoints of a run, got {workdir} without any: name a run's folder."
         )
-    none_whole = f"`WORKDIR` must hold a whole checkpoint, got {workdir} where all {len(found)} are damaged."
+    all_damaged = f"`WORKDIR` must hold a whole checkpoint, got {workdir} where all {len(found)} are damaged."
     if step == "last":
         result, damaged = checkpoints.newest_whole(
-            workdir, attempt, lambda _, error: processes.say(f"WARNING: {error}")
+            workdir, read_or_explain, lambda _, error: processes.say(f"WARNING: {error}")
         )
         if result is None:
-            raise Damaged(none_whole + common_cause(damaged.values())) from damaged[max(damaged)]
+            raise Damaged(all_damaged + common_cause(damaged.values())) from damaged[max(damaged)]
         return result
     if step == "best":
         record, damaged = checkpoints.newest_whole(workdir, lambda number: checkpoints.read_record(workdir, number))
         if record is None:
-            raise Damaged(none_whole + common_cause(damaged.values())) from damaged[max(damaged)]
+            raise Damaged(all_damaged + common_cause(damaged.values())) from damaged[max(damaged)]
         if record["best"] is None or not math.isfinite(record["best"][1]):  # version 0.4 kept a first score of NaN
             raise ValueError(
                 f"`--step` must not be 'best' where {workdir} has no evaluation up to step {record['step']}: name one. "
@@ -160,4 +160,4 @@ def at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
         raise ValueError(
             f"`--step` must be 'last', 'best' or a checkpoint of {workdir}, {', '.join(map(str, found))}, got {step}."
         )
-    return attempt(int(step))
+    return read_or_explain(int(step))

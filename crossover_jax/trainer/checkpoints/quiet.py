@@ -19,15 +19,15 @@ def quieten() -> None:
     for name in ("asyncio", "concurrent.futures"):
         _add_filter(logging.getLogger(name), _is_not_about_orbax)  # an island's network logs there too
     changes.ignore_warnings("coroutine .* was never awaited", RuntimeWarning)
-    before = sys.unraisablehook
+    previous_hook = sys.unraisablehook
 
-    def hook(unraisable):
+    def ignore_orbax_errors(unraisable):
         code = getattr(unraisable.object, "cr_code", None)  # of a coroutine: another read or write that was abandoned
         is_orbax = code is not None and f"{os.sep}orbax{os.sep}" in code.co_filename
         if not is_orbax and str(unraisable.exc_value) != "Event loop is closed":
-            before(unraisable)
+            previous_hook(unraisable)
 
-    changes.set_attribute(sys, "unraisablehook", hook)
+    changes.set_attribute(sys, "unraisablehook", ignore_orbax_errors)
 
 
 def _add_filter(owner: logging.Filterer, keeps: Callable[[logging.LogRecord], bool]) -> None:

@@ -63,8 +63,8 @@ def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
         record = json.loads(buckets.patiently(path, path.read_bytes) if is_bucket(path) else path.read_text())
         if not isinstance(record, dict):
             raise Damaged("its record is not as it was written")
-        found, told = record_digest({k: v for k, v in record.items() if k != "digest"}), record["digest"]
-    if found != told or record["step"] != step:
+        found, expected = record_digest({k: v for k, v in record.items() if k != "digest"}), record["digest"]
+    if found != expected or record["step"] != step:
         raise Damaged("its record is not as it was written")
     if record["format"] in old_formats.FORMATS:
         return old_formats.migrated_record(record, completed({}), lambda: _rows(workdir, step))
@@ -140,19 +140,19 @@ def verify(record: dict[str, Any], state: PyTree) -> None:
     if record["format"] in old_formats.FORMATS:
         _verify_kept(record, old_formats.stored_like(state, record["format"], is_tracker))
         return
-    of_leaves, of_workers, _ = processes.fetch(inspect(state))
-    told = np.array([leaf["sums"] for leaf in record["leaves"].values()], np.uint32)
-    if leaves := np.flatnonzero((of_leaves != told).any(-1)).tolist():
+    leaf_checksums, worker_checksums, _ = processes.fetch(inspect(state))
+    expected = np.array([leaf["sums"] for leaf in record["leaves"].values()], np.uint32)
+    if leaves := np.flatnonzero((leaf_checksums != expected).any(-1)).tolist():
         name = list(record["leaves"])[leaves[0]]
         if name in record.get("omitted", ()):
             raise ValueError(
                 f"{record['config']['model.name']} must have the weights that the run began from, since it sends "
                 f"differences to them, got another {name.removeprefix(omissions.REFERENCE)}: put the original back."
             )
-        workers = np.flatnonzero((of_workers != np.array(record["workers"], np.uint32)).any(-1)).tolist()
+        workers = np.flatnonzero((worker_checksums != np.array(record["workers"], np.uint32)).any(-1)).tolist()
         raise Damaged(
-            f"{name} is not as it was saved ({len(leaves)} of {len(told)} leaves, of "
-            f"{len(workers)} of {len(of_workers)} workers)"
+            f"{name} is not as it was saved ({len(leaves)} of {len(expected)} leaves, of "
+            f"{len(workers)} of {len(worker_checksums)} workers)"
         )
 
 

@@ -74,14 +74,14 @@ def first_or_restored(
     """
     now = as_json(config) | {"data": provenance["data"]}
 
-    def like(record: dict[str, Any]) -> TrainState:
+    def restore_target(record: dict[str, Any]) -> TrainState:
         if "clock" in record:
             raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
         check_config(record["config"], now, resume)
         return _stored_like(record, config, program, workers)
 
     pretrained = program.task.pretrained
-    found, damaged = read_newest(workdir, like, None if pretrained is None else pretrained.params)
+    found, damaged = read_newest(workdir, restore_target, None if pretrained is None else pretrained.params)
     if found is None:
         if damaged:
             raise ValueError(
@@ -124,14 +124,14 @@ def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState,
     """
     now = described["given"] | {"data": described["data"]}
 
-    def like(record: dict[str, Any]) -> Any:
+    def restore_target(record: dict[str, Any]) -> Any:
         if "clock" not in record:
             raise ValueError(f"`workdir` must be an island's, got {workdir} with a run of `train`: name another one.")
         check_config(record["config"]["given"] | {"data": record["config"]["data"]}, now, resume, resizes=False)
         shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), first)
         return outer_state.stored_like(record, shapes)
 
-    found, damaged = read_newest(workdir, like)
+    found, damaged = read_newest(workdir, restore_target)
     if found is None:
         return Start(first, damaged=list(damaged))
     checkpoints.set_aside(workdir, list(damaged))
@@ -214,18 +214,18 @@ def read_newest(
 ) -> tuple[tuple[dict[str, Any], TrainState | None] | None, dict[int, Damaged]]:
     """Return the record and state of the newest undamaged checkpoint, or None, and the damaged steps."""
 
-    def attempt(step: int) -> tuple[dict[str, Any], TrainState | None]:
+    def read_with_retry(step: int) -> tuple[dict[str, Any], TrainState | None]:
         if is_bucket(workdir):  # a listing waits until an outage is over
             with contextlib.suppress(Damaged, Unreadable):
                 return read(workdir, step, like, first_params)
             checkpoints.steps(workdir)
         return read(workdir, step, like, first_params)
 
-    def tell(step: int, error: Damaged) -> None:
+    def warn_of_damage(step: int, error: Damaged) -> None:
         log_traceback(error)
         processes.say(f"WARNING: the checkpoint of step {step} is damaged: {error}")
 
-    return checkpoints.newest_whole(workdir, attempt, tell)
+    return checkpoints.newest_whole(workdir, read_with_retry, warn_of_damage)
 
 
 def read(

@@ -180,7 +180,7 @@ class Checkpoints:
             if self._has_succeeded:
                 self.last = saving.step
                 self.best = saving.best
-                self._note(saving.done.result())
+                self._record_finished_save(saving.done.result())
                 if self._on_saved is not None:
                     self._on_saved(saving.step, self._workdir / folders.FOLDER / str(saving.step))
             else:
@@ -210,7 +210,7 @@ class Checkpoints:
             return Best(step, score)
         return self.best
 
-    def _note(self, written: _Written) -> None:
+    def _record_finished_save(self, written: _Written) -> None:
         """Remember a finished save's record and duration, and log the cost of the first."""
         self._last_record = written.record
         self._last_seconds = written.seconds
@@ -304,11 +304,11 @@ class Checkpoints:
 
 def _handler(state: PyTree) -> ocp.CompositeCheckpointHandler:
     """Create an orbax handler with bounded memory. By default, it holds up to 96 GB twice while it writes them."""
-    of_state = ocp.PyTreeCheckpointHandler(
+    state_handler = ocp.PyTreeCheckpointHandler(
         save_concurrent_gb=costs.gigabytes_in_writing(state),
         enable_pinned_host_transfer=False,  # XLA's pool of pinned memory ends at 64 GB
     )
-    registry = ocp.handlers.create_default_handler_registry(state=of_state, record=ocp.JsonCheckpointHandler())
+    registry = ocp.handlers.create_default_handler_registry(state=state_handler, record=ocp.JsonCheckpointHandler())
     return ocp.CompositeCheckpointHandler(handler_registry=registry)
 
 
@@ -372,7 +372,7 @@ def _described_leaves(
 ) -> dict[str, Any]:
     """Return each leaf's shape, dtype and checksum, and each worker's checksum, for the record. Raises `Diverged`."""
     names, leaves, _ = flatten(state)
-    of_leaves, of_workers, finite = processes.fetch(inspected)
+    leaf_checksums, worker_checksums, finite = processes.fetch(inspected)
     if last_record is None:  # a model's state may be infinite from its start, as a mask or a running minimum is
         unbounded = [name for name in itertools.compress(names, ~finite.all(1)) if name.startswith("model_state")]
     else:
@@ -386,6 +386,6 @@ def _described_leaves(
             )
     found = {
         name: {"array": [list(leaf.shape), str(leaf.dtype)], "sums": sums.tolist()}
-        for name, leaf, sums in zip(names, leaves, of_leaves, strict=True)
+        for name, leaf, sums in zip(names, leaves, leaf_checksums, strict=True)
     }
-    return {"leaves": found, "workers": of_workers.tolist()} | ({"unbounded": unbounded} if unbounded else {})
+    return {"leaves": found, "workers": worker_checksums.tolist()} | ({"unbounded": unbounded} if unbounded else {})

@@ -174,20 +174,20 @@ def _kind_of(config: ml_collections.ConfigDict) -> tasks.Kind:
 def _find_files(config: ml_collections.ConfigDict, directory: str) -> None:
     """Resolve the config's relative paths against the folder in which the run was started, where they still exist."""
 
-    def located(path: str) -> str:
+    def resolve_path(path: str) -> str:
         there = os.path.join(directory, path)
         exists = os.path.exists(there) or any(glob.iglob(path, root_dir=directory, recursive=True))
         return there if exists and directory != os.getcwd() else path
 
     for key in ("dataset.data_dir", "dataset.eval_data", "model.base"):
         if config[key] is not None:
-            config.update_from_flattened_dict({key: located(config[key])})
+            config.update_from_flattened_dict({key: resolve_path(config[key])})
     if config.model.name not in models.MODELS:
-        config.model.name = located(config.model.name)
+        config.model.name = resolve_path(config.model.name)
     if config.task is not None and is_available(config.task):
         source, function = user_code.split(config.task)
-        config.task = f"{located(source)}:{function}"
+        config.task = f"{resolve_path(source)}:{function}"
     for key in ("algorithm", "optimizer"):
         if user_code.is_user_code(config[key]) and is_available(config[key]):
             source, function = user_code.split(config[key], key)
-            config[key] = f"{located(source)}:{function}"
+            config[key] = f"{resolve_path(source)}:{function}"

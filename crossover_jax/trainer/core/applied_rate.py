@@ -82,20 +82,20 @@ def _follows(
     last = TRIAL_STEPS - 1
     late = last + max(num_steps // TRIAL_STEPS - 1, 0) * TRIAL_STEPS  # it has the trial rate of the step `last`
 
-    def to_late(leaf: Any) -> Any:
+    def advance_counter(leaf: Any) -> Any:
         is_counter = jnp.ndim(leaf) == 0 and jnp.result_type(leaf) == jnp.int32
         return jnp.where(leaf == last, late, leaf) if is_counter else leaf
 
-    def steps(params: PyTree, grads: list[PyTree]) -> None:
+    def run_trial_steps(params: PyTree, grads: list[PyTree]) -> None:
         state = algorithm.init(params)
         for step in range(last):
             _, state = algorithm.update(grads[step], state, params, jnp.int32(step))
-        algorithm.update(grads[last], jax.tree.map(to_late, state), params, jnp.int32(late))
+        algorithm.update(grads[last], jax.tree.map(advance_counter, state), params, jnp.int32(late))
 
     arguments = params, [jax.tree.map(lambda x: np.stack([x] * num_workers), params)] * TRIAL_STEPS
     labels = [label for label in range(-1, TRIAL_STEPS) for _ in jax.tree.leaves(params)]  # a gradient has its step
     with jax.transfer_guard("allow"):
-        program = jax.make_jaxpr(jax.vmap(steps, (None, 0), axis_name="worker"))(*arguments)
+        program = jax.make_jaxpr(jax.vmap(run_trial_steps, (None, 0), axis_name="worker"))(*arguments)
         applied = scalings(program, jax.tree.leaves(arguments), labels)
     return all(
         any(label == step and math.isclose(factor, expected, rel_tol=1e-5) for label, factor in applied)

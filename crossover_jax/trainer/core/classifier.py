@@ -39,7 +39,7 @@ def make_evaluate(
     place = jax.device_put if sharding is None else partial(processes.place, sharding=sharding)
 
     def evaluate(step: int, state: TrainState, batches: Iterable[PyTree]) -> Row:
-        def placed(repeats: int) -> Generator[dict[str, PyTree], None, None]:
+        def device_batches(repeats: int) -> Generator[dict[str, PyTree], None, None]:
             for batch in batches:
                 masked = (batch, batch["mask"])
                 if repeats == 1:
@@ -49,7 +49,7 @@ def make_evaluate(
                 for rows in np.arange(len(batch["mask"])).reshape(repeats, -1):
                     yield {"of_workers": place(rows_of(masked, np.tile(rows, repeats)))}
 
-        return evaluate_state(stages, step, state, placed)
+        return evaluate_state(stages, step, state, device_batches)
 
     return evaluate
 

@@ -137,9 +137,9 @@ class Evaluator:
             models = _first_worker(models)
         batches = self._read(between_batches, self.dataset, 1, "of_mean")
         sums = _summed({"of_mean": partial(self.stages.of_mean, models, self.frozen)}, batches)
-        of_mean = reduced(sums["of_mean"])
-        _check_finite(0, of_mean, None)
-        return _mean_row(of_mean, None)
+        mean_totals = reduced(sums["of_mean"])
+        _check_finite(0, mean_totals, None)
+        return _mean_row(mean_totals, None)
 
     def compile(self, state: TrainState, compiler_options: dict[str, Any] | None = None) -> Stages:
         """Compile for a state of these shapes and shardings, as `abstract_copies` gives them. Reads no example.
@@ -147,20 +147,20 @@ class Evaluator:
         Later calls run the compiled programs, which are also returned. Call it once at most.
         """
 
-        def compiled(stage: Any, *arguments: PyTree) -> Any:
+        def compile_stage(stage: Any, *arguments: PyTree) -> Any:
             return None if stage is None else stage.lower(*arguments).compile(compiler_options)
 
         jitted = self.stages
         batch = self.batch_shapes()
-        to_models = compiled(jitted.models, state)
+        to_models = compile_stage(jitted.models, state)
         models = (state.params, state.model_state) if to_models is None else to_models.out_info
-        average = compiled(jitted.average, models, None)
-        rounded_average = compiled(jitted.rounded_average, models, shared_reference(state))
-        agreed_average = compiled(jitted.agreed_average, models, agreement_of(state))
+        average = compile_stage(jitted.average, models, None)
+        rounded_average = compile_stage(jitted.rounded_average, models, shared_reference(state))
+        agreed_average = compile_stage(jitted.agreed_average, models, agreement_of(state))
         mean = models if average is None else average.out_info[0]
-        of_mean = of_workers = compiled(jitted.of_mean, mean, self.frozen, batch)
+        of_mean = of_workers = compile_stage(jitted.of_mean, mean, self.frozen, batch)
         if jitted.of_workers is not jitted.of_mean:
-            of_workers = compiled(jitted.of_workers, models, self.frozen, batch)
+            of_workers = compile_stage(jitted.of_workers, models, self.frozen, batch)
         stages = Stages(to_models, average, rounded_average, of_mean, of_workers, agreed_average)
         # A shorter last batch needs programs of its own. For the full ones, `jit` finds those that were just compiled.
         self.stages = stages._replace(of_mean=jitted.of_mean, of_workers=jitted.of_workers) if self.is_whole else stages
@@ -250,8 +250,8 @@ def make_evaluator(
     task = program.task
     stages = make_stages(task.loss, program.algorithm, workers, program.specs, each and config.eval_workers)
     # We do not know the wire of a user's algorithm, but a reference serves only quantized messages.
-    is_narrow = narrow_wire(config) is not None or user_code.is_user_code(config.algorithm)
-    if is_narrow and stages.average is not None and shared_reference(program.shapes) is not None:
+    is_quantized = narrow_wire(config) is not None or user_code.is_user_code(config.algorithm)
+    if is_quantized and stages.average is not None and shared_reference(program.shapes) is not None:
         stages = stages._replace(rounded_average=stages.average)
     definition = algorithm_definition(config)
     agrees_every = definition.agrees_every(own_keys(config))
@@ -341,42 +341,42 @@ def make_stages(
 ) -> Stages:
     """Build the jitted programs that average the workers and evaluate a batch; with `each`, on every worker's model."""
 
-    def model_of(state: TrainState) -> Model:
+    def get_model(state: TrainState) -> Model:
         return algorithm.model(state.params, state.algorithm), state.model_state
 
-    def of_model(model: Model, frozen: PyTree, batch: tuple[PyTree, ...]) -> Totals:
+    def evaluate_batch(model: Model, frozen: PyTree, batch: tuple[PyTree, ...]) -> Totals:
         return totals(loss, Variables(*model, frozen), *batch)
 
     model_specs = None if specs is None else (specs.params, specs.model_state)
     models = None
     if algorithm.model is not params_as_they_are:
-        models = per_worker(model_of, workers, out_specs=model_specs, donate=False)
+        models = per_worker(get_model, workers, out_specs=model_specs, donate=False)
     average = partial(mean_and_distances, workers=workers, specs=specs)
     (num_workers,) = axis_sizes(workers, "worker")
     if mesh_of(workers) is not None:
         average = jax.jit(average, out_shardings=shardings_of(workers, (model_specs, None), "worker"))
-        of_mean = of_workers = jax.jit(partial(_on_parts, of_model, workers))
+        of_mean = of_workers = jax.jit(partial(_on_parts, evaluate_batch, workers))
     else:
         average = jax.jit(average)
-        of_mean = jax.jit(partial(_in_turn, of_model))
-        of_workers = of_mean if workers == 1 else jax.jit(partial(_in_turn, of_model))
+        of_mean = jax.jit(partial(_in_turn, evaluate_batch))
+        of_workers = of_mean if workers == 1 else jax.jit(partial(_in_turn, evaluate_batch))
     return Stages(models, average if num_workers > 1 else None, None, of_mean, of_workers if each else None)
 
 
-def _on_parts(of_model: Callable, workers: Workers, models: Model, frozen: PyTree, batch: PyTree) -> Totals:
+def _on_parts(evaluate_batch: Callable, workers: Workers, models: Model, frozen: PyTree, batch: PyTree) -> Totals:
     """Evaluate each worker's model on its own part of the batch, without communication between workers."""
     mesh = mesh_of(workers)
     assert mesh is not None
     parts = deal_out(batch, _num_parts(workers))
     parts = lax.with_sharding_constraint(parts, NamedSharding(mesh, P("worker", batch_axes(mesh))))
-    return per_worker(of_model, workers, replicated="frozen", donate=False)(models, frozen, parts)
+    return per_worker(evaluate_batch, workers, replicated="frozen", donate=False)(models, frozen, parts)
 
 
-def _in_turn(of_model: Callable, models: Model, frozen: PyTree, batch: PyTree) -> Totals:
+def _in_turn(evaluate_batch: Callable, models: Model, frozen: PyTree, batch: PyTree) -> Totals:
     """Evaluate one model after another on the whole batch, on one device."""
     if _count(models) == 1:  # a loop would copy the model
-        return jax.tree.map(lambda x: x[None], of_model(jax.tree.map(lambda x: x[0], models), frozen, batch))
-    return lax.map(lambda model: of_model(model, frozen, batch), models)
+        return jax.tree.map(lambda x: x[None], evaluate_batch(jax.tree.map(lambda x: x[0], models), frozen, batch))
+    return lax.map(lambda model: evaluate_batch(model, frozen, batch), models)
 
 
 def _count(models: Model) -> int:
@@ -419,20 +419,20 @@ def evaluate_state(
         programs["of_workers"] = partial(stages.of_workers, models, frozen)
         repeats = _count(mean)
     sums = _summed(programs, batches(repeats))
-    of_mean = reduced(sums["of_mean"])
-    of_each = None if stages.of_workers is None else sums.get("of_workers", sums["of_mean"])
-    _check_finite(step, of_mean, of_each)
-    if "of_mean_on_sample" in sums and of_each is not None:
+    mean_totals = reduced(sums["of_mean"])
+    worker_totals = None if stages.of_workers is None else sums.get("of_workers", sums["of_mean"])
+    _check_finite(step, mean_totals, worker_totals)
+    if "of_mean_on_sample" in sums and worker_totals is not None:
         on_sample = reduced(sums["of_mean_on_sample"])
         if not on_sample.weight > 0:
             raise _WeightlessSample
-        of_each = estimated_totals(of_each, on_sample, of_mean)
-    row = _mean_row(of_mean, scores)
-    if of_each is not None:
-        for name, each in of_each.sums.items():
-            row[f"eval/workers/{name}"] = float(each.mean() / of_mean.weight)
-            row[f"eval/workers/{name}_min"] = float(each.min() / of_mean.weight)
-            row[f"eval/workers/{name}_max"] = float(each.max() / of_mean.weight)
+        worker_totals = estimated_totals(worker_totals, on_sample, mean_totals)
+    row = _mean_row(mean_totals, scores)
+    if worker_totals is not None:
+        for name, each in worker_totals.sums.items():
+            row[f"eval/workers/{name}"] = float(each.mean() / mean_totals.weight)
+            row[f"eval/workers/{name}_min"] = float(each.min() / mean_totals.weight)
+            row[f"eval/workers/{name}_max"] = float(each.max() / mean_totals.weight)
     row["consensus_distance"] = math.sqrt(squares.sum())
     return row | {OF_SEGMENT + name: math.sqrt(square) for name, square in by_segment(models[0], squares).items()}
 
@@ -442,24 +442,24 @@ def _models_of(stages: Stages, state: TrainState) -> Model:
     return (state.params, state.model_state) if stages.models is None else stages.models(state)
 
 
-def _mean_row(of_mean: Totals, scores: Scores | None) -> Row:
+def _mean_row(mean_totals: Totals, scores: Scores | None) -> Row:
     """Turn the averaged model's sums into the metrics "eval/mean/...", and add the task's scores."""
-    means = of_mean.means()
+    means = mean_totals.means()
     row = {f"eval/mean/{name}": mean for name, mean in means.items()}
     if scores is not None:
         row |= {name: float(score) for name, score in scores(means).items()}
     return row
 
 
-def _check_finite(step: int, of_mean: Totals, of_each: Totals | None) -> None:
+def _check_finite(step: int, mean_totals: Totals, worker_totals: Totals | None) -> None:
     """Raise `Diverged` if an evaluation loss is not finite, and `ValueError` if no example has any weight."""
-    if not of_mean.weight > 0:
+    if not mean_totals.weight > 0:
         raise ValueError(
-            f"the held-out data must have a positive weight, got {of_mean.weight}: nothing in them counts."
+            f"the held-out data must have a positive weight, got {mean_totals.weight}: nothing in them counts."
         )
-    losses = {"evaluation loss": np.reshape((of_each or of_mean).sums["loss"], (1, -1)) / of_mean.weight}
+    losses = {"evaluation loss": np.reshape((worker_totals or mean_totals).sums["loss"], (1, -1)) / mean_totals.weight}
     require_finite(step, losses, list(losses))
-    if not np.isfinite(loss := of_mean.sums["loss"]):
+    if not np.isfinite(loss := mean_totals.sums["loss"]):
         raise Diverged(
             f"evaluation loss of the averaged model is {loss} at step {step}, but that of each worker is "
             "finite: the workers are too far apart; exchange more often, or lower `config.schedule.learning_rate`."

@@ -173,18 +173,18 @@ def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float
     if config.decay == "cosine":
         end = config.cosine.end * peak
         return optax.schedules.warmup_cosine_decay_schedule(peak / (warmup + 1), peak, warmup, last, end)
-    rise = optax.schedules.linear_schedule(peak / (warmup + 1), peak, warmup)
+    linear_warmup = optax.schedules.linear_schedule(peak / (warmup + 1), peak, warmup)
     if config.decay == "constant":
-        return rise
-    own = config.polynomial
-    until = max(last - round(own.tail * num_steps), warmup + 1)
+        return linear_warmup
+    polynomial = config.polynomial
+    until = max(last - round(polynomial.tail * num_steps), warmup + 1)
 
-    def fall(count):
+    def polynomial_decay(count):
         # Not optax' polynomial: when compiled, 1 - 60 / 60 may be slightly below zero, and a power of that is NaN.
         left = jnp.clip(1 - count / (until - warmup), 0, 1)
-        return (1 - own.end) * peak * left**own.power + own.end * peak
+        return (1 - polynomial.end) * peak * left**polynomial.power + polynomial.end * peak
 
-    return optax.schedules.join_schedules([rise, fall], [warmup])
+    return optax.schedules.join_schedules([linear_warmup, polynomial_decay], [warmup])
 
 
 def _sgd(rate, *, mask, momentum, nesterov, weight_decay):
@@ -194,10 +194,10 @@ def _sgd(rate, *, mask, momentum, nesterov, weight_decay):
     )
 
 
-def _lars(rate, *, mask, scheduled, weight_decay, average_norms, **own):
+def _lars(rate, *, mask, scheduled, weight_decay, average_norms, **options):
     # As in the paper, weight decay follows the learning rate. Constant decay would dominate as the rate falls to zero.
     return cj.lars(
-        rate, weight_decay=scheduled(weight_decay), mask=mask, axis="worker" if average_norms else None, **own
+        rate, weight_decay=scheduled(weight_decay), mask=mask, axis="worker" if average_norms else None, **options
     )
 
 

@@ -55,11 +55,11 @@ def noloco(
         slow = jax.tree.map(jnp.add, slow, m)
         return slow, slow, m
 
-    sometimes = cj.every(every, outer_step)
+    outer_step_if_due = cj.every(every, outer_step)
 
     def update(grads, state, params, step, **extra):
         params, inner = local.update(grads, state.inner, params, step, **extra)
-        params, slow, m = sometimes((params, state.slow, state.momentum), step)
+        params, slow, m = outer_step_if_due((params, state.slow, state.momentum), step)
         return params, NoLoCoState(inner, slow, m)
 
     return cj.Algorithm(init, update)
@@ -96,15 +96,15 @@ def des_loc(
     [0.0, 0.0, 0.0]
     """
     local = cj.mix_after(optimizer, cj.every(every, mix))
-    clocks = {"mu": cj.every(every * first_every, mix), "nu": cj.every(every * second_every, mix)}
+    moment_mixes = {"mu": cj.every(every * first_every, mix), "nu": cj.every(every * second_every, mix)}
 
-    def name_of(path: tuple) -> str:
+    def field_name(path: tuple) -> str:
         return jax.tree_util.keystr(path[-1:], simple=True)
 
     def init(params):
         state = local.init(params)
         found = jax.tree.leaves_with_path(state, is_leaf=is_like(params))
-        if missing := clocks.keys() - {name_of(path) for path, _ in found}:
+        if missing := moment_mixes.keys() - {field_name(path) for path, _ in found}:
             raise ValueError(f"`optimizer` must keep `mu` and `nu`, as AdamW does, got one without {min(missing)}.")
         return state
 
@@ -113,9 +113,13 @@ def des_loc(
         new, state = in_turn(lambda grads: local.update(grads, state, params, step, **extra), grads)
         is_moment = is_like(params)
 
-        def mixed(path: tuple, x: PyTree) -> PyTree:
-            return in_turn(clocks[name_of(path)], x, step) if is_moment(x) and name_of(path) in clocks else x
+        def mix_moment(path: tuple, x: PyTree) -> PyTree:
+            return (
+                in_turn(moment_mixes[field_name(path)], x, step)
+                if is_moment(x) and field_name(path) in moment_mixes
+                else x
+            )
 
-        return new, jax.tree.map_with_path(mixed, state, is_leaf=is_moment)
+        return new, jax.tree.map_with_path(mix_moment, state, is_leaf=is_moment)
 
     return cj.Algorithm(init, update)

@@ -36,8 +36,8 @@ def mend_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] 
     source = max(range(len(digests)), key=lambda worker: (is_finite[worker], votes[digests[worker]]))
     differs = digests != digests[source]
     names, leaves, _ = flatten(shared)
-    of_leaves = processes.fetch(jax.jit(lambda leaves: stacked_results(checksums, leaves).T)(leaves))
-    first = names[(of_leaves != of_leaves[source]).any(0).argmax()]
+    leaf_checksums = processes.fetch(jax.jit(lambda leaves: stacked_results(checksums, leaves).T)(leaves))
+    first = names[(leaf_checksums != leaf_checksums[source]).any(0).argmax()]
     processes.say(
         f"WARNING: at step {step}, the shared weights of worker {', '.join(map(str, np.flatnonzero(differs)))} differ "
         f"from those of worker {source}, first in {first}. They go on from that worker's. If this recurs, look for a "
@@ -95,12 +95,12 @@ def _mended(state: TrainState, source: int, differs: np.ndarray) -> TrainState:
     """
     shared = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf[source][None], leaf.shape), _shared(state))
 
-    def restarted(slow: jax.Array | None, fast: jax.Array) -> jax.Array:
+    def reset_if_different(slow: jax.Array | None, fast: jax.Array) -> jax.Array:
         return fast if slow is None else jnp.where(differs.reshape(-1, *[1] * (fast.ndim - 1)), slow, fast)
 
     feedback, _ = state.algorithm.outer
     return state._replace(
-        params=jax.tree.map(restarted, shared["weights"], state.params, is_leaf=is_none),
+        params=jax.tree.map(reset_if_different, shared["weights"], state.params, is_leaf=is_none),
         algorithm=state.algorithm._replace(slow=shared["weights"], outer=(feedback, shared["outer_optimizer"])),
     )
 

@@ -72,10 +72,10 @@ def estimated_totals(workers_on_sample: Totals, mean_on_sample: Totals, mean_on_
     """
     scale = float(mean_on_all.weight) / float(mean_on_sample.weight)
     sums = {}
-    for name, of_workers in workers_on_sample.sums.items():
+    for name, worker_sums in workers_on_sample.sums.items():
         lowest = np.minimum(workers_on_sample.lowest[name], mean_on_all.lowest[name])
         highest = np.maximum(workers_on_sample.highest[name], mean_on_all.highest[name])
         with np.errstate(invalid="ignore"):  # a metric may be infinite
-            estimate = mean_on_all.sums[name] + scale * (of_workers.astype(np.float64) - mean_on_sample.sums[name])
+            estimate = mean_on_all.sums[name] + scale * (worker_sums.astype(np.float64) - mean_on_sample.sums[name])
         sums[name] = np.clip(estimate, lowest * float(mean_on_all.weight), highest * float(mean_on_all.weight))
     return workers_on_sample._replace(sums=sums, weight=mean_on_all.weight)

@@ -90,8 +90,8 @@ def add_checksums(folder: pathlib.Path | None) -> None:
 def _our_options(folder: pathlib.Path) -> dict[str, Any]:
     """Return the JAX options for a cache in `folder`, without those that the user has set."""
     options: dict[str, Any] = {DIRECTORY: os.fspath(folder)}
-    for name, (of_jax, ours) in DEFAULTS.items():
-        if jax.config.values[name] == of_jax and name.upper() not in os.environ:
+    for name, (jax_default, ours) in DEFAULTS.items():
+        if jax.config.values[name] == jax_default and name.upper() not in os.environ:
             options[name] = ours
     if jax.config.values["jax_compilation_cache_max_size"] == -1:  # without any bound, JAX writes no KEY-atime
         options.setdefault("jax_compilation_cache_max_size", 2**62)

@@ -63,11 +63,11 @@ class Disk:
     def __init__(self, root: pathlib.Path):
         self.root = self.local = root
         self._lock: IO[str] | None = None
-        with self._writing():
+        with self._explain_write_errors():
             root.mkdir(parents=True, exist_ok=True)
 
     def lock(self) -> None:
-        with self._writing():
+        with self._explain_write_errors():
             self._lock = open(self.root / LOCK, "w")  # noqa: SIM115  # until `close`
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -78,7 +78,7 @@ class Disk:
             ) from None
         except OSError as error:  # a file system without locks
             processes.say(f"WARNING: two runs on {self.root} would not notice each other: {error.strerror}")
-        with self._writing():
+        with self._explain_write_errors():
             (self.root / METRICS).touch()  # by one process only: of several mounts that write an object, one succeeds
         self._require_renames()
 
@@ -93,7 +93,7 @@ class Disk:
             self._lock.close()
 
     @contextlib.contextmanager
-    def _writing(self) -> Iterator[None]:
+    def _explain_write_errors(self) -> Iterator[None]:
         """Turn an `OSError` in the block into a `ValueError` that says that `workdir` must be writable."""
         try:
             yield
@@ -108,7 +108,7 @@ class Disk:
         after = self.root / ".renamed"
         try:
             shutil.rmtree(after, ignore_errors=True)  # left by a run that was killed just here
-            with self._writing():
+            with self._explain_write_errors():
                 before.mkdir(exist_ok=True)
                 (before / "file").touch()
             before.rename(after)
@@ -158,7 +158,7 @@ class Bucket:
         try:
             if self._thread.is_alive():
                 self._thread.join()
-                self._upload(self._files(), patience)
+                self._upload(self._files_to_upload(), patience)
         except BucketError as error:
             processes.say(f"WARNING: the last logs and curves stay in {self.local}: {error}")
             patience = 0.0
@@ -177,9 +177,9 @@ class Bucket:
     def _upload_regularly(self) -> None:
         while not self._closing.wait(lease.LEASE / 6):
             with contextlib.suppress(BucketError):  # the next turn tries again, and `sync` raises what lasts
-                self._upload(self._files(), patience=0.0)
+                self._upload(self._files_to_upload(), patience=0.0)
 
-    def _files(self) -> list[pathlib.Path]:
+    def _files_to_upload(self) -> list[pathlib.Path]:
         """List the local files, without those that are about to be renamed and those of Weights & Biases."""
         found = [path for path in self.local.rglob("*") if path.is_file() and path.suffix != ".new"]
         return sorted(path for path in found if path.relative_to(self.local).parts[0] != "wandb")

@@ -50,18 +50,18 @@ class Preemption:
 
     def __init__(self, should_stop: Callable[[], bool] | None = None) -> None:
         self._should_stop = should_stop
-        self._polls = should_stop is not None  # after set-up: whether any process has one
+        self._polls_should_stop = should_stop is not None  # after set-up: whether any process has one
         self._is_stopped_by_caller = False
-        self._asked = False
-        self._handles = False
-        self._interrupts = False
+        self._is_stop_requested = False
+        self._handles_sigterm = False
+        self._is_setting_up = False
         self._is_ctrl_c = False
 
     def __enter__(self) -> "Preemption":
         is_main = threading.current_thread() is threading.main_thread()
-        self._handles = is_main and jax.process_count() == 1
-        if self._handles:
-            self._before = signal.signal(signal.SIGTERM, self._ask)
+        self._handles_sigterm = is_main and jax.process_count() == 1
+        if self._handles_sigterm:
+            self._previous_handler = signal.signal(signal.SIGTERM, self._on_sigterm)
         # A program's own handler stays, and so does a shell's choice to ignore the signal in a background job.
         self._handles_ctrl_c = is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler
         if self._handles_ctrl_c:
@@ -69,8 +69,8 @@ class Preemption:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._handles:
-            signal.signal(signal.SIGTERM, self._before)
+        if self._handles_sigterm:
+            signal.signal(signal.SIGTERM, self._previous_handler)
         if self._handles_ctrl_c:
             signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -84,7 +84,7 @@ class Preemption:
     @property
     def can_be_asked(self) -> bool:
         """Whether anything can tell the run to save and end. Python gives signals only to the main thread."""
-        return self._handles or self._polls or jax.distributed.is_initialized()
+        return self._handles_sigterm or self._polls_should_stop or jax.distributed.is_initialized()
 
     def error(self, message: str) -> Preempted:
         """Return the exception to raise once the state is saved: `Interrupted` after Ctrl-C, or else `Preempted`."""
@@ -93,19 +93,19 @@ class Preemption:
     def reached(self) -> bool:
         """Whether the run must end here. All processes must call this equally often, and get True at the same call."""
         has_service = jax.distributed.is_initialized() and jax.config.values["jax_enable_preemption_service"]
-        if has_service and not self._handles and not self._asked:
+        if has_service and not self._handles_sigterm and not self._is_stop_requested:
             # JAX agrees on the number after the highest that a process has named, and waits for exactly this one.
             Preemption._calls += 1
-            self._asked = multihost_utils.reached_preemption_sync_point(Preemption._calls)
-        return self._asked
+            self._is_stop_requested = multihost_utils.reached_preemption_sync_point(Preemption._calls)
+        return self._is_stop_requested
 
     def poll(self, state: Any = None) -> bool:
         """Whether a signal or the caller's `should_stop` ends the run. `state` is what the devices are computing."""
-        if not self.reached() and self._polls:
+        if not self.reached() and self._polls_should_stop:
             wants_to_stop = self._should_stop is not None and bool(self._should_stop())
             if any_process(wants_to_stop, after=state):
-                self._asked = self._is_stopped_by_caller = True
-        return self._asked
+                self._is_stop_requested = self._is_stopped_by_caller = True
+        return self._is_stop_requested
 
     @contextlib.contextmanager
     def setting_up(self) -> Iterator[None]:
@@ -115,45 +115,45 @@ class Preemption:
         block has not ended `GRACE` seconds after the signal, the process exits with `PREEMPTED`.
         """
         try:
-            with self._watched():
-                self._interrupts = True
+            with self._watch_for_sigterm():
+                self._is_setting_up = True
                 try:
                     yield
                 finally:
-                    self._interrupts = False
+                    self._is_setting_up = False
                 barrier()  # a process that waits here for a slower one is still watched
         except _Interrupt:
             raise Preempted(IN_SET_UP) from None
         except Exception as error:
-            if self._asked:  # the error is that of a peer which has exited
+            if self._is_stop_requested:  # the error is that of a peer which has exited
                 raise Preempted(IN_SET_UP) from error
             raise
-        self._catch_up()
-        if self._asked:
+        self._synchronize_call_counts()
+        if self._is_stop_requested:
             raise Preempted(IN_SET_UP)
-        self._polls = any_process(self._polls)
+        self._polls_should_stop = any_process(self._polls_should_stop)
 
     def _on_ctrl_c(self, *_: object) -> None:
         """Ask the run to save and stop. During set-up, or the second time, raise `KeyboardInterrupt`."""
-        if self._interrupts or self._is_ctrl_c:
+        if self._is_setting_up or self._is_ctrl_c:
             raise KeyboardInterrupt
         self._is_ctrl_c = True
         if jax.process_count() > 1:
             os.kill(os.getpid(), signal.SIGTERM)  # JAX's service listens only for this one
         else:
-            self._asked = True
+            self._is_stop_requested = True
         with contextlib.suppress(OSError):  # not by `print`, which the signal may have interrupted
             os.write(2, b"\nsaving after this step; another Ctrl-C ends at once\n")
 
-    def _ask(self, *_: object) -> None:
+    def _on_sigterm(self, *_: object) -> None:
         """Ask the run to stop, and let a second SIGTERM kill the process."""
-        self._asked = True
+        self._is_stop_requested = True
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        if self._interrupts:
+        if self._is_setting_up:
             raise _Interrupt
 
     @contextlib.contextmanager
-    def _watched(self) -> Iterator[None]:
+    def _watch_for_sigterm(self) -> Iterator[None]:
         """Watch for SIGTERM from a thread, and exit the process if the block does not end soon after it.
 
         Python runs a signal's handler only once the main thread is in Python.
@@ -179,7 +179,7 @@ class Preemption:
                 logging.shutdown()
                 os._exit(PREEMPTED)
 
-        before = signal.set_wakeup_fd(notified.fileno()) if self._handles else None
+        before = signal.set_wakeup_fd(notified.fileno()) if self._handles_sigterm else None
         thread = threading.Thread(target=watch, name="preemption", daemon=True)
         thread.start()
         try:
@@ -192,10 +192,10 @@ class Preemption:
             signals.close()
             notified.close()
 
-    def _catch_up(self) -> None:
+    def _synchronize_call_counts(self) -> None:
         """Bring all processes to the same number of preemption checks, which their threads made unequally often."""
         if jax.process_count() > 1:
-            calls, asked = fetch(np.array([[Preemption._calls, self._asked]], np.int32)).max(0)
-            self._asked = bool(asked)
-            while not self._asked and Preemption._calls < calls:
+            calls, asked = fetch(np.array([[Preemption._calls, self._is_stop_requested]], np.int32)).max(0)
+            self._is_stop_requested = bool(asked)
+            while not self._is_stop_requested and Preemption._calls < calls:
                 self.reached()
