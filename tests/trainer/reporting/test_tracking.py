@@ -9,9 +9,9 @@ from tensorboardX.proto.event_pb2 import Event, SessionLog
 
 from crossover_jax.trainer import train
 from crossover_jax.trainer.data.convert import read_tfrecord
-from crossover_jax.trainer.reporting.report import TAGS, Events
+from crossover_jax.trainer.reporting.report import TAGS, Events, Log
 from crossover_jax.trainer.reporting.tracking import Wandb
-from tests.trainer.helpers import STEPS, Service, arguments, read_rows, small_config
+from tests.trainer.helpers import Service, arguments, read_rows, small_config
 from tests.trainer.run.set_ups import sharing_set_ups
 
 
@@ -56,10 +56,15 @@ def test_rows_of_steps_that_come_again_reach_the_service(tmp_path, monkeypatch):
     assert service.axes == {"*": "step"}
 
 
-def test_a_service_that_is_away_is_said_once_and_the_run_goes_on(data_dir, tmp_path, monkeypatch, caplog):
-    rows = run(data_dir, tmp_path / "a", Service(ConnectionError("no route")), monkeypatch)
-    assert len(rows) == STEPS
-    assert caplog.text.count("takes nothing, the run goes on: ConnectionError: no route") == 1
+def test_a_service_that_is_away_is_said_once_and_the_run_goes_on(tmp_path, monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "wandb", Service(ConnectionError("no route")))
+    (tmp_path / "metrics.jsonl").touch()
+    log = Log(tmp_path, num_steps=2, wandb=Wandb(tmp_path, {}, project="gossip", name="a", notes=""))
+    for step in (1, 2):
+        log.write({"step": step})
+    log.close()
+    assert len(read_rows(tmp_path)) == 2
+    assert capsys.readouterr().out.count("takes nothing, the run goes on: ConnectionError: no route") == 1
 
 
 def test_without_the_library_nothing_is_begun(data_dir, tmp_path, monkeypatch):

@@ -39,8 +39,8 @@ def test_its_cells_are_kept_and_named_as_possibly_stale(capsys):
 
 def test_cells_whose_weights_had_their_roles_by_name_are_named(capsys):
     assert main(["report", "sweep", "--out=table.csv"]) == 0
-    (note,) = (line for line in capsys.readouterr().out.splitlines() if "earlier roles_by_use" in line)
-    assert note.endswith(CELLS)
+    notes = [line for line in capsys.readouterr().out.splitlines() if "roles_by_use than its command" in line]
+    assert "; ".join(note.partition(": ")[2].rstrip(".") for note in notes) + "." == CELLS
 
 
 def test_more_seeds_join_its_cells_and_a_key_at_its_default_does_not(capsys):

@@ -227,10 +227,12 @@ def test_with_early_stopping_the_best_models_are_tuned_and_compared(tmp_path, mo
     (tmp_path / "task.py").write_text(OVERSHOOTING)
     flags = "--task=task.py:make --optimizer=sgd --config.sgd.momentum=0 --config.num_workers=1 --config.batch_size=16"
     flags += " --config.epochs=40 --config.schedule.warmup=0 --config.schedule.decay=constant --config.early_stopping=2"
-    assert main(["sweep", *flags.split(), "--tune=0.1,0.3", "--seeds=1", "--jobs=1", "--workdir=a"]) == 0
+    assert main(["sweep", *flags.split(), "--tune=0.1,0.3,1e20", "--seeds=1", "--jobs=1", "--workdir=a"]) == 0
     stored = read_sweep(tmp_path / "a")
     (arm,) = stored.plan.arms
-    slow, fast = ([row["eval/mean/loss"] for row in cell.rows()] for (cell,) in stored.tuning_cells(arm).values())
+    *finished, (diverged,) = stored.tuning_cells(arm).values()
+    assert diverged.status()["outcome"] == "diverged"
+    slow, fast = ([row["eval/mean/loss"] for row in cell.rows()] for (cell,) in finished)
     assert min(fast) < 1e-6 < min(slow) < slow[-1] < fast[-1]
     row = table(tmp_path / "a")["all"]
     assert (row["tuned_learning_rate"], float(row["loss"])) == ("0.3", min(fast))
@@ -253,6 +255,7 @@ def test_with_early_stopping_the_best_models_are_tuned_and_compared(tmp_path, mo
     assert "Tuned by last scores despite early stopping" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_task_is_trained_and_the_trainer_tells_a_divergence(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "task.py").write_text(TASK)
