@@ -1,6 +1,7 @@
 """Converts a model's variables to the nested dicts that an export stores with orbax, and reads them back."""
 
 import functools
+import operator
 import pathlib
 from typing import Any
 
@@ -29,14 +30,14 @@ def read_variables(folder: pathlib.Path, name: str, params: PyTree, state: PyTre
     shapes = {"params": params, "model_state": state}
 
     def take(path: tuple, like: Any) -> np.ndarray:
-        leaf = np.asarray(functools.reduce(dict.__getitem__, map(_key_name, path), saved), like.dtype)
+        leaf = np.asarray(functools.reduce(operator.getitem, map(_key_name, path), saved), like.dtype)
         if leaf.shape != like.shape or num_saved != num_wanted:
             raise ValueError("their shapes differ")
         return leaf
 
     try:
         with ocp.StandardCheckpointer() as checkpointer:
-            saved = checkpointer.restore(folder.resolve() / WEIGHTS)
+            saved: PyTree = checkpointer.restore(folder.resolve() / WEIGHTS)
         num_saved, num_wanted = len(jax.tree.leaves(saved)), len(jax.tree.leaves(shapes))
         variables = jax.tree.map_with_path(take, shapes)
     except Exception as error:  # orbax and tensorstore raise errors of many types, with pages of text
