@@ -115,5 +115,6 @@ def _first_refusal(path: RunPath) -> OSError | None:
 
 
 def _summary(error: BaseException) -> str:
+    """Return an error's type and the first line of its message."""
     first_line = str(error).partition("\n")[0].partition(" See full TensorStore")[0]
     return f"{type(error).__name__}: {first_line[:300]}".removesuffix(": ")

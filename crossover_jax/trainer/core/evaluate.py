@@ -35,7 +35,7 @@ from crossover_jax.workers.state import deal_out
 PyTree = Any
 Row = dict[str, float]
 Scores = Callable[[Mapping[str, float]], Mapping[str, float]]
-# Yields batches on the devices, as `totals` takes them, by the names of the stages that take them. With the argument k,
+# Yields batches on the devices, as `totals` takes them, keyed by the names of their stages. With the argument k,
 # those for "of_workers" consist of k equal parts, one for each of the workers that share a batch.
 Batches = Callable[[int], Generator[dict[str, PyTree], None, None]]
 CPU_BATCH_ELEMENTS = 200_704  # of its largest array: the activations of a larger batch leave the processor's cache
