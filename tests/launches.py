@@ -37,6 +37,16 @@ def hides_its_only_message(launches):
     return bool(re.fullmatch("c*s[cm]*ec*", launches)) and "cm" in launches
 
 
+def queues_no_message(launches):
+    """Whether each message ends before the next starts, so that no collective is launched behind a waiting one."""
+    return bool(re.fullmatch("[cm]*(s[cm]*e[cm]*)+", launches))
+
+
+def count_overlapped_messages(launches):
+    """Count the messages that are in flight during a matmul. One inside a loop counts once."""
+    return len(re.findall("sc*m[cm]*e", launches))
+
+
 def advice_with_overlap(num_workers):
     """Every line of `plan`'s advice that claims to overlap, by its code."""
     lines = {}

@@ -10,7 +10,7 @@ from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import total_bytes
 from crossover_jax.trainer.planning.programs import AbstractRun
 from tests.gpus import gpu_devices
-from tests.launches import advice_with_overlap, compile_and_read_launches, hides_its_only_message
+from tests.launches import advice_with_overlap, compile_and_read_launches, hides_its_only_message, queues_no_message
 
 LINES = advice_with_overlap(8)
 
@@ -23,16 +23,13 @@ def stop(run):
     raise Planned(run)
 
 
-@pytest.mark.gpus
-@pytest.mark.slow
-@pytest.mark.full_compilation
-@pytest.mark.parametrize("micro_batches", [1, 4])
-@pytest.mark.parametrize("line", LINES)
-def test_8b_has_one_message_in_flight_and_fits(line, micro_batches, tmp_path, monkeypatch):
+def compile_8b(algorithm, keys, micro_batches, tmp_path, monkeypatch):
+    """Return the step's launches, its reported overlap and its GiB per GPU."""
     config = which_gpu.config_of(which_gpu.Case("8B", "full", "", sequence=4096), tmp_path)
-    config.algorithm = name_algorithm(LINES[line])
+    config.algorithm = algorithm
+    config.model.options.remat = True
     layout = {"inner.fsdp": 8, "batch_size": 128 * micro_batches, "micro_batches": micro_batches}
-    config.update_from_flattened_dict(layout | translate_advice(LINES[line], config.algorithm))
+    config.update_from_flattened_dict(layout | keys)
     monkeypatch.setattr(preflight, "_sent_bytes", lambda *args, **kwargs: {})
     monkeypatch.setattr(AbstractRun, "compile_exchange", stop)
     with pytest.raises(Planned) as planned:
@@ -40,8 +37,33 @@ def test_8b_has_one_message_in_flight_and_fits(line, micro_batches, tmp_path, mo
     (run,) = planned.value.args
 
     compiled, launches = compile_and_read_launches(run.trace_step().lower(), tmp_path / "dump", run.compiler_options)
-    assert hides_its_only_message(launches), launches
-    assert overlap(compiled.as_text(), run.mesh).byte_share > 0.99
     gibibytes = total_bytes(compiled.memory_analysis()) / GIB
     print(f"{gibibytes:.1f} GiB per GPU")
+    return launches, overlap(compiled.as_text(), run.mesh), gibibytes
+
+
+@pytest.mark.gpus
+@pytest.mark.slow
+@pytest.mark.full_compilation
+@pytest.mark.parametrize("micro_batches", [1, 4])
+@pytest.mark.parametrize("line", LINES)
+def test_8b_has_one_message_in_flight_and_fits(line, micro_batches, tmp_path, monkeypatch):
+    algorithm = name_algorithm(LINES[line])
+    keys = translate_advice(LINES[line], algorithm)
+    launches, reported, gibibytes = compile_8b(algorithm, keys, micro_batches, tmp_path, monkeypatch)
+    assert hides_its_only_message(launches), launches
+    assert reported.byte_share > 0.99
     assert gibibytes < 64
+
+
+@pytest.mark.gpus
+@pytest.mark.slow
+@pytest.mark.full_compilation
+@pytest.mark.parametrize("micro_batches", [1, 4])
+def test_8b_overlaps_allreduce_with_one_message_in_flight(micro_batches, tmp_path, monkeypatch):
+    keys = {"allreduce.overlap": True, "allreduce.wire": "bfloat16"}
+    launches, reported, gibibytes = compile_8b("allreduce", keys, micro_batches, tmp_path, monkeypatch)
+    assert queues_no_message(launches), launches
+    assert reported.queued == 0
+    assert reported.byte_share > 0.85
+    assert gibibytes < 40
