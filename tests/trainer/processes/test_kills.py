@@ -20,27 +20,35 @@ ROOT = pathlib.Path(__file__).parents[3]
 STEPS = 200
 # With weights, augmentation, and frozen and pretrained arrays. Its optimum makes frozen + params the identity.
 TASK = """
-import os, pathlib, signal, sys, time
+import os, pathlib, signal, sys, threading, time
 import jax, numpy as np
 from crossover_jax.trainer.task import Loss, Task, Variables
 
 FUSE, AWAY = pathlib.Path("fuse"), pathlib.Path("away")
+DYING = threading.Lock()  # several threads read
 num_read = 0
+
+def last_saved_step():
+    paths = pathlib.Path().glob("run/b/checkpoints/*")
+    return max((int(path.name) for path in paths if path.name.isdigit()), default=0)
+
+RESUMED_STEP = last_saved_step()
 
 def die_once_after_a_checkpoint():
     if FUSE.exists() and pathlib.Path(FUSE.read_text()).exists():
-        FUSE.rename(AWAY)
-        os.kill(os.getpid(), signal.SIGKILL)
+        with DYING:
+            FUSE.rename(AWAY)
+            os.kill(os.getpid(), signal.SIGKILL)
 
 def preprocess(x, rng):
     global num_read
     num_read += 1
     if jax.process_index() == 1 or "--name=b" in sys.argv:
-        if num_read > 100:  # more than is read ahead, so it trains
+        if RESUMED_STEP and AWAY.exists() and last_saved_step() > RESUMED_STEP:  # it reads data long before it joins
             AWAY.unlink(missing_ok=True)
         die_once_after_a_checkpoint()
-    elif "--name=a" in sys.argv and AWAY.exists():
-        time.sleep(0.25)  # else it would end the run before b is back
+    elif "--name=a" in sys.argv and (AWAY.exists() or (FUSE.exists() and num_read > 2000)):
+        time.sleep(0.25)  # else it would end the run before b is back, or even before b has compiled
     return x if rng is None else x + rng.normal(0, 0.1, 4)
 
 def loss(variables, x, *, key, train):
@@ -115,5 +123,5 @@ def test_a_killed_island_returns_and_both_end_with_the_optimum(algorithm, tmp_pa
     assert "island b was killed by SIGKILL; restart 1 of 1" in output
     assert not (tmp_path / "away").exists()  # it has trained again
     a, b = (read_model(tmp_path / "run" / name)[2] for name in "ab")
-    jax.tree.map(np.testing.assert_array_equal, a.params, b.params)
+    jax.tree.map(lambda x, y: np.testing.assert_array_equal(x, y, err_msg=output), a.params, b.params)
     assert_is_the_optimum(a)
