@@ -66,7 +66,7 @@ def load(
     quantize: str | None = None,
     no_user_code: bool = False,
 ) -> Loaded:
-    """The model of a run, a folder or the Hub, on as few devices as hold it. Raises `ValueError`.
+    """Load a language model from a run, a folder or the Hub, onto as few devices as hold it. Raises `ValueError`.
 
     `quantize` is a format of the weights, or "none". By default an adapter's base has the one that it was trained on.
     """
@@ -112,7 +112,10 @@ def load(
 
 
 def _may_be_language_model(workdir: RunPath) -> bool:
-    """By a record alone, so that no task is imported only to be refused. Records before format 4 do not tell."""
+    """Return whether a run may be of a language model, by its checkpoint's record and without importing its task.
+
+    Records before format 4 do not tell.
+    """
     record, _ = checkpoints.newest_whole(workdir, lambda step: checkpoints.read_record(workdir, step))
     return record is None or "model" not in record or "language" in record["model"]
 
@@ -122,7 +125,10 @@ def _format(option: str | None, as_trained: str | None) -> str | None:
 
 
 def sharded_to_fit(shapes: Variables, devices: Sequence[jax.Device]) -> Variables:
-    """The shapes on the fewest devices that have room to spare, or else where they need least. Raises `ValueError`."""
+    """Shard the shapes over the fewest devices that have memory to spare, or else so that each needs least.
+
+    Raises `ValueError`.
+    """
     pool_bytes = memory.available_memory(devices[0]) or math.inf
     candidates = []
     for count in range(1, len(devices) + 1):
@@ -139,14 +145,14 @@ def sharded_to_fit(shapes: Variables, devices: Sequence[jax.Device]) -> Variable
 
 
 def _sharded(shapes: Variables, devices: Sequence[jax.Device]) -> Variables:
-    """With tensor parallelism, the devices exchange only activations."""
+    """Give the shapes tensor-parallel shardings, with which the devices exchange only activations."""
     mesh = Mesh([devices], ("fsdp", "tensor"))
     specs = Variables(*(sharding.frozen_specs(tree, fsdp=1, tensor=len(devices)) for tree in shapes))
     return jax.tree.map(lambda leaf, spec: shape_of(leaf, NamedSharding(mesh, spec)), shapes, specs)
 
 
 def prompt_ids(tokenizer: Tokenizer, prompt: str, *, system: str | None, is_chat: bool) -> list[int]:
-    """The prompt as a user's turn of a chat, or as the start of a text."""
+    """Tokenize the prompt as a user's turn of a chat, or as the start of a text."""
     if is_chat:
         messages = [{"role": "user", "content": prompt}]
         if system is not None:
@@ -161,7 +167,7 @@ def prompt_ids(tokenizer: Tokenizer, prompt: str, *, system: str | None, is_chat
 
 
 def pieces(tokenizer: Tokenizer, prompt: Sequence[int], tokens: Iterable[int]) -> Iterator[str]:
-    """The text of `tokens` as they come, in whole characters, without the token that ends it."""
+    """Decode `tokens` as they arrive, and yield the text in whole characters, without the stop token."""
     ids = list(prompt)  # a decoder may drop the space before its first token
     text = tokenizer.decode(ids, skip_special_tokens=True)
     shown = len(text)
@@ -177,7 +183,7 @@ def pieces(tokenizer: Tokenizer, prompt: Sequence[int], tokens: Iterable[int]) -
 
 
 def sampling_of(generation: Mapping[str, Any], args: argparse.Namespace) -> Sampling:
-    """The flags, and for those that are left out the model's generation_config.json."""
+    """Build the sampling settings from the flags, with defaults from the model's generation_config.json."""
     config = Fields(generation, "generation_config.json")
     flags = {name: getattr(args, name) for name in ("temperature", "top_k", "top_p", "repetition_penalty")}
     samples = config.switch("do_sample", False) or args.top_k is not None or args.top_p is not None
@@ -246,7 +252,7 @@ def _print_answer(args: argparse.Namespace) -> None:
 
 
 def main(argv: Sequence[str]) -> None:
-    """Reports a user's mistake in one sentence, and anything else as a traceback."""
+    """Run `generate`, and report a user's mistake in one sentence instead of a traceback."""
     args = parse(GENERATE, argv, fail=sys.exit)
     memory.enlarge_pool()
     processes.share_accelerator()

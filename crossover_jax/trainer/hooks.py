@@ -1,4 +1,4 @@
-"""The hooks of both training loops: functions that are told of each step, record of metrics and checkpoint."""
+"""Types of the callbacks that both training loops call for each step, logged metrics and checkpoint."""
 
 import time
 from collections.abc import Callable

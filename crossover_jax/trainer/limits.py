@@ -26,7 +26,7 @@ class OverBudget(ValueError):
 
 
 def expands_too_far(unpacked: float, expansion: float) -> str:
-    """The cause for which a part of `unpacked` bytes is refused; empty if it is not."""
+    """Return an error text if decompression exceeds the limits on both size and ratio, or else ""."""
     if unpacked <= MAX_UNPACKED or expansion <= MAX_EXPANSION:
         return ""
     return (

@@ -1,4 +1,4 @@
-"""Keeps the names of users' files, columns and classes from acting on a terminal, a shell or a page of Markdown."""
+"""Escapes the names of users' files, columns and classes for a terminal, a shell or Markdown."""
 
 import re
 import shlex
@@ -10,7 +10,7 @@ MARKUP = re.compile(r"[\\`*\[\]<>|$#&~]|(?<![^\W_])_|_(?![^\W_])")  # an undersc
 
 
 def one_line(name: str) -> str:
-    r"""With Python's escapes for control characters.
+    r"""Escape control characters and line breaks as Python does.
 
     >>> print(one_line("café\x1b[2J\nbar"))
     café\x1b[2J\nbar
@@ -19,12 +19,12 @@ def one_line(name: str) -> str:
 
 
 def for_terminal(message: str) -> str:
-    """The same for a message, which keeps its lines."""
+    """Escape the control characters in a message, but keep its line breaks."""
     return "\n".join(map(one_line, message.split("\n")))
 
 
 def for_markdown(name: str) -> str:
-    r"""For a heading, a sentence or the cell of a table.
+    r"""Escape a name for a heading, a sentence or a table cell in Markdown.
 
     >>> print(for_markdown("top_5 | <b>"))
     top_5 \| \<b\>
@@ -33,7 +33,7 @@ def for_markdown(name: str) -> str:
 
 
 def for_shell(value: object) -> str:
-    r"""One word of a command that the user may paste.
+    r"""Quote a value as one word of a shell command that the user may paste.
 
     >>> print(for_shell("my run"), for_shell("a\nb"))
     'my run' $'a\x0ab'
@@ -46,7 +46,7 @@ def for_shell(value: object) -> str:
 
 
 def some_of(names: Sequence[str], most: int = 5) -> str:
-    """The first names, and how many follow.
+    """Join the first few names for a message, and count the rest.
 
     >>> some_of("abcd", most=2)
     'a, b and 2 more'

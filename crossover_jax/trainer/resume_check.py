@@ -20,7 +20,10 @@ ALLOWED = 1e-4  # of the largest weight; GPUs may add in another order each time
 
 
 def check(folder: str) -> Outcome:
-    """All processes call this with the same empty folder."""
+    """Check that a tiny run, resumed from a checkpoint, ends with the weights of the uninterrupted run.
+
+    All processes call this with the same empty folder.
+    """
     num_workers = max(2, jax.device_count())
     config = load_config(
         task=_regression(num_examples=NUM_STEPS * ROWS * num_workers),

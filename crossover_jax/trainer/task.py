@@ -34,7 +34,9 @@ class Loss(NamedTuple):
 
 class LossFunction(Protocol):
     def __call__(self, variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
-        """`key` differs between workers and steps in training, and is the same in every evaluation.
+        """Compute the loss of each example in a batch.
+
+        `key` differs between workers and steps in training, and is the same in every evaluation.
 
         An array is `Loss.value`. Collectives over the axis "worker" reach all workers in training.
         """
@@ -109,13 +111,13 @@ class Task:
     export: Callable[[Trained], None] | None = None
 
     def specs_for(self, *, fsdp: int, tensor: int) -> Variables | None:
-        """`specs` for a worker with these axes, which may have been chosen after the task was made."""
+        """Return the PartitionSpecs for these axis sizes, which may have been chosen after the task was made."""
         del fsdp, tensor
         return self.specs
 
     @property
     def language_model(self) -> Any:
-        """The `LanguageModel` of a task that `language_task` made, else None."""
+        """Return the `LanguageModel` of a task that `language_task` made, else None."""
         return None
 
 
@@ -124,7 +126,7 @@ def language_model_of(task: Task | None) -> Any:
 
 
 def by_name(tree: PyTree) -> dict[str, Any]:
-    """The leaves of a tree by their paths.
+    """Return the leaves of a tree by their paths.
 
     >>> by_name(Variables({"head": {"bias": 0.0}}))
     {'params/head/bias': 0.0}
@@ -134,7 +136,7 @@ def by_name(tree: PyTree) -> dict[str, Any]:
 
 
 def replaced(tree: PyTree, given: Mapping[str, Any]) -> PyTree:
-    """The tree with the leaves that are `given` by name, in its own dtypes."""
+    """Replace the leaves that are `given` by path, keeping the tree's dtypes."""
     if not given:
         return tree
     names, leaves, treedef = flatten(tree)

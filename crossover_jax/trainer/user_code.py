@@ -59,7 +59,7 @@ class ObjectName(str):
 def with_objects(
     config: ml_collections.ConfigDict, *, task: Any = None, algorithm: Any = None, optimizer: Any = None
 ) -> ml_collections.ConfigDict:
-    """A copy of `config` with this task, algorithm and optimizer, each an object, a name, or None for the config's."""
+    """Copy `config` with this task, algorithm and optimizer: each an object, a name, or None to keep the config's."""
     config = config.copy_and_resolve_references()
     with config.unlocked():
         for key, value in {"task": task, "algorithm": algorithm, "optimizer": optimizer}.items():
@@ -70,14 +70,14 @@ def with_objects(
 
 
 def name_for(value: Any, key: str) -> str:
-    """What a config holds under `key` for an object, a path or a name."""
+    """Return the string that represents an object, a path or a name under `key` in a config."""
     if isinstance(value, str | os.PathLike):
         return os.fspath(value)
     return ObjectName(value, _name_of(value, with_variables=key != "task"))  # those of a task are mostly its data
 
 
 def without_arguments(name: str) -> str:
-    """The name of an object without the values that are bound to it.
+    """Return the name of an object without the values that are bound to it.
 
     >>> without_arguments("<make(every=4)>"), without_arguments("mine.py:make")
     ('<make>', 'mine.py:make')
@@ -86,21 +86,22 @@ def without_arguments(name: str) -> str:
 
 
 def is_user_code(name: str) -> bool:
-    """Whether `name` is that of a user's file, module or object, and not one of ours such as "sgp"."""
+    """Return whether `name` is that of a user's file, module or object, and not one of ours such as "sgp"."""
     return ":" in name or name.endswith(".py") or is_in_no_file(name)
 
 
 def is_in_no_file(name: str) -> bool:
+    """Return whether a name such as "<lambda>" stands for an object that cannot be imported."""
     return name.startswith("<")
 
 
 def needs_import(name: str | None) -> bool:
-    """Whether `load` would run a file or a module."""
+    """Return whether loading `name` would execute a user's file or module."""
     return name is not None and is_user_code(name) and not is_in_no_file(name) and not isinstance(name, ObjectName)
 
 
 def split(name: str, key: str = "task") -> tuple[str, str]:
-    """The file or module, and the function, which is by default `make_task` or `make_algorithm`.
+    """Split FILE:FUNCTION or MODULE:FUNCTION. The function defaults to `make_task` or `make_algorithm`.
 
     >>> split("my_task.py:make"), split("my_task.py"), split("package.module:make")
     (('my_task.py', 'make'), ('my_task.py', 'make_task'), ('package.module', 'make'))
@@ -112,7 +113,10 @@ def split(name: str, key: str = "task") -> tuple[str, str]:
 
 
 def load(name: str, key: str) -> Any:
-    """What `name`, the value of `key` in a config, stands for. Raises `ValueError`, such as `Unavailable`."""
+    """Return the user's function or object that a config names under `key`, importing it if needed.
+
+    Raises `ValueError`, such as `Unavailable`.
+    """
     if isinstance(name, ObjectName):
         return name.target
     if name.startswith(FORBIDDEN):
@@ -139,7 +143,7 @@ def load(name: str, key: str) -> Any:
 
 @contextlib.contextmanager
 def located(what: str) -> Iterator[None]:
-    """Turn any error of the block into one sentence that names the last line of the user's code that it passed."""
+    """Turn any error in the block into a short `ValueError` that names the failing line of the user's code."""
     try:
         yield
     except Exception as error:
@@ -154,7 +158,7 @@ def located(what: str) -> Iterator[None]:
 
 
 def locating(what: str, function: Callable) -> Callable:
-    """`function`, with each call `located`."""
+    """Wrap a function so that its errors name the failing line of the user's code."""
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -165,6 +169,7 @@ def locating(what: str, function: Callable) -> Callable:
 
 
 def _name_of(target: Any, *, with_variables: bool = False) -> str:
+    """Name an object as FILE:FUNCTION or MODULE:FUNCTION if it is importable, or else as `<name(arguments)>`."""
     function = target.func if isinstance(target, functools.partial) else target
     name = getattr(function, "__name__", type(function).__name__)
     module = sys.modules.get(getattr(target, "__module__", ""))
@@ -180,7 +185,7 @@ def _name_of(target: Any, *, with_variables: bool = False) -> str:
 
 
 def _bound_values(target: Any, with_variables: bool) -> dict[str, Any]:
-    """The arguments of a partial or the fields of a callable object; also a function's defaults and outer variables."""
+    """Return a partial's arguments and, `with_variables`, a callable's fields or defaults and outer variables."""
     if isinstance(target, functools.partial):
         positional = {str(index): value for index, value in enumerate(target.args)}
         return _bound_values(target.func, with_variables) | positional | target.keywords
@@ -200,7 +205,7 @@ def _bound_values(target: Any, with_variables: bool) -> dict[str, Any]:
 
 
 def _text_of(value: Any) -> str | None:
-    """A short text that is the same in every process. None for paths, which may move, and for other objects."""
+    """Format a bound value the same way in every process. None for paths, which may move, and for other objects."""
     if isinstance(value, str):
         return None if os.sep in value else repr(value)
     if value is None or isinstance(value, numbers.Number):
@@ -217,7 +222,7 @@ def _text_of(value: Any) -> str | None:
 
 
 def _import(source: str, key: str) -> ModuleType:
-    """A file imports its neighbours, as a script does; a module is looked for in the current folder too."""
+    """Import a user's file with its folder on `sys.path`, as for a script, or a module with the current folder."""
     path = pathlib.Path(os.path.expanduser(source))
     if path.suffix != ".py":
         add_to_path(os.getcwd())
@@ -230,7 +235,7 @@ def _import(source: str, key: str) -> ModuleType:
 
 
 def run_file(path: pathlib.Path, key: str) -> ModuleType:
-    """A new module with what the file of the flag `key` defines. Raises `ValueError` with the line that fails."""
+    """Execute the Python file of the flag `key` as a new module. Raises `ValueError` with the line that fails."""
     module = ModuleType(f"crossover_jax_{key}_{path.stem}")
     module.__file__ = os.path.abspath(path)
     sys.modules[module.__name__] = module  # dataclasses look it up; the file's own name may be that of a library

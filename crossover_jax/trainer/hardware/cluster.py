@@ -1,4 +1,4 @@
-"""The devices of a run in a few numbers, which are the same on all its processes."""
+"""Summarizes a run's devices in a few numbers that are the same on all its processes."""
 
 import collections
 import contextlib
@@ -20,7 +20,7 @@ MIB = 2**20
 
 
 class Cluster(NamedTuple):
-    """All that the choice of a layout depends on."""
+    """The kind, number and memory of the devices, from which the trainer chooses a sharding."""
 
     target: Target
     device_kind: str
@@ -36,12 +36,12 @@ class Cluster(NamedTuple):
 
     @property
     def usable_bytes(self) -> float:
-        """What a run may plan to use of each device."""
+        """Return the bytes of each device's memory that a run may plan to use."""
         return np.inf if self.pool_bytes is None else memory.USABLE * self.pool_bytes
 
 
 def cluster_of(devices: Sequence[jax.Device], pool_bytes: int | None, *, is_island: bool = False) -> Cluster:
-    """The cluster of devices that may be only compiled for. Each of their processes counts as a host."""
+    """Summarize real or compile-only devices as a `Cluster`, counting each process as a host."""
     first = devices[0]
     num_hosts = len({device.process_index for device in devices})
     slices = {getattr(device, "slice_index", 0) for device in devices if device.platform == "tpu"}
@@ -52,7 +52,7 @@ def cluster_of(devices: Sequence[jax.Device], pool_bytes: int | None, *, is_isla
 
 
 def gpu_cluster(topology: GpuTopology, *, is_island: bool = False) -> Cluster:
-    """The cluster of a topology, from the data sheet alone."""
+    """Build the `Cluster` of a GPU topology from the data sheet alone."""
     gpu = GPUS[topology.card]
     major, minor = gpu.compute_capability
     target = Target("gpu", major + minor / 10)
@@ -60,7 +60,7 @@ def gpu_cluster(topology: GpuTopology, *, is_island: bool = False) -> Cluster:
 
 
 def survey(devices: Sequence[jax.Device], *, is_island: bool = False) -> Cluster:
-    """The cluster that a run has. All its processes must call this."""
+    """Gather the hosts and device memory of the running job into a `Cluster`. All processes must call this."""
     local_devices = [device for device in devices if device.process_index == jax.process_index()]
     pool_bytes = min(memory.memory_stats(device).get("bytes_limit", 0) for device in local_devices)
     reports = processes.fetch(np.array([[pool_bytes // MIB, *_host_identity()]], np.int32))
@@ -74,7 +74,7 @@ def survey(devices: Sequence[jax.Device], *, is_island: bool = False) -> Cluster
 
 
 def _host_identity() -> tuple[int, int]:
-    """Two numbers for this host. Its name alone will not do: hosts made from one image may all have the same."""
+    """Hash the host's name and boot id into two integers. Hosts made from one image may share a name."""
     identity = socket.gethostname()
     with contextlib.suppress(OSError):
         identity += pathlib.Path("/proc/sys/kernel/random/boot_id").read_text()

@@ -1,4 +1,7 @@
-"""Devices that are not here, to compile for. GPUs need JAX's CUDA plugin and `ptxas`, but no driver; TPUs libtpu."""
+"""Creates devices for compiling ahead of time without the hardware.
+
+GPUs need JAX's CUDA plugin and `ptxas`, but no driver. TPUs need libtpu.
+"""
 
 from typing import Any, NamedTuple
 
@@ -29,7 +32,7 @@ _MULTIPROCESSORS = {  # by compute capability
 
 
 def gpu_devices(topology: str) -> list[jax.Device]:
-    """The devices of a topology such as "h100:4x8", with one process for each host. They compile, but run nothing.
+    """Create compile-only GPUs for a topology such as "h100:4x8", with one process per host.
 
     Raises `ValueError` for a topology that is not known, and `NoCompiler`.
     """
@@ -47,7 +50,7 @@ def gpu_devices(topology: str) -> list[jax.Device]:
 
 
 def tpu_devices(topology: str, num_slices: int = 1) -> list[jax.Device]:
-    """The same for slices in libtpu's notation, such as "v5e:16x16"."""
+    """Create compile-only TPUs for slices in libtpu's notation, such as "v5e:16x16"."""
     slices = {"num_slices": num_slices} if num_slices > 1 else {}
     try:
         return list(topologies.get_topology_desc(platform="tpu", topology_name=topology, **slices).devices)
@@ -61,7 +64,7 @@ def tpu_devices(topology: str, num_slices: int = 1) -> list[jax.Device]:
 
 
 def attention_options(device: jax.Device) -> dict[str, Any]:
-    """The options that XLA needs to compile cuDNN's attention for `device`, if that is a GPU which is not here.
+    """Return the XLA options that cuDNN's attention needs if `device` is a compile-only GPU.
 
     With JAX 0.12, XLA otherwise asks cuDNN to build the kernel, and fails. The options also take convolutions away from
     cuDNN, so they are only for language models.
@@ -72,7 +75,7 @@ def attention_options(device: jax.Device) -> dict[str, Any]:
 
 
 def _target_config(gpu: Gpu) -> str:
-    """What XLA would otherwise ask the driver: its `GpuTargetConfigProto`, as text."""
+    """Describe a GPU as the text of a `GpuTargetConfigProto`, which XLA would otherwise get from the driver."""
     major, minor = gpu.compute_capability
     multiprocessor = _MULTIPROCESSORS[gpu.compute_capability]
     return f"""

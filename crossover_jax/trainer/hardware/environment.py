@@ -12,7 +12,10 @@ from crossover_jax.trainer.processes import changes, say
 
 
 def prepare_gpus() -> None:
-    """Set those that the user has not set. JAX reads the pool's when it starts, and NCCL its own at its first use."""
+    """Set the environment variables for GPU runs, unless the user has set them.
+
+    JAX reads the memory fraction when it starts, and NCCL reads its variables on first use.
+    """
     enlarge_pool()
     set_watchdogs()
     allow_cpu_backend()  # callbacks in a user's loss need it

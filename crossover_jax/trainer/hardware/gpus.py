@@ -65,5 +65,5 @@ def parse_topology(text: str) -> GpuTopology:
 
 
 def card_of(device_kind: str) -> str | None:
-    """The name in `GPUS` of a kind of device; None for any other."""
+    """Return the key in `GPUS` for a JAX device kind, or None if it is unknown."""
     return next((card for card, gpu in GPUS.items() if gpu.device_kind == device_kind), None)

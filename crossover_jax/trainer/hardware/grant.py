@@ -1,4 +1,4 @@
-"""A job that was given accelerators must use them: on CPUs it would hold them idle until its time is up."""
+"""Checks that a job uses the accelerators that it was given. On CPUs it would hold them idle until its time is up."""
 
 import os
 import sys
@@ -35,7 +35,7 @@ def require_granted_accelerators() -> None:
 
 
 def _grant() -> str | None:
-    """Who has given this job accelerators. None if they are only part of the machine, or hidden on purpose."""
+    """Describe which scheduler gave this job accelerators; None if none did, or if they are hidden on purpose."""
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return None
     if gpus := slurm_gpus():

@@ -1,4 +1,4 @@
-"""The pool from which JAX takes a device's memory, and how much of it arrays and programs need."""
+"""Sizes JAX's pool of device memory, and computes how much of it arrays and programs need."""
 
 import math
 import os
@@ -26,13 +26,16 @@ def enlarge_pool() -> None:
 
 
 def is_pool_chosen() -> bool:
-    """Whether the environment says how large the pool is."""
+    """Return whether an environment variable sets JAX's fraction of GPU memory."""
     has_policy = "xla_gpu_memory_fraction_policy" in os.environ.get("XLA_FLAGS", "")
     return has_policy or any(map(os.environ.get, FRACTION_VARIABLES))
 
 
 def pool_fraction() -> float:
-    """The share of a GPU that a command takes in this environment. Raises `ValueError` if that is no number."""
+    """Return the fraction of GPU memory that JAX will take, by the environment or our default.
+
+    Raises `ValueError` if that is no number.
+    """
     for name in FRACTION_VARIABLES:
         if text := os.environ.get(name):
             try:
@@ -46,12 +49,12 @@ def pool_fraction() -> float:
 
 
 def pool_of(gpu: Gpu) -> int:
-    """The bytes of the pool that a command would have on this card."""
+    """Return the bytes of memory that JAX would take on this GPU."""
     return int(pool_fraction() * gpu.memory_bytes)
 
 
 def memory_stats(device: jax.Device) -> dict[str, int]:
-    """The counters of a device's allocator. Empty for a CPU, and for a device that this process cannot use."""
+    """Return the counters of a device's allocator. Empty for a CPU, and for a device that this process cannot use."""
     try:
         return device.memory_stats() or {}
     except jax.errors.JaxRuntimeError:
@@ -59,7 +62,7 @@ def memory_stats(device: jax.Device) -> dict[str, int]:
 
 
 def available_memory(device: jax.Device) -> int | None:
-    """The bytes of a device's pool, also of one that is only compiled for; None if unknown."""
+    """Return the bytes that JAX may allocate on a real or compile-only device, or None if unknown."""
     if limit := memory_stats(device).get("bytes_limit"):
         return limit
     if device.platform == "tpu":
@@ -69,7 +72,7 @@ def available_memory(device: jax.Device) -> int | None:
 
 
 def _tpu_memory(device: jax.Device) -> int | None:
-    """The compiler names it in the error for a program that needs more."""
+    """Read a TPU's memory size from the compiler's error for an oversized program."""
     huge = jax.ShapeDtypeStruct((2**40,), jnp.float32, sharding=NamedSharding(Mesh([device], "x"), P()))
     try:
         jax.jit(lambda x: x + 1).lower(huge).compile()
@@ -84,7 +87,7 @@ def num_bytes(tree: PyTree) -> int:
 
 
 def bytes_per_chip(tree: PyTree) -> int:
-    """What one device holds of these arrays or shapes. It holds all of one without a sharding."""
+    """Return the bytes of these arrays or shapes on one device. A leaf without a sharding counts in full."""
     total = 0
     for leaf in jax.tree.leaves(tree):
         sharding = getattr(leaf, "sharding", None)  # an island's φ is in its hosts' memory
@@ -94,13 +97,13 @@ def bytes_per_chip(tree: PyTree) -> int:
 
 
 def total_bytes(analysis: Any) -> int:
-    """What a program with this `memory_analysis()` needs on a device. A donated argument counts once."""
+    """Return the device memory that a program needs, from its `memory_analysis()`. Donated arguments count once."""
     new_outputs = analysis.output_size_in_bytes - analysis.alias_size_in_bytes
     return analysis.argument_size_in_bytes + analysis.temp_size_in_bytes + new_outputs
 
 
 def as_size(size: float | None) -> str:
-    """Bytes for people.
+    """Format a number of bytes in MiB or GiB.
 
     >>> as_size(3 * 2**19), as_size(149.6 * 2**30), as_size(None)
     ('1.5 MiB', '149.6 GiB', 'unknown')

@@ -16,7 +16,9 @@ DEFAULT_TPUS = "v5e:2x4"
 def select_devices(
     platform: str | None, topology: str | None, *, num_slices: int, num_devices: int | None, num_cpu_devices: int
 ) -> list[jax.Device]:
-    """Call it before JAX starts. Raises `ValueError` and `compile_only.NoCompiler`.
+    """Return the local or compile-only devices that the flags of `preflight` name.
+
+    Call it before JAX starts. Raises `ValueError` and `compile_only.NoCompiler`.
 
     Args:
       platform: "cpu", "gpu" or "tpu". None: that of the topology, else this machine's GPUs, else TPUs.

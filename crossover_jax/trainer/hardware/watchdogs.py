@@ -15,7 +15,10 @@ FLAGS = {
 
 
 def set_watchdogs() -> None:
-    """Add those that XLA_FLAGS lacks, before JAX starts. Raises `ValueError` if the variable is no number."""
+    """Add XLA's GPU execution timeouts to XLA_FLAGS, unless they are set. Call it before JAX starts.
+
+    Raises `ValueError` if the variable `WATCHDOG` is no number.
+    """
     seconds = os.environ.get(WATCHDOG) or "0"
     if not seconds.isdecimal():
         raise ValueError(

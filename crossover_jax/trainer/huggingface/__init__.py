@@ -1,1 +1,1 @@
-"""Models of Hugging Face, in and out: their files, configs, tokenizers and architectures. Needs no PyTorch."""
+"""Reads and writes Hugging Face models, with their configs and tokenizers, without PyTorch."""

@@ -14,17 +14,22 @@ PREFIX = "crossover_jax.base_"
 
 
 class BaseRecord(NamedTuple):
-    """All fields are None for an adapter of another program."""
+    """The base model that an adapter was trained on.
+
+    All fields are None for an adapter of another program.
+    """
 
     quantize: str | None = None
     digest: str | None = None  # `tensors.sample_digest` of its weights
     ignore: str | None = None  # the fields of its config.json that were left out, with commas
 
     def as_metadata(self) -> dict[str, str]:
+        """Convert the record to entries for a safetensors header."""
         return {PREFIX + name: value for name, value in self._asdict().items() if value}
 
 
 def read_base_record(path: pathlib.Path) -> BaseRecord:
+    """Read from an adapter's safetensors header which base model it was trained on."""
     metadata = tensors.read_metadata(path)
     record = BaseRecord(*(metadata.get(PREFIX + name) for name in BaseRecord._fields))
     if record.quantize not in (None, *FORMATS):

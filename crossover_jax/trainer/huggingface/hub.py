@@ -1,4 +1,4 @@
-"""Where a model's files are: in a folder of this machine, or in a bucket or on the Hub and then in a cache."""
+"""Finds a model's files in a local folder, or downloads them from a bucket or the Hub into a cache."""
 
 import fnmatch
 import importlib.util
@@ -55,7 +55,7 @@ def require_extra() -> None:
 
 
 def is_local(name: str) -> bool:
-    """Whether `name` is a model's folder or config file on this machine; otherwise it is in a bucket or on the Hub.
+    """Return whether `name` is a local model folder or config file, and not in a bucket or on the Hub.
 
     Raises `ValueError` if it can be none of these.
     """
@@ -78,7 +78,7 @@ def is_on_hub(name: str) -> bool:
 
 
 def at_revision(name: str, revision: str | None) -> str:
-    """The name by which the functions here open a model at `revision`. A folder has only one.
+    """Pin a Hub model's name to `revision`. The name of a folder is returned unchanged.
 
     >>> at_revision("owner/model@main", "0a1b"), at_revision("gs://bucket/model", "0a1b")
     ('owner/model@0a1b', 'gs://bucket/model')
@@ -89,7 +89,7 @@ def at_revision(name: str, revision: str | None) -> str:
 
 
 def any_config(name: str) -> pathlib.Path | None:
-    """The config.json of any commit, which tells what kind of model it is. If one is cached, the Hub is not asked."""
+    """Return a model's config.json to tell its kind, from any cached commit so that the Hub need not be asked."""
     if is_on_hub(name):
         require_extra()
         repository_name, _, revision = name.partition("@")
@@ -102,7 +102,7 @@ def any_config(name: str) -> pathlib.Path | None:
 
 
 def model_file(name: str, filename: str) -> pathlib.Path | None:
-    """One file of a model, downloaded if need be; None if the model has no such file.
+    """Return the path of one of a model's files, downloading it if needed; None if there is no such file.
 
     If `name` is itself a JSON file, that is the model's config.json, and the other files lie beside it.
     """
@@ -115,7 +115,7 @@ def model_file(name: str, filename: str) -> pathlib.Path | None:
 
 
 def model_folder(name: str, *, weights: bool = True) -> pathlib.Path:
-    """A local folder as it is, or a copy of a remote model with its configs, tokenizer and safetensors files."""
+    """Return a model's local folder, downloading its configs, tokenizer and safetensors files if it is remote."""
     # `model` is the folder of weights in our own exports of classifiers.
     folder = _fetch(name, (*SMALL_FILES, "model/*") if is_bucket(name) else SMALL_FILES)
     wanted = []
@@ -127,12 +127,12 @@ def model_folder(name: str, *, weights: bool = True) -> pathlib.Path:
 
 
 def has_whole_model(name: str) -> bool:
-    """Whether an adapter's folder holds its base too."""
+    """Return whether a folder holds a full model's config and weights, and not only an adapter."""
     return model_file(name, CONFIG) is not None and any(model_file(name, file) for file in (INDEX, WEIGHTS))
 
 
 def weight_files(folder: pathlib.Path) -> list[str]:
-    """The names that the safetensors files of the model in `folder` must have."""
+    """Return the names that the safetensors files of the model in `folder` must have."""
     if (folder / WEIGHTS).is_file() or not (folder / INDEX).is_file():
         return [WEIGHTS]
     files = read_json(folder / INDEX).get("weight_map")
@@ -142,7 +142,7 @@ def weight_files(folder: pathlib.Path) -> list[str]:
 
 
 def read_json(path: pathlib.Path) -> dict[str, Any]:
-    """The object in a JSON file of a model. Raises `ValueError` for anything else."""
+    """Return the object in a JSON file of a model. Raises `ValueError` for anything else."""
     try:
         fields = json.loads(path.read_bytes())  # from bytes, so that a BOM or UTF-16 is recognized
     except OSError as error:
@@ -163,7 +163,7 @@ def _is_plain_name(name: Any) -> bool:
 
 
 def _fetch(name: str, patterns: Sequence[str]) -> pathlib.Path:
-    """The model's folder on this machine, with those of its files that match a pattern."""
+    """Download a remote model's files that match the patterns, and return the model's local folder."""
     if is_local(name):
         path = local_path("--model", name)
         return path.parent if path.is_file() else path

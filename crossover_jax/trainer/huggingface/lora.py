@@ -1,4 +1,4 @@
-"""Which layers get low-rank adapters, and the adapter_config.json of peft that says so."""
+"""Reads and writes peft's adapter_config.json, and determines which layers get LoRA adapters."""
 
 import contextlib
 import math
@@ -33,7 +33,7 @@ INITIALIZATIONS = (True, False, "gaussian", "eva", "orthogonal")
 
 
 def targets_of(names: str | Iterable[str], source: str) -> tuple[str, ...]:
-    """The layers in "all-linear", in names with commas, or in a list.
+    """Parse LoRA's target layers from "all-linear", names with commas, or a list.
 
     >>> targets_of("v_proj, q_proj", "`config.lora.targets`")
     ('q_proj', 'v_proj')
@@ -47,7 +47,7 @@ def targets_of(names: str | Iterable[str], source: str) -> tuple[str, ...]:
 
 
 def base_of(name: str, chosen: str | None = None) -> str | None:
-    """The base of the adapter `name`: the `chosen` one, or that of its config. None if `name` is a whole model."""
+    """Return an adapter's base model: the `chosen` one, or that of its config. None if `name` is no adapter."""
     path = None if name.endswith(".json") else hub.model_file(name, hub.ADAPTER_CONFIG)
     if path is None:
         if chosen is not None:
@@ -67,7 +67,7 @@ def base_of(name: str, chosen: str | None = None) -> str | None:
 
 @contextlib.contextmanager
 def explaining_base(adapter: str) -> Iterator[None]:
-    """Add the way on to an error about an adapter's base, which is often a 4-bit copy or a folder of its author."""
+    """Add advice to errors about an adapter's base model, which is often a 4-bit copy or its author's folder."""
     try:
         yield
     except ValueError as error:
@@ -75,7 +75,10 @@ def explaining_base(adapter: str) -> Iterator[None]:
 
 
 def read_adapter(name: str) -> tuple[Lora, dict[str, tensors.Stored]]:
-    """An adapter's shape and its tensors. Raises `ValueError` for all but plain or rank-stabilized LoRA."""
+    """Read a peft adapter's LoRA settings and lazy tensors.
+
+    Raises `ValueError` for all but plain or rank-stabilized LoRA.
+    """
     path = hub.model_folder(name, weights=False) / hub.ADAPTER_CONFIG
     values = hub.read_json(path)
     config = Fields(values, str(path))
@@ -102,7 +105,7 @@ def read_adapter(name: str) -> tuple[Lora, dict[str, tensors.Stored]]:
 
 
 def in_all_layers(stored: Mapping[str, tensors.Lazy], num_layers: int) -> dict[str, tensors.Lazy]:
-    """The tensors with zeros for the layers that have no adapter. Two factors of zero get no gradient, and stay so."""
+    """Add zero LoRA factors for the layers without an adapter. Two zero factors get no gradient, and stay zero."""
     zeros = {}
     for name, tensor in stored.items():
         for layer in range(num_layers):
@@ -111,6 +114,7 @@ def in_all_layers(stored: Mapping[str, tensors.Lazy], num_layers: int) -> dict[s
 
 
 def _adapted(stored: Mapping[str, Any], adapter: str) -> tuple[str, ...]:
+    """Return the projections that an adapter has tensors for, and check that each has both factors."""
     targets = []
     for name in stored:
         match = TENSOR.fullmatch(name)
@@ -124,7 +128,7 @@ def _adapted(stored: Mapping[str, Any], adapter: str) -> tuple[str, ...]:
 
 
 def config_fields(lora: Lora, base: str, revision: str | None) -> dict[str, Any]:
-    """What adapter_config.json holds, for a base model by its folder or its name on the Hub."""
+    """Build the contents of adapter_config.json. `base` is a folder or a name on the Hub."""
     return {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",

@@ -50,7 +50,7 @@ class Pretrained:
 
     @property
     def files_dtype(self) -> np.dtype:
-        """Of the embedding in the files; before they are downloaded, as the config says."""
+        """Return the dtype of the stored embedding, or the config's dtype before the weights are downloaded."""
         if self.stored and weights.EMBEDDING in self.stored:
             return self.stored[weights.EMBEDDING].dtype
         name = self.fields.get("dtype") or self.fields.get("torch_dtype")
@@ -58,11 +58,11 @@ class Pretrained:
 
     @property
     def adapted_format(self) -> str | None:
-        """How the base was quantized while its adapter was trained."""
+        """Return the quantization format that the base model had when its adapter was trained, or None."""
         return None if self.adapter is None else self.adapter.base.quantize
 
     def named_weights(self) -> dict[str, Lazy]:
-        """The base's tensors by name."""
+        """Return the base model's lazy tensors by name, without a tied head."""
         assert self.stored is not None
         if self.architecture.tie_word_embeddings:
             return weights.tied(self.stored, self.name)
@@ -78,7 +78,7 @@ def open_model(
     base: str | None = None,
     base_revision: str | None = None,
 ) -> Pretrained:
-    """The model or peft adapter in a folder or on the Hub. Raises `ValueError` for what is not implemented.
+    """Open a model or peft adapter from a folder or the Hub. Raises `ValueError` for what is not implemented.
 
     The fields `ignore` of config.json are left out. A JSON file as `name`, or `from_scratch`, leaves the weights out.
     Without `with_weights` none are downloaded, and `stored` is empty unless they are there. `base` and
@@ -112,7 +112,7 @@ def open_model(
 
 
 def of_fields(fields: Mapping[str, Any], name: str) -> Pretrained:
-    """A model of bytes without weights, from what a config.json would hold."""
+    """Describe a model with a byte tokenizer and no weights, from the fields of a config.json."""
     hub.require_extra()
     return Pretrained(
         name=name,

@@ -16,7 +16,7 @@ VALUES_AT_ONCE = 2**18  # for each thread; they stay in the processor's cache
 
 @dataclasses.dataclass(eq=False)
 class _ByRows(Lazy):
-    """A function of whole rows, so that how a matrix is sharded does not change its values."""
+    """A lazy matrix that applies a function to whole rows, so that sharding does not change its values."""
 
     function: Callable[[np.ndarray], np.ndarray]
     matrix: Lazy
@@ -33,7 +33,7 @@ class _ByRows(Lazy):
 
 
 def quantized(named: Mapping[str, Lazy], kind: str) -> dict[str, Lazy]:
-    """The tensors with `codes` and `scales` in place of the `weight` of each projection in the layers."""
+    """Replace the `weight` of each projection in the layers by lazily quantized `codes` and `scales`."""
     result = {}
     for name, tensor in named.items():
         if not _is_projection(name):
@@ -49,7 +49,7 @@ def quantized(named: Mapping[str, Lazy], kind: str) -> dict[str, Lazy]:
 
 
 def dequantized(named: Mapping[str, Lazy], kind: str) -> dict[str, Lazy]:
-    """The tensors with the values that a quantized model computes with."""
+    """Lazily round each projection's weight to the values that the quantized model computes with."""
     result = dict(named)
     for name in filter(_is_projection, named):
         result[name] = _ByRows(partial(quantization.rounded, kind), named[name], named[name].shape, np.dtype("float32"))

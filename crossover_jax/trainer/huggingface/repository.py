@@ -1,4 +1,4 @@
-"""A model or data set of the Hugging Face Hub at one commit, with few requests that outlast an outage.
+"""Downloads a Hub model or data set at one commit, with few requests and with retries during an outage.
 
 One request gives a revision's commit and the names of its files. These names are kept beside the Hub's cache, so a
 commit whose files are there needs no request, and a snapshot that lacks some is never taken for a whole one.
@@ -43,7 +43,7 @@ class Snapshot:
         return _cache_folder(self.repository, self.kind) / "snapshots" / self.commit
 
     def download(self, names: Iterable[str]) -> list[pathlib.Path]:
-        """The paths of these files, which are fetched unless the cache has them. Raises `ValueError`."""
+        """Download these files unless they are cached, and return their paths. Raises `ValueError`."""
         from huggingface_hub import hf_hub_download
 
         fetch = partial(hf_hub_download, repo_type=self.kind, revision=self.commit)
@@ -59,13 +59,16 @@ _resolved: dict[tuple[pathlib.Path, str], Snapshot] = {}  # so that all readers 
 
 
 def snapshot(repository: str, revision: str | None = None, *, kind: Kind = "model") -> Snapshot:
-    """A repository at a branch, tag or commit; None is its main branch. Raises `ValueError`."""
+    """Return a repository's commit and file list at a branch, tag or commit; None is the main branch.
+
+    Raises `ValueError`.
+    """
     key = _cache_folder(repository, kind), revision or "main"
     return _resolved.get(key) or _resolve(repository, revision or "main", kind)
 
 
 def shared_commit(repository: str, revision: str | None = None, *, kind: Kind = "model") -> str:
-    """The commit that `revision` names now. All processes must call this, and only the first asks the Hub."""
+    """Resolve `revision` to the same commit on all processes. All must call this; only the first asks the Hub."""
     if revision is not None and COMMIT.fullmatch(revision):
         return revision
     commit = "0" * 40
@@ -76,7 +79,7 @@ def shared_commit(repository: str, revision: str | None = None, *, kind: Kind = 
 
 
 def cached_folder(repository: str, revision: str | None = None, *, kind: Kind = "model") -> pathlib.Path | None:
-    """The folder of the commit that `revision` named when this machine last asked; None if it never has."""
+    """Return the cache folder of the commit that `revision` last resolved to here, or None if it never did."""
     root = _cache_folder(repository, kind)
     commit = revision or "main"
     with contextlib.suppress(OSError):
@@ -85,6 +88,7 @@ def cached_folder(repository: str, revision: str | None = None, *, kind: Kind = 
 
 
 def _resolve(repository: str, revision: str, kind: Kind) -> Snapshot:
+    """Resolve a revision to its commit and file list, and remember the result for this process."""
     result = _listed(repository, revision, kind) if COMMIT.fullmatch(revision) else None
     if result is None:
         result = _asked_or_cached(repository, revision, kind)
@@ -94,6 +98,7 @@ def _resolve(repository: str, revision: str, kind: Kind) -> Snapshot:
 
 
 def _asked_or_cached(repository: str, revision: str, kind: Kind) -> Snapshot:
+    """Ask the Hub for a revision's commit and file list, falling back to the cache."""
     from huggingface_hub import HfApi, constants
 
     cached = _cached(repository, revision, kind)
@@ -120,7 +125,10 @@ def _asked_or_cached(repository: str, revision: str, kind: Kind) -> Snapshot:
 
 
 def _cached(repository: str, revision: str, kind: Kind) -> Snapshot | None:
-    """What the cache knows of `revision`. Of a model that another program has fetched, that is the files it took."""
+    """Return a revision's snapshot from the cache, or None.
+
+    If another program fetched the model, the snapshot has only the files that it took.
+    """
     from huggingface_hub import constants
 
     folder = cached_folder(repository, revision, kind=kind)
@@ -154,7 +162,7 @@ def _listing_path(repository: str, commit: str, kind: Kind) -> pathlib.Path:
 
 
 def _store(path: pathlib.Path, text: str) -> None:
-    """Hosts may share the cache, and it may be read-only."""
+    """Write a file atomically and ignore errors: hosts may share the cache, and it may be read-only."""
     with contextlib.suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
         unfinished = path.with_name(f".{os.urandom(8).hex()}")
@@ -163,7 +171,7 @@ def _store(path: pathlib.Path, text: str) -> None:
 
 
 def _patiently(request: Callable[[], T], what: str, retries: int | None = None) -> T:
-    """The result of `request` for `what`, repeated while its failure may pass. Raises `ValueError`."""
+    """Call `request`, and retry transient failures with backoff. `what` names it in messages. Raises `ValueError`."""
     import httpx2  # comes with huggingface_hub
     from huggingface_hub import errors
 
@@ -208,7 +216,7 @@ def _explanation(error: BaseException, what: str) -> str:
 
 
 def _status(error: Any) -> int:
-    """Of the HTTP response; 0 if there was none."""
+    """Return an error's HTTP status code, or 0 if there was no response."""
     return getattr(getattr(error, "response", None), "status_code", 0)
 
 
@@ -220,5 +228,5 @@ def _cause(error: Any) -> str:
 
 
 def _warn(message: str) -> None:
-    """Not by `processes.say`: that would start JAX, and a config is loaded before the processes have joined."""
+    """Print a warning to stderr. `processes.say` would start JAX before the processes have joined."""
     print(f"WARNING: {message}", file=sys.stderr, flush=True)

@@ -1,4 +1,4 @@
-"""ResNets of the Hub as ours, and back: those of transformers and timm come in, and go out as those of transformers."""
+"""Imports ResNets from transformers and timm, and exports them in the format of transformers."""
 
 import dataclasses
 import pathlib
@@ -70,7 +70,7 @@ def is_of_timm(config: Mapping[str, Any]) -> bool:
 
 
 def architecture_of(name: str, config: Mapping[str, Any]) -> Architecture:
-    """What the config.json of model `name` describes. Raises `ValueError` for all that is not implemented."""
+    """Parse a ResNet's architecture from its config.json. Raises `ValueError` for all that is not implemented."""
     if is_of_timm(config):
         return _architecture_of_timm(name, config)
     fields = {field.name: config[field.name] for field in dataclasses.fields(Architecture) if field.name in config}
@@ -106,7 +106,7 @@ def architecture_of(name: str, config: Mapping[str, Any]) -> Architecture:
 
 
 def classes_of(config: Mapping[str, Any]) -> list[str]:
-    """The names of the head's classes in their order; none if the config does not name them."""
+    """Return the names of the head's classes in their order; none if the config does not name them."""
     names = config.get("id2label") or config.get("label_names") or []
     if isinstance(names, dict):
         return [str(names.get(str(label))) for label in range(len(names))]
@@ -114,7 +114,7 @@ def classes_of(config: Mapping[str, Any]) -> list[str]:
 
 
 def read_weights(folder: pathlib.Path, like: PyTree, *, of_timm: bool) -> PyTree:
-    """The model's tensors as lazy float32 leaves in our layout. `like` has the shapes of `(params, state)`.
+    """Return the model's tensors as lazy float32 leaves in our layout. `like` has the shapes of `(params, state)`.
 
     The head is read if `like` has one. Raises `ValueError` unless the files have these tensors and no others.
     """
@@ -185,14 +185,14 @@ def _architecture_of_timm(name: str, config: Mapping[str, Any]) -> Architecture:
 
 
 def _to_torch(ndim: int) -> tuple[int, ...]:
-    """The order in which PyTorch has our axes: `[height, width, inputs, outputs]`, or `[inputs, outputs]`."""
+    """Return the permutation from our `[height, width, inputs, outputs]` or `[inputs, outputs]` to PyTorch's axes."""
     if ndim == 4:
         return 3, 2, 0, 1
     return tuple(reversed(range(ndim)))
 
 
 def _name_in_transformers(ours: str) -> str:
-    """Their name of one of our leaves.
+    """Translate the path of one of our weights to its name in transformers.
 
     >>> _name_in_transformers("layer2/0/norm1/var")
     'resnet.encoder.stages.1.layers.0.layer.0.normalization.running_var'
@@ -209,7 +209,7 @@ def _name_in_transformers(ours: str) -> str:
 
 
 def _name_in_timm(ours: str) -> str:
-    """Their name of one of our leaves.
+    """Translate the path of one of our weights to its name in timm.
 
     >>> _name_in_timm("layer2/0/shortcut/norm/scale"), _name_in_timm("stem/norm1/mean")
     ('layer2.0.downsample.1.weight', 'bn1.running_mean')

@@ -1,4 +1,4 @@
-"""How a ResNet of the Hub wants its images: the config of transformers' image processor, or of timm, as ours."""
+"""Converts between our `Preprocessing` and the image processor configs of transformers and timm."""
 
 import pathlib
 import re
@@ -28,7 +28,10 @@ DEFAULTS = {  # of the processors that are implemented; those of ResNets are nea
 
 
 def read(path: pathlib.Path, channels: int) -> Preprocessing:
-    """What a preprocessor_config.json does. Raises `ValueError` for all that is not implemented."""
+    """Parse a preprocessor_config.json into our `Preprocessing`.
+
+    Raises `ValueError` for all that is not implemented.
+    """
     given = {key: value for key, value in hub.read_json(path).items() if value is not None}
     processor = given.get("image_processor_type") or given.get("feature_extractor_type") or "ConvNext"
     kind = re.sub(r"(ImageProcessor|FeatureExtractor).*", "", str(processor))
@@ -58,7 +61,10 @@ def read(path: pathlib.Path, channels: int) -> Preprocessing:
 
 
 def of_timm(name: str, config: Mapping[str, Any]) -> Preprocessing:
-    """What timm does in evaluation at the size of training. Raises `ValueError` for all that is not implemented."""
+    """Parse timm's evaluation transform, at the training resolution, into our `Preprocessing`.
+
+    Raises `ValueError` for all that is not implemented.
+    """
     try:
         fields = config.get("pretrained_cfg", config)
         _, size, width = fields["input_size"]
@@ -109,7 +115,7 @@ def write(folder: pathlib.Path, preprocessing: Preprocessing) -> None:
 
 
 def _geometry(kind: str, fields: Mapping[str, Any]) -> tuple[int, int, int | None]:
-    """Height, width and shorter side, as in `Preprocessing`."""
+    """Return a processor's output height and width, and the shorter side to which it resizes before cropping."""
     size = fields["size"]
     if isinstance(size, int) and kind != "ViT":
         size = {"shortest_edge": size}
@@ -129,6 +135,7 @@ def _geometry(kind: str, fields: Mapping[str, Any]) -> tuple[int, int, int | Non
 
 
 def _shorter_side(size: int, crop_pct: float) -> int:
+    """Return the side to resize to, so that a crop of `size` covers the fraction `crop_pct`."""
     if not 0 < crop_pct <= 1:
         raise ValueError(f"`crop_pct` must be above 0 and at most 1, got {crop_pct}")
     return int(size / crop_pct)
@@ -144,7 +151,7 @@ def _height_and_width(size: Any) -> tuple[int, int]:
 
 
 def _normalization(fields: Mapping[str, Any], channels: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Mean and standard deviation of pixels in [0, 1], whatever range the processor scales them to."""
+    """Return the mean and standard deviation for pixels in [0, 1], whatever range the processor scales them to."""
     white = 255 * fields.get("rescale_factor", 1 / 255) if fields.get("do_rescale", True) else 255
     if not fields.get("do_normalize", True):
         return (0.0,) * channels, (1 / white,) * channels

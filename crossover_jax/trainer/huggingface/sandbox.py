@@ -16,7 +16,7 @@ from jinja2 import nodes
 from crossover_jax.trainer.limits import MAX_RENDER_SECONDS, MAX_RENDERED, OverBudget
 
 DICT_ATTRIBUTES = frozenset(dir(dict))
-STEPS = 64  # between two looks at the clock
+STEPS = 64  # budget checks between two readings of the clock
 SEQUENCES = (str, list, tuple)
 MAX_BITS = 2**14  # of a number; Python prints none that is longer
 
@@ -39,7 +39,7 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         self.filters["tojson"] = _tojson
 
     def compile_with_budget(self, source: str) -> jinja2.Template:
-        """Each pass of a loop, each call of a macro and each assignment is a step, at which the budget is checked."""
+        """Compile a template that checks its time and size limits at each loop pass, macro call and assignment."""
 
         def budgeted(value: nodes.Node) -> nodes.Filter:
             return nodes.Filter(value, "budgeted", [], [], None, None, lineno=value.lineno)
@@ -53,12 +53,16 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         return self.from_string(tree)
 
     def render(self, template: jinja2.Template, variables: dict[str, Any]) -> str:
-        """Raises `OverBudget`, and whatever the template does."""
+        """Render a template within the limits on time and size.
+
+        Raises `OverBudget`, and whatever the template does.
+        """
         self._num_steps = 0
         # `Template.render` would merge the globals again for each call, which takes longer than a short chat does.
         return self.concat(template.root_render_func(template.new_context(variables, shared=True)))
 
     def concat(self, parts: Iterable[str]) -> str:  # pyrefly: ignore  # Jinja's is "".join
+        """Join rendered parts, or raise `OverBudget` if the text grows too long."""
         kept = []
         size = 0
         for part in parts:
@@ -69,6 +73,7 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         return "".join(kept)
 
     def call_binop(self, context: jinja2.runtime.Context, operator: str, left: Any, right: Any) -> Any:
+        """Evaluate `*` or `**` in a template, unless the result would be huge."""
         if isinstance(left, int) and isinstance(right, int):
             bits = left.bit_length() * right if operator == "**" else left.bit_length() + right.bit_length()
             if bits > MAX_BITS:
@@ -91,6 +96,7 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         return super().is_safe_attribute(obj, attr, value)
 
     def _budgeted(self, value: Any) -> Any:
+        """Pass a value through, or raise `OverBudget` if it is too long or the rendering has run out of time."""
         if type(value) in SEQUENCES and len(value) > MAX_RENDERED:
             raise self._too_long()
         self._num_steps += 1
@@ -126,10 +132,10 @@ class _GenerationTags(jinja2.ext.Extension):
 def _tojson(
     value: Any, ensure_ascii: bool = False, indent: int | None = None, separators: Any = None, sort_keys: bool = False
 ) -> str:
-    """Jinja's own filter sorts keys and escapes HTML."""
+    """Serialize to JSON as transformers does. Jinja's own filter sorts keys and escapes HTML."""
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
 
 
 def raise_exception(message: str) -> NoReturn:
-    """By which a template refuses a conversation."""
+    """Raise the error by which a chat template refuses a conversation."""
     raise jinja2.TemplateError(message)

@@ -79,15 +79,15 @@ class Template:
         self._words = frozenset(re.findall(r"\w+", source))
 
     def reads(self, name: str) -> bool:
-        """Whether the template mentions a variable, or a field of a message."""
+        """Return whether the template mentions a variable, or a field of a message."""
         return name in self._words
 
     def has_stop_token(self, turn: str) -> bool:
-        """Whether a rendered turn has a token at which generation can stop."""
+        """Return whether a rendered turn has a token at which generation can stop."""
         return turn.rstrip().endswith(self._special_tokens) or any(token in turn for token in self._eos_tokens)
 
     def render(self, messages: Sequence[Message], add_generation_prompt: bool, options: Mapping[str, Any]) -> str:
-        """The conversation as text. `options` are further variables of the template, such as `tools`."""
+        """Render a conversation as text. `options` are further variables of the template, such as `tools`."""
         variables = {**self._variables, **options}
         variables["messages"] = [_as_templates_expect(message) for message in messages]
         variables["add_generation_prompt"] = add_generation_prompt
@@ -100,7 +100,7 @@ class Template:
             raise TemplateError(f"the model's chat template refuses the messages ({cause})") from None
 
     def end_of_turn(self) -> str | None:
-        """The special token that follows an assistant's answer, if one does."""
+        """Return the special token that follows an assistant's answer, if one does."""
         messages = [{"role": "user", "content": "?"}, {"role": "assistant", "content": PLACEHOLDER}]
         following = self.render(messages, False, {}).partition(PLACEHOLDER)[2].lstrip()
         return next((token for token in self._special_tokens if following.startswith(token)), None)
@@ -114,7 +114,7 @@ class Template:
         *,
         by_excerpts: bool = True,
     ) -> list[Span]:
-        """Where in `text`, the rendered `messages`, the assistant's `turns` are, each with its end-of-turn token."""
+        """Find the character span of each assistant turn in the rendered `text`, with its end-of-turn token."""
         tagged = self._tagged(text, messages, options)
         if tagged:
             return [self._with_end_of_turn(text, tagged[turn]) for turn in turns]
@@ -146,7 +146,7 @@ class Template:
         options: Mapping[str, Any],
         anchor: Span | None,
     ) -> list[Span]:
-        """The spans in `text` of an excerpt's turns; empty unless these, and all between them, read the same in both.
+        """Locate turns in a long chat by rendering only an excerpt; empty if the excerpt renders differently.
 
         `anchor` is the known span of the first turn, which is not returned. Without it, both texts begin alike.
         """
@@ -164,7 +164,7 @@ class Template:
         return [Span(span.start + shift, span.stop + shift) for span in spans]
 
     def _tagged(self, text: str, messages: Sequence[Message], options: Mapping[str, Any]) -> dict[int, Span]:
-        """The spans in `generation` tags by the numbers of their messages; empty unless each turn has one."""
+        """Find the spans inside `generation` tags, by message number; empty unless each assistant turn has one."""
         if not self._has_tags:
             return {}
         marked = self.render(messages, False, {**options, "generation_open": OPEN, "generation_close": CLOSE})
@@ -176,7 +176,7 @@ class Template:
         return dict(zip(turns, map(Span, places[::2], places[1::2]), strict=True))
 
     def _span(self, text: str, messages: Sequence[Message], turn: int, options: Mapping[str, Any]) -> Span:
-        """A turn begins where its prompt would end, and stops where the conversation up to it would."""
+        """Locate one assistant turn in `text`, by rendering the conversation up to its start and up to its end."""
         start = self._prefix_length(text, messages[:turn], True, options)
         stop = len(text)
         if turn < len(messages) - 1:
@@ -192,7 +192,7 @@ class Template:
     def _prefix_length(
         self, text: str, messages: Sequence[Message], add_generation_prompt: bool, options: Mapping[str, Any]
     ) -> int | None:
-        """The length of the first messages in `text`; None if they look different when nothing follows them."""
+        """Return the length of the first messages in `text`; None if they look different when nothing follows them."""
         if not messages:
             return None
         try:
@@ -202,7 +202,7 @@ class Template:
         return len(prefix) if text.startswith(prefix) else None
 
     def _replaced(self, text: str, messages: Sequence[Message], turn: int, options: Mapping[str, Any]) -> Span:
-        """What changes in `text` if the assistant says something else in this turn.
+        """Locate an assistant turn by replacing it with a placeholder and comparing the two renderings.
 
         This needs no prefixes: Qwen3's template, for one, renders the last turn with a block for thoughts and earlier
         ones without.
@@ -215,7 +215,7 @@ class Template:
         return Span(shared, len(text) - len(after))
 
     def _with_end_of_turn(self, text: str, span: Span) -> Span:
-        """A model that is not trained on the token after its answer never learns to stop."""
+        """Extend a span over the end-of-turn token after it, without which the model would never learn to stop."""
         if text[span.start : span.stop].rstrip().endswith(self._eos_tokens):
             return span
         following = next(SPACES.finditer(text, span.stop)).end()
@@ -227,7 +227,7 @@ class Template:
         return span
 
     def _up_to_end_of_turn(self, text: str, span: Span) -> Span:
-        """Generation stops at the end-of-turn token, so the line break after it is not the model's to write."""
+        """Cut a span after its end-of-turn token: generation stops there, before the line break."""
         turn = text[span.start : span.stop]
         ends = [turn.rindex(token) + len(token) for token in self._eos_tokens if token in turn]
         if ends:
@@ -241,9 +241,9 @@ class Template:
 
 
 def _excerpts(messages: Sequence[Message], turns: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
-    """For every few `turns`, the place of the first among them, and the numbers of the messages of a short chat.
+    """Split a long chat into excerpts; yield for each an offset into `turns` and its messages' numbers.
 
-    That has these turns and the one before, and what templates treat specially: the start, the last question and the
+    Each has a few turns and the one before, and what templates treat specially: the start, the last question and the
     end. It is cut only before answers, so that roles still alternate and calls keep their results.
     """
     cuts = [0, *(number for number, message in enumerate(messages) if message["role"] == "assistant"), len(messages)]
@@ -259,7 +259,7 @@ def _excerpts(messages: Sequence[Message], turns: Sequence[int]) -> Iterator[tup
 
 
 def _as_templates_expect(message: Message) -> dict[str, Any]:
-    """Without fields that are None, and with the assistant's reasoning under each name that templates read."""
+    """Drop a message's None fields, and copy its reasoning to each name that templates read."""
     fields = {name: value for name, value in message.items() if value is not None}
     for name in REASONING:
         if name in fields:

@@ -34,7 +34,7 @@ class Lazy:
     dtype: np.dtype
 
     def read(self, index: Slices) -> np.ndarray:
-        """`index` has one slice for each axis, with its start and its stop."""
+        """Read a part of the array. `index` has one slice per axis, with explicit start and stop."""
         raise NotImplementedError  # each subclass reads its own source
 
     def __getitem__(self, index: Any) -> np.ndarray:
@@ -134,14 +134,14 @@ class _Stacked(Lazy):
 
 
 def stack(tensors: Sequence[Lazy]) -> Lazy:
-    """Tensors of one shape along a new first axis."""
+    """Lazily stack tensors of one shape along a new first axis."""
     dtypes = {tensor.dtype for tensor in tensors}
     dtype = tensors[0].dtype if len(dtypes) == 1 else np.dtype(np.float32)
     return _Stacked(tuple(tensors), (len(tensors), *tensors[0].shape), dtype)
 
 
 def read_folder(folder: pathlib.Path) -> dict[str, Stored]:
-    """The tensors of the model in `folder`, from one file or its shards. Reads only their headers."""
+    """Return the tensors of the model in `folder`, from one file or its shards. Reads only their headers."""
     tensors = {}
     for name in hub.weight_files(folder):
         if name == hub.WEIGHTS and not (folder / name).is_file():
@@ -154,7 +154,7 @@ def read_folder(folder: pathlib.Path) -> dict[str, Stored]:
 
 
 def read_file(path: pathlib.Path) -> dict[str, Stored]:
-    """The tensors of one file. Raises `ValueError` if it is missing, cut short or quantized."""
+    """Open the tensors of one safetensors file lazily. Raises `ValueError` if it is missing, cut short or quantized."""
     hub.require_extra()
     import safetensors
 
@@ -178,13 +178,13 @@ def read_file(path: pathlib.Path) -> dict[str, Stored]:
 
 
 def digest(tensors: Mapping[str, Stored]) -> str:
-    """Identifies all bytes of the tensors' files, wherever they are."""
+    """Hash the contents of the tensors' files, independently of their paths."""
     of_files = sorted(map(_sha256, {tensor.path for tensor in tensors.values()}))
     return hashlib.sha256(" ".join(of_files).encode()).hexdigest()[:16]
 
 
 def sample_digest(tensors: Mapping[str, Stored]) -> str:
-    """Tells trainings apart by the first row of each projection: quickly, and whatever the shards."""
+    """Hash the first row of each projection, which tells models apart quickly however their files are split."""
     hashed = hashlib.sha256()
     for name in sorted(tensors):
         if name.endswith("proj.weight"):  # whether a file has a tied head or buffers is up to its writer
@@ -202,7 +202,7 @@ def _sha256(path: pathlib.Path) -> str:
 
 
 def read_metadata(path: pathlib.Path) -> dict[str, str]:
-    """The texts in the header of a file that `read_file` has accepted."""
+    """Read the metadata in the header of a safetensors file that `read_file` has accepted."""
     import safetensors
 
     with safetensors.safe_open(path, framework="numpy") as file:
@@ -223,7 +223,7 @@ def write_file(path: pathlib.Path, tensors: Mapping[str, Any], metadata: Mapping
 
 
 def _sort_metadata(path: pathlib.Path) -> None:
-    """safetensors writes the keys in a random order, so equal models would have files with different checksums."""
+    """Sort a file's metadata keys. safetensors orders them randomly, so equal models would differ in checksum."""
     with open(path, "r+b") as file:
         size = int.from_bytes(file.read(8), "little")
         header = json.loads(file.read(size))

@@ -28,7 +28,7 @@ BYTES_TEMPLATE = (
 
 
 class Tokenizer:
-    """Made by `load` or `of_bytes`.
+    """A model's tokenizer with its chat templates, made by `load` or `of_bytes`.
 
     Attributes:
       vocab_size: more than the largest id.
@@ -72,7 +72,10 @@ class Tokenizer:
 
     @functools.cached_property
     def meaning(self) -> dict[str, str]:
-        """Digests of what the ids stand for. Unlike `digest`, they do not depend on how the files are written."""
+        """Return hashes of the vocabulary and the chat templates.
+
+        Unlike `digest`, they ignore the files' formatting.
+        """
         vocabulary = json.dumps([self._backend.get_vocab(), self.bos_ids, self.eos_id], sort_keys=True)
         sources = {name: source.replace("\r\n", "\n").removesuffix("\n") for name, source in self._sources.items()}
         templates = json.dumps(sources, sort_keys=True)
@@ -80,26 +83,26 @@ class Tokenizer:
 
     @functools.cached_property
     def always_adds_space(self) -> bool:
-        """Whether it puts a space even before a text that begins with one, as Mistral 7B's first file does."""
+        """Return whether it puts a space even before a text that begins with one, as Mistral 7B's first file does."""
         word, spaced, twice = (ids.tolist() for ids in self.encode_batch(["the", " the", "the the"]))
         return twice == word + word and spaced != word
 
     def encode(self, text: str, *, add_special_tokens: bool = True) -> list[int]:
-        """The ids of `text`. With special tokens, as transformers has them by default, `bos_ids` come first."""
+        """Tokenize a text. With special tokens, as by default in transformers, `bos_ids` come first."""
         return self._backend.encode(text, add_special_tokens=add_special_tokens).ids
 
     def decode(self, ids: Sequence[int] | Ids, *, skip_special_tokens: bool = False) -> str:
-        """Ids beyond the vocabulary, for which many models have spare rows, are left out."""
+        """Convert token ids to text. Ids beyond the vocabulary, for which many models have spare rows, are skipped."""
         known = [int(token) for token in ids if token < self.vocab_size]
         return self._backend.decode(known, skip_special_tokens=skip_special_tokens)
 
     def chat(self, messages: Sequence[Message], add_generation_prompt: bool = False, **options: Any) -> list[int]:
-        """The ids that `apply_chat_template` gives. `options` are variables of the template, such as `tools`."""
+        """Tokenize a conversation as `apply_chat_template` does. `options` are template variables, such as `tools`."""
         text = self.template(options).render(messages, add_generation_prompt, options)
         return self.encode(text, add_special_tokens=False)
 
     def template(self, options: Mapping[str, Any], date: datetime.date | None = None) -> Template:
-        """The template for a conversation with these variables. Raises `TemplateError` if there is none."""
+        """Return the template for a conversation with these variables. Raises `TemplateError` if there is none."""
         name = "default"
         if options.get("tools") is not None and "tool_use" in self._sources:
             name = "tool_use"
@@ -119,14 +122,17 @@ class Tokenizer:
         return self._templates[name, date]
 
     def stop_ids(self, *, is_chat: bool) -> tuple[int, ...]:
-        """`eos_ids`, and in a chat the token that ends a turn. The configs of Qwen's base models do not name it."""
+        """Return the tokens that stop generation: `eos_ids` and, in a chat, the end of a turn.
+
+        The configs of Qwen's base models do not name the latter.
+        """
         if not is_chat or self.end_of_turn_id is None:
             return self.eos_ids
         return tuple(dict.fromkeys([*self.eos_ids, self.end_of_turn_id]))
 
     @functools.cached_property
     def end_of_turn_id(self) -> int | None:
-        """The special token that follows an assistant's answer, if one does."""
+        """Return the special token that follows an assistant's answer, if one does."""
         try:
             token = self.template({}).end_of_turn()
         except TemplateError:  # it wants more than a question and an answer
@@ -135,10 +141,11 @@ class Tokenizer:
 
     @property
     def added_ids(self) -> list[int]:
+        """Return the ids of the tokens added to the base vocabulary, such as special tokens."""
         return list(self._added_tokens)
 
     def with_end_of_turn(self, token: int) -> "Tokenizer":
-        """A tokenizer with the same ids, whose templates write `token` wherever they wrote `end_of_turn_id`."""
+        """Return a copy whose chat templates end each turn with `token`. The ids stay the same."""
         old, new = map(self._backend.id_to_token, (self.end_of_turn_id, token))
         aliases = [name for name, text in self._named.items() if text == old]  # such as `eos_token`
         assignments = "".join(f"{{% set {name} = {json.dumps(new)} %}}" for name in aliases)
@@ -173,13 +180,13 @@ class Tokenizer:
             (folder / name).write_bytes(content)
 
     def encode_batch(self, texts: Sequence[str]) -> list[Ids]:
-        """The ids of each text, without special tokens around it. All cores take part."""
+        """Tokenize texts on all cores, without adding special tokens."""
         # Version 1 of tokenizers computes no offsets; before, that takes another method.
         encode = getattr(self._backend, "encode_batch_fast", self._backend.encode_batch)
         return [_array(encoding) for encoding in encode(list(texts), add_special_tokens=False)]
 
     def encode_documents(self, texts: Sequence[str]) -> tuple[Ids, Int[np.ndarray, "texts"]]:
-        """The ids of all texts in one array, each between `bos_ids` and `eos_id`, and where each of them stops."""
+        """Tokenize texts into one array, each between BOS and EOS, and return it with their end offsets."""
         if self._can_join:
             # Fetching the ids of a short text takes longer than finding them, so several texts go in as one.
             groups = (texts[first : first + JOINED] for first in range(0, len(texts), JOINED))
@@ -192,19 +199,19 @@ class Tokenizer:
         return np.concatenate(documents), np.cumsum([len(ids) for ids in documents])
 
     def with_bos(self, ids: Ids) -> Ids:
-        """`ids` after `bos_ids`, unless they begin with them."""
+        """Prepend `bos_ids`, unless `ids` begin with them."""
         if tuple(ids[: len(self.bos_ids)]) == self.bos_ids:
             return ids
         return np.concatenate([self.bos_ids, ids])
 
     def with_eos(self, ids: Ids) -> Ids:
-        """`ids` before `eos_id`, unless they end with it."""
+        """Append `eos_id`, unless `ids` end with it."""
         if len(ids) and ids[-1] == self.eos_id:
             return ids
         return np.append(ids, self.eos_id)
 
     def tokens_within(self, text: str, ids: Ids, spans: Sequence[tuple[int, int]]) -> list[slice]:
-        """For spans of characters in `text`, which has these `ids`, the tokens that overlap them.
+        """Convert character spans of `text` to the slices of its token `ids` that overlap them.
 
         Version 1 of tokenizers has no offsets, so the tokens' lengths in bytes are added up.
         """
@@ -224,7 +231,7 @@ class Tokenizer:
         ]
 
     def _normalized_widths(self, text: str, places: list[int], total: int) -> list[int]:
-        """The bytes that the tokens of `text[:place]` stand for. Those of all of `text` stand for `total`."""
+        """Convert character offsets to byte offsets in the normalized text, which has `total` bytes."""
 
         def width(start: int, stop: int) -> int:
             return int(self._widths[self.encode(text[start:stop], add_special_tokens=False)].sum())
@@ -246,7 +253,7 @@ class Tokenizer:
 
     @functools.cached_property
     def _widths(self) -> Int[np.ndarray, "vocabulary"]:
-        """The bytes of text that each token stands for."""
+        """Return how many bytes of text each token of the vocabulary stands for."""
         widths = np.zeros(self.vocab_size, np.int64)
         for token, number in self._backend.get_vocab().items():
             if number in self._added_tokens:
@@ -261,7 +268,7 @@ class Tokenizer:
 
     @functools.cached_property
     def _can_join(self) -> bool:
-        """Whether a text between special tokens has the ids that it has alone. With SentencePiece it often has not."""
+        """Return whether texts keep their ids when joined by special tokens. With SentencePiece they often do not."""
         texts = ["one", "two\n", " three ", "four"]
         alone = [[*self.bos_ids, *ids, self.eos_id] for ids in self.encode_batch(texts)]
         (joined,) = self.encode_batch([self._joined(texts)])
@@ -273,13 +280,16 @@ class Tokenizer:
         return bos + (eos + bos).join(texts) + eos
 
     def _leading_ids(self) -> tuple[int, ...]:
-        """As in transformers 5, tokenizer.json alone decides; `add_bos_token` in the config does not."""
+        """Find the tokens that the tokenizer puts before every text.
+
+        As in transformers 5, tokenizer.json alone decides; `add_bos_token` in the config does not.
+        """
         bare = self.encode("a", add_special_tokens=False)
         return tuple(itertools.takewhile(lambda token: token not in bare, self.encode("a")))
 
 
 def load(folder: str | pathlib.Path, *, base_eos_ids: Sequence[int] = ()) -> Tokenizer:
-    """The tokenizer of the model in `folder`. Raises `ValueError` if it has none, or one that cannot be read.
+    """Return the tokenizer of the model in `folder`. Raises `ValueError` if it has none, or one that cannot be read.
 
     `base_eos_ids` are for an adapter's folder, which often has no config that says where generation stops.
     """
@@ -303,7 +313,7 @@ def load(folder: str | pathlib.Path, *, base_eos_ids: Sequence[int] = ()) -> Tok
 
 
 def of_bytes() -> Tokenizer:
-    """A tokenizer whose ids are the bytes of UTF-8, and 256 for the end of a document or of a turn."""
+    """Return a tokenizer whose ids are the bytes of UTF-8, and 256 for the end of a document or of a turn."""
     byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
     eos = {"id": 256, "content": BYTES_EOS, **dict.fromkeys(TOKEN_FLAGS, False), "special": True}
     vocab = {character: byte for byte, character in enumerate(_byte_characters())}
@@ -326,7 +336,7 @@ def of_bytes() -> Tokenizer:
 
 
 def _byte_characters() -> list[str]:
-    """How byte-level vocabularies spell the bytes: visible ones as in Latin-1, the others from U+0100 on."""
+    """List the character for each byte in byte-level BPE: visible ones as in Latin-1, the others from U+0100 on."""
     spare = map(chr, itertools.count(256))
     return [chr(byte) if chr(byte).isprintable() and byte != 32 else next(spare) for byte in range(256)]
 
@@ -336,7 +346,7 @@ def _optional_json(path: pathlib.Path) -> dict[str, Any]:
 
 
 def _tokenizer_config(files: Mapping[str, bytes]) -> dict[str, Any]:
-    """tokenizer_config.json, with what older models keep in special_tokens_map.json."""
+    """Parse tokenizer_config.json, merged with the special_tokens_map.json of older models."""
     config = json.loads(files.get("tokenizer_config.json", "{}"))
     if "added_tokens_decoder" in config:
         return config
@@ -344,7 +354,7 @@ def _tokenizer_config(files: Mapping[str, bytes]) -> dict[str, Any]:
 
 
 def _named_tokens(config: Mapping[str, Any]) -> dict[str, str]:
-    """`bos_token`, `eos_token` and their like."""
+    """Return the config's special tokens by name, such as `bos_token` and `eos_token`."""
     named = {}
     for name, token in config.items():
         if isinstance(token, dict):
@@ -355,7 +365,7 @@ def _named_tokens(config: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _backend(fields: Mapping[str, Any], config: Mapping[str, Any], named: Sequence[str]) -> Any:
-    """The tokenizer of the library, with the tokens that only the config adds."""
+    """Build the `tokenizers.Tokenizer`, including the tokens that only the config adds."""
     import tokenizers  # of the extra `huggingface`
 
     backend = tokenizers.Tokenizer.from_str(json.dumps(fields))
@@ -375,7 +385,7 @@ def _backend(fields: Mapping[str, Any], config: Mapping[str, Any], named: Sequen
 
 
 def _template_sources(files: Mapping[str, bytes], config: Mapping[str, Any]) -> dict[str, str]:
-    """The templates by name. Files of their own come before entries of the config."""
+    """Return the Jinja source of each chat template by name. Separate files take precedence over the config."""
     sources = {}
     for name, content in files.items():
         if name.endswith(".jinja"):

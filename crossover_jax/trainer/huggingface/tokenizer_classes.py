@@ -1,4 +1,4 @@
-"""What transformers 5 makes of a tokenizer.json, so that our ids are those that an exported model is given there.
+"""Rewrites a tokenizer.json as transformers 5 does, so that an exported model gets the same token ids there.
 
 For most classes it keeps the vocabulary and the merges, and replaces how text is normalized and split by the rules of
 the class. This matters: SmolLM2's file splits off digits first, its class GPT2Tokenizer does not.
@@ -25,7 +25,7 @@ DEFAULT_TOKENS = {
 
 
 def class_name(config: Fields, model_config: Fields) -> str:
-    """The class that `AutoTokenizer` chooses, given tokenizer_config.json and config.json."""
+    """Return the class that `AutoTokenizer` chooses, given tokenizer_config.json and config.json."""
     declared = config.get("tokenizer_class") or model_config.get("tokenizer_class") or ""
     model_type = model_config.get("model_type")
     if model_type == "qwen2" or (model_type == "qwen3" and not declared):
@@ -38,12 +38,12 @@ def class_name(config: Fields, model_config: Fields) -> str:
 
 
 def is_byte_level(fields: Fields) -> bool:
-    """Whether each character of a token in the vocabulary stands for one byte."""
+    """Return whether each character of a token in the vocabulary stands for one byte."""
     return '"ByteLevel"' in json.dumps([fields.get("pre_tokenizer"), fields.get("decoder")])
 
 
 def rebuilt(fields: Fields, name: str, config: Fields) -> Fields:
-    """The fields of tokenizer.json as the class `name` has them. Nothing is truncated, padded or dropped at random."""
+    """Rewrite the fields of tokenizer.json as the class `name` does, without truncation, padding or dropout."""
     fields = {**fields, "truncation": None, "padding": None}
     if fields["model"].get("type", "BPE") != "BPE":
         return fields
@@ -60,7 +60,7 @@ def rebuilt(fields: Fields, name: str, config: Fields) -> Fields:
 
 
 def portable_config(config: Fields, fields: Fields) -> Fields:
-    """A tokenizer_config.json with which transformers 4 and 5 take the tokenizer.json of `fields` as it is."""
+    """Build a tokenizer_config.json with which transformers 4 and 5 load this tokenizer.json unchanged."""
     portable = {key: value for key, value in config.items() if key not in ("auto_map", "add_prefix_space", "backend")}
     portable["tokenizer_class"] = "PreTrainedTokenizerFast"
     portable["model_input_names"] = ["input_ids", "attention_mask"]  # version 4 would add one that `generate` refuses

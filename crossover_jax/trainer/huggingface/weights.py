@@ -1,4 +1,4 @@
-"""Between the model's trees, whose layers are stacked, and the named tensors in files of transformers and peft."""
+"""Converts between our parameter trees, whose layers are stacked, and the named tensors of transformers and peft."""
 
 import dataclasses
 from collections.abc import Mapping
@@ -18,7 +18,7 @@ ROWS_AT_ONCE = 8192  # of two embeddings that are compared
 
 
 def tensor_name(path: tuple[str, ...], layer: int | None = None) -> str:
-    """The name in a file of a leaf, or of one layer of it.
+    """Translate a leaf's path, and optionally a layer number, to its tensor name in transformers or peft.
 
     >>> tensor_name(("norm",)), tensor_name(("layers", "mlp", "up_proj", "lora_A"), 3)
     ('model.norm.weight', 'base_model.model.model.layers.3.mlp.up_proj.lora_A.weight')
@@ -35,7 +35,10 @@ def tensor_name(path: tuple[str, ...], layer: int | None = None) -> str:
 
 
 def as_tree(named: Mapping[str, Lazy], shapes: PyTree, source: str) -> PyTree:
-    """A tree like `shapes` of lazy leaves. Raises `ValueError` for a tensor that is missing, left over or misshapen."""
+    """Arrange named tensors as a tree like `shapes`, stacking the layers lazily.
+
+    Raises `ValueError` for a tensor that is missing, left over or misshapen.
+    """
     unused = set(named)
 
     def take(name: str, shape: tuple[int, ...]) -> Lazy:
@@ -69,7 +72,7 @@ def as_tree(named: Mapping[str, Lazy], shapes: PyTree, source: str) -> PyTree:
 
 
 def as_named(tree: PyTree) -> dict[str, np.ndarray]:
-    """The tensors of a tree of arrays, by their names in a file."""
+    """Flatten a parameter tree to tensors with the names of transformers or peft, unstacking the layers."""
     named = {}
     for keys, leaf in jax.tree.leaves_with_path(tree):
         path = tuple(key.key for key in keys)
@@ -81,7 +84,7 @@ def as_named(tree: PyTree) -> dict[str, np.ndarray]:
 
 
 def tied(named: Mapping[str, Lazy], source: str) -> dict[str, Lazy]:
-    """The tensors without a head. Files of a model with tied embeddings may hold that matrix under both names."""
+    """Remove the output head of a model with tied embeddings, whose files may hold that matrix twice."""
     rest = dict(named)
     head = rest.pop(HEAD, None)
     if head is None:
@@ -104,6 +107,8 @@ def _are_equal(one: Lazy, other: Lazy) -> bool:
 
 @dataclasses.dataclass(eq=False)
 class _Merged(Lazy):
+    """A lazy weight with its LoRA update added: W + scale B A."""
+
     weight: Lazy
     a: Any
     b: Any
@@ -118,7 +123,7 @@ class _Merged(Lazy):
 
 
 def merged(base: Mapping[str, Lazy], adapters: Mapping[str, Any], scale: float) -> dict[str, Lazy]:
-    """The base's tensors with W + scale B A for each adapted W. All are float32: bfloat16 would round the change."""
+    """Lazily merge LoRA into the base's weights, as W + scale B A. All are float32: bfloat16 would round the change."""
     named = {}
     for name, weight in base.items():
         a, b = (adapters.get(f"{OF_PEFT}{name.removesuffix('.weight')}.lora_{letter}.weight") for letter in "AB")

@@ -13,7 +13,9 @@ from crossover_jax.trainer.tasks.roles import with_roles
 
 
 def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
-    """The checked task of a config, whose data are `Split`s. Raises `ValueError` and `data.DataMissing`.
+    """Build and validate the task of a config, with `Split`s as its data.
+
+    Raises `ValueError` and `data.DataMissing`.
 
     Without data, none are read where the model does not depend on them.
     """
@@ -27,17 +29,18 @@ def looks_like_images(path: str) -> bool:
 
 
 def digests(task: Task) -> str:
-    """Identifies what a run reads and never saves: its frozen variables, if any, and last its data for evaluation."""
+    """Join the hashes of the inputs that checkpoints do not store: frozen weights, training and evaluation data."""
     return ", ".join([*frozen_digests(task), task.train_data.digest, task.eval_data.digest])
 
 
 def device_choices(task: Task) -> dict[str, str]:
-    """What each process has chosen by a trial on its own device. All must have chosen the same."""
+    """Return the attention kernel that this process chose by a trial, on which all processes must agree."""
     model = language_model_of(task)
     return {} if model is None else {"config.model.options.attention": model.kernel}
 
 
 def frozen_digests(task: Task) -> list[str]:
+    """Return a list with the hash of the frozen weights, or an empty one if the task has none."""
     return [] if task.frozen is None else [f"frozen weights:{task.frozen_digest}"]
 
 
@@ -51,7 +54,7 @@ def require_outside_data(config: ml_collections.ConfigDict, workdir: str | os.Pa
 
 
 def subject(settings: Mapping[str, Any]) -> str:
-    """What is trained, in a few words, by a config's dotted names.
+    """Describe a run's model and data in a few words, from its flattened config.
 
     >>> subject({"model.name": "mlp", "dataset.name": "files", "dataset.data_dir": "photos"})
     'mlp on photos'

@@ -20,7 +20,7 @@ PROBE = 2.0**20  # a statistic so large that the batch's does not round the mome
 
 
 def find_layers(state: PyTree) -> Layers:
-    """Pairs of leaves whose names differ only by "mean" and "var" or "variance", as in flax, Keras and PyTorch.
+    """Find pairs of leaves whose names differ only by "mean" and "var" or "variance", as in flax, Keras and PyTorch.
 
     >>> find_layers({"norm": {"running_mean": np.zeros(2), "running_var": np.ones(2)}, "mean_loss": np.zeros(1)})
     {'norm/running_mean': {'mean': 'norm/running_mean', 'var': 'norm/running_var'}}
@@ -36,7 +36,7 @@ def find_layers(state: PyTree) -> Layers:
 
 
 def recalibrate(forward: Callable[[PyTree, PyTree], PyTree], state: PyTree, batches: Iterator[PyTree]) -> PyTree | None:
-    """As `models.recalibrate`, for any momentum and beside any other state. None if no layer has running averages."""
+    """Recompute BatchNorm's statistics over `batches`, for any momentum; None if there are no running averages."""
     first_batch = next(batches)
     step = jax.jit(forward)
     old = by_name(state)
@@ -58,6 +58,7 @@ def recalibrate(forward: Callable[[PyTree, PyTree], PyTree], state: PyTree, batc
         return statistics_in(by_name(step(state_with(statistics), batch)))
 
     def step_from(value: float) -> PyTree:
+        """Return the statistics after one step from a state in which all of them equal `value`."""
         statistics = jax.tree.map(lambda leaf: np.full_like(leaf, value), statistics_in(old))
         return jax.tree.map(lambda leaf: np.asarray(leaf, np.float64), step_statistics(statistics, first_batch))
 

@@ -1,4 +1,4 @@
-"""Checks a task by its shapes, before anything is compiled, and works out what it leaves to the trainer."""
+"""Validates a task by tracing it, before anything is compiled, and infers the fields that it leaves unset."""
 
 import contextlib
 import dataclasses
@@ -31,7 +31,9 @@ SINCE = ", as in all of this run so far. A run in another `workdir` does it righ
 
 
 def completed(task: Task, rows: int, seed: int = 0, version: int = 3) -> Task:
-    """The task with `Split`s as data, its mean weight and its frozen digest. Raises `ValueError` for a mistake.
+    """Validate a task, convert its data to `Split`s, and fill in its mean loss weight and frozen digest.
+
+    Raises `ValueError` for a mistake.
 
     `rows` is the number of examples in a call of its loss. Without data, only the variables are checked. `seed` and
     `version` are the config's `seed` and `task_version`.
@@ -65,7 +67,7 @@ def completed(task: Task, rows: int, seed: int = 0, version: int = 3) -> Task:
             f"the mean weight of an example must be positive, got {task.mean_weight}: look at `Loss.weight`, or give "
             "`Task.mean_weight`."
         )
-    if task.scores is None:  # which the first evaluation checks
+    if task.scores is None:  # otherwise the first evaluation checks this
         require_best_among(task, ["loss", *(terms.metrics or {})])
     if not isinstance(terms.state, Variables):
         return task
@@ -76,7 +78,7 @@ def completed(task: Task, rows: int, seed: int = 0, version: int = 3) -> Task:
 
 
 def with_coupling(task: Task, batch_size: int, *, num_workers: int, version: int) -> Task:
-    """The checked task of a user, with `couples_examples` read from the trace of its evaluation."""
+    """Set `couples_examples` if the traced evaluation loss of an example may depend on others in its batch."""
     if task.couples_examples is not None:
         return task
     variables = jax.eval_shape(partial(first_variables, task, 0))._replace(frozen=jax.tree.map(shape_of, task.frozen))
@@ -89,7 +91,8 @@ def with_coupling(task: Task, batch_size: int, *, num_workers: int, version: int
     sizes = max(batch_size, 2), max(batch_size, 2) + 1
     with contextlib.suppress(ValueError):  # from a loss that takes only some sizes
         (first, is_used), (second, _) = map(traced, sizes)
-        degree = max(coupling(first, second, sizes), Coupling.POSSIBLE if is_used[-1] else Coupling.NONE)  # by its key
+        # A loss that uses its key, the last input, may draw noise that depends on an example's place in the batch.
+        degree = max(coupling(first, second, sizes), Coupling.POSSIBLE if is_used[-1] else Coupling.NONE)
     if version < 3 and degree == Coupling.CERTAIN and (num_workers > 1 or len(task.eval_data) % batch_size):
         processes.say(f"WARNING: the loss couples examples, but evaluation pads and splits its batches{SINCE}")
     if version < 3 or degree == Coupling.NONE:
@@ -111,6 +114,7 @@ def with_coupling(task: Task, batch_size: int, *, num_workers: int, version: int
 
 
 def require_best_among(task: Task, names: Sequence[str]) -> None:
+    """Raise `ValueError` unless the metric that selects the best checkpoint is among `names`."""
     if task.best.removeprefix("-") not in names:
         raise ValueError(
             f"`Task.best` must be one of {', '.join(names)}, after a minus if lower is better, got {task.best!r}."
@@ -118,7 +122,7 @@ def require_best_among(task: Task, names: Sequence[str]) -> None:
 
 
 def _traced(task: Task, variables: Variables, batch: PyTree, *, train: bool) -> tuple[Program, Loss]:
-    """The program of the loss, with the key as its last argument, and the shapes of its result."""
+    """Return the loss's jaxpr, with the random key as its last argument, and the shapes of its result."""
 
     def terms(variables: Variables, batch: PyTree, key: jax.Array) -> Loss:
         result = loss_terms(task.loss, variables, batch, key=key, train=train)
@@ -129,7 +133,7 @@ def _traced(task: Task, variables: Variables, batch: PyTree, *, train: bool) -> 
 
 
 def _warn_of_fixed_noise(jaxpr: Program) -> None:
-    """`jaxpr` is that of the loss, with the key as its last input."""
+    """Warn if the loss draws random numbers without using its key, the last input of `jaxpr`."""
 
     def draws(program: Program) -> bool:
         return any(equation.primitive.name == "random_bits" for equation in equations(program))
@@ -183,6 +187,7 @@ def _check_pretrained(pretrained: Variables | None, variables: Variables) -> Non
 
 
 def _check_state(before: Variables, after: Variables) -> None:
+    """Raise `ValueError` if the state that the loss returns differs in structure, shape or dtype from `init`'s."""
     old, new = ({name: f"{x.dtype}{list(x.shape)}" for name, x in by_name(tree).items()} for tree in (before, after))
     for name in {**old, **new}:
         part, _, path = name.partition("/")
@@ -195,7 +200,7 @@ def _check_state(before: Variables, after: Variables) -> None:
 
 
 def _estimated_weight(task: Task, variables: Variables, rows: int, seed: int, version: int) -> float:
-    """The mean weight of examples that are the same on all processes, under the initial variables."""
+    """Estimate an example's mean loss weight under the initial variables, from the same sample on all processes."""
 
     def weights(variables: Variables, batch: PyTree, key: jax.Array) -> jax.Array:
         weight = loss_terms(task.loss, variables, batch, key=key, train=True).weight

@@ -26,7 +26,8 @@ MOST_BYTES = 2**26  # that are read of one array; of a larger one, evenly spaced
 
 
 def fingerprint_of(task: Task, rows: int, *, augments: bool) -> Fingerprint:
-    """JSON values with a digest for each field of a checked task. Its loss is traced for `rows` examples."""
+    """Hash each field of a validated task, as JSON. Its loss is traced for `rows` examples."""
+    # A jaxpr's text has the names of jitted functions, so renaming this one would change stored fingerprints.
     init = jax.jit(partial(first_variables, task, 0))
     variables = jax.eval_shape(init)._replace(frozen=jax.tree.map(shape_of, task.frozen))
 
@@ -56,7 +57,7 @@ def changed_fields(before: Fingerprint, now: Fingerprint) -> list[str]:
 
 
 def describe_change(name: str, fields: list[str], before: Fingerprint, now: Fingerprint) -> str:
-    """A sentence about the changed `fields` of the task `name`."""
+    """Return a sentence about the changed `fields` of the task `name`."""
     listed = ", ".join(f"`{field}`" for field in fields)
     sentence = f"the task {name} differs in {listed} from the one that this run was trained with."
     if before["tracer"] != now["tracer"] and {"init", "loss"} & set(fields):
@@ -65,6 +66,7 @@ def describe_change(name: str, fields: list[str], before: Fingerprint, now: Fing
 
 
 def digest_of_function(function: Callable, *arguments: PyTree) -> str:
+    """Hash a function's jaxpr and the constants that it closes over."""
     traced = jax.make_jaxpr(function)(*arguments)
     # Addresses and places in the source differ between two starts of one program.
     text = re.sub(r"0x[0-9a-f]+| at \S+:\d+", "", str(traced))
@@ -72,7 +74,7 @@ def digest_of_function(function: Callable, *arguments: PyTree) -> str:
 
 
 def _constants(traced: Any) -> Iterator[Any]:
-    """The arrays that a jaxpr and those inside it close over. Its text has only their shapes."""
+    """Yield the arrays that a jaxpr and those inside it close over. Its text has only their shapes."""
     for constant in getattr(traced, "consts", ()):
         yield constant if isinstance(constant, jax.Array) else np.asarray(constant)
     for equation in getattr(traced, "eqns", ()):
@@ -83,7 +85,7 @@ def _constants(traced: Any) -> Iterator[Any]:
 
 
 def _of_arrays(tree: PyTree) -> str:
-    """Only of numbers in this process's memory: lazy leaves and memory maps are not read for this."""
+    """Hash the numeric leaves that are in this process's memory. Lazy leaves and memory maps are not read."""
     digests = []
     for leaf in jax.tree.leaves(tree):
         if isinstance(leaf, jax.Array) and leaf.is_fully_addressable:

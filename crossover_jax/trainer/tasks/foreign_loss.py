@@ -37,9 +37,12 @@ ADVICE = {
 
 
 def adapted(loss: LossFunction, axes: Mapping[str, str | None], *, num_workers: int, version: int) -> LossFunction:
-    """The loss with its axes bound. Raises `ValueError` for a name whose meaning the user must give in `axes`.
+    """Wrap a loss so that the axis names of its collectives are bound.
 
-    Any but "worker" and its aliases have size 1, and so has "worker" outside of a step. Only JAX's error tells them.
+    Raises `ValueError` for a name whose meaning the user must give in `axes`.
+
+    All axes but "worker" and its aliases have size 1, as has "worker" outside of a step. Their names are found from
+    JAX's errors for unbound axes.
     """
     aliases = [name for name, role in axes.items() if role == "worker"]
     known_names = set(axes)
@@ -75,6 +78,7 @@ def adapted(loss: LossFunction, axes: Mapping[str, str | None], *, num_workers: 
 
 
 def _check_local_axis(call: Callable[[], Any], name: str, names: list[str], version: int) -> None:
+    """Refuse or report a collective over an undeclared axis, which would not reach the other workers."""
     users = users_of(jax.make_jaxpr(call, axis_env=[(each, 1) for each in names])(), name)
     places = [f" at {line}" for calls, line in users.items() if "BatchNorm" not in calls] if users else [""]
     mapping = f'`axes={{"{name}": "worker"}}`'

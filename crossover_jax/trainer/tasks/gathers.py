@@ -1,4 +1,6 @@
-"""In a worker with several axes, XLA's partitioner aborts the process on indexing along a sharded dimension.
+"""Replicates the operands of gathers, to work around a crash in XLA.
+
+In a worker with several axes, XLA's partitioner aborts the process on indexing along a sharded dimension.
 
 Tensor parallelism leads there in most models: by an embedding, and by picking the label's logit.
 """
@@ -18,7 +20,7 @@ PyTree = Any
 
 
 def with_local_gathers(loss: LossFunction) -> LossFunction:
-    """The same loss. In such a worker, an array that it indexes stays sharded only along the batch."""
+    """Wrap a loss so that, if tensor parallelism joins another axis, indexed arrays are sharded only by batch."""
 
     def rewritten(variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
         axes = jax.sharding.get_abstract_mesh().auto_axes
@@ -31,10 +33,12 @@ def with_local_gathers(loss: LossFunction) -> LossFunction:
 
 
 def _local_gathers(program: Program) -> Program:
+    """Rewrite all gathers in a jaxpr so that they index no sharded dimension."""
     return replace(program, lambda equation: equation.primitive is lax.gather_p, _local_gather)
 
 
 def _local_gather(equation: Equation, operand: jax.Array, indices: jax.Array) -> list[jax.Array]:
+    """Gather from an operand that is replicated along all but its batch dimensions."""
     batch_dimensions = equation.params["dimension_numbers"].operand_batching_dims
     spec = P(*(P.UNCONSTRAINED if dimension in batch_dimensions else None for dimension in range(operand.ndim)))
     return bind(equation, lax.with_sharding_constraint(operand, spec), indices)

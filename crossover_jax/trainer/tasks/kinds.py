@@ -58,7 +58,10 @@ class Kind(NamedTuple):
 
 
 def kind_of(config: ConfigDict) -> Kind:
-    """For --data without --task, this reads the model's config.json, and raises `ValueError` if there is no model."""
+    """Return a config's kind of task: built-in, the user's own, images or language.
+
+    For --data without --task, this reads the model's config.json, and raises `ValueError` if there is no model.
+    """
     if config.task is not None:
         return OWN
     if config.dataset.name != FILES:
@@ -67,7 +70,7 @@ def kind_of(config: ConfigDict) -> Kind:
 
 
 def kind_of_model(name: str, revision: str | None = None) -> Kind:
-    """Whether one of our models, a folder or a model of the Hub reads images or text."""
+    """Return the image or the language kind of task for a built-in model, a folder or a model of the Hub."""
     if name in models.MODELS:
         return LANGUAGE if name == "decoder" else IMAGES
     path = hub.any_config(hub.at_revision(name, revision))
@@ -78,14 +81,18 @@ def kind_of_model(name: str, revision: str | None = None) -> Kind:
 
 
 def without_user_task(config: ConfigDict) -> ConfigDict:
-    """The config of the model that a user's task is built around. Another loss leaves its variables as they are."""
+    """Return the config of the model that a user's task is built around.
+
+    Another loss leaves its variables as they are.
+    """
     config = config.copy_and_resolve_references()
     config.update_from_flattened_dict({"task": None, "dataset.name": FILES, "label_smoothing": 0.0})
     return config
 
 
 def _checked(task: Task, config: ConfigDict) -> Task:
-    with recording_reads():  # apart from those of the task itself
+    """Validate and complete a task for the config's micro-batch size."""
+    with recording_reads():  # so that these reads of the config do not count as the task's
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
         seed, version = config.seed, config.task_version
     return completed(task, rows=rows, seed=seed, version=version)
@@ -115,7 +122,7 @@ def _make_own(config: ConfigDict, *, with_data: bool) -> Task:
 
 
 def _plan_own(config: ConfigDict) -> Task | None:
-    """The language model alone stands in for the task, whose function may be slow to call."""
+    """Return the language model's task to plan the sharding of a user's task, which may be slow to build, or None."""
     if "/" in config.model.name or os.path.isdir(config.model.name):
         model_config = without_user_task(config)
         with contextlib.suppress(ValueError):  # a user's task may mean anything by --model
@@ -144,12 +151,14 @@ def _inspect_images(config: ConfigDict, _examples: int, sheet: str | os.PathLike
 
 
 def _image_settings(task: Task) -> dict[str, Any]:
+    """Return the config values that an image task took from its data, on which islands must agree."""
     from crossover_jax.trainer.tasks.images.training import shared_settings
 
     return shared_settings(task)
 
 
 def _image_fixed_norm(config: ConfigDict) -> str | None:
+    """Return the `norm` option with which an image model needs no batch statistics, or None."""
     from crossover_jax.trainer.tasks.images.training import fixed_norm
 
     return fixed_norm(config)
@@ -166,10 +175,12 @@ def _make_language(config: ConfigDict, *, with_data: bool) -> Task:
 
 
 def _plan_language(config: ConfigDict) -> Task:
+    """Build the language task without data, to plan its sharding."""
     return with_roles(_make_language(config, with_data=False), config)
 
 
 def _inspect_text(config: ConfigDict, examples: int, _sheet: str | os.PathLike) -> int:
+    """Print the data report and the documents' lengths, and return the number of training sequences."""
     hub.require_extra()
     from crossover_jax.trainer.data.documents import load_dataset, report
     from crossover_jax.trainer.tasks.language_model import model_of

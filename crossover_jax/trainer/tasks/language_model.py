@@ -40,7 +40,7 @@ class LanguageModel:
     merged_format: str | None = None  # without `lora`: the base is rounded to it before the source's adapter is merged
 
     def build(self, key: jax.Array) -> tuple[nnx.GraphDef, PyTree, PyTree]:
-        """The structure, random weights and new adapters."""
+        """Initialize the model, and return its graph definition, random weights and new LoRA adapters."""
         model = causal_lm.CausalLM(
             self.source.architecture,
             lora=self.lora,
@@ -58,15 +58,18 @@ class LanguageModel:
         return dataclasses.replace(self, source=dataclasses.replace(self.source, tokenizer=tokenizer))
 
     def abstract(self) -> tuple[nnx.GraphDef, PyTree, PyTree]:
-        """What `build` gives, as shapes."""
+        """Return the graph definition, and the shapes of the weights and LoRA adapters."""
         return self._abstract
 
     @functools.cached_property
     def _abstract(self) -> tuple[nnx.GraphDef, PyTree, PyTree]:
+        """Trace the model's initialization once, and cache the shapes."""
         return jax.eval_shape(lambda: self.build(jax.random.key(0)))
 
     def stored_variables(self) -> Variables:
-        """Lazy leaves; `params` is None where they start at random. Raises `ValueError` if files and config differ.
+        """Return the pretrained variables as lazy leaves; `params` is None if they start at random.
+
+        Raises `ValueError` if files and config differ.
 
         While a run is only planned, the leaves are shapes.
         """
@@ -85,18 +88,19 @@ class LanguageModel:
         return Variables(as_dtype(adapters, np.float32), frozen=jax.tree.map_with_path(frozen, base))
 
     def storage_dtype(self, path: tuple, leaf: Any) -> np.dtype:
-        """The dtype in which the model reads a leaf. Holding it so changes no result."""
+        """Return the dtype in which the model reads a leaf. Holding it so changes no result."""
         name = path[-1].key
         if name in ("codes", "scales"):
             return leaf.dtype
         return jnp.dtype("float32" if name.endswith("norm") else self.dtype)
 
     def base_tensors(self) -> dict[str, Lazy]:
-        """The base's tensors by name, with the values that the adapters are trained on."""
+        """Return the base model's tensors by name, rounded as in training if it is quantized."""
         named = self.source.named_weights()
         return named if self.quantize is None else quantized.dequantized(named, self.quantize)
 
     def _lazy_leaves(self) -> tuple[PyTree, PyTree]:
+        """Return the base weights and the adapters as lazy trees, quantized or merged as configured."""
         source = self.source
         given_lora = None if source.adapter is None else source.adapter.lora
         _, weight_shapes, adapter_shapes = dataclasses.replace(self, lora=given_lora, quantize=None).abstract()
@@ -116,6 +120,7 @@ class LanguageModel:
         return base, adapters
 
     def _planned_leaves(self) -> tuple[PyTree, PyTree]:
+        """Return the shapes and dtypes that the base weights and adapters will have, without reading files."""
         _, weight_shapes, adapter_shapes = self.abstract()
         has_adapter = self.source.adapter is not None
         dtype = np.dtype(np.float32) if has_adapter and self.lora is None else self.source.files_dtype
@@ -129,14 +134,14 @@ class LanguageModel:
 
 
 def bind(graphdef: nnx.GraphDef, variables: Variables) -> causal_lm.CausalLM:
-    """The model with these arrays."""
+    """Merge a graph definition and its variables into a callable model."""
     if variables.frozen:
         return causal_lm.merge(graphdef, variables.frozen, variables.params)
     return causal_lm.merge(graphdef, variables.params, {})
 
 
 def model_of(config: ml_collections.ConfigDict) -> LanguageModel:
-    """The model that `config.model` and `config.lora` describe."""
+    """Open the language model that `config.model` and `config.lora` describe."""
     name = config.model.name
     options = config.model.options.to_dict()
     further_options = DECODER if name == "decoder" else ("quantize", "from_scratch", "ignore")
@@ -174,7 +179,7 @@ def default_dtype() -> str:
 
 
 def as_dtype(tree: PyTree, dtype: Any) -> PyTree:
-    """Lazy leaves or shapes, with another dtype."""
+    """Cast a tree of lazy leaves or shapes to `dtype`."""
 
     def converted(leaf: Any) -> Any:
         return leaf.update(dtype=dtype) if isinstance(leaf, jax.ShapeDtypeStruct) else leaf.astype(dtype)
@@ -183,6 +188,7 @@ def as_dtype(tree: PyTree, dtype: Any) -> PyTree:
 
 
 def _decoder(options: Mapping[str, Any], sequence: int) -> Pretrained:
+    """Describe the built-in "decoder", a small Llama on bytes, from its options."""
     for name in DECODER:
         if type(options[name]) is not int or options[name] < 1:
             raise ValueError(f"`config.model.options.{name}` must be a positive integer, got {options[name]!r}.")
@@ -209,6 +215,7 @@ def _decoder(options: Mapping[str, Any], sequence: int) -> Pretrained:
 
 
 def _lora(own: ml_collections.ConfigDict, source: Pretrained) -> Lora | None:
+    """Validate `config.lora` against the model, and return the LoRA settings, or None for full fine-tuning."""
     if own.rank is None:
         if own.alpha is not None or own.targets != lora.ALL_LINEAR:
             raise ValueError("`config.lora.alpha` and `config.lora.targets` need a rank, got none: add --lora=16.")

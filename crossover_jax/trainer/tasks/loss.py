@@ -1,4 +1,4 @@
-"""From a task's loss of each example to the mean that is differentiated."""
+"""Reduces a task's per-example losses to the mean that is differentiated."""
 
 from typing import Any
 
@@ -14,7 +14,10 @@ RESERVED = ("loss", WEIGHT, "grad_norm", "bad_leaves", "first_bad", "update", "l
 
 
 def loss_terms(loss: LossFunction, variables: Variables, batch: PyTree, *, key: jax.Array, train: bool) -> Loss:
-    """What `loss` returns, with weight and metrics in the shape of its value. Raises `ValueError` if they have none."""
+    """Call a task's loss, and broadcast its weight and metrics to the shape of its per-example values.
+
+    Raises `ValueError` if the shapes do not fit.
+    """
     result = loss(variables, batch, key=key, train=train)
     if isinstance(result, jax.Array):
         result = Loss(result)
@@ -45,7 +48,7 @@ def loss_terms(loss: LossFunction, variables: Variables, batch: PyTree, *, key: 
 def training_loss(
     task: Task, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array, frozen: PyTree = None
 ) -> tuple[jax.Array, tuple[PyTree, dict[str, jax.Array]]]:
-    """One worker's loss, its new model state and its metrics.
+    """Return one worker's mean loss, with its new model state and its metrics.
 
     Weighted sums are divided by the weight that a batch is expected to have, not by its own. That constant is the same
     on all workers and in all micro-batches, so their mean weighs every term alike without any collective.
@@ -63,7 +66,7 @@ def training_loss(
 
 
 def weighted_sum(values: jax.Array, weight: jax.Array) -> jax.Array:
-    """A term without weight may be anything, also NaN. Counts stay integers, which are exact."""
+    """Sum `values` times `weight`, ignoring terms of zero weight even if NaN. Counts stay exact integers."""
     if values.dtype != bool:
         values = values.astype(jnp.float32)
     if weight.dtype != bool:
@@ -72,7 +75,7 @@ def weighted_sum(values: jax.Array, weight: jax.Array) -> jax.Array:
 
 
 def in_shape(values: Any, shape: tuple[int, ...], what: str) -> jax.Array:
-    """One value per example stands for all of its terms."""
+    """Broadcast per-example values along the trailing axes of the loss, such as its tokens."""
     values = jnp.asarray(values)
     if not values.ndim or values.shape != shape[: values.ndim]:
         raise ValueError(

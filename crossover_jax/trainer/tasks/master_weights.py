@@ -20,6 +20,7 @@ class _NarrowLoss(NamedTuple):
     shapes: PyTree
 
     def narrowed(self, params: PyTree) -> PyTree:
+        """Cast the float32 master weights to the dtypes of the user's model."""
         return jax.tree.map(lambda leaf, like: leaf.astype(like.dtype), params, self.shapes)
 
     def __call__(self, variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
@@ -32,7 +33,7 @@ class _NarrowLoss(NamedTuple):
 
 
 def with_master_weights(task: Task) -> Task:
-    """The checked task with float32 parameters for the optimizer; the task itself if it has no narrower ones."""
+    """Give a task float32 master weights. A task without narrower parameters is returned unchanged."""
     shapes = jax.eval_shape(partial(first_variables, task, 0)).params
     if not any(map(_is_narrow, jax.tree.leaves(shapes))):
         return task
@@ -46,11 +47,12 @@ def with_master_weights(task: Task) -> Task:
 
 
 def in_task_dtypes(task: Task, params: PyTree) -> PyTree:
-    """Trained parameters as the user's model takes them."""
+    """Cast trained master weights back to the dtypes of the user's model."""
     return task.loss.narrowed(params) if isinstance(task.loss, _NarrowLoss) else params
 
 
 def _unless_equal(written: jax.Array, master: jax.Array) -> jax.Array:
+    """Take the values that the loss wrote, but keep the master weight's precision where they are unchanged."""
     return jnp.where(written == master.astype(written.dtype), master, written.astype(master.dtype))
 
 

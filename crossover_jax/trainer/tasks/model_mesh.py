@@ -36,7 +36,7 @@ WITH_OWN_DERIVATIVE = (*WITH_CUSTOM_DERIVATIVE, "shard_map")
 
 
 def mesh_of(arrays: PyTree) -> AbstractMesh:
-    """The current mesh, or else one that the arrays lie on, with axes of size 1. Empty if there is none."""
+    """Return the current mesh, or else one that the arrays lie on, with axes of size 1. Empty if there is none."""
     meshes = [jax.sharding.get_abstract_mesh()]
     meshes += [jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(arrays) if isinstance(leaf, jax.Array)]
     for mesh in meshes:
@@ -46,7 +46,7 @@ def mesh_of(arrays: PyTree) -> AbstractMesh:
 
 
 def without_mesh(function: Callable, mesh: AbstractMesh, *, is_differentiable: bool = True) -> Callable:
-    """A function of pytrees of arrays that needs `mesh`, as one that runs under any mesh or none."""
+    """Wrap a function of array pytrees that needs `mesh`, so that it runs under any mesh or none."""
     if mesh.empty:
         return function
 
@@ -75,18 +75,19 @@ def _unsharded(aval: Any) -> jax.ShapeDtypeStruct:
 
 
 def _replay(program: Program, mesh: AbstractMesh | None, *args: Any) -> list[Any]:
-    """`mesh` is that for derivative rules; None if none will be needed."""
+    """Evaluate a jaxpr without its sharding operations. `mesh` is for derivative rules; None if none are needed."""
     return evaluate(program, args, lambda equation, *operands: _apply(equation, mesh, *operands), _constant)
 
 
 def _constant(value: Any, variable: Any) -> Any:
-    """A constant without its type, which names the model's mesh."""
+    """Convert a jaxpr's constant to numpy, since its JAX type names the model's mesh."""
     if isinstance(value, jax.core.Tracer) or jax.dtypes.issubdtype(variable.aval.dtype, jax.dtypes.prng_key):
         return value
     return np.asarray(value, variable.aval.dtype)
 
 
 def _apply(equation: Equation, mesh: AbstractMesh | None, *operands: Any) -> list[Any]:
+    """Evaluate one jaxpr equation without its sharding constraints or `shard_map`."""
     primitive = equation.primitive
     if primitive.name in IDENTITIES:
         return list(operands)
@@ -108,6 +109,7 @@ def _apply(equation: Equation, mesh: AbstractMesh | None, *operands: Any) -> lis
 
 
 def _parameter(value: Any, equation: Equation, mesh: AbstractMesh | None) -> Any:
+    """Remove shardings from an equation's parameter, including the jaxprs inside it."""
     if isinstance(value, NamedSharding):
         return None
     if type(value) is tuple:  # the branches of a conditional
@@ -121,7 +123,10 @@ def _parameter(value: Any, equation: Equation, mesh: AbstractMesh | None) -> Any
 
 
 def _with_derivative(equation: Equation, mesh: AbstractMesh) -> Callable:
-    """Derivative rules are the model's code too, and are traced only later. So they also need its mesh."""
+    """Wrap an equation in a `custom_vjp` that traces its derivative rule under the model's mesh.
+
+    Such rules are the model's code too, and are traced only later.
+    """
 
     def forward(*operands: Any) -> list[Any]:
         return _apply(equation, None, *operands)

@@ -42,6 +42,7 @@ class _Parts(NamedTuple):
     streams: nnx.State
 
     def variables(self) -> Variables:
+        """Convert the module's NNX states to `Variables` of plain dicts."""
         return Variables(*map(nnx.to_pure_dict, (self.params, self.state, self.frozen)))
 
 
@@ -53,7 +54,7 @@ def nnx_task(
     axes: Mapping[str, str | None] | None = None,
     **fields: Any,
 ) -> Task:
-    """The task of a Flax NNX module. Call it under `jax.set_mesh` if the module's own code needs a mesh.
+    """Make a task from a Flax NNX module. Call it under `jax.set_mesh` if the module's own code needs a mesh.
 
     Args:
       make_model: a module, whose weights are the initial ones and which is not changed; or a class or function that
@@ -131,7 +132,7 @@ def _accepts(function: Callable, *args: Any, **kwargs: Any) -> bool:
 
 
 def _required(function: Callable) -> list[str]:
-    """The names of the arguments without a default."""
+    """Return the names of the arguments without a default."""
     return [
         name
         for name, parameter in inspect.signature(function).parameters.items()
@@ -141,6 +142,7 @@ def _required(function: Callable) -> list[str]:
 
 
 def _split(model: nnx.Module, trained: Any) -> _Parts:
+    """Split a module into its graph, trained and frozen parameters, state and random streams."""
     if nnx.state(model, nnx.Intermediate):  # sown by an earlier call
         model = nnx.clone(model)
         nnx.pop(model, nnx.Intermediate)
@@ -148,7 +150,7 @@ def _split(model: nnx.Module, trained: Any) -> _Parts:
 
 
 def _attributes(model: nnx.Module) -> dict[tuple[str, str], Any]:
-    """The Python numbers and flags of all layers, by the layer's path and their name."""
+    """Return the Python numbers and flags of all layers, by the layer's path and their name."""
     layers = ((".".join(["model", *map(str, path)]), layer) for path, layer in nnx.iter_modules(model))
     return {(path, name): x for path, layer in layers for name, x in vars(layer).items() if isinstance(x, int | float)}
 
@@ -160,7 +162,7 @@ def _set_attributes(model: nnx.Module, attributes: Mapping[tuple[str, str], Any]
 
 
 def _traced(make_model: Callable[..., nnx.Module], mesh: AbstractMesh) -> tuple[_Parts, dict[str, Any]]:
-    """The shapes of the module that a function builds, and the task's `init`."""
+    """Trace a module's constructor, and return the module's shapes and the task's `init`."""
     make_parts = without_mesh(lambda key: _split(_build(make_model, key), nnx.Param), mesh)
 
     def init(key: jax.Array) -> Variables:
@@ -170,7 +172,10 @@ def _traced(make_model: Callable[..., nnx.Module], mesh: AbstractMesh) -> tuple[
 
 
 def _fields_of_weights(variables: Variables) -> dict[str, Any]:
-    """The task's fields for a built module. As constants of `init`, its weights would be compiled into the program."""
+    """Turn a built module's weights into the task's `init`, `pretrained` and `frozen`.
+
+    As constants of `init`, they would be compiled into the program.
+    """
     for name, leaf in by_name(variables).items():
         if isinstance(leaf, jax.ShapeDtypeStruct):
             raise ValueError(
@@ -194,7 +199,10 @@ def _on_host(leaf: Any) -> np.ndarray:
 
 
 def _in_usable_dtype(leaf: np.ndarray) -> np.ndarray:
-    """On CPUs, JAX 0.10 reports a wrong layout for 4-bit arrays, and its own compiled programs then refuse them."""
+    """Widen an array of fewer than 8 bits where JAX cannot use it.
+
+    On CPUs, JAX 0.10 reports a wrong layout for 4-bit arrays, and its own compiled programs then refuse them.
+    """
     is_affected = jax.__version_info__ < (0, 12) and jax.default_backend() == "cpu"
     if not is_affected or jax.dtypes.itemsize_bits(leaf.dtype) >= 8:
         return leaf
@@ -202,6 +210,7 @@ def _in_usable_dtype(leaf: np.ndarray) -> np.ndarray:
 
 
 def _loss_of_variables(loss: Callable, parts: _Parts, trained: Any, mesh: AbstractMesh) -> Callable:
+    """Convert `loss(model, batch)` on an NNX module to a pure function of its variables."""
     graphdef = parts.graphdef
     frozen_dtypes = jax.tree.map(jnp.result_type, nnx.to_pure_dict(parts.frozen))
     streams = nnx.to_pure_dict(parts.streams)
@@ -210,7 +219,7 @@ def _loss_of_variables(loss: Callable, parts: _Parts, trained: Any, mesh: Abstra
     def call(
         variables: Variables, batch: PyTree, key: jax.Array, train: bool, attributes: Mapping, changes: dict
     ) -> Any:
-        """The loss of a module with these `attributes`. Those that it changes are put into `changes`."""
+        """Return the loss of a module with these `attributes`. Those that it changes are put into `changes`."""
         arguments: dict[str, Any] = {}
         if "train" in extra_arguments:
             arguments["train"] = train
@@ -263,6 +272,7 @@ def _loss_of_variables(loss: Callable, parts: _Parts, trained: Any, mesh: Abstra
 
 
 def _extra_arguments(loss: Callable) -> list[str]:
+    """Return the arguments that a loss requires after the model and the batch: `rngs`, `train` or both."""
     names = _required(loss)[2:]
     if set(names) - {"rngs", "train"} and not _accepts(loss, "model", "batch"):
         raise ValueError(
@@ -273,7 +283,7 @@ def _extra_arguments(loss: Callable) -> list[str]:
 
 
 def _reseeded(streams: PyTree, key: jax.Array) -> PyTree:
-    """Random streams of these shapes, each with a key of its own and a count of zero."""
+    """Give each random stream a new key derived from `key`, and a count of zero."""
     leaves, treedef = jax.tree.flatten(streams)
 
     def fresh(number: int, leaf: jax.ShapeDtypeStruct) -> jax.Array:

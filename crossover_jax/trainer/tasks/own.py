@@ -22,15 +22,19 @@ from crossover_jax.trainer.user_code import located, split
 
 
 def make_task(config: ml_collections.ConfigDict) -> Task:
-    """The task in `config.task`, or what the function there returns. That is given the config if it takes one."""
+    """Load the user's task in `config.task`, and adapt it to the trainer.
+
+    A function is given the config if it takes an argument.
+    """
     with caller_mesh.restored():
         task = _load(config)
-    with recording_reads():  # apart from those of the task itself
+    with recording_reads():  # so that these reads of the config do not count as the task's
         task = _located(with_worker_axes(_adapted(task, config), config.task_version))
         return _with_splits(task, config) if config.task_version > 1 else task
 
 
 def _with_splits(task: Task, config: ml_collections.ConfigDict) -> Task:
+    """Convert the task's training and evaluation data, of any supported type, to the trainer's `Split`s."""
     train_data, eval_data = task.train_data, task.eval_data
     if config.task_version == 2:
         train_data, eval_data = as_in_version_2(train_data, "train_data"), as_in_version_2(eval_data, "eval_data")
@@ -45,6 +49,7 @@ def _with_splits(task: Task, config: ml_collections.ConfigDict) -> Task:
 
 
 def _load(config: ml_collections.ConfigDict) -> Task:
+    """Import the user's task, or call the function that makes it, and check the result."""
     task = user_code.load(config.task, "task")
     origin = "`task`"
     if callable(task):
@@ -73,6 +78,7 @@ def _load(config: ml_collections.ConfigDict) -> Task:
 
 
 def _adapted(task: Task, config: ml_collections.ConfigDict) -> Task:
+    """Adapt the task's loss to a worker's axes, and report layers that were built in evaluation mode."""
     if isinstance(task, ModuleTask) and (layers := task.layers_in_eval_mode):
         names = layers[0] + (f" and {len(layers) - 1} more" if len(layers) > 1 else "")
         if config.task_version > 2:
@@ -85,6 +91,7 @@ def _adapted(task: Task, config: ml_collections.ConfigDict) -> Task:
 
 
 def _located(task: Task) -> Task:
+    """Wrap the task's functions so that their errors name the line in the user's code."""
     locating: dict[str, Any] = {}
     for field in ("init", "loss", "preprocess", "scores", "export"):
         if getattr(task, field) is not None:
@@ -93,7 +100,7 @@ def _located(task: Task) -> Task:
 
 
 def _flags_for_the_task(config: ml_collections.ConfigDict) -> list[str]:
-    """The settings that were changed, and that only a task can read."""
+    """Return the settings that were changed, and that only a task can read."""
     unset_options = ({}, fashion_mnist.get_config().model.options.to_dict())  # which is the config without a name
     unchanged = default.get_config()
     given = {

@@ -1,4 +1,4 @@
-"""The partition that a config asks for, from the labels of a task's training data."""
+"""Partitions a task's training data among workers by label, for non-IID training."""
 
 import json
 import pathlib
@@ -24,7 +24,10 @@ MAX_COUNTS = 2**24  # workers times classes
 
 
 def partition_of(config: ml_collections.ConfigDict, task: Task) -> Partition | None:
-    """None for IID workers. Raises `ValueError` for data without one class per example, and for streams."""
+    """Assign training examples to workers by label, as the config says; None for IID data.
+
+    Raises `ValueError` for data without one class per example, and for streams.
+    """
     kind = config.dataset.partition
     if kind == "iid":
         return None

@@ -1,4 +1,4 @@
-"""The roles of a task's parameters: read from its loss, overruled by `config.roles`, and kept by a stored run."""
+"""Classifies a task's parameters for Muon and weight decay: by their use in the loss, or by `config.roles`."""
 
 import dataclasses
 import re
@@ -28,8 +28,11 @@ OVERRIDE = re.compile(
 
 
 def with_roles(task: Task, config: ConfigDict) -> Task:
-    """The checked task with the role of each parameter, or with none for a run that tells them by their names."""
-    with recording_reads():  # apart from those of the task itself
+    """Set each parameter's role, such as matrix or embedding, from its use in the loss and from overrides.
+
+    A run that tells roles by the parameters' names gets None.
+    """
+    with recording_reads():  # so that these reads of the config do not count as the task's
         if not config.roles_by_use:
             return dataclasses.replace(task, roles=None)
         overrides = parse_overrides(config.roles)
@@ -57,7 +60,10 @@ def with_roles(task: Task, config: ConfigDict) -> Task:
 
 
 def stored_roles(record: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """Those in the record of a checkpoint, as JSON. None for a run of version 0.7, whose rules must give them again."""
+    """Return the parameter roles in a checkpoint's record, as JSON.
+
+    None is for a run of version 0.7, whose rules must derive them again.
+    """
     roles = record.get("model", {}).get("roles")
     settings = record["config"].get("given", record["config"])
     if roles is None:
@@ -66,7 +72,10 @@ def stored_roles(record: Mapping[str, Any]) -> Mapping[str, Any] | None:
 
 
 def _as_stored(roles: Mapping[str, cj.Role], stored: Mapping[str, Sequence[Any]]) -> dict[str, cj.Role]:
-    """The optimizer's state and its decay follow the roles, so another loss or a later release must not change them."""
+    """Replace parameter roles by those that the run began with, and report differences.
+
+    The optimizer's state and its decay follow the roles, so another loss or a later release must not change them.
+    """
     kept = {name: cj.Role(kind, tuple(inputs), tuple(outputs)) for name, (kind, inputs, outputs) in stored.items()}
     if changed := [name for name, role in roles.items() if kept.get(name, role) != role]:
         processes.say(
@@ -77,7 +86,7 @@ def _as_stored(roles: Mapping[str, cj.Role], stored: Mapping[str, Sequence[Any]]
 
 
 def parse_overrides(text: str | None) -> dict[str, Any]:
-    """The `overrides` of `crossover_jax.weight_roles`. Raises `ValueError`.
+    """Parse `config.roles` into the `overrides` of `crossover_jax.weight_roles`. Raises `ValueError`.
 
     >>> parse_overrides("fc=matrix, qkv/kernel=matrix:0:1+2")
     {'fc': 'matrix', 'qkv/kernel': Role(kind='matrix', inputs=(0,), outputs=(1, 2))}

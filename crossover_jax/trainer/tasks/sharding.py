@@ -1,4 +1,4 @@
-"""From the specs and annotations of a user's model, with their own axis names, to specs over a worker's axes."""
+"""Translates the PartitionSpecs and sharding annotations of a user's model to a worker's mesh axes."""
 
 import dataclasses
 import itertools
@@ -26,6 +26,7 @@ class AnnotatedTask(Task):
     shapes: Variables  # of these leaves
 
     def specs_for(self, *, fsdp: int, tensor: int) -> Variables | None:
+        """Return the PartitionSpecs for these axis sizes: the task's own, or else from the model's annotations."""
         if self.specs is not None or not axis_names(self.annotations):
             return self.specs
         annotations = renamed(self.annotations, axis_roles(self.axes))
@@ -47,7 +48,7 @@ class AnnotatedTask(Task):
 
 
 def axis_roles(axes: Roles | None) -> Roles:
-    """For sharding, the usual names and the user's `axes`."""
+    """Map a model's axis names to "fsdp", "tensor" or None, by the usual names and the user's `axes`."""
     for name, role in (axes or {}).items():
         if role not in ("worker", "fsdp", "tensor", None):
             raise ValueError(
@@ -57,7 +58,7 @@ def axis_roles(axes: Roles | None) -> Roles:
 
 
 def with_worker_axes(task: Task, version: int) -> Task:
-    """A user's task with the worker's axis names in its `specs`. `config.task_version` 1 knows no other names."""
+    """Rename the axes in a task's `specs` to the worker's. With `config.task_version` 1, names stay as they are."""
     specs = task.specs
     if specs is not None and not isinstance(specs, Variables):  # those of a whole model
         specs = Variables(specs, frozen=specs if isinstance(task, AnnotatedTask) else None)
@@ -69,7 +70,7 @@ def with_worker_axes(task: Task, version: int) -> Task:
 
 
 def renamed(specs: PyTree, roles: Roles) -> PyTree:
-    """The specs with each name replaced by its role. An axis can shard only one dimension of an array.
+    """Rename the axes in PartitionSpecs by `roles`, dropping repeats: an axis can shard only one dimension.
 
     >>> renamed(P(("data", "fsdp"), "tp", "other"), ROLES) == P("fsdp", "tensor", "other")
     True
@@ -90,7 +91,7 @@ def axis_names(specs: PyTree) -> list[str]:
 
 
 def unknown_axes(task: Task) -> list[str]:
-    """The names in the specs or annotations of a checked task that stand for no axis of a worker."""
+    """Return the axis names in a task's specs or annotations that map to neither "fsdp" nor "tensor"."""
     specs = task.specs
     if specs is None and isinstance(task, AnnotatedTask):
         specs = renamed(task.annotations, axis_roles(task.axes))
@@ -98,7 +99,7 @@ def unknown_axes(task: Task) -> list[str]:
 
 
 def _where_divisible(annotation: P, shape: tuple[int, ...], mesh: AbstractMesh) -> P:
-    """An entry for each dimension. Annotations are written for all sizes of a model, so some may not fit."""
+    """Keep only the entries of a spec that divide their dimension. Annotations are written for all model sizes."""
     entries: list[tuple[str, ...]] = [()] * len(shape)
     for dimension, (entry, size) in enumerate(zip(annotation, shape, strict=False)):
         axes = tuple(axis for axis in jax.tree.leaves(entry) if mesh.shape.get(axis, 1) > 1)
@@ -108,7 +109,7 @@ def _where_divisible(annotation: P, shape: tuple[int, ...], mesh: AbstractMesh) 
 
 
 def _with_fsdp(spec: P, leaf: jax.ShapeDtypeStruct, mesh: Any) -> P:
-    """A large leaf is also sharded over "fsdp", along a dimension that is still whole."""
+    """Add "fsdp" to a large leaf's spec, along a dimension that is not sharded yet."""
     if not fsdp_specs(leaf, mesh):
         return spec
     whole_sizes = [1 if entry else size for entry, size in zip(spec, leaf.shape, strict=True)]

@@ -13,9 +13,9 @@ from crossover_jax.trainer.huggingface.pretrained import Pretrained
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 
 COLUMNS = 64  # of the head, which tell rows apart as well as all of them do
-NEAR = (
-    0.03  # of a typical row's distance from the mean. SmolLM2's unseen tokens are below 0.001, its end of turn at 0.2
-)
+# Rows count as equal within this fraction of a typical row's distance from the mean. SmolLM2's unseen tokens are below
+# 0.001, and its end of turn is at 0.2.
+NEAR = 0.03
 SAMPLE = 256  # sequences in which targets are looked for
 
 
@@ -30,7 +30,7 @@ class FrozenHead:
         self._stop_ids = set(source.tokenizer.stop_ids(is_chat=True))
 
     def is_untrained(self, token: int) -> bool:
-        """Whether its row is nearly that of another token. Stop tokens may stand in for each other."""
+        """Return whether a token's row in the head nearly equals another's. Stop tokens may resemble each other."""
         if token >= len(self._rows):  # text that uses such a token is refused
             return False
         twins = np.flatnonzero(np.linalg.norm(self._rows - self._rows[token], axis=1) < self._least_distance)
@@ -38,7 +38,7 @@ class FrozenHead:
 
 
 def with_trained_end_of_turn(tokenizer: Tokenizer, head: FrozenHead) -> Tokenizer:
-    """The tokenizer itself, unless its turns end with an untrained token and a trained one can stop generation."""
+    """Replace an end-of-turn token that pretraining never saw by a trained stop token, if there is one."""
     if tokenizer.end_of_turn_id is not None and head.is_untrained(tokenizer.end_of_turn_id):
         for token in tokenizer.eos_ids:
             if not head.is_untrained(token):
@@ -47,7 +47,7 @@ def with_trained_end_of_turn(tokenizer: Tokenizer, head: FrozenHead) -> Tokenize
 
 
 def report_end_of_turn(original: Tokenizer, tokenizer: Tokenizer, head: FrozenHead) -> None:
-    """For a run on chats, say if the token was replaced. Raises `ValueError` if its answers could never end."""
+    """Print a note if the end-of-turn token was replaced. Raises `ValueError` if answers could never end."""
     if original.end_of_turn_id is None or not head.is_untrained(original.end_of_turn_id):
         return
     cause = f"the base has never learned {original.decode([original.end_of_turn_id])}, which ends its chat's turns"
@@ -63,7 +63,7 @@ def report_end_of_turn(original: Tokenizer, tokenizer: Tokenizer, head: FrozenHe
 
 
 def warn_of_untrained_targets(tokenizer: Tokenizer, head: FrozenHead, train_data: Split) -> None:
-    """Name the added tokens, such as <tool_call>, that the packed sequences teach in vain."""
+    """Warn of special tokens among the targets, such as <tool_call>, that the frozen head cannot learn."""
     batch = train_data.read(np.unique(np.linspace(0, len(train_data) - 1, SAMPLE).astype(np.int64)), None)
     targets = np.intersect1d(batch["tokens"][batch["trained"]], tokenizer.added_ids).tolist()
     if untrained := [tokenizer.decode([token]) for token in targets if head.is_untrained(token)]:

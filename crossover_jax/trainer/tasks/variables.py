@@ -1,4 +1,4 @@
-"""A task's first variables, and the arrays that it brings: pretrained and frozen ones."""
+"""Initializes a task's variables, and reads, places and hashes its pretrained and frozen arrays."""
 
 import hashlib
 import math
@@ -16,7 +16,10 @@ PyTree = Any
 
 
 def first_variables(task: Task, seed: int | jax.Array, given: Mapping[str, jax.Array] | None = None) -> Variables:
-    """What `task.init` makes from the seed, with the leaves that are `given` by name. Frozen ones are left out."""
+    """Initialize parameters and state from the seed, and replace the leaves that are `given` by name.
+
+    Frozen variables are left out.
+    """
     made = task.init(models.weights_key(seed))
     if not isinstance(made, Variables):
         made = Variables(made)
@@ -30,24 +33,24 @@ def count_parameters(shapes: PyTree) -> int:
 
 
 def shape_of(leaf: Any, sharding: Sharding | None = None) -> jax.ShapeDtypeStruct:
-    """The shape and dtype that a leaf has on the devices, where 64 bits become 32."""
+    """Return the shape and dtype that a leaf has on the devices, where 64 bits become 32."""
     return jax.ShapeDtypeStruct(leaf.shape, jax.dtypes.canonicalize_dtype(leaf.dtype), sharding=sharding)
 
 
 def place(leaf: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
-    """A leaf on the devices of `like`. Each process reads only the parts that its devices hold."""
+    """Put a leaf on the devices with the sharding of `like`. Each process reads only its own shards."""
     if like.sharding is None:
         return jax.device_put(on_host(leaf))
     return jax.make_array_from_callback(like.shape, like.sharding, lambda index: np.asarray(leaf[index], like.dtype))
 
 
 def on_host(leaf: Any) -> np.ndarray:
-    """All of a leaf."""
+    """Read all of a possibly lazy leaf into a numpy array."""
     return np.asarray(leaf[(slice(None),) * len(leaf.shape)], shape_of(leaf).dtype)
 
 
 def digest_of(tree: PyTree) -> str:
-    """Identifies the names, shapes and bytes of all leaves."""
+    """Hash the names, dtypes, shapes and bytes of all leaves."""
     found = hashlib.sha256()
     for name, leaf in by_name(tree).items():
         array = np.ascontiguousarray(on_host(leaf))

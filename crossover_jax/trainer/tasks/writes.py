@@ -15,7 +15,7 @@ PyTree = Any
 
 
 def written_names(program: Program, variables: Variables, new: Variables) -> list[str]:
-    """Of the parameters that a loss changes. Its `program` takes `variables` first, and returns `new` last."""
+    """List the parameters that a loss changes. Its `program` takes `variables` first, and returns `new` last."""
     positions = {name: position for position, name in enumerate(by_name(variables))}
     sources = copied_arguments(program)[::-1]
     pairs = zip(reversed(by_name(new)), sources, strict=False)
@@ -23,7 +23,7 @@ def written_names(program: Program, variables: Variables, new: Variables) -> lis
 
 
 def with_writes(task: Task, written: list[str]) -> Task:
-    """The task whose loss returns only the `written` parameters, by name, and has the frozen ones in its state."""
+    """Wrap a task so that the loss's changes to the `written` parameters are kept; frozen ones become state."""
     if any(name.startswith("params") for name in written):
         task = dataclasses.replace(task, writes_params=True)
     moved = set()
@@ -62,7 +62,7 @@ def with_writes(task: Task, written: list[str]) -> Task:
 
 
 def _partition(tree: PyTree, paths: set[tuple]) -> tuple[PyTree, PyTree]:
-    """Nested dicts without the leaves at `paths`, and with only these."""
+    """Split nested dicts in two: without the leaves at `paths`, and with only these."""
     leaves = flatten_dict(tree)
     others = {path: leaf for path, leaf in leaves.items() if path not in paths}
     return unflatten_dict(others), unflatten_dict({path: leaves[path] for path in paths})

@@ -1,4 +1,4 @@
-"""Rows of Parquet and Arrow files, as they were before they were stored."""
+"""Reads the rows of Parquet and Arrow files as Python dicts."""
 
 import contextlib
 import json
@@ -18,7 +18,7 @@ Restore = Callable[[Any], Any]
 
 
 def read_parquet(path: pathlib.Path, advance: Callable[[int], None], schema: Schema) -> Rows:
-    """The rows with their numbers. Raises `BadInput`."""
+    """Yield the numbered rows of a Parquet file. Raises `BadInput`."""
     size = path.stat().st_size
     with _explained("Parquet"), pyarrow.parquet.ParquetFile(path) as file:
         wanted = _wanted(file.schema_arrow, schema)
@@ -30,7 +30,7 @@ def read_parquet(path: pathlib.Path, advance: Callable[[int], None], schema: Sch
 
 
 def read_arrow(path: pathlib.Path, advance: Callable[[int], None], schema: Schema) -> Rows:
-    """The same for a stream, as `datasets` saves it, and for a Feather file."""
+    """Yield the numbered rows of a Feather file or an Arrow stream, as `datasets` saves it."""
     with _explained("Arrow"), open(path, "rb") as file:
         reader = (pyarrow.ipc.open_file if file.peek(6).startswith(b"ARROW1") else pyarrow.ipc.open_stream)(file)
         wanted = _wanted(reader.schema, schema)
@@ -63,7 +63,7 @@ def _rows(batch: pyarrow.RecordBatch, names: list[str], schema: Schema) -> Itera
 
 
 def _restorer(kind: pyarrow.DataType, depth: int) -> Restore | None:
-    """What undoes the storing of a value of this type; None if nothing has to.
+    """Return a function that converts a cell of this Arrow type to its original value, or None if none is needed.
 
     Arrow's JSON type holds a string. A struct gives each object the keys of all others, which a template would print.
     """
@@ -71,7 +71,7 @@ def _restorer(kind: pyarrow.DataType, depth: int) -> Restore | None:
         return _from_json
     if pyarrow.types.is_struct(kind):
         members = {field.name: _restorer(field.type, depth + 1) for field in kind}
-        kept = ("content", "value") if depth <= 1 else ()  # a message says that it has none
+        kept = ("content", "value") if depth <= 1 else ()  # a null content is a part of a message
         return lambda fields: {
             key: _restored(members[key], value) for key, value in fields.items() if value is not None or key in kept
         }
@@ -96,6 +96,7 @@ def _from_json(text: str) -> Any:
 
 @contextlib.contextmanager
 def _explained(name: str) -> Iterator[None]:
+    """Turn pyarrow's errors into `BadInput`. `name` is the file's format."""
     try:
         yield
     except MemoryError as error:  # Arrow's own is also an `ArrowException`

@@ -1,4 +1,7 @@
-"""Parquet and Arrow files in batches of a bounded size. Both store a value once, however many rows repeat it."""
+"""Reads Parquet and Arrow files in batches of bounded size.
+
+Both formats store a repeated value only once, so a small file can decode to a huge batch.
+"""
 
 import math
 import pathlib
@@ -20,7 +23,7 @@ PAGE_ROWS = 1024  # that a writer may put into one page of Parquet, whatever the
 
 
 def of_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
-    """Raises `BadInput`, and pyarrow's errors."""
+    """Yield these columns of a Parquet file in batches of bounded size. Raises `BadInput`, and pyarrow's errors."""
     metadata = pyarrow.parquet.read_metadata(path)
     prefixes = tuple(f"{column}." for column in columns)
     number = 1
@@ -49,7 +52,7 @@ def of_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow.R
 
 
 def of_arrow(path: pathlib.Path, reader: Any, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
-    """The same for a stream or a Feather file, which `reader` has opened."""
+    """Yield these columns of an opened Arrow stream or Feather file in batches of bounded size."""
     arrow_sizes.require_bounded(path)
     is_feather = isinstance(reader, pyarrow.ipc.RecordBatchFileReader)
     number = 1
@@ -59,7 +62,7 @@ def of_arrow(path: pathlib.Path, reader: Any, columns: Sequence[str]) -> Iterato
 
 
 def _repeated_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> int | None:
-    """What a row of a column may take beyond the mean, by repeating the values of the first page.
+    """Estimate the extra bytes per row that decoding a column's dictionary page can take.
 
     None if even one row may be too large. Such values must stay indices until `_bounded` has measured them.
     """
@@ -81,12 +84,16 @@ def _repeated_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> i
 
 
 def _page_bytes(file: BinaryIO, page_offset: int) -> int:
-    """The unpacked size, which pyarrow does not tell. In Thrift's encoding it is a zigzag varint from byte 3 on."""
+    """Read a Parquet page's uncompressed size from its header, since pyarrow does not expose it.
+
+    In Thrift's encoding it is a zigzag varint from byte 3 on.
+    """
     file.seek(page_offset + 3)
     return (read_varint(file, max_bytes=5) or 0) // 2
 
 
 def _bounded(batch: pyarrow.RecordBatch, number: int) -> Iterator[pyarrow.RecordBatch]:
+    """Halve a batch until each part is within the row and byte limits. `number` is that of its first row."""
     size = sum(map(_decoded_bytes, batch.columns)) if len(batch) <= BATCH_ROWS else math.inf
     if size > BATCH_BYTES and len(batch) > 1:
         half = len(batch) // 2

@@ -23,7 +23,7 @@ BATCH_COMPRESSION = 3
 
 
 def require_bounded(path: pathlib.Path) -> None:
-    """Raises `BadInput` for a batch past the limit. Damage is left to the reader."""
+    """Raise `BadInput` if a batch would decompress beyond the size limit. Damage is left to the reader."""
     with contextlib.suppress(pyarrow.ArrowException, OSError, struct.error), pyarrow.memory_map(str(path)) as file:
         if file.read(len(FEATHER)) != FEATHER:
             file.seek(0)
@@ -34,7 +34,7 @@ def require_bounded(path: pathlib.Path) -> None:
 
 
 def _unpacked_bytes(message: pyarrow.ipc.Message) -> int:
-    """Zero for a batch that is not compressed."""
+    """Return a batch's size after decompression, or zero if it is not compressed."""
     metadata = message.metadata.to_pybytes()
     batch = _child(metadata, _follow(metadata, 0), MESSAGE_HEADER)
     if batch and message.type == "dictionary":
@@ -49,7 +49,7 @@ def _unpacked_bytes(message: pyarrow.ipc.Message) -> int:
 
 
 def _child(metadata: bytes, table: int, field: int) -> int:
-    """The position of the table or vector in a field of a table; zero if the field is absent."""
+    """Return the position of the FlatBuffer table or vector in a table's field, or zero if it is absent."""
     vtable = table - struct.unpack_from("<i", metadata, table)[0]
     (vtable_size,) = struct.unpack_from("<H", metadata, vtable)
     entry = 4 + 2 * field

@@ -1,4 +1,4 @@
-"""Looks for every part of a chat in what the template made of it, and names those that are missing or escaped."""
+"""Checks that a chat template has rendered every part of a chat, and reports parts that are missing or escaped."""
 
 import itertools
 import json
@@ -22,7 +22,10 @@ NO_STOP = Remark(
 
 
 def check(chat: Chat, text: str, spans: Mapping[int, Span], template: Template) -> Iterator[Remark]:
-    """`text` is the rendered chat, and `spans` are its trained turns by the numbers of their messages."""
+    """Yield a remark for each part of a chat that the template dropped or escaped, and for a missing stop token.
+
+    `text` is the rendered chat, and `spans` are its trained turns by the numbers of their messages.
+    """
     stops = False
     edges = [0, *itertools.chain(*spans.values()), len(text)]
     gaps = (text[start:stop] for start, stop in zip(edges[::2], edges[1::2], strict=True))
@@ -57,6 +60,7 @@ def check(chat: Chat, text: str, spans: Mapping[int, Span], template: Template) 
 
 
 def _check_message(message: Message, shown: str, template: Template, *, is_trained: bool) -> Iterator[Remark]:
+    """Yield a remark for each field of a message that is missing or altered in the rendered text."""
     whose = "a trained turn" if is_trained else f"a turn of the {message['role']}"
     for field, value in message.items():
         if field == "role" or cells.is_empty(value) or (field == "weight" and value == 0):
@@ -78,6 +82,7 @@ def _check_message(message: Message, shown: str, template: Template, *, is_train
 
 
 def _check_calls(tool_calls: list[dict[str, Any]], shown: str, whose: str) -> Iterator[Remark]:
+    """Yield a remark for each part of the tool calls that is missing, escaped or null."""
     for call in tool_calls:
         arguments = call["function"].get("arguments")
         if isinstance(arguments, str) and _change(arguments, shown) == "escapes":
@@ -90,7 +95,7 @@ def _check_calls(tool_calls: list[dict[str, Any]], shown: str, whose: str) -> It
 
 
 def _change(value: str, shown: str) -> str:
-    """What the template did to a text, as a verb; empty if it changed no more than spaces."""
+    """Describe how the template altered a text, as "drops" or "escapes"; "" if only whitespace changed."""
     if value.strip() in shown:
         return ""
     if _is_quoted(value.strip(), shown):
@@ -105,7 +110,10 @@ def _change(value: str, shown: str) -> str:
 
 
 def _missing(path: str, value: Any, shown: str) -> Iterator[str]:
-    """The paths of the strings in a value that are not shown, down to a depth at which names are not the user's."""
+    """Yield the dotted paths of the strings in `value` that the rendered text lacks.
+
+    Paths stop above the depth at which the user chooses the keys.
+    """
     if isinstance(value, list):
         for element in value:
             yield from _missing(path, element, shown)

@@ -7,5 +7,5 @@ FIELDS = {"tokens": np.int32, "positions": np.int32, "segments": np.int32, "trai
 
 
 def batch_shapes(rows: int, sequence: int) -> dict[str, jax.ShapeDtypeStruct]:
-    """What `packed.Packed.read` returns for `rows` rows of `sequence` tokens."""
+    """Return the shapes and dtypes of a batch of `rows` packed sequences of `sequence` tokens."""
     return {name: jax.ShapeDtypeStruct((rows, sequence), dtype) for name, dtype in FIELDS.items()}

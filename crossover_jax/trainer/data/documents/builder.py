@@ -35,6 +35,7 @@ class Builder:
         self.used: dict[str, str] = {}
 
     def document(self) -> Document:
+        """Build the row's plain text, completion or chat, and record which columns were used."""
         if "text" in self._layout:
             document = self._text("text")
         elif "messages" in self._layout or self._holds_messages("question") or self._holds_messages(self._answering):
@@ -50,6 +51,7 @@ class Builder:
         return document
 
     def _pair(self) -> Completion | Chat:
+        """Build a chat from the question and answer columns, or a completion where no template applies."""
         if self._is_raw():
             return Completion(self._text("question"), self._text(self._answering))
         question = {"role": "user", "content": self._question()}
@@ -63,14 +65,14 @@ class Builder:
         return Completion(f"{prompt}{question['content']}\n", answer["content"])
 
     def _as_texts(self, role: str, turns: list[Message]) -> list[Message]:
-        """Without a template, only turns that are nothing but text can be used."""
+        """Return the turns if all are plain text; otherwise drop them, since they would need a chat template."""
         if all(turn.keys() == {"role", "content"} for turn in turns):
             return turns
         del self.used[self._layout[role][0]]
         return []
 
     def _is_raw(self) -> bool:
-        """A `prompt` and its `completion` are complete as they are, unless other columns add to them."""
+        """Return whether the row is a `prompt` with its `completion`, to which no other column adds anything."""
         columns = (self._layout["question"][0], self._layout[self._answering][0])
         asking, answering = (self._mapping.get(normalized(column), name_of(column)) for column in columns)
         if asking != "prompt" or answering not in ("completion", "chosen"):
@@ -80,7 +82,7 @@ class Builder:
         return all(is_repeated(cells.structure(self._row[column]), prompt) for column in further)
 
     def _implicit_pair(self) -> Completion | str:
-        """The words with which both texts begin are the prompt."""
+        """Split the chosen text into prompt and completion where it diverges from the rejected text."""
         chosen = self._text("chosen")
         if "rejected" not in self._layout:
             return chosen
@@ -89,6 +91,7 @@ class Builder:
         return Completion(chosen[:length], chosen[length:])
 
     def _conversation(self) -> Chat:
+        """Build a chat from a row in which the prompt or the answer is a list of messages."""
         asking = "messages" if "messages" in self._layout else "question"
         prompt = []
         if asking == "messages" or self._holds_messages(asking):
@@ -103,7 +106,7 @@ class Builder:
         else:
             answer = [{"role": "assistant", "content": self._text(self._answering)}]
         if prompt and not _repeats_question(prompt, answer):
-            if is_answered:  # by one of the pair
+            if is_answered:  # the messages end with the chosen or the rejected answer
                 self._remarks.append(Remark(f"with a last answer in `{self._layout[asking][0]}`, which is replaced"))
                 prompt = prompt[:-1]
             return self._chat(prompt + answer, len(prompt))
@@ -111,7 +114,7 @@ class Builder:
         return self._chat(answer, self._num_shared(answer, [] if is_answered else prompt))
 
     def _with_context(self, turns: list[Message]) -> list[Message]:
-        """A context follows the last question, but only if the user gave a column that role."""
+        """Append the columns that the user has declared as context to the last question."""
         columns = [column for column in self._layout.get("context", ()) if normalized(column) in self._mapping]
         questions = [number for number, turn in enumerate(turns) if turn["role"] == "user"]
         for column in columns if questions else ():
@@ -122,16 +125,17 @@ class Builder:
         return turns
 
     def _num_shared(self, answer: list[Message], prompt: list[Message]) -> int:
-        """How many messages of a whole conversation are its prompt."""
+        """Count the leading messages that the answer shares with the prompt or the rejected conversation."""
         if self._holds_messages("rejected"):
             prompt = messages.read("rejected", self._cell("rejected"), self._mapping, [])
         return _shared_length(answer[:-1], prompt)
 
     def _chat(self, turns: list[Message], first_trained: int) -> Chat:
+        """Make a chat of the turns, adding the row's system prompt, history, reasoning and template options."""
         if len(self._layout) == 1:
             return Chat(turns, {}, first_trained)
         num_turns = len(turns)
-        if sum(turn["role"] == "user" for turn in turns) == 1:  # otherwise they have their history
+        if sum(turn["role"] == "user" for turn in turns) == 1:  # otherwise the turns include the history already
             start = int(turns[0]["role"] == "system")
             turns = [*turns[:start], *self._history(), *turns[start:]]
         if all(turn["role"] != "system" for turn in turns):
@@ -167,7 +171,7 @@ class Builder:
 
     def _history(self) -> list[Message]:
         history = cells.structure(self._cell("history"))
-        if not isinstance(history, list):  # such as a patient's
+        if not isinstance(history, list):  # no chat history, but perhaps a medical one
             return []
         if all(isinstance(cells.structure(turn), str) for turn in history):
             if len(history) % 2:
@@ -176,6 +180,7 @@ class Builder:
         return messages.read(self._take("history")[0], history, self._mapping, self._remarks)
 
     def _question(self) -> str:
+        """Return the question joined with its context columns, such as a passage or choices."""
         question = self._text("question")
         paragraphs = [question]
         for column in self._layout.get("context", ()):
@@ -191,12 +196,13 @@ class Builder:
         return "\n\n".join(paragraph for paragraph in paragraphs if not cells.is_empty(paragraph))
 
     def _labelled(self, column: str) -> list[str] | None:
+        """Return a multiple-choice column as labelled lines, or None if it needs no labels."""
         if not self._labels_choices or name_of(column) not in choices.NAMES:
             return None
         return choices.labelled(column, self._row[column], self._cell(self._answering), self._remarks)
 
     def _text(self, role: str) -> str:
-        """The columns of a role, with an empty line between them. An answer may be a JSON object."""
+        """Join the columns that have this role, with blank lines between them. An answer may be a JSON object."""
         paragraphs = []
         for column in self._layout.get(role, ()):
             self.used[column] = role
@@ -219,9 +225,11 @@ class Builder:
         return messages.holds_messages(self._cell(role))
 
     def _cell(self, role: str) -> Any:
+        """Return the value of the first column with this role, or None, without marking it as used."""
         return self._row[self._layout[role][0]] if role in self._layout else None
 
     def _take(self, role: str) -> tuple[str, Any]:
+        """Return the name and value of the first column with this role, and mark it as used."""
         column = self._layout[role][0]
         self.used[column] = role
         return column, self._row[column]
@@ -229,7 +237,7 @@ class Builder:
 
 @functools.lru_cache(maxsize=256)
 def read_as(kind: type, used: tuple[tuple[str, str], ...]) -> Remark:
-    """`used` has columns with their roles."""
+    """Make the remark that says which kind of document was read from the `used` (column, role) pairs."""
     names = [f"`{column}`" if name_of(column) == role else f"`{column}` ({role})" for column, role in used]
     return Remark(f"read as {KINDS[kind]}, from {', '.join(names)}")
 
@@ -246,7 +254,7 @@ def _paragraph(column: str, cell: Any) -> str:
 
 
 def _repeats_question(prompt: Sequence[Message], answer: Sequence[Message]) -> bool:
-    """Whether the answer is the whole conversation."""
+    """Return whether the answer repeats the user's messages, and so holds the whole conversation."""
     asked, repeated = (
         [turn["content"].strip() for turn in each if turn["role"] == "user"] for each in (prompt, answer)
     )
@@ -254,7 +262,7 @@ def _repeats_question(prompt: Sequence[Message], answer: Sequence[Message]) -> b
 
 
 def is_repeated(cell: Any, document: Any) -> bool:
-    """Whether the document has every string of the cell."""
+    """Return whether the document has every string of the cell."""
     whole = "\n".join(cells.strings(document))
     parts = cells.strings(cell) if isinstance(cell, list | dict) else [str(cell or "")]
     return all(part.strip() in whole for part in parts)

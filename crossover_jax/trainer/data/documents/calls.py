@@ -1,4 +1,4 @@
-"""Tools and their calls, from each common spelling to the one that chat templates take."""
+"""Converts tool definitions and tool calls from common formats to the one that chat templates take."""
 
 import re
 from typing import Any
@@ -13,7 +13,7 @@ TAGGED = re.compile(r"<tool_call>(.*?)</tool_call>", re.DOTALL)
 
 
 def read_calls(cell: Any) -> list[Call]:
-    """One call or a list, as objects or as JSON. Keys that we do not know stay. Raises `BadInput`.
+    """Parse one tool call or a list of them, given as objects or JSON. Unknown keys are kept. Raises `BadInput`.
 
     >>> read_calls('{"name": "add", "args": {"x": 1}}')
     [{'type': 'function', 'function': {'name': 'add', 'arguments': {'x': 1}}}]
@@ -25,7 +25,7 @@ def read_calls(cell: Any) -> list[Call]:
 
 
 def read_tools(column: str, cell: Any) -> list[Any]:
-    """The descriptions of tools. Those of Anthropic's and Gemini's APIs are spelled as OpenAI's."""
+    """Parse a cell of tool definitions, and convert Anthropic's and Gemini's formats to OpenAI's."""
     cell = cells.structure(cell)
     tools = []
     for tool in map(cells.structure, [cell] if isinstance(cell, dict) else cells.parsed(column, cell, list)):
@@ -39,7 +39,9 @@ def read_tools(column: str, cell: Any) -> list[Any]:
 
 
 def unpadded(chat: Chat, remarks: list[Remark]) -> Chat:
-    """JSON that was written from a table gives each tool and call the parameters of all others, as nulls.
+    """Remove the null parameters that an export from a table has added to a chat's tools and calls.
+
+    JSON that was written from a table gives each tool and call the parameters of all others, as nulls.
 
     A null may be a true argument, but never describes a parameter, so the tools show whether that has happened.
     """
@@ -51,14 +53,14 @@ def unpadded(chat: Chat, remarks: list[Remark]) -> Chat:
 
 
 def wrapped(tool: Any) -> Any:
-    """A bare description of a function as a tool."""
+    """Wrap a bare function definition in OpenAI's tool format. Anything else is returned unchanged."""
     if not isinstance(tool, dict) or "function" in tool or "name" not in tool:
         return tool
     return {"type": tool.get("type", "function"), "function": {key: tool[key] for key in tool if key != "type"}}
 
 
 def _with_parsed_parameters(tool: Any) -> Any:
-    """Schemas differ from tool to tool, so tables often hold them as strings."""
+    """Parse a tool's parameter schema. Schemas differ between tools, so tables often store them as strings."""
     for key in ("function", "parameters", "properties"):
         if isinstance(tool, dict) and key in tool:
             part = cells.structure(tool[key])

@@ -1,4 +1,4 @@
-"""One value of a row as text, as JSON or as a yes or no, whichever format held it."""
+"""Converts the cells of a table to text, JSON or numbers, whichever file format held them."""
 
 import ast
 import itertools
@@ -29,6 +29,7 @@ def is_empty(cell: Any) -> bool:
 
 
 def are_filled(column: Sequence[Any]) -> list[bool]:
+    """Return for each cell whether it is non-empty, with fast paths for strings and numbers."""
     types = set(map(type, column))
     if types == {str}:
         return list(map(bool, map(str.lstrip, column)))
@@ -38,7 +39,7 @@ def are_filled(column: Sequence[Any]) -> list[bool]:
 
 
 def text(column: str, cell: Any) -> str:
-    """A number reads as it would in a CSV file. Raises `BadInput`."""
+    """Convert a cell to a string. A number reads as it would in a CSV file. Raises `BadInput`."""
     if isinstance(cell, bytes):
         try:
             cell = cell.decode()
@@ -61,7 +62,7 @@ def text(column: str, cell: Any) -> str:
 
 
 def parsed(column: str, cell: Any, kind: type) -> Any:
-    """A list or dict, which a table holds as JSON or, if pandas wrote it, as Python prints it. Raises `BadInput`."""
+    """Parse a cell into a list or dict, from JSON or from the Python literal that pandas writes. Raises `BadInput`."""
     if isinstance(cell, kind):
         return cell
     wanted = f"`{column}` must be a JSON {'list' if kind is list else 'object'}"
@@ -76,7 +77,7 @@ def parsed(column: str, cell: Any, kind: type) -> Any:
 
 
 def structure(cell: Any) -> Any:
-    """The list or dict that a string spells; any other cell as it is."""
+    """Parse a string that holds a list or dict. Any other cell is returned unchanged."""
     if not isinstance(cell, str) or not cell.lstrip().startswith(("[", "{")):
         return cell
     try:
@@ -91,7 +92,7 @@ def as_json(value: Any) -> str:
 
 
 def number(cell: Any) -> float | None:
-    """1 for a yes and 0 for a no, also in the words of a localized spreadsheet; None if it is no number.
+    """Convert a cell to a float, or None if it is no number. Yes is 1 and no is 0, in several languages.
 
     >>> number(False), number(" TRUE"), number("0.5"), number("sports")
     (0.0, 1.0, 0.5, None)
@@ -107,7 +108,7 @@ def number(cell: Any) -> float | None:
 
 
 def strings(value: Any) -> Iterator[str]:
-    """All strings in a value, without the keys of its objects."""
+    """Yield all strings in a nested value, except the keys of dicts."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict | list | tuple):
@@ -116,18 +117,19 @@ def strings(value: Any) -> Iterator[str]:
 
 
 def is_prose(value: Any) -> bool:
-    """Whether it holds a sentence, unlike an id, a date or a URL. Chinese and Japanese have no spaces."""
+    """Return whether a value holds a sentence, unlike an id, a date or a URL. Chinese and Japanese have no spaces."""
     if isinstance(value, str):
         return len(value) >= 20 and (value.count(" ", 0, 400) >= 5 or not value.isascii())
     return isinstance(value, dict | list) and any(map(is_prose, strings(value)))
 
 
 def has_prose(column: Sequence[Any]) -> bool:
-    """By a sample. It only decides whether naming the column is a warning."""
+    """Return whether a column's first cells hold sentences. A sample suffices, as this only decides on a warning."""
     return any(map(is_prose, itertools.islice(filter(None, column), 16)))
 
 
 def shown(value: Any) -> str:
+    """Return a short `repr` of a value, for an error message."""
     return shortened(repr(value), 60)
 
 
@@ -147,4 +149,5 @@ def _decoded(cell: str) -> Any:
 
 
 def _as_python(printed: re.Match) -> str:
+    """Rewrite one matched piece of a printed numpy array in the syntax of a Python literal."""
     return (printed["element"] or "") + ("," if printed["gap"] else "")

@@ -1,4 +1,4 @@
-"""Multiple choice: an answer that is a number or a letter can be learnt only if the prompt shows what it stands for."""
+"""Labels the options of multiple-choice questions, so that the prompt shows what an answer such as "B" means."""
 
 import re
 import string
@@ -15,7 +15,9 @@ UNAMBIGUOUS = "save the answer as the letter of its choice"
 
 
 def labelled(column: str, cell: Any, answer: Any, remarks: list[Remark]) -> list[str] | None:
-    """The choices with labels like the answer; None if they need none. Raises `BadInput` if no choice has that label.
+    """Prefix the choices with numbers or letters, as the answer has them; None if they need no labels.
+
+    Raises `BadInput` if no choice has the answer's label.
 
     >>> [labelled("choices", ["stone", "apple"], answer, []) for answer in (1, "B", "apple")]
     [['0. stone', '1. apple'], ['A. stone', 'B. apple'], None]

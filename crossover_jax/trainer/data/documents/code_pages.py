@@ -1,4 +1,4 @@
-"""Text that is not Unicode, as Excel saves a CSV file. Nothing in such a file says which code page it has."""
+"""Tells UTF-8 from legacy code pages, in which Excel saves CSV files without declaring the encoding."""
 
 import codecs
 import re
@@ -21,7 +21,7 @@ EXAMPLES = "cp1252 (Western Europe), cp1250 (Central Europe), cp1251 (Cyrillic),
 
 
 def checked(encoding: str | None) -> str | None:
-    """Python's name of `config.dataset.encoding`. Raises `ValueError`."""
+    """Validate `config.dataset.encoding`, and return Python's name for it. Raises `ValueError`."""
     if encoding is None:
         return None
     try:
@@ -34,7 +34,10 @@ def checked(encoding: str | None) -> str | None:
 
 
 def is_utf8(block: bytes, *, strictly: bool) -> bool:
-    """Whether the first bytes beyond ASCII, or `strictly` all, are UTF-8. Those of a code page next to never are."""
+    """Return whether a block's first non-ASCII bytes, or with `strictly` all of them, are valid UTF-8.
+
+    Those of a code page almost never are.
+    """
     try:
         return not codecs.getincrementaldecoder("utf-8")().decode(block).isascii()
     except UnicodeDecodeError as error:

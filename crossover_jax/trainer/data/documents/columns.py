@@ -1,4 +1,4 @@
-"""What a row means: its columns make it plain text, a prompt with its completion, or a chat.
+"""Interprets a row by its columns: as plain text, as a prompt with its completion, or as a chat.
 
 A column counts as used only once the document has taken its value. All others get a remark, whatever their names.
 """
@@ -46,7 +46,7 @@ class Reader:
         self.dropping: set[str] = set()
 
     def document(self, row: Any, remarks: list[Remark]) -> Document | None:
-        """What a row says, or None if it is left out. Appends to `remarks`. Raises `BadInput`."""
+        """Convert a row to a document, or None if it is left out. Appends to `remarks`. Raises `BadInput`."""
         row = self._columns(row)
         filled = tuple([column for column, cell in row.items() if not cells.is_empty(cell)])
         layout = self._layout(tuple(row), filled)
@@ -68,9 +68,9 @@ class Reader:
         return document
 
     def plain_texts(self, rows: Sequence[Any]) -> tuple[list[str], list[Tally]] | None:
-        """What `document` gives, but column by column; None unless all rows are plain texts with the same columns.
+        """Read a whole batch of plain-text rows at once; None unless all are plain text with the same columns.
 
-        Plain text is tokenized so fast that an account row by row would take longer. An empty row gives "".
+        Plain text is tokenized so fast that reporting row by row would take longer. An empty row gives "".
         """
         if set(map(type, rows)) != {dict} or len(set(map(tuple, rows))) != 1 or self._parents or "input" in rows[0]:
             return None
@@ -94,6 +94,7 @@ class Reader:
         return [text if flag else "" for text, flag in zip(texts, is_filled, strict=True)], tallies
 
     def _columns(self, row: Any) -> dict[str, Any]:
+        """Normalize a row of any supported shape to a dict from column names to cells."""
         if not isinstance(row, dict):
             if isinstance(row, str) or cells.is_empty(row):
                 return {"text": row}
@@ -111,7 +112,7 @@ class Reader:
         return row
 
     def _flattened(self, columns: Iterable[tuple[str, Any]]) -> Iterable[tuple[str, Any]]:
-        """Where the mapping names a part of a cell, such as `translation.en`, all its parts become columns."""
+        """Expand a nested cell into dotted columns if the mapping names a part of it, such as `translation.en`."""
         for column, cell in columns:
             value = cells.structure(cell) if normalized(column) in self._parents else None
             if value and isinstance(value, dict | list):
@@ -123,7 +124,7 @@ class Reader:
                 yield column, cell
 
     def _checked_layout(self, columns: tuple[str, ...], filled: tuple[str, ...]) -> Layout | None:
-        """None if no row with these columns can be read."""
+        """Assign roles to the columns, and refuse ambiguous ones. Return None if such rows cannot be read."""
         self.seen.update(self._mapping.keys() & map(normalized, columns))
         layout = layouts.choose(columns, filled, self._mapping)
         if not layout:
@@ -144,7 +145,7 @@ class Reader:
         return layout
 
     def _flags(self, row: Mapping[str, Any], layout: Layout) -> tuple[str, ...]:
-        """A lone `chosen` or `rejected` that is true or false marks the row, and is no answer."""
+        """Find a lone `chosen` or `rejected` column that holds true or false instead of an answer."""
         columns = layout.get("chosen", ()) + layout.get("rejected", ())
         if len(columns) == 1 and str(row[columns[0]]).lower() in ("true", "false", "0", "1"):
             others = tuple(column for column in row if column not in columns)
@@ -155,6 +156,7 @@ class Reader:
     def _is_marked_bad(
         self, row: Mapping[str, Any], marks: Sequence[str], used: dict[str, str], remarks: list[Remark]
     ) -> bool:
+        """Return whether a label column, such as KTO's, excludes the row from training."""
         for column in marks:
             if cells.is_empty(row[column]):
                 continue
@@ -176,6 +178,7 @@ class Reader:
         return False
 
     def _remark(self, column: str, cell: Any, document: Document | None) -> Remark:
+        """Make the remark for a non-empty cell that was not used. Raises `BadInput` for a chat's images or audio."""
         remark = self._unused(column, cells.is_prose(cell) or _names_held_out([cell]))
         if not remark.advice or document is None or isinstance(document, str):
             return remark
@@ -189,6 +192,7 @@ class Reader:
         return remark
 
     def _unused_remark(self, column: str, matters: bool) -> Remark:
+        """Make the remark for an unused column: a warning if it may matter and the user has not ignored it."""
         name = cells.shortened(column, 60)
         role = self._mapping.get(normalized(column))
         if role == IGNORE or (role is None and OTHERS in self._mapping):
@@ -200,13 +204,13 @@ class Reader:
 
 
 def _names_held_out(values: Sequence[Any]) -> bool:
-    """Whether a cell says "test" or the like, as in a column of splits with any name."""
+    """Return whether a cell says "test" or the like, as in a column of splits with any name."""
     words = {value for value in values if type(value) is str and len(value) < 16}
     return any(VOCABULARY.splits.get(word.strip().lower()) in HELD_OUT for word in words)
 
 
 def _described(row: Mapping[str, Any]) -> Iterable[str]:
-    """The columns, and those of the objects in a list, which may be the rows that were meant."""
+    """Yield a row's column names for an error, with nested keys, which may belong to the intended rows."""
     for column, value in row.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
             yield f"{column}[{', '.join(value[0])}]"

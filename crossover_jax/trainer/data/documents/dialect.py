@@ -1,4 +1,4 @@
-"""Templates differ in how they want tools, calls and roles. A few trial chats show what this one wants."""
+"""Adapts tools, calls and roles to the format that a chat template expects, found by rendering trial chats."""
 
 import contextlib
 import functools
@@ -20,12 +20,13 @@ FOLDED_SYSTEM = Remark("with a system message, which goes before the first quest
 
 
 class Dialect:
-    """Spells a chat so that the template shows all that it can. What it shows as it is stays as it is."""
+    """Rewrites chats so that one template renders as much of them as it can. What it renders already is kept."""
 
     def __init__(self, template: Template):
         self._template = template
 
     def adapted(self, chat: Chat, remarks: list[Remark]) -> Chat:
+        """Rewrite a chat's tools, calls and system message into the form that the template can render."""
         messages = [self._message(message, remarks) for message in chat.messages]
         options = chat.options
         if options.get("tools") and self._needs_wrapped_tools:
@@ -56,7 +57,10 @@ class Dialect:
 
     @functools.cached_property
     def _call_style(self) -> tuple[bool, bool]:
-        """Whether arguments must be a string, which others would escape, and whether a call needs a content."""
+        """Detect whether the template needs a tool call's arguments as a string, and whether it needs a content.
+
+        Other templates would escape such a string.
+        """
         for style in ((False, False), (False, True), (True, False), (True, True)):
             text = self._trial([QUESTION, _trial_call(*style, MARK)], tools=TOOLS)
             if MARK in text and repr({"x": MARK}) not in text:
@@ -89,6 +93,7 @@ class Dialect:
         return MARK not in self._trial([QUESTION, ANSWER], tools=[{**FUNCTION, "name": MARK}])
 
     def _trial(self, messages: list[Message], **options: Any) -> str:
+        """Render a trial chat, or return "" if the template refuses it."""
         try:
             return self._template.render(messages, False, options)
         except TemplateError:
@@ -96,6 +101,7 @@ class Dialect:
 
 
 def _trial_call(takes_strings: bool, needs_content: bool, value: str) -> Message:
+    """Make an assistant message with one dummy tool call, to probe a template."""
     call = {"id": CALL_ID, "type": "function", "function": {"name": "f", "arguments": {"x": value}}}
     return {
         "role": "assistant",
@@ -105,6 +111,7 @@ def _trial_call(takes_strings: bool, needs_content: bool, value: str) -> Message
 
 
 def _spelled(call: calls.Call, as_string: bool) -> calls.Call:
+    """Return the tool call with its arguments as a JSON string or as an object."""
     if "arguments" not in call["function"]:
         return call
     arguments = call["function"]["arguments"]

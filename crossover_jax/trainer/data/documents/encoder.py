@@ -20,7 +20,7 @@ from crossover_jax.trainer.huggingface.tokenizer import Ids, Tokenizer
 from crossover_jax.trainer.limits import OverBudget
 
 TOKEN = np.dtype("<u4")
-UNTRAINED = np.uint32(2**31)  # a bit of a stored token
+UNTRAINED = np.uint32(2**31)  # set in a stored token that the loss ignores
 TOO_LONG = Remark("left out for more tokens than a row holds")
 NO_TOOLS = Remark(
     "with tools or their calls (`tools`, `tool_calls`), which the model's chat template does not show",
@@ -40,7 +40,7 @@ class BadRow(Exception):
 
 
 class Masked(NamedTuple):
-    """A document with a prompt, as it is stored."""
+    """A tokenized chat or completion, whose tokens outside the loss have the bit `UNTRAINED`."""
 
     tokens: bytes
     num_trained: int
@@ -52,7 +52,7 @@ Documents = Sequence[str | Masked | None]  # one for each row; None or "" if it 
 
 @dataclasses.dataclass
 class Counts:
-    """What became of the rows. The sets are those of `columns.Reader`."""
+    """Statistics of the rows that were read. `columns.Reader` explains the three sets."""
 
     rows: int = 0
     chats: int = 0
@@ -90,11 +90,11 @@ class Encoded(NamedTuple):
 class _Rendered(NamedTuple):
     text: str
     source: Chat | Completion
-    turns: Sequence[int] = ()  # that are trained
+    turns: Sequence[int] = ()  # the numbers of the messages that the loss covers
 
 
 class Encoder:
-    """For one tokenizer and one `Reading`."""
+    """Converts batches of rows to documents, and tokenizes the chats and completions among them."""
 
     def __init__(self, tokenizer: Tokenizer, reading: Reading):
         self._tokenizer = tokenizer
@@ -107,7 +107,7 @@ class Encoder:
         return Encoder, (self._tokenizer, self._reading)
 
     def __call__(self, batch: Batch) -> Encoded:
-        """Raises `BadRow`."""
+        """Convert a batch of rows to plain texts and loss-masked tokens. Raises `BadRow`."""
         reader = self._reader
         counts = Counts(rows=len(batch.rows), seen=reader.seen, graded=reader.graded, dropping=reader.dropping)
         documents, tallies = self._plain_texts(batch) or self._row_by_row(batch, counts)
@@ -116,11 +116,12 @@ class Encoder:
         return Encoded(list(itertools.compress(batch.places, documents)), list(filter(None, documents)), counts)
 
     def _plain_texts(self, batch: Batch) -> tuple[Documents, list[Tally]] | None:
+        """Read the batch by the fast path for plain text, or return None if that does not apply."""
         try:
             plain = self._reader.plain_texts(batch.rows)
             for text in itertools.filterfalse(str.isascii, plain[0] if plain else ()):
                 _whole_characters(text)
-        except BadInput:  # row by row, it gets its place
+        except BadInput:  # the slow path raises it again, with its line
             return None
         return plain
 
@@ -145,6 +146,7 @@ class Encoder:
         return documents, _tallies(remarks)
 
     def _draft(self, row: Any, remarks: list[Remark]) -> str | _Rendered | None:
+        """Convert a row to the text that will be tokenized, or None if it has nothing to train on."""
         document = self._reader.document(row, remarks)
         if document is None:
             return None
@@ -165,6 +167,7 @@ class Encoder:
         return self._tokenizer.template(chat.options, self._reading.date)
 
     def _adapted(self, chat: Chat, template: Template, remarks: list[Remark]) -> Chat:
+        """Rewrite a chat for the template, and remove its tools if the template supports none."""
         if not template.knows_tools and (chat.options.get("tools") or any(map(_calls_tools, chat.messages))):
             remarks.append(NO_TOOLS)
             messages = [{**each, "content": each.get("content") or "", "tool_calls": None} for each in chat.messages]
@@ -172,6 +175,7 @@ class Encoder:
         return self._dialect(template).adapted(chat, remarks) if self._rules.adapts_chats else chat
 
     def _masked(self, draft: _Rendered, bare: Ids, remarks: list[Remark], counts: Counts) -> Masked | None:
+        """Mark the tokens that the loss ignores. Return None if the document is too long or has no target."""
         tokenizer = self._tokenizer
         text, source, turns = draft
         ids = bare if isinstance(source, Chat) else tokenizer.with_eos(tokenizer.with_bos(bare))
@@ -206,12 +210,12 @@ class Encoder:
 
 
 def key_of(text: str) -> int:
-    """Decides whether a document is held out."""
+    """Return the hash that decides whether a document is held out."""
     return zlib.crc32(text.encode("utf-8", "surrogatepass"))
 
 
 def require_embedded(ids: Ids, tokenizer: Tokenizer, vocab_size: int | None) -> None:
-    """Raises `BadInput` for a token that the model lacks, as Gemma 3's text models lack that for images."""
+    """Raise `BadInput` for a token that the model's embedding lacks, such as the image token in Gemma 3."""
     if vocab_size is not None and len(ids) and ids.max() >= vocab_size:
         token = tokenizer.decode([ids.max()])
         raise BadInput(f"the text must keep to the model's {vocab_size:,} tokens, got {token!r}: remove it")
@@ -239,7 +243,7 @@ def _render(chat: Chat, template: Template, *, has_lost_tools: bool) -> str:
 
 
 def _whole_characters(text: str) -> str:
-    """tokenizers would not say what is wrong."""
+    """Return the text, or raise `BadInput` for a lone surrogate, for which tokenizers gives no useful error."""
     try:
         if not text.isascii():
             text.encode()
@@ -254,6 +258,7 @@ def _calls_tools(message: Message) -> bool:
 
 
 def _is_trained(message: Message) -> bool:
+    """Return whether the loss covers a message: a non-empty assistant turn whose weight is not zero."""
     if message["role"] != "assistant" or message.get("weight") == 0:
         return False
     return _calls_tools(message) or bool(message["content"].strip())

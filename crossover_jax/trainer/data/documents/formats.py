@@ -1,4 +1,4 @@
-"""Which format a file has, and its rows in any of them."""
+"""Detects a file's format, and reads its rows."""
 
 import contextlib
 import dataclasses
@@ -50,7 +50,7 @@ class Plain(NamedTuple):
 
 
 def unit(source: Source) -> str:
-    """What the numbers of `read` count."""
+    """Return "row" or "line": the unit in which messages give positions in this file."""
     return "row" if _binary_format(source) else "line"
 
 
@@ -63,7 +63,10 @@ def table_rows(
     account: Account | None = None,
     rules: Rules = LATEST_RULES,
 ) -> Iterator[tuple[int, dict[str, Any]]]:
-    """The numbered rows of a table that is not about text, with all columns. Raises `ValueError` with the place."""
+    """Yield the numbered rows of any table, such as one of image labels, with all columns.
+
+    Raises `ValueError` with the place.
+    """
 
     def unknown(columns: Iterable[str], number: int | None) -> BadInput:
         names = cells.shortened(", ".join(f"`{column}`" for column in columns), 200)
@@ -89,13 +92,14 @@ def table_rows(
 
 
 def place(source: Source, number: int | None) -> str:
+    """Format a position in a file for a message, as in "a.csv, line 3"."""
     return source.name if number is None else f"{source.name}, {unit(source)} {number}"
 
 
 def read(
     source: Source, advance: Callable[[int], None], schema: Schema, account: Account, encoding: str | None = None
 ) -> Generator[tuple[int, Any], None, None]:
-    """The rows of a file with their numbers. Raises `BadInput`.
+    """Yield the rows of a file with their numbers. Raises `BadInput`.
 
     `advance` is told the bytes that are read, and `account` what belongs to no row, with its number as the place.
     """
@@ -146,7 +150,10 @@ def _binary_format(source: Source) -> str | None:
 
 
 def _format(source: Source, beginning: str, schema: Schema) -> str:
-    """By the suffix, unless the first line plainly says otherwise: nobody wants to train on braces and headers."""
+    """Choose "json", "csv" or "plain" by the suffix, unless the first line clearly shows another format.
+
+    Nobody wants to train on braces and headers.
+    """
     declared = FORMATS.get(source.suffix)
     if declared in ("parquet", "arrow") and beginning:
         raise BadInput(

@@ -1,4 +1,4 @@
-"""Rows of JSON, one at a time, so that a file of any size fits: JSON Lines, a list, or an object that holds a list.
+"""Streams rows from a JSON file of any size: JSON Lines, a list, or an object that holds a list.
 
 One parser reads all three, because files are often not what their suffix says.
 """
@@ -55,12 +55,16 @@ class _Cursor:
         return True
 
     def expect(self, character: str) -> None:
+        """Move past `character`, or raise `BadInput` if something else is next."""
         if not self.take(character):
             found = repr(self.peek()) if self.peek() else "the end of the file"
             raise BadInput(f"the file must be valid JSON, got {found} in place of {character!r}: correct it", self.line)
 
     def look(self, limit: int) -> tuple[Any, int]:
-        """The value at the cursor, and the argument of `skip`. Raises `_Unfinished` if it is longer than `limit`."""
+        """Parse the next value without moving, and return it with its end position.
+
+        Raises `_Unfinished` if it is longer than `limit`.
+        """
         while True:
             try:
                 value, stop = DECODER.raw_decode(self._text, self._at)
@@ -81,7 +85,7 @@ class _Cursor:
             self._read(min(held, limit + LOOKAHEAD - held) + 1)  # doubling keeps the repeated parsing linear
 
     def lines(self, schema: Schema) -> Rows:
-        """A short cut for JSON Lines: the rows that follow in the buffer, as long as each has a line of its own."""
+        """Yield the buffered rows as long as each has its own line: the fast path for JSON Lines."""
         text = self._text
         while text.startswith("\n{", self._at):
             try:
@@ -131,7 +135,7 @@ class _Cursor:
 
 
 def read(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
-    """Raises `BadInput`."""
+    """Yield the rows of a JSON file with their line numbers. Raises `BadInput`."""
     cursor = _Cursor(blocks)
     while first := cursor.peek():
         line = cursor.line
@@ -149,7 +153,7 @@ def read(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
 
 
 def _small_row(cursor: _Cursor, schema: Schema) -> dict[str, Any] | None:
-    """The object at the cursor if it is plainly a row, as nearly all are."""
+    """Read the next object if it is small and clearly one row, as nearly all are; otherwise return None."""
     try:
         row, stop = cursor.look(SMALL)
     except _Unfinished:
@@ -161,7 +165,7 @@ def _small_row(cursor: _Cursor, schema: Schema) -> dict[str, Any] | None:
 
 
 def _list(cursor: _Cursor, schema: Schema) -> Rows:
-    """The rows in a list. A list of messages is itself one row."""
+    """Yield the rows in a JSON list. A list of chat messages is itself one row."""
     line = cursor.line
     elements = _elements(cursor)
     for first_line, first in elements:
@@ -173,7 +177,7 @@ def _list(cursor: _Cursor, schema: Schema) -> Rows:
 
 
 def _object(cursor: _Cursor, schema: Schema, account: Account) -> Rows:
-    """The rows of the list in an object or, if it has no such list, the object itself."""
+    """Yield the rows of the list inside a JSON object or, if it has no such list, the object itself."""
     line = cursor.line
     members = {}
     holder = None
@@ -222,7 +226,7 @@ def _elements(cursor: _Cursor) -> Rows:
 
 
 def _whole(first: Any, rest: Rows, line: int, schema: Schema) -> list[Any]:
-    """A list that is part of one row."""
+    """Collect the elements of a list that belongs to a single row, up to the size limit."""
     values = [first]
     size = 0
     for _, value in rest:
@@ -236,6 +240,7 @@ def _whole(first: Any, rest: Rows, line: int, schema: Schema) -> list[Any]:
 
 
 def _is_row(members: dict[str, Any], schema: Schema) -> bool:
+    """Return whether a JSON object is one data row, and not a wrapper around a list of rows."""
     for key in CHAT_OR_ROWS.intersection(members):
         elements = members[key]
         if isinstance(elements, list) and elements and schema.is_known(key) and schema.holds_rows(key, elements[0]):

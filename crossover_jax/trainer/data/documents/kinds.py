@@ -1,4 +1,4 @@
-"""The kinds of document that a row can be, and the remarks that reading it leaves for the account."""
+"""The types of document that a row can become, and the remarks that go into the data report."""
 
 from typing import Any, NamedTuple
 
@@ -25,14 +25,14 @@ Document = str | Completion | Chat
 
 
 class Remark(NamedTuple):
-    """What the account says of a row. With advice, it is a warning."""
+    """A note in the data report on what happened to a row. With advice, it is a warning."""
 
     fate: str
     advice: str = ""
 
 
 class Tally(NamedTuple):
-    """The rows of a batch that have a remark."""
+    """The number of rows in a batch that share a remark, and the index of the first."""
 
     remark: Remark
     num_rows: int

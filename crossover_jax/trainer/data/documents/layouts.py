@@ -1,4 +1,4 @@
-"""Which role each column of a row has: what the user says, or else what its name suggests."""
+"""Assigns roles such as "question" and "answer" to a row's columns, by the user's mapping or by their names."""
 
 import functools
 import itertools
@@ -13,9 +13,9 @@ from crossover_jax.trainer.data.documents.sources import BadInput, Schema
 
 Layout = dict[str, tuple[str, ...]]  # the columns of each role, as the row spells them
 
-MARKS = ("kto_tag", "desirable", "train", "loss_weight")  # of rows that are to be learnt
+MARKS = ("kto_tag", "desirable", "train", "loss_weight")  # columns that say whether to train on a row
 NEGATED_MARKS = ("is_rejected", "is_bad", "skip", "exclude")
-MARKS_OF_ANSWERS = ("label", "weight", "is_correct", "correct", "is_good", "thumbs_up")  # of a text, they are its class
+MARKS_OF_ANSWERS = ("label", "weight", "is_correct", "correct", "is_good", "thumbs_up")  # for plain text: its class
 NAMES = {  # of the columns that have a role by themselves, the likeliest first
     "text": ("text",),
     "messages": ("messages", "conversations", "conversation", "contents", "chat", "dialog", "dialogue", "turns"),
@@ -84,7 +84,7 @@ KNOWN = WITH_ROLE | frozenset(itertools.chain(*PAIRS, *VAGUE_PAIRS, REVISIONS))
 
 @functools.lru_cache(maxsize=1024)
 def name_of(column: str) -> str:
-    """A column's name as the tables above spell it.
+    """Convert a column's name to the snake case in which known names are listed.
 
     >>> name_of(" System Prompt"), name_of("systemPrompt"), name_of("TeXt")
     ('system_prompt', 'system_prompt', 'text')
@@ -95,7 +95,7 @@ def name_of(column: str) -> str:
 
 
 def choose(columns: tuple[str, ...], filled: tuple[str, ...], mapping: Mapping[str, str]) -> Layout:
-    """The layout that uses most of the `filled` columns; empty if there is none.
+    """Map roles such as "question" to columns, using most of the `filled` ones; empty if no layout fits.
 
     >>> columns = ("id", "text", "question", "answer")
     >>> choose(columns, columns, {})
@@ -126,7 +126,7 @@ def choose(columns: tuple[str, ...], filled: tuple[str, ...], mapping: Mapping[s
 
 
 def schema(mapping: Mapping[str, str]) -> Schema:
-    """What the readers of formats must know to find the rows of text."""
+    """Build the predicates by which file readers recognize the header and rows of text data."""
     parents = {column.partition(".")[0] for column, role in mapping.items() if role in ROLES}
 
     @functools.lru_cache(maxsize=256)
@@ -141,6 +141,7 @@ def schema(mapping: Mapping[str, str]) -> Schema:
         return name_of(column) in KNOWN or normalized(column) in parents or messages.is_media(name_of(column))
 
     def holds_rows(key: str, first: Any) -> bool:
+        """Return whether the JSON list under `key` holds data rows, judging by its first element."""
         if not isinstance(first, dict) or normalized(key) in parents or not is_header(tuple(first)):
             return False
         name = name_of(key)
@@ -155,12 +156,13 @@ def schema(mapping: Mapping[str, str]) -> Schema:
 
 
 def is_telling(column: str) -> bool:
-    """Whether the name suggests that the column bears on what should be learnt."""
+    """Return whether a column's name suggests that it matters for training, as "score" does."""
     name = name_of(column)
     return name in WITH_ROLE or messages.is_media(name) or TELLING.search(name) is not None
 
 
 def unknown_columns(columns: Iterable[str], number: int | None = None) -> BadInput:
+    """Make the error for unrecognized columns, with a suggestion of roles for them."""
     columns = list(columns)
     listed = cells.shortened(", ".join(f"`{column}`" for column in columns), 200)
     names = [name_of(column.partition("[")[0]) for column in columns]
@@ -175,7 +177,7 @@ def unknown_columns(columns: Iterable[str], number: int | None = None) -> BadInp
 
 
 def _likely_roles(columns: list[str]) -> list[dict[str, str]]:
-    """Mappings by which such rows can be read, for the user to choose from. `log[who, says]` is a list of objects."""
+    """Suggest column-to-role mappings for an error message. `log[who, says]` stands for a list of objects."""
     names = [column for column in columns if len(column) <= 60 and not BOOKKEEPING.search(name_of(column))]
     for name in names:
         if chat := re.fullmatch(r"(.+)\[([^,]+), ([^,]+)\]", name):
@@ -191,6 +193,7 @@ def _likely_roles(columns: list[str]) -> list[dict[str, str]]:
 
 
 def _given(columns: tuple[str, ...], mapping: Mapping[str, str]) -> Layout:
+    """Group the columns that the user's mapping names by their role."""
     spellings = {normalized(column): column for column in columns}
     given: Layout = {}
     for name, role in mapping.items():
@@ -201,7 +204,7 @@ def _given(columns: tuple[str, ...], mapping: Mapping[str, str]) -> Layout:
 
 
 def _core(given: Layout, named: Mapping[str, str], present: Mapping[str, str]) -> Layout:
-    """The columns that make the document. `named` has those that are filled, `present` all."""
+    """Choose the columns with the text, chat, or question and answer. `named` has the filled ones, `present` all."""
     if "text" in given:
         return {"text": given["text"]}
     question = given.get("question") or _among(named, NAMES["question"])[:1]
@@ -225,6 +228,7 @@ def _core(given: Layout, named: Mapping[str, str], present: Mapping[str, str]) -
 
 
 def _by_names(named: Mapping[str, str], present: Mapping[str, str]) -> Layout:
+    """Guess the columns with the text, chat, or question and answer from their names alone."""
     for question, answer in PAIRS if "text" in named else PAIRS + VAGUE_PAIRS:
         if question in named and answer in named:
             is_explained_choice = answer == "solution" and "choices" in named
@@ -241,4 +245,5 @@ def _by_names(named: Mapping[str, str], present: Mapping[str, str]) -> Layout:
 
 
 def _among(columns: Mapping[str, str], names: Iterable[str]) -> tuple[str, ...]:
+    """Return the columns that have one of these canonical names, in the order of `names`."""
     return tuple(columns[name] for name in names if name in columns)

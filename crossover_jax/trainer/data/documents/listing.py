@@ -1,4 +1,4 @@
-"""Which files a path, a folder or a pattern names, and which of them are for training and for evaluation."""
+"""Lists the files that a path, folder or pattern names, and divides them between training and evaluation."""
 
 import glob
 import os
@@ -46,7 +46,10 @@ class _Location(NamedTuple):
 
 
 def files(data: str, eval_data: str | None, revision: str | None = None, rules: Rules = LATEST_RULES) -> Listing:
-    """The files of --data and --eval_data, on this host. Raises `ValueError` if either has none that can be read."""
+    """List the training and evaluation files of --data and --eval_data, downloading them if needed.
+
+    Raises `ValueError` if either has none that can be read.
+    """
     locations = [_find("--data", data, revision, rules)]
     readable, splits, _, selection = locations[0]
     train = readable
@@ -75,6 +78,7 @@ def files(data: str, eval_data: str | None, revision: str | None = None, rules: 
 
 
 def _find(flag: str, location: str, revision: str | None, rules: Rules) -> _Location:
+    """List the files at one location, and sort them into splits and files to skip."""
     selection = None
     if hub_datasets.is_hub(location):
         selection = hub_datasets.select(location, revision, rules)
@@ -139,7 +143,7 @@ def _account(locations: Sequence[_Location], train: Sequence[Source], held_out: 
 
 
 def _warn_of_names(readable: Sequence[Source], train: set[Source], account: Account) -> None:
-    """Name the files for training that may be meant for evaluation, by today's words whatever the run's version."""
+    """Warn of training files whose names suggest evaluation data, by the latest rules whatever the run's version."""
     named = {
         source: {split for name in names for split in VOCABULARY.splits_in(name)}
         for source, names in zip(readable, path_names(readable), strict=True)
@@ -155,7 +159,7 @@ def _warn_of_names(readable: Sequence[Source], train: set[Source], account: Acco
 
 
 def _linked_copies(sources: Sequence[Source]) -> list[Source]:
-    """Of several paths to a folder, the real one is kept, or else the shortest."""
+    """Find the files that a symlinked folder lists twice. The real path is kept, or else the shortest."""
     kept: dict[pathlib.Path, pathlib.Path] = {}
     folders = {source.path.parent for source in sources}
     for folder in sorted(folders, key=lambda path: (path.resolve() != path.absolute(), len(path.parts), path)):
@@ -173,7 +177,7 @@ def _on_hub(selection: hub_datasets.Selection, names: Sequence[str]) -> list[Sou
 
 
 def _hidden(location: str) -> Iterator[Source]:
-    """A hidden folder counts as one file."""
+    """Yield the hidden files below a folder. A hidden folder counts as one file."""
     for parent, folders, names in os.walk(os.path.expanduser(location)):
         paths = [pathlib.Path(parent, name) for name in sorted([*folders, *names]) if name.startswith(".")]
         yield from (Source(path, str(path)) for path in paths)
@@ -181,7 +185,7 @@ def _hidden(location: str) -> Iterator[Source]:
 
 
 def _exported(sources: Sequence[Source]) -> list[Source]:
-    """The workbooks and Arrow files beside which lies their export, as faq.csv beside faq.xlsx."""
+    """Find the workbooks and Arrow files that also exist in another format, as faq.xlsx beside faq.csv."""
     tables = ("csv", "json", "parquet")
     exports = {source.path.with_suffix("") for source in sources if FORMATS.get(source.suffix) in tables}
     originals = [source for source in sources if FORMATS.get(source.suffix) in ("workbook", "arrow")]
@@ -189,7 +193,7 @@ def _exported(sources: Sequence[Source]) -> list[Source]:
 
 
 def listed(sources: Sequence[Source], limit: int = 3) -> str:
-    """The first few names, for a sentence."""
+    """Join the first few file names for a message."""
     names = ", ".join(one_line(source.name) for source in sources[:limit])
     if len(sources) > limit:
         return f"{names} and {len(sources) - limit:,} more"

@@ -1,4 +1,4 @@
-"""From --data to the rows for training and evaluation, with the account of what became of the input."""
+"""Loads --data as packed sequences for training and evaluation, and prints the data report."""
 
 import datetime
 import os
@@ -34,7 +34,7 @@ def load(
     vocab_size: int | None = None,
     num_examples: int = 1,
 ) -> tuple[Packed, Packed]:
-    """The rows for training and for evaluation. Says what became of the text, and shows examples.
+    """Load text as packed sequences for training and evaluation, and print a data report with examples.
 
     Args:
       data: a file, a folder or a pattern, on a disk, in a bucket or on the Hub.
@@ -99,7 +99,7 @@ def load(
 def load_dataset(
     dataset: ml_collections.ConfigDict, tokenizer: Tokenizer, *, vocab_size: int | None = None, num_examples: int = 1
 ) -> tuple[Packed, Packed]:
-    """`load` with the settings in `config.dataset`."""
+    """Load the packed training and evaluation sequences that `config.dataset` describes."""
     return load(
         dataset.data_dir,
         dataset.eval_data,
@@ -118,6 +118,7 @@ def load_dataset(
 
 
 def _entry(sources: list[Source], tokenizer: Tokenizer, reading: Reading, *, held_out: float) -> store.Entry:
+    """Return the files' entry in the token cache, and print its report. Raises `ValueError` for too little text."""
     entry = store.entry(sources, tokenizer, reading, held_out=held_out)
     if not reading.rules.records_date and reading.date == datetime.date.today():
         for day, tokens_hash in version1.cached_days(entry.folder.parent, entry.counts.rows):
@@ -125,7 +126,7 @@ def _entry(sources: list[Source], tokenizer: Tokenizer, reading: Reading, *, hel
             if dated.train.hash == tokens_hash:
                 entry = dated
                 break
-    if classes := entry.counts.dropping & entry.counts.graded:  # a `label` of 0, 1 or 2 is no verdict after all
+    if classes := entry.counts.dropping & entry.counts.graded:  # a `label` of 0, 1 or 2 is a class, not a filter
         unused = tuple((column, layouts.NO_ROLE) for column in sorted(classes))
         entry = store.entry(sources, tokenizer, reading._replace(mapping=reading.mapping + unused), held_out=held_out)
     if not entry.train.rows:
@@ -138,6 +139,7 @@ def _entry(sources: list[Source], tokenizer: Tokenizer, reading: Reading, *, hel
 
 
 def _require_columns(reading: Reading, seen: set[str]) -> None:
+    """Raise `ValueError` if `config.dataset.columns` names a column that no row has."""
     for column, role in reading.mapping:
         if column not in seen and role not in ROLES_IN_MESSAGES:
             raise ValueError(

@@ -1,4 +1,4 @@
-"""Messages, from each common spelling to the one that chat templates take.
+"""Converts chat messages from common formats to the one that chat templates take.
 
 A field without a meaning stays in its message, where `audit` finds it if no template shows it.
 """
@@ -39,7 +39,10 @@ TRAINED_QUESTION = Remark("with a mark to train a turn that is not the assistant
 
 
 def read(column: str, cell: Any, mapping: Mapping[str, str], remarks: list[Remark]) -> list[Message]:
-    """The messages in a cell, with a `role` and, unless it calls tools, a string as `content`. Raises `BadInput`."""
+    """Parse a cell into chat messages, each with a `role` and, unless it calls tools, a string as `content`.
+
+    Raises `BadInput`.
+    """
     cell = cells.structure(cell)
     messages: list[Message] = []
     for number, given in enumerate([cell] if isinstance(cell, dict) else cells.parsed(column, cell, list), 1):
@@ -56,7 +59,10 @@ def read(column: str, cell: Any, mapping: Mapping[str, str], remarks: list[Remar
 
 
 def holds_messages(cell: Any) -> bool:
-    """It takes a role that we know: an answer may be other JSON, as `[{"from": "Oslo", "to": "Rome"}]` is."""
+    """Return whether a cell holds chat messages with a known role.
+
+    An answer may be other JSON, such as `[{"from": "Oslo", "to": "Rome"}]`.
+    """
     if isinstance(cell, str):
         if not cell.lstrip().startswith(("[", "{")) or not HAS_ROLE.search(cell):
             return False
@@ -82,12 +88,15 @@ def is_media(name: str) -> bool:
 
 
 def _is_plain(given: Any) -> bool:
-    """Nearly all messages need no change."""
+    """Return whether a message has just a standard role and a text, and so needs no conversion, like nearly all."""
     return type(given) is dict and len(given) == 2 and given.get("role") in ROLES and type(given.get("content")) is str
 
 
 def _turns(given: Any, mapping: Mapping[str, str]) -> list[dict[str, Any]]:
-    """One message, or those of an exchange such as `["Why?", "So."]` or `{"human": "Why?", "assistant": "So."}`."""
+    """Expand a list item to one message, or to several if it is a question with its answer.
+
+    Examples are `["Why?", "So."]` and `{"human": "Why?", "assistant": "So."}`.
+    """
     if isinstance(given, list | tuple) and len(given) == 2:
         if given[0] in (*ROLES, "human", "ai", "gpt"):
             return [{"role": given[0], "content": given[1]}]
@@ -107,6 +116,7 @@ def _turns(given: Any, mapping: Mapping[str, str]) -> list[dict[str, Any]]:
 
 
 def _renamed(fields: dict[str, Any], mapping: Mapping[str, str], remarks: list[Remark]) -> dict[str, Any]:
+    """Rename or drop a message's fields as the user's mapping says, and refuse media."""
     for key, value in list(fields.items()):
         role = mapping.get(key)
         if role == IGNORE and key not in SPEAKER + CONTENT:  # `text=ignore` is about a column
@@ -122,6 +132,7 @@ def _renamed(fields: dict[str, Any], mapping: Mapping[str, str], remarks: list[R
 
 
 def _append(messages: list[Message], fields: dict[str, Any], mapping: Mapping[str, str], remarks: list[Remark]) -> None:
+    """Convert one message's fields to the standard format, and append it with any tool results that it holds."""
     keys = [key for key, value in fields.items() if value is not None]
     speaker = _take(fields, SPEAKER)
     if speaker is None or fields.keys().isdisjoint((*CONTENT, *CALLS, *REASONING, "arguments")):
@@ -157,7 +168,10 @@ def _append(messages: list[Message], fields: dict[str, Any], mapping: Mapping[st
 
 
 def _continues(previous: Message, call: Message) -> bool:
-    """Formats that have a role for calls write parallel calls, and the words before them, as several messages."""
+    """Return whether a tool call should be merged into the preceding assistant message.
+
+    Formats that have a role for calls write parallel calls, and the words before them, as several messages.
+    """
     is_bare = call.keys() <= {"role", "tool_calls", "weight"}
     return is_bare and previous["role"] == "assistant" and previous.get("weight") == call.get("weight")
 
@@ -188,6 +202,7 @@ class _Parts:
         self.weights: set[float | None] = set()
 
     def read(self, content: Any) -> None:
+        """Store a content, given as text, JSON or a list of parts, in the message."""
         message = self._message
         for key in REASONING:
             if isinstance(message.get(key), list):
@@ -205,6 +220,7 @@ class _Parts:
             message.setdefault("content", "")
 
     def _add(self, given: Any, field: str) -> None:
+        """Add one part of a content to the message: text, reasoning, a tool call or a tool's result."""
         part = {"text": given}
         if isinstance(given, dict):
             part = {normalized(str(key)): value for key, value in given.items() if value is not None}
@@ -239,13 +255,14 @@ class _Parts:
 
 
 def _is_data(content: list | dict, role: str) -> bool:
-    """Whether a content is JSON that a tool or the assistant gives, and not parts."""
+    """Return whether a content is JSON output of a tool or the assistant, and not a list of content parts."""
     if role not in ("tool", "function", "ipython"):
         return role == "assistant" and isinstance(content, dict) and not _is_part(content)
     return not all(map(_is_part, content if isinstance(content, list) else [content]))
 
 
 def _is_part(value: Any) -> bool:
+    """Return whether a value is a typed part of a message's content, such as `{"type": "text", ...}`."""
     if not isinstance(value, dict):
         return False
     keys = [normalized(str(key)) for key in value]
@@ -254,6 +271,7 @@ def _is_part(value: Any) -> bool:
 
 
 def _set_weight(message: Message, part_weights: set[float | None], remarks: list[Remark]) -> None:
+    """Set a message's loss weight to 0 if it is marked as untrained, and report unsupported marks."""
     turn_weight = _weight(message)
     if not cells.is_empty(message.get("weight")):
         raise BadInput(f"must have a number as its `weight`, got {cells.shown(message['weight'])}: write 0 or 1")
@@ -277,7 +295,7 @@ def _set_weight(message: Message, part_weights: set[float | None], remarks: list
 
 
 def _weight(fields: dict[str, Any]) -> float | None:
-    """Take the marks out of a message or part. Of several, the lowest counts."""
+    """Remove the loss weights and masks from a message or part, and return the lowest weight, or None."""
     weights = []
     for key in WEIGHTS + MASKS:
         if key in fields and not cells.is_empty(fields[key]) and (value := cells.number(fields[key])) is not None:

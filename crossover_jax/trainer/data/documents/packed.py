@@ -61,7 +61,7 @@ class Packed:
         return batch
 
     def histogram(self, field: str) -> np.ndarray:
-        """How many pieces have each "length", or each number of "trained" tokens."""
+        """Count the document pieces by their "length", or by their number of "trained" tokens."""
         counts = np.zeros(self._sequence + 1, np.int64)
         for start in range(0, self.part.pieces, WINDOW):
             counts += np.bincount(self._pieces.array[start : start + WINDOW][field], minlength=len(counts))
@@ -69,16 +69,16 @@ class Packed:
         return counts
 
     def longest_document(self) -> int:
-        """Its tokens, also if it was left out for its length. A plain text counts for at most one row."""
+        """Return the longest document's token count, even if it was left out. Plain text counts up to one sequence."""
         return max(self._longest_left_out, int(np.flatnonzero(self.histogram("length"))[-1]))
 
     def pieces(self, row: int) -> list[tuple[int, int]]:
-        """Start and length of each piece in a row."""
+        """Return the start and length of each document piece in a packed sequence."""
         first, stop = self._rows.array[row : row + 2]
         return self._pieces.array[first:stop][["start", "length"]].tolist()
 
     def piece(self, start: int, length: int) -> tuple[np.ndarray, np.ndarray]:
-        """Its tokens, and which of them are trained."""
+        """Return the token ids and the loss mask of one document piece."""
         stored = self._tokens.array[start : start + length]
         trained = stored < UNTRAINED
         trained[0] = False
@@ -86,7 +86,7 @@ class Packed:
 
 
 class _Mapped:
-    """A file as an array."""
+    """A memory-mapped file as an array."""
 
     def __init__(self, path: pathlib.Path, dtype: np.dtype):
         with open(path, "rb") as file:
@@ -95,5 +95,5 @@ class _Mapped:
         self.array = np.frombuffer(self._map, dtype)
 
     def release(self) -> None:
-        """Pages that were read would count as this process's memory until the end; the system's cache keeps them."""
+        """Drop the mapped pages, which would otherwise count as this process's memory. The OS still caches them."""
         self._map.madvise(mmap.MADV_DONTNEED)

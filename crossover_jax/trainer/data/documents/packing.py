@@ -1,4 +1,4 @@
-"""From the index of pieces to rows: which pieces are held out, and which share a row. Memory does not grow."""
+"""Holds out documents for evaluation, and packs their pieces into sequences, in constant memory."""
 
 import bisect
 import pathlib
@@ -11,29 +11,30 @@ from jaxtyping import Bool, Int
 from crossover_jax.trainer.data.documents.pieces import PIECE
 
 WINDOW = 2**14  # pieces that are packed together
-LOTS = 2**16  # a piece draws one of these, and those with the lowest are held out
+LOTS = 2**16  # hash buckets; the pieces in the lowest ones are held out
 GOLDEN = 2654435761  # 2³² over the golden ratio: its multiples spread evenly
 
 
 class HeldOut(NamedTuple):
-    """The pieces whose lot is below `threshold`. All pieces of a document draw one lot, unless `by_piece`."""
+    """Selects the pieces whose hash bucket is below `threshold`. A document has one bucket, unless `by_piece`."""
 
     threshold: int
     by_piece: bool = False
 
     def of(self, pieces: np.ndarray) -> Bool[np.ndarray, "pieces"]:
+        """Return a mask of the document pieces that are held out for evaluation."""
         return _lots(pieces, self.by_piece) < self.threshold
 
 
 def windows(index: pathlib.Path) -> Iterator[np.ndarray]:
-    """The pieces in an index, some at a time."""
+    """Yield the records of an index file in chunks of `WINDOW` document pieces."""
     with open(index, "rb") as file:
         while data := file.read(WINDOW * PIECE.itemsize):
             yield np.frombuffer(data, PIECE)
 
 
 def hold_out(index: pathlib.Path, fraction: float) -> HeldOut:
-    """Choose this fraction of the documents by their text, so that copies of a document stay together.
+    """Choose this fraction of the documents for evaluation by their hashes, so that copies stay together.
 
     If the documents are too few, too unequal or all the same, so that this misses the fraction, pieces are chosen.
     """
@@ -47,7 +48,7 @@ def hold_out(index: pathlib.Path, fraction: float) -> HeldOut:
 
 
 def best_fit(lengths: Sequence[int], capacity: int) -> list[list[int]]:
-    """Rows of indices into `lengths`. From the longest on, each goes into the fullest row that has room for it.
+    """Pack items into rows of `capacity` by best-fit decreasing, and return the indices in each row.
 
     Reference: Ding et al., Fewer Truncations Improve Language Modeling, arXiv:2404.10830.
 
@@ -80,7 +81,10 @@ def best_fit(lengths: Sequence[int], capacity: int) -> list[list[int]]:
 
 
 def _threshold(index: pathlib.Path, fraction: float, *, by_piece: bool) -> tuple[int, float]:
-    """The lowest threshold that holds out the fraction, at least one and never all, and its share of the tokens."""
+    """Return the lowest hash threshold that holds out `fraction`, and the share of tokens below it.
+
+    It holds out at least one document or piece, and never all.
+    """
     draws = np.zeros(LOTS)
     tokens = np.zeros(LOTS)
     for pieces in windows(index):

@@ -34,6 +34,7 @@ class Pool:
         self._busy: collections.deque[tuple[_Process, Batch]] = collections.deque()
 
     def submit(self, batch: Batch) -> None:
+        """Encode a batch in a subprocess, or in this process if none is ready yet."""
         for process in [process for process in self._starting if process.is_ready()]:
             self._starting.remove(process)
             self._idle.append(process)
@@ -64,12 +65,16 @@ class Pool:
         self._encoder_file.unlink(missing_ok=True)
 
     def _oldest(self) -> Encoded:
-        """A process that met an error, or was killed, has no result. Encoding here again raises that error."""
+        """Wait for the oldest pending batch, and return its result.
+
+        A process that met an error, or was killed, has no result. Encoding here again raises that error.
+        """
         process, batch = self._busy.popleft()
         self._idle.append(process)
         return process.receive() or self._encoder(batch)
 
     def _encode_here(self, batch: Batch) -> None:
+        """Encode a batch in this process, and start subprocesses once chats have taken long enough."""
         start = time.thread_time()
         encoded = self._encoder(batch)
         if encoded.documents and isinstance(encoded.documents[0], Masked):
@@ -78,7 +83,7 @@ class Pool:
         if self._processes is None and self._seconds > WORTH_STARTING and num_cores() > 1:
             self._processes = []
             self._encoder_file.write_bytes(pickle.dumps(self._encoder))
-            with contextlib.suppress(OSError):  # fewer will do
+            with contextlib.suppress(OSError):  # go on with the processes that did start
                 for _ in range(min(num_cores(), MAX_PROCESSES)):
                     self._processes.append(_Process(self._encoder_file))
             self._starting = list(self._processes)
@@ -89,7 +94,7 @@ def num_cores() -> int:
 
 
 class _Process:
-    """It ends when its input does, so it cannot outlive this one."""
+    """A subprocess that encodes batches. It ends when its stdin closes, so it cannot outlive this process."""
 
     def __init__(self, encoder_file: pathlib.Path):
         settings = {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "TOKENIZERS_PARALLELISM": "false"}
@@ -106,7 +111,7 @@ class _Process:
         self._output = self._child.stdout
 
     def is_ready(self) -> bool:
-        """True once, when it has started."""
+        """Poll for the subprocess's start signal. This returns True only once."""
         poll = select.poll()
         poll.register(self._output, select.POLLIN)
         return bool(poll.poll(0)) and self._output.read(1) == b"\0"
@@ -131,6 +136,7 @@ class _Process:
 
 
 def _serve(encoder_file: str) -> None:
+    """Encode pickled batches from stdin to stdout: the main loop of a subprocess."""
     encoder = pickle.loads(pathlib.Path(encoder_file).read_bytes())
     answer = b"\0"
     with contextlib.suppress(EOFError):

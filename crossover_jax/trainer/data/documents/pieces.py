@@ -1,4 +1,4 @@
-"""Documents as tokens on disk, and an index of their pieces: a whole document, or as much of it as a row holds."""
+"""Writes tokens to disk with an index of pieces. A piece is a document, or as much of it as a sequence holds."""
 
 import hashlib
 import itertools
@@ -49,7 +49,7 @@ class Writer:
         self.example: tuple[int, int] | None = None  # start and length of the first piece that has a prompt
 
     def add(self, encoded: Encoded) -> None:
-        """Take a batch of the `Encoder`. Raises `BadRow`."""
+        """Write or queue the documents of an encoded batch. Raises `BadRow`."""
         self.counts.add(encoded.counts)
         for place, document in zip(encoded.places, encoded.documents, strict=True):
             if isinstance(document, Masked):
@@ -60,7 +60,7 @@ class Writer:
                 self._add_sections(sections([document]), place)
 
     def add_plain(self, blocks: Iterator[str], place: Place) -> None:
-        """Take a file of plain text. Raises `BadRow`."""
+        """Tokenize a plain-text file as one document. Raises `BadRow`."""
         self.counts.rows += 1
         try:
             self._add_sections(sections(blocks), place)
@@ -68,6 +68,7 @@ class Writer:
             raise BadRow(str(error), (place[0], error.number)) from None
 
     def flush(self) -> None:
+        """Tokenize the queued texts, and write their tokens and index records."""
         if self._texts:
             ids, stops = self._tokenizer.encode_documents(self._texts)
             if self._vocab_size is not None:
@@ -90,6 +91,7 @@ class Writer:
         self._count(len(text))
 
     def _add_sections(self, parts: Iterator[str], place: Place) -> None:
+        """Tokenize a long document section by section, and write it."""
         first = next(parts, "")
         second = next(parts, None)
         if second is None:
@@ -114,6 +116,7 @@ class Writer:
         self._cut(start, self._num_tokens, key_of(first))
 
     def _add_masked(self, document: Masked) -> None:
+        """Write a tokenized chat or completion with its loss mask."""
         stored = np.frombuffer(document.tokens, TOKEN)
         start = self._write(stored)
         self._pieces.append((start, len(stored), document.num_trained, 0, document.key))
@@ -122,13 +125,17 @@ class Writer:
         self._count(len(stored))
 
     def _require_embedded(self, ids: Ids, place: Place) -> None:
+        """Raise `BadRow` for a token that the model's embedding lacks."""
         try:
             encoder.require_embedded(ids, self._tokenizer, self._vocab_size)
         except BadInput as error:
             raise BadRow(str(error), place) from None
 
     def _cut(self, start: int, stop: int, key: int) -> None:
-        """Nothing predicts the first token of a piece, so a piece of one token is left out."""
+        """Index a document's tokens as pieces of at most one sequence each.
+
+        Nothing predicts the first token of a piece, so a piece of one token is left out.
+        """
         for number, first in enumerate(range(start, stop - 1, self._sequence)):
             length = min(self._sequence, stop - first)
             self._pieces.append((first, length, length - 1, number, key))
@@ -136,6 +143,7 @@ class Writer:
                 self._write_pieces()
 
     def _count(self, characters: int) -> None:
+        """Count newly queued characters, and flush when they fill a batch."""
         self._characters += characters + 32  # a tiny row takes room too
         if self._characters >= BATCH:
             self.flush()
@@ -154,7 +162,7 @@ class Writer:
 
 
 def sections(blocks: Iterable[str]) -> Iterator[str]:
-    """A text in parts of at most `SECTION` characters. The cuts depend on the text alone, not on its blocks."""
+    """Split a text into parts of at most `SECTION` characters, at places that do not depend on its blocks."""
     text = ""
     for block in blocks:
         text += block

@@ -9,7 +9,7 @@ from crossover_jax.trainer.data.rules import LATEST, Rules, rules_of
 
 
 class Reading(NamedTuple):
-    """With the files and the tokenizer, these decide on every token. `load` explains them."""
+    """The settings that determine every token, given the files and the tokenizer. `load` explains them."""
 
     sequence: int
     mapping: tuple[tuple[str, str], ...] = ()  # of columns to roles
@@ -20,12 +20,15 @@ class Reading(NamedTuple):
 
     @property
     def rules(self) -> Rules:
+        """Return the file-reading rules of this reader version."""
         return rules_of(self.version)
 
     def schema(self) -> Schema:
+        """Build the predicates by which file readers recognize headers and rows."""
         schema = layouts.schema(dict(self.mapping)) if self.rules.has_column_roles else version1.SCHEMA
         return schema._replace(rules=self.rules)
 
     def reader(self, *, has_template: bool) -> columns.Reader:
+        """Make the reader that converts rows to documents for this reader version."""
         kind = columns.Reader if self.rules.has_column_roles else version1.Reader
         return kind(dict(self.mapping), has_template=has_template, labels_choices=self.rules.labels_choices)

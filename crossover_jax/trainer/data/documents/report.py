@@ -1,4 +1,4 @@
-"""What the user is told about the text: what became of the rows, and examples with their masks."""
+"""Formats the data report for text: what happened to the rows, and examples with their loss masks."""
 
 import dataclasses
 import itertools
@@ -21,7 +21,7 @@ SHOWN_CHARACTERS = 240  # of each run
 
 
 def notes(entry: Entry, sequence: int) -> list[str]:
-    """The account of the rows, as one clause for each fate."""
+    """Return the lines of the data report that say how rows were read or why they were left out."""
     counts = entry.counts
     account = Account()
     for item in counts.account:
@@ -34,7 +34,7 @@ def notes(entry: Entry, sequence: int) -> list[str]:
 
 
 def lengths(rows: Packed) -> Iterator[str]:
-    """How long the documents are; a plain text that is longer than a row counts as several."""
+    """Yield lines with statistics of document lengths. A plain text longer than a sequence counts as several."""
     for field, title in (("length", "tokens"), ("trained", "trained tokens")):
         up_to = rows.histogram(field).cumsum()
         least, median, most, longest = up_to.searchsorted([1, up_to[-1] / 2, up_to[-1] * 0.95, up_to[-1]])
@@ -45,6 +45,7 @@ def lengths(rows: Packed) -> Iterator[str]:
 
 
 def summary(title: str, origin: str, part: Part, sequence: int) -> str:
+    """Describe a split's numbers of tokens and sequences in one line."""
     filled = part.tokens / (part.rows * sequence)
     return (
         f"{title}: {origin}: {part.tokens:,} tokens, {part.trained:,} of them trained, in {part.rows:,} sequences of "
@@ -53,7 +54,7 @@ def summary(title: str, origin: str, part: Part, sequence: int) -> str:
 
 
 def examples(entry: Entry, rows: Packed, tokenizer: Tokenizer, count: int) -> Iterator[str]:
-    """The first document that has a prompt, and others from all over the rows."""
+    """Yield `count` formatted documents: the first that has a prompt, and others spread over the data."""
     first = [] if entry.example is None else [tuple(entry.example)]
     spread = [rows.pieces(len(rows) * number // count) for number in range(count)]
     others = filter(None, itertools.chain.from_iterable(itertools.zip_longest(*spread)))
@@ -62,7 +63,7 @@ def examples(entry: Entry, rows: Packed, tokenizer: Tokenizer, count: int) -> It
 
 
 def _example(ids: np.ndarray, trained: np.ndarray, tokenizer: Tokenizer) -> str:
-    """A document as the model sees it, with a line for each run of tokens that are trained or are not."""
+    """Format a document as the model sees it, with a line for each run of trained or masked tokens."""
     lines = ["an example:"]
     for is_trained, run in itertools.groupby(zip(ids, trained, strict=True), key=lambda token: token[1]):
         text = tokenizer.decode([token for token, _ in run])
@@ -75,6 +76,7 @@ def _example(ids: np.ndarray, trained: np.ndarray, tokenizer: Tokenizer) -> str:
 
 
 def nothing_to_train(entry: Entry, sequence: int, *, holds_out: bool) -> ValueError:
+    """Make the error for data that leave no training sequence."""
     causes = "; ".join(notes(entry, sequence)) or "it has no rows"
     needed = "at least one row with text"
     if holds_out:
@@ -83,6 +85,7 @@ def nothing_to_train(entry: Entry, sequence: int, *, holds_out: bool) -> ValueEr
 
 
 def nothing_to_hold_out(entry: Entry, sequence: int) -> ValueError:
+    """Make the error for data that are too small to split off an evaluation set."""
     causes = "".join(f"; {note}" for note in notes(entry, sequence))
     return ValueError(
         f"{_sized(entry.sources)} has too little text to hold a part out ({entry.train.tokens:,} tokens{causes}): it "

@@ -25,7 +25,10 @@ XLSB_FILLED_CELLS = range(2, 12)
 
 
 def require_bounded(path: pathlib.Path) -> None:
-    """Raises `BadInput` past a limit. Damage is left to calamine, and no sheet of .xls has too many cells."""
+    """Raise `BadInput` if a workbook would take too much memory.
+
+    Damage is left to calamine, and no sheet of .xls has too many cells.
+    """
     with contextlib.suppress(*DAMAGE), zipfile.ZipFile(path) as archive:
         unpacked = sum(member.file_size for member in archive.infolist())
         if cause := expands_too_far(unpacked, unpacked / path.stat().st_size):
@@ -55,7 +58,10 @@ def _visit_cells(file: IO[bytes], name: str, extent: "_Extent") -> None:
 
 
 def _start_tags(file: IO[bytes]) -> Iterator[tuple[str, str]]:
-    """Names and attributes. An XML parser would stop at flaws that calamine reads past, such as control characters."""
+    """Yield the name and the raw attributes of each XML start tag.
+
+    Names and attributes. An XML parser would stop at flaws that calamine reads past, such as control characters.
+    """
     text = io.TextIOWrapper(file, encoding="utf-8", errors="replace")
     last_tag = ""  # may go on in the next block
     while block := text.read(BLOCK):
@@ -71,7 +77,7 @@ def _xlsb_records(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
 
 
 class _Extent:
-    """Follows the tags or records of a sheet. Rows and columns count from 1."""
+    """Tracks a sheet's farthest filled cells while its tags or records are read. Rows and columns count from 1."""
 
     def __init__(self, sheet: str):
         self._begin_sheet(sheet)
@@ -109,6 +115,7 @@ class _Extent:
                 self._fill()
 
     def finish_sheet(self) -> None:
+        """Raise `BadInput` if the sheet spans too many cells for those that are filled."""
         if self._lowest[0] * self._rightmost[1] > max(MAX_SHEET_CELLS, MAX_SHEET_SPARSITY * self._num_filled):
             cells = dict.fromkeys(f"{_column_letters(column)}{row}" for row, column in (self._lowest, self._rightmost))
             raise BadInput(

@@ -1,4 +1,4 @@
-"""A user's file: its bytes after decompression, its characters, and errors that name a place in it."""
+"""Decompresses and decodes users' files, and defines errors that name a position in one."""
 
 import bz2
 import codecs
@@ -32,12 +32,12 @@ class Source(NamedTuple):
 
     @property
     def suffix(self) -> str:
-        """Of the format, in lower case: ".jsonl" for "a.JSONL.gz"."""
+        """Return the file format's suffix in lower case: ".jsonl" for "a.JSONL.gz"."""
         return pathlib.PurePath(self.plain_name).suffix
 
     @property
     def plain_name(self) -> str:
-        """The file's name in lower case, without a suffix of compression."""
+        """Return the file's name in lower case, without a suffix of compression."""
         name = pathlib.PurePath(self.path.name.lower())
         return name.stem if name.suffix in COMPRESSED else name.name
 
@@ -50,7 +50,7 @@ class BadInput(ValueError):
         self.number = number
 
     def located(self, source: Source, unit: str) -> ValueError:
-        """`unit` is what `number` counts: "line" or "row"."""
+        """Return this error with the file's name and position. `unit` is "line" or "row"."""
         if self.number is None:
             return ValueError(f"{source.name}: {self}.")
         return ValueError(f"{source.name}, {unit} {self.number}: {self}.")
@@ -68,6 +68,7 @@ class Schema(NamedTuple):
 
 
 def too_large(number: int | None = None) -> BadInput:
+    """Make the error for a row that exceeds the size limit."""
     return BadInput(
         f"a row must have at most {MAX_ROW:,} characters, and this one has more: close its quotes and brackets, split "
         "it, or save it as a .txt file, which may have any size",
@@ -76,12 +77,16 @@ def too_large(number: int | None = None) -> BadInput:
 
 
 def out_of_memory(error: MemoryError) -> BadInput:
+    """Make the error for a file whose reading ran out of memory."""
     cause = str(error) or "no more could be allocated"
     return BadInput(f"memory ran out while the file was read ({cause}): free some, or see whether the file is damaged")
 
 
 def read_bytes(path: pathlib.Path, advance: Callable[[int], None]) -> Generator[bytes, None, None]:
-    """The file in blocks, decompressed if its first bytes say so. `advance` is told the bytes read from the disk."""
+    """Yield the file in blocks, decompressed if its first bytes say so.
+
+    `advance` is told the bytes read from the disk.
+    """
     with open(path, "rb") as file, contextlib.ExitStack() as stack:
         stream = stack.enter_context(_decompressed(file))
         position = 0
@@ -98,7 +103,7 @@ def read_bytes(path: pathlib.Path, advance: Callable[[int], None]) -> Generator[
 
 
 def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Account | None = None) -> Iterator[str]:
-    """The characters, without a byte order mark, and with "\\n" for every line break. Raises `BadInput`.
+    """Decode blocks of bytes to text, with normalized line breaks and no byte order mark. Raises `BadInput`.
 
     Unicode is recognized. Other text has `encoding`, or else Windows-1252 where plausible, as `account` is told.
     """
@@ -141,7 +146,7 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
 
 
 def _is_code_page(encoding: str) -> bool:
-    """Whether bytes below 128 are ASCII, so that a file of UTF-8 among such files can be told."""
+    """Return whether an encoding extends ASCII, so that UTF-8 files can still be told from files in it."""
     sample = b"a+-~{\x1b$B0!"
     return sample.decode(encoding, "replace") == sample.decode()
 
@@ -178,7 +183,7 @@ def _decompressed(file: io.BufferedReader) -> Any:
 
 
 def read_varint(file: IO[bytes], max_bytes: int) -> int | None:
-    """A number with seven bits in each byte, as Parquet and .xlsb store sizes; None at the end of the file."""
+    """Read an integer with seven bits per byte, as Parquet and .xlsb store sizes; None at the end of the file."""
     number = 0
     for place in range(max_bytes):
         if not (byte := file.read(1)):

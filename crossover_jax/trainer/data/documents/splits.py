@@ -21,7 +21,9 @@ class _Label(NamedTuple):
 
 
 def in_folder(sources: Sequence[Source], rules: Rules) -> Splits:
-    """A folder or file that is called "test", "test_data" or "test-00001" names a split.
+    """Sort a folder's files into training, validation and test splits by their paths.
+
+    A folder or file that is called "test", "test_data" or "test-00001" names a split.
 
     "chat_test.csv" does only beside a file for training, and "driving test.txt" among others is a title.
     """
@@ -41,7 +43,7 @@ def in_folder(sources: Sequence[Source], rules: Rules) -> Splits:
 
 
 def on_hub(sources: Sequence[Source], vocabulary: Vocabulary) -> Splits:
-    """As `datasets` reads a repository: by folders if any names a split, or else by files, and in one format."""
+    """Sort a Hub repository's files into splits as `datasets` does: by folders or else files, in one format."""
     paths = path_names(sources)
     labels = [vocabulary.innermost_split(names[:-1]) for names in paths]
     if not any(labels):
@@ -58,7 +60,7 @@ def on_hub(sources: Sequence[Source], vocabulary: Vocabulary) -> Splits:
 
 
 def path_names(sources: Sequence[Source]) -> list[list[str]]:
-    """For each file, the folders below the one that has all files, and then its name without suffixes."""
+    """Return for each file its folders below the common root, followed by its name without suffixes."""
     root = os.path.commonpath([source.path.absolute().parent for source in sources])
     paths = []
     for source in sources:
@@ -72,11 +74,12 @@ def _no_splits() -> Splits:
 
 
 def _split_of(name: str, vocabulary: Vocabulary) -> str | None:
-    """trainval.txt beside train.txt and val.txt repeats them both."""
+    """Return the split that a name mentions, or None. "trainval" is none, since it repeats two others."""
     return None if "trainval" in vocabulary.words(name) else vocabulary.split_of(name)
 
 
 def _label(names: Sequence[str], rules: Rules) -> _Label:
+    """Return the split that a path names, with the other words of that file or folder name."""
     vocabulary = rules.text_names
     label = _Label(None, vocabulary.other_words(names[-1]))
     for name in names:

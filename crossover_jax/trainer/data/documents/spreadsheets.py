@@ -20,7 +20,7 @@ class NoTable(BadInput):
 
 
 def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
-    """The rows of every visible sheet that has a header, as strings, with their numbers. Raises `BadInput`."""
+    """Yield the rows of every visible sheet that has a header, as strings, with their numbers. Raises `BadInput`."""
     errors = []
     has_rows = False
     for name, grid in _sheets(path, schema.rules, account):
@@ -51,6 +51,7 @@ def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
 
 
 def _sheets(path: pathlib.Path, rules: Rules, account: Account) -> Iterator[tuple[str, list[list[Any]]]]:
+    """Yield the name and cells of each visible sheet that is not meant for evaluation."""
     try:
         import python_calamine
     except ImportError:
@@ -81,7 +82,10 @@ def _sheets(path: pathlib.Path, rules: Rules, account: Account) -> Iterator[tupl
 
 
 def _held_out(sheets: list[str], rules: Rules) -> list[str]:
-    """A name with other words, such as "Blood test", counts only beside a sheet for training."""
+    """Return the sheets whose names mark them as evaluation data.
+
+    A name with other words, such as "Blood test", counts only beside a sheet for training.
+    """
     vocabulary = rules.text_names
     has_train = rules.follows_datasets and "train" in map(vocabulary.split_of, sheets)
     candidates = [name for name in sheets if has_train or len(vocabulary.words(name)) == 1]
@@ -89,7 +93,7 @@ def _held_out(sheets: list[str], rules: Rules) -> list[str]:
 
 
 def _text(value: Any) -> str:
-    """A workbook holds all numbers as floats, and shows 15 of their digits."""
+    """Convert a cell to text. A workbook stores all numbers as floats, and shows 15 of their digits."""
     if isinstance(value, float):
         return f"{value:.15g}"
     return str(value).replace("\r\n", "\n")

@@ -1,4 +1,4 @@
-"""Tokenized text in the cache folder: made once, by one process, and whole or not at all.
+"""Caches tokenized text on disk. One process writes each entry, atomically.
 
 `tokens/KEY/` holds the tokens of some files, the rows of each part, and `summary.json`. The key is a digest of the
 files' bytes, the tokenizer with its templates, the settings and the code, so an entry is never out of date.
@@ -65,7 +65,10 @@ class Entry(NamedTuple):
 
 
 def entry(sources: Sequence[Source], tokenizer: Tokenizer, reading: Reading, *, held_out: float) -> Entry:
-    """The entry of these files, made first if it is missing. Raises `ValueError` for bad input and a full disk."""
+    """Return the cached tokens of these files, tokenizing them first if needed.
+
+    Raises `ValueError` for bad input and a full disk.
+    """
     root = cache.folder() / "tokens"
     versions = [_version(source) for source in sources]
     contents = [(source.suffix, _content_digest(source, root)) for source in sources]
@@ -92,7 +95,7 @@ def entry(sources: Sequence[Source], tokenizer: Tokenizer, reading: Reading, *, 
 
 
 def _read(folder: pathlib.Path, sources: Sequence[Source]) -> Entry | None:
-    """None if the entry is missing, or has lost a file or a part of one."""
+    """Read a cache entry, or return None if it is missing or incomplete."""
     try:
         summary = json.loads((folder / "summary.json").read_bytes())
         if any((folder / name).stat().st_size != size for name, size in summary["sizes"].items()):
@@ -107,7 +110,7 @@ def _read(folder: pathlib.Path, sources: Sequence[Source]) -> Entry | None:
 
 @contextlib.contextmanager
 def _replacing(folder: pathlib.Path, unfinished: pathlib.Path) -> Iterator[None]:
-    """What the block writes into `unfinished` becomes `folder`, unless it fails."""
+    """Create the folder `unfinished`, and rename it to `folder` if the block succeeds."""
     shutil.rmtree(unfinished, ignore_errors=True)  # what a killed process has left
     shutil.rmtree(folder, ignore_errors=True)
     unfinished.mkdir()
@@ -124,6 +127,7 @@ def _replacing(folder: pathlib.Path, unfinished: pathlib.Path) -> Iterator[None]
 def _write(
     folder: pathlib.Path, sources: Sequence[Source], tokenizer: Tokenizer, reading: Reading, fraction: float
 ) -> None:
+    """Tokenize the files, hold out `fraction`, and write both packed splits into `folder`."""
     index = folder / "index"
     num_bytes = sum(source.path.stat().st_size for source in sources)
     with (
@@ -153,6 +157,7 @@ def _write(
 def _pack(
     name: str, windows: Iterator[np.ndarray], sequence: int, hashed: Any, pieces_file: BinaryIO, rows_file: BinaryIO
 ) -> Part:
+    """Pack one split's document pieces into sequences, write their index, and return its totals."""
     num_rows = 0
     num_pieces = 0
     num_tokens = 0
@@ -173,7 +178,7 @@ def _pack(
 
 
 def _version(source: Source) -> tuple[int, ...]:
-    """Changes whenever the file does: no program can set `st_ctime` back."""
+    """Return file metadata that change whenever the file does: no program can set `st_ctime` back."""
     try:
         status = source.path.stat()
     except OSError as error:
@@ -188,7 +193,7 @@ def _require_unchanged(sources: Sequence[Source], versions: Sequence[tuple[int, 
 
 
 def _content_digest(source: Source, root: pathlib.Path) -> str:
-    """Remembered for large files, so that only the first start reads the text."""
+    """Return a file's SHA-256. It is cached for large files, so that only the first start reads them."""
     note = root / "digests" / digest(repr((source.path.resolve(), _version(source))).encode())
     with contextlib.suppress(OSError):
         if len(remembered := note.read_text()) == 64:  # otherwise another process is writing it

@@ -1,4 +1,4 @@
-"""Rows of CSV files, and the header of any table."""
+"""Reads CSV files, and finds the header of any table."""
 
 import csv
 import io
@@ -27,7 +27,7 @@ class Header(NamedTuple):
 
 
 def read_csv(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
-    """The rows with the lines in which they begin. Raises `BadInput`."""
+    """Yield the rows with the lines in which they begin. Raises `BadInput`."""
     lines = itertools.chain.from_iterable(_lines(blocks))
     top = list(itertools.islice(lines, TITLE_LINES + 1))
     if not "".join(top).strip():
@@ -57,7 +57,7 @@ def read_csv(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
 
 
 def choose_header(candidates: list[Header], schema: Schema, account: Account) -> Header:
-    """The first of a table's top lines that names columns that we know. Raises `BadInput`."""
+    """Return the first of a table's top lines that names columns that we know. Raises `BadInput`."""
     for header in candidates:
         if schema.is_header(tuple(header.names)) and not _is_below_a_header(header, candidates, schema):
             _require_distinct(header, schema)
@@ -72,7 +72,7 @@ def choose_header(candidates: list[Header], schema: Schema, account: Account) ->
 
 
 def distinct(names: list[str]) -> list[str]:
-    """A name for each column, so that none hides another.
+    """Add the position to empty and repeated column names, so that none hides another.
 
     >>> distinct(["", "text", "note", "note"])
     ['#1', 'text', 'note', 'note#4']
@@ -85,7 +85,7 @@ def distinct(names: list[str]) -> list[str]:
 
 
 def _lines(blocks: Iterator[str]) -> Iterator[list[str]]:
-    """The lines that each block completes. Unlike `splitlines`, this cuts at "\\n" only."""
+    """Yield the lines that each block completes. Unlike `splitlines`, this cuts at "\n" only."""
     number = 1
     unfinished = ""
     for block in blocks:
@@ -103,7 +103,7 @@ def _lines(blocks: Iterator[str]) -> Iterator[list[str]]:
 
 
 def _candidates(top: list[str]) -> list[Header]:
-    """Each line, cut at each delimiter."""
+    """Split each of the top lines at each possible delimiter."""
     delimiters = DELIMITERS
     candidates = []
     for number, line in enumerate(top, 1):
@@ -117,7 +117,10 @@ def _candidates(top: list[str]) -> list[Header]:
 
 
 def _is_below_a_header(header: Header, candidates: list[Header], schema: Schema) -> bool:
-    """Whether the line is a row, such as `7,text,Hello` below `id,type,body`. A title does not fill its columns."""
+    """Return whether a supposed header is a data row, such as `7,text,Hello` below `id,type,body`.
+
+    A title above a header would not fill all columns.
+    """
     if all(map(schema.is_known, header.names)):
         return False
     above = [other.names for other in candidates if other.line < header.line and other.delimiter == header.delimiter]
@@ -138,7 +141,7 @@ def _require_distinct(header: Header, schema: Schema) -> None:
 
 
 def _require_no_surplus(header: Header, cells: list[str], line: int) -> None:
-    """A row with too many or too few cells has lost its quotes, so none of its cells can be trusted."""
+    """Raise `BadInput` for too many or too few cells: the row has lost its quotes, so no cell can be trusted."""
     surplus = [*cells[len(header.names) :], *header.names[len(cells) :]]
     if any(cell.strip() for cell in surplus):
         raise BadInput(

@@ -1,4 +1,4 @@
-"""The way of all rows from their files, in batches through the `Encoder`, to the `Writer`."""
+"""Reads rows from files, encodes them in batches, and passes them to the `Writer`."""
 
 import contextlib
 import dataclasses
@@ -27,7 +27,10 @@ def write(
     scratch: pathlib.Path,
     advance: Callable[[int], None],
 ) -> None:
-    """`advance` is told the bytes that are read. Raises `ValueError` with file, line and cause."""
+    """Tokenize all rows of the files into `writer`.
+
+    `advance` is told the bytes that are read. Raises `ValueError` with file, line and cause.
+    """
     file_account = Account()
     pool = parallel.Pool(Encoder(tokenizer, reading), writer.add, scratch)
     try:
@@ -61,6 +64,7 @@ def write(
 def _rows(
     sources: Sequence[Source], reading: Reading, account: Account, advance: Callable[[int], None]
 ) -> Iterator[tuple[Place, Any]]:
+    """Yield the rows of all files, each with its file and line number."""
     schema = reading.schema()
     for file_number, source in enumerate(sources):
         by_line = Account()
@@ -89,7 +93,7 @@ def _size(row: Any) -> int:
 def _nested_size(cell: list | dict) -> int:
     size = 0
     parts: list[Any] = [cell]
-    for part in parts:  # which grow meanwhile
+    for part in parts:  # the loop appends nested values to this list
         if type(part) in (str, bytes):
             size += len(part)
         elif type(part) in (list, dict):

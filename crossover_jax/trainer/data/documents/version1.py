@@ -47,7 +47,7 @@ HAS_ROLE = re.compile(rf"""["'](role|from)["']\s*:\s*["']({"|".join(ROLES)})["']
 
 
 class Reader(columns.Reader):
-    """It keeps no account of columns."""
+    """Converts rows to documents by the rules of version 1, which report no unused columns."""
 
     def plain_texts(self, rows: Sequence[Any]) -> None:
         return None
@@ -70,7 +70,7 @@ class Reader(columns.Reader):
 
 
 def cached_days(root: pathlib.Path, num_rows: int) -> list[tuple[datetime.date, str]]:
-    """The days on which files of this many rows were tokenized by these rules, the latest first, each with the hash.
+    """List the dates and hashes of version 1's cache entries with this many rows, the latest first.
 
     Such runs did not record the day that their template printed. Their entries in the cache still tell it.
     """

@@ -16,7 +16,10 @@ REDUCING_GAP = 2  # a JPEG is decoded with at least so many times the side that 
 
 
 def pixels(file: BinaryIO, preprocessing: Preprocessing, rng: np.random.Generator | None = None) -> np.ndarray:
-    """uint8 `[height, width, channels]`. With `rng`, a random crop, mirrored half of the time. Raises `Unreadable`."""
+    """Decode and crop an image to uint8 `[height, width, channels]`.
+
+    With `rng`, the crop is random, and mirrored half of the time. Raises `Unreadable`.
+    """
     needed = preprocessing.shorter_side or max(preprocessing.height, preprocessing.width)
     image = decode(
         file, channels=preprocessing.channels, min_side=REDUCING_GAP * needed, pixel_range=preprocessing.pixel_range
@@ -32,7 +35,7 @@ def pixels(file: BinaryIO, preprocessing: Preprocessing, rng: np.random.Generato
 
 
 def _central_box(preprocessing: Preprocessing, width: int, height: int) -> Box:
-    """The part that remains after resizing and cropping, with sizes rounded as transformers rounds them.
+    """Return the region that a resize and centre crop keep, rounded as in transformers.
 
     Only this part is resized: all of a long, thin image could take gigabytes.
     """

@@ -1,4 +1,4 @@
-"""An image file as a viewer shows it: upright, 8 bits per channel, and on white where it is transparent."""
+"""Decodes an image as a viewer shows it: upright, with 8 bits per channel, and on white where it is transparent."""
 
 import contextlib
 import functools
@@ -35,7 +35,7 @@ class Unreadable(Exception):
 
 
 def configure_pillow() -> None:
-    """Set Pillow's limit, which is below the photos of some phones, and silence its warnings about metadata.
+    """Raise Pillow's pixel limit, which is below the photos of some phones, and silence its metadata warnings.
 
     Both settings exist only for the whole process.
     """
@@ -45,7 +45,10 @@ def configure_pillow() -> None:
 
 
 def is_image(path: pathlib.Path) -> bool:
-    """Whether a file is meant as an image, by its ending or else by its first bytes. It may still be unreadable."""
+    """Return whether a file is meant as an image, by its ending or else by its first bytes.
+
+    It may still be unreadable.
+    """
     if path.suffix.lower() in ENDINGS + UNSUPPORTED_ENDINGS:
         return True
     if not path.is_file():
@@ -60,7 +63,7 @@ def is_image(path: pathlib.Path) -> bool:
 
 
 def open_file(path: pathlib.Path) -> BinaryIO:
-    """The file, for `decode`. Raises `Unreadable`."""
+    """Open an image file for decoding. Raises `Unreadable`."""
     if path.suffix.lower() in UNSUPPORTED_ENDINGS:
         raise Unreadable(f"is {path.suffix[1:].upper()}, which Pillow cannot read: convert it to JPEG or PNG")
     try:
@@ -72,7 +75,7 @@ def open_file(path: pathlib.Path) -> BinaryIO:
 
 
 def decode(file: BinaryIO, *, channels: int, min_side: int, pixel_range: PixelRange | None = None) -> Image.Image:
-    """The first frame of an image, grey for one channel and RGB for three. Raises `Unreadable`.
+    """Decode the first frame of an image: grey for one channel, RGB for three. Raises `Unreadable`.
 
     A JPEG is decoded at a half, a quarter or an eighth of its size, which is several times as fast, if both sides keep
     `min_side` pixels. `pixel_range` is for deep images; without one, each has the usual range of its type.
@@ -89,13 +92,17 @@ def decode(file: BinaryIO, *, channels: int, min_side: int, pixel_range: PixelRa
 
 
 def deep_extent(file: BinaryIO) -> Extent | None:
-    """The extent of a deep image's values. None for any other image, which is not decoded. Raises `Unreadable`."""
+    """Measure the value range of an image with more than 8 bits per channel.
+
+    Any other image gives None, and is not decoded. Raises `Unreadable`.
+    """
     with _explained(file):
         values = _deep_values(file)
         return None if values is None else extent_of(deep.colours(values))
 
 
 def _deep_values(file: BinaryIO, pixel_range: PixelRange | None = None) -> np.ndarray | None:
+    """Read the raw pixels of an image with more than 8 bits per channel; None if Pillow's decoding suffices."""
     try:
         image = Image.open(file, formats=_formats())
     except Image.UnidentifiedImageError:
@@ -146,6 +153,7 @@ def _formats() -> tuple[str, ...]:
 
 
 def _as_shown(image: Image.Image, mode: str) -> Image.Image:
+    """Load an image, apply its EXIF orientation, and convert it to 8 bits in `mode`."""
     image.load()
     with contextlib.suppress(Exception):  # damaged metadata do not spoil the pixels
         ImageOps.exif_transpose(image, in_place=True)
@@ -160,6 +168,7 @@ def _as_shown(image: Image.Image, mode: str) -> Image.Image:
 
 
 def _converted(image: Image.Image, mode: str) -> Image.Image:
+    """Convert an image to `mode`, with a white background where it is transparent."""
     if image.has_transparency_data:
         white = Image.new("RGBA", image.size, "white")
         image = Image.alpha_composite(white, image.convert("RGBA"))

@@ -1,4 +1,4 @@
-"""The values of deep images: those with more than 8 bits per channel, whose files do not say which value is white.
+"""Reads deep images: those with more than 8 bits per channel, whose files do not say which value is white.
 
 Pillow reads most grey ones, but keeps only the upper 8 bits of colours. imagecodecs reads the rest.
 """
@@ -18,7 +18,7 @@ JPEG2000_SIZES = b"\xff\x4f\xff\x51"  # the marker after which a code stream sta
 
 
 def values_of(image: Image.Image, file: BinaryIO) -> np.ndarray | None:
-    """Upright `[height, width, channels]` of an image that was just opened from `file`; None unless it is deep."""
+    """Read a just-opened image as upright `[height, width, channels]`; None unless it has more than 8 bits."""
     if not _is_deep(image, file):
         return None
     if image.mode.startswith(("I", "F")):
@@ -39,14 +39,14 @@ def values_of(image: Image.Image, file: BinaryIO) -> np.ndarray | None:
 
 
 def has_upper_bits(image: Image.Image) -> bool:
-    """Whether Pillow by itself reduces the image rightly, if 65,535 is white. It garbles uncompressed planes."""
+    """Return whether Pillow correctly reduces this 16-bit image to 8 bits. It garbles uncompressed planes."""
     if image.format == "TIFF" and image.getexif().get(Tag.PlanarConfiguration) == 2:
         return image.mode.startswith("RGB") and image.info.get("compression") != "raw"
     return image.mode.startswith("RGB")
 
 
 def tiff_tags(file: BinaryIO) -> Image.Exif | None:
-    """The tags of a deep TIFF, also of one that Pillow cannot open, as with float64. None for any other file."""
+    """Read the tags of a TIFF with more than 8 bits, even one that Pillow cannot open; None for other files."""
     file.seek(0)
     if file.read(4) not in TIFF_SIGNATURES:
         return None
@@ -57,7 +57,7 @@ def tiff_tags(file: BinaryIO) -> Image.Exif | None:
 
 
 def tiff_values(file: BinaryIO, tags: Image.Exif) -> np.ndarray:
-    """Upright `[height, width, channels]` of the first page. A second or fourth channel is opacity."""
+    """Decode a TIFF's first page as upright `[height, width, channels]`. A second or fourth channel is opacity."""
     import imagecodecs
 
     file.seek(0)
@@ -71,17 +71,17 @@ def tiff_values(file: BinaryIO, tags: Image.Exif) -> np.ndarray:
 
 
 def colours(values: np.ndarray) -> np.ndarray:
-    """The channels without opacity."""
+    """Return the channels without opacity."""
     return values[..., :1] if values.shape[-1] < 3 else values[..., :3]
 
 
 def strips(width: int, height: int) -> list[tuple[int, int]]:
-    """The top and bottom of each part in which a large image is converted."""
+    """Return the top and bottom of each part in which a large image is converted."""
     return list(itertools.pairwise([*range(0, height, max(1, STRIP // width)), height]))
 
 
 def in_8_bits(values: np.ndarray, pixel_range: tuple[float, float]) -> Image.Image:
-    """The image in which the ends of `pixel_range` are black and white. What is not a number is black."""
+    """Scale raw values to an 8-bit image in which `pixel_range` spans black to white. NaN becomes black."""
     pixels = np.empty(values.shape, np.uint8)
     for top, bottom in strips(values.shape[1], len(values)):
         pixels[top:bottom] = _scaled(values[top:bottom], pixel_range)
@@ -98,7 +98,10 @@ def _scaled(values: np.ndarray, pixel_range: tuple[float, float]) -> np.ndarray:
 
 
 def _is_deep(image: Image.Image, file: BinaryIO) -> bool:
-    """PPM and JPEG 2000 can state a depth such as 10 bits. Pillow scales by it, so such files are not deep here."""
+    """Return whether an image has more than 8 bits per channel and no declared white level.
+
+    PPM and JPEG 2000 can state a depth such as 10 bits. Pillow scales by it, so such files are not deep here.
+    """
     file.seek(0)
     if image.format == "PNG":
         return file.read(25)[24] == 16

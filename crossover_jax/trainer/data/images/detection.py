@@ -1,4 +1,4 @@
-"""A quick look at --data, which chooses the config where no --model does."""
+"""Guesses whether --data holds images, which chooses the config when there is no --model."""
 
 import itertools
 import os
@@ -12,7 +12,7 @@ FILES = 1000  # that are looked at
 
 
 def looks_like_images(path: str) -> bool:
-    """Whether `path` is a prepared set of TFDS, a folder of images, or a table that holds or names images."""
+    """Return whether `path` is a prepared set of TFDS, a folder of images, or a table that holds or names images."""
     if os.path.isfile(path):
         return _holds_images(pathlib.Path(path)) or _names_images(pathlib.Path(path))
     folders = itertools.islice(os.walk(path, followlinks=True), 10 * FILES)  # links may lead on without end
@@ -36,7 +36,7 @@ def _holds_images(path: pathlib.Path) -> bool:
 
 
 def _names_images(path: pathlib.Path) -> bool:
-    """Text that has the address of a picture in each row is still text."""
+    """Return whether a table lists image files. Text data with a picture's address in each row do not count."""
     try:
         rows = formats.table_rows(path, path.name, is_header=lambda names: sum(map(bool, names)) > 1)
         _, row = next(rows, (0, {}))

@@ -1,4 +1,4 @@
-"""Signs that what was taken for the classes is something else. Strong ones are errors, and weak ones warnings."""
+"""Checks that the detected classes are plausible. Strong doubts are errors, and weak ones warnings."""
 
 import collections
 import re
@@ -73,7 +73,7 @@ def question_file_names(parent: Folder, account: Account) -> None:
 
 
 def question_classes(counts: Mapping[str, int], account: Account) -> None:
-    """Warn of classes that are probably none. `counts` are their numbers of images."""
+    """Warn of class names that look like placeholders, typos or several labels. `counts` are their sizes."""
     spellings: dict[str, str] = {}
     largest = max(counts.values())
     for name, count in counts.items():
@@ -92,7 +92,7 @@ def question_classes(counts: Mapping[str, int], account: Account) -> None:
 
 
 def _inner_folders(folder: Folder) -> dict[str, Folder]:
-    """The sub-folders by name, looking through splits and through a folder that only wraps others."""
+    """Return the sub-folders by name, looking through splits and through a folder that only wraps others."""
     inner = {}
     for name, below in folder.folders.items():
         if folder.vocabulary.split_of(name) or (len(folder.folders) == 1 and below.folders):
@@ -103,7 +103,7 @@ def _inner_folders(folder: Folder) -> dict[str, Folder]:
 
 
 def is_portion(name: str, vocabulary: Vocabulary) -> bool:
-    """Whether a name tells when or in which lot images were collected, not what they show."""
+    """Return whether a name tells when or in which lot images were collected, not what they show."""
     is_date = re.fullmatch(r"(19|20)\d\d([-_.]?\d\d){0,2}", name)
     words = {*vocabulary.words(name), *re.findall("[a-z]+", name.lower())}
     return bool(is_date or vocabulary.split_of(name) or words & PORTIONS)

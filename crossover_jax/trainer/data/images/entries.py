@@ -1,4 +1,4 @@
-"""Images with their labels, in files of their own or inside a table: what every layout is read into."""
+"""The common form of labelled images, whether they are separate files or stored inside a table."""
 
 import dataclasses
 from typing import Any, BinaryIO, NamedTuple, Protocol
@@ -40,6 +40,7 @@ class Files:
         return container.name_of(key)
 
     def stamp(self, index: int) -> str:
+        """Return a cache key that changes whenever the image or its class does."""
         container, key, label = self.entries[index]
         return f"{container.stamp_of(key)} {label}"
 

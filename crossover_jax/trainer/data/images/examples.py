@@ -32,21 +32,21 @@ class Source(Protocol):
 
     @property
     def name(self) -> str:
-        """As the user would name it."""
+        """Return the source's name as the user would write it."""
 
     @property
     def location(self) -> str:
-        """Tells it from all other sources of this host."""
+        """Return a key that distinguishes this source from all others on the host."""
 
     def __len__(self) -> int: ...
 
     def name_of(self, index: int) -> str: ...
 
     def stamp(self, index: int) -> str:
-        """Is cheap to find, and changes whenever the image or its class does."""
+        """Return a cheap cache key that changes whenever the image or its class does."""
 
     def open(self, index: int) -> tuple[BinaryIO, str]:
-        """The image's file and its class. Raises `Unreadable`."""
+        """Return the image's file and its class. Raises `Unreadable`."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -67,7 +67,7 @@ class Examples:
 
 
 def readable(source: Source, num_threads: int, reader_version: int = LATEST) -> Examples:
-    """The images of `source` that can be decoded. The others are counted and named.
+    """Return the images of `source` that can be decoded. The others are counted and named.
 
     Raises `ValueError` if none remains. What was readable is noted in the cache folder, and is not decoded again while
     its stamp stays the same.
@@ -85,7 +85,7 @@ def readable(source: Source, num_threads: int, reader_version: int = LATEST) -> 
 
 
 def hold_out(examples: Examples, fraction: float) -> tuple[Examples, Examples]:
-    """Examples for training and for evaluation: `fraction` of each class, at least one image and never all.
+    """Split off `fraction` of each class for evaluation, at least one image and never all; return both parts.
 
     Images are chosen by their hashes, so the choice depends on no seed, and copies of an image stay on one side.
     """
@@ -106,7 +106,7 @@ def hold_out(examples: Examples, fraction: float) -> tuple[Examples, Examples]:
 
 
 def some(names: Sequence[str], separator: str = ", ") -> str:
-    """The first names of a list.
+    """Join the first few names for a message, and count the rest.
 
     >>> some("abcdefg")
     'a, b, c, d, e and 2 more'
@@ -120,7 +120,7 @@ def some(names: Sequence[str], separator: str = ", ") -> str:
 def _check_new(
     source: Source, stamps: list[str], notes: dict[str, list], num_threads: int, reader_version: int
 ) -> dict[int, str]:
-    """Add class, hash and extent of each new image to `notes`. Returns what is wrong with the others, by index."""
+    """Decode the images not yet in `notes`, and add their class, hash and value range. Return errors by index."""
     new = [index for index, stamp in enumerate(stamps) if stamp not in notes]
     problems = {}
 
@@ -167,7 +167,7 @@ def _report(source: Source, problems: dict[int, str]) -> None:
 
 @contextlib.contextmanager
 def _notes(source: Source, reader_version: int) -> Iterator[dict[str, list]]:
-    """Class, hash and extent of readable images by their stamps, kept afterwards, also after Ctrl-C.
+    """Yield the cached results of earlier image checks by stamp, and save them on exit, also after Ctrl-C.
 
     Of several processes on a host, one checks and the others wait. Without a cache folder, each run checks anew.
     """
@@ -189,7 +189,7 @@ def _notes(source: Source, reader_version: int) -> Iterator[dict[str, list]]:
 
 @contextlib.contextmanager
 def locked(path: pathlib.Path) -> Iterator[None]:
-    """Wait until no other process works on this file or folder of the cache."""
+    """Hold an exclusive lock on a file or folder of the cache, waiting for other processes."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with open(path.with_suffix(".lock"), "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # released when the process ends, even if it is killed

@@ -1,4 +1,4 @@
-"""Folders with one sub-folder per class: which of them are for training, which for evaluation, and their images."""
+"""Finds the training and evaluation images in a tree with one sub-folder per class."""
 
 import dataclasses
 import os
@@ -12,7 +12,7 @@ from crossover_jax.trainer.quoting import for_shell
 
 
 def training_and_evaluation(root: Folder, known: Collection[str]) -> tuple[Folder, Folder | None]:
-    """The folder with the classes for training, and that for evaluation if there is one. Raises `ValueError`.
+    """Return the folder with the classes for training, and that for evaluation if there is one. Raises `ValueError`.
 
     Where the classes are `known`, one of them is enough.
     """
@@ -39,7 +39,7 @@ def training_and_evaluation(root: Folder, known: Collection[str]) -> tuple[Folde
 
 
 def evaluation(root: Folder, classes: Collection[str]) -> Folder:
-    """The folder of --eval_data that has some of the `classes` of training. Raises `ValueError`."""
+    """Return the folder of --eval_data that has some of the `classes` of training. Raises `ValueError`."""
     held = _unwrapped(root, classes)
     if candidates := _evaluation_folders(held, classes):
         held = _unwrapped(candidates[0], classes)
@@ -52,7 +52,7 @@ def evaluation(root: Folder, classes: Collection[str]) -> Folder:
 
 
 def beside_splits(root: Folder, known: Collection[str]) -> Folder | None:
-    """The folder with the classes, if the splits lie inside of them, as cat/train does, or a card declares them."""
+    """Find the parent of the class folders if splits lie inside them, as in cat/train, or a card declares them."""
     declared = [folder for folder in root.walk() if any(folder.splits.get(file) == "train" for file in folder.files)]
     if len(declared) > 1 and len({folder.parts[:-1] for folder in declared}) == 1:
         return next(folder for folder in root.walk() if declared[-1] in folder.folders.values())
@@ -65,7 +65,7 @@ def beside_splits(root: Folder, known: Collection[str]) -> Folder | None:
 
 
 def files_of(parent: Folder) -> Files:
-    """The images below the sub-folders of `parent`, with the names of those as their classes."""
+    """Return the images below the sub-folders of `parent`, with the names of those as their classes."""
     entries = []
     for name, of_class in parent.folders.items():
         label = printable(name)
@@ -75,7 +75,7 @@ def files_of(parent: Folder) -> Files:
 
 
 def _unwrapped(folder: Folder, classes: Collection[str] = ()) -> Folder:
-    """The folder that has the classes: unpacking an archive often gives photos/photos/cat."""
+    """Descend through single sub-folders to the classes: unpacking an archive often gives photos/photos/cat."""
     while len(folder.folders) == 1:
         ((name, only),) = folder.folders.items()
         if not only.folders or printable(name) in classes:
@@ -89,13 +89,13 @@ def _classes(folder: Folder) -> list[str]:
 
 
 def _named(root: Folder, *splits: str) -> list[Folder]:
-    """The sub-folders with one of these splits in their names, the shortest name first."""
+    """Return the sub-folders with one of these splits in their names, the shortest name first."""
     names = [name for name in root.folders if set(splits).intersection(root.vocabulary.splits_in(name))]
     return [root.folders[name] for name in sorted(names, key=len)]
 
 
 def _training_folder(root: Folder) -> Folder | None:
-    """The sub-folder for training. None if the sub-folders are classes, of which one may well be "train"."""
+    """Return the sub-folder for training. None if the sub-folders are classes, of which one may well be "train"."""
     named = _named(root, "train")
     if not named:
         return None
@@ -116,7 +116,10 @@ def _training_folder(root: Folder) -> Folder | None:
 
 
 def _evaluation_folders(root: Folder, classes: Collection[str]) -> list[Folder]:
-    """The sub-folders for validation, then those for tests. Those of competitions have no classes, and are left out."""
+    """Return the sub-folders for validation, then those for tests.
+
+    Those of competitions have no classes, and are left out.
+    """
     known = {name.casefold() for name in classes}  # a class in other letters is refused later, not passed over here
     found = []
     for folder in _named(root, "validation") + _named(root, "test"):

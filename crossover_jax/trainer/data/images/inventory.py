@@ -1,4 +1,4 @@
-"""All files below --data. Whatever the layout, those that it has not used are named."""
+"""Separates the images below --data from other files, and reports all files that were not used."""
 
 import pathlib
 from collections.abc import Collection, Sequence
@@ -13,7 +13,7 @@ from crossover_jax.trainer.data.images.references import File
 
 ARCHIVES = (".zip", ".tar", ".tgz", ".tar.gz", ".tar.xz", ".tar.bz2", ".7z", ".rar")
 ARRAYS = ("-ubyte", "-ubyte.gz", "data_batch_1", ".npy", ".npz", ".mat", ".h5", ".pt", ".pkl", ".lance")
-NOTABLE = 0.1  # so many unused images for each used one are more than a cover and some samples
+NOTABLE = 0.1  # unused images per used one, above which we warn; a cover and a few samples are normal
 
 
 class Inventory:
@@ -40,7 +40,7 @@ class Inventory:
         raise ValueError(f"`{flag}` must hold images in one sub-folder per class, got {self.root.name} with {got}.")
 
     def say_unused(self, entries: Sequence[Entry], tables: Collection[File], account: Account) -> None:
-        """Name all but these images and tables."""
+        """Report all files and folders other than these images and tables."""
         used = {*tables, *((entry.container, entry.key) for entry in entries)}
         others = [folder.name_of(file) for folder, file in self.others if (folder, file) not in used]
         with_tables = {parent for folder, _ in tables for parent in (folder.path, *folder.path.parents)}
@@ -58,7 +58,7 @@ class Inventory:
 
 
 def advice_for(names: Sequence[str]) -> str:
-    """What to do with files that are neither images nor tables."""
+    """Return advice for an error about files that are neither images nor tables."""
     if any(name.lower().endswith(ARRAYS) for name in names):
         return "arrays need a task of your own; `crossover-jax prepare` reads those of MNIST and CIFAR-10"
     if any(name.lower().endswith(ARCHIVES) for name in names):
@@ -82,7 +82,7 @@ def _remove(root: Folder, path: pathlib.Path) -> None:
 
 
 def _drop_empty(folder: Folder) -> list[Folder]:
-    """Returns the outermost folders that were dropped."""
+    """Remove empty sub-folders from the listing, and return the outermost ones."""
     dropped = []
     for name, below in list(folder.folders.items()):
         inside = _drop_empty(below)

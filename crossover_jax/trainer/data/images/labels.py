@@ -23,7 +23,10 @@ class Labels(NamedTuple):
 
 
 def labels_of(table: Table, taken: Collection[str | None], roles: Mapping[str, str]) -> Labels:
-    """The labels, from a column that is not `taken`. Raises `NoLabels`, and `ValueError` for an undeclared one."""
+    """Find the label column among those not `taken`, and read each row's class.
+
+    Raises `NoLabels`, and `ValueError` for an undeclared one.
+    """
     free = [name for name in table.columns if not (is_index(name) or name in taken or normalized(name) in roles)]
     declared = table.arrow.class_names() if table.arrow else {}
     if "label" in roles.values():
@@ -54,7 +57,7 @@ def labels_of(table: Table, taken: Collection[str | None], roles: Mapping[str, s
 
 
 def splits_of(table: Table, roles: Mapping[str, str]) -> tuple[str | None, list[str | None]]:
-    """The column that names splits, if any, and the split of each row where that or the table's path tells it."""
+    """Return the split column, if any, and each row's split as that column or the table's path gives it."""
     split_of = table.folder.vocabulary.split_of
     of_table = split_of_table(table)
     named = given("split", table.columns, roles)
@@ -70,7 +73,7 @@ def splits_of(table: Table, roles: Mapping[str, str]) -> tuple[str | None, list[
 
 
 def split_of_table(table: Table) -> str | None:
-    """By the data set's card, else by the names of the file and its folders."""
+    """Infer a table's split from the data set's card, or else from the names of its file and folders."""
     if split := table.folder.splits.get(table.file):
         return split
     if split := table.folder.vocabulary.innermost_split([*table.folder.parts, table.file.rpartition(".")[0]]):
@@ -84,7 +87,7 @@ def split_of_table(table: Table) -> str | None:
 
 
 def _one_hot(table: Table, columns: list[str]) -> list[str] | None:
-    """The name of the column in which each row has its only 1. None unless all rows are like that, or all zeros."""
+    """Decode one-hot columns to a class name per row, or "" for all zeros; None if they are not one-hot."""
     labels = []
     for cells in zip(*map(table.cells, columns), strict=True):
         if not set(cells) <= {"0", "1"} or cells.count("1") > 1:
@@ -105,6 +108,7 @@ def _named(table: Table, cells: list[str], classes: list[str]) -> list[str]:
 
 
 def _require_classes(table: Table, column: str, *, is_confirmed: bool) -> None:
+    """Raise `NoLabels` if a column holds lists, measurements or captions instead of classes."""
     cells = table.cells(column)
     for number, cell in zip(table.rows, cells, strict=True):
         if re.fullmatch(r"\[.*,.*\]|\{.*:.*\}", cell, re.DOTALL):

@@ -36,7 +36,10 @@ class Layout(NamedTuple):
 
 
 def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
-    """The labelled images by split. Raises `ValueError` if there are none, or if two readings contradict each other."""
+    """Return the labelled images by split.
+
+    Raises `ValueError` if there are none, or if two readings contradict each other.
+    """
     root = inventory.root
     columns = [column for column, role in reading.roles.items() if role == "label"]
     if not root.rules.has_column_roles:
@@ -125,7 +128,7 @@ def _by_tables(root: Folder, tabulated: Tabulated, reading: Reading, account: Ac
 
 
 def _tables_prevail(tabulated: Tabulated, of_folders: Layout, account: Account) -> bool:
-    """Whether tables say more than the class folders beside them. Raises `ValueError` if that is not plain."""
+    """Decide whether labels come from the tables instead of the class folders. Raises `ValueError` if unclear."""
     splits = tabulated.splits()
     rows = [entry for entries in splits.values() for entry in entries]
     is_metadata = any(file.startswith("metadata.") for _, file in tabulated.used)  # which `datasets` prefers too
@@ -164,7 +167,7 @@ def _tables_prevail(tabulated: Tabulated, of_folders: Layout, account: Account) 
 
 
 def _require_columns(reading: Reading, columns: Sequence[str], root: Folder) -> None:
-    """A misspelt name must not leave the choice to us. --eval_data may have another layout."""
+    """Raise `ValueError` if the user names a column that --data lacks. --eval_data may have another layout."""
     known = set(map(normalized, columns))
     missing = [column for column, role in reading.roles.items() if role != IGNORE and column not in known]
     if missing and reading.flag == "--data":
@@ -175,6 +178,7 @@ def _require_columns(reading: Reading, columns: Sequence[str], root: Folder) -> 
 
 
 def _sources(root: Folder, splits: Mapping[str, list[Entry]]) -> dict[str, Files]:
+    """Wrap each split's images in a named `Files` source."""
     name = root.name if root.table is None else root.name_of(root.table)
     return {
         split: Files(name if len(splits) == 1 else f"{name}[{split}]", f"{root.path} {root.table} {split}", entries)

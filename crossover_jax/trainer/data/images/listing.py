@@ -1,4 +1,4 @@
-"""The files below a folder of this host or of a bucket, without those that systems and programs leave there."""
+"""Lists the files below a local folder or in a bucket, except hidden and system files."""
 
 import dataclasses
 import os
@@ -46,24 +46,27 @@ class Folder:
 
     @property
     def vocabulary(self) -> Vocabulary:
+        """Return the words by which folder and file names indicate splits."""
         return self.rules.image_names
 
     @property
     def split(self) -> str | None:
-        """The split that its path names."""
+        """Return the split that its path names."""
         return self.vocabulary.innermost_split(self.parts)
 
     def below(self, name: str) -> "Folder":
-        """The sub-folder of this name, which is added if it is new."""
+        """Return the sub-folder of this name, which is added if it is new."""
         if name not in self.folders:
             parts = (*self.parts, printable(name))
             self.folders[name] = Folder(self.name_of(name), self.path / name, self.url, parts=parts)
         return self.folders[name]
 
     def name_of(self, entry: str) -> str:
+        """Return the path of a file or sub-folder as messages show it."""
         return f"{self.name}/{printable(entry)}"
 
     def stamp_of(self, file: str) -> str:
+        """Return a cache key that changes whenever the file does."""
         path = self.path / file
         try:
             status = path.stat()
@@ -86,7 +89,7 @@ class Folder:
         return folder
 
     def walk(self) -> Iterator["Folder"]:
-        """This folder and all below it."""
+        """Yield this folder and all folders below it."""
         yield self
         for folder in self.folders.values():
             yield from folder.walk()
@@ -100,7 +103,10 @@ class Folder:
 
 
 def listed(flag: str, path: str | os.PathLike) -> Folder:
-    """All below `path`, the value of `flag`. Raises `ValueError` if it is no folder, or if one cannot be read."""
+    """List all files below `path`, the value of `flag`.
+
+    Raises `ValueError` if it is no folder, or if one cannot be read.
+    """
     place = run_path(flag, path)
     name = printable(str(place))
     if is_bucket(place):
@@ -116,7 +122,7 @@ def listed(flag: str, path: str | os.PathLike) -> Folder:
 
 
 def printable(name: str) -> str:
-    r"""A file's name as the same text on every system: macOS stores accents apart, and old archives are not UTF-8.
+    r"""Normalize a file name across systems: macOS stores accents separately, and old archives are not UTF-8.
 
     >>> printable("cafe\u0301") == "caf\u00e9", printable(os.fsdecode(b"caf\xe9"))
     (True, 'caf\\xe9')
@@ -129,7 +135,7 @@ def _is_passed_over(name: str) -> bool:
 
 
 def _scan(folder: Folder, inside: list[pathlib.Path], visits: Visits) -> None:
-    """Fill `folder`. Links are followed, unless they lead back to one of the real folders `inside` or above it."""
+    """List a folder recursively, following links unless they lead to one of the folders `inside` or above them."""
     visits.enter(folder.path)
     try:
         with os.scandir(folder.path) as found:
@@ -150,7 +156,7 @@ def _scan(folder: Folder, inside: list[pathlib.Path], visits: Visits) -> None:
 
 
 def _of_bucket(flag: str, name: str, url: RunPath) -> Folder:
-    """From the bucket's listing, not from the cache folder, which also has copies of objects that were deleted."""
+    """Build the folder tree from a bucket's listing. The cache would also have objects that were deleted."""
     root = Folder(name, cache.place_of(url), url, is_remote=True)
     prefix = str(url).removeprefix("gs://") + "/"
     for each in sorted(cache.objects(url)):

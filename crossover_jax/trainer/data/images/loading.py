@@ -1,4 +1,4 @@
-"""From --data and --eval_data to the images for training and for evaluation."""
+"""Loads the training and evaluation images of --data and --eval_data."""
 
 import collections
 import dataclasses
@@ -48,7 +48,7 @@ def load(
     revision: str | None = None,
     reader_version: int = LATEST,
 ) -> Labelled:
-    """The readable images of a data set, with their classes.
+    """Return the readable images of a data set, with their classes.
 
     Nothing is written but to the caches. Says what it found and what it did not use, and raises `ValueError` if that is
     not enough to train on.
@@ -110,7 +110,7 @@ def load(
 
 
 def choose_pixel_range(data: Labelled, given: PixelRange | None, of_model: PixelRange | None) -> PixelRange | None:
-    """The `given` range, or else one that fits the images for training. Warns of the images that it does not suit."""
+    """Return the `given` black and white levels, or fit them to the images. Warns of images that they do not suit."""
     pixel_range = given or fit(data.train.extents.values(), of_model)
     if not data.train.extents and pixel_range is None:
         pixel_range = fit(data.evaluation.extents.values())
@@ -125,7 +125,7 @@ def choose_pixel_range(data: Labelled, given: PixelRange | None, of_model: Pixel
 
 
 def parse_classes(setting: str) -> list[str]:
-    """The value of `config.dataset.classes`. Raises `ValueError`.
+    """Parse `config.dataset.classes`: names with commas, or a JSON list. Raises `ValueError`.
 
     >>> parse_classes("cat, dog"), parse_classes('["a, b", 7]')
     (['cat', 'dog'], ['a, b', '7'])
@@ -158,6 +158,7 @@ def _say(account: Account) -> None:
 
 
 def _require_classes_of_run(name: str, labels: Sequence[str], classes: list[str]) -> None:
+    """Raise `ValueError` for fewer than two classes, or for labels that are not among them."""
     if len(classes) < 2:
         raise ValueError(
             f"`--data` must have at least two classes, got {name} with {some(classes)}: add images, or choose other "
@@ -171,7 +172,7 @@ def _require_classes_of_run(name: str, labels: Sequence[str], classes: list[str]
 
 
 def _require_each_class(train: Examples, classes: list[str]) -> None:
-    """A model that silently lacks a class is not the model that was asked for."""
+    """Raise `ValueError` if a class has no readable image, so that the model does not silently lack it."""
     if lost := sorted(set(classes) - set(train.classes)):
         raise ValueError(
             f"each class of {train.source.name} must have an image that can be read, got none for {some(lost)}: "

@@ -1,4 +1,4 @@
-"""What --data and --eval_data may name: a folder or one table, on this host, in a bucket or on the Hub."""
+"""Opens the location in --data or --eval_data: a folder or one table, on this host, in a bucket or on the Hub."""
 
 import os
 import pathlib
@@ -16,7 +16,7 @@ from crossover_jax.trainer.files.paths import is_bucket, run_path
 def open_location(
     flag: str, location: str | os.PathLike, revision: str | None, account: Account, rules: Rules = LATEST_RULES
 ) -> Folder:
-    """The files that the value of `flag` stands for. Raises `ValueError`."""
+    """List the files at a local path, in a bucket or on the Hub as a folder tree. Raises `ValueError`."""
     if hub_datasets.is_hub(location):
         root = _of_hub(flag, os.fspath(location), revision, account, rules)
     else:
@@ -44,7 +44,7 @@ def _of_path(flag: str, location: str | os.PathLike) -> Folder:
 
 
 def _holds_images(folder: Folder, file: str) -> bool:
-    """Whether a table needs none of the files around it."""
+    """Return whether a table stores the bytes of its images, and so needs no files beside it."""
     if not file.lower().endswith(packed.ENDINGS):
         return False
     table = packed.ArrowFile(folder, file)
@@ -53,7 +53,7 @@ def _holds_images(folder: Folder, file: str) -> bool:
 
 
 def _keep_images_and(root: Folder, table: str) -> None:
-    """The other files around a table that was named are no part of the input."""
+    """Remove all files from the listing except images and the table that the user has named."""
     for folder in root.walk():
         kept = {file for file in folder.files if tables.has_image_ending(file) or (folder, file) == (root, table)}
         folder.files = sorted(kept)
@@ -64,7 +64,7 @@ def _keep_images_and(root: Folder, table: str) -> None:
 
 
 def _of_hub(flag: str, url: str, revision: str | None, account: Account, rules: Rules) -> Folder:
-    """From the commit's list of files, not from the Hub's cache, which also has those of other subsets."""
+    """Download a Hub data set and list it by its commit, since the cache also has files of other subsets."""
     snapshot = hub_datasets.snapshot(
         url, revision, wanted=lambda name: not name.lower().endswith(ARCHIVES), rules=rules
     )

@@ -35,7 +35,7 @@ class ArrowFile:
         self._features = {column: feature for column, feature in features.items() if isinstance(feature, dict)}
 
     def image_columns(self) -> list[str]:
-        """Those with encoded files, alone or in the field `bytes`."""
+        """Return the columns that hold encoded images, directly or in the field `bytes`."""
         columns = []
         for field in self._schema:
             has_bytes = any(field.type.field(number).name == "bytes" for number in range(field.type.num_fields))
@@ -45,7 +45,7 @@ class ArrowFile:
         return columns
 
     def class_names(self) -> dict[str, list[str]]:
-        """The names that the numbers of each `ClassLabel` column stand for."""
+        """Return the names that the numbers of each `ClassLabel` column stand for."""
         return {column: feature["names"] for column, feature in self._features.items() if feature.get("names")}
 
     def rows(self, columns: Sequence[str]) -> Iterator[dict[str, Any]]:
@@ -113,10 +113,11 @@ class PackedImages:
         return f"{self._name}, row {row}"
 
     def stamp_of(self, row: int) -> str:
+        """Return a cache key for a row's image that changes whenever the table does."""
         return f"{self._stamp} {row}"
 
     def open(self, row: int) -> BinaryIO:
-        """Rows are counted from 1."""
+        """Return the encoded image of a row, counted from 1, as a file object."""
         start, end = self._offsets[row - 1 : row + 1].tolist()
         try:
             with open(self._copy, "rb") as file:
@@ -127,7 +128,7 @@ class PackedImages:
 
 
 def _extract(table: ArrowFile, column: str, copy: pathlib.Path, index: pathlib.Path) -> None:
-    """The index appears last, so a copy that was interrupted never counts."""
+    """Copy a column's images into one file. The index is written last, so an interrupted copy is never used."""
     index.unlink(missing_ok=True)
     offsets = [0]
     paths = []

@@ -17,7 +17,7 @@ def is_path_column(column: str) -> bool:
 
 
 def read(root: Folder, roles: Mapping[str, str], classes: Collection[str] = ()) -> dict[str, list[Entry]]:
-    """The images that have the column whose role is "label", by split.
+    """Label each image by the part of its path that has the role "label", and group the images by split.
 
     `classes` are for --eval_data, which may have them at another depth than --data.
     """
@@ -43,7 +43,7 @@ def read(root: Folder, roles: Mapping[str, str], classes: Collection[str] = ()) 
 
 
 def prefix_of(file: str) -> str:
-    """A file's name without its ending and its running number.
+    """Return a file's name without its ending and its running number.
 
     >>> prefix_of("cat.12.jpg"), prefix_of("great_dane (3).png"), prefix_of("7_001.png")
     ('cat', 'great_dane', '7')

@@ -1,4 +1,7 @@
-"""Which values of deep images are black and white. One range serves a whole data set, because brightness may matter."""
+"""Chooses the black and white levels for images with more than 8 bits per channel.
+
+One range serves a whole data set, because brightness may matter.
+"""
 
 import math
 from collections.abc import Collection
@@ -26,6 +29,7 @@ class Extent(NamedTuple):
 
 
 def extent_of(values: np.ndarray) -> Extent:
+    """Measure the minimum, maximum and contrast of an image's finite values."""
     finite = values[np.isfinite(values)] if values.dtype.kind == "f" else values.ravel()
     if not finite.size:
         return Extent(values.dtype.name, 0, 0, 0)
@@ -34,7 +38,7 @@ def extent_of(values: np.ndarray) -> Extent:
 
 
 def parse(setting: str) -> PixelRange:
-    """The value of `config.dataset.pixel_range`. Raises `ValueError`.
+    """Parse `config.dataset.pixel_range` into the values of black and white. Raises `ValueError`.
 
     >>> parse("-1000,400")
     (-1000.0, 400.0)
@@ -52,7 +56,7 @@ def parse(setting: str) -> PixelRange:
 
 
 def fit(extents: Collection[Extent], of_model: PixelRange | None = None) -> PixelRange | None:
-    """A range that holds all these images: that of the model that is trained further, if it does.
+    """Choose a pixel range that covers all these images, preferring that of the pretrained model.
 
     None if there is no need for one, as where files of several types each fill the usual range of their type.
 
@@ -84,7 +88,7 @@ def _is_inside(extent: Extent, pixel_range: PixelRange) -> bool:
 
 
 def _enclosing(extents: Collection[Extent]) -> PixelRange:
-    """Round ends, as a sensor's depth gives them: further images of that sensor then have the same range."""
+    """Return a range that covers all values, rounded to a bit depth so that it fits a sensor's other images."""
     lowest = min(extent.lowest for extent in extents)
     highest = max(extent.highest for extent in extents)
     black = -_power_of_two(-lowest) if lowest < 0 else 0

@@ -45,7 +45,7 @@ class Prepared:
         allow_open_files(shards, f"the {shards} shards of {self.name}")
 
     def split(self, key: str, split: str) -> "Records":
-        """The examples of `split`, in TFDS' notation, which is the value of the config's `key`."""
+        """Return the examples of `split`, in TFDS' notation, which is the value of the config's `key`."""
         try:
             records = self.builder.as_data_source(split=split).data_source
         except (ValueError, KeyError, AssertionError) as error:  # TFDS raises all three
@@ -56,7 +56,7 @@ class Prepared:
         return Records(self, split, records)
 
     def evaluation(self, train_split: str = "", *, prefer_test: bool) -> "Records | None":
-        """The split for evaluation, if there is one that `train_split` does not name."""
+        """Return the split for evaluation, if there is one that `train_split` does not name."""
         for split in ("test", *search.EVAL_SPLITS) if prefer_test else search.EVAL_SPLITS:
             if split in self.builder.info.splits and split not in re.findall(r"\w+", train_split):
                 records = self.split("eval_split", split)
@@ -65,7 +65,7 @@ class Prepared:
         return None
 
     def note_unused(self, used: Sequence["Records"], account: Account) -> None:
-        """Count the other features and splits."""
+        """Add the unused features and splits to the data report."""
         info = self.builder.info
         for feature in sorted(set(info.features.keys()) - {self.image, self.label}):
             account.note("example", f"with the unused feature `{feature}`", self.name, count=sum(map(len, used)))
@@ -75,7 +75,7 @@ class Prepared:
                 account.note("image", f"of the unused split `{split}`", self.name, count=contents.num_examples)
 
     def _feature(self, kind: type, usual: str, roles: Mapping[str, str]) -> str:
-        """The feature of this kind: the user's choice, the supervised one, the only one, or that of the usual name."""
+        """Choose the image or label feature: the user's, the supervised one, the usually named, or the only one."""
         info = self.builder.info
         features = dict(info.features.items()) if isinstance(info.features, tfds.features.FeaturesDict) else {}
         names = [name for name, feature in features.items() if isinstance(feature, kind)]
@@ -110,6 +110,7 @@ class Records:
         return f"example {index} of {self.name}"
 
     def stamp(self, index: int) -> str:
+        """Return a cache key for an example that changes whenever the data set does."""
         return f"{self._dataset.stamp} {index}"
 
     def open(self, index: int) -> tuple[BinaryIO, str]:
@@ -117,14 +118,14 @@ class Records:
         return file, self._dataset.classes[label]
 
     def read(self, index: int) -> tuple[BinaryIO, int]:
-        """The image's file and the number of its class. Raises `Unreadable`."""
+        """Return the image's file and the number of its class. Raises `Unreadable`."""
         image, label = self._read(index)
         if not 0 <= label < len(self._dataset.classes):
             raise Unreadable("has no label")
         return io.BytesIO(image), label
 
     def has_labels(self) -> bool:
-        """The test splits of competitions have the label -1 throughout."""
+        """Return whether the split is labelled. The test splits of competitions have the label -1 throughout."""
         _, label = self._read(0)
         return label >= 0
 
@@ -141,7 +142,10 @@ class Records:
 
 
 def find(flag: str, root: Folder, roles: Mapping[str, str]) -> Prepared | None:
-    """The prepared data set at or below `root`, in its newest version. Raises `ValueError` if there are several."""
+    """Return the prepared data set at or below `root`, in its newest version.
+
+    Raises `ValueError` if there are several.
+    """
     newest: dict[pathlib.Path, Folder] = {}
     found = [folder for folder in root.walk() if {FEATURES, "dataset_info.json"} <= set(folder.files)]
     for folder in sorted(found, key=_version):
@@ -174,7 +178,7 @@ def _builder(name: str, path: pathlib.Path) -> Any:
 
 
 def _stamp(folder: Folder) -> str:
-    """Changes whenever one of the data set's files does."""
+    """Return a cache key that changes whenever one of the data set's files does."""
     stamp = hashlib.sha256(bytes(folder.path))
     for file in folder.files:
         if not file.endswith(".npz") and (folder.path / file).exists():
@@ -184,7 +188,7 @@ def _stamp(folder: Folder) -> str:
 
 
 def _converted(folder: Folder, builder: Any, stamp: str) -> pathlib.Path:
-    """A copy as ArrayRecord in the cache folder, made once: TFRecord cannot be read in a random order."""
+    """Convert TFRecord, which has no random access, to a cached ArrayRecord copy, and return its folder."""
     target = cache.folder() / "images" / stamp
     try:
         with locked(target):

@@ -20,7 +20,7 @@ class FileIndex:
         self._outside: dict[pathlib.Path, Folder] = {}
 
     def find(self, cell: str, beside: Folder, split: str | None = None) -> list[File]:
-        """The files that `cell` may mean, in a table of the folder `beside` that lists images of `split`.
+        """Return the image files that a table's `cell` may refer to, given the table's folder and split.
 
         A cell may lack leading folders and the ending, or have the path of another machine. It never means a file in
         another folder than it names: 1.jpg may exist in each class and split.
@@ -40,7 +40,7 @@ class FileIndex:
         return files
 
     def _moved(self, path: str, beside: Folder) -> list[File]:
-        """The file whose whole path, from the table or from the root, ends `path`."""
+        """Find a file by dropping leading folders of `path`, relative to the table or to the root."""
         parts = path.split("/")
         for start in range(1, len(parts)):
             for base in (beside.parts, ()):
@@ -49,7 +49,10 @@ class FileIndex:
         return []
 
     def _outside_file(self, path: pathlib.Path) -> File | None:
-        """A table from a bucket or from the Hub must not read other files of this host."""
+        """Return the image at a path outside the data folder, or None.
+
+        A table from a bucket or from the Hub must not read other files of this host.
+        """
         path = pathlib.Path(os.path.normpath(path))
         if self._root.is_remote or path.is_relative_to(os.path.normpath(self._root.path)):
             return None
@@ -61,11 +64,13 @@ class FileIndex:
 
     @functools.cached_property
     def _by_path(self) -> dict[str, File]:
+        """Index the files by their path below the root."""
         files = [(folder, file) for folder in self._root.walk() for file in folder.files]
         return {"/".join([*folder.parts, printable(file)]): (folder, file) for folder, file in files}
 
     @functools.cached_property
     def _by_tail(self) -> dict[str, list[File]]:
+        """Index the files by every trailing part of their paths, with and without the extension."""
         by_tail = collections.defaultdict(list)
         for path, file in self._by_path.items():
             for spelling in {path, posixpath.splitext(path)[0]}:
@@ -76,12 +81,12 @@ class FileIndex:
 
     @functools.cached_property
     def _splits(self) -> set[str]:
-        """Those that have folders of their own."""
+        """Return the splits that have folders of their own."""
         return {split for folder in self._root.walk() if (split := folder.split)}
 
 
 def _folded(path: str) -> str:
-    """Windows ignores letter case, and spreadsheets drop leading zeros."""
+    """Normalize a path for matching: Windows ignores letter case, and spreadsheets drop leading zeros."""
     if path.isdecimal():
         return path.lstrip("0")
     return path.casefold()

@@ -1,4 +1,4 @@
-"""Which split of a data set is trained on, and which is for evaluation."""
+"""Selects the splits of an image data set for training and for evaluation."""
 
 import pathlib
 from collections.abc import Mapping
@@ -33,7 +33,10 @@ def of_data(
     eval_split: str | None,
     eval_data: pathlib.Path | None,
 ) -> Selection:
-    """The images of --data. With `eval_data`, none of them are for evaluation. Raises `ValueError`."""
+    """Select the training split of --data and, unless there is `eval_data`, its evaluation split.
+
+    Raises `ValueError`.
+    """
     if dataset := _prepared(root, reading):
         train = dataset.split("train_split", train_split or "train")
         records = None
@@ -69,7 +72,7 @@ def of_data(
 
 
 def of_eval_data(root: Folder, reading: Reading, account: Account, *, eval_split: str | None) -> Source:
-    """The images of --eval_data: its split for evaluation, if it has one, or else all. Raises `ValueError`."""
+    """Return the images of --eval_data: its split for evaluation, if it has one, or else all. Raises `ValueError`."""
     if dataset := _prepared(root, reading):
         if eval_split is None:
             records = dataset.evaluation(prefer_test=reading.prefer_test) or dataset.split("eval_split", "all")
@@ -105,7 +108,7 @@ def _for_evaluation(splits: Mapping[str, Files], reading: Reading) -> Files | No
 
 
 def _named(layout: Layout, key: str, split: str, root: Folder) -> Files:
-    """The split that the config's `key` names."""
+    """Return the split that the config's `key` names."""
     if layout.depth is not None:
         raise ValueError(
             f"`config.dataset.{key}` must be left out for the image files of {root.name}, got {split!r}: it selects "

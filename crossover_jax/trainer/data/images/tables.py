@@ -53,16 +53,21 @@ class Table:
         return self.folder.name_of(self.file)
 
     def place(self, number: int) -> str:
+        """Format a row's position for a message, as in "labels.csv, line 3"."""
         if self.lines:
             return f"{self.name}, line {self.lines[number - 1]}"
         return f"{self.name}, row {number}"
 
     def cells(self, column: str) -> list[str]:
+        """Return a column's values as strings."""
         return [text_of(row.get(column)) for row in self.rows.values()]
 
 
 def read(folder: Folder, file: str, roles: Mapping[str, str], encoding: str | None, account: Account) -> Table:
-    """Raises `ValueError` for a file that is no table, or is damaged."""
+    """Read a table of images or image paths in any supported format.
+
+    Raises `ValueError` for a file that is no table, or is damaged.
+    """
     if file.lower().endswith(packed.ENDINGS):
         arrow = packed.ArrowFile(folder, file)
         light = [column for column in arrow.columns if column not in arrow.image_columns()]
@@ -85,7 +90,7 @@ def read(folder: Folder, file: str, roles: Mapping[str, str], encoding: str | No
 
 
 def text_of(cell: Any) -> str:
-    """The same text however a format stores the value; empty if there is none.
+    """Convert a cell to the same string whichever format stored it; "" if it is missing.
 
     >>> text_of(3.0), text_of("3.0"), text_of([" cat "]), text_of(float("nan")), text_of(None)
     ('3', '3', 'cat', '', '')
@@ -102,22 +107,22 @@ def has_image_ending(name: str) -> bool:
 
 
 def is_index(column: str) -> bool:
-    """Whether pandas has added the column."""
+    """Return whether a column is the row index that pandas adds."""
     return re.fullmatch(r"#\d+|Unnamed: \d+|__index_level_\d+__", column) is not None
 
 
 def given(role: str, columns: Iterable[str], roles: Mapping[str, str]) -> list[str]:
-    """The columns to which the user has given this role."""
+    """Return the columns to which the user has given this role."""
     return [column for column in columns if roles.get(normalized(column)) == role]
 
 
 def usual(role: str, columns: Collection[str]) -> list[str]:
-    """The columns with a usual name for this role, the most usual first."""
+    """Return the columns with a usual name for this role, the most usual first."""
     return [column for name in NAMES[role] for column in columns if re.sub(r"[\W_]", "", column.lower()) == name]
 
 
 def image_column(table: Table, roles: Mapping[str, str], index: FileIndex) -> str | None:
-    """The column that holds or names the images. None if the table is about something else."""
+    """Return the column that holds or names the images. None if the table is about something else."""
     if named := given("image", table.columns, roles):
         return named[0]
     free = [column for column in table.columns if normalized(column) not in roles]
@@ -137,7 +142,7 @@ def image_column(table: Table, roles: Mapping[str, str], index: FileIndex) -> st
 
 
 def note_unused(table: Table, used: Collection[str | None], roles: Mapping[str, str], account: Account) -> None:
-    """Count the cells of all other columns. Warn of those that could have been the labels or the images."""
+    """Report a table's unused columns, and warn of those that could have been the labels or the images."""
     encoded = table.arrow.image_columns() if table.arrow else []
     rivals = [*usual("label", table.columns), *encoded, *(table.arrow.class_names() if table.arrow else ())]
     for column in table.columns:
@@ -155,6 +160,7 @@ def note_unused(table: Table, used: Collection[str | None], roles: Mapping[str, 
 
 
 def _listed_rows(folder: Folder, file: str) -> NumberedRows:
+    """Read a text file of lines such as "a/1.jpg 7"; return no rows if it has another format."""
     if not file.lower().endswith(".txt"):
         return []
     rows = []
@@ -175,7 +181,10 @@ def _listed_rows(folder: Folder, file: str) -> NumberedRows:
 def _rows_below_header(
     folder: Folder, file: str, roles: Mapping[str, str], encoding: str | None, account: Account
 ) -> NumberedRows:
-    """The header is the first line with a name that we know, which passes over titles, or else with two cells."""
+    """Find a table's header, and return the numbered rows below it.
+
+    The header is the first line with a name that we know, which passes over titles, or else with two cells.
+    """
 
     def has_two_cells(names: Sequence[str]) -> bool:
         return sum(bool(name.strip()) for name in names) >= 2

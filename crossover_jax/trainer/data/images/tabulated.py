@@ -1,4 +1,4 @@
-"""The labelled images that all tables of a data set give together."""
+"""Collects the labelled images from all tables of a data set."""
 
 import collections
 import os
@@ -24,7 +24,7 @@ class Tabulated:
 
     def __init__(self, root: Folder, files: Sequence[File], roles: Mapping[str, str], encoding: str | None):
         self.account = Account()
-        self.faults: list[ValueError] = []  # that forbid training by these tables
+        self.faults: list[ValueError] = []  # errors that rule out training on these tables
         self.remarks: list[ValueError] = []  # why a table gave nothing
         self.asides: list[ValueError] = []  # the same, where no labels were to be expected
         self.used: list[File] = []
@@ -33,7 +33,7 @@ class Tabulated:
         self.classes: list[str] = []  # in their order, if the tables declare them
         self._roles = roles
         self._vocabulary = root.vocabulary
-        self._of_no_split: list[str] = []  # the names of such tables
+        self._of_no_split: list[str] = []  # the names of the tables that name no split
         self._index = FileIndex(root)
         self._rows: dict[tuple[Container, str | int], tuple[str, str | None]] = {}  # label and split of each image
         for folder, file in _candidates(root, files):
@@ -55,7 +55,7 @@ class Tabulated:
                 self.account.warn("table", "of no split used, beside one for training", name, advice=advice)
 
     def splits(self) -> dict[str, list[Entry]]:
-        """Images of no split are for training."""
+        """Group the labelled images by split. Those without a split are for training."""
         splits = collections.defaultdict(list)
         class_folders = self._class_folders()
         for (container, key), (label, split) in self._rows.items():
@@ -66,7 +66,7 @@ class Tabulated:
         return dict(splits)
 
     def _class_folders(self) -> set[str]:
-        """The names of folders that have one class only, and so are no splits even if they are called test_tube."""
+        """Return the names of folders with only one class, which are no splits even if called test_tube."""
         classes = collections.defaultdict(set)
         for (container, _), (label, _) in self._rows.items():
             if isinstance(container, Folder):
@@ -75,6 +75,7 @@ class Tabulated:
         return {name for name in classes if len(classes[name]) == 1 and name.lower() not in NO_CLASSES}
 
     def _note_unreadable(self, file: str, error: ValueError) -> None:
+        """Record a table's read error, whose severity depends on how likely the file was to hold labels."""
         if file.lower().endswith(SELDOM_TABLES):
             self.asides.append(error)
         elif (
@@ -87,6 +88,7 @@ class Tabulated:
             self.remarks.append(error)
 
     def _add(self, table: tables.Table, of_file: Account) -> None:
+        """Find a table's image, label and split columns, and record its labelled rows."""
         image_column = tables.image_column(table, self._roles, self._index)
         if image_column is None:
             error = ValueError(
@@ -122,6 +124,7 @@ class Tabulated:
                 self._add_file(table, number, paths[number], label, split)
 
     def _add_file(self, table: tables.Table, number: int, path: str, label: str, split: str | None) -> None:
+        """Find the image file that a row names, and record its label and split."""
         place = table.place(number)
         files = self._index.find(path, table.folder, split) if path else []
         if len(files) > 1:
@@ -145,7 +148,10 @@ class Tabulated:
         self._rows[files[0]] = (label, split)
 
     def _require_one_data_set(self, table: tables.Table) -> None:
-        """The subsets of a data set of the Hub lie side by side, each with its own first shard of each split."""
+        """Raise `ValueError` if a table belongs to another subset than the tables read so far.
+
+        The subsets of a data set of the Hub lie side by side, each with its own first shard of each split.
+        """
         start, is_first_shard, _ = table.file.partition("-00000-of-")
         if not is_first_shard or start == "data" or table.folder.splits:
             return
@@ -155,7 +161,7 @@ class Tabulated:
 
 
 def _candidates(root: Folder, files: Sequence[File]) -> Iterator[File]:
-    """Tables, but neither the caption beside an image, a competition's made-up answers nor what `datasets` cached."""
+    """Yield the tables that may hold labels, skipping captions, sample submissions and caches of `datasets`."""
     files = [(folder, file) for folder, file in files if file.lower().endswith(tables.ENDINGS)]
     if not files:
         return
