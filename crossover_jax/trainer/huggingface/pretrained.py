@@ -103,12 +103,12 @@ def open_model(
             "--config.model.base=MODEL, or for `generate` by --base=MODEL."
         )
     adapter = Adapter(settings, lora.in_all_layers(stored, model.architecture.num_hidden_layers), name, record)
-    own: dict[str, Any] = {"adapter": adapter}
+    adapter_fields: dict[str, Any] = {"adapter": adapter}
     if (folder / "tokenizer.json").is_file():
-        own["tokenizer"] = tokenizer.load(folder, base_eos_ids=model.tokenizer.eos_ids)
+        adapter_fields["tokenizer"] = tokenizer.load(folder, base_eos_ids=model.tokenizer.eos_ids)
     if (folder / hub.GENERATION_CONFIG).is_file():
-        own["generation"] = hub.read_json(folder / hub.GENERATION_CONFIG)
-    return dataclasses.replace(model, **own)
+        adapter_fields["generation"] = hub.read_json(folder / hub.GENERATION_CONFIG)
+    return dataclasses.replace(model, **adapter_fields)
 
 
 def of_fields(fields: Mapping[str, Any], name: str) -> Pretrained:

@@ -184,9 +184,9 @@ def _patiently(request: Callable[[], T], what: str, retries: int | None = None) 
         if isinstance(error, errors.LocalEntryNotFoundError):  # how a download reports any failed request
             error = error.__cause__ or error
         status = _status(error)
-        may_pass = isinstance(error, httpx2.TransportError) or status in (408, 429) or status >= 500
+        is_transient = isinstance(error, httpx2.TransportError) or status in (408, 429) or status >= 500
         pauses = (RATE_LIMIT_PAUSES if status == 429 else PAUSES)[:retries]
-        if not may_pass or attempt >= len(pauses):
+        if not is_transient or attempt >= len(pauses):
             raise ValueError(_explanation(error, what)) from error
         if attempt == 0:
             _warn(f"waiting for the Hub to serve {what}: {_cause(error)}")

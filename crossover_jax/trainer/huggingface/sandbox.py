@@ -35,7 +35,7 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         self._origin = origin
         self._num_steps = 0
         self._deadline = 0.0
-        self.filters["budgeted"] = self._budgeted
+        self.filters["budgeted"] = self._check_budget
         self.filters["tojson"] = _tojson
 
     def compile_with_budget(self, source: str) -> jinja2.Template:
@@ -68,7 +68,7 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         for part in parts:
             size += len(part)
             if size > MAX_RENDERED:
-                raise self._too_long()
+                raise self._make_length_error()
             kept.append(part)
         return "".join(kept)
 
@@ -80,7 +80,7 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
                 raise OverflowError("a number is too large")
         for repeated, times in ((left, right), (right, left)):
             if isinstance(repeated, SEQUENCES) and isinstance(times, int) and len(repeated) * times > MAX_RENDERED:
-                raise self._too_long()
+                raise self._make_length_error()
         return super().call_binop(context, operator, left, right)
 
     def getattr(self, obj: Any, attribute: str) -> Any:
@@ -95,21 +95,21 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
             return not attr.startswith("_")
         return super().is_safe_attribute(obj, attr, value)
 
-    def _budgeted(self, value: Any) -> Any:
+    def _check_budget(self, value: Any) -> Any:
         """Pass a value through, or raise `OverBudget` if it is too long or the rendering has run out of time."""
         if type(value) in SEQUENCES and len(value) > MAX_RENDERED:
-            raise self._too_long()
+            raise self._make_length_error()
         self._num_steps += 1
         if self._num_steps == STEPS:  # most renderings end before, and never ask the clock
             self._deadline = time.thread_time() + MAX_RENDER_SECONDS
         elif self._num_steps % STEPS == 0 and time.thread_time() > self._deadline:
-            raise self._over_budget(f"{MAX_RENDER_SECONDS} seconds")
+            raise self._make_budget_error(f"{MAX_RENDER_SECONDS} seconds")
         return value
 
-    def _too_long(self) -> OverBudget:
-        return self._over_budget(f"{MAX_RENDERED:,} characters")
+    def _make_length_error(self) -> OverBudget:
+        return self._make_budget_error(f"{MAX_RENDERED:,} characters")
 
-    def _over_budget(self, limit: str) -> OverBudget:
+    def _make_budget_error(self, limit: str) -> OverBudget:
         return OverBudget(
             f"the chat template in the model's {self._origin} must render a chat within {limit}, and takes more: "
             "correct its loops, or split the chat"

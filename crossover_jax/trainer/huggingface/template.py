@@ -115,11 +115,11 @@ class Template:
         by_excerpts: bool = True,
     ) -> list[Span]:
         """Find the character span of each assistant turn in the rendered `text`, with its end-of-turn token."""
-        tagged = self._tagged(text, messages, options)
+        tagged = self._find_tagged_spans(text, messages, options)
         if tagged:
-            return [self._with_end_of_turn(text, tagged[turn]) for turn in turns]
+            return [self._extend_to_end_of_turn(text, tagged[turn]) for turn in turns]
         if not by_excerpts or len(turns) <= 2 * EXCERPT_TURNS:
-            return [self._span(text, messages, turn, options) for turn in turns]
+            return [self._find_span(text, messages, turn, options) for turn in turns]
         spans: list[Span] = []
         num_misses = 0
         for first, numbers in _excerpts(messages, turns):
@@ -135,7 +135,7 @@ class Template:
                     f"a chat must have at most {MAX_ENTANGLED_MESSAGES:,} messages where the chat template makes each "
                     f"turn depend on distant ones, got {len(messages):,}: split it, or add generation tags"
                 )
-            spans += [self._span(text, messages, turn, options) for turn in wanted]
+            spans += [self._find_span(text, messages, turn, options) for turn in wanted]
         return spans
 
     def _spans_by_excerpt(
@@ -152,7 +152,7 @@ class Template:
         """
         try:
             short_text = self.render(excerpt, False, options)
-            spans = [self._span(short_text, excerpt, turn, options) for turn in turns]
+            spans = [self._find_span(short_text, excerpt, turn, options) for turn in turns]
         except TemplateError:
             return []
         start = shift = 0
@@ -163,7 +163,7 @@ class Template:
             return []
         return [Span(span.start + shift, span.stop + shift) for span in spans]
 
-    def _tagged(self, text: str, messages: Sequence[Message], options: Mapping[str, Any]) -> dict[int, Span]:
+    def _find_tagged_spans(self, text: str, messages: Sequence[Message], options: Mapping[str, Any]) -> dict[int, Span]:
         """Find the spans inside `generation` tags, by message number; empty unless each assistant turn has one."""
         if not self._has_tags:
             return {}
@@ -175,19 +175,19 @@ class Template:
             return {}
         return dict(zip(turns, map(Span, places[::2], places[1::2]), strict=True))
 
-    def _span(self, text: str, messages: Sequence[Message], turn: int, options: Mapping[str, Any]) -> Span:
+    def _find_span(self, text: str, messages: Sequence[Message], turn: int, options: Mapping[str, Any]) -> Span:
         """Locate one assistant turn in `text`, by rendering the conversation up to its start and up to its end."""
         start = self._prefix_length(text, messages[:turn], True, options)
         stop = len(text)
         if turn < len(messages) - 1:
             stop = self._prefix_length(text, messages[: turn + 1], False, options)
         if start is None or stop is None:
-            replaced = self._replaced(text, messages, turn, options)
+            replaced = self._find_span_by_replacement(text, messages, turn, options)
             if start is None:
                 start = replaced.start
             if stop is None:
-                return self._with_end_of_turn(text, Span(start, replaced.stop))
-        return self._up_to_end_of_turn(text, Span(start, stop))
+                return self._extend_to_end_of_turn(text, Span(start, replaced.stop))
+        return self._trim_to_end_of_turn(text, Span(start, stop))
 
     def _prefix_length(
         self, text: str, messages: Sequence[Message], add_generation_prompt: bool, options: Mapping[str, Any]
@@ -201,7 +201,9 @@ class Template:
             return None
         return len(prefix) if text.startswith(prefix) else None
 
-    def _replaced(self, text: str, messages: Sequence[Message], turn: int, options: Mapping[str, Any]) -> Span:
+    def _find_span_by_replacement(
+        self, text: str, messages: Sequence[Message], turn: int, options: Mapping[str, Any]
+    ) -> Span:
         """Locate an assistant turn by replacing it with a placeholder and comparing the two renderings.
 
         This needs no prefixes: Qwen3's template, for one, renders the last turn with a block for thoughts and earlier
@@ -214,7 +216,7 @@ class Template:
         shared = bisect.bisect(range(1, len(before) + 1), False, key=lambda size: not text.startswith(before[:size]))
         return Span(shared, len(text) - len(after))
 
-    def _with_end_of_turn(self, text: str, span: Span) -> Span:
+    def _extend_to_end_of_turn(self, text: str, span: Span) -> Span:
         """Extend a span over the end-of-turn token after it, without which the model would never learn to stop."""
         if text[span.start : span.stop].rstrip().endswith(self._eos_tokens):
             return span
@@ -226,7 +228,7 @@ class Template:
                     return Span(span.start, following + len(token))
         return span
 
-    def _up_to_end_of_turn(self, text: str, span: Span) -> Span:
+    def _trim_to_end_of_turn(self, text: str, span: Span) -> Span:
         """Cut a span after its end-of-turn token: generation stops there, before the line break."""
         turn = text[span.start : span.stop]
         ends = [turn.rindex(token) + len(token) for token in self._eos_tokens if token in turn]

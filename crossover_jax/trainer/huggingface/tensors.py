@@ -179,8 +179,8 @@ def read_file(path: pathlib.Path) -> dict[str, Stored]:
 
 def digest(tensors: Mapping[str, Stored]) -> str:
     """Hash the contents of the tensors' files, independently of their paths."""
-    of_files = sorted(map(_sha256, {tensor.path for tensor in tensors.values()}))
-    return hashlib.sha256(" ".join(of_files).encode()).hexdigest()[:16]
+    file_hashes = sorted(map(_sha256, {tensor.path for tensor in tensors.values()}))
+    return hashlib.sha256(" ".join(file_hashes).encode()).hexdigest()[:16]
 
 
 def sample_digest(tensors: Mapping[str, Stored]) -> str:

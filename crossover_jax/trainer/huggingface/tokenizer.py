@@ -54,7 +54,7 @@ class Tokenizer:
         self._templates: dict[tuple[str, datetime.date | None], Template] = {}
 
         self.vocab_size = max(self._backend.get_vocab().values()) + 1
-        self.bos_ids = self._leading_ids()
+        self.bos_ids = self._find_bos_ids()
         eos_ids = [token for token in stop_ids if self._backend.id_to_token(token) is not None]
         if "eos_token" in self._named:
             eos_ids.insert(0, self._backend.token_to_id(self._named["eos_token"]))
@@ -190,10 +190,10 @@ class Tokenizer:
         if self._can_join:
             # Fetching the ids of a short text takes longer than finding them, so several texts go in as one.
             groups = (texts[first : first + JOINED] for first in range(0, len(texts), JOINED))
-            ids = np.concatenate(self.encode_batch([self._joined(group) for group in groups]))
+            ids = np.concatenate(self.encode_batch([self._join_with_special_tokens(group) for group in groups]))
             stops = np.flatnonzero(ids == self.eos_id) + 1
-            starts_well = not self.bos_ids or np.count_nonzero(ids == self.bos_ids[0]) == len(texts)
-            if len(stops) == len(texts) and starts_well:  # otherwise a text has such tokens of its own
+            has_one_bos_each = not self.bos_ids or np.count_nonzero(ids == self.bos_ids[0]) == len(texts)
+            if len(stops) == len(texts) and has_one_bos_each:  # otherwise a text has such tokens of its own
                 return ids, stops
         documents = [self.with_eos(self.with_bos(ids)) for ids in self.encode_batch(texts)]
         return np.concatenate(documents), np.cumsum([len(ids) for ids in documents])
@@ -215,7 +215,7 @@ class Tokenizer:
 
         Version 1 of tokenizers has no offsets, so the tokens' lengths in bytes are added up.
         """
-        stops = self._widths.take(ids).cumsum()
+        stops = self._bytes_per_token.take(ids).cumsum()
         keeps_bytes = self._is_byte_level or self._class_name == "GemmaTokenizer"
         is_verbatim = keeps_bytes and len(ids) > 0 and stops[-1] == len(text.encode())
         places = sorted({0, *itertools.chain(*spans)})
@@ -223,7 +223,7 @@ class Tokenizer:
             parts = (len(text[start:stop].encode()) for start, stop in itertools.pairwise(places))
             widths = list(itertools.accumulate(parts, initial=0))
         else:
-            widths = self._normalized_widths(text, places, self._widths.take(ids).sum())
+            widths = self._normalized_widths(text, places, self._bytes_per_token.take(ids).sum())
         width = dict(zip(places, widths, strict=True))
         return [
             slice(stops.searchsorted(width[start], side="right"), stops.searchsorted(width[stop], side="left") + 1)
@@ -234,7 +234,7 @@ class Tokenizer:
         """Convert character offsets to byte offsets in the normalized text, which has `total` bytes."""
 
         def width(start: int, stop: int) -> int:
-            return int(self._widths[self.encode(text[start:stop], add_special_tokens=False)].sum())
+            return int(self._bytes_per_token[self.encode(text[start:stop], add_special_tokens=False)].sum())
 
         if len(places) > FEW_PLACES:
             # What a part adds to the part before it. A space that the tokenizer puts before a text cancels out.
@@ -252,7 +252,7 @@ class Tokenizer:
         return self._backend.get_added_tokens_decoder()
 
     @functools.cached_property
-    def _widths(self) -> Int[np.ndarray, "vocabulary"]:
+    def _bytes_per_token(self) -> Int[np.ndarray, "vocabulary"]:
         """Return how many bytes of text each token of the vocabulary stands for."""
         widths = np.zeros(self.vocab_size, np.int64)
         for token, number in self._backend.get_vocab().items():
@@ -271,15 +271,15 @@ class Tokenizer:
         """Return whether texts keep their ids when joined by special tokens. With SentencePiece they often do not."""
         texts = ["one", "two\n", " three ", "four"]
         alone = [[*self.bos_ids, *ids, self.eos_id] for ids in self.encode_batch(texts)]
-        (joined,) = self.encode_batch([self._joined(texts)])
+        (joined,) = self.encode_batch([self._join_with_special_tokens(texts)])
         return joined.tolist() == list(itertools.chain.from_iterable(alone))
 
-    def _joined(self, texts: Sequence[str]) -> str:
+    def _join_with_special_tokens(self, texts: Sequence[str]) -> str:
         bos = "".join(map(self._backend.id_to_token, self.bos_ids))
         eos = self._backend.id_to_token(self.eos_id)
         return bos + (eos + bos).join(texts) + eos
 
-    def _leading_ids(self) -> tuple[int, ...]:
+    def _find_bos_ids(self) -> tuple[int, ...]:
         """Find the tokens that the tokenizer puts before every text.
 
         As in transformers 5, tokenizer.json alone decides; `add_bos_token` in the config does not.

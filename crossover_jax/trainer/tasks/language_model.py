@@ -214,23 +214,29 @@ def _decoder(options: Mapping[str, Any], sequence: int) -> Pretrained:
     return pretrained.of_fields(fields, "decoder")
 
 
-def _lora(own: ml_collections.ConfigDict, source: Pretrained) -> Lora | None:
+def _lora(settings: ml_collections.ConfigDict, source: Pretrained) -> Lora | None:
     """Validate `config.lora` against the model, and return the LoRA settings, or None for full fine-tuning."""
-    if own.rank is None:
-        if own.alpha is not None or own.targets != lora.ALL_LINEAR:
+    if settings.rank is None:
+        if settings.alpha is not None or settings.targets != lora.ALL_LINEAR:
             raise ValueError("`config.lora.alpha` and `config.lora.targets` need a rank, got none: add --lora=16.")
         return None
-    if own.rank < 1:
-        raise ValueError(f"`--lora` must be a rank of at least 1, got {own.rank}: leave it out to train all weights.")
-    if own.alpha is not None and not 0 < own.alpha < math.inf:
-        raise ValueError(f"`config.lora.alpha` must be positive, got {own.alpha}.")
+    if settings.rank < 1:
+        raise ValueError(
+            f"`--lora` must be a rank of at least 1, got {settings.rank}: leave it out to train all weights."
+        )
+    if settings.alpha is not None and not 0 < settings.alpha < math.inf:
+        raise ValueError(f"`config.lora.alpha` must be positive, got {settings.alpha}.")
     if source.stored is None:
         raise ValueError(f"`--lora` needs pretrained weights, and {source.name} starts from random ones: leave it out.")
-    targets = lora.targets_of(own.targets, "`config.lora.targets`")
+    targets = lora.targets_of(settings.targets, "`config.lora.targets`")
     if source.adapter is None:
-        return Lora(own.rank, float(own.alpha or 2 * own.rank), targets)
+        return Lora(settings.rank, float(settings.alpha or 2 * settings.rank), targets)
     given = source.adapter.lora
-    if own.rank != given.rank or own.alpha not in (None, given.alpha) or targets not in (lora.LINEAR, given.targets):
+    if (
+        settings.rank != given.rank
+        or settings.alpha not in (None, given.alpha)
+        or targets not in (lora.LINEAR, given.targets)
+    ):
         raise ValueError(
             f"{source.adapter.name} is an adapter of rank {given.rank} and alpha {given.alpha:g}: pass "
             f"--lora={given.rank} alone to train it further, or no --lora to merge it and train all weights."

@@ -54,13 +54,13 @@ def training_loss(
     on all workers and in all micro-batches, so their mean weighs every term alike without any collective.
     """
     terms = loss_terms(task.loss, Variables(params, model_state, frozen), batch, key=key, train=True)
-    each = {"loss": terms.value, **(terms.metrics or {})}
+    per_example = {"loss": terms.value, **(terms.metrics or {})}
     if terms.weight is None:
-        means = {name: values.mean(dtype=jnp.float32) for name, values in each.items()}
+        means = {name: values.mean(dtype=jnp.float32) for name, values in per_example.items()}
     else:
         assert task.mean_weight is not None
         expected = task.mean_weight * len(terms.value)
-        means = {name: weighted_sum(values, terms.weight) / expected for name, values in each.items()}
+        means = {name: weighted_sum(values, terms.weight) / expected for name, values in per_example.items()}
         means[WEIGHT] = terms.weight.sum(dtype=jnp.float32) / expected
     return means["loss"], (terms.state, means)
 

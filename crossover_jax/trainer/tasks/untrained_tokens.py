@@ -33,8 +33,8 @@ class FrozenHead:
         """Return whether a token's row in the head nearly equals another's. Stop tokens may resemble each other."""
         if token >= len(self._rows):  # text that uses such a token is refused
             return False
-        twins = np.flatnonzero(np.linalg.norm(self._rows - self._rows[token], axis=1) < self._least_distance)
-        return bool(set(twins.tolist()) - (self._stop_ids if token in self._stop_ids else {token}))
+        near_duplicates = np.flatnonzero(np.linalg.norm(self._rows - self._rows[token], axis=1) < self._least_distance)
+        return bool(set(near_duplicates.tolist()) - (self._stop_ids if token in self._stop_ids else {token}))
 
 
 def with_trained_end_of_turn(tokenizer: Tokenizer, head: FrozenHead) -> Tokenizer:

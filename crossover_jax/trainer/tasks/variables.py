@@ -51,9 +51,9 @@ def on_host(leaf: Any) -> np.ndarray:
 
 def digest_of(tree: PyTree) -> str:
     """Hash the names, dtypes, shapes and bytes of all leaves."""
-    found = hashlib.sha256()
+    hasher = hashlib.sha256()
     for name, leaf in by_name(tree).items():
         array = np.ascontiguousarray(on_host(leaf))
-        found.update(f"{name}:{array.dtype}{array.shape}".encode())
-        found.update(array.reshape(-1).view(np.uint8).data)
-    return found.hexdigest()[:12]
+        hasher.update(f"{name}:{array.dtype}{array.shape}".encode())
+        hasher.update(array.reshape(-1).view(np.uint8).data)
+    return hasher.hexdigest()[:12]

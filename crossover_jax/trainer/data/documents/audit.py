@@ -26,29 +26,29 @@ def check(chat: Chat, text: str, spans: Mapping[int, Span], template: Template) 
 
     `text` is the rendered chat, and `spans` are its trained turns by the numbers of their messages.
     """
-    stops = False
+    has_stop_token = False
     edges = [0, *itertools.chain(*spans.values()), len(text)]
     gaps = (text[start:stop] for start, stop in zip(edges[::2], edges[1::2], strict=True))
     gap = next(gaps)
     remarks: dict[Remark, None] = {}
     for number, message in enumerate(chat.messages):
         span = spans.get(number)
-        shown = gap
+        rendered = gap
         if span is not None:
-            shown = text[span.start : span.stop]
-            stops = stops or template.has_stop_token(shown)
+            rendered = text[span.start : span.stop]
+            has_stop_token = has_stop_token or template.has_stop_token(rendered)
             gap = next(gaps)
-        if len(message) != 2 or "content" not in message or message["content"] not in shown:
+        if len(message) != 2 or "content" not in message or message["content"] not in rendered:
             new = [
                 each
-                for each in _check_message(message, shown, template, is_trained=span is not None)
+                for each in _check_message(message, rendered, template, is_trained=span is not None)
                 if each not in remarks
             ]
             if new and span is None:  # a template may move a message, as Mistral's does the system's
                 new = _check_message(message, text, template, is_trained=False)
             remarks |= dict.fromkeys(new)
     yield from remarks
-    if not stops:
+    if not has_stop_token:
         yield NO_STOP
     for name, value in chat.options.items():
         if value is not None and not template.reads(name):
@@ -59,72 +59,74 @@ def check(chat: Chat, text: str, spans: Mapping[int, Span], template: Template) 
                 yield Remark(f"with `{path}`, which the chat template does not show", advice)
 
 
-def _check_message(message: Message, shown: str, template: Template, *, is_trained: bool) -> Iterator[Remark]:
+def _check_message(message: Message, rendered: str, template: Template, *, is_trained: bool) -> Iterator[Remark]:
     """Yield a remark for each field of a message that is missing or altered in the rendered text."""
-    whose = "a trained turn" if is_trained else f"a turn of the {message['role']}"
+    turn_name = "a trained turn" if is_trained else f"a turn of the {message['role']}"
     for field, value in message.items():
         if field == "role" or cells.is_empty(value) or (field == "weight" and value == 0):
             continue
         if field == "content" or field in REASONING:
             is_read = field == "content" or any(map(template.reads, REASONING))
-            if verb := _change(str(value), shown) if is_read else "drops":
+            if verb := _change(str(value), rendered) if is_read else "drops":
                 matters = is_trained or (verb == "drops" and field == "content")
-                fate = f"in which the chat template {verb} `{field}` of {whose}"
+                fate = f"in which the chat template {verb} `{field}` of {turn_name}"
                 advice = THOUGHTS if field in REASONING or "thoughts" in verb else OTHER_TEMPLATE
                 yield Remark(fate, advice if matters else "")
         elif field == "tool_calls":
-            yield from _check_calls(value, shown, whose)
-        elif not template.reads(field) or any(_missing(field, value, shown)):
+            yield from _check_calls(value, rendered, turn_name)
+        elif not template.reads(field) or any(_missing(field, value, rendered)):
             name = cells.shortened(field, 60)
             matters = cells.is_prose(value) or layouts.is_telling(field)
             advice = f"put it into the content, or pass {as_flag({name: 'ignore'})}" if matters else ""
             yield Remark(f"with the field `{name}` of a message, which is not used", advice)
 
 
-def _check_calls(tool_calls: list[dict[str, Any]], shown: str, whose: str) -> Iterator[Remark]:
+def _check_calls(tool_calls: list[dict[str, Any]], rendered: str, turn_name: str) -> Iterator[Remark]:
     """Yield a remark for each part of the tool calls that is missing, escaped or null."""
     for call in tool_calls:
         arguments = call["function"].get("arguments")
-        if isinstance(arguments, str) and _change(arguments, shown) == "escapes":
-            yield Remark(f"in which the chat template escapes `arguments` of {whose}", "make them valid JSON")
+        if isinstance(arguments, str) and _change(arguments, rendered) == "escapes":
+            yield Remark(f"in which the chat template escapes `arguments` of {turn_name}", "make them valid JSON")
         if isinstance(arguments, dict) and None in arguments.values():
             yield Remark("with `arguments` that are null", "if a table added them, name its Parquet file instead")
-        for path in _missing("tool_calls", call, shown):
+        for path in _missing("tool_calls", call, rendered):
             advice = OTHER_TEMPLATE if path.startswith("tool_calls.function") else ""
-            yield Remark(f"in which the chat template drops `{path}` of {whose}", advice)
+            yield Remark(f"in which the chat template drops `{path}` of {turn_name}", advice)
 
 
-def _change(value: str, shown: str) -> str:
+def _change(value: str, rendered: str) -> str:
     """Describe how the template altered a text, as "drops" or "escapes"; "" if only whitespace changed."""
-    if value.strip() in shown:
+    if value.strip() in rendered:
         return ""
-    if _is_quoted(value.strip(), shown):
+    if _is_quoted(value.strip(), rendered):
         return "escapes"
-    squeezed = "".join(shown.split())
-    kept = ["".join(part.split()) in squeezed for part in THOUGHT_TAGS.split(value) if part.strip()]
-    if "</think>" in value and "</think>" not in shown and len(kept) > 1 and kept[-1]:
+    without_spaces = "".join(rendered.split())
+    kept = ["".join(part.split()) in without_spaces for part in THOUGHT_TAGS.split(value) if part.strip()]
+    if "</think>" in value and "</think>" not in rendered and len(kept) > 1 and kept[-1]:
         return "drops the thoughts (<think>) in"
     if all(kept):
         return ""
-    return "drops a part of" if any(kept) or value.strip()[:16] in shown or value.strip()[-16:] in shown else "drops"
+    return (
+        "drops a part of" if any(kept) or value.strip()[:16] in rendered or value.strip()[-16:] in rendered else "drops"
+    )
 
 
-def _missing(path: str, value: Any, shown: str) -> Iterator[str]:
+def _missing(path: str, value: Any, rendered: str) -> Iterator[str]:
     """Yield the dotted paths of the strings in `value` that the rendered text lacks.
 
     Paths stop above the depth at which the user chooses the keys.
     """
     if isinstance(value, list):
         for element in value:
-            yield from _missing(path, element, shown)
+            yield from _missing(path, element, rendered)
     elif isinstance(value, dict):
-        if cells.as_json(value) not in shown:
+        if cells.as_json(value) not in rendered:
             for key, member in value.items():
                 if (key, member) not in (("type", "function"), ("type", "object")):
-                    yield from _missing(f"{path}.{key}" if path.count(".") < 2 else path, member, shown)
-    elif isinstance(value, str) and value.strip() not in shown and not _is_quoted(value, shown):
+                    yield from _missing(f"{path}.{key}" if path.count(".") < 2 else path, member, rendered)
+    elif isinstance(value, str) and value.strip() not in rendered and not _is_quoted(value, rendered):
         yield path
 
 
-def _is_quoted(value: str, shown: str) -> bool:
-    return any(quoted[1:-1] in shown for quoted in (cells.as_json(value), json.dumps(value), repr(value)))
+def _is_quoted(value: str, rendered: str) -> bool:
+    return any(quoted[1:-1] in rendered for quoted in (cells.as_json(value), json.dumps(value), repr(value)))

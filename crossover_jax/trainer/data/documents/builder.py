@@ -37,34 +37,34 @@ class Builder:
     def document(self) -> Document:
         """Build the row's plain text, completion or chat, and record which columns were used."""
         if "text" in self._layout:
-            document = self._text("text")
+            document = self._read_text("text")
         elif "messages" in self._layout or self._holds_messages("question") or self._holds_messages(self._answering):
-            document = self._conversation()
+            document = self._build_conversation()
         elif "question" in self._layout:
-            document = self._pair()
+            document = self._build_pair()
         else:
-            document = self._implicit_pair()
+            document = self._split_shared_prefix()
         self._remarks.insert(0, read_as(type(document), tuple(self.used.items())))
         for column in self._layout.get("rejected", ()):
             self.used[column] = "rejected"
             self._remarks.append(Remark(f"are preference pairs: the chosen answer is trained, `{column}` is not used"))
         return document
 
-    def _pair(self) -> Completion | Chat:
+    def _build_pair(self) -> Completion | Chat:
         """Build a chat from the question and answer columns, or a completion where no template applies."""
         if self._is_raw():
-            return Completion(self._text("question"), self._text(self._answering))
-        question = {"role": "user", "content": self._question()}
+            return Completion(self._read_text("question"), self._read_text(self._answering))
+        question = {"role": "user", "content": self._read_question()}
         if not question["content"]:
             self._remarks.append(NO_QUESTION)
-        answer = {"role": "assistant", "content": self._text(self._answering)}
+        answer = {"role": "assistant", "content": self._read_text(self._answering)}
         if self._has_template:
-            return self._chat([question, answer], int(self._answering == "chosen"))
-        prompt = "".join(f"{turn['content']}\n\n" for turn in self._as_texts("system", self._system()))
-        prompt += "".join(f"{turn['content']}\n" for turn in self._as_texts("history", self._history()))
+            return self._complete_chat([question, answer], int(self._answering == "chosen"))
+        prompt = "".join(f"{turn['content']}\n\n" for turn in self._keep_if_plain("system", self._read_system_prompt()))
+        prompt += "".join(f"{turn['content']}\n" for turn in self._keep_if_plain("history", self._read_history()))
         return Completion(f"{prompt}{question['content']}\n", answer["content"])
 
-    def _as_texts(self, role: str, turns: list[Message]) -> list[Message]:
+    def _keep_if_plain(self, role: str, turns: list[Message]) -> list[Message]:
         """Return the turns if all are plain text; otherwise drop them, since they would need a chat template."""
         if all(turn.keys() == {"role", "content"} for turn in turns):
             return turns
@@ -74,82 +74,84 @@ class Builder:
     def _is_raw(self) -> bool:
         """Return whether the row is a `prompt` with its `completion`, to which no other column adds anything."""
         columns = (self._layout["question"][0], self._layout[self._answering][0])
-        asking, answering = (self._mapping.get(normalized(column), name_of(column)) for column in columns)
-        if asking != "prompt" or answering not in ("completion", "chosen"):
+        question_name, answer_name = (self._mapping.get(normalized(column), name_of(column)) for column in columns)
+        if question_name != "prompt" or answer_name not in ("completion", "chosen"):
             return False
-        prompt = self._text("question")
-        further = [column for role in ("system", "history", "context") for column in self._layout.get(role, ())]
-        return all(is_repeated(cells.structure(self._row[column]), prompt) for column in further)
+        prompt = self._read_text("question")
+        context_columns = [column for role in ("system", "history", "context") for column in self._layout.get(role, ())]
+        return all(is_repeated(cells.structure(self._row[column]), prompt) for column in context_columns)
 
-    def _implicit_pair(self) -> Completion | str:
+    def _split_shared_prefix(self) -> Completion | str:
         """Split the chosen text into prompt and completion where it diverges from the rejected text."""
-        chosen = self._text("chosen")
+        chosen = self._read_text("chosen")
         if "rejected" not in self._layout:
             return chosen
         shared = chosen[: _shared_length(chosen, cells.text("rejected", self._cell("rejected")))]
         length = max(shared.rfind(" "), shared.rfind("\n"), 0)
         return Completion(chosen[:length], chosen[length:])
 
-    def _conversation(self) -> Chat:
+    def _build_conversation(self) -> Chat:
         """Build a chat from a row in which the prompt or the answer is a list of messages."""
-        asking = "messages" if "messages" in self._layout else "question"
+        prompt_role = "messages" if "messages" in self._layout else "question"
         prompt = []
-        if asking == "messages" or self._holds_messages(asking):
-            prompt = self._with_context(self._messages(asking))
-        elif asking in self._layout:
-            prompt = [{"role": "user", "content": self._question()}]
-        is_answered = asking == "messages" and bool(prompt) and prompt[-1]["role"] == "assistant"
+        if prompt_role == "messages" or self._holds_messages(prompt_role):
+            prompt = self._append_context(self._read_messages(prompt_role))
+        elif prompt_role in self._layout:
+            prompt = [{"role": "user", "content": self._read_question()}]
+        is_answered = prompt_role == "messages" and bool(prompt) and prompt[-1]["role"] == "assistant"
         if self._answering not in self._layout or (is_answered and self._answering == "answer"):
-            return self._chat(prompt, 0)
+            return self._complete_chat(prompt, 0)
         if self._holds_messages(self._answering):
-            answer = self._messages(self._answering)
+            answer = self._read_messages(self._answering)
         else:
-            answer = [{"role": "assistant", "content": self._text(self._answering)}]
+            answer = [{"role": "assistant", "content": self._read_text(self._answering)}]
         if prompt and not _repeats_question(prompt, answer):
             if is_answered:  # the messages end with the chosen or the rejected answer
-                self._remarks.append(Remark(f"with a last answer in `{self._layout[asking][0]}`, which is replaced"))
+                self._remarks.append(
+                    Remark(f"with a last answer in `{self._layout[prompt_role][0]}`, which is replaced")
+                )
                 prompt = prompt[:-1]
-            return self._chat(prompt + answer, len(prompt))
-        self.used = {column: role for column, role in self.used.items() if role not in (asking, "context")}
-        return self._chat(answer, self._num_shared(answer, [] if is_answered else prompt))
+            return self._complete_chat(prompt + answer, len(prompt))
+        self.used = {column: role for column, role in self.used.items() if role not in (prompt_role, "context")}
+        return self._complete_chat(answer, self._count_prompt_messages(answer, [] if is_answered else prompt))
 
-    def _with_context(self, turns: list[Message]) -> list[Message]:
+    def _append_context(self, turns: list[Message]) -> list[Message]:
         """Append the columns that the user has declared as context to the last question."""
         columns = [column for column in self._layout.get("context", ()) if normalized(column) in self._mapping]
         questions = [number for number, turn in enumerate(turns) if turn["role"] == "user"]
         for column in columns if questions else ():
             self.used[column] = "context"
             question = turns[questions[-1]]
-            if paragraph := _paragraph(column, self._labelled(column) or self._row[column]):
+            if paragraph := _paragraph(column, self._label_choices(column) or self._row[column]):
                 turns[questions[-1]] = {**question, "content": f"{question['content']}\n\n{paragraph}"}
         return turns
 
-    def _num_shared(self, answer: list[Message], prompt: list[Message]) -> int:
+    def _count_prompt_messages(self, answer: list[Message], prompt: list[Message]) -> int:
         """Count the leading messages that the answer shares with the prompt or the rejected conversation."""
         if self._holds_messages("rejected"):
             prompt = messages.read("rejected", self._cell("rejected"), self._mapping, [])
         return _shared_length(answer[:-1], prompt)
 
-    def _chat(self, turns: list[Message], first_trained: int) -> Chat:
+    def _complete_chat(self, turns: list[Message], first_trained: int) -> Chat:
         """Make a chat of the turns, adding the row's system prompt, history, reasoning and template options."""
         if len(self._layout) == 1:
             return Chat(turns, {}, first_trained)
         num_turns = len(turns)
         if sum(turn["role"] == "user" for turn in turns) == 1:  # otherwise the turns include the history already
             start = int(turns[0]["role"] == "system")
-            turns = [*turns[:start], *self._history(), *turns[start:]]
+            turns = [*turns[:start], *self._read_history(), *turns[start:]]
         if all(turn["role"] != "system" for turn in turns):
-            turns = self._system() + turns
+            turns = self._read_system_prompt() + turns
         if first_trained:
             first_trained += len(turns) - num_turns
         if "reasoning" in self._layout and turns and turns[-1]["role"] == "assistant":
             is_new = isinstance(self._cell("reasoning"), str) and not is_repeated(self._cell("reasoning"), turns[-1])
             has_thoughts = "</think>" in turns[-1].get("content", "") or turns[-1].keys() & messages.REASONING
             if is_new and not has_thoughts and self._cell("reasoning").lower() not in ("on", "off", "true", "false"):
-                turns[-1] = {**turns[-1], "reasoning_content": self._text("reasoning")}
-        return calls.unpadded(Chat(turns, self._options(), first_trained), self._remarks)
+                turns[-1] = {**turns[-1], "reasoning_content": self._read_text("reasoning")}
+        return calls.unpadded(Chat(turns, self._read_template_options(), first_trained), self._remarks)
 
-    def _options(self) -> dict[str, Any]:
+    def _read_template_options(self) -> dict[str, Any]:
         options = {}
         if not cells.is_empty(self._cell("chat_template_kwargs")):
             options.update(cells.parsed(*self._take("chat_template_kwargs"), dict))
@@ -161,15 +163,15 @@ class Builder:
             options["documents"] = cells.parsed(*self._take("documents"), list)
         return options
 
-    def _system(self) -> list[Message]:
+    def _read_system_prompt(self) -> list[Message]:
         cell = self._cell("system")
         if isinstance(cell, dict | list) and cell:  # parts, as Gemini and Bedrock have them
             fields = cell if isinstance(cell, dict) else {"content": cell}
             return messages.read(self._take("system")[0], {**fields, "role": "system"}, self._mapping, self._remarks)
-        content = self._text("system")
+        content = self._read_text("system")
         return [] if cells.is_empty(content) else [{"role": "system", "content": content}]
 
-    def _history(self) -> list[Message]:
+    def _read_history(self) -> list[Message]:
         history = cells.structure(self._cell("history"))
         if not isinstance(history, list):  # no chat history, but perhaps a medical one
             return []
@@ -179,9 +181,9 @@ class Builder:
             history = list(zip(history[::2], history[1::2], strict=True))
         return messages.read(self._take("history")[0], history, self._mapping, self._remarks)
 
-    def _question(self) -> str:
+    def _read_question(self) -> str:
         """Return the question joined with its context columns, such as a passage or choices."""
-        question = self._text("question")
+        question = self._read_text("question")
         paragraphs = [question]
         for column in self._layout.get("context", ()):
             name = name_of(column)
@@ -190,18 +192,18 @@ class Builder:
             is_sure = name in ("input", "context") or normalized(column) in self._mapping
             if is_sure or not (paragraph.strip() in question or question.strip() in paragraph):
                 self.used[column] = "context"
-                if labelled := self._labelled(column):
+                if labelled := self._label_choices(column):
                     paragraph = "\n".join(labelled)
                 paragraphs.insert(0 if name == "instruction" else len(paragraphs), paragraph)
         return "\n\n".join(paragraph for paragraph in paragraphs if not cells.is_empty(paragraph))
 
-    def _labelled(self, column: str) -> list[str] | None:
+    def _label_choices(self, column: str) -> list[str] | None:
         """Return a multiple-choice column as labelled lines, or None if it needs no labels."""
         if not self._labels_choices or name_of(column) not in choices.NAMES:
             return None
         return choices.labelled(column, self._row[column], self._cell(self._answering), self._remarks)
 
-    def _text(self, role: str) -> str:
+    def _read_text(self, role: str) -> str:
         """Join the columns that have this role, with blank lines between them. An answer may be a JSON object."""
         paragraphs = []
         for column in self._layout.get(role, ()):
@@ -212,7 +214,7 @@ class Builder:
             paragraphs.append(cells.as_json(cell) if is_json else cells.text(column, cell))
         return "\n\n".join(filter(None, paragraphs))
 
-    def _messages(self, role: str) -> list[Message]:
+    def _read_messages(self, role: str) -> list[Message]:
         column, cell = self._take(role)
         if cells.is_empty(cell):
             return []

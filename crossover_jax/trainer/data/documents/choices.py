@@ -26,13 +26,15 @@ def labelled(column: str, cell: Any, answer: Any, remarks: list[Remark]) -> list
     if not isinstance(choices, list) or not choices or any(isinstance(each, list | dict) for each in choices):
         return None
     texts = [cells.text(column, choice) for choice in choices]
-    spelled = KEY.fullmatch(str(answer).strip())
-    if spelled is None:
-        is_told = any(text.strip().lower() in str(answer).lower() for text in texts) or all(map(HAS_LABEL.match, texts))
-        if not is_told and not cells.is_empty(answer):
+    key_match = KEY.fullmatch(str(answer).strip())
+    if key_match is None:
+        names_a_choice = any(text.strip().lower() in str(answer).lower() for text in texts) or all(
+            map(HAS_LABEL.match, texts)
+        )
+        if not names_a_choice and not cells.is_empty(answer):
             remarks.append(Remark(f"whose answer is neither one of the `{column}` nor a label", UNAMBIGUOUS))
         return None
-    key = spelled["key"]
+    key = key_match["key"]
     own_labels = [label[1].lower() for label in map(HAS_LABEL.match, texts) if label]
     if len(own_labels) == len(texts) and key.lower() in own_labels:
         return None
@@ -40,9 +42,9 @@ def labelled(column: str, cell: Any, answer: Any, remarks: list[Remark]) -> list
     if key.isalpha():
         alphabet = string.ascii_uppercase if key.isupper() else string.ascii_lowercase
         labels = list(alphabet[: len(texts)])
-    if spelled[0] in texts:
+    if key_match[0] in texts:
         is_text = answer in choices or key not in labels  # the number 1 is not the string "1"
-        if key in labels and texts[labels.index(key)] != spelled[0]:
+        if key in labels and texts[labels.index(key)] != key_match[0]:
             fate = f"whose answer is a choice and also the label of one, read as the {'choice' if is_text else 'label'}"
             remarks.append(Remark(fate, f"if that is wrong, begin the choices with A., B., ... and {UNAMBIGUOUS}"))
         if is_text:

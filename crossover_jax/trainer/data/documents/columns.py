@@ -39,7 +39,7 @@ class Reader:
         self._has_template = has_template
         self._labels_choices = labels_choices
         self._parents = {column[: dot.start()] for column in mapping for dot in re.finditer(r"\.", column)}
-        self._layout = functools.lru_cache(maxsize=256)(self._checked_layout)
+        self._layout = functools.lru_cache(maxsize=256)(self._choose_layout)
         self._unused = functools.lru_cache(maxsize=1024)(self._unused_remark)
         self.seen: set[str] = set()
         self.graded: set[str] = set()
@@ -52,7 +52,7 @@ class Reader:
         layout = self._layout(tuple(row), filled)
         if layout is None:
             raise layouts.unknown_columns(_described(row))
-        if flags := self._flags(row, layout):
+        if flags := self._find_flag_columns(row, layout):
             filled = tuple(column for column in filled if column not in flags)
             layout = self._layout(tuple(column for column in row if column not in flags), filled) or {}
         builder = Builder(row, layout, self._mapping, self._has_template, remarks, self._labels_choices)
@@ -64,7 +64,7 @@ class Reader:
             document = None
         for column in filled:
             if column not in builder.used:
-                remarks.append(self._remark(column, row[column], document))
+                remarks.append(self._report_unused_cell(column, row[column], document))
         return document
 
     def plain_texts(self, rows: Sequence[Any]) -> tuple[list[str], list[Tally]] | None:
@@ -86,11 +86,11 @@ class Reader:
         is_filled = cells.are_filled(texts)
         if not all(is_filled) and not layouts.KNOWN.isdisjoint(map(name_of, table)):  # those may have another layout
             return None
-        concerned = [(read_as(str, ((column, "text"),)), is_filled), (EMPTY, list(map(operator.not_, is_filled)))]
+        remark_masks = [(read_as(str, ((column, "text"),)), is_filled), (EMPTY, list(map(operator.not_, is_filled)))]
         for other, values in table.items():
             matters = cells.has_prose(values) or _names_held_out(values)
-            concerned.append((self._unused(other, matters), cells.are_filled(values)))
-        tallies = [Tally(remark, sum(flags), flags.index(True)) for remark, flags in concerned if any(flags)]
+            remark_masks.append((self._unused(other, matters), cells.are_filled(values)))
+        tallies = [Tally(remark, sum(flags), flags.index(True)) for remark, flags in remark_masks if any(flags)]
         return [text if flag else "" for text, flag in zip(texts, is_filled, strict=True)], tallies
 
     def _columns(self, row: Any) -> dict[str, Any]:
@@ -104,26 +104,26 @@ class Reader:
                 f'a row must be an object such as {{"text": "..."}}, got {cells.shown(row)}: name its columns'
             )
         if self._parents:
-            row = dict(self._flattened(row.items()))
+            row = dict(self._flatten(row.items()))
         if "input" in row and (isinstance(row["input"], dict) or "preferred_output" in row):
             request = cells.structure(row["input"])  # OpenAI's preference pairs hold a whole request
             if isinstance(request, dict) and "messages" in request and request.keys().isdisjoint(row):
                 return request | {column: cell for column, cell in row.items() if column != "input"}
         return row
 
-    def _flattened(self, columns: Iterable[tuple[str, Any]]) -> Iterable[tuple[str, Any]]:
+    def _flatten(self, columns: Iterable[tuple[str, Any]]) -> Iterable[tuple[str, Any]]:
         """Expand a nested cell into dotted columns if the mapping names a part of it, such as `translation.en`."""
         for column, cell in columns:
             value = cells.structure(cell) if normalized(column) in self._parents else None
             if value and isinstance(value, dict | list):
                 parts = value.items() if isinstance(value, dict) else enumerate(value)
-                yield from self._flattened((f"{column}.{key}", part) for key, part in parts)
+                yield from self._flatten((f"{column}.{key}", part) for key, part in parts)
             elif normalized(column) in self._parents and (value == {} or cells.is_empty(value)):
                 yield from ((name, None) for name in self._mapping if name.startswith(f"{normalized(column)}."))
             else:
                 yield column, cell
 
-    def _checked_layout(self, columns: tuple[str, ...], filled: tuple[str, ...]) -> Layout | None:
+    def _choose_layout(self, columns: tuple[str, ...], filled: tuple[str, ...]) -> Layout | None:
         """Assign roles to the columns, and refuse ambiguous ones. Return None if such rows cannot be read."""
         self.seen.update(self._mapping.keys() & map(normalized, columns))
         layout = layouts.choose(columns, filled, self._mapping)
@@ -144,7 +144,7 @@ class Reader:
                     )
         return layout
 
-    def _flags(self, row: Mapping[str, Any], layout: Layout) -> tuple[str, ...]:
+    def _find_flag_columns(self, row: Mapping[str, Any], layout: Layout) -> tuple[str, ...]:
         """Find a lone `chosen` or `rejected` column that holds true or false instead of an answer."""
         columns = layout.get("chosen", ()) + layout.get("rejected", ())
         if len(columns) == 1 and str(row[columns[0]]).lower() in ("true", "false", "0", "1"):
@@ -161,23 +161,23 @@ class Reader:
             if cells.is_empty(row[column]):
                 continue
             value = cells.number(row[column])
-            is_asked = normalized(column) in self._mapping
-            if value is None and is_asked:
+            is_user_label = normalized(column) in self._mapping
+            if value is None and is_user_label:
                 raise BadInput(f"the label `{column}` must be true or false, got {cells.shown(row[column])}: mend it")
             is_negated = name_of(column) in ("rejected", *layouts.NEGATED_MARKS)
             if value is not None and (value > 0) == is_negated:
                 if str(row[column]).strip().lower() in ("0", "0.0", "no"):
                     self.dropping.add(normalized(column))
-                advice = "" if is_asked else f"if it means something else, pass {as_flag({column: IGNORE})}"
+                advice = "" if is_user_label else f"if it means something else, pass {as_flag({column: IGNORE})}"
                 remarks.append(Remark(f"left out, since `{column}` marks them as not to be learnt", advice))
                 return True
-            if value in (0, 1) or is_asked:
+            if value in (0, 1) or is_user_label:
                 used[column] = "label"
             elif (value is None or value > 1) and name_of(column) in ("label", "correct"):
                 self.graded.add(normalized(column))
         return False
 
-    def _remark(self, column: str, cell: Any, document: Document | None) -> Remark:
+    def _report_unused_cell(self, column: str, cell: Any, document: Document | None) -> Remark:
         """Make the remark for a non-empty cell that was not used. Raises `BadInput` for a chat's images or audio."""
         remark = self._unused(column, cells.is_prose(cell) or _names_held_out([cell]))
         if not remark.advice or document is None or isinstance(document, str):

@@ -27,30 +27,30 @@ class Dialect:
 
     def adapted(self, chat: Chat, remarks: list[Remark]) -> Chat:
         """Rewrite a chat's tools, calls and system message into the form that the template can render."""
-        messages = [self._message(message, remarks) for message in chat.messages]
+        messages = [self._adapt_message(message, remarks) for message in chat.messages]
         options = chat.options
         if options.get("tools") and self._needs_wrapped_tools:
             options = {**options, "tools": list(map(calls.wrapped, options["tools"]))}
-        if [message["role"] for message in messages[:2]] == ["system", "user"] and not self._shows_system:
+        if [message["role"] for message in messages[:2]] == ["system", "user"] and not self._renders_system_role:
             system, question, *rest = messages
             question = {**system, **question, "content": f"{system['content']}\n\n{question['content']}"}
             remarks.append(FOLDED_SYSTEM)
             return Chat([question, *rest], options, max(chat.first_trained - 1, 0))
         return Chat(messages, options, chat.first_trained)
 
-    def _message(self, message: Message, remarks: list[Remark]) -> Message:
+    def _adapt_message(self, message: Message, remarks: list[Remark]) -> Message:
         role = message["role"]
-        if role == "developer" and not self._shows_developer:
+        if role == "developer" and not self._renders_developer_role:
             remarks.append(Remark("with the role `developer`, which the template knows as `system`"))
             message = {**message, "role": "system"}
-        elif role in ("function", "ipython") and self._shows_results:
+        elif role in ("function", "ipython") and self._renders_tool_results:
             message = {**message, "role": "tool"}
         if message.get("tool_calls"):
             takes_strings, needs_content = self._call_style
             message = {**message, "tool_calls": [_spelled(call, takes_strings) for call in message["tool_calls"]]}
             if needs_content:
                 message.setdefault("content", "")
-            if self._drops_calls and cells.is_empty(message.get("content")):
+            if self._drops_tool_calls and cells.is_empty(message.get("content")):
                 message["weight"] = 0  # it would teach an empty answer
                 remarks.append(DROPPED_CALL)
         return message
@@ -62,37 +62,37 @@ class Dialect:
         Other templates would escape such a string.
         """
         for style in ((False, False), (False, True), (True, False), (True, True)):
-            text = self._trial([QUESTION, _trial_call(*style, MARK)], tools=TOOLS)
+            text = self._try_render([QUESTION, _trial_call(*style, MARK)], tools=TOOLS)
             if MARK in text and repr({"x": MARK}) not in text:
                 return style
         return False, True
 
     @functools.cached_property
-    def _drops_calls(self) -> bool:
-        text = self._trial([QUESTION, _trial_call(*self._call_style, MARK)], tools=TOOLS)
+    def _drops_tool_calls(self) -> bool:
+        text = self._try_render([QUESTION, _trial_call(*self._call_style, MARK)], tools=TOOLS)
         return bool(text) and MARK not in text
 
     @functools.cached_property
-    def _shows_system(self) -> bool:
-        is_usable = bool(self._trial([QUESTION, ANSWER]))
+    def _renders_system_role(self) -> bool:
+        is_usable = bool(self._try_render([QUESTION, ANSWER]))
         system = {"role": "system", "content": MARK}
-        return not is_usable or MARK in self._trial([system, QUESTION, ANSWER])
+        return not is_usable or MARK in self._try_render([system, QUESTION, ANSWER])
 
     @functools.cached_property
-    def _shows_developer(self) -> bool:
-        return MARK in self._trial([{"role": "developer", "content": MARK}, QUESTION, ANSWER])
+    def _renders_developer_role(self) -> bool:
+        return MARK in self._try_render([{"role": "developer", "content": MARK}, QUESTION, ANSWER])
 
     @functools.cached_property
-    def _shows_results(self) -> bool:
+    def _renders_tool_results(self) -> bool:
         result = {"role": "tool", "name": "f", "tool_call_id": CALL_ID, "content": MARK}
         chat = [QUESTION, _trial_call(*self._call_style, "c"), result, ANSWER]
-        return self._template.knows_tools and MARK in self._trial(chat, tools=TOOLS)
+        return self._template.knows_tools and MARK in self._try_render(chat, tools=TOOLS)
 
     @functools.cached_property
     def _needs_wrapped_tools(self) -> bool:
-        return MARK not in self._trial([QUESTION, ANSWER], tools=[{**FUNCTION, "name": MARK}])
+        return MARK not in self._try_render([QUESTION, ANSWER], tools=[{**FUNCTION, "name": MARK}])
 
-    def _trial(self, messages: list[Message], **options: Any) -> str:
+    def _try_render(self, messages: list[Message], **options: Any) -> str:
         """Render a trial chat, or return "" if the template refuses it."""
         try:
             return self._template.render(messages, False, options)

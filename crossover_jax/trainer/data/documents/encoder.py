@@ -110,7 +110,7 @@ class Encoder:
         """Convert a batch of rows to plain texts and loss-masked tokens. Raises `BadRow`."""
         reader = self._reader
         counts = Counts(rows=len(batch.rows), seen=reader.seen, graded=reader.graded, dropping=reader.dropping)
-        documents, tallies = self._plain_texts(batch) or self._row_by_row(batch, counts)
+        documents, tallies = self._plain_texts(batch) or self._encode_row_by_row(batch, counts)
         for (fate, advice), num_rows, first in tallies:
             counts.account.add(Entry("row", fate, num_rows, batch.places[first], advice, is_warning=bool(advice)))
         return Encoded(list(itertools.compress(batch.places, documents)), list(filter(None, documents)), counts)
@@ -125,18 +125,18 @@ class Encoder:
             return None
         return plain
 
-    def _row_by_row(self, batch: Batch, counts: Counts) -> tuple[Documents, list[Tally]]:
+    def _encode_row_by_row(self, batch: Batch, counts: Counts) -> tuple[Documents, list[Tally]]:
         remarks: list[list[Remark]] = [[] for _ in batch.rows]
         drafts = []
         documents: list[str | Masked | None] = []
         number = 0
         try:
             for number, row in enumerate(batch.rows):
-                drafts.append(self._draft(row, remarks[number]))
+                drafts.append(self._render_row(row, remarks[number]))
             ids = iter(self._tokenizer.encode_batch([draft.text for draft in drafts if isinstance(draft, _Rendered)]))
             for number, draft in enumerate(drafts):
                 if isinstance(draft, _Rendered):
-                    documents.append(self._masked(draft, next(ids), remarks[number], counts))
+                    documents.append(self._apply_loss_mask(draft, next(ids), remarks[number], counts))
                 else:
                     documents.append(draft)
         except (BadInput, TemplateError, OverBudget) as error:
@@ -145,7 +145,7 @@ class Encoder:
             raise BadRow("the row is nested too deeply: remove it", batch.places[number]) from None
         return documents, _tallies(remarks)
 
-    def _draft(self, row: Any, remarks: list[Remark]) -> str | _Rendered | None:
+    def _render_row(self, row: Any, remarks: list[Remark]) -> str | _Rendered | None:
         """Convert a row to the text that will be tokenized, or None if it has nothing to train on."""
         document = self._reader.document(row, remarks)
         if document is None:
@@ -153,8 +153,8 @@ class Encoder:
         if isinstance(document, str):
             return _whole_characters(document)
         if isinstance(document, Chat):
-            template = self._template(document)
-            chat = self._adapted(document, template, remarks)
+            template = self._get_chat_template(document)
+            chat = self._adapt_chat(document, template, remarks)
             numbers = range(chat.first_trained, len(chat.messages))
             if turns := [number for number in numbers if _is_trained(chat.messages[number])]:
                 return _Rendered(_render(chat, template, has_lost_tools=NO_TOOLS in remarks), chat, turns)
@@ -163,10 +163,10 @@ class Encoder:
         remarks.append(kinds.UNTRAINED)
         return None
 
-    def _template(self, chat: Chat) -> Template:
+    def _get_chat_template(self, chat: Chat) -> Template:
         return self._tokenizer.template(chat.options, self._reading.date)
 
-    def _adapted(self, chat: Chat, template: Template, remarks: list[Remark]) -> Chat:
+    def _adapt_chat(self, chat: Chat, template: Template, remarks: list[Remark]) -> Chat:
         """Rewrite a chat for the template, and remove its tools if the template supports none."""
         if not template.knows_tools and (chat.options.get("tools") or any(map(_calls_tools, chat.messages))):
             remarks.append(NO_TOOLS)
@@ -174,11 +174,11 @@ class Encoder:
             chat = Chat(messages, {**chat.options, "tools": None}, chat.first_trained)
         return self._dialect(template).adapted(chat, remarks) if self._rules.adapts_chats else chat
 
-    def _masked(self, draft: _Rendered, bare: Ids, remarks: list[Remark], counts: Counts) -> Masked | None:
+    def _apply_loss_mask(self, draft: _Rendered, text_ids: Ids, remarks: list[Remark], counts: Counts) -> Masked | None:
         """Mark the tokens that the loss ignores. Return None if the document is too long or has no target."""
         tokenizer = self._tokenizer
         text, source, turns = draft
-        ids = bare if isinstance(source, Chat) else tokenizer.with_eos(tokenizer.with_bos(bare))
+        ids = text_ids if isinstance(source, Chat) else tokenizer.with_eos(tokenizer.with_bos(text_ids))
         # An answer is not cut: without its end it would teach never to stop, and without its prompt to guess.
         if len(ids) > self._reading.sequence:
             remarks.append(TOO_LONG)
@@ -186,7 +186,7 @@ class Encoder:
             return None
         require_embedded(ids, tokenizer, self._reading.vocab_size)
         if isinstance(source, Chat):
-            template = self._template(source)
+            template = self._get_chat_template(source)
             spans = template.spans(
                 text, source.messages, turns, source.options, by_excerpts=self._rules.renders_excerpts
             )
@@ -196,8 +196,8 @@ class Encoder:
             key = key_of("".join(message.get("content") or "" for message in source.messages))
             counts.chats += 1
         else:
-            (completion,) = tokenizer.tokens_within(text, bare, [(len(source.prompt), len(text))])
-            trained = [slice(completion.start + len(tokenizer.with_bos(bare)) - len(bare), None)]
+            (completion,) = tokenizer.tokens_within(text, text_ids, [(len(source.prompt), len(text))])
+            trained = [slice(completion.start + len(tokenizer.with_bos(text_ids)) - len(text_ids), None)]
             key = key_of(text)
         stored = ids.astype(TOKEN) | UNTRAINED
         for tokens in trained:
@@ -222,11 +222,11 @@ def require_embedded(ids: Ids, tokenizer: Tokenizer, vocab_size: int | None) -> 
 
 
 def _tallies(remarks: Sequence[list[Remark]]) -> list[Tally]:
-    alike: dict[tuple[Remark, ...], list[int]] = {}  # most rows have the same remarks
+    rows_by_remarks: dict[tuple[Remark, ...], list[int]] = {}  # most rows have the same remarks
     for number, row_remarks in enumerate(remarks):
-        alike.setdefault(tuple(row_remarks), []).append(number)
+        rows_by_remarks.setdefault(tuple(row_remarks), []).append(number)
     tallies = []
-    for row_remarks, numbers in alike.items():
+    for row_remarks, numbers in rows_by_remarks.items():
         # A row counts once for a fate, and as a warning if any of its messages gave one.
         by_fate = {remark.fate: remark for remark in sorted(row_remarks, key=lambda remark: bool(remark.advice))}
         tallies.extend(Tally(remark, len(numbers), numbers[0]) for remark in by_fate.values())

@@ -45,7 +45,7 @@ class _Cursor:
             self._move(len(self._text))
             if self._has_ended:
                 return ""
-            self._read(1)
+            self._refill_buffer(1)
 
     def take(self, character: str) -> bool:
         """Move past `character` if it is next."""
@@ -75,14 +75,14 @@ class _Cursor:
             except json.JSONDecodeError as error:
                 may_go_on = error.msg.startswith("Unterminated") or error.pos >= len(self._text) - LOOKAHEAD
                 if self._has_ended or not may_go_on:
-                    raise self._invalid(error) from None
+                    raise self._make_syntax_error(error) from None
             except (RecursionError, ValueError):
                 cause = "the row is nested too deeply, or has a number of thousands of digits: remove it"
                 raise BadInput(cause, self.line) from None
             held = len(self._text) - self._at
             if held > limit + LOOKAHEAD:
                 raise _Unfinished
-            self._read(min(held, limit + LOOKAHEAD - held) + 1)  # doubling keeps the repeated parsing linear
+            self._refill_buffer(min(held, limit + LOOKAHEAD - held) + 1)  # doubling keeps the repeated parsing linear
 
     def lines(self, schema: Schema) -> Rows:
         """Yield the buffered rows as long as each has its own line: the fast path for JSON Lines."""
@@ -115,7 +115,7 @@ class _Cursor:
         self.line += self._text.count("\n", self._at, to)
         self._at = to
 
-    def _read(self, wanted: int) -> None:
+    def _refill_buffer(self, wanted: int) -> None:
         parts = [self._text[self._at :]]
         while wanted > 0 and not self._has_ended:
             parts.append(next(self._blocks, ""))
@@ -124,7 +124,7 @@ class _Cursor:
         self._text = "".join(parts)
         self._at = 0
 
-    def _invalid(self, error: json.JSONDecodeError) -> BadInput:
+    def _make_syntax_error(self, error: json.JSONDecodeError) -> BadInput:
         cause = error.msg.removesuffix(" at").removesuffix(" starting")
         cause = cause[0].lower() + cause[1:]
         line = self.line + self._text.count("\n", self._at, error.pos)
@@ -180,7 +180,7 @@ def _object(cursor: _Cursor, schema: Schema, account: Account) -> Rows:
     """Yield the rows of the list inside a JSON object or, if it has no such list, the object itself."""
     line = cursor.line
     members = {}
-    holder = None
+    rows_key = None
     cursor.expect("{")
     while not cursor.take("}"):
         if members:
@@ -197,19 +197,19 @@ def _object(cursor: _Cursor, schema: Schema, account: Account) -> Rows:
         for first_line, first in elements:
             if not schema.holds_rows(key, first) or schema.is_header(tuple(members.keys() - {key})):
                 members[key] = _whole(first, elements, first_line, schema)
-            elif holder is not None:
-                cause = f"an object must hold one list of rows, got `{holder}` and `{key}`: save each as a file"
+            elif rows_key is not None:
+                cause = f"an object must hold one list of rows, got `{rows_key}` and `{key}`: save each as a file"
                 raise BadInput(cause, first_line)
             else:
-                holder = key
+                rows_key = key
                 yield first_line, first
                 yield from elements
-    if holder is None:
+    if rows_key is None:
         yield line, members
         return
     for key, value in members.items():
         if not cells.is_empty(value):
-            fate = f"with `{cells.shortened(key, 60)}` beside the rows in `{holder}`, which is not used"
+            fate = f"with `{cells.shortened(key, 60)}` beside the rows in `{rows_key}`, which is not used"
             if schema.is_known(key) or cells.is_prose(value):
                 account.warn("object", fate, line, advice="if it belongs to the rows, put it into each of them")
             else:

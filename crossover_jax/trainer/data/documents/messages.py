@@ -207,19 +207,19 @@ class _Parts:
         for key in REASONING:
             if isinstance(message.get(key), list):
                 for part in message.pop(key):
-                    self._add(part, key)
+                    self._add_part(part, key)
         if isinstance(content, list | dict) and content != [] and _is_data(content, message["role"]):
             message["content"] = cells.as_json(content)
         elif isinstance(content, list | dict):
             for part in content if isinstance(content, list) else [content]:
-                self._add(part, "content")
+                self._add_part(part, "content")
         elif content is not None:
             message["content"] = cells.text("content", content)
             self.weights.add(None)
         if not message.get("tool_calls") or message["role"] != "assistant":
             message.setdefault("content", "")
 
-    def _add(self, given: Any, field: str) -> None:
+    def _add_part(self, given: Any, field: str) -> None:
         """Add one part of a content to the message: text, reasoning, a tool call or a tool's result."""
         part = {"text": given}
         if isinstance(given, dict):
@@ -232,7 +232,7 @@ class _Parts:
             if not call:
                 return
         elif kind in RESULTS:
-            self._add_result(cells.parsed(kind, part.pop(kind, {}), dict) | part)
+            self._add_tool_result(cells.parsed(kind, part.pop(kind, {}), dict) | part)
             return
         else:
             if kind in REASONING or part.get("thought") is True:
@@ -245,7 +245,7 @@ class _Parts:
             self._message[field] = cells.text(field, self._message.get(field)) + text
         self._message.update((f"{field}.{key}", value) for key, value in part.items())
 
-    def _add_result(self, part: dict[str, Any]) -> None:
+    def _add_tool_result(self, part: dict[str, Any]) -> None:
         content = _take(part, ("content", "response", "output", "value"))
         if "tool_use_id" in part:
             part["tool_call_id"] = part.pop("tool_use_id")

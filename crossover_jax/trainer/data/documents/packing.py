@@ -85,17 +85,17 @@ def _threshold(index: pathlib.Path, fraction: float, *, by_piece: bool) -> tuple
 
     It holds out at least one document or piece, and never all.
     """
-    draws = np.zeros(LOTS)
+    counts = np.zeros(LOTS)
     tokens = np.zeros(LOTS)
     for pieces in windows(index):
-        lots = _lots(pieces, by_piece)
-        draws += np.bincount(lots[by_piece | (pieces["number"] == 0)], minlength=LOTS)
-        tokens += np.bincount(lots, weights=pieces["length"], minlength=LOTS)
-    if not draws.any():
+        buckets = _lots(pieces, by_piece)
+        counts += np.bincount(buckets[by_piece | (pieces["number"] == 0)], minlength=LOTS)
+        tokens += np.bincount(buckets, weights=pieces["length"], minlength=LOTS)
+    if not counts.any():
         return 0, 0.0
-    wanted = max(1, round(fraction * draws.sum()))
-    last_held = int(draws.cumsum().searchsorted(wanted))
-    threshold = min(last_held + 1, int(np.flatnonzero(draws)[-1]))
+    wanted = max(1, round(fraction * counts.sum()))
+    last_held = int(counts.cumsum().searchsorted(wanted))
+    threshold = min(last_held + 1, int(np.flatnonzero(counts)[-1]))
     return threshold, float(tokens[:threshold].sum() / tokens.sum())
 
 

@@ -47,7 +47,7 @@ class Pool:
             self.finish()
             self._encode_here(batch)
             return
-        oldest = None if self._idle else self._oldest()
+        oldest = None if self._idle else self._receive_oldest()
         process = self._idle.pop()
         process.send(request)
         self._busy.append((process, batch))
@@ -57,14 +57,14 @@ class Pool:
     def finish(self) -> None:
         """Wait for all batches so far."""
         while self._busy:
-            self._consume(self._oldest())
+            self._consume(self._receive_oldest())
 
     def close(self) -> None:
         for process in self._processes or ():
             process.close()
         self._encoder_file.unlink(missing_ok=True)
 
-    def _oldest(self) -> Encoded:
+    def _receive_oldest(self) -> Encoded:
         """Wait for the oldest pending batch, and return its result.
 
         A process that met an error, or was killed, has no result. Encoding here again raises that error.

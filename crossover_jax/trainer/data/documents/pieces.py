@@ -55,7 +55,7 @@ class Writer:
             if isinstance(document, Masked):
                 self._add_masked(document)
             elif len(document) <= SECTION:
-                self._add_text(document, place)
+                self._queue_text(document, place)
             else:
                 self._add_sections(sections([document]), place)
 
@@ -78,17 +78,17 @@ class Writer:
                 if 1 < stop - start <= self._sequence:  # as most are
                     self._pieces.append((start, stop - start, stop - start - 1, 0, key_of(text)))
                 else:
-                    self._cut(start, stop, key_of(text))
+                    self._cut_into_pieces(start, stop, key_of(text))
                 start = stop
         self._texts = []
         self._places = []
         self._characters = 0
-        self._write_pieces()
+        self._write_index()
 
-    def _add_text(self, text: str, place: Place) -> None:
+    def _queue_text(self, text: str, place: Place) -> None:
         self._places.append(place)
         self._texts.append(text)
-        self._count(len(text))
+        self._flush_if_full(len(text))
 
     def _add_sections(self, parts: Iterator[str], place: Place) -> None:
         """Tokenize a long document section by section, and write it."""
@@ -96,7 +96,7 @@ class Writer:
         second = next(parts, None)
         if second is None:
             if first.strip():
-                self._add_text(first, place)
+                self._queue_text(first, place)
             else:
                 self.counts.account.note("row", kinds.EMPTY.fate, place)
             return
@@ -113,7 +113,7 @@ class Writer:
             self._require_embedded(last, place)
             self._write(last)
         self._write(self._tokenizer.with_eos(last)[len(last) :])
-        self._cut(start, self._num_tokens, key_of(first))
+        self._cut_into_pieces(start, self._num_tokens, key_of(first))
 
     def _add_masked(self, document: Masked) -> None:
         """Write a tokenized chat or completion with its loss mask."""
@@ -122,7 +122,7 @@ class Writer:
         self._pieces.append((start, len(stored), document.num_trained, 0, document.key))
         if self.example is None:
             self.example = (start, len(stored))
-        self._count(len(stored))
+        self._flush_if_full(len(stored))
 
     def _require_embedded(self, ids: Ids, place: Place) -> None:
         """Raise `BadRow` for a token that the model's embedding lacks."""
@@ -131,7 +131,7 @@ class Writer:
         except BadInput as error:
             raise BadRow(str(error), place) from None
 
-    def _cut(self, start: int, stop: int, key: int) -> None:
+    def _cut_into_pieces(self, start: int, stop: int, key: int) -> None:
         """Index a document's tokens as pieces of at most one sequence each.
 
         Nothing predicts the first token of a piece, so a piece of one token is left out.
@@ -140,9 +140,9 @@ class Writer:
             length = min(self._sequence, stop - first)
             self._pieces.append((first, length, length - 1, number, key))
             if number % 4096 == 4095:
-                self._write_pieces()
+                self._write_index()
 
-    def _count(self, characters: int) -> None:
+    def _flush_if_full(self, characters: int) -> None:
         """Count newly queued characters, and flush when they fill a batch."""
         self._characters += characters + 32  # a tiny row takes room too
         if self._characters >= BATCH:
@@ -156,7 +156,7 @@ class Writer:
         self._num_tokens += len(ids)
         return self._num_tokens - len(ids)
 
-    def _write_pieces(self) -> None:
+    def _write_index(self) -> None:
         self._index.write(np.array(self._pieces, PIECE).tobytes())
         self._pieces = []
 

@@ -36,11 +36,13 @@ def notes(entry: Entry, sequence: int) -> list[str]:
 def lengths(rows: Packed) -> Iterator[str]:
     """Yield lines with statistics of document lengths. A plain text longer than a sequence counts as several."""
     for field, title in (("length", "tokens"), ("trained", "trained tokens")):
-        up_to = rows.histogram(field).cumsum()
-        least, median, most, longest = up_to.searchsorted([1, up_to[-1] / 2, up_to[-1] * 0.95, up_to[-1]])
+        cumulative = rows.histogram(field).cumsum()
+        least, median, p95, longest = cumulative.searchsorted(
+            [1, cumulative[-1] / 2, cumulative[-1] * 0.95, cumulative[-1]]
+        )
         yield (
-            f"{title} in each of {up_to[-1]:,} documents: from {least:,} to {longest:,}, median {median:,}, "
-            f"95% up to {most:,}"
+            f"{title} in each of {cumulative[-1]:,} documents: from {least:,} to {longest:,}, median {median:,}, "
+            f"95% up to {p95:,}"
         )
 
 

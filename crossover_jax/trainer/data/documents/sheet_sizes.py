@@ -93,14 +93,14 @@ class _Extent:
             self._row = _number(address[len(letters) :], self._row)
             self._column = _column_number(letters) or self._column + 1
         elif tag in ("v", "is"):  # a cell without them has only a style
-            self._fill()
+            self._count_filled_cell()
 
     def visit_xlsb(self, record_type: int, index: int) -> None:
         if record_type == XLSB_ROW:
             self._row = index + 1
         elif record_type in XLSB_FILLED_CELLS:
             self._column = index + 1
-            self._fill()
+            self._count_filled_cell()
 
     def visit_ods(self, tag: str, attributes: dict[str, str]) -> None:
         if tag == "table:table":
@@ -112,7 +112,7 @@ class _Extent:
         elif tag in ("table:table-cell", "table:covered-table-cell"):
             self._column += _number(attributes.get("table:number-columns-repeated", ""), 1)
             if "office:value-type" in attributes:
-                self._fill()
+                self._count_filled_cell()
 
     def finish_sheet(self) -> None:
         """Raise `BadInput` if the sheet spans too many cells for those that are filled."""
@@ -129,7 +129,7 @@ class _Extent:
         self._row = self._column = self._num_filled = 0
         self._lowest = self._rightmost = (0, 0)
 
-    def _fill(self) -> None:
+    def _count_filled_cell(self) -> None:
         self._num_filled += 1
         if self._row > self._lowest[0]:
             self._lowest = (self._row, self._column)

@@ -111,14 +111,14 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
     name = json.detect_encoding(block)  # by the mark, or by the zero bytes of the first characters
     if name == "utf-8" and encoding is not None and not _is_code_page(encoding):
         name = encoding
-    is_open = name == "utf-8" and encoding != "utf-8"  # as long as all bytes are ASCII
+    is_undecided = name == "utf-8" and encoding != "utf-8"  # as long as all bytes are ASCII
     is_guess = False
     decoder = codecs.getincrementaldecoder(name)()
     newlines = io.IncrementalNewlineDecoder(None, translate=True)
     line = 1
     while True:
-        if is_open and not block.isascii():
-            is_open = False
+        if is_undecided and not block.isascii():
+            is_undecided = False
             block += b"".join(itertools.islice(blocks, 3))  # it may end within its first character
             if not code_pages.is_utf8(block, strictly=encoding is not None):
                 name = encoding or code_pages.WESTERN

@@ -194,9 +194,9 @@ def _require_unchanged(sources: Sequence[Source], versions: Sequence[tuple[int, 
 
 def _content_digest(source: Source, root: pathlib.Path) -> str:
     """Return a file's SHA-256. It is cached for large files, so that only the first start reads them."""
-    note = root / "digests" / digest(repr((source.path.resolve(), _version(source))).encode())
+    cache_file = root / "digests" / digest(repr((source.path.resolve(), _version(source))).encode())
     with contextlib.suppress(OSError):
-        if len(remembered := note.read_text()) == 64:  # otherwise another process is writing it
+        if len(remembered := cache_file.read_text()) == 64:  # otherwise another process is writing it
             return remembered
     try:
         with open(source.path, "rb") as file:
@@ -205,8 +205,8 @@ def _content_digest(source: Source, root: pathlib.Path) -> str:
         raise _unreadable(source, error) from None
     if source.path.stat().st_size > LARGE:
         with contextlib.suppress(OSError):
-            note.parent.mkdir(parents=True, exist_ok=True)
-            note.write_text(found)
+            cache_file.parent.mkdir(parents=True, exist_ok=True)
+            cache_file.write_text(found)
     return found
 
 

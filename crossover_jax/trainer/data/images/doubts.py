@@ -28,10 +28,10 @@ def question_folders(parent: Folder, account: Account) -> None:
     depth = len(parent.parts) + 1
     confirmation = f"--config.dataset.columns=folder{depth}=label"
 
-    def refusal(sign: str, way_out: str) -> ValueError:
+    def refusal(sign: str, advice: str) -> ValueError:
         return ValueError(
             f"`--data` must show which folders are the classes, got {parent.name} with {some(names)}, {sign}: "
-            f"{way_out}. If the classes are {some(names)}, pass {confirmation}."
+            f"{advice}. If the classes are {some(names)}, pass {confirmation}."
         )
 
     lowered = {name.lower() for name in names}
@@ -48,17 +48,17 @@ def question_folders(parent: Folder, account: Account) -> None:
         return
     inner_depth = len(next(iter(nested[0].values())).parts)
     inner_names = some(sorted({name for below in nested for name in below}))
-    way_out = f"if the classes are {inner_names}, pass --config.dataset.columns=folder{inner_depth}=label"
+    advice = f"if the classes are {inner_names}, pass --config.dataset.columns=folder{inner_depth}=label"
     are_shared = 2 * sum(count > 1 for count in counts.values()) >= len(counts)
     are_portions = all(is_portion(name, parent.vocabulary) for name in names)
     if are_shared and (
         are_portions or (len(names) <= 3 and any(map(parent.vocabulary.split_of, set(names) - {"train"})))
     ):
-        raise refusal("which have the same sub-folders", way_out)
+        raise refusal("which have the same sub-folders", advice)
     is_suspect = are_portions or (are_shared and not all(is_portion(name, parent.vocabulary) for name in counts))
-    tell = account.warn if is_suspect else account.note
+    report = account.warn if is_suspect else account.note
     fate = f"taken for classes, although they have {'the same ' if are_shared else ''}sub-folders"
-    tell("folder", fate, some(names), count=len(nested), advice=f"{way_out}; {confirmation} confirms this reading")
+    report("folder", fate, some(names), count=len(nested), advice=f"{advice}; {confirmation} confirms this reading")
 
 
 def question_file_names(parent: Folder, account: Account) -> None:

@@ -67,9 +67,9 @@ def beside_splits(root: Folder, known: Collection[str]) -> Folder | None:
 def files_of(parent: Folder) -> Files:
     """Return the images below the sub-folders of `parent`, with the names of those as their classes."""
     entries = []
-    for name, of_class in parent.folders.items():
+    for name, class_folder in parent.folders.items():
         label = printable(name)
-        for folder in of_class.walk():
+        for folder in class_folder.walk():
             entries += [Entry(folder, file, label) for file in folder.files]
     return Files(parent.name, os.fspath(parent.path), entries)
 

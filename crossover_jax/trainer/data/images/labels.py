@@ -59,7 +59,7 @@ def labels_of(table: Table, taken: Collection[str | None], roles: Mapping[str, s
 def splits_of(table: Table, roles: Mapping[str, str]) -> tuple[str | None, list[str | None]]:
     """Return the split column, if any, and each row's split as that column or the table's path gives it."""
     split_of = table.folder.vocabulary.split_of
-    of_table = split_of_table(table)
+    table_split = split_of_table(table)
     named = given("split", table.columns, roles)
     for column in named or usual("split", [column for column in table.columns if normalized(column) not in roles]):
         cells = table.cells(column)
@@ -68,8 +68,8 @@ def splits_of(table: Table, roles: Mapping[str, str]) -> tuple[str | None, list[
         if normalized(column) == "is_valid":
             cells = [IS_VALID.get(cell.lower(), cell) for cell in cells]
         if named or normalized(column) == "split" or any(map(split_of, set(cells))):
-            return column, [split_of(cell) or cell or of_table for cell in cells]
-    return None, [of_table] * len(table.rows)
+            return column, [split_of(cell) or cell or table_split for cell in cells]
+    return None, [table_split] * len(table.rows)
 
 
 def split_of_table(table: Table) -> str | None:

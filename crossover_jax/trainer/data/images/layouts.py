@@ -53,9 +53,9 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     has_roles = reading.flag == "--data" and bool(set(reading.roles.values()) - {IGNORE})
     if root.table is not None or (tabulated.used and (has_roles or columns)):
         return _by_tables(root, tabulated, reading, account)
-    doubts_of_folders = Account()
+    folder_account = Account()
     try:
-        layout = _by_folders(inventory, reading, doubts_of_folders)
+        layout = _by_folders(inventory, reading, folder_account)
     except ValueError as error:
         if tabulated.used or tabulated.faults:
             return _by_tables(root, tabulated, reading, account)
@@ -67,7 +67,7 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     if has_roles and (errors := tabulated.faults + tabulated.remarks):
         raise errors[0]
     _require_columns(reading, [], root)
-    account.merge(doubts_of_folders)
+    account.merge(folder_account)
     for error in tabulated.faults + tabulated.remarks:
         account.warn("table", FOLDERS_PREVAIL, str(error))
     return layout
@@ -127,14 +127,14 @@ def _by_tables(root: Folder, tabulated: Tabulated, reading: Reading, account: Ac
     return Layout(_sources(root, splits), tables=tabulated.used, classes=tabulated.classes)
 
 
-def _tables_prevail(tabulated: Tabulated, of_folders: Layout, account: Account) -> bool:
+def _tables_prevail(tabulated: Tabulated, folder_layout: Layout, account: Account) -> bool:
     """Decide whether labels come from the tables instead of the class folders. Raises `ValueError` if unclear."""
     splits = tabulated.splits()
     rows = [entry for entries in splits.values() for entry in entries]
     is_metadata = any(file.startswith("metadata.") for _, file in tabulated.used)  # which `datasets` prefers too
     if not rows:
         return is_metadata and bool(tabulated.faults)
-    class_of = {(folder, file): name for files in of_folders.splits.values() for folder, file, name in files.entries}
+    class_of = {(folder, file): name for files in folder_layout.splits.values() for folder, file, name in files.entries}
     if sum(not isinstance(entry.container, Folder) for entry in rows) > len(class_of):  # beside a card's pictures
         return True
     pairs = {(class_of[folder, file], label) for folder, file, label in rows if (folder, file) in class_of}
@@ -145,7 +145,7 @@ def _tables_prevail(tabulated: Tabulated, of_folders: Layout, account: Account) 
     if is_renaming and is_metadata and is_plain_label and not all(label.isdecimal() for label in labels):
         return True
     if is_renaming or all(name == label for name, label in pairs):
-        return "train" in splits and len(splits) > 1 and len(of_folders.splits) == 1
+        return "train" in splits and len(splits) > 1 and len(folder_layout.splits) == 1
     folder, file = tabulated.used[0]
     is_one_folder = len(names) == 1 and len(rows) > 0.8 * len(class_of)  # beside another with a few samples
     if (
@@ -162,7 +162,7 @@ def _tables_prevail(tabulated: Tabulated, of_folders: Layout, account: Account) 
     raise ValueError(
         f"the folders and {folder.name_of(file)} must agree on the classes, got the label {label} in the folder "
         f"{name}: pass {as_flag({tabulated.label_column: 'label'})} for the table, or "
-        f"--config.dataset.columns=folder{of_folders.depth}=label for the folders."
+        f"--config.dataset.columns=folder{folder_layout.depth}=label for the folders."
     )
 
 

@@ -27,7 +27,7 @@ class ArrowFile:
         self.name = folder.name_of(file)
         self.stamp = folder.stamp_of(file)
         self._path = folder.path / file
-        with self._reader() as reader:
+        with self._open_reader() as reader:
             self._schema = getattr(reader, "schema_arrow", reader.schema)
         self.columns: list[str] = self._schema.names
         description = json.loads((self._schema.metadata or {}).get(b"huggingface", "{}"))
@@ -51,7 +51,7 @@ class ArrowFile:
     def rows(self, columns: Sequence[str]) -> Iterator[dict[str, Any]]:
         from crossover_jax.trainer.data.documents import arrow_batches  # it needs pyarrow
 
-        with self._reader() as reader:
+        with self._open_reader() as reader:
             if hasattr(reader, "iter_batches"):
                 batches = arrow_batches.of_parquet(self._path, columns)
             else:
@@ -60,7 +60,7 @@ class ArrowFile:
                 yield from batch.to_pylist()
 
     @contextlib.contextmanager
-    def _reader(self) -> Iterator[Any]:
+    def _open_reader(self) -> Iterator[Any]:
         import pyarrow
         import pyarrow.parquet
 

@@ -28,8 +28,8 @@ class Prepared:
         folder.fetch()
         self.name = folder.name
         self.builder = _builder(folder.name, folder.path)
-        self.image = self._feature(tfds.features.Image, "image", roles)
-        self.label = self._feature(tfds.features.ClassLabel, "label", roles)
+        self.image = self._choose_feature(tfds.features.Image, "image", roles)
+        self.label = self._choose_feature(tfds.features.ClassLabel, "label", roles)
         self.classes: list[str] = self.builder.info.features[self.label].names
         self.shape: tuple[int | None, ...] = self.builder.info.features[self.image].shape
         self.stamp = _stamp(folder)
@@ -74,7 +74,7 @@ class Prepared:
             if named.isdisjoint({split, "all"}):
                 account.note("image", f"of the unused split `{split}`", self.name, count=contents.num_examples)
 
-    def _feature(self, kind: type, usual: str, roles: Mapping[str, str]) -> str:
+    def _choose_feature(self, kind: type, usual: str, roles: Mapping[str, str]) -> str:
         """Choose the image or label feature: the user's, the supervised one, the usually named, or the only one."""
         info = self.builder.info
         features = dict(info.features.items()) if isinstance(info.features, tfds.features.FeaturesDict) else {}
@@ -119,17 +119,17 @@ class Records:
 
     def read(self, index: int) -> tuple[BinaryIO, int]:
         """Return the image's file and the number of its class. Raises `Unreadable`."""
-        image, label = self._read(index)
+        image, label = self._read_image_and_label(index)
         if not 0 <= label < len(self._dataset.classes):
             raise Unreadable("has no label")
         return io.BytesIO(image), label
 
     def has_labels(self) -> bool:
         """Return whether the split is labelled. The test splits of competitions have the label -1 throughout."""
-        _, label = self._read(0)
+        _, label = self._read_image_and_label(0)
         return label >= 0
 
-    def _read(self, index: int) -> tuple[bytes, int]:
+    def _read_image_and_label(self, index: int) -> tuple[bytes, int]:
         try:
             record = self._records[index]
         except (RuntimeError, IndexError) as error:  # a shard is missing, or ArrayRecord's hashes show damage

@@ -30,16 +30,16 @@ class FileIndex:
             return [exact]
         if outside := self._outside_file(beside.path / path):
             return [outside]
-        files = self._by_tail.get(_folded(path), [])
+        files = self._by_path_suffix.get(_folded(path), [])
         if "/" in path:
-            return files or self._moved(path, beside)
+            return files or self._find_moved_file(path, beside)
         if beside.files or beside.folders:
             files = [(folder, file) for folder, file in files if folder.parts[: len(beside.parts)] == beside.parts]
         if split in self._splits:
             files = [(folder, file) for folder, file in files if folder.split in (split, None)]
         return files
 
-    def _moved(self, path: str, beside: Folder) -> list[File]:
+    def _find_moved_file(self, path: str, beside: Folder) -> list[File]:
         """Find a file by dropping leading folders of `path`, relative to the table or to the root."""
         parts = path.split("/")
         for start in range(1, len(parts)):
@@ -69,7 +69,7 @@ class FileIndex:
         return {"/".join([*folder.parts, printable(file)]): (folder, file) for folder, file in files}
 
     @functools.cached_property
-    def _by_tail(self) -> dict[str, list[File]]:
+    def _by_path_suffix(self) -> dict[str, list[File]]:
         """Index the files by every trailing part of their paths, with and without the extension."""
         by_tail = collections.defaultdict(list)
         for path, file in self._by_path.items():

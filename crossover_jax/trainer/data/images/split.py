@@ -51,21 +51,21 @@ class Images:
 
     def read(self, places: np.ndarray, draw: Draw | None) -> dict[str, np.ndarray | list[np.ndarray]]:
         if draw is None:
-            images = [self._central(place) for place in places.tolist()]
+            images = [self._read_central_crop(place) for place in places.tolist()]
         else:
             rngs = [np.random.default_rng((draw.seed, CROP, draw.step, row)) for row in draw.rows.tolist()]
-            images = [self._pixels(place, rng) for place, rng in zip(places.tolist(), rngs, strict=True)]
+            images = [self._decode_and_crop(place, rng) for place, rng in zip(places.tolist(), rngs, strict=True)]
         return {"image": images, "label": self._labels[places]}
 
-    def _central(self, place: int) -> np.ndarray:
+    def _read_central_crop(self, place: int) -> np.ndarray:
         if place in self._kept:
             return self._kept[place]
-        image = self._pixels(place, None)
+        image = self._decode_and_crop(place, None)
         if self._keeps:
             self._kept[place] = image
         return image
 
-    def _pixels(self, place: int, rng: np.random.Generator | None) -> np.ndarray:
+    def _decode_and_crop(self, place: int, rng: np.random.Generator | None) -> np.ndarray:
         source = self._examples.source
         index = int(self._examples.indices[place])
         try:

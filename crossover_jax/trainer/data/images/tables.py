@@ -70,8 +70,8 @@ def read(folder: Folder, file: str, roles: Mapping[str, str], encoding: str | No
     """
     if file.lower().endswith(packed.ENDINGS):
         arrow = packed.ArrowFile(folder, file)
-        light = [column for column in arrow.columns if column not in arrow.image_columns()]
-        return Table(folder, file, arrow.columns, dict(enumerate(arrow.rows(light), 1)), arrow)
+        plain_columns = [column for column in arrow.columns if column not in arrow.image_columns()]
+        return Table(folder, file, arrow.columns, dict(enumerate(arrow.rows(plain_columns), 1)), arrow)
     numbered = _listed_rows(folder, file) or _rows_below_header(folder, file, roles, encoding, account)
     lines = [line for line, _ in numbered]
     rows = [row for _, row in numbered]
@@ -144,14 +144,14 @@ def image_column(table: Table, roles: Mapping[str, str], index: FileIndex) -> st
 def note_unused(table: Table, used: Collection[str | None], roles: Mapping[str, str], account: Account) -> None:
     """Report a table's unused columns, and warn of those that could have been the labels or the images."""
     encoded = table.arrow.image_columns() if table.arrow else []
-    rivals = [*usual("label", table.columns), *encoded, *(table.arrow.class_names() if table.arrow else ())]
+    alternatives = [*usual("label", table.columns), *encoded, *(table.arrow.class_names() if table.arrow else ())]
     for column in table.columns:
         count = len(table.rows) if column in encoded else sum(map(bool, table.cells(column)))
         if column in used or not count:
             continue
         if IGNORE in (roles.get(normalized(column)), roles.get(OTHERS)):
             account.note("row", f"with the ignored column `{column}`", table.name, count=count)
-        elif column in rivals and not given("image" if column in encoded else "label", table.columns, roles):
+        elif column in alternatives and not given("image" if column in encoded else "label", table.columns, roles):
             role = "image" if column in encoded else "label"
             advice = f"pass {as_flag({column: role})} or {for_shell(column)}={IGNORE}"
             account.warn("row", f"with the unused column `{column}`", table.name, count=count, advice=advice)

@@ -37,14 +37,14 @@ class Tabulated:
         self._index = FileIndex(root)
         self._rows: dict[tuple[Container, str | int], tuple[str, str | None]] = {}  # label and split of each image
         for folder, file in _candidates(root, files):
-            of_file = Account()
+            file_account = Account()
             try:
-                table = tables.read(folder, file, roles, encoding, of_file)
+                table = tables.read(folder, file, roles, encoding, file_account)
             except (ValueError, OSError) as error:
                 self._note_unreadable(file, ValueError(str(error)))
                 continue
             try:
-                self._add(table, of_file)
+                self._add_table(table, file_account)
             except labels.NoLabels as error:
                 (self.asides if labels.split_of_table(table) == "test" else self.remarks).append(error)
             except ValueError as error:
@@ -87,7 +87,7 @@ class Tabulated:
         else:
             self.remarks.append(error)
 
-    def _add(self, table: tables.Table, of_file: Account) -> None:
+    def _add_table(self, table: tables.Table, file_account: Account) -> None:
         """Find a table's image, label and split columns, and record its labelled rows."""
         image_column = tables.image_column(table, self._roles, self._index)
         if image_column is None:
@@ -100,7 +100,7 @@ class Tabulated:
         split_column, splits = labels.splits_of(table, self._roles)
         label_columns, cells, classes = labels.labels_of(table, [image_column, split_column], self._roles)
         self._require_one_data_set(table)
-        self.account.merge(of_file)
+        self.account.merge(file_account)
         self.used.append((table.folder, table.file))
         if not any(splits):
             self._of_no_split.append(table.name)
@@ -116,8 +116,8 @@ class Tabulated:
             paths = images.paths
         for number, label, split in zip(table.rows, cells, splits, strict=True):
             if not label:
-                tell = self.account.note if split == "test" else self.account.warn
-                tell("row", "left out for want of a label", table.place(number))
+                report = self.account.note if split == "test" else self.account.warn
+                report("row", "left out for want of a label", table.place(number))
             elif images is not None and number not in paths:
                 self._rows[images, number] = (label, split)
             else:
