@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 
 import jax
@@ -13,7 +14,7 @@ from crossover_jax.trainer.data.images import crops
 from crossover_jax.trainer.tasks.images import pretrained
 from tests.needs import unavailable
 from tests.trainer.images import photos, resnets
-from tests.trainer.images.test_task import blocks_of_card, run
+from tests.trainer.images.test_task import run
 
 pytestmark = pytest.mark.slow
 OF_RESNET_50 = """
@@ -33,6 +34,10 @@ labels = torch.tensor([model.config.label2id[file.parent.name] for file in files
 inputs = processor([Image.open(file) for file in files], return_tensors="pt")
 print(json.dumps(model(**inputs, labels=labels).loss.item()))
 """
+
+
+def blocks_of_card(folder):
+    return re.findall(r"```python\n(.*?)```", (folder / "README.md").read_text(), re.DOTALL)
 
 
 def ask_transformers(program, folder):
