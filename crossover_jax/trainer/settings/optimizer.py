@@ -56,6 +56,9 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -
     is_outranked = setting(config, "optimizer").rank < setting(config, "algorithm").rank
     if config.algorithm == "allreduce" and is_outranked and optimizer_definition(config).with_allreduce:
         choose(config, "optimizer", optimizer_for_allreduce(config["optimizer"]))
+    is_replaced = setting(config, "optimizer").origin == "chosen" or recorded.values.get(SKETCH)
+    if config[SKETCH] and config.optimizer != "gossip_adamw" and is_replaced:
+        choose(config, SKETCH, False)  # even the user's, which was set for the replaced optimizer
     share_hyperparameters(config, recorded)
     take_new_defaults(config)
     drop_unread(config)
