@@ -1,4 +1,4 @@
-"""Write your own algorithm, here a mix as elastic as a spring: x <- (1 − k) x + k W x + u, k from 0 to 1.
+"""Write your own algorithm, here elastic averaging: x <- (1 − k) x + k W x + u, with k from 0 to 1.
 
 An `Algorithm` is two pure functions on one worker's values. One line in the table of
 tests/algorithms/test_algorithms.py tests it against the contract of all algorithms: the mean is kept, workers come to
@@ -16,7 +16,7 @@ workers, steps = 8, 200
 
 
 def elastic(optimizer, mix, strength=0.5):
-    """Like `mix_during`, but parameters move only by the share `strength` towards the mix."""
+    """Create an algorithm that moves the parameters a fraction `strength` towards their gossip average."""
     optimizer = optax.with_extra_args_support(optimizer)
 
     def update(grads, state, params, step, **extra):

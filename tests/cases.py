@@ -7,7 +7,7 @@ import pytest
 
 
 def slow_except(cases, *quick):
-    """`cases` for `pytest.mark.parametrize` with one argument; all are `slow` but those in `quick`."""
+    """Mark all `cases` of a one-argument `pytest.mark.parametrize` as `slow`, except those in `quick`."""
     unknown = [case for case in quick if case not in cases]
     if unknown:
         raise ValueError(f"`quick` must be among the cases {list(cases)}, got {unknown}.")
@@ -40,7 +40,7 @@ def thin_out_products(items):
 
 
 def covering(sets):
-    """The positions of a few sets that together hold all elements, each about as often as the others.
+    """Return the indices of a few sets that together hold all elements, each about equally often.
 
     >>> covering([{letter, number} for letter in "abc" for number in (1, 2)])
     [0, 3, 4]

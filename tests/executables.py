@@ -33,7 +33,7 @@ def wrap_compiler(name, wrapper):
 
 
 def reusing_executables(compile_and_load):
-    """JAX's `backend_compile_and_load`, with a cache of the programs that were last compiled cheaply for CPUs."""
+    """Wrap JAX's `backend_compile_and_load` in a cache of the programs last compiled cheaply for CPUs."""
     executables = collections.OrderedDict()
     lock = threading.Lock()  # islands compile in threads
 

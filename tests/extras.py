@@ -16,7 +16,7 @@ OURS = "crossover-jax"
 
 
 def requirements(name, extra):
-    """What a distribution asks for with one extra, or with "" for none."""
+    """Return a distribution's requirements with one extra, or with none if `extra` is ""."""
     if name == OURS:  # from the source, since the installed metadata may be older
         texts = PROJECT["optional-dependencies"][extra] if extra else PROJECT["dependencies"]
     else:
@@ -26,7 +26,7 @@ def requirements(name, extra):
 
 
 def distributions(extras):
-    """The names of all that `pip install '.[EXTRAS]'` brings along."""
+    """Return the names of all dependencies that `pip install '.[EXTRAS]'` installs."""
     visited = set()
     waiting = [(OURS, extra) for extra in ("", *extras)]
     while waiting:
@@ -40,7 +40,7 @@ def distributions(extras):
 
 @functools.cache
 def entries(name):
-    """A distribution's packages and loose files, by their paths. Namespaces such as `google` are shared."""
+    """Locate a distribution's packages and loose files. Namespaces such as `google` are shared."""
     distribution = importlib.metadata.distribution(name)
     files = [line.partition(",")[0] for line in distribution.read_text("RECORD").splitlines()]
     folders = {file.rpartition("/")[0] for file in files if file.endswith(("/__init__.py", ".dist-info/METADATA"))}
@@ -51,7 +51,7 @@ def entries(name):
 
 
 def python_with(extras, folder):
-    """The interpreter of a new environment in `folder`, with this checkout's package and these extras."""
+    """Create an environment with this checkout's package and these extras, and return its interpreter."""
     venv.create(folder, symlinks=True)
     site_packages = pathlib.Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
     links = {"crossover_jax": ROOT / "crossover_jax"}

@@ -22,7 +22,7 @@ COMPILER = pathlib.Path(sys.prefix) / "gpu-compiler"
 
 
 def gpu_devices(topology):
-    """As `compile_only.gpu_devices`. Without the compiler the test is skipped, and in CI it fails."""
+    """Return compile-only GPU devices. Without the compiler the test is skipped, and in CI it fails."""
     try:
         return compile_only.gpu_devices(topology)
     except compile_only.NoCompiler:
@@ -30,13 +30,13 @@ def gpu_devices(topology):
 
 
 def compiler_environment():
-    """The environment of a process that finds the compiler as if the extra `preflight-gpu` were installed."""
+    """Return environment variables with which a process finds the GPU compiler, as with `preflight-gpu`."""
     gpu_devices("h100")
     return os.environ | {"PYTHONPATH": os.pathsep.join([str(pathlib.Path(__file__).parents[1]), str(COMPILER)])}
 
 
 def all_reduce_operations(text):
-    """The dtypes and operations by which the all-reduces of a compiled program combine values, as ("f32", "add")."""
+    """Return the dtypes and reductions of a compiled program's all-reduces, such as ("f32", "add")."""
     reducers = set(re.findall(r" all-reduce(?:-start)?\(.*to_apply=%?([\w.-]+)", text))
     return {
         re.search(rf"\n%?{re.escape(name)} \(.*?ROOT \S+ = (\w+)\S* (\w+)", text, re.S).groups() for name in reducers
@@ -45,7 +45,7 @@ def all_reduce_operations(text):
 
 @functools.cache
 def load_compiler():
-    """Runs before each test with the marker `gpus`."""
+    """Load JAX's CUDA plugin. This runs before each test with the marker `gpus`."""
     if not COMPILER.is_dir() or importlib.util.find_spec("jax_cuda12_plugin"):
         return
     jax.devices()  # JAX's own search for plugins is over, so it cannot load this one a second time

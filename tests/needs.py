@@ -1,4 +1,4 @@
-"""What becomes of a test that lacks something which CI must have."""
+"""Skips or fails tests whose external tools are missing."""
 
 import os
 import pathlib
@@ -15,7 +15,7 @@ def unavailable(reason):
 
 
 def python_of(trainer):
-    """In the environment of one of the released trainers in examples/trainers. CI has none, and skips the test."""
+    """Return the interpreter that has a third-party trainer of examples/trainers, or skip the test, as CI does."""
     folder = os.environ.get("CROSSOVER_JAX_TRAINERS", pathlib.Path(__file__).parents[1] / ".venv" / "trainers")
     python = pathlib.Path(folder, trainer, "bin", "python")
     if not python.exists():

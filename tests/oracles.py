@@ -39,12 +39,12 @@ def pool_of(name, num_workers):
 
 
 def has(name, num_workers):
-    """Whether this pool exists: a hypercube needs a power of two workers."""
+    """Return whether a topology exists for this many workers: a hypercube needs a power of two."""
     return name != "hypercube" or num_workers & (num_workers - 1) == 0
 
 
 def mixed_by_matrices(tree, step, pool, cut, table):
-    """Every leaf `[workers, ...]`, each element multiplied by the matrix of its segment's round, in float64."""
+    """Compute one gossip step in float64: multiply each segment, `[workers, ...]`, by its mixing matrix."""
     segments = cut.segment_of(jax.tree.map(lambda x: x[0], tree))
     row = table[step % len(table)].tolist()
 
@@ -60,7 +60,7 @@ def mixed_by_matrices(tree, step, pool, cut, table):
 
 
 def rounded_in_blocks(x, most, starts=()):
-    """Q of messages `[workers, size]`: 256 values share a scale, unless another leaf begins among them at `starts`."""
+    """Quantize messages `[workers, size]` with one scale per 256 values, and a new one at each of `starts`."""
     size = x.shape[1]
     cuts = sorted({*range(256, size, 256), *starts} - {0, size})
     rounded = []
@@ -71,7 +71,7 @@ def rounded_in_blocks(x, most, starts=()):
 
 
 def newton_schulz(matrix):
-    """Muon's five iterations, as a polynomial of the singular values."""
+    """Apply Muon's five Newton-Schulz iterations, as a polynomial of the singular values."""
     left, values, right = np.linalg.svd(np.asarray(matrix, np.complex128 if np.iscomplexobj(matrix) else float), False)
     values = values / (np.linalg.norm(values) + 1e-8)
     for _ in range(5):
@@ -80,7 +80,7 @@ def newton_schulz(matrix):
 
 
 def muon_direction(momentum, inputs, outputs):
-    """The step of each matrix in a leaf at a learning rate of 1, one matrix at a time."""
+    """Compute Muon's update of a leaf at a learning rate of 1, one matrix at a time."""
     stacked = [axis for axis in range(momentum.ndim) if axis not in (*inputs, *outputs)]
     moved = np.transpose(momentum, (*stacked, *inputs, *outputs))
     rows, columns = (np.prod([momentum.shape[axis] for axis in side]) for side in (inputs, outputs))
@@ -89,7 +89,10 @@ def muon_direction(momentum, inputs, outputs):
 
 
 def assert_first_muon_step(optimizer, shapes, table, *, rate, weight_decay):
-    """`table` has the kind, inputs and outputs of all leaves that are not elementwise, by their names."""
+    """Assert that an optimizer's first update equals that of Muon in numpy.
+
+    `table` has the kind, inputs and outputs of all leaves that are not elementwise, by their names.
+    """
     rng = np.random.default_rng(0)
     params, grads = (jax.tree.map(lambda x: rng.normal(size=x.shape).astype(x.dtype), shapes) for _ in range(2))
     updates = jax.jit(lambda grads, params: optimizer.update(grads, optimizer.init(params), params)[0])(grads, params)

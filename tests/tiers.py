@@ -20,7 +20,7 @@ def pytest_addoption(parser):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Importing all files would take a tenth of the quick tier's time."""
+    """Skip files outside the quick tier, since importing them would take a tenth of its time."""
     if config.getoption("tier") == "quick" and collection_path.suffix == ".py":
         path = collection_path.relative_to(ROOT).as_posix()
         if not any(path.startswith(prefix.partition("::")[0]) for prefix in QUICK):

@@ -1,4 +1,4 @@
-"""Every spelling of a released version that has another one today. Each works for good, and may warn.
+"""Keeps the names, arguments and file formats of earlier releases working for good. Some of them warn.
 
 Old arguments are declared by decorators on their functions (`_base/old_calls.py`). `names.install` serves the library's
 other spellings when `crossover_jax` is imported:

@@ -1,4 +1,4 @@
-"""An `Advice` that a program has made of its six fields, or unpickled, reads its settings from its code."""
+"""Recovers the settings of an `Advice` that was unpickled, or built from only its six fields."""
 
 import re
 from typing import Any
@@ -8,7 +8,10 @@ from crossover_jax.costs.plan import MULTI_GOSSIP_ROUNDS, Advice
 
 
 def setting_from_code(advice: Advice, name: str) -> Any:
-    """`Advice.__getattr__`. Python asks only for attributes that `Advice.of` has not set."""
+    """Read a missing attribute of an `Advice` from the Python code that it recommends.
+
+    This is `Advice.__getattr__`, so Python calls it only for attributes that `Advice.of` has not set.
+    """
 
     def number_after(words: str) -> int | None:
         match = re.search(rf"{re.escape(words)}(\d+)", advice.take)

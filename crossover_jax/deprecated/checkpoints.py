@@ -1,4 +1,4 @@
-"""How checkpoints of earlier formats differ from today's. Only the trainer uses this; it reads and checks the files.
+"""Converts checkpoints of earlier formats to the current one. The trainer reads and checks the files.
 
 Format 1 (version 0.1) has that version's config keys, and an optimizer's state without anything around it.
 Format 2 (version 0.2) has a chain around it, which ends in a `Note` where today's ends in a `TrackFiniteState`.
@@ -21,14 +21,16 @@ FORMATS = (1, 2)
 
 
 class Note(NamedTuple):
-    """How format 2 shows a skipped update: the two numbers differ."""
+    """Two counters in checkpoints of format 2, which differ after a skipped update."""
 
     count: np.ndarray  # int32: the number of all updates
     taken: np.ndarray  # float32: `count` after the last applied update
 
 
 def migrated_record(record: Record, defaults: Mapping[str, Any], rows: Callable[[], Iterable[Record]]) -> Record:
-    """The record with today's keys and meanings. Its format, leaves and checksums still describe the files.
+    """Convert an old checkpoint's metadata to the current keys and meanings.
+
+    Its format, leaves and checksums still describe the files.
 
     `defaults` are today's config values by dotted names, and `rows` reads the run's metrics.
     """
@@ -41,7 +43,7 @@ def migrated_record(record: Record, defaults: Mapping[str, Any], rows: Callable[
 
 
 def migrated_rows(rows: list[Record], config: Mapping[str, Any]) -> list[Record]:
-    """The metrics of a run with this config, with those of text that version 0.1 did not write."""
+    """Add to a run's rows of metrics the language-model metrics that version 0.1 did not write."""
     if config.get("dataset.name") != "text":
         return rows
     tokens = config["dataset.sequence"]
@@ -60,7 +62,10 @@ def migrated_rows(rows: list[Record], config: Mapping[str, Any]) -> list[Record]
 
 
 def stored_like(like: PyTree, number: int, is_tracker: Callable[[Any], bool]) -> PyTree:
-    """The tree that format `number` has for a state like `like`. The leaves that today's lacks are numpy arrays."""
+    """Return the tree structure in which checkpoint format `number` stored the training state `like`.
+
+    The leaves that the current format lacks are numpy arrays.
+    """
 
     def stored(node: Any) -> Any:
         if not _is_chain(node, is_tracker):
@@ -75,7 +80,10 @@ def stored_like(like: PyTree, number: int, is_tracker: Callable[[Any], bool]) ->
 
 
 def migrated_state(stored: PyTree, like: PyTree, number: int, is_tracker: Callable[[Any], bool]) -> PyTree:
-    """The state like `like` for a tree of format `number`. The leaves that it lacked are numpy arrays."""
+    """Convert a training state from checkpoint format `number` to the current structure, that of `like`.
+
+    The leaves that the old format lacked are numpy arrays.
+    """
 
     def migrated(node: Any, found: Any) -> Any:
         if not _is_chain(node, is_tracker):
@@ -93,16 +101,18 @@ def migrated_state(stored: PyTree, like: PyTree, number: int, is_tracker: Callab
 
 
 def _is_chain(node: Any, is_tracker: Callable[[Any], bool]) -> bool:
-    """Whether this is the state of the trainer's optimizer: a clip or none, the optimizer proper, and the tracker."""
+    """Return whether a node is the state of the trainer's optax chain: optional clipping, optimizer and tracker."""
     return type(node) is tuple and len(node) > 1 and is_tracker(node[-1])
 
 
 def _completed(config: Record, defaults: Mapping[str, Any]) -> Record:
+    """Fill in defaults for the keys that a stored config lacks."""
     config = {**defaults, **config}
     return config | config_keys.unread_epochs(config, defaults)
 
 
 def _from_format_1(record: Record, defaults: Mapping[str, Any], rows: Callable[[], Iterable[Record]]) -> Record:
+    """Convert the config, provenance and best score in a checkpoint's metadata from format 1."""
     old = record["config"]
     config = {key: value for key, value in old.items() if key not in config_keys.DEFAULTS}
     config |= config_keys.translated({**config_keys.DEFAULTS, **old})
@@ -117,7 +127,10 @@ def _from_format_1(record: Record, defaults: Mapping[str, Any], rows: Callable[[
 
 
 def _best_by_bits(best: list | None, rows: Callable[[], Iterable[Record]]) -> list | None:
-    """Format 1 scored a model of text by its accuracy, which no score of today, minus the bits per byte, would beat."""
+    """Convert a language model's stored best score from accuracy to negative bits per byte.
+
+    Format 1 scored a model of text by its accuracy, which no score of today, minus the bits per byte, would beat.
+    """
     if best is None:
         return None
     step = best[0]

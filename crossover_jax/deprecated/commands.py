@@ -1,4 +1,4 @@
-"""Command lines of version 0.1 that today's commands do not declare."""
+"""Runs the command lines of version 0.1 that no current command declares."""
 
 import argparse
 import os
@@ -8,7 +8,10 @@ from crossover_jax.costs import calibration
 
 
 def answer(words: Sequence[str]) -> str | None:
-    """What such a command line prints; None for any other. Raises `ValueError` for measurements that cannot be used."""
+    """Run a calibration command of version 0.1 and return its output, or None for any other command line.
+
+    Raises `ValueError` for measurements that cannot be used.
+    """
     if list(words[:1]) != ["plan"]:
         return None
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)

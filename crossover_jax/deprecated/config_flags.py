@@ -17,7 +17,7 @@ PARSERS = {
 
 
 def is_old_key(key: str) -> bool:
-    """Whether `key` lies in one of the groups of version 0.1, whose names are keys today."""
+    """Return whether a config key belongs to a group of version 0.1, such as `algorithm.name`."""
     choice, dot, _ = key.partition(".")
     return bool(dot) and choice in configs.CHOICES
 

@@ -1,4 +1,6 @@
-"""How runs of version 0.7 tell the roles of weights. They recorded none, so these rules must never change.
+"""Classifies weights as matrices, embeddings or heads by their use in a jaxpr, as version 0.7 did.
+
+Its runs recorded no roles, so these rules must never change.
 
 A weight is followed until it meets an activation. Indexing makes it a table. A matmul or a convolution makes it a
 matrix, and a matrix whose result reaches no other matrix is a head.
@@ -22,6 +24,8 @@ _SUMMARIES = ("reduce_", "arg", "cum", "eq", "ne", "lt", "le", "gt", "ge", "is_f
 
 
 class _Value(NamedTuple):
+    """An abstract value in a jaxpr: the weights that it derives from, and whether it depends on data."""
+
     views: frozenset[View] = frozenset()  # the weights that it still is
     passed: frozenset[int] = frozenset()  # the matrices that it has come through
     is_activation: bool = False
@@ -29,7 +33,7 @@ class _Value(NamedTuple):
 
 
 def roles_of_arguments(program: Program, num_weights: int) -> list[Role]:
-    """The role of each of the program's first `num_weights` arguments. Its other arguments are data."""
+    """Classify a jaxpr's first `num_weights` arguments as matrices, embeddings or heads. The others are data."""
     arguments = jaxpr_of(program).invars
     weights = [_Value(frozenset({whole_view(i, len(_shape(x)))})) for i, x in enumerate(arguments[:num_weights])]
     # Random keys are no data: a weight with noise stays a weight.
@@ -40,7 +44,7 @@ def roles_of_arguments(program: Program, num_weights: int) -> list[Role]:
 
 
 class _Uses:
-    """Runs a program on `_Value`s, and notes what happens to each weight."""
+    """An abstract interpreter of jaxprs that records how each weight is used."""
 
     def __init__(self) -> None:
         self.tables: dict[int, Role] = {}
@@ -52,6 +56,7 @@ class _Uses:
         self._results: dict[tuple, list[_Value]] = {}  # nested loops repeat their bodies
 
     def role(self, argument: int) -> Role:
+        """Classify one weight as an embedding table, matrix, head or elementwise by its recorded uses."""
         if argument in self.tables and argument not in self.experts:
             return self.tables[argument]
         if matrix := self.matrices.get(argument) or self.factors.get(argument):
@@ -59,12 +64,14 @@ class _Uses:
         return Role("unknown" if argument in self.lost else "elementwise")
 
     def of_program(self, program: Program, arguments: Sequence[_Value]) -> list[_Value]:
+        """Interpret a jaxpr on abstract values, and cache the results."""
         call = jaxpr_of(program), *arguments
         if call not in self._results:
             self._results[call] = evaluate(program, arguments, self._of_equation, lambda value, variable: _Value())
         return self._results[call]
 
     def _of_equation(self, equation: Equation, *operands: _Value) -> list[_Value]:
+        """Interpret one jaxpr equation by the rule for its primitive."""
         name = equation.primitive.name
         if name in _PRODUCTS:
             return [self._of_product(equation, *operands[:2])]
@@ -85,6 +92,7 @@ class _Uses:
         return [self._of_other(equation, operands, result) for result in range(len(equation.outvars))]
 
     def _of_scan(self, equation: Equation, operands: Sequence[_Value]) -> list[_Value]:
+        """Interpret a `scan`, whose body sees the scanned inputs without their leading axis."""
         num_read, num_carried = scan_arguments(equation)
         end = num_read + num_carried
         slices = [_with_axes(x, lambda axes: axes[1:]) for x in operands[end:]]
@@ -92,7 +100,7 @@ class _Uses:
         return [*results[:num_carried], *(_with_axes(x, lambda axes: (NO_AXES, *axes)) for x in results[num_carried:])]
 
     def _of_loop(self, body: Program, arguments: Sequence[_Value], start: int, end: int) -> list[_Value]:
-        """The arguments from `start` to `end` are carried. The body is repeated until they tell nothing new."""
+        """Interpret a loop's body until its carry, `arguments[start:end]`, reaches a fixed point."""
         arguments = list(arguments)
         while True:
             results = self.of_program(body, arguments)
@@ -102,6 +110,7 @@ class _Uses:
             arguments[start:end] = carried
 
     def _of_indexing(self, equation: Equation, operands: Sequence[_Value]) -> _Value:
+        """Interpret a gather or dynamic slice, and record weights that it uses as embedding tables."""
         array, *indices = operands
         before, after = _shape(equation.invars[0]), _shape(equation.outvars[0])
         is_gather = equation.primitive.name == "gather"
@@ -119,6 +128,7 @@ class _Uses:
         return _combined(operands)._replace(views=frozenset(views), is_activation=array.is_activation or is_lookup)
 
     def _of_product(self, equation: Equation, left: _Value, right: _Value) -> _Value:
+        """Interpret a matrix product or convolution, and record the input and output axes of its weights."""
         is_among_weights = all(x.views and not x.is_activation for x in (left, right))
         passed = set(left.passed | right.passed)
         for side, (factor, other) in enumerate([(left, right), (right, left)]):
@@ -147,6 +157,7 @@ class _Uses:
         return _Value(passed=frozenset(passed), is_activation=not is_among_weights)
 
     def _of_other(self, equation: Equation, operands: Sequence[_Value], result: int) -> _Value:
+        """Track weights through a primitive that has no rule of its own."""
         name = equation.primitive.name
         arrays = [i for i, x in enumerate(equation.invars) if _size(x) > 1 and travels(x.aval)]
         views = set()
@@ -164,7 +175,7 @@ class _Uses:
         return _combined(operands)._replace(views=frozenset(views), is_one_hot=_is_one_hot(equation, operands))
 
     def _note(self, roles: dict[int, Role], view: View, kind: Kind, inputs: Axes, outputs: Axes) -> bool:
-        """Keep the first use of a weight as a matrix. False if these axes do not make it one."""
+        """Record a weight's first use as a matrix. Return False if these axes do not make it one."""
         if not inputs or not outputs or inputs | outputs >= COPIES:
             return False
         if inputs & outputs:  # a reshape has cut across an axis
@@ -175,7 +186,7 @@ class _Uses:
 
 
 def _dimensions(equation: Equation, side: int) -> tuple[list[int], list[int]]:
-    """The dimensions of a product's operand that it sums over, and those that only this operand gives the result."""
+    """Return the contracting dimensions and the free dimensions of one operand of a product."""
     name, params = equation.primitive.name, equation.params
     if name == "conv_general_dilated":
         outputs, *inputs = params["dimension_numbers"].rhs_spec
@@ -190,7 +201,7 @@ def _dimensions(equation: Equation, side: int) -> tuple[list[int], list[int]]:
 
 
 def _called_program(equation: Equation) -> Program | None:
-    """The body of a call of any kind: the only one, with the equation's own operands and results."""
+    """Return the jaxpr that an equation calls with its own operands and results, or None."""
     with contextlib.suppress(ValueError):  # it cannot be looked into, so its weights are unknown
         programs = bodies(equation)
         if len(programs) == 1:
@@ -201,7 +212,7 @@ def _called_program(equation: Equation) -> Program | None:
 
 
 def _is_one_hot(equation: Equation, operands: Sequence[_Value]) -> bool:
-    """Whether the result is a test for equality, or one that has only been rearranged or scaled."""
+    """Return whether an equation's result is a test for equality, possibly rearranged or scaled."""
     arrays = [i for i, x in enumerate(equation.invars) if _size(x) > 1]
     if len(arrays) != 1 or not operands[arrays[0]].is_one_hot:
         return equation.primitive.name == "eq"
@@ -209,17 +220,19 @@ def _is_one_hot(equation: Equation, operands: Sequence[_Value]) -> bool:
 
 
 def _combined(operands: Sequence[_Value]) -> _Value:
-    """What any result of these operands is."""
+    """Return an abstract value that depends on all the matrices and data on which the operands depend."""
     passed = frozenset().union(*(x.passed for x in operands))
     return _Value(passed=passed, is_activation=any(x.is_activation for x in operands))
 
 
 def _either(*values: _Value) -> _Value:
+    """Join the abstract values of alternative branches or loop iterations."""
     views = functools.reduce(frozenset.union, (x.views for x in values))
     return _combined(values)._replace(views=views, is_one_hot=all(x.is_one_hot for x in values))
 
 
 def _with_axes(value: _Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...]]) -> _Value:
+    """Apply `change` to the axes of each weight that an abstract value tracks."""
     return value._replace(views=frozenset(view._replace(axes=change(view.axes)) for view in value.views))
 
 

@@ -44,7 +44,7 @@ def check_counters(tree: PyTree) -> None:
 
 
 def _must_agree(tree: PyTree) -> PyTree:
-    """For each leaf, whether all workers must have the same value."""
+    """Return a mask of the leaves that must be equal on all workers."""
 
     def of_node(node: PyTree) -> PyTree:
         if isinstance(node, PushSumState):
@@ -58,14 +58,14 @@ def _must_agree(tree: PyTree) -> PyTree:
 
 @jax.jit
 def _first_difference(leaf: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
-    """The first worker that differs from worker 0, or 0 if none does; then a value of worker 0, and that worker's."""
+    """Return the first worker that differs from worker 0 (0 if none does), worker 0's value and its own."""
     rows = leaf.reshape(len(leaf), -1)
     worker, column = jnp.unravel_index((rows != rows[:1]).argmax(), rows.shape)
     return worker, rows[0, column], rows[worker, column]
 
 
 def push_weights(pool: Pool, table: Table) -> Callable[[jax.Array, Step], jax.Array]:
-    """`(weights, step) -> weights`: the push-sum weights `[segments, workers]` after that step's round."""
+    """Make a function `(weights, step)` that advances push-sum's weights `[segments, workers]` by one round."""
 
     def push(weights: jax.Array, step: Step) -> jax.Array:
         return _pushed(jnp.asarray(weights), pool, row_at(table, jnp.asarray(step)))
@@ -76,7 +76,7 @@ def push_weights(pool: Pool, table: Table) -> Callable[[jax.Array, Step], jax.Ar
 def unbias(
     cut: Cut, axis: str = "worker", *, where: Leaves = None, specs: PyTree = None
 ) -> Callable[[PyTree, jax.Array], PyTree]:
-    """`(tree, weights) -> tree`: divide each segment of a worker's values by its push-sum weight, z = x / w."""
+    """Make a function `(tree, weights)` that divides each segment by its push-sum weight, z = x / w."""
 
     def divide(tree: PyTree, weights: jax.Array) -> PyTree:
         check_axis(axis)
@@ -87,20 +87,20 @@ def unbias(
 
 
 def is_narrower(x: jax.Array, wire: str | None) -> bool:
-    """`Wire.is_narrower`, by the wire's name."""
+    """Return whether the named wire format has fewer bits than the dtype of `x`."""
     return Wire(wire).is_narrower(x)
 
 
 def encode(x: jax.Array, wire: str | None) -> jax.Array:
-    """`Wire.encode`, by the wire's name."""
+    """Encode an array as a message in the named wire format."""
     return Wire(wire).encode(x)
 
 
 def decode(message: jax.Array, x: jax.Array, wire: str | None) -> jax.Array:
-    """`Wire.decode`, by the wire's name."""
+    """Decode a message in the named wire format to an array like `x`."""
     return Wire(wire).decode(message, x)
 
 
 def said(x: jax.Array, wire: str | None) -> jax.Array:
-    """`Wire.quantize`, by the wire's name."""
+    """Quantize `x` to the values that a peer would receive in the named wire format."""
     return Wire(wire).quantize(x)

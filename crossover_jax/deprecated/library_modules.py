@@ -1,4 +1,4 @@
-"""The paths that the library's modules had while they lay in one folder, up to version 0.5. None of them warns."""
+"""Keeps the library's import paths of versions up to 0.5 working, without a warning."""
 
 import importlib
 import sys
@@ -28,7 +28,7 @@ REPLACED = {"algorithms": "algorithms.algorithm", "workers": "workers.step"}
 
 
 def install() -> None:
-    """Make each old path another name of today's module, for `import`, for pickles and as an attribute."""
+    """Register each old module path as an alias of the current module, for imports, pickles and attributes."""
     for old, new in MOVED.items():
         module = sys.modules[f"{PACKAGE}.{old}"] = importlib.import_module(f"{PACKAGE}.{new}")
         vars(sys.modules[PACKAGE]).setdefault(old, module)  # `lars`, `copies` and others name functions there

@@ -1,4 +1,4 @@
-"""Names of the library that moved or were renamed, and `install`, which makes the package answer to old spellings."""
+"""Keeps the library's moved and renamed functions and classes available under their old names."""
 
 import dis
 import functools
@@ -78,7 +78,7 @@ NEW_FOLDERS = ("backends", "costs", "exchange")  # `import *` must not replace a
 
 
 def install() -> None:
-    """Make the package answer to old spellings. Its `__init__` calls this last; today's spellings stay as they are."""
+    """Install the hooks that resolve deprecated names. The package's `__init__` calls this last."""
     package = _module("")
     package.__path__.extend(old_modules.__path__)
     library_modules.install()
@@ -92,7 +92,7 @@ def install() -> None:
 
 
 def _old_name(path: str, name: str) -> Any:
-    """What an old name in a module stands for. Python asks only for names that the module does not have."""
+    """Resolve a deprecated attribute of a module to its replacement, as the module's `__getattr__`."""
     module = _module(path).__name__
     if module == PACKAGE and name in IMPORTED:
         return pkgutil.resolve_name(IMPORTED[name])
@@ -112,7 +112,7 @@ def _old_name(path: str, name: str) -> Any:
 
 
 def _is_star_import() -> bool:
-    """Whether the caller is at `from ... import *`, which asks for every old name although it may use none."""
+    """Return whether the caller runs `from ... import *`, which asks for every old name but may use none."""
     frame, _ = frame_of_caller()
     ahead = [step for step in dis.get_instructions(frame.f_code) if step.offset >= frame.f_lasti]
     # The statement is two instructions. The second is an operation in Python 3.11, and an intrinsic function later.
@@ -120,4 +120,5 @@ def _is_star_import() -> bool:
 
 
 def _module(path: str) -> ModuleType:
+    """Import a module by its path within this package."""
     return importlib.import_module(f"{PACKAGE}.{path}" if path else PACKAGE)

@@ -1,4 +1,4 @@
-"""How runs that began before version 0.7 tell the roles of weights, by names and shapes, and their Muon."""
+"""Builds the Muon of runs from before version 0.7, which classifies weights by their names and shapes."""
 
 import re
 from collections.abc import Mapping
@@ -24,13 +24,14 @@ LARGEST_WINDOW = 16  # of a filter
 
 
 def muon(rate: Any, *, beta: float, b2: float, weight_decay: float, **choice: Any) -> optax.GradientTransformation:
+    """Build Muon with weight decay for a run from before version 0.7."""
     # Weight decay applies to `matrices`; optax' own would also decay the scales of normalisation.
     decay = optax.add_decayed_weights(weight_decay, mask=matrices)
     return optax.chain(unit_steps(beta, b2, **choice), optax.scale(-1.0), decay, optax.scale_by_learning_rate(rate))
 
 
 def matrices(params: PyTree) -> PyTree:
-    """Leaves with two dimensions or more, so neither biases nor the scales of normalisation.
+    """Return a mask of the leaves with two dimensions or more, without biases and normalisation scales.
 
     >>> import numpy as np
     >>> matrices({"kernel": np.zeros((2, 3)), "bias": np.zeros(3), "norm": np.zeros((4, 3))})
@@ -47,7 +48,7 @@ def matrices(params: PyTree) -> PyTree:
 
 
 def unit_steps(beta: float, b2: float, **choice: Any) -> optax.GradientTransformation:
-    """optax's Muon at a learning rate of 1, with AdamW for the parameters that `chosen_matrices` leaves.
+    """Build optax's Muon at a learning rate of 1, with AdamW for all parameters but the hidden matrices.
 
     Its steps are scaled to the length of AdamW's (arXiv:2502.16982), so that one learning rate fits both.
     """
@@ -65,7 +66,7 @@ def unit_steps(beta: float, b2: float, **choice: Any) -> optax.GradientTransform
 
 
 def kinds(params: PyTree, version: int, include: str | None, exclude: str | None) -> dict[str, str]:
-    """For each leaf, the kind of role that gives it the same optimizer."""
+    """Map each parameter's name to the role ("matrix", "head" or "elementwise") that keeps its old optimizer."""
     shapes = _shapes(params)
     axes = jax.tree.structure(params).flatten_up_to(chosen_matrices(params, version, include, exclude))
     return {
@@ -75,14 +76,14 @@ def kinds(params: PyTree, version: int, include: str | None, exclude: str | None
 
 
 def chosen_matrices(params: PyTree, version: int, include: str | None, exclude: str | None) -> PyTree:
-    """By the keys of the config's group `muon`."""
+    """Select the matrices that Muon updates, by the `version`, `include` and `exclude` of a stored config."""
     if version == 1 and not (include or exclude):
         return matrices_of_layers(params)
     return hidden_matrices(params, include, exclude)
 
 
 def hidden_matrices(params: PyTree, include: str | None = None, exclude: str | None = None) -> PyTree:
-    """For each hidden matrix or filter, its axes of inputs and outputs. None for embeddings, heads and vectors.
+    """Return the input and output axes of each hidden matrix or filter, and None for all other leaves.
 
     Further leading axes stack layers or experts. `include` and `exclude` are patterns of names, with commas between
     them. Raises `ValueError` for a pattern that matches no parameter.
@@ -103,7 +104,7 @@ def hidden_matrices(params: PyTree, include: str | None = None, exclude: str | N
 
 
 def matrices_of_layers(params: PyTree) -> PyTree:
-    """The choice of runs before version 0.6: only the scanned layers of a decoder.
+    """Select only the matrices of a decoder's scanned layers for Muon, as runs before version 0.6 did.
 
     >>> import numpy as np
     >>> matrices_of_layers({"layers": {"out": np.zeros((2, 4, 8, 32)), "norm": np.zeros((2, 32))}})["layers"]["out"]
@@ -121,6 +122,7 @@ def matrices_of_layers(params: PyTree) -> PyTree:
 
 
 def _shapes(params: PyTree) -> Shapes:
+    """Map each parameter's path to its shape."""
     names, leaves, _ = flatten(params)
     return {tuple(name.split("/")): leaf.shape for name, leaf in zip(names, leaves, strict=True)}
 
@@ -130,16 +132,17 @@ def _is_matrix(names: Names, shapes: Shapes) -> bool:
 
 
 def _has(names: Names, pattern: re.Pattern) -> bool:
+    """Return whether any component of a parameter's path matches the pattern."""
     return any(pattern.fullmatch(name.lower()) for name in names)
 
 
 def _layer(names: Names) -> Names:
-    """The path of the module that holds a leaf, or the leaf's own if that says more than `kernel`."""
+    """Return the path of the module that holds a leaf, or the leaf's own if that says more than `kernel`."""
     return names[:-1] if names[-1] in ("kernel", "weight", "embedding", "w") and len(names) > 1 else names
 
 
 def _outer_layers(shapes: Shapes) -> set[Names]:
-    """Embeddings and heads. If no name tells the head, it is the last of the outermost dense layers."""
+    """Find the embeddings and heads by name. An unnamed head is the last of the outermost dense layers."""
     weights = [names for names, shape in shapes.items() if len(shape) > 1 and not _has(names[-2:], VECTOR)]
     embeddings = {names for names in weights if _has(names[-2:], EMBEDDING)}
     others = [names for names in weights if names not in embeddings]
@@ -160,16 +163,19 @@ def _outer_layers(shapes: Shapes) -> set[Names]:
 
 
 def _in_natural_order(names: Names) -> str:
+    """Return a sort key that puts `layer2` before `layer10`."""
     return re.sub(r"\d+", lambda number: number[0].zfill(9), "/".join(names))
 
 
 def _matching(shapes: Shapes, key: str, patterns: str | None) -> set[Names]:
+    """Return the paths of the parameters that match any of the patterns."""
     all_names = ["/".join(names) for names in shapes]
     matches = (matching(all_names, pattern, f"config.muon.{key}") for pattern in (patterns or "").split(",") if pattern)
     return {tuple(name.split("/")) for names in matches for name in names}
 
 
 def _axes(names: Names, shapes: Shapes) -> MuonDimensionNumbers:
+    """Infer a weight's input and output axes for Muon from its name and shape."""
     shape = shapes[names]
     *block, layer = _layer(names)
     bias = shapes.get((*names[:-1], "bias")) if names[-1] in ("kernel", "weight") else None
@@ -193,5 +199,5 @@ def _axes(names: Names, shapes: Shapes) -> MuonDimensionNumbers:
 
 
 def _has_heads(shape: tuple[int, ...]) -> bool:
-    """Whether it ends with [width, heads, size of a head], and not with [layers, inputs, outputs]."""
+    """Return whether a shape ends with attention's [width, heads, head size], not [layers, inputs, outputs]."""
     return len(shape) >= 3 and shape[-3] > shape[-2]

@@ -19,14 +19,14 @@ NUM_BINS = 4
 
 
 def tiled(x):
-    """`[rows of tiles, columns of tiles, height, width]`. Stacked layers count as further rows."""
+    """Split an array into `[rows of tiles, columns of tiles, height, width]`. Stacked layers count as further rows."""
     matrix = x.reshape(-1, x.shape[-1] if x.ndim else 1)
     height, width = (max(side for side in range(1, TILE + 1) if length % side == 0) for length in matrix.shape)
     return matrix.reshape(-1, height, matrix.shape[1] // width, width).swapaxes(1, 2)
 
 
 def encode(tiles, density):
-    """The position and bin of each tile's largest values, and the mean of each bin."""
+    """Quantize each tile's largest values. Return codes of their positions and bins, and the mean of each bin."""
     _, positions = jax.lax.top_k(jnp.abs(tiles), max(1, round(density * tiles.shape[1])))
     values = jnp.take_along_axis(tiles, positions, axis=1)
     bin_width = 1.5 * values.std(ddof=min(1, values.size - 1))
@@ -37,7 +37,7 @@ def encode(tiles, density):
 
 
 def decode(codes, bin_means, like):
-    """For the messages of several workers: at each position, the mean over those that sent a value."""
+    """Decode several workers' messages, and average each position over the workers that sent a value for it."""
     values = jax.vmap(lambda means, codes: means[codes % NUM_BINS])(bin_means, codes)
     places = jnp.arange(len(like))[None, :, None], codes // NUM_BINS
     sums, counts = (jnp.zeros_like(like).at[places].add(x) for x in (values, 1))
@@ -45,7 +45,7 @@ def decode(codes, bin_means, like):
 
 
 def sparse_mean(error_decay, density):
-    """An optax transformation from one worker's change to the sparse mean of all workers' changes."""
+    """Create an optax transformation that averages the workers' top-k changes, with error feedback."""
 
     def exchange(change, error):
         grid = tiled(error_decay * error + change).astype(jnp.float32)

@@ -12,17 +12,21 @@ from crossover_jax import islands
 
 
 class Islands(keras.callbacks.BackupAndRestore):
-    """`schedule` sets the learning rate: one inside the optimizer would share its counter with Adam's moments."""
+    """A Keras callback that synchronizes the model with other islands, and saves and restores it.
+
+    `schedule` sets the learning rate: one inside the optimizer would share its counter with Adam's moments.
+    """
 
     def __init__(self, member: islands.Member, folder: str, steps: int, schedule: Callable | None = None):
         super().__init__(folder, double_checkpoint=True, delete_checkpoint=False)
         self.member, self.steps, self.schedule = member, steps, schedule
 
     def read(self, variables: tuple) -> tuple:
-        """During an epoch the variables are empty, until `self.model` is read."""
+        """Return the variables' values. During an epoch they are empty until `self.model` is read."""
         return keras.tree.map_structure(lambda variable: variable.value, variables)
 
     def write(self, variables: tuple, values: tuple) -> None:
+        """Assign values to the variables, set the learning rate, and stop `fit` if the run is done."""
         keras.tree.map_structure(lambda variable, value: variable.assign(value), variables, values)
         self.step = int(self.model.optimizer.iterations)
         self.model.stop_training |= self.member.is_done

@@ -21,6 +21,7 @@ def attach(trainer: Trainer, state: TrainerState, member: islands.Member) -> Tra
         save(tree, step, *args, **kwargs)
 
     def updated(state: TrainerState, params: eqx.Module, opt_state: tuple) -> TrainerState:
+        """Put new parameters into Levanter's state. When the run is done, take the final model and end the loop."""
         if member.is_done and not member.has_finished:
             ending = member.finish(params, opt_state, state.model_averaging)
             params = ending.params

@@ -34,7 +34,7 @@ def loss_fn(model: LlamaLMHeadModel, tokens: hax.NamedArray, key: jax.Array | No
 
 
 def make_config(folder: str) -> TrainerConfig:
-    """With no tracker, and no search for a cluster."""
+    """Make a config for Levanter that uses no tracker and looks for no cluster."""
     saving = checkpoint.CheckpointerConfig(
         folder, keep=[{"every": counting.SAVE_EVERY}], append_run_id_to_base_path=False
     )

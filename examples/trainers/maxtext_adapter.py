@@ -16,7 +16,10 @@ from crossover_jax import islands
 
 
 def schedules(opt_state: nnx.State) -> list[str]:
-    """MaxText drops optax's types. A count beside moments is also the schedule's only in `adam_pax`."""
+    """Return the paths of the schedules' step counters in the optimizer's state.
+
+    MaxText drops optax's types. A count beside moments is also the schedule's only in `adam_pax`.
+    """
     paths = ["/".join(map(str, path)) for path, _ in nnx.to_flat_state(opt_state)]
     counts = [path for path in paths if path.endswith("count")]
     return [x for x in counts if not any(path.startswith(x.removesuffix("count") + "mu/") for path in paths)] or counts
@@ -39,6 +42,7 @@ def attach(member: islands.Member) -> None:
         state["model"], state["optimizer"]["opt_state"] = nnx.merge_state(state["model"], params), opt_state
 
     def with_islands(device: dict, host: dict, fixed: dict, **kwargs) -> dict | None:
+        """Run one iteration of MaxText's loop, then synchronize with the other islands."""
         config, logger, metrics = fixed["config"], host["metric_logger_instance"], None
         if fixed["steps"] == config.steps:  # the first call
             host["step"] = fixed["start_step"] = first_step(None, device["state"])

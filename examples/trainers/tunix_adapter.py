@@ -13,7 +13,7 @@ def attach(trainer: peft_trainer.PeftTrainer, member: islands.Member) -> None:
 
 
 class Hooks:
-    """Tunix holds one object of hooks, so this passes every call on to the one that was there."""
+    """Training hooks that synchronize with other islands, then call the earlier hooks: Tunix holds only one set."""
 
     def __init__(self, trainer: peft_trainer.PeftTrainer, member: islands.Member):
         self.member, self.earlier, self.step = member, trainer.training_hooks, trainer.train_steps
@@ -32,6 +32,7 @@ class Hooks:
         return is_saved
 
     def update(self, trainer: peft_trainer.PeftTrainer, values: tuple) -> None:
+        """Assign values to the trainer's variables, and end its loop if the run is done."""
         jax.tree.map(nnx.Variable.set_value, self.variables, values, is_leaf=lambda x: isinstance(x, nnx.Variable))
         self.step = trainer.train_steps
         trainer.config.max_steps = self.step if self.member.is_done else None

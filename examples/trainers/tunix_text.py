@@ -25,7 +25,7 @@ CONFIG = dataclasses.replace(tunix_run.CONFIG, num_layers=2, vocab_size=256, emb
 
 
 def texts() -> tuple[np.ndarray, np.ndarray]:
-    """For training, and every tenth file for evaluation."""
+    """Read the standard library as training text and held-out text, which is every tenth file."""
     files = sorted(pathlib.Path(sysconfig.get_path("stdlib")).glob("*.py"))
     parts = [file for i, file in enumerate(files) if i % 10], files[::10]
     return tuple(np.frombuffer(b"".join(file.read_bytes() for file in part), np.uint8) for part in parts)
@@ -38,6 +38,7 @@ def batches(text: np.ndarray, size: int, seed: int) -> Iterator[dict[str, np.nda
 
 
 def with_one_kill(data: Iterator, member: islands.Member, mark: pathlib.Path) -> Iterator:
+    """Yield the batches, and kill island b once, midway through the run."""
     for batch in data:
         if member.name == "b" and member.run_step > 0.55 * STEPS and not mark.exists():
             mark.touch()

@@ -7,7 +7,7 @@ import jaxtyping
 
 @contextlib.contextmanager
 def shapes_unchecked():
-    """For a test that draws thousands of rounds of one shape, where checking it takes half of the time."""
+    """Turn off jaxtyping's checks, which take half the time of a test that draws thousands of rounds."""
     before = jaxtyping.config.jaxtyping_disable
     jaxtyping.config.update("jaxtyping_disable", True)
     try:

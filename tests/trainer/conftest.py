@@ -14,7 +14,7 @@ from tests.trainer.run.set_ups import sharing_set_ups
 
 @pytest.fixture(scope="session", autouse=True)
 def draw_curves():
-    """A run's curves.png stays empty, since drawing takes a third of a small run. Gives the real function."""
+    """Turn off drawing curves.png, which takes a third of a small run, and yield the real function."""
     function = curves.draw_curves
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(curves, "draw_curves", lambda rows, path, *_: path.touch())
@@ -23,13 +23,13 @@ def draw_curves():
 
 @pytest.fixture
 def pictures(draw_curves, monkeypatch):
-    """For a test that looks at curves.png."""
+    """Turn drawing curves.png back on for one test."""
     monkeypatch.setattr(curves, "draw_curves", draw_curves)
 
 
 @pytest.fixture(scope="module")
 def jobs():
-    """The set-ups that the runs of one file share."""
+    """Return the cache of programs and tasks that the runs of one test file share."""
     return {}
 
 
@@ -41,7 +41,7 @@ def shared_set_ups(jobs):
 
 @pytest.fixture(scope="session")
 def data_dir(tmp_path_factory):
-    """Made-up images under the name fashion_mnist, prepared once for all pytest-xdist processes: `prepare` locks."""
+    """Prepare synthetic images as fashion_mnist, once for all pytest-xdist processes, under a lock."""
     root = tmp_path_factory.getbasetemp()
     if "PYTEST_XDIST_WORKER" in os.environ:
         root = root.parent
@@ -51,7 +51,7 @@ def data_dir(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def real_data_dir(request, tmp_path_factory):
-    """The real Fashion-MNIST, for tests of its counts, its constants or an accuracy on it.
+    """Provide the real Fashion-MNIST, for tests of its counts, its constants or an accuracy on it.
 
     It is fetched once into pytest's cache, or into the folder that $CROSSOVER_JAX_TEST_DATA names.
     """

@@ -19,7 +19,7 @@ class Service:
 
     @contextlib.contextmanager
     def away(self):
-        """Inside, connections are refused."""
+        """Make the storage emulator refuse connections inside this context."""
         self._tell("away")
         try:
             yield
@@ -33,7 +33,7 @@ class Service:
 
 @pytest.fixture(scope="session")
 def gcs():
-    """The server. One for all tests of a process, because clients read these variables only once."""
+    """Start one storage emulator for all tests of a process, because clients read its variables only once."""
     command = [sys.executable, pathlib.Path(__file__).with_name("gcs_server.py")]
     with (
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process,

@@ -19,7 +19,7 @@ ONE_AT_A_TIME = threading.Lock()
 
 
 def generation_of(request):
-    """That of the object which the request names; "0" if there is none, as in the API's conditions."""
+    """Return the generation of the requested object, or "0" if there is none, as in the API's conditions."""
     name = request.params.get("object_id") or request.query.get("name", [""])[0]
     if request.query.get("uploadType") == ["multipart"]:
         name = request.data["meta"].get("name", name)
@@ -30,7 +30,7 @@ def generation_of(request):
 
 
 def with_generations(handler):
-    """The handler, which refuses a request for another generation, and names the generation of what it serves."""
+    """Wrap a handler to refuse requests for another generation, and to report the generation that it serves."""
 
     def handle(request, response, objects):
         if request.method in ("POST", "PUT"):
@@ -58,7 +58,7 @@ class Server(http.server.ThreadingHTTPServer):
         server.RequestHandler(OBJECTS, request, client_address, self)
 
     def handle_error(self, request, client_address):
-        """Clients are killed in the middle of requests."""
+        """Ignore errors, since tests kill clients in the middle of requests."""
 
 
 def listen(port):

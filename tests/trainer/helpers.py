@@ -16,7 +16,7 @@ STEPS, BATCH, EXAMPLES = 3, 64, 1100
 
 
 def small_config(data_dir):
-    """A small model and few steps, with a row for each step. The last evaluation batch is half empty."""
+    """Make a config with a small model and few steps, each logged. The last evaluation batch is half empty."""
     config = fashion_mnist.get_config()
     small = {"data_dir": os.fspath(data_dir), "eval_split": f"test[:{EXAMPLES}]"}
     config.dataset.update(small)
@@ -27,7 +27,7 @@ def small_config(data_dir):
 
 
 def changed(config, **changes):
-    """`config` with changes such as `sgp__peers=`."""
+    """Return `config` with overrides, in which `sgp__peers=` stands for the key `sgp.peers`."""
     config = config.copy_and_resolve_references()
     config.update_from_flattened_dict({key.replace("__", "."): value for key, value in changes.items()})
     return config
@@ -41,7 +41,7 @@ def read_rows(workdir):
 
 
 def scalars(workdir):
-    """{(name, step): value} of the TensorBoard events. Each event must be in a group."""
+    """Read a run's TensorBoard scalars as {(name, step): value}. Each must be in a group."""
     (path,) = workdir.glob("events.out.tfevents.*")
     events = [Event.FromString(record) for record in read_tfrecord(path)]
     names = {tag: name for name, tag in TAGS.items()}
@@ -69,12 +69,12 @@ def assert_same_bits(state, other):
 
 
 def lasting(rows):
-    """The rows without what depends on time."""
+    """Return rows of metrics without the columns that depend on time."""
     return [{key: value for key, value in row.items() if "second" not in key} for row in rows]
 
 
 def sigterm_at(number):
-    """A step hook by which this process gets SIGTERM."""
+    """Make a step hook that sends SIGTERM to this process at the given step."""
 
     def on_step(step):
         if step.number == number:

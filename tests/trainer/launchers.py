@@ -34,7 +34,7 @@ def free_port():
 
 
 def wait_for(condition, describe=lambda: ""):
-    """The limit only guards against hanging."""
+    """Poll until a condition holds. The time limit only guards against hanging."""
     deadline = time.monotonic() + 600
     while not condition():
         assert time.monotonic() < deadline, describe()
@@ -42,7 +42,7 @@ def wait_for(condition, describe=lambda: ""):
 
 
 def readme_block(word):
-    """The README's commands that contain this word."""
+    """Return the README's block of commands that contains this word."""
     blocks = re.findall(r"^```bash\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
     [block] = [block for block in blocks if word in block]
     return block
@@ -52,7 +52,7 @@ def readme_block(word):
 
 
 def make_stub(folder):
-    """A folder of commands that record their arguments and environment."""
+    """Create a folder of stub commands that record their arguments and environment."""
     (folder / "called").mkdir()
     script = write_script(
         folder / "python",
@@ -74,7 +74,7 @@ def calls(stub, command, env, code=0, cwd=None):
 
 
 def recorded(stub):
-    """The calls since the last look."""
+    """Return the stub commands' calls since the last time that they were read."""
     found = []
     for path in sorted((stub / "called").iterdir()):
         before, after = path.read_bytes().decode().split("\1")
@@ -85,7 +85,7 @@ def recorded(stub):
 
 
 def trained(command, subcommand="train"):
-    """The arguments for `train`, or for `island`, in a Python command."""
+    """Extract the arguments of `train` or `island` from a Python command line."""
     assert pathlib.Path(command[0]).name == "python"
     assert command[1:4] == ["-m", "crossover_jax", subcommand]
     return command[4:]
@@ -99,13 +99,13 @@ def values(args):
 
 
 def asked_of_slurm(file="slurm.sbatch"):
-    """The options in a file. sbatch reads them only up to the first command."""
+    """Parse a file's #SBATCH options up to its first command, as sbatch does."""
     before, _ = (TEMPLATES / file).read_text().split("\nset ", 1)
     return dict(re.findall(r"^#SBATCH --([\w-]+)=?(\S*)$", before, re.MULTILINE))
 
 
 def slurm_calls(stub, *more, code=0):
-    """What slurm.sbatch calls if its tasks end with `code`."""
+    """Run slurm.sbatch with stubs whose tasks end with `code`, and return their calls."""
     asked = asked_of_slurm()
     env = {"SLURM_JOB_ID": "4242", "SLURM_JOB_NUM_NODES": asked["nodes"], "SRUN_ENDS": str(code)}
     env |= {"SLURM_NTASKS_PER_NODE": asked["ntasks-per-node"], "SLURM_CPUS_PER_TASK": asked["cpus-per-task"]}
@@ -114,7 +114,7 @@ def slurm_calls(stub, *more, code=0):
 
 
 def slurm_island(stub, number=3, *more, code=0, **variables):
-    """What islands.sbatch calls for one job of its array."""
+    """Run one job of the array in islands.sbatch with stubs, and return their calls."""
     env = {"SLURM_JOB_ID": "4245", "SLURM_ARRAY_JOB_ID": "4242", "SLURM_ARRAY_TASK_ID": str(number)}
     env |= {"SLURM_ARRAY_TASK_COUNT": "8", "SLURMD_NODENAME": "node007", "SLURM_SUBMIT_DIR": str(stub)}
     env |= {"SLURM_CPUS_PER_TASK": "64", "SRUN_ENDS": str(code), "KEYS": "/shared/keys"}
@@ -131,7 +131,7 @@ def documents(name):
 
 
 def variables_of(container):
-    """Its environment. Kubernetes replaces $(NAME) by the value of an earlier entry."""
+    """Return a container's environment, with $(NAME) replaced by an earlier entry's value, as Kubernetes does."""
     env = {}
     for entry in container["env"]:
         if "value" in entry:
@@ -144,6 +144,7 @@ def island_job():
 
 
 def kubernetes_island(stub, number=3):
+    """Run one island's container command of islands.yaml with stubs, and return their calls."""
     [container] = island_job()["template"]["spec"]["containers"]
     env = variables_of(container)
     assert {"name": "ADDRESS", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}} in container["env"]
@@ -187,7 +188,7 @@ class Pod:
         return self.folder / f"home-{worker}"
 
     def asked(self):
-        """The arguments of each call of gcloud."""
+        """Return the arguments of each call of gcloud."""
         return [json.loads(line) for line in (self.folder / "calls.jsonl").read_text().splitlines()]
 
 
@@ -197,12 +198,12 @@ INSTALLER_SETTINGS = ("PIP_", "UV_", "SSL_", "REQUESTS_CA_BUNDLE", "HTTP_PROXY",
 
 
 def installer_settings(environment):
-    """What pip and uv need of an environment to reach their index."""
+    """Select the environment variables that pip and uv need to reach their index."""
     return {name: value for name, value in environment.items() if name.upper().startswith(INSTALLER_SETTINGS)}
 
 
 def write_wheel(path, content=""):
-    """Stands in for a wheel of the package, with its constraints."""
+    """Write a fake wheel of the package, with its constraints."""
     with zipfile.ZipFile(path, "w") as archive:
         archive.write(ROOT / "constraints.txt", "crossover_jax/trainer/launch/constraints.txt")
         archive.writestr("content", content)
@@ -210,7 +211,7 @@ def write_wheel(path, content=""):
 
 
 def unpinned(python):
-    """The packages in an environment whose versions are not the tested ones."""
+    """List the packages in an environment whose versions are not the tested ones."""
     code = "import importlib.metadata as m; print(*(f'{d.name}=={d.version}' for d in m.distributions()))"
     installed = subprocess.run([python, "-I", "-c", code], capture_output=True, text=True, check=True).stdout
 
@@ -222,7 +223,7 @@ def unpinned(python):
 
 
 def python_of(version):
-    """The interpreter of this version, if the machine has one, else the one that runs the tests."""
+    """Return the interpreter of this version, if the machine has one, else the one that runs the tests."""
     command = shutil.which(f"python{version}")
     if command is not None:
         env = os.environ | {"PYENV_VERSION": version}  # pyenv has commands for versions that are not active

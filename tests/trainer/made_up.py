@@ -13,7 +13,10 @@ NUM_TEST = 2000
 
 
 def examples(count, seed):
-    """Each class is a pattern of 7 × 7 squares. A fifth of an image's squares are wrong, so that models can err."""
+    """Generate synthetic images and labels in the shapes of Fashion-MNIST.
+
+    Each class is a pattern of 7 × 7 squares. A fifth of an image's squares are wrong, so that models can err.
+    """
     half = np.random.RandomState(0).random_sample((10, 7, 4)) < 0.3  # RandomState: its numbers never change
     patterns = np.concatenate([half, half[:, :, 2::-1]], axis=2)  # symmetric, because augmentation mirrors
     rng = np.random.RandomState(seed)

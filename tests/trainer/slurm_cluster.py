@@ -91,7 +91,7 @@ class Cluster:
         return dict(re.findall(r"(\S+?)=(\S*)", self.run("scontrol", "--oneliner", "show", "job", job)))
 
     def wait_for(self, condition, *jobs):
-        """Fails as soon as one of the jobs has."""
+        """Wait until a condition holds, and fail as soon as a job has failed."""
 
         def holds():
             for job in jobs:
@@ -107,7 +107,10 @@ class Cluster:
 
 @contextlib.contextmanager
 def started(shared, *, num_nodes=2, has_gpus=False):
-    """With `has_gpus`, each node claims 64 CPUs and eight GPUs, whose device files are copies of /dev/null."""
+    """Run a local Slurm cluster inside this context.
+
+    With `has_gpus`, each node claims 64 CPUs and eight GPUs, whose device files are copies of /dev/null.
+    """
     missing = [name for name in PROGRAMS if shutil.which(name, path=PATH) is None]
     if missing:
         unavailable(f"a real Slurm needs {', '.join(missing)}: {PACKAGES}")

@@ -35,7 +35,7 @@ def program(source):
 
 
 def start_launcher(source, arguments):
-    """The launcher in a process of its own, with this stand-in."""
+    """Start the launcher in a subprocess, with the Python code `source` in place of the trainer."""
     line = [sys.executable, "-c", LAUNCHER, source, *arguments]
     return subprocess.Popen(line, cwd=pathlib.Path(__file__).parents[2], stderr=subprocess.PIPE, text=True)
 

@@ -76,7 +76,10 @@ def chosen(flag, count):
 
 
 def reach_hosts(folder, hosts, args):
-    """A slice that cannot be prepared is only a warning. A batch that fails ends the command."""
+    """Emulate gcloud's `ssh` or `scp` on the selected hosts, and return the exit code.
+
+    A slice that cannot be prepared is only a warning. A batch that fails ends the command.
+    """
     num_slices = int((folder / "slices").read_text())
     per_slice = len(hosts) // num_slices
     workers = []

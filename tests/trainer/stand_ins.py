@@ -25,7 +25,7 @@ def tar_of(files, mode="w"):
 
 
 def encoded(height, width, mode="RGB", form="JPEG"):
-    """A smooth image. JPEG preserves it to within a few grey levels."""
+    """Encode a smooth image, which JPEG preserves to within a few grey levels."""
     ramp = np.linspace(0, 255, height * width).reshape(height, width).astype(np.uint8)
     buffer = io.BytesIO()
     Image.fromarray(np.stack([ramp, ramp[::-1], ramp[:, ::-1]], -1)).convert(mode).save(buffer, form)
@@ -33,7 +33,7 @@ def encoded(height, width, mode="RGB", form="JPEG"):
 
 
 def prepare_imagenet(root):
-    """Two classes in the layout of ILSVRC2012, with a CMYK JPEG and a PNG under the names that they have there."""
+    """Prepare a two-class ILSVRC2012, with a CMYK JPEG and a PNG under the names that they have there."""
     classes = {
         "n01440764": {f"n01440764_{i}.JPEG": encoded(40 + i, 60) for i in range(4)},
         "n02105855": {

@@ -22,14 +22,17 @@ def by_channels(
     wire: str | None,
     in_flight: int | None = None,
 ) -> list[Array]:
+    """Exchange segments by fixed permutations, with the signature of version 0.1."""
     return lowering.exchange_by_channels(arrays, pieces, channels, pool, axis, lambda _: Wire(wire), in_flight)
 
 
 def by_switch(
     arrays: list[Array], pieces: Pieces, row: Array, table: Table, pool: Pool, axis: str, wire: str | None
 ) -> list[Array]:
+    """Exchange segments by permutations that `lax.switch` selects, with the signature of version 0.1."""
     return lowering.exchange_by_switch(arrays, pieces, row, table, pool, axis, lambda _: Wire(wire))
 
 
 def by_index(arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, wire: str | None) -> list[Array]:
+    """Exchange segments by indexing the workers' values, with the signature of version 0.1."""
     return lowering.exchange_by_index(arrays, pieces, row, pool, axis, lambda _: Wire(wire))

@@ -13,14 +13,14 @@ SAVE_EVERY = 4
 
 
 def digits(seed, size=64):
-    """Images [size, 8, 8, 1] and their classes [size]."""
+    """Generate random images [size, 8, 8, 1] and their classes [size]."""
     rng = np.random.default_rng(seed)
     label = rng.integers(10, size=size, dtype=np.int32)
     return {"image": (PATTERNS[label] + rng.normal(size=(size, 8, 8, 1))).astype(np.float32), "label": label}
 
 
 def text(seed, size=64, length=8):
-    """Tokens [size, length + 1]."""
+    """Generate random tokens [size, length + 1]."""
     rng = np.random.default_rng(seed)
     tokens = rng.integers(32, size=(size, length + 1), dtype=np.int32)
     for i in range(length):
@@ -29,7 +29,7 @@ def text(seed, size=64, length=8):
 
 
 def points(seed, size=64):
-    """x [size, 2] and y [size, 1] of a smooth function."""
+    """Sample inputs [size, 2] and outputs [size, 1] of a smooth function."""
     x = np.random.default_rng(seed).uniform(-2, 2, size=(size, 2)).astype(np.float32)
     return x, 0.8 * x[:, :1] ** 2 + np.sin(x[:, 1:])
 
@@ -43,7 +43,7 @@ def latest_step(folder):
 
 
 def restore_checkpoint(folder, state):
-    """The newest checkpoint, with the shapes and shardings of `state`; without any, `state` itself."""
+    """Restore the newest checkpoint with the shapes and shardings of `state`. Without one, return `state`."""
     if not (step := latest_step(folder)):
         return state
     with ocp.StandardCheckpointer() as checkpointer:

@@ -20,7 +20,7 @@ CONTEXT.set_forkserver_preload([__name__])
 
 
 def run(function, *arguments, megabytes=768):
-    """The function's result or error. `megabytes` are what it may add to the process."""
+    """Call a function in a process that may allocate only `megabytes` more, and pass on its result or error."""
     with concurrent.futures.ProcessPoolExecutor(1, CONTEXT, _cap, (megabytes, dict(os.environ))) as process:
         return process.submit(function, *arguments).result()
 

@@ -24,7 +24,7 @@ LAYOUTS = [
 
 
 def write(folder, names):
-    """Each file holds its own name."""
+    """Write a data set's files, each of which holds its own name."""
     for name in names:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(json.dumps({"text": name}) if ".json" in name else name)

@@ -16,6 +16,7 @@ CALLS = "{% for call in m.tool_calls %}{{ call.function.name }}({{ call.function
 
 
 def turns(body, roles="m.role"):
+    """Return a Jinja chat template that renders `body` for each message."""
     return (
         "{% for m in messages if " + roles + " %}{{ m.role[0] }}:" + body + "{{ eos_token }}{% endfor %}"
         "{% if add_generation_prompt %}a:{% endif %}"
@@ -36,7 +37,7 @@ TEMPLATES = {
 
 @functools.cache
 def with_template(name):
-    """The tokenizer of bytes."""
+    """Make a byte-level tokenizer with the named chat template."""
     files = {file: content for file, content in BYTES._files.items() if file != "chat_template.jinja"}
     if TEMPLATES[name] is not None:
         files["chat_template.jinja"] = TEMPLATES[name].encode()
@@ -52,7 +53,7 @@ def assistant(content, **fields):
 
 
 def encode(row, template="full", columns=None):
-    """The row's text, with what is trained «like this» and $ for a stop token, and its account."""
+    """Tokenize a row. Return its text, with trained tokens «like this» and $ for a stop token, and its report."""
     mapping = tuple(column_roles.parse(columns, layouts.ROLES).items())
     encoded = encoder.Encoder(with_template(template), Reading(9999, mapping))(encoder.Batch([(0, 1)], [row]))
     text = ""

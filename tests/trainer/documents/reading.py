@@ -1,4 +1,4 @@
-"""Files in, and what the trainer would see out."""
+"""Writes data files, loads them as the trainer does, and decodes the result."""
 
 import csv
 import io
@@ -37,12 +37,12 @@ def load(data, eval_data=None, *, using=BYTES, sequence=256, held_out=0.1, **opt
 
 
 def whole(path, **options):
-    """All of a file, with nothing held out."""
+    """Load all of a file as training data, with nothing held out."""
     return load(path, path, **options)[0]
 
 
 def pieces(split):
-    """The ids of each document in a split, and which of them are trained."""
+    """Yield the token ids and the loss mask of each document in a split."""
     batch = split.read(np.arange(len(split)), None)
     for tokens, segments, trained in zip(batch["tokens"], batch["segments"], batch["trained"], strict=True):
         for segment in range(1, segments.max() + 1):
@@ -50,11 +50,12 @@ def pieces(split):
 
 
 def texts(split):
+    """Decode a split's documents, in sorted order."""
     return sorted(BYTES.decode(ids).removesuffix(EOS) for ids, _ in pieces(split))
 
 
 def marked(split, using=BYTES):
-    """Each document as text, with what is trained «like this»."""
+    """Decode a split's documents, with the trained tokens marked «like this»."""
     found = []
     for ids, trained in pieces(split):
         text = ""

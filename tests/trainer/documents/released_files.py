@@ -15,6 +15,7 @@ from tests.trainer.documents.reading import jsonl, load, saved, table
 
 
 def many(*rows):
+    """Repeat rows twelve times, with the repetition's number in place of each `#`."""
     return [json.loads(json.dumps(row).replace("#", str(number))) for number in range(12) for row in rows]
 
 

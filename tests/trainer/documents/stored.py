@@ -12,7 +12,7 @@ from tests.trainer.documents.reading import jsonl, table
 
 
 def filled(rows):
-    """A table gives every row every column."""
+    """Give every row every column, as a table does."""
     names = dict.fromkeys(name for row in rows for name in row)
     return [names | row for row in rows]
 
@@ -42,7 +42,7 @@ def structs(rows):
 
 
 def json_typed(rows):
-    """As `datasets` stores lists of uneven objects: each object in Arrow's JSON type."""
+    """Build an Arrow table with objects in its JSON type, as `datasets` stores lists of uneven objects."""
     columns = {}
     for name in filled(rows)[0]:
         values = [row.get(name) for row in rows]

@@ -126,7 +126,10 @@ def sentencepiece(special=("<unk>", "<s>", "</s>")):
 
 
 def llama3():
-    """It splits by a pattern of its own, takes words of the vocabulary whole, and has two post-processors."""
+    """Build a tiny tokenizer.json in the style of Llama 3.
+
+    It splits by a pattern of its own, takes words of the vocabulary whole, and has two post-processors.
+    """
     words = r"[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
     split = {"type": "Split", "pattern": {"Regex": words}, "behavior": "Isolated", "invert": False}
     pre_tokenizer = {"type": "Sequence", "pretokenizers": [split, {**BYTE_LEVEL, "use_regex": False}]}
@@ -226,6 +229,7 @@ def write(name, folder):
 
 
 def answers(name, folder):
+    """Compute the reference results of a tiny tokenizer with transformers."""
     import transformers
 
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)

@@ -30,16 +30,17 @@ def write(folder, files):
 
 
 def pictures(pattern, pets=PETS):
-    """Files whose paths are `pattern` with each number `n` and class `c`."""
+    """Make PNG files by path, where a path is `pattern` with an image's number `n` and class `c`."""
     return {pattern.format(n=n, c=c): png((pattern, n), c) for n, c in pets}
 
 
 def lines(header, pattern, pets=PETS):
+    """Format a file of labels: the header, and `pattern` for each image."""
     return header + "".join(pattern.format(n=n, c=c, cat=int(c == "cat"), dog=int(c == "dog")) + "\n" for n, c in pets)
 
 
 def packed(seed, pets=PETS, *, is_arrow=False, **columns):
-    """A file as `datasets` writes it for an `Image` and a `ClassLabel`."""
+    """Encode images and labels as `datasets` stores an `Image` and a `ClassLabel`."""
     cells = {
         "image": [{"bytes": png((seed, n), c), "path": f"{n}.png"} for n, c in pets],
         "label": [DECLARED.index(c) for _, c in pets],
@@ -59,7 +60,7 @@ def parquet(columns):
 
 
 def checked_sizes(data, eval_data=None, **options):
-    """The numbers of images for training and evaluation. Each must have the label that its colour shows."""
+    """Load a data set, assert that each label matches its image's colour, and return the sizes of both splits."""
     loaded = images.load(data, eval_data, held_out=0.25, **options)
     for examples in (loaded.train, loaded.evaluation):
         batch = images.Images(examples, loaded.classes, SMALL).read(np.arange(len(examples)), None)

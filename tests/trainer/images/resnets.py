@@ -56,7 +56,7 @@ def drawn(name, shape):
 
 
 def inputs_of(name):
-    """`[rows, height, width, channels]`, with an odd and an even side."""
+    """Generate a model's input images, `[rows, height, width, channels]`, with an odd and an even side."""
     return np.random.RandomState(0).normal(size=(4, 35, 44, CONFIGS[name].get("num_channels", 3))).astype(np.float32)
 
 
@@ -70,7 +70,7 @@ def tensors_of(name):
 
 
 def write(folder, name, tensors=None, **changes):
-    """The folder of model `name`, for images of 32 pixels."""
+    """Write a tiny ResNet for images of 32 pixels, in the Hub's format."""
     folder.mkdir(parents=True, exist_ok=True)
     config = config_of(name) | changes
     channels = CONFIGS[name].get("num_channels", 3)
@@ -82,14 +82,14 @@ def write(folder, name, tensors=None, **changes):
 
 
 def write_one_block(folder):
-    """The model "original" without its first stage, for tests that train. Its block has a shortcut."""
+    """Write the model "original" without its first stage, for tests that train. Its block has a shortcut."""
     kept = {key: tensor for key, tensor in tensors_of("original").items() if "stages.0" not in key}
     tensors = {key.replace("stages.1", "stages.0"): tensor for key, tensor in kept.items()}
     return write(folder, "original", tensors, hidden_sizes=[12], depths=[1], downsample_in_first_stage=True)
 
 
 def thinned(pixels):
-    """At most 16 × 16 of the pixels `[height, width, channels]`."""
+    """Subsample an image `[height, width, channels]` to at most 16 × 16 pixels."""
     step = -(-len(pixels) // 16)
     return pixels[::step, ::step]
 

@@ -27,7 +27,7 @@ def load(folder):
 
 
 def of_documents(model, job):
-    """Logits of the first document, and the mean loss and its gradient over all, each document by itself."""
+    """Compute the first document's logits, and the mean loss and gradient of all documents, without packing."""
     import torch
 
     results = {}
@@ -50,7 +50,7 @@ def of_documents(model, job):
 
 
 def of_prompts(model, job):
-    """Greedy tokens after each prompt: a list of ids, or a user's turn for the folder's own tokenizer."""
+    """Decode greedily after each prompt, which is a list of ids or a user's turn for the model's tokenizer."""
     import torch
     import transformers
 

@@ -143,7 +143,7 @@ def random(name):
 
 
 def shapes_of(config):
-    """The tensors that transformers expects."""
+    """Return the name and shape of each tensor that transformers expects for a config."""
     kind, width, inner = config["model_type"], config["hidden_size"], config["intermediate_size"]
     head_dim = config.get("head_dim", width // config["num_attention_heads"])
     queries, keys = head_dim * config["num_attention_heads"], head_dim * config["num_key_value_heads"]
@@ -182,7 +182,7 @@ def drawn(shapes, dtype=np.float32):
 
 
 def write(name, folder, **changes):
-    """A model, or "adapter" with its base beside it, as transformers and peft store them; with a tokenizer of bytes."""
+    """Write a tiny model, or "adapter" and its base, as transformers and peft do, with a byte-level tokenizer."""
     folder.mkdir(parents=True)
     if name == "adapter":
         return _write_adapter(folder, changes)
@@ -217,7 +217,7 @@ def _write_adapter(folder, changes):
 
 
 def documents():
-    """Each document's tokens, and which of them are trained."""
+    """Generate the test documents' tokens and loss masks."""
     rng = random("documents")
     tokens = [rng.randint(0, 257, length) for length in LENGTHS]
     tokens[0][[3, 50]] = PAD
@@ -226,7 +226,7 @@ def documents():
 
 
 def packed():
-    """The documents as a batch."""
+    """Pack the test documents into one batch."""
     batch = {name: np.zeros((len(ROWS), SEQUENCE), np.int32) for name in ("tokens", "positions", "segments")}
     batch["trained"] = np.zeros((len(ROWS), SEQUENCE), bool)
     tokens, trained = documents()
@@ -243,7 +243,7 @@ def packed():
 
 
 def unpacked(batch):
-    """The documents of a batch, as fields of a job."""
+    """Split a packed batch into its documents, as fields of a job for `oracle.py`."""
     job = {"documents": [], "trained": []}
     for tokens, segments, trained in zip(batch["tokens"], batch["segments"], batch["trained"], strict=True):
         for segment in sorted(set(segments) - {0}):
@@ -257,7 +257,7 @@ def prompt():
 
 
 def ask_oracle(jobs, scratch):
-    """The results of `oracle.py`, by job."""
+    """Run jobs with transformers in `oracle.py`, and return the results by job."""
     python = os.environ.get("CROSSOVER_JAX_ORACLE")
     if not python:
         unavailable("$CROSSOVER_JAX_ORACLE names no Python with transformers and peft: `make test-all` sets one up")
@@ -290,7 +290,7 @@ def of_transformers(scratch):
 
 
 def summary(results):
-    """The logits at some positions, and of each gradient four random projections, which any wrong entry changes."""
+    """Reduce results to a few logits and four random projections of each gradient, which any wrong entry changes."""
     gradients = sorted(name for name in results if name.startswith("gradient/"))
     projections = [random(name).normal(size=(4, results[name].size)) @ results[name].ravel() for name in gradients]
     return {

@@ -12,7 +12,7 @@ from crossover_jax.trainer.settings.checks import as_json
 
 @contextlib.contextmanager
 def sharing_set_ups(jobs=None):
-    """Inside, a run takes the programs and the task of an earlier one with the same config and workers.
+    """Let runs in this context reuse the programs and task of an earlier run with the same config and workers.
 
     Only for tests of what follows the set-up: a resume that stands for a new process belongs outside. Blocks with the
     same dict `jobs` share too.

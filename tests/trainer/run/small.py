@@ -13,7 +13,7 @@ def task_with(**fields):
 
 
 def train(workdir, task=None, *, allow=(), on_step=None, rate=0.1, devices=1, **keys):
-    """By default one epoch of eight steps, by one worker. `a__b=` sets the key a.b."""
+    """Train a task, by default for one epoch of eight steps on one worker. `a__b=` sets the key a.b."""
     keys = {"num_workers": 1, "batch_size": 32, "epochs": 1.0, "schedule.learning_rate": rate} | keys
     config = trainer.load_config(task=task or task_with(), **{key.replace("__", "."): keys[key] for key in keys})
     resume = trainer.Resume(allow=allow)

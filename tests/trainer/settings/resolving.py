@@ -54,7 +54,7 @@ def resolved(config, hosts=4, is_island=False, **stored):
 
 
 def values_of(config, **where):
-    """The resolved values, but for those that depend on the day or the machine."""
+    """Return a config's resolved values, except those that depend on the day or the machine."""
     values = as_json(resolved(config, **where))
     values["dataset.data_dir"] = values["dataset.data_dir"].replace(sysconfig.get_path("stdlib"), "STDLIB")
     return values | {"dataset.date": None}
