@@ -21,9 +21,9 @@ class Net(nn.Module):
 
 
 def make_batch(i, size=256):
-    noise, of_label = jax.random.split(jax.random.key(i))
-    label = jax.random.randint(of_label, (size,), 0, 10)
-    return patterns[label] + 2 * jax.random.normal(noise, (size, 64)), label
+    noise_key, label_key = jax.random.split(jax.random.key(i))
+    label = jax.random.randint(label_key, (size,), 0, 10)
+    return patterns[label] + 2 * jax.random.normal(noise_key, (size, 64)), label
 
 
 net = Net()
@@ -34,13 +34,13 @@ def train_step(state, x, label, key):
     variables, opt_state = state
 
     def loss_fn(params):
-        given = {"params": params, "batch_stats": variables["batch_stats"]}
-        logits, new = net.apply(given, x, True, rngs={"dropout": key}, mutable="batch_stats")
-        return optax.softmax_cross_entropy_with_integer_labels(logits, label).mean(), new
+        current = {"params": params, "batch_stats": variables["batch_stats"]}
+        logits, stats = net.apply(current, x, True, rngs={"dropout": key}, mutable="batch_stats")
+        return optax.softmax_cross_entropy_with_integer_labels(logits, label).mean(), stats
 
-    (loss, new), grads = jax.value_and_grad(loss_fn, has_aux=True)(variables["params"])
+    (loss, stats), grads = jax.value_and_grad(loss_fn, has_aux=True)(variables["params"])
     updates, opt_state = tx.update(grads, opt_state, variables["params"])
-    return ({"params": optax.apply_updates(variables["params"], updates), **new}, opt_state), loss
+    return ({"params": optax.apply_updates(variables["params"], updates), **stats}, opt_state), loss
 
 
 variables = net.init(jax.random.key(0), patterns, False)

@@ -25,9 +25,9 @@ class Net(nnx.Module):
 
 
 def make_batch(i, size=256):
-    noise, of_label = jax.random.split(jax.random.key(i))
-    label = jax.random.randint(of_label, (size,), 0, 10)
-    return patterns[label] + 2 * jax.random.normal(noise, (size, 64)), label
+    noise_key, label_key = jax.random.split(jax.random.key(i))
+    label = jax.random.randint(label_key, (size,), 0, 10)
+    return patterns[label] + 2 * jax.random.normal(noise_key, (size, 64)), label
 
 
 def loss_fn(net, x, label):

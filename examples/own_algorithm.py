@@ -20,9 +20,9 @@ def elastic(optimizer, mix, strength=0.5):
     optimizer = optax.with_extra_args_support(optimizer)
 
     def update(grads, state, params, step, **extra):
-        updates, new = optimizer.update(grads, state, params, **extra)
+        updates, new_state = optimizer.update(grads, state, params, **extra)
         pulled = jax.tree.map(lambda x, mixed: (1 - strength) * x + strength * mixed, params, mix(params, step))
-        return cj.apply_if_finite(params, updates, new, state, onto=pulled)  # one worker's NaN must not reach others
+        return cj.apply_if_finite(params, updates, new_state, state, onto=pulled)  # a NaN must not reach other workers
 
     return cj.Algorithm(optimizer.init, update)
 

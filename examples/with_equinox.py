@@ -11,9 +11,9 @@ patterns = jax.random.normal(jax.random.key(1), (10, 64))  # one for each of ten
 
 
 def make_batch(i, size=256):
-    noise, of_label = jax.random.split(jax.random.key(i))
-    label = jax.random.randint(of_label, (size,), 0, 10)
-    return patterns[label] + 2 * jax.random.normal(noise, (size, 64)), label
+    noise_key, label_key = jax.random.split(jax.random.key(i))
+    label = jax.random.randint(label_key, (size,), 0, 10)
+    return patterns[label] + 2 * jax.random.normal(noise_key, (size, 64)), label
 
 
 net = eqx.nn.MLP(64, 10, 32, depth=1, key=jax.random.key(0))

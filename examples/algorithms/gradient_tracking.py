@@ -23,12 +23,12 @@ def gradient_tracking(optimizer, num_workers, specs=None, topology="ring"):
         return optimizer.init(params), optax.tree.zeros_like(params)
 
     def update(grads, state, params, step, **extra):
-        old, correction = state  # W y − g of the step before; the corrections of all workers sum to zero
+        opt_state, correction = state  # W y − g of the step before; the corrections of all workers sum to zero
         grads = jax.tree.map(lambda g: jnp.where(jnp.isfinite(g), g, 0), grads)  # a NaN would reach all workers
         tracker = optax.tree.add(correction, grads)
-        updates, new = optimizer.update(tracker, old, params, **extra)
-        params, new = cj.apply_if_finite(params, updates, new, old)
+        updates, new_opt_state = optimizer.update(tracker, opt_state, params, **extra)
+        params, new_opt_state = cj.apply_if_finite(params, updates, new_opt_state, opt_state)
         params, tracker = mix((params, tracker), step)
-        return params, (new, optax.tree.sub(tracker, grads))
+        return params, (new_opt_state, optax.tree.sub(tracker, grads))
 
     return cj.Algorithm(init, update)

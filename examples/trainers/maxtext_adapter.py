@@ -28,7 +28,7 @@ def schedules(opt_state: nnx.State) -> list[str]:
 def attach(member: islands.Member) -> None:
     iteration, save, first_step = train.training_loop_iteration, checkpointing.save_checkpoint, train.get_first_step
 
-    def save_both(manager: object, step: int, *args, **kwargs) -> bool:
+    def save_with_member(manager: object, step: int, *args, **kwargs) -> bool:
         member.save(step + 1)  # MaxText names a checkpoint by the index of its last step
         return save(manager, step, *args, **kwargs)
 
@@ -41,7 +41,7 @@ def attach(member: islands.Member) -> None:
             state["optimizer"]["step"] = jax.tree.map(lambda step: step + 1, state["optimizer"]["step"])
         state["model"], state["optimizer"]["opt_state"] = nnx.merge_state(state["model"], params), opt_state
 
-    def with_islands(device: dict, host: dict, fixed: dict, **kwargs) -> dict | None:
+    def train_and_synchronize(device: dict, host: dict, fixed: dict, **kwargs) -> dict | None:
         """Run one iteration of MaxText's loop, then synchronize with the other islands."""
         config, logger, metrics = fixed["config"], host["metric_logger_instance"], None
         if fixed["steps"] == config.steps:  # the first call
@@ -56,7 +56,7 @@ def attach(member: islands.Member) -> None:
         fixed.update(steps=0 if member.is_done else sys.maxsize, save_checkpoint_on_completion=True)
         return metrics
 
-    train.training_loop_iteration, checkpointing.save_checkpoint = with_islands, save_both
+    train.training_loop_iteration, checkpointing.save_checkpoint = train_and_synchronize, save_with_member
     # MaxText would refuse to resume a fast island that has passed `steps`, or skip its loop.
     train.get_first_step = train.train_utils.validate_completed_steps = lambda *args: 0
 
