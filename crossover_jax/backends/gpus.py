@@ -9,7 +9,7 @@ import functools
 import os
 import warnings
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -231,8 +231,10 @@ def send_early(send: Callable[[jax.Array], jax.Array], message: jax.Array, token
 def psum_on_own_stream(x: jax.Array, axis: str) -> jax.Array:
     """Sum `x` over `axis`. On GPUs, the all-reduce runs on the stream of overlapped messages."""
     total = lax.psum(x, axis)
+    if not _are_in_use():
+        return total
     # The result is annotated, because the same annotation as a context around `psum` aborts the compiler of JAX 0.12.1.
-    return set_xla_metadata(total, **{STREAM_ATTRIBUTE: STREAM}) if _are_in_use() else total
+    return cast(jax.Array, set_xla_metadata(total, **{STREAM_ATTRIBUTE: STREAM}))
 
 
 def after(token: jax.Array | None, x: jax.Array) -> jax.Array:
