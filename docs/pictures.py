@@ -10,6 +10,7 @@ from crossover_jax.topology import Pool, latin, shuffle
 from crossover_jax.topology.tables import Table
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting import svg
+from crossover_jax.trainer.reporting.colours import ALGORITHM_COLOURS
 from crossover_jax.trainer.reporting.intervals import Interval, paired
 
 WORKERS, SEGMENTS = 4, 3
@@ -135,7 +136,7 @@ def frontier() -> str:
         axes.axhline(0, color="#000000", linewidth=0.8, linestyle=":")
         for arm, (study, side, above) in ARMS.items():
             share, loss = _beside_allreduce(study, arm)
-            colour = "#000000" if arm.startswith("AllReduce") else COLOURS[arm.startswith("outer")]
+            colour = ALGORITHM_COLOURS[arm.split()[0].rstrip(",").lower()]  # an arm's name begins with its algorithm
             axes.errorbar(share, loss.mean, loss.half, color=colour, marker="o", markersize=9, linewidth=2)
             offset = (10 if side == "left" else -10, above)
             axes.annotate(arm, (share, loss.mean), offset, textcoords="offset points", ha=side, color=colour)

@@ -11,10 +11,18 @@ from matplotlib.text import Text
 from matplotlib.ticker import LogLocator
 from matplotlib.transforms import Bbox
 
+from crossover_jax.trainer.reporting.colours import ALGORITHM_COLOURS
 from crossover_jax.trainer.reporting.intervals import interval
 from experiments.studies.study import FINAL, Row, Run, Study, final_rows, run_config
 
-OF_OTHERS = ("DiLoCo", "NoLoCo")
+ALGORITHMS = {  # by the first word of an arm's name; all other arms are "crossover"
+    "allreduce": "allreduce",
+    "DiLoCo": "diloco",
+    "NoLoCo": "noloco",
+    "gossip": "outer",
+    "streamed": "outer",
+    "moments": "des_loc",
+}
 
 
 def final_bits(rows: Sequence[Row]) -> dict[str, dict[int, float]]:
@@ -49,7 +57,7 @@ def draw_frontier(bits: Mapping[str, Mapping[int, float]], sent: Mapping[str, fl
     points = {}
     for arm, of_seeds in bits.items():
         own = interval(list(of_seeds.values()))
-        colour = "tab:orange" if arm.startswith(OF_OTHERS) else "black" if arm == "allreduce" else "tab:blue"
+        colour = ALGORITHM_COLOURS[ALGORITHMS.get(arm.split()[0], "crossover")]
         points[arm] = Point(sent[arm], own.mean, 0.0 if np.isinf(own.half) else own.half, colour)
         x, y, half, _ = points[arm]
         axes.errorbar(x, y, half, marker="o", capsize=3, color=colour, linestyle="none")

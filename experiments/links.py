@@ -14,6 +14,8 @@ import matplotlib as mpl
 import numpy as np
 from matplotlib.figure import Figure
 
+from crossover_jax.trainer.reporting.colours import ALGORITHM_COLOURS
+
 RESULTS = pathlib.Path(__file__).parent / "results" / "compiled_8b.csv"
 LABELS = {
     "allreduce": "AllReduce in bfloat16",
@@ -21,7 +23,12 @@ LABELS = {
     "crossover_overlap": "Crossover-SGD, overlapped",
     "diloco": "DiLoCo, every 27 steps",
 }
-STYLES = ("k-", "k--", "C0-", "C1-")
+STYLES = {
+    "allreduce": {"color": ALGORITHM_COLOURS["allreduce"]},
+    "allreduce_overlap": {"color": ALGORITHM_COLOURS["allreduce"], "linestyle": "--"},
+    "crossover_overlap": {"color": ALGORITHM_COLOURS["crossover_overlap"]},
+    "diloco": {"color": ALGORITHM_COLOURS["diloco"]},
+}
 BANDWIDTHS = np.geomspace(0.1, 3200, 2000)  # Gbit/s of each host
 Rows = Mapping[str, Mapping[str, Any]]  # by line
 
@@ -67,8 +74,10 @@ def draw_plot(rows: Rows, path: str | pathlib.Path) -> None:
     figure = Figure(figsize=(9, 3), layout="constrained")
     axes = figure.subplots()
     axes.axvspan(25, 200, color="0.92", label="ordinary cloud links")
-    for index, (line, style) in enumerate(zip(LABELS, STYLES, strict=True)):
-        axes.semilogx(BANDWIDTHS, compute_slowdown(rows, line, BANDWIDTHS), style, label=LABELS[line], zorder=9 - index)
+    for index, (line, label) in enumerate(LABELS.items()):
+        axes.semilogx(
+            BANDWIDTHS, compute_slowdown(rows, line, BANDWIDTHS), label=label, zorder=9 - index, **STYLES[line]
+        )
     axes.set(xlabel="bandwidth of each host, Gbit/s", ylabel="step time ÷ compute (computed)", ylim=(0.9, 3), xmargin=0)
     axes.xaxis.set_major_formatter("{x:g}")
     figure.legend(loc="outside right upper", frameon=False)

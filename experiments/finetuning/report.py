@@ -12,6 +12,7 @@ from benchmarks.tables import markdown_table
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.csv_rows import Row
 from crossover_jax.trainer.reporting import svg
+from crossover_jax.trainer.reporting.colours import ALGORITHM_COLOURS
 from crossover_jax.trainer.reporting.intervals import paired
 from experiments.finetuning import arms
 
@@ -22,11 +23,11 @@ TITLES = {
     ("lora", "sites"): "LoRA, a text per worker",
 }
 STYLES = {
-    arms.ONE_AVERAGE: {"color": "#888888", "marker": "s"},
-    arms.DILOCO: {"color": "#e0a020", "marker": "^"},
-    arms.QUARTER: {"color": "#0b5cad", "marker": "o"},
-    arms.INT4: {"color": "#2a9d6f", "marker": "o"},
-    arms.ALLREDUCE: {"color": "#d9532b", "marker": "D"},
+    arms.ONE_AVERAGE: {"color": ALGORITHM_COLOURS["alone"], "marker": "s"},
+    arms.DILOCO: {"color": ALGORITHM_COLOURS["diloco"], "marker": "^"},
+    arms.QUARTER: {"color": ALGORITHM_COLOURS["crossover"], "marker": "o", "fillstyle": "none"},
+    arms.INT4: {"color": ALGORITHM_COLOURS["crossover"], "marker": "o"},
+    arms.ALLREDUCE: {"color": ALGORITHM_COLOURS["allreduce"], "marker": "D"},
 }
 
 

@@ -8,16 +8,18 @@ from matplotlib.figure import Figure
 
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.csv_rows import Row
+from crossover_jax.trainer.reporting.colours import ALGORITHM_COLOURS
 from crossover_jax.trainer.reporting.intervals import paired
 from experiments.paper.claims import accuracies, tuning_curve
+from experiments.paper.speed import HIERARCHY_COLOUR
 from experiments.paper.studies import FINAL, RESULTS, select
 
 ARMS = {  # the method's name in the paper's rows, and a colour
-    "AllReduce": ("allreduce", "black"),
-    "SGP": ("sgp", "tab:orange"),
-    "Crossover-SGD": ("crossover", "tab:blue"),
-    "default crossover": (None, "tab:purple"),
-    "hierarchy": ("hierarchical_crossover", "tab:green"),
+    "AllReduce": ("allreduce", ALGORITHM_COLOURS["allreduce"]),
+    "SGP": ("sgp", ALGORITHM_COLOURS["sgp"]),
+    "Crossover-SGD": ("crossover", ALGORITHM_COLOURS["crossover_paper"]),
+    "default crossover": (None, ALGORITHM_COLOURS["crossover"]),
+    "hierarchy": ("hierarchical_crossover", HIERARCHY_COLOUR),
 }
 SHOWN_POINTS = 5  # below the best accuracy; a run that only guesses would flatten all curves
 STUDIES_BY_WORKERS = {8: ["large_batch"], 16: ["workers_16", "hierarchy_16"], 64: ["workers_64", "hierarchy_64"]}

@@ -5,19 +5,26 @@ from matplotlib.figure import Figure
 from crossover_jax.costs import plan
 from crossover_jax.costs.calibration import bits_per_second
 from crossover_jax.trainer.files import csv_rows
+from crossover_jax.trainer.reporting.colours import ALGORITHM_COLOURS
 from experiments.paper.studies import ROOT
 
 STEPS = ROOT / "benchmarks" / "network" / "results" / "workers.csv"
 LATENCY_SECONDS = 1e-4
 TIE = 1.05  # speed-ups within this ratio count as equal
+HIERARCHY_COLOUR = "#882255"  # no algorithm has it
 METHODS = {  # the benchmark's name, the name and wire in `plan`, and a colour
-    "AllReduce": ("allreduce", ("allreduce", "float32"), "black"),
-    "AllReduce in bfloat16": ("allreduce/bfloat16", ("allreduce", "bfloat16"), "tab:gray"),
-    "SGP": ("sgp", ("crossover", "float32"), "tab:orange"),
-    "Crossover-SGD": ("crossover/peers=1", ("crossover", "float32"), "tab:blue"),
-    "hierarchy": ("hierarchical/peers=1", ("crossover", "float32"), "tab:green"),
-    "three peers overlapped": ("crossover/peers=3/int8/during", ("crossover, 3 peers, during", "int8"), "tab:red"),
+    "AllReduce": ("allreduce", ("allreduce", "float32"), ALGORITHM_COLOURS["allreduce"]),
+    "AllReduce in bfloat16": ("allreduce/bfloat16", ("allreduce", "bfloat16"), ALGORITHM_COLOURS["allreduce"]),
+    "SGP": ("sgp", ("crossover", "float32"), ALGORITHM_COLOURS["sgp"]),
+    "Crossover-SGD": ("crossover/peers=1", ("crossover", "float32"), ALGORITHM_COLOURS["crossover"]),
+    "hierarchy": ("hierarchical/peers=1", ("crossover", "float32"), HIERARCHY_COLOUR),
+    "three peers overlapped": (
+        "crossover/peers=3/int8/during",
+        ("crossover, 3 peers, during", "int8"),
+        ALGORITHM_COLOURS["crossover_overlap"],
+    ),
 }
+MARKERS = {"SGP": "x", "AllReduce in bfloat16": "+"}  # these share their points or their colour with another method
 # Read from the paper's figure 9: the binary logarithm of the speed-up from 4 workers to 4, 8 and 16.
 PAPER = {"AllReduce": (0, 0.626, 1.247), "SGP": (0, 0.905, 1.78), "Crossover-SGD": (0, 0.894, 1.719)}
 
@@ -62,7 +69,7 @@ def draw() -> Figure:
     counts = [2**power for power in range(2, 11)]
     for method, (_, _, colour) in METHODS.items():
         seconds = measured_seconds(method)
-        ours.plot(list(seconds), list(seconds.values()), "x" if method == "SGP" else ".", color=colour, label=method)
+        ours.plot(list(seconds), list(seconds.values()), MARKERS.get(method, "."), color=colour, label=method)
         ours.plot(counts, [predicted_seconds(method, count) for count in counts], ":", color=colour)
         if method in PAPER:
             theirs.plot(counts[:3], [2 ** (power - x) for power, x in enumerate(PAPER[method])], "o-", color=colour)
