@@ -1,7 +1,7 @@
 """Four workers of two devices each: a small decoder, sharded inside its worker (FSDP), gossips between workers.
 
-It runs on eight virtual CPU devices; the text is Python's own source. `specs` says how a model lies on its worker's
-devices, and every device sends its part. The program ends with the loss in bits per byte.
+It runs on eight virtual CPU devices; the text is Python's own source. `specs` shards a model over its worker's
+devices, and every device sends its shard. The program ends with the loss in bits per byte.
 """
 
 import argparse
@@ -43,8 +43,8 @@ def make_batch(i, size=32):
 net = Decoder()
 params = net.init(jax.random.key(0), make_batch(0)[:, :-1])
 specs = cj.fsdp_specs(params, mesh, min_size=2048)  # new
-mix = cj.crossover(workers, specs=specs)  # new
-tx = cj.as_optax(cj.mix_after(optax.adam(1e-2), mix))  # was: tx = optax.adam(1e-2)
+# Between hosts, add `wire="int8", overlap=True`: messages are then sent while the gradient is computed.
+tx = cj.as_optax(cj.crossover_sgd(optax.adam(1e-2), workers, specs=specs))  # was: tx = optax.adam(1e-2)
 
 
 def loss_fn(params, windows):

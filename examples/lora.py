@@ -28,8 +28,8 @@ def loss_fn(params, x):
 
 
 tx = optax.multi_transform({"train": optax.adam(1e-2), "keep": optax.set_to_zero()}, {"base": "keep", "lora": "train"})
-mix = cj.crossover(workers, leaves=lambda name: "lora" in name)  # new
-tx = cj.as_optax(cj.mix_after(tx, mix))  # new
+# To fine-tune with a `wire` such as "int4", add `relative=True`, which sends deltas from the initial weights.
+tx = cj.as_optax(cj.crossover_sgd(tx, workers, leaves=lambda name: "lora" in name))  # new
 
 
 def train_step(state, x):

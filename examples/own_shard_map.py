@@ -16,9 +16,8 @@ jax.config.update("jax_platforms", "cpu")  # where there are eight GPUs, leave o
 jax.config.update("jax_num_cpu_devices", 8)
 devices, steps = 8, 200
 mesh = jax.sharding.Mesh(jax.devices()[:devices], ("data",))
-of_state = P("data")  # was: of_state = P()
-mix = cj.crossover(devices, axis="data")  # new
-tx = cj.as_optax(cj.mix_after(optax.adam(1e-2), mix))  # was: tx = optax.adam(1e-2)
+state_spec = P("data")  # was: state_spec = P()
+tx = cj.as_optax(cj.crossover_sgd(optax.adam(1e-2), devices, axis="data"))  # was: tx = optax.adam(1e-2)
 params = {"hidden": 0.1 * jax.random.normal(jax.random.key(0), (16, 32)), "out": jnp.zeros((32, 1))}
 
 
@@ -27,7 +26,7 @@ def loss_fn(params, x):
 
 
 @partial(jax.jit, donate_argnums=0)
-@partial(jax.shard_map, mesh=mesh, in_specs=(of_state, P("data"), P()), out_specs=(of_state, P()), check_vma=False)
+@partial(jax.shard_map, mesh=mesh, in_specs=(state_spec, P("data"), P()), out_specs=(state_spec, P()), check_vma=False)
 def step(state, x, i):
     params, opt_state = jax.tree.map(lambda x: x[0], state)  # was: params, opt_state = state
     loss, grads = jax.value_and_grad(loss_fn)(params, x)

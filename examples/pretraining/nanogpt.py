@@ -1,7 +1,7 @@
 """nanoGPT's recipe for CPUs in a plain Flax NNX loop, with four workers, streamed `diloco` and Muon.
 
     python examples/pretraining/nanogpt.py input.txt
-    python examples/pretraining/nanogpt.py input.txt --algorithm=allreduce --optimizer=adamw --learning_rate=4e-3
+    python examples/pretraining/nanogpt.py input.txt --algorithm=allreduce --optimizer=adamw --lr=4e-3
 
 Any text will do. The recipe's is Tiny Shakespeare, `data/tinyshakespeare/input.txt` of github.com/karpathy/char-rnn:
 four layers of width 128 take 2,000 steps of 12 × 64 characters, and the last tenth is held out.
@@ -95,7 +95,7 @@ def main(argv: list[str] | None = None) -> float:
     parser.add_argument("text", type=pathlib.Path)
     parser.add_argument("--algorithm", choices=["diloco", "allreduce"], default="diloco")
     parser.add_argument("--optimizer", choices=["muon", "adamw"], default="muon")
-    parser.add_argument("--learning_rate", type=float, help="by default that of cj.muon_defaults")
+    parser.add_argument("--learning_rate", "--lr", type=float, help="by default that of cj.muon_defaults")
     for name, default in {"steps": 2000, "layers": 4, "width": 128, "seed": 0}.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     for name, default in {"every": 20, "wire": "int2", "outer_momentum": 0.5}.items():
