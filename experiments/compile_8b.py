@@ -19,9 +19,9 @@ import ml_collections
 
 from benchmarks.which_gpu import write_model
 from crossover_jax.trainer import load_config, preflight
-from crossover_jax.trainer.hardware.compile_only import gpu_devices
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import total_bytes
+from crossover_jax.trainer.hardware.selection import select_devices
 from experiments.kernel_times import TimedReplay
 from experiments.links import RESULTS, read_rows
 
@@ -88,10 +88,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("line", nargs="?", choices=list(LINES))
     args = parser.parse_args()
+    devices = select_devices(None, TOPOLOGY, num_slices=1, num_devices=None, num_cpu_devices=1)
     for line in [args.line] if args.line else LINES:
         with tempfile.TemporaryDirectory() as folder:
             config = make_config(LINES[line], pathlib.Path(folder))
-            row = {"line": line} | measure_step(config, gpu_devices(TOPOLOGY))
+            row = {"line": line} | measure_step(config, devices)
         print(row)
         store_row(RESULTS, row)
 
