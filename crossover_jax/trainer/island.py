@@ -174,7 +174,7 @@ def run_island(
     devices: Sequence[jax.Device],
     options: Options,
 ) -> tuple[TrainState, list[Row]]:
-    """Set up, compile, join and train."""
+    """Set up and compile one island, join its peers, and train until the run ends."""
     resume = options.resume._replace(allow=[*options.resume.allow, *open_layout(config)])
     with Run(config, options) as run:
         with run.setting_up(workdir, {"--name": settings.name, "--local_batch_size": settings.local_batch_size}):
@@ -232,7 +232,10 @@ def run_island(
 
 
 def train_from(run: Run, job: IslandJob, start: Start) -> TrainState:
-    """Train until the clock is at its end. Raises `Diverged` and, after SIGTERM or Ctrl-C, `Preempted`."""
+    """Run the island's training loop until all islands together have trained on the run's examples.
+
+    Raises `Diverged` and, after SIGTERM or Ctrl-C, `Preempted`.
+    """
     with job.island.working():  # the first exchange of several hosts compiles, and newcomers must not give up meanwhile
         state = job.wait(start.state, run.preemption.poll)  # before the loop: the run's length depends on who comes
     if job.sites.turn.is_waiting:
@@ -263,7 +266,7 @@ def train_from(run: Run, job: IslandJob, start: Start) -> TrainState:
 def set_up(
     run: Run, settings: Settings, record: dict[str, Any], cluster: Cluster, devices: Sequence[jax.Device]
 ) -> IslandProgram:
-    """The island's program, for a config with the run's settings and this machine's sizes, which `run` then has."""
+    """Complete `run.config` from the run's settings and this machine's devices, and build the island's program."""
     may_change = list(run.options.resume.allow)
     with processes.agreement():
         check(settings)
@@ -298,7 +301,10 @@ def set_up(
 
 
 def starting_point(run: Run, made: IslandProgram, resume: Resume) -> tuple[Start, PyTree]:
-    """The newest checkpoint or the first state, and the reference of differences. It never holds two states."""
+    """Restore or initialize the training state, and return it with the reference weights for deltas.
+
+    It never holds two states at once.
+    """
     first = made.init()
     reference = reference_of(made, first)
     if not checkpoints.steps(run.storage.root):
@@ -334,7 +340,10 @@ def make_island(made: IslandProgram, settings: Settings, state: TrainState, refe
 
 
 def join(island: islands.Island, start: Start, settings: Settings) -> TrainState:
-    """The state to go on from. Raises `NoState` if the roster is away, and `ValueError` if it cannot ever be used."""
+    """Join the run and return the training state to continue from, which may be a peer's.
+
+    Raises `NoState` if the roster is unavailable for now, and `ValueError` if it can never be used.
+    """
     try:
         with island_joining.progress_bar() as progress:
             return island.join(

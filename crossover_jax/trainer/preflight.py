@@ -76,7 +76,10 @@ def preflight(
     host_memory_gib: float | None = None,
     storage_mb_per_s: float = training.STORAGE_MB_PER_S.default,
 ) -> dict[str, Any]:
-    """Memory and traffic of a run's compiled programs, and the verdict `fits`, as plain data; sizes in bytes.
+    """Compile a run without training, and return its memory, traffic and the verdict `fits` as a dict.
+
+    Sizes are in bytes. Matrix operations count the body of a loop of unknown length once, so they omit most of a
+    language model's attention. For an island, the programs that synchronize and join are compiled too.
 
     Args:
       config: as `train` takes it. Its open keys get the values that `train` would choose on these devices.
@@ -156,6 +159,7 @@ def make_abstract_run(config: ConfigDict, devices: list[jax.Device]) -> Abstract
 def _plan_run(
     config: ConfigDict, devices: list[jax.Device], *, is_island: bool
 ) -> tuple[AbstractRun, ConfigDict, Cluster]:
+    """Choose the settings that training would use on these devices, and build the run from shapes alone."""
     if is_island:
         check_island_settings(with_plain_rules(config))
     else:
@@ -167,6 +171,7 @@ def _plan_run(
 
 
 def _warn_of_waits(overlap: dict[str, Any] | None) -> None:
+    """Warn if the compiled step's own collectives may have to wait for messages between workers."""
     if overlap and overlap["queued"]:
         processes.say(
             f"WARNING: the gradient waits for {overlap['queued']} of {overlap['messages']} messages, because it "
@@ -185,6 +190,7 @@ def _require_positive(flag: str, unit: str, value: float | None) -> None:
 
 
 def _link_of_island(config: ConfigDict, round_trip_ms: float | None, *, is_island: bool) -> Link | None:
+    """Parse --link and --round_trip_ms into an island's network link, or return None without one."""
     if not is_island or config.link is None:
         if round_trip_ms is not None:
             raise ValueError(f"--round_trip_ms must come with --island and --link, got {round_trip_ms} without them.")
@@ -196,6 +202,7 @@ def _link_of_island(config: ConfigDict, round_trip_ms: float | None, *, is_islan
 
 
 def _from_shapes(config: ConfigDict, run: AbstractRun, cluster: Cluster, island: IslandSizes | None) -> dict[str, Any]:
+    """Collect the results that need no compilation: devices, layout and the state's bytes per chip."""
     findings = {
         "devices": cluster.num_devices,
         "platform": cluster.target.platform,
@@ -222,7 +229,7 @@ def _from_shapes(config: ConfigDict, run: AbstractRun, cluster: Cluster, island:
 
 
 def _sent_bytes(run: AbstractRun, *, has_data: bool) -> dict[str, float]:
-    """What a worker sends to the others. The totals, with the keys of a run's last row, need the length of the data."""
+    """Compute the bytes that a worker sends per step, per evaluation and, given the data, in the whole run."""
     traffic = traffic_of(run.config, run.program, run.evaluator, run.num_steps)
     sent = {"per_step": float(traffic.exchange.mean()), "per_evaluation": float(traffic.evaluation)}
     if has_data:
@@ -234,7 +241,7 @@ def _sent_bytes(run: AbstractRun, *, has_data: bool) -> dict[str, float]:
 def cores_for_input(
     config: ConfigDict, dataset: data.Dataset, devices: list[jax.Device], step_time: float
 ) -> dict[str, Any]:
-    """How many cores like this machine's decode a host's examples within `step_time` seconds."""
+    """Estimate how many CPU cores a host needs to decode its examples within `step_time` seconds."""
     chips = max(Counter(device.process_index for device in devices).values())
     share = max(chips, config.inner.tensor) / len(devices)  # all chips along "tensor" need the same examples
     per_second = config.batch_size * share / step_time

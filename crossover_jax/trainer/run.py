@@ -1,4 +1,4 @@
-"""What both loops share around their steps: the run's folder and lock, its signals, and how its process ends."""
+"""Manages a run's folder, lock, signals and exit code, for training on a mesh and on islands."""
 
 import contextlib
 import os
@@ -88,7 +88,7 @@ class Run:
         self._resources.close()
 
     def at_end(self, callback: Callable[[], object]) -> None:
-        """Call this when the run ends, however it does."""
+        """Register a callback that runs when the run ends, also after an error."""
         self._resources.callback(callback)
 
     @contextlib.contextmanager
@@ -143,7 +143,7 @@ def as_command(
     passing: tuple[type[Exception], ...] = (),
     passing_code: int = processes.PREEMPTED,
 ) -> Iterator[None]:
-    """The frame of a command that trains: it ends the process with the exit code of whatever the block raises.
+    """Wrap a training command, turning its exceptions into error messages and exit codes.
 
     `MISTAKES` and `mistakes` are reported in one sentence (--verbosity=1 adds the traceback). After `Preempted` and
     the `passing` errors, the same command may be started again; they end the process with `passing_code`.
@@ -178,7 +178,7 @@ def as_command(
 
 
 def _sentence(error: Exception) -> str:
-    """An error's message; for what the system reports, with the file first and without its number.
+    """Format an exception for the user; an `OSError` gets its file first and no error number.
 
     >>> _sentence(PermissionError(13, "Permission denied", "run/logs"))
     'run/logs cannot be used: Permission denied.'

@@ -232,21 +232,25 @@ class MeshJob:
 
     @property
     def leaves(self) -> list[str]:
+        """The names of the model's parameter arrays."""
         return self.program.leaves
 
     @functools.cached_property
     def criteria(self) -> Criteria:
+        """The criteria by which the run's results are judged for its closing warnings."""
         return criteria_of(self.config, self.task, self.program.shapes.model_state)
 
     @functools.cached_property
     def busiest_bytes(self) -> dict[str, float]:
+        """The metrics of the bytes per step of the worker with the most traffic."""
         return busiest_bytes(self.config, self.wire_bytes)
 
     def position(self, step: int) -> Position:
+        """Return the run's progress at `step`, and whether that is the last step."""
         return Position(step, progress=step, is_last=step == self.num_steps)
 
     def batches(self, first_step: int) -> Generator[PyTree, None, None]:
-        """The batches of each period after `first_step`, on the devices."""
+        """Yield the training batches after `first_step` on the devices, `config.period` steps at a time."""
         single = train_batches(
             self.config, self.task.train_data, self.program.batch_part, first_step, self.rollbacks, self.partition
         )
@@ -255,7 +259,10 @@ class MeshJob:
                 yield self.program.place_batch(list(itertools.islice(single, self.config.period)))
 
     def row(self, position: Position, summary: Summary) -> Row:
-        """Loss and metrics are means over the workers and the row's steps; the learning rate is that of its last."""
+        """Build one row of `metrics.jsonl` from training metrics, throughput and sent bytes.
+
+        Loss and metrics are means over the workers and the row's steps; the learning rate is that of its last.
+        """
         config = self.config
         with jax.transfer_guard("allow"):
             step = np.int32(position.step - 1)
@@ -276,6 +283,7 @@ class MeshJob:
         return row
 
     def record(self, position: Position) -> dict[str, Any]:
+        """Build the metadata that is saved with a checkpoint."""
         streams = streams_between_workers(self.config)
         return {
             "examples": position.step * self.config.batch_size,
@@ -287,11 +295,11 @@ class MeshJob:
         }
 
     def outer_state(self) -> None:
-        """That of a mesh is in its state."""
+        """Return None, because on a mesh DiLoCo's outer state is part of the training state."""
 
 
 def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ConfigDict, Task, Workers, Cluster]:
-    """The config with nothing left to choose, its task, its workers and the devices that they use."""
+    """Choose all automatic settings, and return the final config, task, workers and cluster."""
     resume = run.options.resume
     with processes.agreement():
         if processes.is_first():
@@ -308,7 +316,10 @@ def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ConfigDict, 
 
 
 def set_up_on_cores(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
-    """`set_up`. A step that cannot be spread over the cores, such as one with an ordered callback, takes one device."""
+    """Compile the job, falling back to one device if its step cannot be spread over CPU cores.
+
+    A step with an ordered callback is such a case.
+    """
     if num_cores(workers) > 1:
         try:
             return set_up(config, task, workers)
@@ -319,7 +330,7 @@ def set_up_on_cores(config: ConfigDict, task: Task, workers: Workers) -> MeshJob
 
 
 def set_up(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
-    """The job, with its step and evaluation compiled. All processes must agree on what the settings produce."""
+    """Build the job and compile its step and evaluation, checking that all processes agree on them."""
     with processes.busy_with("tracing the optimizer and the exchange"), processes.agreement() as fields:
         num_steps = steps_of(config, task.train_data)
         program = program_of(config, task, workers, num_steps)
@@ -372,7 +383,10 @@ def require_no_orphaned_rows(run: Run) -> None:
 
 
 def starting_point(run: Run, job: MeshJob, resume: Resume) -> Start:
-    """The newest undamaged checkpoint, or the first state. Raises `ValueError` if this job cannot go on from it."""
+    """Restore the newest undamaged checkpoint, or initialize the training state.
+
+    Raises `ValueError` if this job cannot continue from the checkpoint.
+    """
     config = run.config
     start = first_or_restored(run.storage.root, config, job.program, job.workers, job.provenance, resume)
     behind = "that the run in `workdir` has behind it"
@@ -393,7 +407,7 @@ def may_roll_back(run: Run, job: MeshJob) -> bool:
 
 @contextlib.contextmanager
 def drawing_curves(run: Run, rows: list[Row]) -> Iterator[None]:
-    """Draw the rows when the block ends, also of a run that was stopped."""
+    """Plot the training curves to `curves.png` when the block ends, also if the run was stopped."""
     try:
         yield
     finally:

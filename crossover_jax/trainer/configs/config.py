@@ -40,7 +40,7 @@ class Setting(NamedTuple):
 
     @property
     def rank(self) -> tuple[int, int]:
-        """Of two settings that contradict each other, the one of the higher rank holds."""
+        """The setting's precedence: of two that contradict each other, the higher wins."""
         return PRECEDENCE.index(self.origin), -self.depth
 
 
@@ -97,6 +97,7 @@ class Group(ConfigDict):
         self._settings.pop(key, None)
 
     def _merge(self, values: dict | ConfigDict) -> None:
+        """Assign the given keys in this group of the config, and keep the values of the others."""
         for key, entry in settings(self).items():
             put(self, key, entry._replace(was_merged=True))
         fields = values.items(preserve_field_references=True) if isinstance(values, ConfigDict) else values.items()
@@ -117,6 +118,7 @@ class Group(ConfigDict):
         return copy
 
     def _take_origins(self, state: Mapping[str, Any]) -> None:
+        """Copy the record of who set each key from another config's attributes."""
         self._settings.update(state.get("_settings", {}))
         vars(self).update({name: state[name] for name in ("_prefix", "_basis") if name in state})
 
@@ -155,17 +157,17 @@ class Config(WithOldKeys, Group):
         return setting(self, key).origin
 
     def suggest(self, key: str, value: Any) -> None:
-        """Give the dotted `key` a value that leaves it open."""
+        """Set the dotted `key` to a value that the trainer or a resumed run may override."""
         put(self, key, Setting(value, "preset", is_open=True))
 
     def leave_open(self, *keys: str) -> None:
-        """Turn the present values of the dotted `keys` into suggestions."""
+        """Let the trainer or a resumed run override the present values of the dotted `keys`."""
         for key in keys:
             self.suggest(key, self[key])
 
 
 def preset(get_config: Callable[..., ConfigDict]) -> Callable[..., ConfigDict]:
-    """Marks the function of a shipped config, whose assignments are not the user's."""
+    """Decorate a built-in `get_config`, so that its values count as a preset's and not as the user's."""
 
     @functools.wraps(get_config)
     def marked(*args: Any, **kwargs: Any) -> ConfigDict:
@@ -190,15 +192,17 @@ def recording_reads() -> Iterator[set[str]]:
 
 
 def basis(config: ConfigDict) -> Basis:
+    """Return the preset, file and stored run from which the config was made."""
     return vars(config).get("_basis", Basis())
 
 
 def set_basis(config: ConfigDict, **fields: Any) -> None:
+    """Update the record of the preset, file and stored run from which the config was made."""
     vars(config).update(_basis=basis(config)._replace(**fields))
 
 
 def setting(config: ConfigDict, key: str) -> Setting:
-    """The setting of a dotted key. All values of a plain `ConfigDict` are the user's."""
+    """Return the value and origin of a dotted key. All values of a plain `ConfigDict` are the user's."""
     path, _, name = key.rpartition(".")
     group = functools.reduce(_subgroup, path.split("."), config) if path else config
     if not isinstance(group, ConfigDict):
@@ -212,7 +216,10 @@ def _subgroup(group: Any, name: str) -> Any:
 
 
 def settings(config: ConfigDict, prefix: str = "") -> dict[str, Setting]:
-    """All settings by their dotted keys. An option that a rule has dropped has the value `ABSENT`."""
+    """Flatten the config into each dotted key's value and origin.
+
+    An option that a rule has dropped has the value `ABSENT`.
+    """
     dropped = [name for name, entry in vars(config).get("_settings", {}).items() if entry.replaced]
     by_key = {}
     for name in dict.fromkeys([*config, *dropped]):
@@ -223,7 +230,7 @@ def settings(config: ConfigDict, prefix: str = "") -> dict[str, Setting]:
 
 
 def put(config: ConfigDict, key: str, entry: Setting) -> None:
-    """Replace the setting of a dotted key. The value `ABSENT` removes the key."""
+    """Set the value and origin of a dotted key. The value `ABSENT` removes the key."""
     name, _, rest = key.partition(".")
     if name not in config and (rest or entry.value is not ABSENT):
         with config.unlocked():
@@ -240,28 +247,31 @@ def put(config: ConfigDict, key: str, entry: Setting) -> None:
 
 
 def choose(config: ConfigDict, key: str, value: Any, origin: Origin = "chosen") -> None:
-    """Write a rule's value, which closes the key. The rule itself must know whether it may."""
+    """Set a key to an automatically chosen value, and remember the old one for `undo`.
+
+    The key is then no longer open. The caller must check that it may be replaced.
+    """
     present = setting(config, key)
     if present.is_open or present.value != value:
         put(config, key, Setting(value, origin, replaced=present.replaced or present))
 
 
 def undo(config: ConfigDict, keys: Iterable[str]) -> None:
-    """Restore what rules have replaced."""
+    """Restore the values that these keys had before the trainer chose others."""
     for key in keys:
         if replaced := setting(config, key).replaced:
             put(config, key, replaced)
 
 
 def as_given(config: ConfigDict) -> ConfigDict:
-    """A copy without the choices of any rule."""
+    """Return a copy of the config with all automatically chosen values undone."""
     config = config.copy_and_resolve_references()
     undo(config, [key for key, entry in settings(config).items() if entry.replaced])
     return config
 
 
 def given_values(config: ConfigDict) -> dict[str, Any]:
-    """What the user has set, by dotted keys, before any rule."""
+    """Return the values that the user has set, by dotted key, even if the trainer has replaced them."""
     originals = {key: entry.replaced or entry for key, entry in settings(config).items()}
     return {key: entry.value for key, entry in originals.items() if entry.origin == "user"}
 

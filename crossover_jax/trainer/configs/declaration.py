@@ -85,16 +85,23 @@ class Key:
         return self.check is None or value is None or self.check.holds(value)
 
     def unmet_readers(self, run: Mapping[str, Any]) -> list[Reader]:
-        """The conditions that a run with these values and facts does not meet. An unknown fact counts as met."""
+        """List the unmet conditions because of which this key has no effect in a run.
+
+        An unknown fact counts as met.
+        """
         return [reader for reader in self.read_by if reader.cause in run and not reader.reads(run[reader.cause])]
 
 
 def one_of(*choices: str) -> Check:
+    """Build a check that a config value is one of `choices`."""
     return Check(f"one of {', '.join(choices)}", lambda value: value in choices, choices)
 
 
 def group(choice: str, prefix: str, *keys: Key, read_by: tuple[Reader, ...] = ()) -> list[Key]:
-    """The keys below `prefix`, which are read where the key `choice` has the last part of `prefix` as its value."""
+    """Prefix the keys of one algorithm, optimizer or schedule, and make them apply only if it is selected.
+
+    It is selected where the key `choice` has the last part of `prefix` as its value.
+    """
     name = prefix.rpartition(".")[2]
     reader = Reader(f"a run with --config.{choice}={name}", choice, lambda value: value == name, is_strict=True)
     readers = (reader, *read_by)

@@ -17,7 +17,10 @@ LORA_RATE = 2e-4
 
 @preset
 def get_config(variant: str = "") -> ml_collections.ConfigDict:
-    """`variant` is "lora" for the learning rate of adapters, or "task" for a user's task around the model."""
+    """Return the preset for fine-tuning a language model.
+
+    `variant` is "lora" for the learning rate of adapters, or "task" for a user's task around the model.
+    """
     config = default.get_config()
     config.num_workers = None  # one for each host
     config.batch_size = None  # eight rows for each worker, if that suits the data

@@ -34,7 +34,7 @@ def get_config() -> ml_collections.ConfigDict:
 
 @preset
 def as_the_paper() -> ml_collections.ConfigDict:
-    """What the paper's runs of figures 6 to 8 have in common: a global batch of 86,016 over 8 workers, and LARS.
+    """Return the config of the paper's figures 6 to 8: a global batch of 86,016 over 8 workers, and LARS.
 
     Each worker processes 42 micro-batches of 256 images per step, for 1341 steps. Two things are left out: gradient
     clipping at a norm of 1000, which never took effect, and the smaller last micro-batch of an epoch.

@@ -1,4 +1,4 @@
-"""Every key of the config. Defaults, checks, the reference, and what a resume or a site may change are made of this.
+"""Declares every config key: its default, check, help text, and whether a resume or a site may change it.
 
 Each algorithm and each optimizer reads only the group of keys that has its name. A key whose default is written as a
 type is None by default, and takes None on the command line too: `--config.crossover.wire=None`.
@@ -592,12 +592,12 @@ def key_in_effect(key: str, optimizer: str) -> str:
 
 
 def forms_of(optimizer: str) -> tuple[str, ...]:
-    """The optimizer's family, if it has one."""
+    """Return the names of all variants in the optimizer's family, or an empty tuple."""
     return next((forms for forms in FAMILIES if optimizer in forms), ())
 
 
 def keys_with(**fields: object) -> list[str]:
-    """The names of the keys whose records have these values.
+    """List the config keys whose declarations have these field values.
 
     >>> keys_with(scope="host")
     ['dataset.data_dir', 'dataset.eval_data', 'dataset.num_threads']

@@ -22,11 +22,14 @@ class Word(str):
 
 
 class WrongType(ValueError, TypeError):
-    """`load_config` promises a `ValueError`, and an assignment to a `ConfigDict` a `TypeError`."""
+    """A config value has the wrong type.
+
+    `load_config` promises a `ValueError`, and an assignment to a `ConfigDict` a `TypeError`.
+    """
 
 
 def spelled_out(name: str, value: Any) -> list[tuple[str, Any]]:
-    """The keys and values that a short name stands for; any other key stays.
+    """Expand a shorthand such as `data` into full config keys and values; other keys stay as they are.
 
     >>> spelled_out("data", "photos")
     [('dataset.name', 'files'), ('dataset.data_dir', 'photos')]
@@ -38,7 +41,9 @@ def spelled_out(name: str, value: Any) -> list[tuple[str, Any]]:
 
 
 def typed(key: str, value: Any, own_type: type = object) -> Any:
-    """`value` as a config holds it. `own_type` is the type that a key which is not ours has had so far.
+    """Convert a value to the type of its config key.
+
+    For a key that the trainer does not declare, `own_type` is the type that it has had so far.
 
     >>> typed("steps", "1e3"), typed("algorithm_options.mode", "no"), typed("algorithm_options.mode", Word("no"))
     (1000, 'no', False)
@@ -70,7 +75,7 @@ def require_json(key: str, value: Any) -> None:
 
 
 def _plain(value: Any) -> Any:
-    """Words parsed, and paths, dates and the scalars of numpy as Python's own types."""
+    """Convert flag text, paths, dates and numpy scalars to built-in Python values, recursively."""
     if isinstance(value, Word):
         try:
             return ast.literal_eval(value)
@@ -90,6 +95,7 @@ def _plain(value: Any) -> Any:
 
 
 def _converted(key: str, value: Any, value_type: type) -> Any:
+    """Convert a config value to `value_type`, or raise `WrongType`."""
     if value_type is str and isinstance(value, list | tuple):
         return _joined(key, [str(item) for item in value])
     value = str(value) if isinstance(value, Word) else _plain(value)
@@ -116,6 +122,7 @@ def _parsed(text: str, value_type: type) -> Any:
 
 
 def _joined(key: str, items: list[str]) -> str:
+    """Join a list into the comma-separated string that a config key holds."""
     if not any("," in item for item in items):
         return ",".join(items)
     if key == "dataset.classes":
@@ -124,5 +131,5 @@ def _joined(key: str, items: list[str]) -> str:
 
 
 def _shown(value: Any) -> str:
-    """Other objects may print all their data."""
+    """Format a value for an error message, naming only the type of objects that may print all their data."""
     return repr(value) if isinstance(value, str | numbers.Real | type) else f"an object of type {type(value).__name__}"

@@ -64,7 +64,7 @@ def check_optimizer_use(config: ConfigDict, task: Task) -> bool:
 
 
 def _check_optimizer(config: ConfigDict, optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
-    """The shapes of the optimizer's state. Raises `ValueError` if the trainer cannot run it."""
+    """Raise `ValueError` if the trainer cannot run the optimizer, and return the shapes of its state."""
     state = jax.eval_shape(optimizer.init, params)
     _require_evaluation_point(config, f"the optimizer {config.optimizer}", state)
     if holds(state, of_class("DifferentiallyPrivateAggregateState")):
@@ -75,6 +75,7 @@ def _check_optimizer(config: ConfigDict, optimizer: optax.GradientTransformation
 
 
 def _needs(config: ConfigDict, what: str) -> str:
+    """Format the error for an optimizer that needs more than one gradient per batch."""
     return (
         f"`config.optimizer` must work on one gradient of a batch, got {config.optimizer}, which needs {what}: take "
         "another one, or use it in your own loop."
@@ -82,7 +83,7 @@ def _needs(config: ConfigDict, what: str) -> str:
 
 
 def _needs_loss(optimizer: optax.GradientTransformation, state: PyTree, params: PyTree) -> bool:
-    """Whether `update` runs only with the further arguments that optax's optimizers ask for."""
+    """Return whether the optimizer's `update` requires extra arguments, such as the loss or a loss function."""
 
     def loss(params: PyTree) -> Any:
         return optax.tree.vdot(params, params)
@@ -102,7 +103,7 @@ def _needs_loss(optimizer: optax.GradientTransformation, state: PyTree, params: 
 
 
 def _other_evaluation_point(state: PyTree) -> str | None:
-    """Why the parameters of an optimizer with this state are not those to evaluate; None if they are."""
+    """Explain why an optimizer trains other parameters than should be evaluated, or return None."""
     if holds(state, of_class("ScheduleFreeState")):
         return "it is schedule-free, and trains at another point than it evaluates"
     if holds(state, of_class("LookaheadState")):
@@ -113,6 +114,7 @@ def _other_evaluation_point(state: PyTree) -> str | None:
 
 
 def _require_evaluation_point(config: ConfigDict, what: str, state: PyTree) -> None:
+    """Refuse an optimizer that needs separate evaluation parameters; only warn in a resumed run."""
     cause = _other_evaluation_point(state)
     if cause is None:
         return

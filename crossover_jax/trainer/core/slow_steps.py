@@ -1,4 +1,7 @@
-"""Compares the first steps of a run with what `--link` predicts, and warns once if they are much slower."""
+"""Compares the first steps of a run with what `--link` predicts, and warns once if they are much slower.
+
+Compilation, evaluations, saves and waiting for data do not count. Resumed runs and simulated workers are not timed.
+"""
 
 import math
 import time
@@ -47,7 +50,7 @@ class SlowStepWatch:
         return results
 
     def record(self, seconds: float, sent: np.ndarray) -> None:
-        """Add the time of one call to the sample, and judge that once it holds an exchange and enough steps."""
+        """Record the time of some steps, and compare it with the prediction once there are enough."""
         if not self._is_warm:  # the first call loads kernels and opens connections
             self._is_warm = True
             return
@@ -68,7 +71,7 @@ class SlowStepWatch:
             self._warn(*min(self._slow_samples))
 
     def _predict(self, num_bytes: float) -> float:
-        """Return a step's seconds from its own bytes: the user's keys may make it send more than was advised."""
+        """Predict a step's seconds from the bytes that it sends, which may be more than was advised."""
         if not num_bytes:
             return self._compute
         exchange = _count_latencies(self._config) * self._link.latency + num_bytes / self._link.rate

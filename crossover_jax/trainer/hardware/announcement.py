@@ -1,4 +1,4 @@
-"""The first lines of a run: its devices, and a warning if it leaves better ones idle."""
+"""Prints a run's devices at its start, and warns if an accelerator stays idle."""
 
 import collections
 import importlib.util
@@ -26,7 +26,7 @@ def announce(devices: Sequence[jax.Device]) -> None:
 
 
 def describe(devices: Sequence[jax.Device]) -> str:
-    """Their number and kind, and their memory if it is known.
+    """Format the number and kind of the devices, and their memory if it is known.
 
     >>> describe(jax.devices()[:2])
     '2 x CPU'

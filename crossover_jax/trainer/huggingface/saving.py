@@ -49,7 +49,10 @@ def write_model(
     has_chats: bool,
     dtype: str | None = None,
 ) -> None:
-    """`named` has all tensors of a model like `source`. `summary` and `has_chats` tell how it was trained."""
+    """Write a model's weights, config, tokenizer and card as a folder that transformers loads.
+
+    `named` has all tensors of a model like `source`. `summary` and `has_chats` tell how it was trained.
+    """
     dtype = dtype or "float32"
     wanted = jnp.dtype(dtype)
     tensors.write_folder(folder, {name: x if x.dtype == wanted else x.astype(wanted) for name, x in named.items()})
@@ -63,7 +66,9 @@ def write_model(
 
 
 def rope_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """A config's rotary embedding in both spellings. Without the older, transformers 4 silently takes θ = 10,000.
+    """Return a config's RoPE settings in the formats of both transformers 4 and 5.
+
+    Without the older format, transformers 4 silently takes θ = 10,000.
 
     >>> rope_fields({"rope_parameters": {"rope_type": "default", "rope_theta": 1e5}})
     {'rope_theta': 100000.0, 'rope_scaling': None, 'rope_parameters': {'rope_type': 'default', 'rope_theta': 100000.0}}
@@ -89,6 +94,7 @@ def rope_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _completed_rope(parameters: Mapping[str, Any], theta: float) -> dict[str, Any]:
+    """Fill in the defaults of `rope_type` and `rope_theta` in RoPE parameters."""
     kind = parameters.get("rope_type") or parameters.get("type") or "default"
     return {**parameters, "rope_type": kind, "rope_theta": parameters.get("rope_theta") or theta}
 
@@ -103,7 +109,10 @@ def write_adapter(
     has_chats: bool,
     quantize: str | None = None,
 ) -> None:
-    """`named` has the tensors of an adapter for `source`, which was held in the format `quantize`."""
+    """Write a LoRA adapter, with its tokenizer and card, as a folder that peft loads.
+
+    `named` has the tensors of an adapter for `source`, which was held in the format `quantize`.
+    """
     digest = tensors.sample_digest(source.stored) if source.stored else None  # an export need not download its base
     record = BaseRecord(quantize, digest, ",".join(source.ignored))
     tensors.write_file(folder / hub.ADAPTER_WEIGHTS, named, record.as_metadata())
@@ -116,6 +125,7 @@ def write_adapter(
 
 
 def _write_companions(folder: pathlib.Path, source: Pretrained, has_chats: bool) -> None:
+    """Write the tokenizer and the generation config beside the weights."""
     source.tokenizer.save(folder)
     if source.stored is None and not has_chats:  # with a template, tools would chat with a model that never saw a chat
         (folder / "chat_template.jinja").unlink(missing_ok=True)

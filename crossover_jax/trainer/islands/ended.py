@@ -1,4 +1,4 @@
-"""Whether a run is over before an island has joined it, by the roster's folder and the island's checkpoint."""
+"""Detects that a run has ended before this island joins, from the roster's folder and the checkpoint."""
 
 import contextlib
 import os
@@ -30,7 +30,7 @@ def has_nothing_left(workdir: os.PathLike, total: int, settings: Settings, start
 
 
 def warn_if_missed_the_mean(record: dict[str, Any], name: str) -> None:
-    """For an island whose run has ended; `record` is that of its last checkpoint, if it has one."""
+    """Warn if this island's last checkpoint did not take part in the run's final averaging."""
     if record and not record.get("mean_of"):
         processes.say(
             f"WARNING: island {name} has missed the end of the run. Its model may be older than the run's: export an "
@@ -39,14 +39,14 @@ def warn_if_missed_the_mean(record: dict[str, Any], name: str) -> None:
 
 
 def has_ended(roster: islands.Roster, total: int) -> bool:
-    """Whether an island has written into the roster's directory that the run's clock has come to `total` or more."""
+    """Return whether the roster's folder marks the run as finished after at least `total` examples."""
     with contextlib.suppress(Exception):  # there is no such file yet, or no directory
         return isinstance(roster, islands.directory) and int((roster.path / ENDED).read_text()) >= total
     return False
 
 
 def say_ended(roster: islands.Roster, total: int) -> None:
-    """Tell islands that come later, if the roster is a directory."""
+    """Mark the run as finished in the roster's folder, if there is one, for islands that start later."""
     if isinstance(roster, islands.directory) and processes.is_first():
         try:
             (roster.path / ENDED).write_text(str(total))
@@ -59,7 +59,7 @@ def say_ended(roster: islands.Roster, total: int) -> None:
 
 
 def has_begun(roster: islands.Roster) -> bool:
-    """False if the roster's directory says that nothing has been delivered yet."""
+    """Return whether training has begun according to the roster's folder, or True if that is unknown."""
     with contextlib.suppress(Exception):  # the directory is away
         return not isinstance(roster, islands.directory) or (roster.path / "begun").exists()
     return True

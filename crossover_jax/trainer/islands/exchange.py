@@ -13,7 +13,10 @@ ALGORITHMS = ("crossover", "diloco")
 
 
 def exchange_of(config: ConfigDict) -> dict[str, Any]:
-    """The arguments of `islands.Island` that choose the exchange. Raises `ValueError` for one that islands lack."""
+    """Translate the config's gossip or DiLoCo settings into arguments of `islands.Island`.
+
+    Raises `ValueError` for settings that islands do not support.
+    """
     if config.algorithm not in ALGORITHMS:
         raise ValueError(f"`config.algorithm` must be 'crossover' or 'diloco' for islands, got {config.algorithm!r}.")
     if config.algorithm == "crossover":

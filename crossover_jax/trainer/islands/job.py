@@ -1,4 +1,4 @@
-"""The steps, exchanges and waits of one island, and what its rows and checkpoints say."""
+"""Runs one island's training steps and exchanges, and builds its metrics and checkpoint metadata."""
 
 import contextlib
 import time
@@ -69,14 +69,16 @@ class IslandJob:
 
     @property
     def criteria(self) -> Criteria:
+        """The criteria by which the run's results are judged for its closing warnings."""
         return self._criteria._replace(ends_with_mean=len(self.mean_of or ()) > 1)
 
     def position(self, step: int) -> Position:
+        """Return the run's progress, measured by the examples that all islands have trained on."""
         clock = self.island.clock  # read once: it advances in the background
         return Position(step, clock / self.made.batch_size, is_last=clock >= self.sites.turn.total)
 
     def batches(self) -> Generator[PyTree, None, None]:
-        """This island's part of each batch. It changes when islands with the same data come or go."""
+        """Yield this island's part of each batch, which changes as islands with the same data come or go."""
         while True:
             rows = self.sites.rows
             with contextlib.closing(self.made.batches(self.island.life, self.sites.turn.site_trained, rows)) as batches:
@@ -96,7 +98,7 @@ class IslandJob:
         return state
 
     def finish(self, state: TrainState) -> TrainState:
-        """The state with the mean of all islands that are there."""
+        """Average the model with all reachable islands at the end of the run, and return the new state."""
         ending = self.island.finish(state.params, state.model_state, within=self.settings.patience)
         name = self.island.name
         if ending.missing and ending.islands == (name,) and not ending.late:
@@ -118,7 +120,7 @@ class IslandJob:
         return state._replace(params=ending.params, model_state=ending.model_state)
 
     def step(self, state: TrainState, batch: PyTree, steps_before: int) -> tuple[TrainState, Metrics]:
-        """One step at the learning rate of the run's clock."""
+        """Run one training step, at the learning rate for the progress of all islands together."""
         began = time.perf_counter()
         rate = self.sites.rate(self.island.clock)
         state, metrics = self.made.step(state, batch, steps_before, rate, self.island.life)
@@ -146,6 +148,7 @@ class IslandJob:
         return state
 
     def _exchanged(self, state: TrainState, delivered: float) -> TrainState:
+        """Exchange parameters with the peers, or rejoin the run if this island was away for too long."""
         try:
             return state._replace(params=self.island.exchange(state.params, state, delivered=delivered))
         except islands.LongAway as error:
@@ -155,6 +158,7 @@ class IslandJob:
                 return self.island.join(state, self.island.counts, progress=progress)
 
     def row(self, position: Position, summary: Summary) -> Row:
+        """Build one row of `metrics.jsonl` from training metrics, step times and network statistics."""
         whole, exchange = np.array(self._seconds or [(0.0, 0.0)]).T
         self._seconds = []
         status = self.island.status()
@@ -184,13 +188,14 @@ class IslandJob:
         }
 
     def _sent_bytes(self) -> dict[str, int]:
-        """What this host has written to its connections, in this start and up to the checkpoint that it resumed."""
+        """Return the bytes that this host has sent, by purpose, including those before a resume."""
         sent = self.island.status()["sent_bytes"]
         return {
             purpose: self._sent_before.get(purpose, 0) + sent.get(purpose, 0) for purpose in (*PURPOSES.values(), OTHER)
         }
 
     def record(self, position: Position) -> dict[str, Any]:
+        """Build the metadata that is saved with a checkpoint."""
         del position
         return {
             "examples": int(self.island.clock),

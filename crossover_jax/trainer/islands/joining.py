@@ -1,4 +1,4 @@
-"""What an island that joins by `--join` learns before it is set up, and the bar that shows a state arrive."""
+"""Fetches the run's config for an island that uses `--join`, and shows the download of a peer's state."""
 
 import contextlib
 import os
@@ -20,7 +20,10 @@ from crossover_jax.trainer.settings.sites import adopt_run_settings
 
 
 def last_record(workdir: str | os.PathLike) -> dict[str, Any]:
-    """The record of an island's newest checkpoint; empty if there is none. Resuming reports what is wrong with it."""
+    """Read the metadata of the island's newest readable checkpoint, or return an empty dict.
+
+    Damage is reported later, by the resume.
+    """
     root = run_path("workdir", workdir)
     for step in reversed(checkpoints.steps(root)):
         with contextlib.suppress(ValueError, checkpoints.Damaged):
@@ -37,7 +40,7 @@ def config_of_run(
     tls: islands.Tls | None,
     seconds: float,
 ) -> ConfigDict:
-    """`own` with the run's settings, from the `record` of a checkpoint or else from a peer.
+    """Merge the run's shared settings, from a checkpoint or else from a peer, into this island's config.
 
     Raises `islands.NoState` if no peer answers in `seconds`, and `ValueError` if one is of another version.
     """
@@ -51,7 +54,10 @@ def config_of_run(
 
 
 def _asked(roster: islands.Roster, name: str, tls: islands.Tls | None, seconds: float) -> Any:
-    """A peer's settings. It may still be loading its model, and listens only afterwards."""
+    """Fetch the run's settings from a peer, retrying for up to `seconds`.
+
+    The peer may still be loading its model, and listens only afterwards.
+    """
     deadline = time.monotonic() + seconds
     said = ""
     while True:
@@ -71,13 +77,14 @@ def _asked(roster: islands.Roster, name: str, tls: islands.Tls | None, seconds: 
 
 
 def say_above_bar(message: str) -> None:
+    """Print a message without garbling the progress bar."""
     with tqdm.external_write_mode():
         processes.say(message)
 
 
 @contextlib.contextmanager
 def progress_bar() -> Iterator[Callable[[int, int], None]]:
-    """The `progress` of `Island.join`: a bar on a terminal, once a state has been on its way for a second."""
+    """Yield a callback for `Island.join` that shows the download of a peer's state as a progress bar."""
     is_shown = sys.stderr.isatty() and processes.is_first()
     with tqdm(desc="state of a peer", unit="B", unit_scale=True, delay=1.0, disable=not is_shown) as bar:
 

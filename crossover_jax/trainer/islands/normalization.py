@@ -23,7 +23,10 @@ DECAY = 0.9  # of the mean gradient norm
 
 
 class Normalization:
-    """One `factor` for the whole model: exact for a single parameter, and an average for many."""
+    """Tracks the factor by which clipping and the optimizer scale gradients down.
+
+    One `factor` for the whole model: exact for a single parameter, and an average for many.
+    """
 
     def __init__(self, config: ml_collections.ConfigDict):
         self.factor = 1.0
@@ -35,10 +38,14 @@ class Normalization:
 
     @property
     def is_measured(self) -> bool:
+        """Whether a finite gradient norm has been recorded yet."""
         return self._norm is not None
 
     def update(self, optimizer_state: PyTree, gradient_norm: jax.Array) -> None:
-        """After a step. All processes must call this."""
+        """Re-estimate by how much clipping and the optimizer scale gradients down, after a step.
+
+        All processes must call this.
+        """
         norm = float(np.mean(processes.fetch(gradient_norm)))
         if not math.isfinite(norm):  # the step was left out
             return
@@ -59,7 +66,7 @@ def _is_adam(node: Any) -> bool:
 
 @partial(jax.jit, static_argnums=(1, 2))
 def _denominator(moments: Any, b2: float, num_islands: int) -> jax.Array:
-    """The norm of what Adam divides by."""
+    """Compute the norm of Adam's denominator, the root of its bias-corrected second moment."""
     squares = [jnp.sum(jnp.real(nu), dtype=jnp.float32) for nu in jax.tree.leaves(moments.nu)]
     total = sum(squares)
     if isinstance(moments, ScaleByGossipAdamState):

@@ -1,4 +1,4 @@
-"""What a run of unequal sites minimizes, and the pace and weight by which one island serves that objective.
+"""Computes each island's step rate and averaging weight, so that unequal sites minimize a common loss.
 
 Islands with the same data form one site. The objective is Σ share × loss over the sites. An island moves the weighted
 mean of all by its weight times its steps per second, so its weight is its share over its pace.
@@ -23,7 +23,7 @@ BOUNDS = {
 
 
 class Member(NamedTuple):
-    """What all know of one island."""
+    """The data size, speed and status that one island reports to its peers."""
 
     site: str  # the digest of its data
     examples: float  # in its data
@@ -48,7 +48,7 @@ class Pace(NamedTuple):
 
 
 def members_of(entries: Mapping[str, Entry]) -> dict[str, Member]:
-    """The islands of a census whose figures are complete and within `BOUNDS`."""
+    """Parse the statistics that islands report, skipping islands with missing or out-of-range values."""
     members = {}
     for name, entry in entries.items():
         if all(low <= entry.figures.get(key, -1) <= high for key, (low, high) in BOUNDS.items()):
@@ -62,6 +62,7 @@ def members_of(entries: Mapping[str, Entry]) -> dict[str, Member]:
 
 
 def by_site(members: Collection[Member]) -> dict[str, list[Member]]:
+    """Group islands by the dataset that they train on."""
     sites = collections.defaultdict(list)
     for member in members:
         sites[member.site].append(member)
@@ -69,12 +70,12 @@ def by_site(members: Collection[Member]) -> dict[str, list[Member]]:
 
 
 def pooled_examples(members: Collection[Member]) -> float:
-    """The examples in one epoch: those of each site, once."""
+    """Count the examples of all distinct datasets among these islands, which make one epoch."""
     return sum(islands[0].examples for islands in by_site(members).values())
 
 
 def pace_of(member: Member, present: Collection[Member], weighting: str) -> Pace:
-    """The pace of one of the islands that are `present`.
+    """Compute an island's averaging weight, its pause after a step, and the examples that a step counts as.
 
     The site that needs longest for an epoch runs at full speed. No other steps more often than it, unless its own epoch
     needs that. One with less data repeats them, and each repetition counts for less.
@@ -101,12 +102,12 @@ def pace_of(member: Member, present: Collection[Member], weighting: str) -> Pace
 
 
 def sample_weight(member: Member, weighting: str) -> float:
-    """What one of an island's samples in the run's clock counts for."""
+    """Return the weight of one of an island's examples in the global loss."""
     return member.weight * {"data": member.terms_per_example, "speed": 1.0}.get(weighting, 1e6 / member.examples)
 
 
 def share_of(member: Member, present: Collection[Member], weighting: str) -> float:
-    """An island's part in the objective of those that are `present`."""
+    """Return an island's fraction of the global loss among the islands that are `present`."""
     usual = _usual_seconds(present)
 
     def speed(island: Member) -> float:
@@ -124,7 +125,9 @@ def share_of(member: Member, present: Collection[Member], weighting: str) -> flo
 
 
 def weight_limit(share: float, weight_per_share: float, steps_left: float) -> float:
-    """The largest weight of an island before its last steps, where `weight_per_share` is the least of its peers'.
+    """Return a cap on an island's averaging weight, which tightens over its last steps.
+
+    `weight_per_share` is the least of its peers'.
 
     One that steps seldom, or has large gradients, weighs more than its share. Its parameters lag behind, and each
     exchange pulls the others back by that weight. Later steps undo that, but nothing undoes the last ones and the mean.
@@ -136,5 +139,5 @@ def weight_limit(share: float, weight_per_share: float, steps_left: float) -> fl
 
 
 def _usual_seconds(members: Collection[Member]) -> float:
-    """What stands for a time that is not measured yet."""
+    """Return the step time to assume for an island that is not timed yet: the slowest known."""
     return max(member.step_seconds for member in members) or 1.0

@@ -1,4 +1,7 @@
-"""When an island waits for a site that evaluates, saves or restarts. It would draw the model to its own optimum."""
+"""Decides when an island waits for a site that evaluates, saves or restarts.
+
+An island that trained on alone would draw the model to the optimum of its own data.
+"""
 
 import collections
 from collections.abc import Collection
@@ -31,6 +34,7 @@ class Pauses:
         self._deficits: dict[str, float] = collections.defaultdict(float)  # of its earlier pauses
 
     def is_too_long(self, present: Collection[Member], clock: float, total: float, now: float) -> bool:
+        """Update the examples that paused sites have missed, and return whether to wait for one of them."""
         began, self._began, awaited = self._began, {}, []
         for site, alike in objective.by_site(present).items():
             trained = sum(member.trained for member in alike)

@@ -46,7 +46,10 @@ class Rows(NamedTuple):
 
 
 class IslandProgram(NamedTuple):
-    """What all islands of a run share. Their clock counts examples, and the schedule follows it."""
+    """An island's training step, data, schedule and evaluation.
+
+    The schedule follows the run's clock, which counts the examples of all islands.
+    """
 
     config: ConfigDict  # as given; its `num_workers` is the expected number of islands
     program: Program  # of one worker
@@ -65,13 +68,16 @@ class IslandProgram(NamedTuple):
     compile: Callable[[], jax.stages.Compiled]  # step and evaluation, ahead of their first call; returns the step
 
     def batch_size_for(self, local_batch_sizes: Collection[float]) -> int:
-        """The examples in one step of the schedule. It is the same on all islands, also if each chose its own batch."""
+        """Return the global batch size that the learning-rate schedule assumes.
+
+        It is the same on all islands, also if each chose its own batch size.
+        """
         if "batch_size" in fitted_keys(self.config):
             return self.config.num_workers * int(max(local_batch_sizes))
         return self.batch_size
 
     def total_for(self, examples: float, batch_size: int) -> int:
-        """The clock at which the run ends, if an epoch has so many examples."""
+        """Return the total number of examples to train on, given the examples per epoch."""
         epochs = self.config.epochs
         if "epochs" in fitted_keys(self.config):  # not whole ones, with which a newcomer could shorten the run
             epochs = fitted_epochs(epochs, examples, batch_size)
@@ -100,7 +106,7 @@ def make_island_program(
     run_batch_size: int | None = None,
     is_pooled_length: bool = True,
 ) -> IslandProgram:
-    """The program of one of `config.num_workers` islands, which share `config.batch_size`.
+    """Build the training step, data and schedule of one island, on its share of `config.batch_size`.
 
     Args:
       config: of the run.
@@ -199,19 +205,21 @@ def make_island_program(
 
 
 def warmup_of(config: ConfigDict, num_steps: int) -> float:
+    """Return the warmup fraction, adapted to `num_steps` if the trainer may choose it."""
     if "schedule.warmup" in fitted_keys(config):
         return fitted_warmup(config.schedule, num_steps)
     return config.schedule.warmup
 
 
 def _schedule(config: ConfigDict, num_steps: int) -> Callable:
+    """Build the learning-rate schedule for a run of `num_steps`."""
     schedule = config.schedule.copy_and_resolve_references()
     schedule.warmup = warmup_of(config, num_steps)
     return make_schedule(schedule, num_steps, schedule.learning_rate)
 
 
 def of_one_island(config: ConfigDict) -> ConfigDict:
-    """The config of one worker that trains on its share of the batch, and whose step sends nothing.
+    """Derive the config of a single worker that trains on its share of the batch without communicating.
 
     Raises `ValueError` if that share is empty.
     """
@@ -228,12 +236,15 @@ def of_one_island(config: ConfigDict) -> ConfigDict:
 
 
 def label_of(made: IslandProgram) -> str:
-    """What islands with the same training data have in common."""
+    """Return a hash of the training data, which identifies islands that share a dataset."""
     return processes.digest(made.program.task.train_data.digest.encode())[:32]
 
 
 def reference_of(made: IslandProgram, first: TrainState) -> dict[str, jax.Array] | None:
-    """The parameters of the first state, if differences to them are sent. Pretrained ones have their own dtypes."""
+    """Return the initial weights from which deltas are computed, or None if no deltas are sent.
+
+    Pretrained weights keep their own dtypes.
+    """
     if narrow_wire(made.config) is None or not sends_differences(made.config, made.program.task):
         return None
     reference = by_name(first.params)
@@ -248,12 +259,13 @@ def is_seeded(made: IslandProgram) -> bool:
 
 
 def _pretrained(made: IslandProgram) -> dict[str, Any]:
+    """Return the task's pretrained parameters by name, if it has any."""
     pretrained = made.program.task.pretrained
     return {} if pretrained is None else by_name(pretrained.params)
 
 
 def in_order(names: Collection[str]) -> list[str]:
-    """The order in which islands with the same data take their parts of a batch.
+    """Sort islands' names into the order in which they take their slices of a shared batch.
 
     >>> in_order(["island-10", "island-9"]), in_order(["us-east-1", "eu-west-1"])
     (['island-9', 'island-10'], ['eu-west-1', 'us-east-1'])
@@ -262,7 +274,7 @@ def in_order(names: Collection[str]) -> list[str]:
 
 
 def part_of(name: str, count: int) -> int | None:
-    """Which of `count` parts of each batch the island called `name` trains on; None if the name does not say.
+    """Derive the index of an island's slice of each batch from its name, or return None.
 
     >>> [part_of(name, 8) for name in ("island-3", "c", "spot-12", "mars")]
     [3, 2, None, None]

@@ -1,4 +1,4 @@
-"""Tells a newcomer without --join whether its run began with earlier defaults, which it must then take too."""
+"""Detects whether a run began with an older version's defaults, which a new island must then adopt."""
 
 import contextlib
 from typing import Any

@@ -49,7 +49,7 @@ def settings_from(
     patience: float,
     wait: float | None,
 ) -> Settings:
-    """The settings for flags of these names. Raises `ValueError` for those that are missing or do not fit together."""
+    """Build an island's `Settings` from its flags. Raises `ValueError` for missing or conflicting ones."""
     if name is None or (roster is None and not join and not found):
         raise ValueError(
             "`--name` and one of `--roster`, `--join` and `--found` must be given: this island, and its peers."
@@ -75,7 +75,10 @@ def settings_from(
 
 
 def check(settings: Settings) -> None:
-    """Try now, before data are read, what would be refused later. Raises `ValueError` and `OSError`."""
+    """Validate an island's numbers, TLS keys, addresses and log file before any data are read.
+
+    Raises `ValueError` or `OSError`.
+    """
     ranges = {"wait": (0, math.inf), "weight": BOUNDS["weight"], "local_batch_size": BOUNDS["batch_size"]}
     for name, (low, high) in ranges.items():
         value = getattr(settings, name)
@@ -95,7 +98,7 @@ def check(settings: Settings) -> None:
 
 
 def expected_names(settings: Settings) -> Collection[str]:
-    """Who may come, for a message: the islands of a list, or else those whose certificates lie beside this one's."""
+    """List the islands that may join, from a static roster or the TLS certificates, for use in messages."""
     if isinstance(settings.roster, islands.static):
         return list(settings.roster.members())
     if settings.tls is None:

@@ -1,4 +1,4 @@
-"""Each site's planned share of the objective, beside the share of the model's work that it really has."""
+"""Compares each site's planned share of training with its actual share, and warns of shortfalls."""
 
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -21,11 +21,14 @@ class Share(NamedTuple):
 
     @property
     def site(self) -> str:
+        """The site's display name: the names of its islands, joined by "+"."""
         return "+".join(self.names)
 
 
 def shares_of(members: Mapping[str, Member], held: Held, weighting: str, since: Held | None = None) -> list[Share]:
-    """Of the work that the model has gained `since` it held that. Empty if there is none.
+    """Compute each site's planned and actual share of the examples that the model has learned from.
+
+    Only examples beyond the counts in `since` are included. The list is empty if there are none.
 
     >>> members = {"a": Member("x", 900, 1, 1, 32), "b": Member("y", 100, 1, 1, 32)}
     >>> [(share.site, share.planned, share.actual) for share in shares_of(members, {"a": 50.0, "b": 50.0}, "data")]
@@ -56,10 +59,14 @@ class ShareWatch:
         self._marks: list[tuple[float, int, Held]] = []  # the clock, the tick, and what was held then
 
     def note_absence(self, names: Iterable[str], clock: float) -> None:
+        """Record that these islands were absent at this point of the run."""
         self._away_at |= dict.fromkeys(names, clock)
 
     def warnings(self, clock: float, total: float, tick: int, members: Mapping[str, Member], held: Held) -> list[str]:
-        """If a stretch has ended, one for each site that has had a gap. The first begins after two periods."""
+        """Return a warning for each site that has newly fallen below half of its planned share.
+
+        Shares are measured only when a stretch of the run ends. The first begins after two periods.
+        """
         last_clock, last_tick = self._marked_at = self._marked_at or (-total, tick - self._shortest_ticks // 2)
         if clock < last_clock + total / STRETCHES or tick < last_tick + self._shortest_ticks:
             return []
@@ -74,7 +81,10 @@ class ShareWatch:
         return [_warning(share, "lately", members) for share in new]
 
     def summary(self, total: float, members: Mapping[str, Member], held: Held) -> list[str]:
-        """The shares of the whole run, and the sites that fell short in it or in its last third, which weighs most."""
+        """Format each site's share of training, with warnings for shortfalls overall or in the last third.
+
+        The last third weighs most in the final model.
+        """
         whole = shares_of(members, held, self._weighting)
         told = "; ".join(f"{share.site} {share.actual:.1%} (planned {share.planned:.1%})" for share in whole)
         lines = [f"shares of the model's work: {told}"] if whole else []
@@ -90,6 +100,7 @@ class ShareWatch:
 
 
 def _warning(share: Share, when: str, members: Mapping[str, Member]) -> str:
+    """Format the warning that a site has contributed less than planned, with the likely cause."""
     if all(members[name].resets and members[name].goodput < FINAL_GAP for name in share.names):
         cause = "Its changes were refused as outliers: if it is healthy, pass --config.diloco.refuse_outliers=False"
     elif all(members[name].goodput < LASTING_GAP for name in share.names):

@@ -1,4 +1,8 @@
-"""One island's view of all sites, and what follows from it for its next step: length, pace, rows, or a wait."""
+"""Plans an island's next step from its peers' statistics: run length, weight, batch slice and waiting.
+
+A site is a group of islands with the same data, and an epoch covers the data of all sites. The running islands of a
+site split each of its batches in the order of their names, so a single one reads all of the site's data.
+"""
 
 import math
 import time
@@ -33,7 +37,7 @@ TIMED_STEPS = 20
 
 
 class Turn(NamedTuple):
-    """What holds for the next step, on all hosts of an island."""
+    """The plan for an island's next step, which is the same on all its hosts."""
 
     total: float  # the clock at which the run ends
     epoch: float  # examples of all sites
@@ -50,7 +54,9 @@ class Turn(NamedTuple):
 
 
 class Sites:
-    """Tells the census this island's figures, and decides `turn` from those of all. Make it before the island joins.
+    """Publishes this island's statistics, and plans its next step (`turn`) from those of all islands.
+
+    Create it before the island joins.
 
     Args:
       made: the island's program.
@@ -118,6 +124,7 @@ class Sites:
 
     @property
     def rows(self) -> Rows:
+        """The position of this island's slice in the batch that it shares with islands of the same data."""
         return Rows(int(self.turn.first_row), int(self.turn.site_batch))
 
     @property
@@ -135,11 +142,14 @@ class Sites:
         return self._made.rate(clock, self.turn.total, self.turn.batch_size)
 
     def record(self) -> dict[str, Any]:
-        """For a checkpoint."""
+        """Return the known islands' statistics and this one's example count, to save in a checkpoint."""
         return {"sites": self._island.census.table(), "trained": self._member.trained}
 
     def begin(self) -> None:
-        """The island has joined. All processes must call this, as they must `refresh` and `after_step`."""
+        """Start tracking progress after the island has joined, and plan its first step.
+
+        All processes must call this, as they must `refresh` and `after_step`.
+        """
         self._gathers_until = self._now() + self._wait
         self._stepped_clock = self._island.clock
         self._lives = set(self._island.counts)
@@ -149,7 +159,7 @@ class Sites:
         self.refresh()
 
     def after_step(self, state: TrainState, metrics: Metrics) -> None:
-        """Count and time a step whose pause is over, and set the weight for its exchange."""
+        """Update this island's example count, step time and averaging weight after a step and its pause."""
         now = self._now()
         member = self._member._replace(trained=self._member.trained + self._made.examples)
         paused_seconds, self._paused_seconds = self._paused_seconds, self._island.census.paused_seconds
@@ -178,6 +188,7 @@ class Sites:
         self._num_steps += 1
 
     def _measure_shares(self) -> None:
+        """Update this island's goodput, and warn of sites that contribute less than planned."""
         status = self._island.status()
         self._measured |= self.measured(status) | {"resets": status["resets"]}
         self._member = self._member._replace(goodput=self._measured.get("goodput", 1.0), resets=status["resets"])
@@ -187,7 +198,7 @@ class Sites:
                 self._say(warning)
 
     def measured(self, status: Mapping[str, Any]) -> dict[str, float]:
-        """With outer steps: this island's goodput, and its part of the model's work beside `share`."""
+        """Return this island's goodput and actual share of training as metrics. Only DiLoCo has them."""
         members, held, name = self._members(), status.get("work", {}), self._island.name
         own_sites = {each: member._replace(site=each) for each, member in members.items()}
         shares = shares_of(own_sites, held, self._made.config.weighting)
@@ -196,11 +207,11 @@ class Sites:
         return {key: round(value, 4) for key, value in figures.items() if value is not None}
 
     def interrupt(self) -> None:
-        """The time since the last step says nothing about this island's speed."""
+        """Exclude the time since the last step from the measurement of this island's speed."""
         self._stepped_at = None
 
     def refresh(self) -> None:
-        """Decide the next turn."""
+        """Plan the next step from the peers' latest statistics, including whether to wait for them."""
         members = self._members()
         dropped = self._missing(members, self._wait)
         is_waiting = self._is_gathering(members) or self._has_done_its_part(members, dropped)
@@ -223,7 +234,7 @@ class Sites:
         self._announce(members, dropped)
 
     def summary(self) -> str:
-        """What each site's data have counted for in the whole run, and how many of this island's steps."""
+        """Format the final report of this island's goodput and each site's epochs and share of training."""
         members, status = self._members(), self._island.status()
         sites = objective.by_site(members.values())
         lines = []
@@ -242,9 +253,11 @@ class Sites:
         return "\n".join(lines + self._share_watch.summary(self.turn.total, members, status.get("work", {})))
 
     def pace(self, member: Member, present: Collection[Member]) -> Pace:
+        """Compute an island's averaging weight and pause per step under the config's weighting."""
         return objective.pace_of(member, present, self._made.config.weighting)
 
     def _members(self) -> dict[str, Member]:
+        """Return the statistics of all known islands by name, estimating step times not yet reported."""
         members = objective.members_of(self._island.census.entries()) | {self._island.name: self._member}
         for name, since in self._untimed_since.items():
             if name in members and not members[name].step_seconds and self._member.step_seconds:
@@ -254,7 +267,10 @@ class Sites:
         return dict(sorted(members.items()))
 
     def _planned(self, members: Mapping[str, Member]) -> list[Member]:
-        """Those among whom pace and weight are shared. With outer steps, a site that may soon be back keeps both."""
+        """List the islands that count when step rates and averaging weights are balanced.
+
+        With DiLoCo, these include an absent site that may soon be back.
+        """
         present = [member for member in members.values() if not member.absence]
         if not self._waits_for_pauses:
             return present
@@ -264,6 +280,7 @@ class Sites:
         return present + [member._replace(paused=1.0) for member in recent if member.site not in sites]
 
     def _turn(self, members: Mapping[str, Member], dropped: Collection[str], is_waiting: bool) -> Turn:
+        """Compute the run length, averaging weight, pause and batch slice for the next step."""
         present = self._planned(members)
         alike = [name for name, member in members.items() if member.site == self._member.site]
         readers = in_order([name for name in alike if not members[name].absence])
@@ -291,7 +308,10 @@ class Sites:
         return self._made.batch_size_for([member.batch_size for member in members.values()])
 
     def _total(self, members: Mapping[str, Member], missing: Collection[str]) -> float:
-        """The run's length. Others do not take over the part of `missing` sites: their own data would count more."""
+        """Return the run's length in examples, less the untrained part of `missing` sites.
+
+        Other sites do not take that part over, because their own data would then count more.
+        """
         pooled = objective.pooled_examples(members.values())
         total = self._made.total_for(pooled, self._batch_size(members))
         if not missing:
@@ -300,10 +320,11 @@ class Sites:
         return min(total, math.ceil(total * (1 - absent / pooled) + self._delivered(missing)))
 
     def _delivered(self, names: Collection[str]) -> float:
+        """Sum the examples that the named islands have contributed to the run, over all their restarts."""
         return sum(count for life, count in self._island.counts.items() if life.rpartition("@")[0] in names)
 
     def _restarted(self) -> set[str]:
-        """The islands that have begun another life since the last call. A short absence is seen only so."""
+        """Return the islands that have restarted since the last call, which reveals short absences too."""
         known, self._lives = self._lives, set(self._island.counts)
         names = {life.rpartition("@")[0] for life in self._lives - known}
         return {name for name in names if any(life.startswith(f"{name}@") for life in known)}
@@ -316,6 +337,7 @@ class Sites:
         return [name for name, member in members.items() if member.site not in served]
 
     def _weight_limit(self, total: float) -> float:
+        """Return the cap on this island's gossip weight, which tightens near the end of the run."""
         peers = [peer.figures for peer in self._island.census.entries().values() if not peer.absence]
         weights_per_share = [figures["weight_per_share"] for figures in peers if figures.get("weight_per_share")]
         if not weights_per_share or self._clock_per_step <= 0 or self._algorithm is not None:
@@ -324,11 +346,13 @@ class Sites:
         return objective.weight_limit(self.share, min(weights_per_share), steps_left)
 
     def _set_weight(self) -> None:
+        """Set this island's averaging weight, corrected for how its optimizer scales gradients."""
         weight = min(self.turn.weight * self._normalization.factor, self.turn.weight_limit)
         gradient_scale = self._normalization.factor if self._normalization.is_measured else None
         self._island.weigh(min(max(weight, LIGHTEST), HEAVIEST), gradient_scale)
 
     def _tell(self, members: Mapping[str, Member]) -> None:
+        """Publish this island's data size, speed and progress to its peers."""
         figures = {key: getattr(self._member, key) for key in objective.BOUNDS}
         figures |= {"share": round(self.share, 6), "epochs": round(self.epochs, 4), "islands": len(members)}
         if self._member.step_seconds:  # until then, its weight is a guess
@@ -351,6 +375,7 @@ class Sites:
         return False
 
     def _awaited(self, members: Mapping[str, Member]) -> str:
+        """Describe which islands the first step still waits for, or return an empty string."""
         if self._island.clock:
             peers = self._island.census.entries().values()
             if any(peer.figures.get("islands", 0) > len(members) for peer in peers if not peer.absence):
@@ -374,6 +399,7 @@ class Sites:
         return True
 
     def _announce(self, members: Mapping[str, Member], dropped: Collection[str]) -> None:
+        """Print the sites' data sizes, the schedule and any dropped sites, whenever they change."""
         if self.turn.is_waiting:
             return
         self._said.pop("wait", None)
@@ -403,13 +429,17 @@ class Sites:
             self._said.pop("dropped", None)
 
     def _say_once(self, topic: str, line: str) -> None:
+        """Print a line unless it repeats the last one on the same topic."""
         if self._said.get(topic) != line:
             self._said[topic] = line
             self._say(line)
 
 
 def _of_first_host(turn: Turn) -> Turn:
-    """Hosts hear of their peers at different steps, and must act alike."""
+    """Broadcast the first host's plan for the next step to all hosts of the island.
+
+    Hosts hear of their peers at different steps, and must act alike.
+    """
     if jax.process_count() == 1:
         return turn
     words = np.array([turn], np.float64).view(np.uint32)  # JAX would narrow 64 bits

@@ -1,4 +1,8 @@
-"""How far BatchNorm's running statistics at one site are from those of all."""
+"""Measures how far one site's BatchNorm statistics are from those of the averaged model.
+
+Each island does so at the end of a run of several sites, also for a user's task. If the gap is large, the run and its
+export warn.
+"""
 
 from typing import Any
 
@@ -13,7 +17,9 @@ PyTree = Any
 
 
 def statistics_gap(site_state: PyTree, mean_state: PyTree) -> float:
-    """In the layer where it is largest: the Wasserstein distance of the two Gaussians, in standard deviations.
+    """Return the largest distance, over layers, between a site's BatchNorm statistics and the averaged ones.
+
+    It is the Wasserstein distance of the two Gaussians, in standard deviations.
 
     All processes must call this.
 

@@ -12,7 +12,10 @@ from crossover_jax.trainer.task import Task, language_model_of
 
 
 def terms_of(config: ConfigDict, task: Task) -> dict[str, str]:
-    """The `terms` of an island. Their names stand in a refusal, so they name the flag where there is one."""
+    """Collect the settings and hashes that must be equal for two islands to connect.
+
+    Their names appear in the error, so they are flags where possible.
+    """
     terms = {f"--config.{key}": str(config[key]) for key in keys_with(scope="terms")}
     terms |= {f"--config.{key}": str(value) for key, value in data_settings(config, task).items()}
     if fitted_keys(config):  # else the terms stay those of version 0.4
@@ -32,5 +35,5 @@ def terms_of(config: ConfigDict, task: Task) -> dict[str, str]:
 
 
 def data_settings(config: ConfigDict, task: Task) -> dict[str, Any]:
-    """What this island has taken from its data, by config keys. A newcomer reads its own data by them."""
+    """Return the config values inferred from this island's data, which joining islands must use too."""
     return tasks.kind_of(config).data_settings(task)

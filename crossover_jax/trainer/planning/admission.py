@@ -46,7 +46,10 @@ def check_state_fits(config: ConfigDict, task: Task, cluster: Cluster) -> None:
 
 
 def has_room(config: ConfigDict, task: Task, cluster: Cluster) -> bool:
-    """Whether the run fits by its estimate, with a margin. All processes must call this, and all get the same."""
+    """Return whether the run's estimated memory fits the devices with a margin.
+
+    All processes must call this, and all get the same answer.
+    """
     if cluster.pool_bytes is None:
         return True
     is_roomy = Footprint(config, task, cluster).is_roomy(config.inner.fsdp, config.micro_batches)
@@ -54,7 +57,9 @@ def has_room(config: ConfigDict, task: Task, cluster: Cluster) -> bool:
 
 
 def check_step(step: jax.stages.Compiled, config: ConfigDict, task: Task, cluster: Cluster) -> None:
-    """Say what the run's own step needs. Raises `DoesNotFit`, and warns if there is less than a tenth to spare.
+    """Print the compiled step's memory, and raise `DoesNotFit` if it exceeds a device's.
+
+    Warns if less than a tenth is to spare.
 
     All processes must call this, outside of any `agreement`.
     """
@@ -73,7 +78,10 @@ def check_step(step: jax.stages.Compiled, config: ConfigDict, task: Task, cluste
 def must_offload(
     compile_step: Callable[[], jax.stages.Compiled], config: ConfigDict, task: Task, cluster: Cluster
 ) -> bool:
-    """Whether this step leaves no room for an island's outer state. A device's own counters may show too little."""
+    """Return whether DiLoCo's outer state must move to host memory for the training step to fit.
+
+    The compiled size decides, because a device's own counters may show too little.
+    """
     island = None if cluster.pool_bytes is None else Footprint(config, task, cluster).island
     return bool(island and island.outer and island.is_offloaded(total_bytes(compile_step().memory_analysis())))
 
@@ -133,7 +141,7 @@ def _require_room_on_host(footprint: Footprint, config: ConfigDict, *, is_offloa
 
 
 def _warn_of_small_host(footprint: Footprint, config: ConfigDict) -> None:
-    """Of what an island may come to need: full buffers, a resume, or the state of a peer beside its own."""
+    """Warn if an island may run out of host memory with full buffers, or when it resumes or rejoins."""
     if footprint.island is None:
         return
     is_offloaded = footprint.island.is_offloaded(footprint.estimate(config.inner.fsdp, config.micro_batches))
@@ -147,12 +155,14 @@ def _warn_of_small_host(footprint: Footprint, config: ConfigDict) -> None:
 
 
 def _host_phases(footprint: Footprint, config: ConfigDict, *, is_offloaded: bool) -> "island_sizes.HostPhases":
+    """Compute this host's memory use in each phase of an island's run."""
     assert footprint.island is not None
     held_bytes = footprint.held(config.inner.fsdp).total
     return footprint.island.host_phases(held_bytes, is_offloaded=is_offloaded, is_first=processes.is_first())
 
 
 def _act_on(verdict: verdicts.Verdict, cluster: Cluster) -> None:
+    """Print a verdict on memory, or raise `DoesNotFit` if the run exceeds the devices' pool."""
     assert cluster.pool_bytes is not None
     if verdict.fits:
         processes.say(f"memory: {verdict.reason}")

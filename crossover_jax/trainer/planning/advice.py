@@ -1,4 +1,4 @@
-"""What would fit instead of a run that does not."""
+"""Suggests changes of flags or hardware for a run that does not fit into device memory."""
 
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
@@ -28,7 +28,7 @@ class _Variant(NamedTuple):
 
 
 def alternatives(config: ConfigDict, task: Task, cluster: Cluster, needs: dict[str, int] | None = None) -> list[str]:
-    """Changes of which each would make a run fit, as far as shapes tell.
+    """List changes that would each make the run fit into memory, as estimated from shapes.
 
     Args:
       config: with all its sizes.
@@ -61,6 +61,7 @@ def _has_small_pool(cluster: Cluster) -> bool:
 
 
 def _for_any_task(config: ConfigDict, cluster: Cluster) -> list[str]:
+    """Suggest general ways to save memory: more micro-batches, more sharding or more devices."""
     changes = []
     rows = rows_per_device(config, cluster) // config.micro_batches
     if rows > 1:
@@ -73,6 +74,7 @@ def _for_any_task(config: ConfigDict, cluster: Cluster) -> list[str]:
 
 
 def _for_language_model(config: ConfigDict, task: Task, cluster: Cluster, step_bytes: int) -> list[str]:
+    """Suggest changes with which a language model's estimated memory fits, preferring another layout."""
     # Where the compiler has shown the estimate to be too low, the others are probably too low as well.
     estimate = Footprint(config, task, cluster).estimate(config.inner.fsdp, config.micro_batches)
     correction = max(1.0, step_bytes / estimate)
@@ -94,7 +96,7 @@ def _for_language_model(config: ConfigDict, task: Task, cluster: Cluster, step_b
 
 
 def _reopened(config: ConfigDict, cluster: Cluster) -> ConfigDict:
-    """The config with its layout left to the trainer."""
+    """Return a copy of the config in which the trainer may choose workers, sharding and batch sizes again."""
     reopened = Config(config.to_dict())
     reopened.suggest("inner.fsdp", 1)
     reopened.leave_open("batch_size")
@@ -105,12 +107,13 @@ def _reopened(config: ConfigDict, cluster: Cluster) -> ConfigDict:
 
 
 def _flags_between(config: ConfigDict, other: ConfigDict) -> str:
+    """Format the command-line flags that change the layout of `config` to that of `other`."""
     keys = ("num_workers", "inner.fsdp", "batch_size", "micro_batches")
     return " ".join(f"{format_flag(key)}={other[key]}" for key in keys if other[key] != config[key])
 
 
 def _smaller_states(base: _Variant) -> Iterator[_Variant]:
-    """Recomputation, adapters, and then a base of fewer bits. Each builds on those before."""
+    """Yield variants of the run that successively add remat, LoRA and a quantized base model."""
     config = base.config
     flags: dict[str, str] = {}
     steps = [("model.options.remat", True), ("lora.rank", config.lora.rank or 16)]
@@ -131,6 +134,7 @@ def _smaller_states(base: _Variant) -> Iterator[_Variant]:
 
 
 def _shorter_rows(base: _Variant) -> Iterator[_Variant]:
+    """Yield variants of the run with the sequence length halved each time."""
     sequence = base.config.dataset.sequence // 2
     while sequence >= SHORTEST_SEQUENCE:
         config = with_values(base.config, {"dataset.sequence": sequence})
@@ -139,6 +143,7 @@ def _shorter_rows(base: _Variant) -> Iterator[_Variant]:
 
 
 def _larger_cards(base: _Variant) -> Iterator[_Variant]:
+    """Yield variants of the run on GPUs with more memory, smallest first."""
     cluster = base.cluster
     if cluster.target.platform != "gpu":
         return
@@ -150,6 +155,7 @@ def _larger_cards(base: _Variant) -> Iterator[_Variant]:
 
 
 def _more_devices(base: _Variant) -> Iterator[_Variant]:
+    """Yield variants of the run with the number of devices doubled each time."""
     cluster = base.cluster
     card = card_of(cluster.device_kind)
     config = base.config

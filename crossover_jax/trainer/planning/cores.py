@@ -38,7 +38,7 @@ def prepare_simulation(config: ConfigDict) -> None:
 
 
 def on_cores(config: ConfigDict, task: Task, cluster: Cluster, workers: Workers, stored_cores: int | None) -> Workers:
-    """Simulated `workers`, on as many spare devices as pay and fit. Other workers stay as they are.
+    """Spread simulated workers over CPU cores, if the run is long enough to gain and memory allows.
 
     A stored run has `stored_cores`. It keeps them if it can, since another number rounds differently.
     """
@@ -59,7 +59,7 @@ def on_cores(config: ConfigDict, task: Task, cluster: Cluster, workers: Workers,
 
 
 def num_cores(workers: Workers) -> int:
-    """Over how many cores `on_cores` has spread the workers."""
+    """Return the number of CPU cores over which simulated workers are spread."""
     return workers.mesh.size if isinstance(workers, cj.SharedDevices) and spare_devices() else 1
 
 
@@ -71,7 +71,10 @@ def avoid_page_faults(step: jax.stages.Compiled, workers: Workers) -> None:
 
 
 def avoid_cache_for(step: jax.stages.Traced) -> None:
-    """Turn the compilation cache off if the step would not survive it (`processes.avoid_cache_on_cpus` says why)."""
+    """Turn the compilation cache off if the step has collectives inside control flow.
+
+    `processes.avoid_cache_on_cpus` says why.
+    """
     nested = (body for x in equations(step.jaxpr) if x.primitive.name in CONTROL_FLOW for body in bodies(x))
     if any(next(collectives(body, {DEVICE_AXIS}), None) for body in nested):
         changes.set_jax_option("jax_enable_compilation_cache", False)

@@ -1,4 +1,4 @@
-"""A device's memory in a run, from shapes alone. It chooses layouts and advice; verdicts come from the compiler."""
+"""Estimates a run's memory per device from shapes, to choose layouts and advice without compiling."""
 
 import math
 from typing import Any, NamedTuple
@@ -54,7 +54,7 @@ def workers_per_device(config: ConfigDict, cluster: Cluster) -> int:
 
 
 def data_devices(config: ConfigDict, cluster: Cluster) -> int:
-    """The devices of a worker that see different examples. `inner.fsdp` must divide their number."""
+    """Count a worker's data-parallel devices. `inner.fsdp` must divide their number."""
     if is_simulated(config, cluster):
         return 1
     num_workers = 1 if cluster.is_island else config.num_workers
@@ -62,12 +62,12 @@ def data_devices(config: ConfigDict, cluster: Cluster) -> int:
 
 
 def rows_per_device(config: ConfigDict, cluster: Cluster) -> int:
-    """Of one worker's step, in all its micro-batches."""
+    """Count the examples per device in one worker's step, over all micro-batches."""
     return max(1, config.batch_size // config.num_workers // data_devices(config, cluster))
 
 
 class Footprint:
-    """The memory of a task under a sized config, for any `inner.fsdp` and `micro_batches`."""
+    """Estimates a task's memory per device for any `inner.fsdp` and `micro_batches`."""
 
     def __init__(self, config: ConfigDict, task: Task, cluster: Cluster):
         self._config = config
@@ -85,7 +85,10 @@ class Footprint:
         self._held: dict[int, Held] = {}
 
     def held(self, fsdp: int) -> Held:
-        """Raises `ValueError` if the task cannot be sharded so."""
+        """Compute the bytes of weights and optimizer state that stay on a device between steps.
+
+        Raises `ValueError` if the task cannot be sharded over `fsdp` devices.
+        """
         if fsdp not in self._held:
             shapes = self._program.shapes
             frozen = self._program.frozen
@@ -101,7 +104,10 @@ class Footprint:
         return self._held[fsdp]
 
     def estimate(self, fsdp: int, micro_batches: int) -> float:
-        """The peak of a run, without an island's outer state. Activations are known only for language models."""
+        """Estimate the peak bytes per device during the run.
+
+        An island's outer state is not counted, and activations only for language models.
+        """
         config = self._config
         held = self.held(fsdp)
         backward = held.parameters * (1 if micro_batches == 1 else 2)  # gradients, and their sum
@@ -128,10 +134,11 @@ class Footprint:
         return peak
 
     def _count_tokens(self, micro_batches: int) -> float:
+        """Count the tokens per device in one micro-batch."""
         return rows_per_device(self._config, self._cluster) / micro_batches * self._config.dataset.sequence
 
     def _saved_bytes(self, micro_batches: int) -> float:
-        """Return the most that a language model without `remat` saves: the results of its matmuls and attention."""
+        """Bound the bytes of matmul and attention results saved for the backward pass without `remat`."""
         model = language_model_of(self._task)
         if model is None or model.remat:
             return 0
@@ -143,7 +150,10 @@ class Footprint:
         return tokens * sizes.num_hidden_layers * width * itemsize
 
     def _muon_bytes(self, fsdp: int) -> float:
-        """Gradients and steps, and the stack that is being orthogonalized. --link may bring Muon in later."""
+        """Estimate Muon's temporary bytes: gradients, updates and the matrices being orthogonalized.
+
+        They also count if --link may choose Muon later.
+        """
         config, roles = self._config, self._task.roles
         may_get_muon = config.link is not None and self._task.pretrained is None and self._task.frozen is None
         if roles is None or not (config.optimizer == "muon" or may_get_muon):
@@ -156,7 +166,10 @@ class Footprint:
         return 2 * self.held(fsdp).parameters + workers_per_device(config, self._cluster) * stack
 
     def is_roomy(self, fsdp: int, micro_batches: int, *, with_outer_state: bool = False) -> bool:
-        """Whether the run fits even if the estimate is much too low. An island's outer state need not fit."""
+        """Return whether the run fits into device memory even if the estimate is much too low.
+
+        An island's outer state must fit too only `with_outer_state`.
+        """
         estimate = self.estimate(fsdp, micro_batches)
         known = self.held(fsdp).total + self._saved_bytes(micro_batches)
         most = known + SAFETY_FACTOR * (estimate - known)
@@ -168,7 +181,10 @@ class Footprint:
 
 
 def _models_in_flight(config: ConfigDict, cluster: Cluster) -> float:
-    """What is sent and what arrives while the gradient is computed. Sent ahead, both stay encoded."""
+    """Return the size of the message buffers that live during the backward pass, in model copies.
+
+    Messages that are sent ahead stay quantized, both outgoing and incoming.
+    """
     keys = own_keys(config)
     peers, num_workers = keys.get("peers", 1), config.num_workers
     messages = 1 + peers
@@ -180,6 +196,7 @@ def _models_in_flight(config: ConfigDict, cluster: Cluster) -> float:
 
 
 def _sharded_bytes(shapes: PyTree, specs: PyTree, mesh: AbstractMesh) -> int:
+    """Compute the bytes per device of a pytree that is sharded by `specs`."""
     total = 0
     for leaf, spec in zip(jax.tree.leaves(shapes), jax.tree.leaves(specs), strict=True):
         total += num_bytes(leaf) // math.prod(mesh.shape[axis] for axis in jax.tree.leaves(tuple(spec)))
@@ -187,7 +204,10 @@ def _sharded_bytes(shapes: PyTree, specs: PyTree, mesh: AbstractMesh) -> int:
 
 
 def _pass_bytes(model: Any, tokens: float, target: Target, *, is_sharded: bool, tensor: int) -> float:
-    """The temporaries of a `LanguageModel`'s forward and backward pass. The factors are rounded from compiled steps."""
+    """Estimate the temporary bytes of a language model's forward and backward pass.
+
+    The factors are rounded from compiled steps.
+    """
     sizes = model.source.architecture
     itemsize = jnp.dtype(model.dtype).itemsize
     query_width = sizes.num_attention_heads * sizes.head_dim

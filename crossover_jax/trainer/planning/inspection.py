@@ -1,4 +1,4 @@
-"""What a run would make of --data, without weights and without training."""
+"""Implements `inspect`, which shows how a run would read --data without loading weights or training."""
 
 import os
 from functools import partial

@@ -20,7 +20,10 @@ Named = Iterator[tuple[str, jax.stages.Traced]]
 
 
 def island_programs(island: IslandSizes, params: PyTree, mesh: Mesh) -> Named:
-    """Each program with its name. Those that differ only in the leaves that they touch share one."""
+    """Yield the name and trace of each jitted function that an island runs between training steps.
+
+    Programs that differ only in the leaves that they touch share a name.
+    """
     # Without a mesh, a program that takes no parameter would be compiled for this machine's own device.
     whole = NamedSharding(mesh, P())
     params = jax.tree.map(lambda leaf: leaf.update(sharding=named_sharding(leaf) or whole), params)
@@ -35,6 +38,7 @@ def island_programs(island: IslandSizes, params: PyTree, mesh: Mesh) -> Named:
 
 
 def _of_gossip(payload: Payload, leaves: Leaves, island: IslandSizes) -> Named:
+    """Trace the programs that encode gossip messages and add received ones to the parameters."""
     shardings = tuple(leaf.sharding for leaf in leaves)
     references = [leaf if island.has_reference else None for leaf in leaves]
     programs = [(payload.vectors[k],) for k in payload.kinds()] if payload.is_large else [tuple(payload.vectors)]
@@ -48,7 +52,10 @@ def _of_gossip(payload: Payload, leaves: Leaves, island: IslandSizes) -> Named:
 
 
 def _of_joins(leaves: Leaves) -> Named:
-    """For a piece of each leaf that is too large for one message. The optimizer's moments lie as their parameters."""
+    """Trace the programs that copy large arrays piece by piece to a joining island.
+
+    The optimizer's moments need no others, because they are sharded like their parameters.
+    """
     for leaf in dict.fromkeys(leaves):
         if leaf.size > boxes.LARGEST_MESSAGE:
             (box,), *_ = boxes.bounded([[0]], [leaf.shape])

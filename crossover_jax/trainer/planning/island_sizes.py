@@ -1,4 +1,4 @@
-"""What an island holds beside its training state, on its devices and in its hosts' memory. All comes from shapes."""
+"""Computes from shapes the device and host memory that an island needs beyond its training state."""
 
 from typing import NamedTuple
 
@@ -20,7 +20,7 @@ SAMPLE = 1 << 20  # values whose encoding tells the bytes of any large number
 
 
 class HostPhases(NamedTuple):
-    """The bytes of a host's arrays. Every run passes through the first three."""
+    """The bytes of a host's arrays in each phase of an island's run."""
 
     start: int
     save: int
@@ -31,11 +31,15 @@ class HostPhases(NamedTuple):
 
     @property
     def certain(self) -> dict[str, int]:
+        """The host's bytes in the phases that every run passes through: start, save and end."""
         return {"start": self.start, "save": self.save, "end": self.end}
 
 
 class IslandSizes:
-    """For the run's config, and the program of one island. Raises `ValueError` for an exchange that islands lack."""
+    """Computes the memory of an island's messages, reference weights and outer state.
+
+    Raises `ValueError` for an algorithm that islands do not support.
+    """
 
     def __init__(self, config: ConfigDict, program: Program, cluster: Cluster):
         self.cluster = cluster
@@ -63,36 +67,43 @@ class IslandSizes:
 
     @property
     def has_reference(self) -> bool:
+        """Whether the island keeps reference weights, from which it computes the deltas that it sends."""
         return self._reference_bytes > 0
 
     # On a device. `parameter_bytes` are those of its shards of the parameters.
 
     @property
     def outer_state_bytes(self) -> int:
-        """On each device, unless it is offloaded."""
+        """The bytes per device of DiLoCo's outer state, when it is not offloaded."""
         return self.outer.state_bytes_per_device if self.outer else 0
 
     @property
     def packed_bytes(self) -> int:
-        """Gossip's segments on offer. Each device of a single host has them all; several hosts split them by rows."""
+        """The bytes per device of encoded gossip messages that wait to be sent.
+
+        Each device of a single host has them all; several hosts split them by rows.
+        """
         if self.outer:
             return 0
         return self._offered_bytes // (self.cluster.devices_per_host if self.cluster.num_hosts > 1 else 1)
 
     def device_bytes(self, parameter_bytes: int, *, is_offloaded: bool) -> int:
-        """In every phase."""
+        """Return the bytes per device that synchronization between islands occupies throughout the run."""
         if self.outer:
             return self.outer.working_bytes_per_device + (0 if is_offloaded else self.outer_state_bytes)
         return self.packed_bytes + self._reference_on_device(parameter_bytes)
 
     def saving_bytes(self, parameter_bytes: int) -> int:
-        """φ and the momentum in the parameters' shapes. A single host takes one after the other off its devices."""
+        """Return the extra bytes per device while DiLoCo's outer state is checkpointed.
+
+        φ and the momentum take the parameters' shapes. A single host copies one after the other off its devices.
+        """
         if not self._saved_outer_bytes:
             return 0
         return min(self.cluster.num_hosts, 2) * self._reference_on_device(parameter_bytes)
 
     def ending_bytes(self, parameter_bytes: int) -> int:
-        """φ in the parameters' shapes, and then the mean."""
+        """Return the extra bytes per device for the final averaging: first for φ, then for the mean."""
         return max(parameter_bytes, self._reference_on_device(parameter_bytes) if self.outer else 0)
 
     def is_offloaded(self, peak_bytes: float) -> bool:
@@ -101,12 +112,16 @@ class IslandSizes:
         return self.outer is not None and pool_bytes is not None and self.outer.is_offloaded(peak_bytes, pool_bytes)
 
     def _reference_on_device(self, parameter_bytes: int) -> int:
+        """Return the bytes of one device's shard of the reference weights."""
         return self._reference_bytes * parameter_bytes // self.model_bytes
 
     # In a host's memory
 
     def host_phases(self, training_bytes: int, *, is_offloaded: bool, is_first: bool) -> HostPhases:
-        """`training_bytes` are a device's weights and optimizer state. On CPUs, the host holds these too."""
+        """Compute a host's memory use when the island starts, saves, ends, resumes and rejoins.
+
+        `training_bytes` are a device's weights and optimizer state. On CPUs, the host holds these too.
+        """
         cluster = self.cluster
         is_cpu = cluster.target.platform == "cpu"
         training = cluster.devices_per_host * training_bytes if is_cpu else 0
@@ -130,7 +145,10 @@ class IslandSizes:
         )
 
     def host_buffer_bytes(self, *, is_first: bool) -> int:
-        """The most that messages add in any phase. A donor holds two batches of two buffers for a newcomer."""
+        """Return the peak bytes of message buffers in a host's memory.
+
+        An island holds two batches of two buffers while it sends its state to a newcomer.
+        """
         for_newcomer = min(4 * self.buffer_bytes, self.state_bytes)
         if self.outer:
             return for_newcomer + (self.outer.means_bytes if is_first else 0)
@@ -138,10 +156,12 @@ class IslandSizes:
 
     @property
     def _offered_bytes(self) -> int:
+        """The most bytes of encoded parameters that a host keeps ready for its peers."""
         return min(self.buffer_bytes, self.encoded_bytes // self.cluster.num_hosts)
 
 
 def _encoded_bytes(leaves: list[jax.ShapeDtypeStruct], wire: Wire) -> int:
+    """Compute the size of the arrays after encoding them in the given wire format."""
     dtypes = {leaf.dtype for leaf in leaves}
     samples = {dtype: jax.eval_shape(wire.encode, jax.ShapeDtypeStruct((SAMPLE,), dtype)) for dtype in dtypes}
     return sum(leaf.size * num_bytes(samples[leaf.dtype]) for leaf in leaves) // SAMPLE

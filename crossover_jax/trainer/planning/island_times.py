@@ -1,4 +1,7 @@
-"""An island's period and the time to join, on a given link. They are lower bounds: its peers are as fast as it is."""
+"""Predicts how long islands take to synchronize and to join on a given network link.
+
+The times are lower bounds: they assume that all islands are equally fast.
+"""
 
 import math
 from typing import Any
@@ -11,7 +14,10 @@ WINDOW_BYTES = 2.65e6  # that one connection carries per round trip, with Linux'
 
 
 def on_link(island: IslandSizes, num_islands: int, link: Link, step_time: float | None) -> dict[str, Any]:
-    """The findings for a link whose `latency` is one way. Without `step_time`, they are those of very short steps."""
+    """Predict an island's synchronization period and its time to join on a network link.
+
+    The link's `latency` is one way. Without `step_time`, steps count as very short.
+    """
     found = {"bytes_per_second": link.rate, "round_trip_seconds": 2 * link.latency, "islands": num_islands}
     period = _of_outer_steps if island.outer else _of_gossip
     found |= period(island, num_islands, link, step_time)
@@ -23,7 +29,10 @@ def on_link(island: IslandSizes, num_islands: int, link: Link, step_time: float 
 
 
 def _of_outer_steps(island: IslandSizes, num_islands: int, link: Link, step_time: float | None) -> dict[str, Any]:
-    """Each island owns an n-th of a segment. Changes go to each owner on one connection, and its mean comes back."""
+    """Predict the time between two of DiLoCo's outer steps on a network link.
+
+    Each island owns an n-th of a segment. Changes go to each owner on one connection, and its mean comes back.
+    """
     assert island.outer is not None
     every, under_way = island.outer.settings.every, island.outer.most_under_way
     part_bytes = island.outer.message_bytes / num_islands
@@ -37,7 +46,10 @@ def _of_outer_steps(island: IslandSizes, num_islands: int, link: Link, step_time
 
 
 def _of_gossip(island: IslandSizes, num_islands: int, link: Link, step_time: float | None) -> dict[str, Any]:
-    """The period is the time in which each segment has had its rounds. Each host offers at most a buffer at a time."""
+    """Predict the time in which gossip exchanges the whole model, in all its rounds.
+
+    Each host offers at most one buffer at a time.
+    """
     del num_islands
     num_offers = math.ceil(island.encoded_bytes / island.cluster.num_hosts / island.buffer_bytes)
     least_steps = island.exchange["every"] * num_offers
@@ -50,9 +62,10 @@ def _of_gossip(island: IslandSizes, num_islands: int, link: Link, step_time: flo
 
 
 def _fetch_seconds(num_bytes: int, num_steps: int, link: Link, step_time: float | None) -> float:
-    """From one donor, whose loop takes `num_steps` to copy them."""
+    """Predict the time to download state from one peer, whose loop takes `num_steps` to copy it."""
     return 2 * link.latency + max(num_bytes / _rate_of(CONNECTIONS, link), num_steps * (step_time or 0))
 
 
 def _rate_of(num_connections: int, link: Link) -> float:
+    """Return the bytes per second of parallel TCP connections, limited by the link and their windows."""
     return min(link.rate, num_connections * WINDOW_BYTES / (2 * link.latency))

@@ -86,11 +86,12 @@ class AbstractRun:
         self._step_number = jax.ShapeDtypeStruct((), jnp.int32, sharding=NamedSharding(self.mesh, P()))
 
     def compile_exchange(self) -> dict[str, Any]:
+        """Compile one round of communication between workers, and return its memory and traffic."""
         one_round = exchange(self.config, self.program, self.workers)
         return of_compiled(one_round, (self.state.params, self._step_number), self.mesh)
 
     def compile_phases(self, island: "island_sizes.IslandSizes | None" = None) -> dict[str, Any]:
-        """The figures of loading, step and evaluation, and of an island's own phases.
+        """Compile loading, training step, evaluation and an island's programs; return their memory use.
 
         Each total has all that a device holds meanwhile.
         """
@@ -103,6 +104,7 @@ class AbstractRun:
         return phases if island is None else self._with_island(phases, island)
 
     def _with_island(self, phases: dict[str, dict[str, Any]], island: "island_sizes.IslandSizes") -> dict[str, Any]:
+        """Add an island's buffers to each phase's memory, and add the phases that only islands have."""
         is_offloaded = island.is_offloaded(max(figures["total_bytes_per_chip"] for figures in phases.values()))
         began = time.perf_counter()
         temporaries: dict[str, int] = {}
@@ -137,7 +139,7 @@ class AbstractRun:
         return self.state, self.batch, self._step_number, self.frozen
 
     def _compile_evaluation(self) -> dict[str, Any]:
-        """With the check of the wire's rounding, which follows it."""
+        """Compile the evaluation and the check of quantization error after it; return their memory use."""
         figures = of_evaluation(self.evaluator, self.state, self.compiler_options)
         with _fitting():
             temporary = RoundingWatch(self.config, self.program.task).temporary_bytes(self.state.params)
@@ -145,6 +147,7 @@ class AbstractRun:
         return figures | {"total_bytes_per_chip": max(figures["total_bytes_per_chip"], total)}
 
     def _compile_loading(self) -> dict[str, Any]:
+        """Return the memory per device that loading the initial weights takes."""
         size = bytes_per_chip(self.state)
         if self.pretrained:
             with _fitting():
@@ -153,7 +156,10 @@ class AbstractRun:
         return {"total_bytes_per_chip": size + bytes_per_chip(self.frozen)}
 
     def _placed(self, shapes: PyTree) -> PyTree:
-        """Simulated workers lie on this process's default device, which need not be the one that is compiled for."""
+        """Assign the abstract arrays of simulated workers to the device that is compiled for.
+
+        They would otherwise lie on this process's default device.
+        """
         if mesh_of(self.workers) is not None:
             return shapes
         sharding = jax.sharding.make_single_device_sharding(self.mesh.devices.flat[0])
@@ -161,7 +167,7 @@ class AbstractRun:
 
 
 def exchange(config: ConfigDict, program: Program, mesh: Workers) -> jax.stages.Wrapped:
-    """One round of the config's algorithm alone, with an optimizer that returns its input."""
+    """Build a jitted function that runs only the algorithm's communication, with an identity optimizer."""
     specs = None if program.specs is None else program.specs.params
     shapes = program.shapes.params
     definition = algorithm_definition(config)
@@ -184,7 +190,7 @@ def exchange(config: ConfigDict, program: Program, mesh: Workers) -> jax.stages.
 def of_compiled(
     run: jax.stages.Wrapped, args: tuple[PyTree, ...], mesh: Mesh, compiler_options: dict[str, Any] | None = None
 ) -> dict[str, Any]:
-    """The compiler's figures for a program, and the traffic found in its text. Raises `DoesNotFit`."""
+    """Compile a function and return its memory, FLOPs and collectives. Raises `DoesNotFit`."""
     began = time.perf_counter()
     lowered = run.lower(*args)
     traced = time.perf_counter()
@@ -217,7 +223,7 @@ def of_compiled(
 def of_evaluation(
     evaluator: Evaluator, state: TrainState, compiler_options: dict[str, Any] | None = None
 ) -> dict[str, Any]:
-    """The compiler's figures for the largest of an evaluation's programs. Raises `DoesNotFit`.
+    """Compile the evaluation and return its peak memory per device. Raises `DoesNotFit`.
 
     The total also counts what lies on a chip meanwhile: the state of the run, and the models that are evaluated.
     """
@@ -230,6 +236,7 @@ def of_evaluation(
 
 @contextlib.contextmanager
 def _fitting() -> Iterator[None]:
+    """Convert the compiler's out-of-memory error into `DoesNotFit`."""
     try:
         yield
     except jax.errors.JaxRuntimeError as error:

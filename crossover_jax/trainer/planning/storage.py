@@ -1,4 +1,4 @@
-"""What a run needs besides its devices: the memory of a host, and the room of a checkpoint. Both come from shapes."""
+"""Computes a run's host memory and checkpoint size from shapes."""
 
 import math
 import os
@@ -23,7 +23,10 @@ SLOW, ERROR_FEEDBACK = "algorithm/slow/", "algorithm/outer/0/error/"  # in the s
 
 
 def of_mesh(run: AbstractRun, cluster: Cluster) -> dict[str, Any]:
-    """The findings for hosts with one process each. Their peak is while they load the largest leaf, or save."""
+    """Estimate the host memory and checkpoint size of a run on a mesh, with one process per host.
+
+    A host's peak is while it loads the largest leaf, or saves.
+    """
     leaves = stored_leaves(run)
     part = first_host_bytes(leaves, list(run.mesh.devices.flat)[: cluster.devices_per_host])
     save = part + _writing_bytes(run, part)
@@ -61,7 +64,7 @@ def first_host_bytes(leaves: list[jax.ShapeDtypeStruct], devices: list[jax.Devic
 
 
 def of_island(run: AbstractRun, island: IslandSizes, *, is_offloaded: bool) -> dict[str, Any]:
-    """The same for an island, whose first host needs most."""
+    """Estimate the host memory and checkpoint size of an island, whose first host needs most."""
     part = island.checkpoint_bytes // island.cluster.num_hosts
     writing = _writing_bytes(run, part)
 
@@ -107,10 +110,10 @@ def _is_stored_once(name: str, config: ConfigDict) -> bool:
 
 
 def _writing_bytes(run: AbstractRun, part: int) -> int:
-    """What is being written of a host's part of a checkpoint."""
+    """Return the bytes of a host's write buffers while it saves its part of a checkpoint."""
     return min(part, costs.gigabytes_in_writing(run.state) * costs.GB)
 
 
 def _loading_bytes(run: AbstractRun) -> int:
-    """The largest leaf as it is read, and as it is staged for the devices."""
+    """Return the host memory for loading weights: the largest array as read, and as staged for the devices."""
     return 2 * max(map(num_bytes, jax.tree.leaves((run.pretrained, run.frozen))), default=0)

@@ -1,4 +1,4 @@
-"""The findings of a preflight, for people."""
+"""Formats the results of `preflight` as a text table."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ GPU_LINKS = {"ICI": "inside a host", "DCN": "between hosts"}
 
 
 def as_table(findings: dict[str, Any]) -> str:
-    """The findings as a readable table."""
+    """Format the results of `preflight` as a text table."""
     rows = _layout_rows(findings)
     if "attention" in findings:
         rows["attention"] = findings["attention"]
@@ -55,6 +55,7 @@ def as_table(findings: dict[str, Any]) -> str:
 
 
 def _island_rows(findings: dict[str, Any]) -> dict[str, str]:
+    """Format the table's rows on an island's memory for synchronizing, saving and ending."""
     figures = findings["synchronization"]
     largest = max(figures["programs"], key=figures["programs"].get)
     rows = {
@@ -70,6 +71,7 @@ def _island_rows(findings: dict[str, Any]) -> dict[str, str]:
 
 
 def _link_rows(link: dict[str, Any]) -> dict[str, str]:
+    """Format the table's rows on the network link, synchronization period and time to join."""
     seconds, least = link["period_seconds"], link["least_period_steps"]
     if "period_steps" in link:
         period = f"{link['period_steps']:,.0f} steps or {_as_time(seconds)}"
@@ -95,6 +97,7 @@ def _as_time(seconds: float) -> str:
 
 
 def _layout_rows(findings: dict[str, Any]) -> dict[str, str]:
+    """Format the table's rows on devices, sharding and the state's size per chip."""
     axes = " x ".join(f"{size} {name}" for name, size in findings["inside"].items()) or "1"
     workers = "1 worker" if findings["workers"] == 1 else f"{findings['workers']} workers"
     parts = {"parameters": "parameter", "frozen": "frozen", "optimizer": "optimizer", "batch": "batch"}
@@ -111,6 +114,7 @@ def _layout_rows(findings: dict[str, Any]) -> dict[str, str]:
 
 
 def _input_rows(rates: dict[str, Any]) -> dict[str, str]:
+    """Format the table's rows on the throughput and CPU cores that the input pipeline needs."""
     reason = "nothing is decoded"
     if rates["examples_per_core_second"] is not None:
         reason = f"one of this machine decodes {rates['examples_per_core_second']:.0f} JPEGs of 110 kB per second"
@@ -121,6 +125,7 @@ def _input_rows(rates: dict[str, Any]) -> dict[str, str]:
 
 
 def _rows(findings: dict[str, Any], part: int, platform: str) -> dict[str, str]:
+    """Format the table's rows on one compiled program's memory, FLOPs and collectives."""
     temporary = findings["temporary_bytes_per_chip"]
     rows = {
         "compiled in": f"{findings['compile_seconds']:.1f} s, after {findings['trace_seconds']:.1f} s of tracing",

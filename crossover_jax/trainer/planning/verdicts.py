@@ -16,6 +16,8 @@ ISLAND_PHASES = ("synchronization", "save", "end")
 
 
 class Verdict(NamedTuple):
+    """Whether a run fits into memory, why, and what to try if it does not."""
+
     fits: bool | None  # None: the devices' memory is not known
     reason: str
     needed_bytes_per_chip: int | None = None  # None: nothing was compiled
@@ -30,7 +32,10 @@ class Verdict(NamedTuple):
 
 
 def judge(figures: Mapping[str, Any], config: ConfigDict, task: Task, cluster: Cluster) -> Verdict:
-    """The verdict on the compiled `figures` of some phases, or else on those of the exchange."""
+    """Decide whether the largest compiled phase of a run fits into device memory.
+
+    If `figures` has no phase, the exchange alone is judged.
+    """
     is_tpu = cluster.target.platform == "tpu"  # its compiler places every buffer itself, so its peak needs no margin
     needs = {}
     for phase in [phase for phase in (*PHASES, *ISLAND_PHASES) if phase in figures] or ["exchange"]:
@@ -51,12 +56,12 @@ def judge(figures: Mapping[str, Any], config: ConfigDict, task: Task, cluster: C
 
 
 def refusal(reason: str, config: ConfigDict, task: Task, cluster: Cluster) -> Verdict:
-    """The verdict on a run that has no compiled figures."""
+    """Build the verdict "does not fit", with suggestions, for a run that could not be compiled."""
     return Verdict(False, reason, None, alternatives(config, task, cluster))
 
 
 def with_host(verdict: Verdict, needed_bytes: int, host_bytes: float | None) -> Verdict:
-    """The verdict on the devices, for hosts that have `host_bytes`; None if that is not known."""
+    """Extend a verdict on device memory by whether the host's memory suffices, if that is known."""
     if host_bytes is None:
         return verdict
     reason = f"{verdict.reason} A host needs about {as_size(needed_bytes)}, and has {as_size(host_bytes)}."

@@ -30,7 +30,7 @@ PyTree = Any
 
 class ModelLoss(Protocol):
     def __call__(self, model: CausalLM, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
-        """As a task's loss, but it is given the model instead of its variables."""
+        """Compute the loss of a batch, given the model instead of its variables."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -41,7 +41,7 @@ class LanguageTask(Task):
     has_chats: bool = True  # whether it is trained with its chat template
 
     def specs_for(self, *, fsdp: int, tensor: int) -> Variables:
-        """`specs` for a worker with other axes than the config had when the task was made."""
+        """Return the model's partition specs for the given sizes of the FSDP and tensor axes."""
         return _specs(self.model, fsdp, tensor)
 
     @property
@@ -57,7 +57,7 @@ def language_task(
     eval_data: Any = None,
     with_data: bool = True,
 ) -> LanguageTask:
-    """The task that trains the config's language model, with its LoRA, quantization, sharding and export.
+    """Build the task that trains the config's language model, with its LoRA, quantization, sharding and export.
 
     Args:
       config: names the model, its options and adapters, and the text.
@@ -118,12 +118,12 @@ def language_task(
 
 
 def make_task(config: ml_collections.ConfigDict, with_data: bool = True) -> LanguageTask:
-    """The task of --model and --data alone."""
+    """Build the default next-token prediction task for --model and --data."""
     return language_task(config, with_data=with_data)
 
 
 def next_token_loss(model: CausalLM, batch: PyTree, *, key: jax.Array, train: bool) -> Loss:
-    """At each position the cross-entropy of the token after it, with a weight of 1 if that token is trained.
+    """Compute the next-token cross-entropy at each position, with weight 0 for tokens that are not trained.
 
     Args:
       model: with its current weights.
@@ -139,6 +139,7 @@ def next_token_loss(model: CausalLM, batch: PyTree, *, key: jax.Array, train: bo
 
 
 def _refuse_unread(config: ml_collections.ConfigDict, *, has_own_loss: bool) -> None:
+    """Raise `ValueError` for config settings that a language model would ignore."""
     if config.dataset.augment:
         raise ValueError("`config.dataset.augment` must be False for text, got True.")
     if config.label_smoothing and not has_own_loss:
@@ -161,7 +162,7 @@ def _require_data(dataset: ml_collections.ConfigDict, train_data: Any, eval_data
 def _with_text(
     model: LanguageModel, dataset: ml_collections.ConfigDict, *, checks_end_of_turn: bool
 ) -> tuple[LanguageModel, Packed, Packed]:
-    """The model with the chat template that it is trained with, and its training and held-out sequences."""
+    """Load the training and held-out text, and return them after the model, whose chat template may change."""
     source = model.source
     load = partial(documents.load_dataset, dataset, vocab_size=source.architecture.vocab_size)
     if model.lora is None or not source.stored:  # the head is trained, or has not been downloaded
@@ -179,6 +180,7 @@ def _with_text(
 
 
 def _specs(model: LanguageModel, fsdp: int, tensor: int) -> Variables:
+    """Return the partition specs of the model's trained and frozen weights."""
     _, weight_shapes, adapter_shapes = model.abstract()
     specs = partial(sharding.specs, fsdp=fsdp, tensor=tensor)
     if model.lora is None:
@@ -187,7 +189,7 @@ def _specs(model: LanguageModel, fsdp: int, tensor: int) -> Variables:
 
 
 def _with_kernel(model: LanguageModel, sequence: int) -> LanguageModel:
-    """The model with its attention kernel. Unless the run is only planned, says what it is."""
+    """Choose the model's attention kernel, and print the choice unless the run is only planned."""
     choice = kernel_choice.choose(
         model.attention,
         model.source.architecture,
@@ -228,7 +230,7 @@ def export_files(model: LanguageModel, trained: Trained, *, has_chats: bool) -> 
 
 
 def _digest(source: Pretrained, quantize: str | None) -> str:
-    """Of a base's weights, its config and its format."""
+    """Hash the base model's weights, config and quantization format."""
     if target.is_planning():
         return "not read"
     assert source.stored is not None
@@ -238,6 +240,7 @@ def _digest(source: Pretrained, quantize: str | None) -> str:
 
 
 def _describe(model: LanguageModel, choice: kernel_choice.Choice, sequence: int) -> None:
+    """Print the model's size, dtype, LoRA settings and attention kernel, with any warnings."""
     source = model.source
     _, weight_shapes, adapter_shapes = dataclasses.replace(model, quantize=None).abstract()
     start = "from random weights" if source.stored is None else "pretrained"
