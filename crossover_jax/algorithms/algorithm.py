@@ -366,6 +366,9 @@ def mix_relative(
     r is the initial weights, which must be the same on all workers. If `mix` is `average(wire=...)`, r also moves by
     its mean at every step, and d is little more than one update.
 
+    r does not move if that `average` is wrapped in `chain`, `every` or `repeat`. If workers begin with different
+    references, exchanges still keep their sum, but they agree only after `renew_every` has reset r.
+
     Args:
       optimizer: any optimizer of optax, with its schedule and clipping.
       mix: the exchange, as `crossover(8)`, or any function `(params, step) -> params`.

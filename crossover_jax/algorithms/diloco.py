@@ -89,6 +89,9 @@ def diloco(
     optimizer's state over all. In your own `shard_map` or `vmap`, `as_optax` does so, unless it is given `step=`.
     Inside your own `jit`, `per_worker` sees only what happens in the step.
 
+    Streaming sends more bytes than the blocking form, because small segments need more quantization scales. Resetting
+    an outlier to φ does not repair the state of its inner optimizer.
+
     Args:
       inner: an optimizer, or an algorithm with its own exchanges, as `allreduce_sgd(optimizer, "fast")` inside a group.
       outer_optimizer: any optimizer of optax, with `stream` an elementwise one. None:

@@ -66,6 +66,10 @@ def outer(
     this u is linear. Adam, clipping and signs are not linear, and differ. With `crossover(n)` one model is sent per
     period. Outer momentum multiplies steps by 1 / (1 − μ), so compare different μ at the same η / (1 − μ).
 
+    With gossip, the workers' mean moves as in DiLoCo; in int8, an outer step sends about twice the bytes of the default
+    `diloco`. `overlap` mixes parameters that are `every` steps old, which can cost accuracy. With a `stream` table and
+    `every=1`, each segment takes its outer step when it is sent, which spreads the bytes over the steps.
+
     Args:
       inner: an optimizer, or an algorithm with its own exchanges, as `allreduce_sgd(optimizer, "fast")` inside a group.
       outer_optimizer: any optimizer of optax, which gets the pseudo-gradient φ − θ. None: only an exchange.

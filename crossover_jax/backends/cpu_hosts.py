@@ -3,6 +3,9 @@
 XLA:CPU starts collectives in the same order on all hosts, but takes a conditional for started before it has come to the
 collective inside. So those of independent conditionals can meet the wrong partner: a process aborts if their sizes
 differ, and else gets other values without any error.
+
+Gossip gives the same bits in one CPU process as in two. AllReduce and local SGD do not, because Gloo sums in another
+order. Workers on a mesh differ in the last digits from simulated ones.
 """
 
 import contextlib

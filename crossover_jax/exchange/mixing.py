@@ -185,6 +185,9 @@ def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = 
     one worker also takes n times the error of the outer Q, so the sum over workers is kept. That error grows with the
     values: use `mix_relative`, which keeps them small.
 
+    With many workers, prefer int8 to int4. Between TPU slices, at most half of a quantized average overlaps with the
+    gradient computation.
+
     Args:
       axis: the mesh axis over which to average; by default all workers.
       leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.

@@ -68,6 +68,10 @@ class Island:
     gossip each host exchanges its own rows of every segment, so all islands must have the same numbers of hosts and
     devices.
 
+    Pass `rounds=3` if the links allow it: gossip takes effect one step late, so with one round islands disagree more
+    than workers on a mesh. Keep `rounds=1` for quantized messages on a single CPU core, where encoding each further
+    message waits for the training step.
+
     Args:
       roster: lists the possible islands.
       name: of this island.
@@ -365,6 +369,8 @@ class Island:
         and has met a peer that is far ahead: then `join` again.
 
         Wait for the step first, with `jax.block_until_ready`: a loop that runs ahead of its devices exchanges less.
+
+        With `Diloco`, the first call waits until the outer steps are compiled, so that no later one does.
         """
         node = self._node
         self._check_in()

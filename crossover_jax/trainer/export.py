@@ -459,7 +459,10 @@ def _publish(
 
 
 def write(out: RunPath, tree: PyTree, readme: str, config: str, record: Record | None = None) -> None:
-    """Write the model, its card and its config. Raises `ValueError` or `BucketError`."""
+    """Write the model, its card and its config. Raises `ValueError` or `BucketError`.
+
+    orbax holds a second copy of the model while it writes.
+    """
 
     def fill(folder: pathlib.Path) -> None:
         with ocp.StandardCheckpointer() as checkpointer:

@@ -142,6 +142,8 @@ def _find_rings(path: list[jax.Device], remaining: list[jax.Device]) -> Iterator
     """Yield the rings of directly linked TPU chips that continue `path`, and pass through each host once.
 
     JAX's own ring returns to hosts, so that a process would hold no single block of a batch.
+
+    If there is no such ring, `make_mesh` keeps the chips ordered by host.
     """
     if not remaining and _chip_distance(path[-1], path[0]) <= 1:
         yield path

@@ -1,4 +1,7 @@
-"""Trains the decoder on the devices, and compares it with workers that the CPU simulates."""
+"""Trains the decoder on the devices, and compares it with workers that the CPU simulates.
+
+Each device is one worker, whatever `--workers` says. A single device simulates four.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,4 +1,9 @@
-"""Saves checkpoints in the background, and deletes those that are not needed any more."""
+"""Saves checkpoints in the background, and deletes those that are not needed any more.
+
+With several processes, a full disk is reported only after minutes. If a bucket becomes unreachable, training goes on
+until the next save, which waits for up to `buckets.PATIENCE`. An outage of over 30 s during a save can lose that
+checkpoint. Buckets were tested only against an emulator.
+"""
 
 import itertools
 import json

@@ -97,6 +97,10 @@ def make_replica(state: TrainState, *, takes_shared_weights: bool = False) -> Tr
     """Average the workers into new arrays, without those that `diloco` would refuse. All processes must call this.
 
     With `takes_shared_weights`, the weights are φ of `diloco`. Push-sum needs no division: its weights have the mean 1.
+
+    Training waits for this. Each worker sends about the replica's size, which the metrics of sent bytes do not count,
+    and holds an equal share of it. Of an array that cannot be divided among them, each sends four times as much, and
+    holds all.
     """
     jax.block_until_ready(state)
     is_included = np.ones(len(jax.tree.leaves(state)[0]), bool)

@@ -1,4 +1,7 @@
-"""When a checkpoint is due by the clock. All processes come to the same answer, with few messages."""
+"""When a checkpoint is due by the clock. All processes come to the same answer, with few messages.
+
+A crash loses at most one interval plus one step, or twice that if it interrupts a save.
+"""
 
 import time
 from collections.abc import Callable

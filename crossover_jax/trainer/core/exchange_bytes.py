@@ -64,6 +64,8 @@ def bytes_by_step(algorithm: cj.Algorithm, params: PyTree, num_workers: int, num
 
     A conditional that the step decides counts by the branch that it takes, any other by its most expensive one.
 
+    The body of a `while` loop counts once.
+
     >>> import optax
     >>> bytes_by_step(cj.local_sgd(optax.sgd(0.1), 3), jnp.zeros(100), num_workers=4, num_steps=6)
     array([  0.,   0., 600.,   0.,   0., 600.])

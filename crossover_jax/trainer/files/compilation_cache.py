@@ -2,6 +2,9 @@
 
 For each program JAX writes KEY-cache and then KEY-atime. It never replaces an entry that a killed process left half
 written, and with zstd it does not notice a flipped bit. So we add KEY-crc32, and delete entries that do not match it.
+
+`JAX_ENABLE_COMPILATION_CACHE=false` turns it off. A folder in `JAX_COMPILATION_CACHE_DIR` gets neither our size limit
+nor our checksums.
 """
 
 import contextlib

@@ -98,7 +98,10 @@ def _resolve(repository: str, revision: str, kind: Kind) -> Snapshot:
 
 
 def _asked_or_cached(repository: str, revision: str, kind: Kind) -> Snapshot:
-    """Ask the Hub for a revision's commit and file list, falling back to the cache."""
+    """Ask the Hub for a revision's commit and file list, falling back to the cache.
+
+    With a cached commit, it retries only once. Outages were tested only against a mock.
+    """
     from huggingface_hub import HfApi, constants
 
     cached = _cached(repository, revision, kind)

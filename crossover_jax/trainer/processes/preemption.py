@@ -1,4 +1,7 @@
-"""SIGTERM and Ctrl-C end all processes of a run at the same point: after a step, in an evaluation, in set-up."""
+"""SIGTERM and Ctrl-C end all processes of a run at the same point: after a step, in an evaluation, in set-up.
+
+An evaluation stops at its next batch, and the next start repeats it.
+"""
 
 import contextlib
 import logging

@@ -1,4 +1,7 @@
-"""Sends rows of metrics to Weights & Biases, through its own library: `--wandb=PROJECT`, and `pip install wandb`."""
+"""Sends rows of metrics to Weights & Biases, through its own library: `--wandb=PROJECT`, and `pip install wandb`.
+
+After a resume or rollback, the charts there keep the abandoned steps too. This was tested only against a mock.
+"""
 
 import importlib
 import pathlib

@@ -48,7 +48,10 @@ class Criteria(NamedTuple):
         return figures[self.metric] if self.metric == self.best else -figures[self.metric]
 
     def is_clearly_better(self, figures: Figures, other: Figures) -> bool:
-        """Return whether one model beats another by more than two standard errors of an accuracy."""
+        """Return whether one model beats another by more than two standard errors of an accuracy.
+
+        With n held-out examples that margin is 1/√n, and at least 0.02.
+        """
         scale = abs(other.get(self.metric, 0.0))
         if self.metric == self.best:
             scale = max(scale, 1.0)

@@ -1,4 +1,8 @@
-"""Restores the settings of a resumed run, which goes on as it began whatever the trainer would choose today."""
+"""Restores the settings of a resumed run, which goes on as it began whatever the trainer would choose today.
+
+On other devices, or with `--resume_workers`, it keeps its global batch size, but chooses its sharding and gradient
+accumulation again.
+"""
 
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple

@@ -1,6 +1,9 @@
 """Digests of what a user's task computes, by which a resume or an export notices that its code has changed.
 
 Functions are traced instead of read, so a change counts wherever it is: in a helper, a closure or a notebook's cell.
+
+A mismatch only warns, because another version of JAX may trace the same code differently. Edits to `Task.scores` and
+`Task.export` are not detected.
 """
 
 import importlib.metadata

@@ -72,6 +72,9 @@ class LanguageModel:
         Raises `ValueError` if files and config differ.
 
         While a run is only planned, the leaves are shapes.
+
+        LoRA's frozen base keeps the dtype of its files, or takes the compute dtype if that is narrower. A CPU that
+        computes in float32 also holds it in float32.
         """
         if self.source.stored is None:
             return Variables(None)

@@ -38,7 +38,10 @@ class FrozenHead:
 
 
 def with_trained_end_of_turn(tokenizer: Tokenizer, head: FrozenHead) -> Tokenizer:
-    """Replace an end-of-turn token that pretraining never saw by a trained stop token, if there is one."""
+    """Replace an end-of-turn token that pretraining never saw by a trained stop token, if there is one.
+
+    `inspect` reads no weights, so it shows the original token. This was tested only on small synthetic models.
+    """
     if tokenizer.end_of_turn_id is not None and head.is_untrained(tokenizer.end_of_turn_id):
         for token in tokenizer.eos_ids:
             if not head.is_untrained(token):

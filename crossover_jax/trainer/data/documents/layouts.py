@@ -228,7 +228,10 @@ def _core(given: Layout, named: Mapping[str, str], present: Mapping[str, str]) -
 
 
 def _by_names(named: Mapping[str, str], present: Mapping[str, str]) -> Layout:
-    """Guess the columns with the text, chat, or question and answer from their names alone."""
+    """Guess the columns with the text, chat, or question and answer from their names alone.
+
+    The first form that fits wins: a preference pair, messages, prompt and completion, question and answer, or text.
+    """
     for question, answer in PAIRS if "text" in named else PAIRS + VAGUE_PAIRS:
         if question in named and answer in named:
             is_explained_choice = answer == "solution" and "choices" in named

@@ -1,6 +1,8 @@
 """Converts chat messages from common formats to the one that chat templates take.
 
 A field without a meaning stays in its message, where `audit` finds it if no template shows it.
+
+An assistant's turn whose `weight`, or another of `WEIGHTS`, is 0 or false stays as context but is not trained.
 """
 
 import re

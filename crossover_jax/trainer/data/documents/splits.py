@@ -26,6 +26,8 @@ def in_folder(sources: Sequence[Source], rules: Rules) -> Splits:
     A folder or file that is called "test", "test_data" or "test-00001" names a split.
 
     "chat_test.csv" does only beside a file for training, and "driving test.txt" among others is a title.
+
+    "chat.csv" is such a file for training. Files that name no split are listed under None.
     """
     labels = [_label(names, rules) for names in path_names(sources)]
     siblings = {(split == "train", words) for split, words in labels if split}

@@ -1,4 +1,7 @@
-"""Decodes an image as a viewer shows it: upright, with 8 bits per channel, and on white where it is transparent."""
+"""Decodes an image as a viewer shows it: upright, with 8 bits per channel, and on white where it is transparent.
+
+Palette and CMYK images are converted to RGB or grey. Colour profiles are ignored.
+"""
 
 import contextlib
 import functools

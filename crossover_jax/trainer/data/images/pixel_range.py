@@ -1,6 +1,8 @@
 """Chooses the black and white levels for images with more than 8 bits per channel.
 
 One range serves a whole data set, because brightness may matter.
+
+An export stores the range. `classify` reuses it, and so does further training if the new images lie within it.
 """
 
 import math

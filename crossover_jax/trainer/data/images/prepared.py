@@ -56,7 +56,10 @@ class Prepared:
         return Records(self, split, records)
 
     def evaluation(self, train_split: str = "", *, prefer_test: bool) -> "Records | None":
-        """Return the split for evaluation, if there is one that `train_split` does not name."""
+        """Return the split for evaluation, if there is one that `train_split` does not name.
+
+        By default that is "validation", or else "test" if it has labels.
+        """
         for split in ("test", *search.EVAL_SPLITS) if prefer_test else search.EVAL_SPLITS:
             if split in self.builder.info.splits and split not in re.findall(r"\w+", train_split):
                 records = self.split("eval_split", split)

@@ -67,6 +67,8 @@ def read(folder: Folder, file: str, roles: Mapping[str, str], encoding: str | No
     """Read a table of images or image paths in any supported format.
 
     Raises `ValueError` for a file that is no table, or is damaged.
+
+    Without a header, the columns are called `column1`, `column2`, and so on.
     """
     if file.lower().endswith(packed.ENDINGS):
         arrow = packed.ArrowFile(folder, file)

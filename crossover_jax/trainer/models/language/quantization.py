@@ -2,6 +2,9 @@
 
 "int8" has a scale for each row. "nf4" has one for each 64 values of a row, and two codes in a byte, the first in its
 high half. Reference: Dettmers et al., QLoRA, arXiv:2305.14314, section 3 and appendix E.
+
+If a row's length is a multiple of 64, "nf4" equals the format of bitsandbytes without double quantization. In a run on
+SmolLM2-135M, "nf4" raised the loss, and "int8" hardly did.
 """
 
 import math
