@@ -91,7 +91,7 @@ class IslandJob:
         due = time.monotonic()
         while self.sites.turn.is_waiting and not is_stopping():
             if processes.any_process(self.island.is_asked or time.monotonic() >= due):
-                state = self._exchanged(state, 0)
+                state = self._exchange_or_rejoin(state, 0)
                 due = time.monotonic() + min(IDLE_EXCHANGE, self.settings.patience / 4)
             time.sleep(POLL)
             self.sites.refresh()
@@ -139,7 +139,7 @@ class IslandJob:
             time.sleep(self.sites.turn.pause)
         stepped = time.perf_counter()
         self.sites.after_step(state, self._last.metrics)
-        state = self._exchanged(state, self.sites.turn.delivered)
+        state = self._exchange_or_rejoin(state, self.sites.turn.delivered)
         self.sites.refresh()
         ended = time.perf_counter()
         self._seconds.append((ended - self._last.began, ended - stepped))
@@ -147,7 +147,7 @@ class IslandJob:
             self._log_step(self.settings.step_log, self._last.metrics)
         return state
 
-    def _exchanged(self, state: TrainState, delivered: float) -> TrainState:
+    def _exchange_or_rejoin(self, state: TrainState, delivered: float) -> TrainState:
         """Exchange parameters with the peers, or rejoin the run if this island was away for too long."""
         try:
             return state._replace(params=self.island.exchange(state.params, state, delivered=delivered))

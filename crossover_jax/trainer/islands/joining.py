@@ -44,13 +44,15 @@ def config_of_run(
 
     Raises `islands.NoState` if no peer answers in `seconds`, and `ValueError` if one is of another version.
     """
-    told = record["config"]["given"] if record else _asked(roster, name, tls, seconds)
+    run_settings = record["config"]["given"] if record else _asked(roster, name, tls, seconds)
     known = completed({})
-    if not isinstance(told, dict) or not all(key in known or key.startswith("model.options.") for key in told):
+    if not isinstance(run_settings, dict) or not all(
+        key in known or key.startswith("model.options.") for key in run_settings
+    ):
         raise ValueError("`--join` must name an island of `crossover-jax island` of this version, got another program.")
-    if told.get("algorithm") not in ALGORITHMS:  # any other may name a file to run
+    if run_settings.get("algorithm") not in ALGORITHMS:  # any other may name a file to run
         raise ValueError("`--join` must name an island whose algorithm is 'crossover' or 'diloco', got another.")
-    return adopt_run_settings(own, told)
+    return adopt_run_settings(own, run_settings)
 
 
 def _asked(roster: islands.Roster, name: str, tls: islands.Tls | None, seconds: float) -> Any:
@@ -59,7 +61,7 @@ def _asked(roster: islands.Roster, name: str, tls: islands.Tls | None, seconds: 
     The peer may still be loading its model, and listens only afterwards.
     """
     deadline = time.monotonic() + seconds
-    said = ""
+    last_error = ""
     while True:
         try:
             return islands.settings_of(roster, name, tls=tls)
@@ -70,9 +72,9 @@ def _asked(roster: islands.Roster, name: str, tls: islands.Tls | None, seconds: 
                 raise islands.NoState(
                     f"`--join` has reached no island in {seconds:g} s: {error}. Has its run ended?"
                 ) from None
-            if str(error) != said:
-                said = str(error)
-                processes.say(f"waiting for an island to join: {said}")
+            if str(error) != last_error:
+                last_error = str(error)
+                processes.say(f"waiting for an island to join: {last_error}")
         time.sleep(1.0)
 
 

@@ -55,7 +55,7 @@ class ShareWatch:
         self._shortest_ticks = SHORTEST_STRETCH * every
         self._marked_at: tuple[float, int] | None = None  # the clock and the tick
         self._away_at: dict[str, float] = {}  # the clock, by island
-        self._named: set[str] = set()  # sites whose gap lasts
+        self._warned_sites: set[str] = set()  # sites whose gap lasts
         self._marks: list[tuple[float, int, Held]] = []  # the clock, the tick, and what was held then
 
     def note_absence(self, names: Iterable[str], clock: float) -> None:
@@ -76,7 +76,7 @@ class ShareWatch:
         shares = shares_of(members, held, self._weighting, earlier[-1]) if earlier else []
         self._marks.append((clock, tick, held))
         short = [share for share in shares if share.actual < LASTING_GAP * share.planned]
-        named, self._named = self._named, {share.site for share in short}
+        named, self._warned_sites = self._warned_sites, {share.site for share in short}
         new = [share for share in short if share.site not in named and self._weighting != "speed"]
         return [_warning(share, "lately", members) for share in new]
 

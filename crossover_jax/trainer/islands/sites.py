@@ -93,7 +93,7 @@ class Sites:
         self._normalization = Normalization(made.config)
         self._algorithm: islands.Diloco | None = made.exchange.get("algorithm")
         self._share_watch = ShareWatch(made.config.weighting, self._algorithm.every if self._algorithm else 1)
-        self._measured: dict[str, float] = {}  # for the census
+        self._extra_statistics: dict[str, float] = {}  # for the census
         # With gossip, a pause counts in an island's speed instead, so that the pace makes up for it later.
         self._waits_for_pauses = self._algorithm is not None and made.config.weighting != "speed"
         self._num_steps = 0
@@ -116,10 +116,10 @@ class Sites:
         self._clock_per_step = 0.0  # by how much all islands advanced it during this one's last step
         self._timed_steps = 0.0
         self._timed_seconds = 0.0
-        self._said: dict[str, str] = {}  # the last line on each topic
+        self._last_lines: dict[str, str] = {}  # the last line on each topic
         island.census.restore(record.get("sites", {}))
         members = self._members()
-        self.turn = self._turn(members, dropped=(), is_waiting=False)
+        self.turn = self._plan_turn(members, dropped=(), is_waiting=False)
         self._tell(members)
 
     @property
@@ -155,7 +155,9 @@ class Sites:
         self._lives = set(self._island.counts)
         self._is_from_checkpoint = self._island.status()["origin"] == CHECKPOINT
         # Peers remember steps that came after the checkpoint.
-        self._member = self._member._replace(trained=max(self._member.trained, self._delivered([self._island.name])))
+        self._member = self._member._replace(
+            trained=max(self._member.trained, self._count_delivered([self._island.name]))
+        )
         self.refresh()
 
     def after_step(self, state: TrainState, metrics: Metrics) -> None:
@@ -190,8 +192,10 @@ class Sites:
     def _measure_shares(self) -> None:
         """Update this island's goodput, and warn of sites that contribute less than planned."""
         status = self._island.status()
-        self._measured |= self.measured(status) | {"resets": status["resets"]}
-        self._member = self._member._replace(goodput=self._measured.get("goodput", 1.0), resets=status["resets"])
+        self._extra_statistics |= self.measured(status) | {"resets": status["resets"]}
+        self._member = self._member._replace(
+            goodput=self._extra_statistics.get("goodput", 1.0), resets=status["resets"]
+        )
         if not status["missing_parts"]:
             position = self._island.clock, self.turn.total, status["tick"]
             for warning in self._share_watch.warnings(*position, self._members(), status["work"]):
@@ -213,19 +217,19 @@ class Sites:
     def refresh(self) -> None:
         """Plan the next step from the peers' latest statistics, including whether to wait for them."""
         members = self._members()
-        dropped = self._missing(members, self._wait)
+        dropped = self._find_missing(members, self._wait)
         is_waiting = self._is_gathering(members) or self._has_done_its_part(members, dropped)
         if self._waits_for_pauses:
-            planned = self._planned(members)
+            planned = self._balanced_members(members)
             is_too_long = self._pauses.is_too_long(planned, self._island.clock, self.turn.total, self._now())
-            self._measured["waiting"] = float(is_too_long)
+            self._extra_statistics["waiting"] = float(is_too_long)
             silent = [name for name, member in members.items() if self._pauses.is_silent(member.site, self.turn.total)]
-            away = [*self._missing(members, 0.0), *self._restarted(), *silent]
+            away = [*self._find_missing(members, 0.0), *self._restarted(), *silent]
             self._share_watch.note_absence(away, self._island.clock)
             # All wait or none, also one that has restarted and seen fewer pauses. It would take the others' share.
             do_others_wait = any(member.waiting for member in planned if not member.absence)
             is_waiting |= is_too_long or (do_others_wait and any(member.paused for member in planned))
-        self.turn = _of_first_host(self._turn(members, dropped, is_waiting))
+        self.turn = _of_first_host(self._plan_turn(members, dropped, is_waiting))
         self._island.max_lag = max(LARGEST_LAG * self.turn.total, FEWEST_MISSED * self.turn.batch_size)
         self._set_weight()
         self._tell(members)
@@ -247,7 +251,7 @@ class Sites:
         for site, alike in sites.items():
             names = [name for name, member in members.items() if member.site == site]
             read = sum(member.trained for member in alike) / alike[0].examples
-            counted = self._delivered(names) / alike[0].examples
+            counted = self._count_delivered(names) / alike[0].examples
             parts.append(f"{'+'.join(names)} read {read:.2f}, counted as {counted:.2f}")
         lines.append(f"epochs of each site's data: {'; '.join(parts)}")
         return "\n".join(lines + self._share_watch.summary(self.turn.total, members, status.get("work", {})))
@@ -266,7 +270,7 @@ class Sites:
                 members[name] = members[name]._replace(step_seconds=seconds)
         return dict(sorted(members.items()))
 
-    def _planned(self, members: Mapping[str, Member]) -> list[Member]:
+    def _balanced_members(self, members: Mapping[str, Member]) -> list[Member]:
         """List the islands that count when step rates and averaging weights are balanced.
 
         With DiLoCo, these include an absent site that may soon be back.
@@ -279,16 +283,16 @@ class Sites:
         recent = [member for member in members.values() if member.absence <= longest]
         return present + [member._replace(paused=1.0) for member in recent if member.site not in sites]
 
-    def _turn(self, members: Mapping[str, Member], dropped: Collection[str], is_waiting: bool) -> Turn:
+    def _plan_turn(self, members: Mapping[str, Member], dropped: Collection[str], is_waiting: bool) -> Turn:
         """Compute the run length, averaging weight, pause and batch slice for the next step."""
-        present = self._planned(members)
+        present = self._balanced_members(members)
         alike = [name for name, member in members.items() if member.site == self._member.site]
         readers = in_order([name for name in alike if not members[name].absence])
         batch_sizes = [int(members[name].batch_size) for name in readers]
         is_one_site = len(alike) == len(members)
         pace = self.pace(self._member, present)
         self.share = objective.share_of(self._member, present, self._made.config.weighting)
-        total = self._total(members, dropped)
+        total = self._total_examples(members, dropped)
         return Turn(
             total=total,
             epoch=objective.pooled_examples(members.values()),
@@ -307,7 +311,7 @@ class Sites:
     def _batch_size(self, members: Mapping[str, Member]) -> int:
         return self._made.batch_size_for([member.batch_size for member in members.values()])
 
-    def _total(self, members: Mapping[str, Member], missing: Collection[str]) -> float:
+    def _total_examples(self, members: Mapping[str, Member], missing: Collection[str]) -> float:
         """Return the run's length in examples, less the untrained part of `missing` sites.
 
         Other sites do not take that part over, because their own data would then count more.
@@ -317,9 +321,9 @@ class Sites:
         if not missing:
             return total
         absent = objective.pooled_examples([members[name] for name in missing])
-        return min(total, math.ceil(total * (1 - absent / pooled) + self._delivered(missing)))
+        return min(total, math.ceil(total * (1 - absent / pooled) + self._count_delivered(missing)))
 
-    def _delivered(self, names: Collection[str]) -> float:
+    def _count_delivered(self, names: Collection[str]) -> float:
         """Sum the examples that the named islands have contributed to the run, over all their restarts."""
         return sum(count for life, count in self._island.counts.items() if life.rpartition("@")[0] in names)
 
@@ -329,7 +333,7 @@ class Sites:
         names = {life.rpartition("@")[0] for life in self._lives - known}
         return {name for name in names if any(life.startswith(f"{name}@") for life in known)}
 
-    def _missing(self, members: Mapping[str, Member], seconds: float) -> list[str]:
+    def _find_missing(self, members: Mapping[str, Member], seconds: float) -> list[str]:
         """The islands whose data nobody has read for more than so many seconds."""
         if self._made.config.weighting == "speed":
             return []
@@ -357,7 +361,7 @@ class Sites:
         figures |= {"share": round(self.share, 6), "epochs": round(self.epochs, 4), "islands": len(members)}
         if self._member.step_seconds:  # until then, its weight is a guess
             figures["weight_per_share"] = min(self.turn.weight * self._normalization.factor / self.share, HEAVIEST)
-        self._island.census.tell(figures | self._measured)
+        self._island.census.tell(figures | self._extra_statistics)
 
     # Waiting
 
@@ -365,7 +369,7 @@ class Sites:
         """Whether the first step must wait for other islands."""
         if self._gathers_until == -math.inf:
             return False
-        awaited = self._awaited(members)
+        awaited = self._describe_awaited(members)
         if awaited and self._now() < self._gathers_until:
             self._say_once("wait", f"waiting up to {self._wait:g} s (--wait) for {awaited}")
             return True
@@ -374,13 +378,13 @@ class Sites:
         self._gathers_until = -math.inf
         return False
 
-    def _awaited(self, members: Mapping[str, Member]) -> str:
+    def _describe_awaited(self, members: Mapping[str, Member]) -> str:
         """Describe which islands the first step still waits for, or return an empty string."""
         if self._island.clock:
             peers = self._island.census.entries().values()
             if any(peer.figures.get("islands", 0) > len(members) for peer in peers if not peer.absence):
                 return "news of all islands"  # the run's length depends on them
-            return ", ".join(self._missing(members, 0.0)) if self._is_from_checkpoint else ""
+            return ", ".join(self._find_missing(members, 0.0)) if self._is_from_checkpoint else ""
         present = [name for name, member in members.items() if not member.absence]
         count = self._made.config.num_workers
         if len(present) >= count:
@@ -391,8 +395,8 @@ class Sites:
 
     def _has_done_its_part(self, members: Mapping[str, Member], dropped: Collection[str]) -> bool:
         """Whether all that is left of the run belongs to sites that may still come back."""
-        missing = self._missing(members, 0.0)
-        if not self._total(members, missing) <= self._island.clock < self._total(members, dropped):
+        missing = self._find_missing(members, 0.0)
+        if not self._total_examples(members, missing) <= self._island.clock < self._total_examples(members, dropped):
             return False
         names = ", ".join(missing)
         self._say_once("wait", f"waiting up to {self._wait:g} s (--wait) for {names}, whose data the run still needs")
@@ -402,7 +406,7 @@ class Sites:
         """Print the sites' data sizes, the schedule and any dropped sites, whenever they change."""
         if self.turn.is_waiting:
             return
-        self._said.pop("wait", None)
+        self._last_lines.pop("wait", None)
         if len(objective.by_site(members.values())) > 1:
             sizes = ", ".join(f"{name} {member.examples:,.0f}" for name, member in members.items())
             weighting = self._made.config.weighting
@@ -410,7 +414,7 @@ class Sites:
         if fitted_keys(self._made.config) and not dropped:
             num_steps = round(self.turn.total / self.turn.batch_size)
             config = self._made.config
-            if "epochs" in fitted_keys(config) and "recipe" not in self._said:
+            if "epochs" in fitted_keys(config) and "recipe" not in self._last_lines:
                 sizes = config.epochs, self.turn.epoch, self.turn.batch_size
                 warn_of_few_examples(*sizes, unit="examples", num_parts=config.num_workers, part="island")
             self._say_once(
@@ -419,19 +423,19 @@ class Sites:
                 f"schedule.warmup={warmup_of(config, num_steps):g}: {self.turn.epoch:,.0f} examples make "
                 f"{num_steps:,} steps of {self.turn.batch_size:,.0f}",
             )
-        if dropped and self.turn.total < self._total(members, ()):
+        if dropped and self.turn.total < self._total_examples(members, ()):
             self._say_once(
                 "dropped",
                 f"WARNING: going on without the rest of the data of {', '.join(dropped)}, so the model will favour the "
                 "other sites. The same commands on all sites complete the run, also after this one has ended.",
             )
         else:
-            self._said.pop("dropped", None)
+            self._last_lines.pop("dropped", None)
 
     def _say_once(self, topic: str, line: str) -> None:
         """Print a line unless it repeats the last one on the same topic."""
-        if self._said.get(topic) != line:
-            self._said[topic] = line
+        if self._last_lines.get(topic) != line:
+            self._last_lines[topic] = line
             self._say(line)
 
 

@@ -73,10 +73,12 @@ class AbstractRun:
         self.mesh = mesh_of(self.workers) or cj.make_mesh(1, devices=devices[:1])
         optimizer = optimizer_at(config, config.schedule.learning_rate, task.roles) if is_island else None
         self.program = program_of(self.config, task, self.workers, num_steps, optimizer=optimizer)
-        self.state = self._placed(cj.abstract_copies(self.program.shapes, self.workers, specs=self.program.specs))
-        self.frozen = self._placed(self.program.frozen)
-        self.pretrained = self._placed(pretrained_shapes(self.program, self.workers))
-        self.batch = self._placed(abstract_batch(self.config, task.train_data, self.workers))
+        self.state = self._place_on_target(
+            cj.abstract_copies(self.program.shapes, self.workers, specs=self.program.specs)
+        )
+        self.frozen = self._place_on_target(self.program.frozen)
+        self.pretrained = self._place_on_target(pretrained_shapes(self.program, self.workers))
+        self.batch = self._place_on_target(abstract_batch(self.config, task.train_data, self.workers))
         self.evaluator = make_evaluator(
             config, self.program, self.workers, task.eval_data, frozen=self.frozen, each=not is_island
         )
@@ -155,7 +157,7 @@ class AbstractRun:
             size = total_bytes(compiled.memory_analysis())
         return {"total_bytes_per_chip": size + bytes_per_chip(self.frozen)}
 
-    def _placed(self, shapes: PyTree) -> PyTree:
+    def _place_on_target(self, shapes: PyTree) -> PyTree:
         """Assign the abstract arrays of simulated workers to the device that is compiled for.
 
         They would otherwise lie on this process's default device.
