@@ -208,9 +208,8 @@ def run_island(
                 warn_if_missed_the_mean(record, settings.name)
                 continuation.warn_of_unused_changes(start, run.storage.root, tasks.kind_of(made.config))
                 return start.state, []
-            check_step(
-                made.compile(), made.config, made.program.task, cluster
-            )  # once it has joined, others count on it
+            # Compile before joining: from then on, the peers count on this island.
+            check_step(made.compile(), made.config, made.program.task, cluster)
             island.compile()
             start = with_baseline(start, made.evaluate, made.program.task)
             start = start._replace(state=join(island, start, settings), outer_state=None)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from crossover_jax.islands.membership.census import PAUSED, Entry
 
 LONGEST_PAUSE = 10.0  # seconds after a step: a signal to end must not wait for longer
-# The range of each figure that a peer tells.
+# The range of each statistic that a peer reports.
 BOUNDS = {
     "examples": (1, 1e13),
     "terms_per_example": (1e-6, 1e7),
@@ -31,12 +31,12 @@ class Member(NamedTuple):
     weight: float  # the user's factor
     batch_size: float
     step_seconds: float = 0.0  # with evaluations and saves, without pauses; 0 until it is measured
-    trained: float = 0.0  # examples, in all its lives
+    trained: float = 0.0  # examples, over all its restarts
     absence: float = 0.0  # seconds
     goodput: float = 1.0  # with outer steps
     paused: float = 0.0  # 1 while it evaluates or saves
     waiting: float = 0.0  # 1 while it finds another's pause too long
-    resets: float = 0.0  # of its parameters in this life, each after a refused change
+    resets: float = 0.0  # of its parameters since it started, each after a rejected pseudo-gradient
 
 
 class Pace(NamedTuple):

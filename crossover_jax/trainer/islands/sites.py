@@ -42,10 +42,10 @@ class Turn(NamedTuple):
     total: float  # the clock at which the run ends
     epoch: float  # examples of all sites
     batch_size: float  # examples in one step of the schedule
-    delivered: float
-    weight: float
+    delivered: float  # examples that the step adds to the clock
+    weight: float  # of this island in averages
     weight_limit: float
-    pause: float
+    pause: float  # seconds after the step
     first_row: float  # of this island, in each batch of its site
     site_batch: float
     site_trained: float  # examples
@@ -93,11 +93,11 @@ class Sites:
         self._normalization = Normalization(made.config)
         self._algorithm: islands.Diloco | None = made.exchange.get("algorithm")
         self._share_watch = ShareWatch(made.config.weighting, self._algorithm.every if self._algorithm else 1)
-        self._extra_statistics: dict[str, float] = {}  # for the census
+        self._extra_statistics: dict[str, float] = {}  # published to the peers
         # With gossip, a pause counts in an island's speed instead, so that the pace makes up for it later.
         self._waits_for_pauses = self._algorithm is not None and made.config.weighting != "speed"
         self._num_steps = 0
-        self._lives: set[str] = set()  # in the clock
+        self._lives: set[str] = set()  # "name@incarnation" of each start of an island
         self._pauses = Pauses(made.config.weighting, wait, island.patience)
         self._paused_seconds = 0.0  # of this island, up to its last step
         self._member = Member(
@@ -108,7 +108,7 @@ class Sites:
             batch_size=made.examples,
             trained=record.get("trained", 0.0),
         )
-        self._gathers_until = -math.inf  # before the first step
+        self._gathers_until = -math.inf  # the deadline for peers to arrive before the first step
         self._is_from_checkpoint = False
         self._stepped_at: float | None = None
         self._untimed_since: dict[str, float] = {}  # peers that have not told a speed while this island steps

@@ -204,7 +204,10 @@ def _given(columns: tuple[str, ...], mapping: Mapping[str, str]) -> Layout:
 
 
 def _core(given: Layout, named: Mapping[str, str], present: Mapping[str, str]) -> Layout:
-    """Choose the columns with the text, chat, or question and answer. `named` has the filled ones, `present` all."""
+    """Choose the columns with the text, chat, or question and answer. `named` has the filled ones, `present` all.
+
+    The first form that fits wins: a preference pair, messages, prompt and completion, question and answer, or text.
+    """
     if "text" in given:
         return {"text": given["text"]}
     question = given.get("question") or _among(named, NAMES["question"])[:1]
@@ -228,10 +231,7 @@ def _core(given: Layout, named: Mapping[str, str], present: Mapping[str, str]) -
 
 
 def _by_names(named: Mapping[str, str], present: Mapping[str, str]) -> Layout:
-    """Guess the columns with the text, chat, or question and answer from their names alone.
-
-    The first form that fits wins: a preference pair, messages, prompt and completion, question and answer, or text.
-    """
+    """Guess the columns with the text, chat, or question and answer from their names alone."""
     for question, answer in PAIRS if "text" in named else PAIRS + VAGUE_PAIRS:
         if question in named and answer in named:
             is_explained_choice = answer == "solution" and "choices" in named
