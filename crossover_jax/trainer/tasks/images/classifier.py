@@ -90,7 +90,7 @@ def untrained(name: str, options: Mapping[str, Any], shape: Sequence[int | None]
     else:
         preprocessing = Preprocessing(height=32, width=32, shorter_side=32)
     height, width, channels = shape
-    if height and width and max(height, width) <= 224:
+    if height and width and max(height, width) <= 224:  # small images of one shape are not resized
         preprocessing = Preprocessing(height=height, width=width, shorter_side=None)
     if channels == 1:
         preprocessing = preprocessing.in_grey()
