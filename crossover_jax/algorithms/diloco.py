@@ -107,7 +107,7 @@ def diloco(
         Above 0.95, "int1" and "int2" diverge, and a warning says so.
       keep_zeros: a weight that no worker changes stays as it is. False: "int1" and "int2" send zero as a small value.
       refuse_outliers: leave a change out of the mean if it is not finite, or far above both the other workers' and
-        the earlier ones; docs/exchange_reference.md has the bounds, and `count_refusals` counts. With `stream`, a
+        the earlier ones; docs/design.md has the bounds, and `count_refusals` counts. With `stream`, a
         worker that is `every` times above the bound is reset to φ at once, and any other segment by segment. False:
         nothing is refused, also by `final_model`; no norms are sent, and what is not finite counts as zero.
       axis: the axis along which to average; by default all workers, also on two levels.

@@ -174,7 +174,7 @@ def by_rows(num_segments: int, *, align: int = 1024) -> Cut:
 
     A leaf of at least `align` elements per segment is cut along its first dimension that `num_segments` divides; all
     other leaves are packed and cut as in `by_size`. This cut needs the least memory on TPUs with `in_flight=k`
-    (docs/exchange_reference.md), and the least time on CPUs with 1.
+    (docs/design.md), and the least time on CPUs with 1.
 
     Args:
       num_segments: how many messages the model is cut into.

@@ -175,7 +175,7 @@ def _warn_of_waits(overlap: dict[str, Any] | None) -> None:
     if overlap and overlap["queued"]:
         processes.say(
             f"WARNING: the gradient waits for {overlap['queued']} of {overlap['messages']} messages, because it "
-            "launches a collective behind them. docs/gpus.md says how to send them as one."
+            "launches a collective behind them. docs/overlap.md says how to send them as one."
         )
     if overlap and overlap["own_permutes"]:
         processes.say(

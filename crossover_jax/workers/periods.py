@@ -23,7 +23,7 @@ def period(step: OneStep, length: int) -> OneStep:
 
     If a step exchanges every `length` steps (`outer`, `every`, `local_sgd`), no conditional is needed: the program has
     the exchange once, after the last step. With `outer(..., overlap=True)` it needs only values from before the period:
-    on TPUs it starts before the loop over the steps and ends after it (docs/exchange_reference.md).
+    on TPUs it starts before the loop over the steps and ends after it (docs/design.md).
 
     The step must pass on `t` itself: `algorithm.update(grads, state, params, t)`, or `step=t` with `as_optax`. If the
     last step differs from the others it is compiled separately, so compilation takes up to twice as long.

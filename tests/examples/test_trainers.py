@@ -230,7 +230,7 @@ def test_every_program_is_in_the_table():
 
 
 def test_the_reference_says_how_many_lines_each_needs():
-    page = (FOLDER.parents[2] / "docs" / "loop_reference.md").read_text()
+    page = (FOLDER.parents[2] / "docs" / "start.md").read_text()
     lines = [shape.lines for shape in SHAPES.values()]
     assert re.search(r"\[Sixteen small versions\].* in four to eight changed", page)
     assert (len(lines), min(lines), max(lines)) == (16, 4, 8)

@@ -53,7 +53,7 @@ OWN = []  # the global mesh of a program like nanodo
 BOXES = {
     "logical": lambda names: nn.with_logical_partitioning(normal, ("embed", "mlp")),
     "partitioned": lambda names: nn.with_partitioning(normal, names),
-    "general": lambda names: program("device_reference.md", "nn.Partitioned")["named"](normal, names),
+    "general": lambda names: program("sharding.md", "nn.Partitioned")["named"](normal, names),
 }
 CONSTRAINTS = {
     "logical": lambda x: nn.with_logical_constraint(x, ("act_batch", "mlp")),
@@ -177,7 +177,7 @@ def test_masters_are_updated_and_exchanged_in_float32_and_parameters_are_their_r
     n, rate, steps = 4, 1e-4, 20
     pool = cj.topology.exponential(n)
     mix = cj.gossip(pool, cj.whole(), cj.topology.cycle)
-    algorithm = program("device_reference.md", "def with_masters")["with_masters"](cj.mix_after(optax.sgd(rate), mix))
+    algorithm = program("sharding.md", "def with_masters")["with_masters"](cj.mix_after(optax.sgd(rate), mix))
     params = {"w": jnp.ones(8, jnp.bfloat16)}
     targets = np.random.default_rng(1).standard_normal((n, 8), np.float32)
 
