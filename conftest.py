@@ -17,7 +17,7 @@ from jax.experimental import topologies
 from jaxtyping import install_import_hook
 
 from tests.cases import thin_out_products
-from tests.executables import reusing_executables, wrap_compiler
+from tests.executables import cache_executables, wrap_compiler
 
 pytest_plugins = ["tests.tiers", "tests.slowest_files"]
 
@@ -64,7 +64,7 @@ def with_quick_options(options_of_jax):
 
 if not wrap_compiler("get_compile_options", with_quick_options):
     QUICKLY.clear()  # children must compile as this process does
-wrap_compiler("backend_compile_and_load", reusing_executables)
+wrap_compiler("backend_compile_and_load", cache_executables)
 
 
 XLA_FLAGS = os.environ.get("XLA_FLAGS", "")

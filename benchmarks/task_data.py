@@ -18,7 +18,7 @@ import datasets
 import numpy as np
 
 from crossover_jax.trainer import data
-from crossover_jax.trainer.data.batches import shuffled
+from crossover_jax.trainer.data.batches import shuffle_indices
 from crossover_jax.trainer.data.pipelines import training_split
 
 BATCH = 128
@@ -26,7 +26,7 @@ TOKENS = 1024
 
 
 def library_read(dataset: Any) -> None:
-    for places in shuffled(np.arange(len(dataset)), len(dataset), seed=0).reshape(-1, BATCH):
+    for places in shuffle_indices(np.arange(len(dataset)), len(dataset), seed=0).reshape(-1, BATCH):
         dataset[places.tolist()]
 
 

@@ -44,7 +44,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     command = _find_command(words[0])
     exit_after_help(command, words[1:])
     try:
-        if command in OF_TRAINER and not (command is tools.LAUNCH and tools.has_command(words)):
+        if command in TRAINER_COMMANDS and not (command is tools.LAUNCH and tools.has_command(words)):
             require_trainer(command.name)
         text = deprecated_commands.answer(words)
     except ValueError as error:
@@ -169,7 +169,7 @@ COMMANDS: dict[Command, Callable[[Command, list[str]], int]] = {
     tools.ISLAND_KEYS: partial(_print_answer, lambda args: _import_command("islands").run_keys(args)),
 }
 # The commands that need the extra `trainer`.
-OF_TRAINER = (
+TRAINER_COMMANDS = (
     training.TRAIN,
     sweep.COMMAND,
     training.ISLAND,

@@ -28,9 +28,9 @@ def thin_out_products(items):
         # By identity, because values such as arrays cannot be hashed.
         values = [{(name, id(value)) for name, value in case.callspec.params.items()} for case in cases]
         pairs = [set(itertools.combinations(sorted(case_values), 2)) for case_values in values]
-        quick = covering(values)
+        quick = find_set_cover(values)
         quick_pairs = set().union(*(pairs[index] for index in quick))
-        slow = covering([case_pairs - quick_pairs for case_pairs in pairs])
+        slow = find_set_cover([case_pairs - quick_pairs for case_pairs in pairs])
         for index, case in enumerate(cases):
             if index in slow:
                 case.add_marker(pytest.mark.slow)
@@ -39,10 +39,10 @@ def thin_out_products(items):
     items[:] = [item for item in items if item not in repeats]
 
 
-def covering(sets):
+def find_set_cover(sets):
     """Return the indices of a few sets that together hold all elements, each about equally often.
 
-    >>> covering([{letter, number} for letter in "abc" for number in (1, 2)])
+    >>> find_set_cover([{letter, number} for letter in "abc" for number in (1, 2)])
     [0, 3, 4]
     """
     uses = collections.Counter()

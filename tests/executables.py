@@ -32,7 +32,7 @@ def wrap_compiler(name, wrapper):
     return True
 
 
-def reusing_executables(compile_and_load):
+def cache_executables(compile_and_load):
     """Wrap JAX's `backend_compile_and_load` in a cache of the programs last compiled cheaply for CPUs."""
     executables = collections.OrderedDict()
     lock = threading.Lock()  # islands compile in threads

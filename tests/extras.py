@@ -39,7 +39,7 @@ def distributions(extras):
 
 
 @functools.cache
-def entries(name):
+def locate_installed_files(name):
     """Locate a distribution's packages and loose files. Namespaces such as `google` are shared."""
     distribution = importlib.metadata.distribution(name)
     files = [line.partition(",")[0] for line in distribution.read_text("RECORD").splitlines()]
@@ -50,13 +50,13 @@ def entries(name):
     return {path: distribution.locate_file(path) for path in outermost | loose_files}
 
 
-def python_with(extras, folder):
+def create_environment(extras, folder):
     """Create an environment with this checkout's package and these extras, and return its interpreter."""
     venv.create(folder, symlinks=True)
     site_packages = pathlib.Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
     links = {"crossover_jax": ROOT / "crossover_jax"}
     for name in distributions(extras):
-        links |= entries(name)
+        links |= locate_installed_files(name)
     for path, target in links.items():
         (site_packages / path).parent.mkdir(parents=True, exist_ok=True)
         (site_packages / path).symlink_to(target)

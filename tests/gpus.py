@@ -16,7 +16,7 @@ import jax
 from jax._src import lib  # JAX looks for ptxas only while it is imported
 
 from crossover_jax.trainer.hardware import compile_only
-from tests.needs import unavailable
+from tests.needs import skip_or_fail_in_ci
 
 COMPILER = pathlib.Path(sys.prefix) / "gpu-compiler"
 
@@ -26,7 +26,7 @@ def gpu_devices(topology):
     try:
         return compile_only.gpu_devices(topology)
     except compile_only.NoCompiler:
-        unavailable("it compiles for GPUs, which needs `make gpu-compiler` and the marker `gpus`")
+        skip_or_fail_in_ci("it compiles for GPUs, which needs `make gpu-compiler` and the marker `gpus`")
 
 
 def compiler_environment():

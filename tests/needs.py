@@ -6,7 +6,7 @@ import pathlib
 import pytest
 
 
-def unavailable(reason):
+def skip_or_fail_in_ci(reason):
     """Skip the test; in CI, where a green run must mean that it ran, fail it."""
     __tracebackhide__ = True
     if os.environ.get("CI", "").lower() not in ("", "0", "false"):
@@ -14,7 +14,7 @@ def unavailable(reason):
     pytest.skip(reason)
 
 
-def python_of(trainer):
+def find_trainer_python(trainer):
     """Return the interpreter that has a third-party trainer of examples/trainers, or skip the test, as CI does."""
     folder = os.environ.get("CROSSOVER_JAX_TRAINERS", pathlib.Path(__file__).parents[1] / ".venv" / "trainers")
     python = pathlib.Path(folder, trainer, "bin", "python")

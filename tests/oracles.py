@@ -34,16 +34,16 @@ POOLS = {
 }
 
 
-def pool_of(name, num_workers):
+def make_test_pool(name, num_workers):
     return POOLS[name](num_workers)
 
 
-def has(name, num_workers):
+def pool_exists(name, num_workers):
     """Return whether a topology exists for this many workers: a hypercube needs a power of two."""
     return name != "hypercube" or num_workers & (num_workers - 1) == 0
 
 
-def mixed_by_matrices(tree, step, pool, cut, table):
+def mix_by_matrices(tree, step, pool, cut, table):
     """Compute one gossip step in float64: multiply each segment, `[workers, ...]`, by its mixing matrix."""
     segments = cut.segment_of(jax.tree.map(lambda x: x[0], tree))
     row = table[step % len(table)].tolist()
@@ -59,7 +59,7 @@ def mixed_by_matrices(tree, step, pool, cut, table):
     return jax.tree.map(mix, jax.tree.map(np.asarray, tree), segments)
 
 
-def rounded_in_blocks(x, most, starts=()):
+def quantize_in_blocks(x, most, starts=()):
     """Quantize messages `[workers, size]` with one scale per 256 values, and a new one at each of `starts`."""
     size = x.shape[1]
     cuts = sorted({*range(256, size, 256), *starts} - {0, size})

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from crossover_jax.__main__ import OF_TRAINER
+from crossover_jax.__main__ import TRAINER_COMMANDS
 from crossover_jax.commands.extra import missing_trainer
 from tests import extras
 from tests.extras import ROOT
@@ -29,7 +29,7 @@ SHORT = "--config.steps=2 --config.num_workers=2 --config.simulate=yes"
 def pythons(tmp_path_factory):
     """An interpreter for each choice of extras."""
     choices = ["", "islands", "trainer", "huggingface", "trainer,gcs"]
-    return {x: extras.python_with(x.split(","), tmp_path_factory.mktemp("environment")) for x in choices}
+    return {x: extras.create_environment(x.split(","), tmp_path_factory.mktemp("environment")) for x in choices}
 
 
 @pytest.fixture(autouse=True)
@@ -85,7 +85,7 @@ def test_every_module_and_public_name_imports_with_its_extra_alone(extra, left_o
 
 
 def test_without_extras_the_commands_name_what_they_need(pythons):
-    advice = {command.name: "pip install '.[trainer]'" for command in OF_TRAINER}
+    advice = {command.name: "pip install '.[trainer]'" for command in TRAINER_COMMANDS}
     advice["islands keys keys a b"] = "pip install '.[islands]'"
     advice["describe latin --workers=8 --plot=latin.png"] = "pip install matplotlib"
     check_refusals(pythons[""], advice)

@@ -32,15 +32,15 @@ def pytest_collection_modifyitems(config, items):
     tier = config.getoption("tier")
     if tier is None:
         return
-    config.hook.pytest_deselected(items=[item for item in items if tier not in tiers_of(item)])
-    items[:] = [item for item in items if tier in tiers_of(item)]
+    config.hook.pytest_deselected(items=[item for item in items if tier not in assign_tiers(item)])
+    items[:] = [item for item in items if tier in assign_tiers(item)]
     if tier == "quick" and not config.option.file_or_dir and not config.option.keyword:
         for prefix in QUICK:
             if not any(item.nodeid.startswith(prefix) for item in items):
                 raise pytest.UsageError(f"tests/quick.txt must name tests that exist and are not slow, got {prefix}.")
 
 
-def tiers_of(item):
+def assign_tiers(item):
     if item.get_closest_marker("tools"):
         return {"tools"}
     path = item.nodeid.partition("::")[0]

@@ -51,7 +51,7 @@ from benchmarks.faults.picture import draw
 from benchmarks.faults.sites import Finding
 from benchmarks.faults.watcher import Watcher, watching
 from crossover_jax._base.text_tables import as_table
-from crossover_jax.commands.parser import respelled
+from crossover_jax.commands.parser import normalize_spelling
 from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.cli import flags, island_flags  # noqa: F401  # defines an island's flags
 from crossover_jax.trainer.files import csv_rows
@@ -126,7 +126,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--nobody-waits", action="store_true", help="measure whether anybody waits for a victim")
     parser.add_argument("--steps", type=int, default=2200, help="steps of an undisturbed island (--nobody-waits)")
     parser.add_argument("island_flags", nargs="*", metavar="-- flags of island")
-    args = parser.parse_args(respelled(argv, ["--pace_ms", "--data-dir", "--nobody-waits"]))
+    args = parser.parse_args(normalize_spelling(argv, ["--pace_ms", "--data-dir", "--nobody-waits"]))
     if args.islands < 2:
         parser.error("--islands must be at least 2")
     try:

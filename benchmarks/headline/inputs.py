@@ -9,7 +9,7 @@ from crossover_jax.islands.network.keys import make_keys
 from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule
 from crossover_jax.trainer.data import documents
-from crossover_jax.trainer.data.batches import shuffled
+from crossover_jax.trainer.data.batches import shuffle_indices
 from crossover_jax.trainer.huggingface import hub, pretrained, saving, weights
 from crossover_jax.trainer.tasks import language
 
@@ -58,8 +58,8 @@ def _write_rows(settings: Settings) -> None:
                 f"`--held_out_rows` must be at most the {len(evaluation)} rows that are held out of {text}, got "
                 f"{settings.held_out_rows}: take a longer text."
             )
-        trained.append(train.read(shuffled(np.arange(settings.steps), len(train), settings.seed), None))
-        held_out.append(evaluation.read(shuffled(np.arange(settings.held_out_rows), len(evaluation), 0), None))
+        trained.append(train.read(shuffle_indices(np.arange(settings.steps), len(train), settings.seed), None))
+        held_out.append(evaluation.read(shuffle_indices(np.arange(settings.held_out_rows), len(evaluation), 0), None))
     settings.rows().parent.mkdir(exist_ok=True)
     for path_of, batches in ((settings.rows, trained), (settings.held_out, held_out)):
         np.savez(path_of(), **jax.tree.map(lambda *arrays: np.stack(arrays, axis=1), *batches))

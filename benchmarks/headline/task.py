@@ -8,7 +8,7 @@ import dataclasses
 import ml_collections
 import numpy as np
 
-from crossover_jax.trainer.data.batches import shuffled
+from crossover_jax.trainer.data.batches import shuffle_indices
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks import language
 
@@ -17,7 +17,7 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
     """`config.dataset.data_dir` and `eval_data` name files of arrays `[rows, ..., sequence]`."""
     rows = _read(config.dataset.data_dir)
     count = len(rows["tokens"])
-    undoing_the_shuffle = np.argsort(shuffled(np.arange(count), count, config.seed))
+    undoing_the_shuffle = np.argsort(shuffle_indices(np.arange(count), count, config.seed))
     return dataclasses.replace(
         language.make_task(config, with_data=False),
         train_data={name: array[undoing_the_shuffle] for name, array in rows.items()},

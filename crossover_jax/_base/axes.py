@@ -23,11 +23,11 @@ class StepContext(NamedTuple):
 
 
 OUTSIDE_STEP = StepContext(("worker",), False)  # the default, outside of any `per_worker`
-AROUND: contextvars.ContextVar[StepContext] = contextvars.ContextVar("around", default=OUTSIDE_STEP)
+STEP_CONTEXT: contextvars.ContextVar[StepContext] = contextvars.ContextVar("around", default=OUTSIDE_STEP)
 
 
 @contextlib.contextmanager
-def holding(variable: contextvars.ContextVar, value: Any) -> Iterator[None]:
+def set_temporarily(variable: contextvars.ContextVar, value: Any) -> Iterator[None]:
     """Set a context variable for the duration of a `with` block."""
     token = variable.set(value)
     try:
@@ -38,7 +38,7 @@ def holding(variable: contextvars.ContextVar, value: Any) -> Iterator[None]:
 
 def axis_or_default(axis: Any) -> str:
     """Return the axis along which to exchange: `axis`, or else the workers' axis; of two, the one named "worker"."""
-    axes = AROUND.get().axes
+    axes = STEP_CONTEXT.get().axes
     if axis is None and ("worker" in axes or len(axes) == 1):
         return "worker" if "worker" in axes else axes[0]
     if not isinstance(axis, str):
@@ -51,7 +51,7 @@ def axis_or_default(axis: Any) -> str:
 def all_axes(axis: Axis | None) -> tuple[str, ...]:
     """Return `axis` as a tuple of names, or all axes of the workers if it is None."""
     if axis is None:
-        return AROUND.get().axes
+        return STEP_CONTEXT.get().axes
     return (axis,) if isinstance(axis, str) else axis
 
 
@@ -74,7 +74,7 @@ def check_num_workers(num_workers: int) -> None:
 
     A worker alone may be an island, whose optimizer is for all islands.
     """
-    sizes = [lax.axis_size(name) for name in AROUND.get().axes if is_bound(name)]
+    sizes = [lax.axis_size(name) for name in STEP_CONTEXT.get().axes if is_bound(name)]
     if math.prod(sizes) > 1 and num_workers not in (*sizes, math.prod(sizes)):
         raise ValueError(
             f"`num_workers` of the optimizer must be {math.prod(sizes)}, the workers of this step, got {num_workers}."
@@ -83,7 +83,7 @@ def check_num_workers(num_workers: int) -> None:
 
 def is_simulated(axis: str) -> bool:
     """Return whether one device simulates all workers along `axis` by `vmap`, rather than a mesh holding them."""
-    if are_devices_shared() and axis in AROUND.get().axes:
+    if are_devices_shared() and axis in STEP_CONTEXT.get().axes:
         return False
     return axis not in jax.sharding.get_abstract_mesh().manual_axes
 

@@ -24,10 +24,10 @@ def at_least(minimum: int, **arguments: int) -> None:
 
 def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:
     """Warn about the line that called into the package. Python shows a `DeprecationWarning` for no other line."""
-    warnings.warn(message, category, stacklevel=frame_of_caller()[1])
+    warnings.warn(message, category, stacklevel=find_caller_frame()[1])
 
 
-def frame_of_caller() -> tuple[FrameType, int]:
+def find_caller_frame() -> tuple[FrameType, int]:
     """Return the nearest stack frame outside of the package, and its `stacklevel` for a warning."""
     frame = inspect.currentframe()
     assert frame is not None

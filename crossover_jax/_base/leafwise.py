@@ -10,10 +10,10 @@ from jax import lax
 OPERANDS = 32  # the most operands of one concatenation: XLA:CPU takes seconds to compile one of a thousand
 
 
-def stacked_results(function: Callable[..., jax.Array], *leaves: Sequence[Any]) -> jax.Array:
+def map_and_stack(function: Callable[..., jax.Array], *leaves: Sequence[Any]) -> jax.Array:
     """Apply a jitted `function` with small results to each leaf, and stack the results. It also works under `jit`.
 
-    >>> stacked_results(jnp.sum, [jnp.ones(2), jnp.ones(3)]).tolist()
+    >>> map_and_stack(jnp.sum, [jnp.ones(2), jnp.ones(3)]).tolist()
     [2.0, 3.0]
     """
     results = [wait_on_cpu(function(*arguments)) for arguments in zip(*leaves, strict=True)]

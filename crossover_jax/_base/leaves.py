@@ -11,7 +11,7 @@ import optax
 from jax import lax
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from crossover_jax._base.axes import AROUND, OUTSIDE_STEP
+from crossover_jax._base.axes import OUTSIDE_STEP, STEP_CONTEXT
 
 PyTree = Any
 
@@ -27,7 +27,7 @@ def is_own_gradient(node: Any) -> bool:
     return isinstance(node, OwnGradient)
 
 
-def holds(tree: PyTree, is_kind: Callable[[Any], bool]) -> bool:
+def contains_node(tree: PyTree, is_kind: Callable[[Any], bool]) -> bool:
     """Return whether any node of a tree satisfies `is_kind`."""
     return any(map(is_kind, jax.tree.leaves(tree, is_leaf=is_kind)))
 
@@ -54,7 +54,7 @@ class Constant(NamedTuple):
         return bool(self.value)
 
 
-def seal(tree: PyTree) -> PyTree:
+def wrap_static_leaves(tree: PyTree) -> PyTree:
     """Wrap the non-array values of Equinox modules as static `Constant`s, so that the tree can pass through `jit`."""
     arrays = jax.Array | np.ndarray | np.generic | jax.ShapeDtypeStruct
     if "equinox" not in sys.modules or all(issubclass(x, arrays) for x in set(map(type, jax.tree.leaves(tree)))):
@@ -68,14 +68,16 @@ def seal(tree: PyTree) -> PyTree:
     )
 
 
-def unseal(tree: PyTree) -> PyTree:
+def unwrap_static_leaves(tree: PyTree) -> PyTree:
     """Restore the non-array values of Equinox modules from their static `Constant` wrappers."""
     return jax.tree.map(lambda node: node.value if _is_constant(node) else node, tree, is_leaf=_is_constant)
 
 
-def arrays_of(tree: PyTree) -> PyTree:
+def drop_static_leaves(tree: PyTree) -> PyTree:
     """Replace the non-array values of Equinox modules by None."""
-    return jax.tree.map(lambda node: None if _is_constant(node) else node, seal(tree), is_leaf=_is_constant)
+    return jax.tree.map(
+        lambda node: None if _is_constant(node) else node, wrap_static_leaves(tree), is_leaf=_is_constant
+    )
 
 
 def _is_constant(node: Any) -> bool:
@@ -95,15 +97,15 @@ def flatten(tree: PyTree) -> tuple[list[str], list[Any], Any]:
     return names, leaves, treedef
 
 
-def stacked(tree: PyTree) -> PyTree:
+def require_worker_axis(tree: PyTree) -> PyTree:
     """Check that all leaves have the same leading axis of workers, or raise `ValueError`.
 
     Returns the tree with the non-array values of Equinox modules made static.
     """
-    tree = seal(tree)
+    tree = wrap_static_leaves(tree)
     names, leaves, _ = flatten(tree)
     found = {np.shape(x)[:1]: f"{np.shape(x)} of leaf {name!r}" for name, x in zip(names, leaves, strict=True)}
-    context = AROUND.get()
+    context = STEP_CONTEXT.get()
     # Inside a step, leaves may still have that axis if they were all-gathered, or are a teacher's.
     in_step = context is not OUTSIDE_STEP and found.keys() != {(lax.psum(1, context.axes),)}
     if len(found) > 1 or () in found or in_step:
@@ -127,7 +129,7 @@ def put(x: Any, sharding: Any) -> jax.Array:
     return jax.device_put(np.asarray(x) if x.is_fully_addressable else x, sharding)
 
 
-def on_automatic_axes(tree: PyTree) -> PyTree:
+def to_auto_axes(tree: PyTree) -> PyTree:
     """Move arrays from a mesh with Explicit axes to the same mesh with Auto axes.
 
     On Explicit axes, as `jax.make_mesh` makes them, JAX refuses many operations along the workers.
@@ -164,7 +166,7 @@ def as_spec(x: Any) -> PartitionSpec | None:
     return getattr(x, "spec", x)
 
 
-def spec_of_each_leaf(specs: PyTree, tree: PyTree) -> list[PartitionSpec | None]:
+def broadcast_specs(specs: PyTree, tree: PyTree) -> list[PartitionSpec | None]:
     """Return the PartitionSpec of each leaf. `specs` may be a prefix of the tree, or have more leaves."""
     # By names, because an attribute of a module of flax.nnx is a key in its state. A Variable in `specs` stands for its
     # value, because an optimizer gets pure arrays.
@@ -185,7 +187,7 @@ def _find_nearest_spec(specs_by_name: dict[str, PartitionSpec | None], name: str
 
 
 @jax.jit
-def averaged(tree: PyTree) -> PyTree:
+def average_workers(tree: PyTree) -> PyTree:
     """Average floating-point leaves over the workers, and take all other leaves from the first worker."""
 
     def average(x: jax.Array) -> jax.Array:

@@ -2,8 +2,8 @@
 
 With them, a loop may undo, reset or restore that state.
 
-A mark is a call with a known name in the traced step. `per_worker` reads them (`_jaxpr/agreement.py`). It moves their
-synchronization out of a step that does not need it, and runs it only for a state that no step has returned.
+A mark is a call with a known name in the traced step. `per_worker` reads them (`_jaxpr/shared_state.py`). It moves
+their synchronization out of a step that does not need it, and runs it only for a state that no step has returned.
 """
 
 import contextvars
@@ -15,9 +15,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from crossover_jax._base.axes import AROUND, DEVICE_AXIS, OUTSIDE_STEP, is_bound, mark, vary
+from crossover_jax._base.axes import DEVICE_AXIS, OUTSIDE_STEP, STEP_CONTEXT, is_bound, mark, vary
 from crossover_jax._base.checksum import checksums
-from crossover_jax._base.leafwise import stacked_results
+from crossover_jax._base.leafwise import map_and_stack
 from crossover_jax._base.leaves import PyTree, is_key, travels, widened
 
 # Algorithms that are built while this is False have no marks: the trainer's loop leaves their state alone.
@@ -32,11 +32,11 @@ ALWAYS_TRUE = "crossover_jax.always_true"
 SUCCESSORS = "crossover_jax.successors"
 
 
-def highest(count: jax.Array) -> jax.Array:
+def max_over_workers(count: jax.Array) -> jax.Array:
     """Return the maximum of a step counter over all workers, or the counter itself if no worker axis is bound."""
     if (n := np.size(count)) > 1:
         raise ValueError(f"`state` must be of one worker, got {n}: call `copies` once, and the step by `per_worker`.")
-    axes = AROUND.get().axes
+    axes = STEP_CONTEXT.get().axes
     count = _max_marker(count, tuple(filter(is_bound, axes)))
     for name in jax.sharding.get_abstract_mesh().manual_axes:  # those of a `shard_map` of the user's own
         if name not in (DEVICE_AXIS, *axes) and is_bound(name):
@@ -52,14 +52,14 @@ def _max_marker(count: jax.Array, axes: tuple[str, ...]) -> jax.Array:
     return count
 
 
-def agreed(tree: PyTree, axes: Sequence[str]) -> PyTree:
+def require_equal(tree: PyTree, axes: Sequence[str]) -> PyTree:
     """Mark values that must be equal along `axes`, so that they are synchronized if a loop makes them differ."""
     leaves, treedef = jax.tree.flatten(tree)
     values = {i: leaf for i, leaf in enumerate(leaves) if not is_key(leaf)}
     axes = tuple(filter(is_bound, axes))
     if not values or not axes:
         return tree
-    if AROUND.get() is not OUTSIDE_STEP:
+    if STEP_CONTEXT.get() is not OUTSIDE_STEP:
         values = _equal_marker(values, axes)
     elif ALWAYS_COMPARES.get():
         values = dict(zip(values, equalize(list(values.values()), axes), strict=True))
@@ -90,12 +90,12 @@ def equalize(values: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.Arr
         return jnp.where(count == 0, x, (total / count).astype(x.dtype))
 
     values = [cast_to_varying(jnp.asarray(x)) for x in values]
-    digest = stacked_results(checksums, [x[None] for x in values]).sum(dtype=jnp.uint32)
+    digest = map_and_stack(checksums, [x[None] for x in values]).sum(dtype=jnp.uint32)
     largest, inverted_least = lax.pmax(jnp.stack([digest, ~digest]), axes)
     return lax.cond(largest == ~inverted_least, lambda: values, lambda: list(map(equalize_leaf, values)))
 
 
-def restarted(step: Any, fast: PyTree, slow: PyTree) -> PyTree:
+def reset_at_first_step(step: Any, fast: PyTree, slow: PyTree) -> PyTree:
     """Return the outer parameters `slow`, or at step 0 the worker's parameters `fast`.
 
     Weights may have been loaded since `init` copied them.
@@ -115,9 +115,9 @@ def always_true(flag: jax.Array) -> jax.Array:
     return flag | ~lax.optimization_barrier(flag)  # without the barrier, XLA would see that it is true
 
 
-def successors(new: PyTree, old: PyTree) -> PyTree:
+def mark_successors(new: PyTree, old: PyTree) -> PyTree:
     """Mark `new` as the next value of `old`, which is equal on all workers wherever `old` was."""
-    if AROUND.get() is OUTSIDE_STEP:
+    if STEP_CONTEXT.get() is OUTSIDE_STEP:
         return new
     leaves, treedef = jax.tree.flatten(new)
     pairs = {i: pair for i, pair in enumerate(zip(leaves, jax.tree.leaves(old), strict=True)) if pair[0] is not pair[1]}

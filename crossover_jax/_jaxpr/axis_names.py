@@ -14,25 +14,25 @@ from crossover_jax._jaxpr.reading import (
     CONTROL_FLOW,
     Equation,
     Program,
-    axes_of,
     bodies,
     contains,
     equations,
+    named_axes,
     source_line,
 )
 from crossover_jax._jaxpr.rewriting import replace
 
 
-def users_of(program: Program, name: str) -> dict[str, str]:
+def find_axis_users(program: Program, name: str) -> dict[str, str]:
     """Find the collectives over the axis `name`, and map the traceback of each to its source line."""
-    collectives = (equation for equation in equations(program) if name in axes_of(equation))
+    collectives = (equation for equation in equations(program) if name in named_axes(equation))
     return {str(equation.source_info.traceback): source_line(equation) for equation in collectives}
 
 
-def with_aliases(function: Callable[[], Any], aliases: Collection[str], axis: str) -> Any:
+def call_with_axis_aliases(function: Callable[[], Any], aliases: Collection[str], axis: str) -> Any:
     """Call `function` with each of the `aliases` as another name of the bound `axis`.
 
-    >>> total = lambda x: with_aliases(lambda: lax.psum(x, "batch"), ["batch"], "worker")
+    >>> total = lambda x: call_with_axis_aliases(lambda: lax.psum(x, "batch"), ["batch"], "worker")
     >>> jax.vmap(total, axis_name="worker")(jax.numpy.arange(3)).tolist()
     [3, 3, 3]
     """
@@ -53,10 +53,11 @@ def with_aliases(function: Callable[[], Any], aliases: Collection[str], axis: st
     return _trace_rewrite_and_call(function, dict.fromkeys(aliases, lax.axis_size(axis)), rewrite)
 
 
-def with_axis_of_one(function: Callable[[], Any], axis: str) -> Any:
+def call_with_unit_axis(function: Callable[[], Any], axis: str) -> Any:
     """Call `function` as if the named `axis` had size 1, whether it is bound or not.
 
-    >>> jax.vmap(lambda x: with_axis_of_one(lambda: lax.psum(x, "i"), "i"), axis_name="i")(jax.numpy.arange(3)).tolist()
+    >>> own_sum = lambda x: call_with_unit_axis(lambda: lax.psum(x, "i"), "i")
+    >>> jax.vmap(own_sum, axis_name="i")(jax.numpy.arange(3)).tolist()
     [0, 1, 2]
     """
     return _trace_rewrite_and_call(function, {axis: 1}, partial(remove_unit_axes, names=[axis]))
@@ -69,23 +70,23 @@ def remove_unit_axes(program: Program, names: Sequence[str]) -> Program:
     """
 
     def bind_under_axes(equation: Equation, *operands: Any) -> list[Any]:
-        return under_axes(partial(bind, equation, *operands), names)
+        return call_under_axes(partial(bind, equation, *operands), names)
 
     return replace(program, partial(_needs_axes, names), bind_under_axes)
 
 
-def under_axes(function: Callable[[], Any], names: Sequence[str]) -> Any:
+def call_under_axes(function: Callable[[], Any], names: Sequence[str]) -> Any:
     """Call `function` with these axis names bound by `vmap`, each with size 1."""
     if not names:
         return function()
-    mapped = jax.vmap(partial(under_axes, function, names[1:]), axis_name=names[0], axis_size=1)
+    mapped = jax.vmap(partial(call_under_axes, function, names[1:]), axis_name=names[0], axis_size=1)
     return jax.tree.map(lambda leaf: leaf[0], mapped())
 
 
 def _needs_axes(names: Collection[str], equation: Equation) -> bool:
     """Return whether an equation is a collective over one of these axes, or an opaque operation that holds one."""
     is_transparent = equation.primitive.name in (*CALLS, *CHECKPOINTS, *CONTROL_FLOW)
-    return not is_transparent and contains(equation, lambda inner: not axes_of(inner).isdisjoint(names))
+    return not is_transparent and contains(equation, lambda inner: not named_axes(inner).isdisjoint(names))
 
 
 def _trace_rewrite_and_call(

@@ -16,7 +16,7 @@ from jax.custom_batching import custom_vmap
 from crossover_jax._jaxpr.convolutions import channels_last, is_convolution
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import depends_on
-from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, contains, equations, find_last_uses
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, contains, equations, find_last_uses, named_axes
 from crossover_jax._jaxpr.rewriting import call_equation, map_bodies, subprogram, with_equations
 
 CPU_ACTIVATION_BYTES = 1 << 25  # glibc maps larger blocks anew at every step, and the caches do not hold them
@@ -85,7 +85,7 @@ def _is_local(equation: Equation) -> bool:
 
 
 def _uses_named_axis(equation: Equation) -> bool:
-    return bool(axes_of(equation))
+    return bool(named_axes(equation))
 
 
 def _may_only_print(equation: Equation) -> bool:

@@ -12,12 +12,12 @@ from jax import lax
 
 from crossover_jax._jaxpr.evaluation import bind
 from crossover_jax._jaxpr.reading import Equation, Program
-from crossover_jax._jaxpr.rewriting import replace, transformed
+from crossover_jax._jaxpr.rewriting import replace, rewrite_function
 
 
 def with_channels_last(function: Callable) -> Callable:
     """Wrap a function of pytrees of arrays so that its convolutions run in the NHWC layout."""
-    return transformed(function, channels_last)
+    return rewrite_function(function, channels_last)
 
 
 def channels_last(program: Program) -> Program:

@@ -17,7 +17,7 @@ from crossover_jax._jaxpr.reading import (
     Program,
     bodies,
     is_high_level,
-    jaxpr_of,
+    open_jaxpr,
     scan_arguments,
 )
 
@@ -41,7 +41,7 @@ def copied_arguments(program: Program) -> list[int | None]:
     >>> copied_arguments(jax.make_jaxpr(lambda x, y: (jax.checkpoint(lambda: y)(), x + y, x))(1.0, 2.0))
     [1, None, 0]
     """
-    arguments = [_Copy(i, tuple(range(len(_squeezed_shape(x))))) for i, x in enumerate(jaxpr_of(program).invars)]
+    arguments = [_Copy(i, tuple(range(len(_squeezed_shape(x))))) for i, x in enumerate(open_jaxpr(program).invars)]
     results = evaluate(program, arguments, _propagate_copies, lambda value, variable: None)
     return [copy.argument if copy and copy == arguments[copy.argument] else None for copy in results]
 
@@ -69,7 +69,7 @@ def _copied_operands(equation: Equation) -> list[int | None]:
         return [0 if dtype == equation.invars[0].aval.dtype or jax.dtypes.itemsize_bits(dtype) < 8 else None]
     if name in (*CALLS, *CHECKPOINTS, *WITH_CUSTOM_DERIVATIVE) or is_high_level(equation):
         body, *others = bodies(equation)
-        if not others and len(jaxpr_of(body).invars) == len(equation.invars):
+        if not others and len(open_jaxpr(body).invars) == len(equation.invars):
             return copied_arguments(body)
     if name == "cond":
         branch_sources = zip(*map(copied_arguments, bodies(equation)), strict=True)

@@ -5,12 +5,12 @@ from typing import Any
 
 from jax.extend import core
 
-from crossover_jax._jaxpr.reading import Equation, Program, find_last_uses, is_literal, jaxpr_of
+from crossover_jax._jaxpr.reading import Equation, Program, find_last_uses, is_literal, open_jaxpr
 
 
 def as_function(program: Program) -> Callable[..., list[Any]]:
     """Turn a jaxpr into a function of arrays."""
-    return core.jaxpr_as_fun(core.ClosedJaxpr(jaxpr_of(program), getattr(program, "consts", [])))
+    return core.jaxpr_as_fun(core.ClosedJaxpr(open_jaxpr(program), getattr(program, "consts", [])))
 
 
 def bind(equation: Equation, *operands: Any, **params: Any) -> list[Any]:
@@ -30,7 +30,7 @@ def evaluate(
 
     `constant(value, variable)` gives what stands for a literal or a constant; its value is None if it is not known.
     """
-    jaxpr = jaxpr_of(program)
+    jaxpr = open_jaxpr(program)
     known = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=False))
     values = {variable: constant(known.get(variable), variable) for variable in jaxpr.constvars}
     values.update(zip(jaxpr.invars, arguments, strict=True))

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from crossover_jax._jaxpr.reading import Equation, Program, contains, is_literal, jaxpr_of, scan_arguments
+from crossover_jax._jaxpr.reading import Equation, Program, contains, is_literal, open_jaxpr, scan_arguments
 
 # The last bucket cannot overlap, so it should be small. But each bucket pays the latency of an all-reduce.
 MAX_BUCKETS = 16
@@ -40,7 +40,7 @@ def plan_buckets(gradient: Program, num_leaves: int) -> dict[int, Bucket]:
 
 def index_leaves(gradient: Program, num_leaves: int) -> dict:
     """Map the variables of a program's first `num_leaves` results to their indices."""
-    results = jaxpr_of(gradient).outvars[:num_leaves]
+    results = open_jaxpr(gradient).outvars[:num_leaves]
     return {variable: i for i, variable in enumerate(results) if not is_literal(variable)}
 
 

@@ -16,11 +16,11 @@ from crossover_jax._jaxpr.evaluation import evaluate
 from crossover_jax._jaxpr.reading import (
     Equation,
     Program,
-    axes_of,
     bodies,
     equations,
     is_reference,
-    jaxpr_of,
+    named_axes,
+    open_jaxpr,
     scan_arguments,
     source_line,
 )
@@ -88,12 +88,12 @@ def _is_begin_equal_marker(equation: Equation) -> bool:
 
 def collectives(program: Program, axes: AbstractSet[str]) -> Iterator[Equation]:
     """Yield the equations that communicate over `axes`."""
-    return (x for x in equations(program) if axes_of(x) & axes and x.primitive.name != "axis_index")
+    return (x for x in equations(program) if named_axes(x) & axes and x.primitive.name != "axis_index")
 
 
 def depends_on_arguments(program: Program, first: int = 0) -> list[bool]:
     """Return, for each result of a jaxpr, whether it depends on any argument from position `first` on."""
-    return depends_on(program, [i >= first for i in range(len(jaxpr_of(program).invars))])
+    return depends_on(program, [i >= first for i in range(len(open_jaxpr(program).invars))])
 
 
 def depends_on(program: Program, is_chosen: Sequence[bool]) -> list[bool]:
@@ -107,7 +107,7 @@ def _propagate_jaxpr(program: Program, arguments: Sequence[Differs], walk: _Walk
 
     Literals and constants are the same on all workers.
     """
-    arguments = list(map(_as_label_set, arguments, jaxpr_of(program).invars))
+    arguments = list(map(_as_label_set, arguments, open_jaxpr(program).invars))
     return evaluate(
         program, arguments, partial(_propagate_equation, walk), lambda _, variable: _as_label_set(SHARED, variable)
     )
@@ -138,10 +138,10 @@ def _propagate_primitive(equation: Equation, operands: Sequence[Differs], walk: 
     if name == "optimization_barrier":  # it orders its operands, and mixes no values
         return list(operands)
     together = SHARED.union(*operands)
-    if over := axes_of(equation) & walk.axes:
+    if over := named_axes(equation) & walk.axes:
         is_shared = name.startswith(REDUCTIONS) and equation.params.get("axis_index_groups") is None
         return [together & (walk.axes - over) if is_shared else together | over] * count
-    inner = [jaxpr_of(body) for body in bodies(equation)]
+    inner = [open_jaxpr(body) for body in bodies(equation)]
     if len(inner) == 1 and len(inner[0].invars) == len(operands) and len(inner[0].outvars) == count:
         # `jit`, `checkpoint`, custom derivatives, a nested `shard_map`, or a loop that carries only references.
         return _iterate_to_fixed_point(lambda _: _propagate_jaxpr(inner[0], operands, walk), [], operands)
@@ -219,7 +219,7 @@ def _check_uniform_control_flow(equation: Equation, differs: Differs, walk: _Wal
         line = source_line(collective)
         name = "an exchange" if line.startswith(_PACKAGE_FOLDER) else f"`{collective.primitive.name}`"
         raise ValueError(
-            f"{name} over axis {min(axes_of(collective) & axes)!r} must not stand in {what} that differs between "
+            f"{name} over axis {min(named_axes(collective) & axes)!r} must not stand in {what} that differs between "
             f"workers, as at {source_line(equation)}: those that skip it leave the others waiting for ever. Decide "
             "alike on all workers, as by `jax.lax.pmin(ok, 'worker')`, or put the condition around what does not "
             "communicate: `optax.apply_if_finite` around the optimizer inside the algorithm, not around `as_optax`."

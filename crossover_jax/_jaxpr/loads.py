@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from crossover_jax._base import marks
 from crossover_jax._jaxpr.guard import SHARED, Differs, propagate_labels
-from crossover_jax._jaxpr.reading import Equation, Program, bodies, equations, jaxpr_of
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, equations, open_jaxpr
 
 _SCALAR = object()  # the label of an array that repeats one value
 
@@ -53,7 +53,7 @@ def can_load_weights(step: Program, axes: tuple[str, ...]) -> bool:
             SHARED.union(*(x for x, size in sources if size == _num_elements(y))) - {_SCALAR} for y in equation.outvars
         ]
 
-    results = propagate_labels(step, [frozenset({i}) for i in range(len(jaxpr_of(step).invars))], axes, rule)
+    results = propagate_labels(step, [frozenset({i}) for i in range(len(open_jaxpr(step).invars))], axes, rule)
 
     def is_replaced(labels: Differs) -> bool:
         if any(isinstance(label, _Replaced) for label in labels):

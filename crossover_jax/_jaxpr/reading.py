@@ -18,12 +18,12 @@ CONTROL_FLOW = ("scan", "while", "cond")
 WITH_BODIES = (*CALLS, *CHECKPOINTS, *WITH_CUSTOM_DERIVATIVE, *CONTROL_FLOW)
 
 
-def jaxpr_of(program: Program) -> Any:
+def open_jaxpr(program: Program) -> Any:
     """Return the plain `Jaxpr` of a `Jaxpr` or `ClosedJaxpr`."""
     return getattr(program, "jaxpr", program)
 
 
-def is_program(value: Any) -> bool:
+def is_jaxpr(value: Any) -> bool:
     return isinstance(value, core.Jaxpr | core.ClosedJaxpr)
 
 
@@ -44,7 +44,7 @@ def is_high_level(equation: Equation) -> bool:
     return "_prim" in equation.params
 
 
-def expanded(equation: Equation, axes: Mapping[str, int] | None = None) -> Program:
+def expand_high_level(equation: Equation, axes: Mapping[str, int] | None = None) -> Program:
     """Expand a high-level equation into a jaxpr of plainer ones. `axes` are the named axes that nothing binds."""
 
     def expand(*operands: Any) -> list[Any]:
@@ -69,12 +69,12 @@ def bodies(equation: Equation) -> list[Program]:
     for parameter in parameters(equation).values():
         for value in parameter if isinstance(parameter, list | tuple) else [parameter]:
             value = value.jaxpr if isinstance(value, jax.stages.Traced) else value
-            if is_program(value):
+            if is_jaxpr(value):
                 programs.append(value)
     if programs or not is_high_level(equation):
         return programs
     try:
-        return [expanded(equation)]
+        return [expand_high_level(equation)]
     except Exception as error:
         raise ValueError(
             f"`{type(equation.params['_prim']).__name__}` at {source_line(equation)} must show whether it communicates "
@@ -97,11 +97,11 @@ def contains(equation: Equation, matches: Callable[[Equation], bool]) -> bool:
 
 def find_last_uses(program: Program) -> dict[Any, int]:
     """Map each variable to the position of the last equation that reads it. Results are read after all equations."""
-    readings = [*(equation.invars for equation in program.eqns), jaxpr_of(program).outvars]
+    readings = [*(equation.invars for equation in program.eqns), open_jaxpr(program).outvars]
     return {x: position for position, operands in enumerate(readings) for x in operands if not is_literal(x)}
 
 
-def axes_of(equation: Equation) -> frozenset[str]:
+def named_axes(equation: Equation) -> frozenset[str]:
     """Return the named axes that an equation itself uses, not counting nested jaxprs.
 
     They are in its parameters, or in its effects if it has no body.
@@ -118,12 +118,12 @@ def is_axis_effect(effect: Any) -> bool:
     return type(effect).__name__ == "NamedAxisEffect"
 
 
-def total(equation: Equation, cost: Callable[[Equation], float]) -> float:
+def total_cost(equation: Equation, cost: Callable[[Equation], float]) -> float:
     """Sum `cost` over an equation and its nested jaxprs.
 
     A scan's body counts as often as it runs, and of a conditional the most expensive branch counts.
     """
-    inside = [sum(total(inner, cost) for inner in body.eqns) for body in bodies(equation)]
+    inside = [sum(total_cost(inner, cost) for inner in body.eqns) for body in bodies(equation)]
     if equation.primitive.name == "cond":
         return max(inside)
     return cost(equation) + (sum(inside) * parameters(equation).get("length", 1) if inside else 0.0)

@@ -18,14 +18,14 @@ from crossover_jax._jaxpr.reading import (
     bodies,
     contains,
     is_axis_effect,
-    is_program,
-    jaxpr_of,
+    is_jaxpr,
+    open_jaxpr,
 )
 
 
 def with_equations(program: Program, equations: Sequence[Equation]) -> Program:
     """Return a copy of a jaxpr with these equations in place of its own."""
-    jaxpr = jaxpr_of(program).replace(eqns=list(equations), effects=_recompute_effects(program, equations))
+    jaxpr = open_jaxpr(program).replace(eqns=list(equations), effects=_recompute_effects(program, equations))
     return core.ClosedJaxpr(jaxpr, program.consts) if isinstance(program, core.ClosedJaxpr) else jaxpr
 
 
@@ -39,20 +39,20 @@ def subprogram(program: Program, equations: Sequence[Equation], results: Sequenc
     """Extract some equations into a jaxpr of their own, from the variables that they read to `results`."""
     written = {variable for equation in equations for variable in equation.outvars}
     read = dict.fromkeys(x for equation in equations for x in equation.invars if isinstance(x, core.Var))
-    debug_info = jaxpr_of(program).debug_info.with_unknown_names()
+    debug_info = open_jaxpr(program).debug_info.with_unknown_names()
     return core.Jaxpr([], [x for x in read if x not in written], list(results), list(equations), debug_info=debug_info)
 
 
 def call_equation(function: Callable[..., Sequence[Any]], operands: Sequence[Any], results: Sequence[Any]) -> Any:
     """Build a `jit` equation that computes `results = function(*operands)`, or return None if JAX makes none."""
     with jax.disable_jit(False):  # the call keeps the function's constants, which a body may have no place for
-        trace = jaxpr_of(jax.make_jaxpr(jax.jit(function))(*(operand.aval for operand in operands)))
+        trace = open_jaxpr(jax.make_jaxpr(jax.jit(function))(*(operand.aval for operand in operands)))
     if [(call.invars, call.outvars) for call in trace.eqns] != [(trace.invars, trace.outvars)]:
         return None
     return trace.eqns[0].replace(invars=list(operands), outvars=list(results))
 
 
-def traced_body(equation: Equation, function: Callable[..., Sequence[Any]], shapes: Sequence[Any]) -> Program:
+def trace_body(equation: Equation, function: Callable[..., Sequence[Any]], shapes: Sequence[Any]) -> Program:
     """Trace `function` into a jaxpr that can replace the body of this equation.
 
     `checkpoint` has no place for constants, so there they go into a nested call.
@@ -61,7 +61,7 @@ def traced_body(equation: Equation, function: Callable[..., Sequence[Any]], shap
     if program.consts and equation.primitive.name in CHECKPOINTS:
         with jax.disable_jit(False):
             program = jax.make_jaxpr(jax.jit(function))(*shapes)
-    return program if isinstance(bodies(equation)[0], core.ClosedJaxpr) else jaxpr_of(program)
+    return program if isinstance(bodies(equation)[0], core.ClosedJaxpr) else open_jaxpr(program)
 
 
 def map_bodies(rewrite: Callable[[Program], Program], equation: Equation) -> Equation:
@@ -72,7 +72,7 @@ def map_bodies(rewrite: Callable[[Program], Program], equation: Equation) -> Equ
     def rewrite_parameter(value: Any) -> Any:
         if type(value) is tuple:
             return tuple(map(rewrite_parameter, value))
-        return rewrite(value) if is_program(value) else value
+        return rewrite(value) if is_jaxpr(value) else value
 
     equation = equation.replace(params={name: rewrite_parameter(value) for name, value in equation.params.items()})
     return equation.replace(effects=_recompute_effects(equation, bodies(equation)))
@@ -99,12 +99,12 @@ def replace(
 
 def without_dead_code(program: Program) -> tuple[Program, list[bool]]:
     """Remove dead code from a jaxpr, and return it with a mask of the arguments that it still takes."""
-    jaxpr = jaxpr_of(program)
+    jaxpr = open_jaxpr(program)
     jaxpr, is_constant_used, is_used = partial_eval.dce_jaxpr_consts(jaxpr, [True] * len(jaxpr.outvars))
     return core.ClosedJaxpr(jaxpr, list(itertools.compress(program.consts, is_constant_used))), list(is_used)
 
 
-def transformed(function: Callable, rewrite: Callable[[Program], Program]) -> Callable:
+def rewrite_function(function: Callable, rewrite: Callable[[Program], Program]) -> Callable:
     """Wrap a function of pytrees of arrays so that `rewrite` is applied to its jaxpr before it runs."""
 
     def run(*args: Any) -> Any:

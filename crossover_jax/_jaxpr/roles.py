@@ -24,16 +24,16 @@ from crossover_jax._jaxpr.mixtures import (
     stack_matrix_axes,
 )
 from crossover_jax._jaxpr.products import PRODUCTS, Dimensions, Shape, multiply_sum_dimensions, product_dimensions
-from crossover_jax._jaxpr.reading import Equation, Program, bodies, jaxpr_of, scan_arguments
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, open_jaxpr, scan_arguments
 from crossover_jax._jaxpr.views import (
     COPIES,
     NO_AXES,
     Axes,
     View,
+    follow_gather,
+    follow_operation,
     follow_reshape,
     follow_tile,
-    gathered,
-    moved,
     whole_view,
 )
 from crossover_jax._jaxpr.weight_flow import (
@@ -81,7 +81,7 @@ class Findings(NamedTuple):
     doubtful_queries: list[int]  # factors of a matrix whose result weighs other activations, as attention does
 
 
-def roles_of_arguments(program: Program, weights: Sequence[int]) -> Findings:
+def classify_weights(program: Program, weights: Sequence[int]) -> Findings:
     """Classify each weight of a traced loss as a hidden matrix, head, embedding table or elementwise.
 
     `weights` are their positions among the arguments. All other arguments are fixed.
@@ -90,10 +90,10 @@ def roles_of_arguments(program: Program, weights: Sequence[int]) -> Findings:
     >>> import numpy as np
     >>> loss = lambda table, hidden, head, tokens: (table[tokens] @ hidden @ head.T).sum()
     >>> program = jax.make_jaxpr(loss)(np.ones((9, 4)), np.ones((4, 4)), np.ones((9, 4)), np.arange(3))
-    >>> [tuple(role) for role in roles_of_arguments(program, range(3)).roles.values()]
+    >>> [tuple(role) for role in classify_weights(program, range(3)).roles.values()]
     [('table', (0,), (1,)), ('matrix', (0,), (1,)), ('head', (1,), (0,))]
     """
-    variables = jaxpr_of(program).invars
+    variables = open_jaxpr(program).invars
     arguments = [classify_argument(variable) for variable in variables]
     for i in weights:
         arguments[i] = Value(Source.WEIGHTS, frozenset({whole_view(i, len(variable_shape(variables[i])))}))
@@ -211,7 +211,7 @@ class _WeightTracker:
 
     def visit_program(self, program: Program, arguments: Sequence[Value]) -> list[Value]:
         """Follow the weights through a jaxpr, and return what each result is made of."""
-        call = jaxpr_of(program), *arguments
+        call = open_jaxpr(program), *arguments
         if call not in self._results:
             self._results[call] = evaluate(program, arguments, self._visit_equation, classify_constant)
         return self._results[call]
@@ -276,7 +276,7 @@ class _WeightTracker:
         views = set()
         for view in array.views:
             if is_gather:
-                part, indexed = gathered(view, equation)
+                part, indexed = follow_gather(view, equation)
                 if before == after and not is_by_data:  # rows or columns in another order
                     part = view
             else:
@@ -287,7 +287,7 @@ class _WeightTracker:
         value = merge_operands(operands)._replace(views=frozenset(views), is_one_hot=array.is_one_hot)
         takes_rows = is_gather and is_lookup and 0 in equation.params["dimension_numbers"].start_index_map
         for remainder in array.remainders if takes_rows else ():
-            indexed = gathered(remainder, equation)[1]
+            indexed = follow_gather(remainder, equation)[1]
             if indexed and not remainder.is_modulated:
                 self._record_stack(remainder, "table", indexed, NO_AXES.union(*remainder.axes) - indexed - COPIES)
         return value._replace(source=Source.ACTIVATION) if is_lookup and array.is_weight else value
@@ -428,7 +428,7 @@ class _WeightTracker:
                 elif name == "tile":
                     new = follow_tile(view, equation)
                 else:
-                    new = moved(view, equation, i, result)
+                    new = follow_operation(view, equation, i, result)
                 if new is None:
                     if view.has_two_axes and not view.is_modulated and not name.startswith(_SUMMARIES):
                         self.lost.add(view.argument)
@@ -438,7 +438,7 @@ class _WeightTracker:
                     if view.is_normalized:  # as a bias of two axes is
                         self.normalized.setdefault(view.argument, Role("elementwise"))
                 views.append((i, new))
-        kept = {moved(view, equation, i, result) for i, x in enumerate(operands) for view in x.remainders}
+        kept = {follow_operation(view, equation, i, result) for i, x in enumerate(operands) for view in x.remainders}
         if name == "reduce_sum":
             kept.update(
                 remainders_after_sum(operands[0], len(variable_shape(equation.invars[0])), equation.params["axes"])
@@ -515,7 +515,7 @@ def _called_program(equation: Equation) -> Program | None:
     with contextlib.suppress(ValueError):  # it cannot be looked into, so its weights are unknown
         programs = bodies(equation)
         if len(programs) == 1:
-            body = jaxpr_of(programs[0])
+            body = open_jaxpr(programs[0])
             if _ranks(body.invars) == _ranks(equation.invars) and _ranks(body.outvars) == _ranks(equation.outvars):
                 return programs[0]
     return None

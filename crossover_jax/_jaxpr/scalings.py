@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from crossover_jax._jaxpr.evaluation import bind, evaluate
-from crossover_jax._jaxpr.reading import Equation, Program, bodies, jaxpr_of
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, open_jaxpr
 
 
 class Scaling(NamedTuple):
@@ -29,13 +29,13 @@ class _Value(NamedTuple):
     scaling: Scaling | None = None  # the multiplication that produced it
 
 
-def scalings(program: Program, arguments: Sequence[Any], labels: Sequence[int | None]) -> set[Scaling]:
+def find_scalings(program: Program, arguments: Sequence[Any], labels: Sequence[int | None]) -> set[Scaling]:
     """Find the factors, such as learning rates, by which a jaxpr multiplies values from its labelled arguments.
 
     A factor depends on no labelled argument. Loops are not entered.
 
     >>> import jax
-    >>> scalings(jax.make_jaxpr(lambda x, y: 3 * (-2 * x) + y * x)(1.0, 1.0), [1.0, 1.0], labels=[0, 1])
+    >>> find_scalings(jax.make_jaxpr(lambda x, y: 3 * (-2 * x) + y * x)(1.0, 1.0), [1.0, 1.0], labels=[0, 1])
     {Scaling(label=0, factor=6.0)}
     """
     counts: Counter[Scaling] = Counter()
@@ -60,7 +60,7 @@ def _interpret_equation(counts: Counter[Scaling], equation: Equation, *operands:
     name, programs = equation.primitive.name, bodies(equation)
     if name == "cond":
         return _interpret_jaxpr(programs[int(operands[0].compute())], operands[1:], counts)
-    if name not in ("scan", "while") and len(programs) == 1 and len(jaxpr_of(programs[0]).invars) == len(operands):
+    if name not in ("scan", "while") and len(programs) == 1 and len(open_jaxpr(programs[0]).invars) == len(operands):
         return _interpret_jaxpr(programs[0], operands, counts)
     compute = cache(lambda: bind(equation, *(operand.compute() for operand in operands)))
     results = [lambda i=i: compute()[i] for i in range(len(equation.outvars))]

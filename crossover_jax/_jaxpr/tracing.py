@@ -9,8 +9,8 @@ from jax.sharding import AbstractMesh
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base import marks
-from crossover_jax._base.axes import holding
-from crossover_jax._jaxpr.reading import Program, jaxpr_of
+from crossover_jax._base.axes import set_temporarily
+from crossover_jax._jaxpr.reading import Program, open_jaxpr
 
 
 def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int]) -> Program:
@@ -30,11 +30,11 @@ def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int])
     # in `per_worker`, a trace has no casts between them.
     on_mesh = jax.shard_map(function, mesh=mesh, in_specs=P(), out_specs=P(), check_vma=False)
     # A mesh of the caller's (`set_mesh`) would be refused. What only repairs a state is no part of a step's costs.
-    with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), holding(marks.ARE_NEEDED, False):
+    with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), set_temporarily(marks.ARE_NEEDED, False):
         outer = jax.make_jaxpr(on_mesh)(*jax.tree.map(_unsharded_shape, args))
     (eqn,) = outer.eqns
     # What the function closes over enters the body as arguments, which the outer jaxpr alone knows to be constants.
-    values = dict(zip(jaxpr_of(outer).constvars, outer.consts, strict=True))
+    values = dict(zip(open_jaxpr(outer).constvars, outer.consts, strict=True))
     held = {v: values[o] for v, o in zip(eqn.params["jaxpr"].invars, eqn.invars, strict=True) if o in values}
     free = [v for v in eqn.params["jaxpr"].invars if v not in held]
     return core.ClosedJaxpr(eqn.params["jaxpr"].replace(constvars=[*held], invars=free), [*held.values()])

@@ -1,6 +1,6 @@
 """Follows the axes of an argument through the equations that only rearrange or rescale it.
 
-`deprecated/first_roles_by_use.py` relies on `moved` and `gathered` to give stored runs their roles.
+`deprecated/first_roles_by_use.py` relies on `follow_operation` and `follow_gather` to give stored runs their roles.
 """
 
 import itertools
@@ -51,7 +51,7 @@ def whole_view(argument: int, ndim: int) -> View:
     return View(argument, tuple(frozenset({axis}) for axis in range(ndim)))
 
 
-def moved(view: View, equation: Equation, operand: int, result: int) -> View | None:
+def follow_operation(view: View, equation: Equation, operand: int, result: int) -> View | None:
     """Follow a weight's axes from an operand of an equation to a result.
 
     Returns None unless the equation is known to rearrange or rescale it.
@@ -93,7 +93,7 @@ def follow_reshape(view: View, equation: Equation, argument_shape: tuple[int, ..
     return view._replace(axes=tuple(axes))
 
 
-def gathered(view: View, equation: Equation) -> tuple[View, Axes]:
+def follow_gather(view: View, equation: Equation) -> tuple[View, Axes]:
     """Follow a weight's axes through a `gather`, and also return those along which it is indexed."""
     numbers = equation.params["dimension_numbers"]
     dropped = (*numbers.collapsed_slice_dims, *numbers.operand_batching_dims)

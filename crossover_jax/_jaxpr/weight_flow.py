@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from crossover_jax._base.leaves import is_key, travels
 from crossover_jax._jaxpr.products import Shape
 from crossover_jax._jaxpr.reading import Equation
-from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, moved, whole_view
+from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, follow_operation, whole_view
 
 # The primitives of activation functions and normalizations.
 _NONLINEAR = (
@@ -199,7 +199,9 @@ def _is_gate(equation: Equation, operands: Sequence[Value], arrays: Sequence[int
 
 def _keeps_axes(equation: Equation, operand: int) -> bool:
     """Return whether an equation only rearranges or rescales this operand."""
-    return moved(whole_view(0, len(variable_shape(equation.invars[operand]))), equation, operand, 0) is not None
+    return (
+        follow_operation(whole_view(0, len(variable_shape(equation.invars[operand]))), equation, operand, 0) is not None
+    )
 
 
 def variable_shape(variable: Any) -> Shape:

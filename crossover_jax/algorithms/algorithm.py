@@ -11,9 +11,9 @@ import optax
 from jax.typing import DTypeLike
 
 from crossover_jax._base import marks
-from crossover_jax._base.axes import all_axes, holding
+from crossover_jax._base.axes import all_axes, set_temporarily
 from crossover_jax._base.checks import at_least, warn_caller
-from crossover_jax._base.leaves import PyTree, arrays_of, holds, is_none, is_own_gradient, travels
+from crossover_jax._base.leaves import PyTree, contains_node, drop_static_leaves, is_none, is_own_gradient, travels
 from crossover_jax._base.old_calls import accepts_old_calls, renamed_arguments
 from crossover_jax._jaxpr.tracing import current_trace
 from crossover_jax.algorithms import old_calls
@@ -22,24 +22,29 @@ from crossover_jax.algorithms.optimizers import (
     apply_if_finite,
     as_optimizer,
     difference,
-    evaluated_anew,
-    init_of,
-    is_like,
-    is_tracker,
-    of_class,
+    invalidate_cached_loss,
+    is_track_finite_state,
+    make_checked_init,
+    match_class_names,
+    match_shapes,
 )
-from crossover_jax.algorithms.references import check_reference_dtype, make_reference, mix_differences, stored_as
+from crossover_jax.algorithms.references import (
+    cast_like_reference,
+    check_reference_dtype,
+    make_reference,
+    mix_weight_deltas,
+)
 from crossover_jax.algorithms.sending_ahead import AheadState, mix_ahead, with_last_update
 from crossover_jax.backends.cpu_hosts import InTurn
-from crossover_jax.backends.gpus import beside_gradient, fenced, pin_layouts
-from crossover_jax.exchange.intervals import Step, first_of_program
+from crossover_jax.backends.gpus import add_barrier, beside_gradient, pin_layouts
+from crossover_jax.exchange.intervals import Step, first_step_in_program
 from crossover_jax.exchange.mixing import AnyMix, Mix, as_mix, average, every
-from crossover_jax.exchange.packing import moving_part
+from crossover_jax.exchange.packing import select_sent_leaves
 
 Optimizer = optax.GradientTransformation
 # Names of squared gradients in the states of optax' optimizers: a step is divided by their root.
-SQUARES = ("nu", "exp_avg_sq", "sum_of_squares", "e_g")
-NOT_HIDDEN = (
+SECOND_MOMENT_NAMES = ("nu", "exp_avg_sq", "sum_of_squares", "e_g")
+CANNOT_OVERLAP = (
     "`mix` compiles to a conditional, so `{}` hides nothing of it: mix after the step, or use a mix without one "
     "(`by_size`, and a pool whose size divides the number of segments; not `every`)."
 )
@@ -52,10 +57,10 @@ def age_of_state(step: Step) -> Step:
     count, trace = _COUNT.get()
     if count is not None and trace == current_trace():  # the cache of an inner `jit` would keep it
         return count
-    return marks.successors(step, first_of_program(step))
+    return marks.mark_successors(step, first_step_in_program(step))
 
 
-def params_as_they_are(params: PyTree, state: PyTree) -> PyTree:
+def identity_model(params: PyTree, state: PyTree) -> PyTree:
     """Return the parameters unchanged. This is the default `Algorithm.model`."""
     del state
     return params
@@ -83,7 +88,7 @@ class Algorithm(NamedTuple("Functions", [("init", Callable), ("update", Callable
 
     __slots__ = ()
 
-    def __new__(cls, init: Callable, update: Callable, model: Callable = params_as_they_are) -> "Algorithm":
+    def __new__(cls, init: Callable, update: Callable, model: Callable = identity_model) -> "Algorithm":
         # The fields of another algorithm are wrapped already, as they are in a copy.
         if not isinstance(init, _SkipConstants):
             init = _SkipConstants(init)
@@ -106,7 +111,7 @@ class _SkipConstants:
         self.init = init
 
     def __call__(self, params: PyTree) -> PyTree:
-        return self.init(arrays_of(params))
+        return self.init(drop_static_leaves(params))
 
 
 class _SkipFrozenLeaves:
@@ -127,11 +132,11 @@ class _SkipFrozenLeaves:
                 "`as_optax(algorithm)`, which counts."
             )
         is_lookahead = isinstance(params, optax.LookaheadParams)  # two trees of parameters for one of gradients
-        if holds(grads, is_none) and not is_lookahead:
+        if contains_node(grads, is_none) and not is_lookahead:
             params, state = self._update_trained(grads, state, params, step, extra)
         else:
             params, state = self.update(grads, state, params, step, **extra)
-        return params, evaluated_anew(state)
+        return params, invalidate_cached_loss(state)
 
     def _update_trained(
         self, grads: PyTree, state: PyTree, params: PyTree, step: Step, extra: dict[str, Any]
@@ -140,7 +145,7 @@ class _SkipFrozenLeaves:
         grads = jax.tree.map(  # a None may stand for a whole layer
             lambda g, x: jax.tree.map(lambda _: None, x) if g is None else g, grads, params, is_leaf=is_none
         )
-        trained = _trained(params, grads)
+        trained = _drop_frozen(params, grads)
         # The state may have been made from more than what is trained: `update` gets its part, by the leaves' paths.
         by_path = dict(jax.tree.leaves_with_path(state))
         part = jax.tree.map_with_path(lambda path, _: by_path.get(path), jax.eval_shape(self.init, trained))
@@ -150,7 +155,7 @@ class _SkipFrozenLeaves:
         return params, jax.tree.map_with_path(lambda path, _: by_path[path], state)
 
 
-def _trained(params: PyTree, grads: PyTree) -> PyTree:
+def _drop_frozen(params: PyTree, grads: PyTree) -> PyTree:
     """Return the parameters with None wherever the gradient is None."""
     return jax.tree.map(lambda g, x: None if g is None else x, grads, params, is_leaf=is_none)
 
@@ -187,7 +192,7 @@ def mix_after(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
         params, state = apply_if_finite(params, updates, new, state)
         return mix(params, step), state
 
-    return Algorithm(init_of(optimizer), update)
+    return Algorithm(make_checked_init(optimizer), update)
 
 
 def mix_during(optimizer: Optimizer, mix: AnyMix, *, ahead: bool = False) -> Algorithm:
@@ -222,19 +227,19 @@ def mix_during(optimizer: Optimizer, mix: AnyMix, *, ahead: bool = False) -> Alg
     """
     optimizer, mix = as_optimizer(optimizer), as_mix(mix)
     if not mix.can_overlap:
-        warn_caller(NOT_HIDDEN.format("mix_during"))
+        warn_caller(CANNOT_OVERLAP.format("mix_during"))
     if ahead:
         optimizer = with_last_update(optimizer, mix.leaves)
 
     def update(grads, state, params, step, **extra):
         if ahead:
-            return _update_ahead(mix, optimizer, grads, state, params, step, extra=extra)
-        return _update_beside(lambda params: [mix(params, step)], optimizer, grads, state, params, extra=extra)
+            return _update_with_prediction(mix, optimizer, grads, state, params, step, extra=extra)
+        return _update_with_overlap(lambda params: [mix(params, step)], optimizer, grads, state, params, extra=extra)
 
-    return Algorithm(init_of(optimizer), update)
+    return Algorithm(make_checked_init(optimizer), update)
 
 
-def _update_beside(
+def _update_with_overlap(
     exchange: Callable,
     optimizer: optax.GradientTransformationExtraArgs,
     grads: PyTree,
@@ -247,13 +252,13 @@ def _update_beside(
 
     Returns the parameters, the optimizer's state, and the other results.
     """
-    grads, unmixed = fenced((pin_layouts(grads), params))
+    grads, unmixed = add_barrier((pin_layouts(grads), params))
     updates, new = optimizer.update(grads, state, unmixed, **extra)
     mixed, *other_results = beside_gradient(exchange, params, *others, updates=updates)
     return *apply_if_finite(unmixed, updates, new, state, onto=mixed), *other_results
 
 
-def _update_ahead(
+def _update_with_prediction(
     mix: Mix,
     optimizer: optax.GradientTransformationExtraArgs,
     grads: PyTree,
@@ -270,7 +275,7 @@ def _update_ahead(
         return [mix_ahead(mix, params, last_update, correlation, step, reference)]
 
     others = state.last_update, state.correlation, reference
-    return _update_beside(exchange, optimizer, grads, fenced(state), params, *others, extra=extra)
+    return _update_with_overlap(exchange, optimizer, grads, add_barrier(state), params, *others, extra=extra)
 
 
 @renamed_arguments(of_momentum="momentum_mix")
@@ -299,14 +304,14 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
 
     def init(params):
         state = optimizer.init(params)
-        if not _momenta(state, params):
+        if not _find_momenta(state, params):
             raise ValueError(
                 "`optimizer` must keep momentum in the shape of the parameters that it trains, this one keeps none: "
                 "use `mix_after`."
             )
         coarse = set(momentum_mix.wires) - {None, "float32", "bfloat16"}
-        squares = (optax.tree.get_all_with_path(state, name) for name in SQUARES)
-        if coarse and (any(squares) or holds(state, of_class("ScaleByAdanState"))):
+        squares = (optax.tree.get_all_with_path(state, name) for name in SECOND_MOMENT_NAMES)
+        if coarse and (any(squares) or contains_node(state, match_class_names("ScaleByAdanState"))):
             raise ValueError(
                 f"`momentum_mix` must keep the optimizer's small second moments, but {coarse.pop()!r} rounds them to "
                 'zero, and steps would explode: pass `crossover(n, wire="bfloat16")` for it.'
@@ -315,7 +320,7 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
 
     def update(grads, state, params, step, **extra):
         updates, new = optimizer.update(grads, state, params, **extra)
-        params, state = apply_if_finite(params, updates, new, state, sent=_momenta(new, params))
+        params, state = apply_if_finite(params, updates, new, state, sent=_find_momenta(new, params))
         in_turn = InTurn(not (mix.can_overlap and momentum_mix.can_overlap))
         state = _map_momenta(lambda x: in_turn(momentum_mix, x, step), state, params)
         return in_turn(mix, params, step), state
@@ -323,7 +328,7 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
     return Algorithm(init, update)
 
 
-def _momenta(state: PyTree, params: PyTree) -> list[PyTree]:
+def _find_momenta(state: PyTree, params: PyTree) -> list[PyTree]:
     """Return the subtrees of an optimizer's state that have the shapes of the parameters."""
     found = []
     _map_momenta(found.append, state, params)
@@ -332,10 +337,10 @@ def _momenta(state: PyTree, params: PyTree) -> list[PyTree]:
 
 def _map_momenta(function: Callable[[PyTree], PyTree], state: PyTree, params: PyTree) -> PyTree:
     """Apply `function` to each subtree of an optimizer's state that has the shapes of the parameters."""
-    is_momentum = is_like(params)
+    is_momentum = match_shapes(params)
 
     def is_leaf(node: PyTree) -> bool:  # the first two belong to one worker, whatever the shapes in them
-        return is_own_gradient(node) or is_tracker(node) or is_momentum(node)
+        return is_own_gradient(node) or is_track_finite_state(node) or is_momentum(node)
 
     return jax.tree.map(lambda x: function(x) if is_momentum(x) else x, state, is_leaf=is_leaf)
 
@@ -401,7 +406,7 @@ def mix_relative(
     check_reference_dtype(reference_dtype)
     optimizer, mix = as_optimizer(optimizer), as_mix(mix)
     if overlap and not mix.can_overlap:
-        warn_caller(NOT_HIDDEN.format("overlap"))
+        warn_caller(CANNOT_OVERLAP.format("overlap"))
     if ahead and (not overlap or mix.with_mean is not None):
         raise ValueError(
             "`ahead` must be False without `overlap`, and beside an `average` with a wire, got True: pass "
@@ -409,30 +414,30 @@ def mix_relative(
         )
     if ahead:
         optimizer = with_last_update(optimizer, mix.leaves)
-    init_optimizer, mean = init_of(optimizer), average(mix.axis, leaves=mix.leaves, specs=mix.specs)
-    mix_deltas = functools.partial(mix_differences, mix)
+    init_optimizer, mean = make_checked_init(optimizer), average(mix.axis, leaves=mix.leaves, specs=mix.specs)
+    mix_deltas = functools.partial(mix_weight_deltas, mix)
     has_marks = marks.ARE_NEEDED.get()
 
     def renew_reference(pair, step):
         params, reference = pair
-        return params, stored_as(mean(params, step), reference)
+        return params, cast_like_reference(mean(params, step), reference)
 
     def init(params):
         # A renewal replaces the whole tree. Without one, leaves that are not sent need no copy.
-        kept = moving_part(params, mix.leaves) if renew_every is None else params
+        kept = select_sent_leaves(params, mix.leaves) if renew_every is None else params
         return RelativeState(init_optimizer(params), make_reference(kept, reference_dtype))
 
     def update(grads, state, params, step, **extra):
         if has_marks:
-            state = state._replace(reference=marks.agreed(state.reference, all_axes(mix.axis)))
+            state = state._replace(reference=marks.require_equal(state.reference, all_axes(mix.axis)))
         if ahead:
             reference = state.reference
-            params, optimizer_state = _update_ahead(
+            params, optimizer_state = _update_with_prediction(
                 mix, optimizer, grads, state.optimizer, params, step, reference=reference, extra=extra
             )
         elif overlap:
             exchange = functools.partial(mix_deltas, step=step)
-            params, optimizer_state, reference = _update_beside(
+            params, optimizer_state, reference = _update_with_overlap(
                 exchange, optimizer, grads, state.optimizer, params, state.reference, extra=extra
             )
         else:
@@ -442,7 +447,7 @@ def mix_relative(
         if renew_every is not None:
             _, reference = every(renew_every, Mix(renew_reference, mix.axis))((params, reference), step)
         return params, RelativeState(
-            optimizer_state, marks.successors(reference, state.reference) if has_marks else reference
+            optimizer_state, marks.mark_successors(reference, state.reference) if has_marks else reference
         )
 
     return Algorithm(init, update)
@@ -490,7 +495,7 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
     if not isinstance(algorithm, Algorithm):
         got = type(algorithm).__name__
         raise ValueError(f"`algorithm` must be one that exchanges, as `crossover_sgd(optimizer, n)`, got {got}.")
-    if algorithm.model is not params_as_they_are:
+    if algorithm.model is not identity_model:
         raise ValueError("`algorithm` must train its parameters as they are: push-sum needs its `model` in the loss.")
 
     def init(params):
@@ -500,23 +505,23 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
         if params is None:
             raise ValueError("`params` must be passed to `update`, as `tx.update(grads, state, params)`, got None.")
         is_counted = step is None
-        step = marks.highest(state.count) if step is None else step
+        step = marks.max_over_workers(state.count) if step is None else step
         with (
-            holding(marks.ALWAYS_COMPARES, is_counted and marks.ARE_NEEDED.get()),
-            holding(_COUNT, (None if is_counted else state.count, current_trace())),
+            set_temporarily(marks.ALWAYS_COMPARES, is_counted and marks.ARE_NEEDED.get()),
+            set_temporarily(_COUNT, (None if is_counted else state.count, current_trace())),
         ):
             new, inner = algorithm.update(updates, state.algorithm, params, step, **extra)
         count = jnp.maximum(state.count, jnp.asarray(step, jnp.int32)) + 1
         if is_counted:
-            count = marks.successors(count, state.count)
-        if holds(updates, is_none) and not isinstance(params, optax.LookaheadParams):
-            new, params = _trained(new, updates), _trained(params, updates)
-        return jax.tree.map(_update_to, new, params), CountedState(inner, count)
+            count = marks.mark_successors(count, state.count)
+        if contains_node(updates, is_none) and not isinstance(params, optax.LookaheadParams):
+            new, params = _drop_frozen(new, updates), _drop_frozen(params, updates)
+        return jax.tree.map(_compute_update, new, params), CountedState(inner, count)
 
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _update_to(new: jax.Array, old: jax.Array) -> jax.Array:
+def _compute_update(new: jax.Array, old: jax.Array) -> jax.Array:
     """Return the optax update that turns `old` into `new`, or zeros for a leaf that is not numeric."""
     if travels(new):
         return difference(new, old).astype(new.dtype)

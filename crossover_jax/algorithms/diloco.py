@@ -9,16 +9,16 @@ import optax
 from crossover_jax._base import marks
 from crossover_jax._base.axes import all_axes, check_axis, must_begin_equal, same_on_all_workers
 from crossover_jax._base.checks import at_least, warn_caller
-from crossover_jax._base.leaves import PyTree, holds
+from crossover_jax._base.leaves import PyTree, contains_node
 from crossover_jax.algorithms import outer_optimizers
 from crossover_jax.algorithms.algorithm import Algorithm
-from crossover_jax.algorithms.diloco_steps import OuterStep, StreamedOuterStep, Values
+from crossover_jax.algorithms.diloco_steps import OuterStep, OuterValues, StreamedOuterStep
 from crossover_jax.algorithms.optimizers import as_optimizer, updates_in_some_calls
-from crossover_jax.algorithms.outer_steps import OuterState, as_inner, first_slow_weights, from_loaded_weights
-from crossover_jax.exchange.intervals import Step, after_each
+from crossover_jax.algorithms.outer_steps import OuterState, as_inner, follow_loaded_weights, init_slow_weights
+from crossover_jax.exchange.intervals import Step, apply_every
 from crossover_jax.exchange.mixing import check_axis_and_leaves
-from crossover_jax.exchange.owners import Owners
-from crossover_jax.exchange.packing import Leaves, moving_part
+from crossover_jax.exchange.packing import Leaves, select_sent_leaves
+from crossover_jax.exchange.quantized_allreduce import Owners
 from crossover_jax.exchange.wire import FEEDBACK_WIRES, SIGN_BITS, Wire, check_wire
 
 LARGEST_DECAY = 0.95  # in one or two bits; on quadratic losses, 0.97 diverges
@@ -38,10 +38,10 @@ class UnfilteredFeedbackState(ErrorFeedbackState):
 
 def is_diloco_state(node: Any) -> bool:
     """Whether a node is the state of `diloco`, whose `outer` is `(ErrorFeedbackState, the outer optimizer's state)`."""
-    return isinstance(node, OuterState) and holds(node.outer, lambda part: isinstance(part, ErrorFeedbackState))
+    return isinstance(node, OuterState) and contains_node(node.outer, lambda part: isinstance(part, ErrorFeedbackState))
 
 
-def unstable_feedback(name: str, error_decay: float, wire: str | None) -> str | None:
+def describe_unstable_feedback(name: str, error_decay: float, wire: str | None) -> str | None:
     """Return a warning if error feedback would diverge with this decay and wire, else None. It cites `name`."""
     if wire not in SIGN_BITS or error_decay <= LARGEST_DECAY:
         return None
@@ -154,7 +154,7 @@ def diloco(
         )
     if not 0 <= error_decay <= 1:
         raise ValueError(f"`error_decay` must be from 0 to 1, got {error_decay}.")
-    if problem := unstable_feedback("error_decay", error_decay, wire):
+    if problem := describe_unstable_feedback("error_decay", error_decay, wire):
         warn_caller(problem)
     check_axis_and_leaves(axis, leaves)
     if outer_optimizer is None:
@@ -163,15 +163,15 @@ def diloco(
     has_error = stream or (wire not in (None, "float32") and error_decay > 0)
     has_marks = marks.ARE_NEEDED.get()
 
-    def mark_shared(values: Values) -> Values:
+    def mark_shared(values: OuterValues) -> OuterValues:
         """Mark the slow weights and the outer optimizer's state as values that must be equal on all workers."""
         if not has_marks:
             return values
-        slow, optimizer_state = marks.agreed((values.slow, values.optimizer_state), all_axes(axis))
+        slow, optimizer_state = marks.require_equal((values.slow, values.optimizer_state), all_axes(axis))
         return values._replace(slow=slow, optimizer_state=optimizer_state)
 
     def init(params: PyTree) -> OuterState:
-        slow = first_slow_weights(inner, params, leaves)
+        slow = init_slow_weights(inner, params, leaves)
         optimizer_state = optimizer.init(slow)
         outer_optimizers.check_deterministic(optimizer_state)
         if stream:
@@ -193,7 +193,7 @@ def diloco(
             return local.update(grads, inner_state, params, step, **extra)
 
         feedback, optimizer_state = state.outer
-        values = Values(None, state.slow, feedback.error, optimizer_state)
+        values = OuterValues(None, state.slow, feedback.error, optimizer_state)
         if stream:
             values = mark_shared(values)
             lag = delay if owners.num_workers > 1 else 0
@@ -206,16 +206,18 @@ def diloco(
                 )
             outer_step = StreamedOuterStep(outer_step, same_on_all_workers(step), every, lag, keeps_work)
             grads, params = outer_step.before_inner_step(
-                grads, params, values._replace(fast=moving_part(params, leaves))
+                grads, params, values._replace(fast=select_sent_leaves(params, leaves))
             )
         params, inner_state = inner_step(state.inner)
-        values = values._replace(fast=moving_part(params, leaves))
+        values = values._replace(fast=select_sent_leaves(params, leaves))
         if stream:
             values = outer_step(values)
         else:
-            values = after_each(every, step, lambda x, _: outer_step(mark_shared(x)), values, axis)
+            values = apply_every(every, step, lambda x, _: outer_step(mark_shared(x)), values, axis)
         params = jax.tree.map(lambda x, y: x if y is None else y, params, values.fast)
-        stepped = marks.successors(values.optimizer_state, optimizer_state) if has_marks else values.optimizer_state
+        stepped = (
+            marks.mark_successors(values.optimizer_state, optimizer_state) if has_marks else values.optimizer_state
+        )
         return params, OuterState(inner_state, values.slow, (feedback._replace(error=values.error), stepped))
 
-    return Algorithm(init, from_loaded_weights(update, leaves) if has_marks else update)
+    return Algorithm(init, follow_loaded_weights(update, leaves) if has_marks else update)

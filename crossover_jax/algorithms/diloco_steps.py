@@ -10,19 +10,24 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from crossover_jax._base.leaves import PyTree, spec_of_each_leaf, widened
+from crossover_jax._base.leaves import PyTree, broadcast_specs, widened
 from crossover_jax.algorithms.optimizers import difference
-from crossover_jax.algorithms.outer_optimizers import apply_mean, apply_mean_to_segment, momentum_of, with_refusals
+from crossover_jax.algorithms.outer_optimizers import (
+    add_refusals,
+    apply_mean,
+    apply_mean_to_segment,
+    find_outer_momentum,
+)
 from crossover_jax.backends.cpu_forms import all_finite
-from crossover_jax.backends.gpus import beside_gradient, fenced, needs_single_collective
-from crossover_jax.exchange.changes import finite_values
+from crossover_jax.backends.gpus import add_barrier, beside_gradient, needs_single_collective
+from crossover_jax.exchange.changes import zero_nonfinite
 from crossover_jax.exchange.intervals import Step
-from crossover_jax.exchange.owners import Owners
+from crossover_jax.exchange.quantized_allreduce import Owners
 from crossover_jax.exchange.segments import Segments
 from crossover_jax.exchange.shards import sums_by_device
 
 
-class Values(NamedTuple):
+class OuterValues(NamedTuple):
     """The weights, error feedback and optimizer state that an outer step updates."""
 
     fast: PyTree  # θ
@@ -40,17 +45,17 @@ class OuterStep(NamedTuple):
     refuses_outliers: bool
     has_history: jax.typing.ArrayLike  # whether the outer momentum has seen whole periods
 
-    def __call__(self, values: Values) -> Values:
+    def __call__(self, values: OuterValues) -> OuterValues:
         """Average the pseudo-gradients, apply the outer optimizer, and reset the worker to the new slow weights."""
         fast, slow, error, state = values
-        change = self.with_feedback(_change(fast, slow), error)
+        change = self.with_feedback(_pseudo_gradient(fast, slow), error)
         is_finite = all_finite(jax.tree.leaves(change))
         change = jax.tree.map(lambda x: jnp.where(is_finite, x, 0), change)
         mean, new_error, num_refused = self.owners.mean(change, self.squares(fast, slow, state))
         slow, state = apply_mean(self.optimizer, mean, slow, state)
         if error is not None:
             error = jax.tree.map(lambda new, old: new.astype(old.dtype), new_error, error)
-        return Values(slow, slow, error, with_refusals(state, num_refused))
+        return OuterValues(slow, slow, error, add_refusals(state, num_refused))
 
     def with_feedback(self, change: PyTree, error: PyTree) -> PyTree:
         """Add the decayed quantization error of earlier steps to a pseudo-gradient."""
@@ -60,17 +65,17 @@ class OuterStep(NamedTuple):
 
     def squares(self, fast: PyTree, slow: PyTree, optimizer_state: PyTree) -> jax.Array | None:
         """Return the squared norms of pseudo-gradient, weights and momentum for outlier detection, if it is on."""
-        momentum = momentum_of(optimizer_state, slow)
+        momentum = find_outer_momentum(optimizer_state, slow)
         lists = [jax.tree.leaves(tree) for tree in (fast, slow, slow if momentum is None else momentum)]
         if not self.refuses_outliers or not lists[0]:
             return None
 
         def leaf_squared_norms(fast: jax.Array, slow: jax.Array, momentum: jax.Array) -> jax.Array:
-            arrays = difference(slow, fast), finite_values(slow), momentum
+            arrays = difference(slow, fast), zero_nonfinite(slow), momentum
             return jnp.stack([jnp.square(jnp.abs(x).astype(jnp.float32)).sum() for x in arrays])
 
         squares = sums_by_device(
-            leaf_squared_norms, lists, spec_of_each_leaf(self.owners.specs, slow), self.owners.axes[0]
+            leaf_squared_norms, lists, broadcast_specs(self.owners.specs, slow), self.owners.axes[0]
         )
         is_known = jnp.array([[True, True, False]]) | (momentum is not None and self.has_history)
         return jnp.where(is_known, squares, jnp.inf)
@@ -97,23 +102,23 @@ class StreamedOuterStep:
         self._arriving = segment_due_after(step - self._delay)
         self._read: tuple[PyTree, PyTree, jax.Array | None] | None = None
 
-    def before_inner_step(self, grads: PyTree, params: PyTree, values: Values) -> tuple[PyTree, PyTree]:
+    def before_inner_step(self, grads: PyTree, params: PyTree, values: OuterValues) -> tuple[PyTree, PyTree]:
         """Read the outgoing pseudo-gradient, and return the `grads` and `params` to use in the inner update."""
         if not self._delay:
             return grads, params
         # What is overwritten must wait until it has been read. Otherwise XLA:GPU reads from a copy of all of it.
-        read = self._read_leaving(*fenced((values.fast, values.slow, values.optimizer_state)))
-        params, self._read = fenced((params, read))
-        return fenced((grads, params))
+        read = self._read_leaving(*add_barrier((values.fast, values.slow, values.optimizer_state)))
+        params, self._read = add_barrier((params, read))
+        return add_barrier((grads, params))
 
-    def __call__(self, values: Values) -> Values:
+    def __call__(self, values: OuterValues) -> OuterValues:
         """Send one segment's pseudo-gradient, and apply the outer optimizer to the segment whose mean arrives."""
         fast, slow, error, state = values
         owners, segments = self._whole.owners, self._segments
         change, before, squares = self._read or self._read_leaving(fast, slow, state)
-        change = jax.tree.map(finite_values, self._whole.with_feedback(change, segments.read(error, self._leaving)))
-        waiting = jax.tree.map(_widened, segments.read(error, self._arriving))
-        error, change, waiting = fenced((error, change, waiting))
+        change = jax.tree.map(zero_nonfinite, self._whole.with_feedback(change, segments.read(error, self._leaving)))
+        waiting = jax.tree.map(_upcast, segments.read(error, self._arriving))
+        error, change, waiting = add_barrier((error, change, waiting))
 
         run_overlapped = partial(beside_gradient, updates=fast)
         if self._delay > 1 and needs_single_collective():
@@ -135,12 +140,12 @@ class StreamedOuterStep:
         if self._keeps_work:
             fast, slow, old = self._restart_leaving(fast, slow, before)
         stepped, slow, state = apply_mean_to_segment(self._whole.optimizer, mean, slow, state, segments, self._arriving)
-        state = with_refusals(state, jnp.where(self._leaving < 0, 0, num_refused))
-        fast = segments.write(fast, self._arriving, stepped if old is None else _with_work(stepped, *old))
+        state = add_refusals(state, jnp.where(self._leaving < 0, 0, num_refused))
+        fast = segments.write(fast, self._arriving, stepped if old is None else _add_local_progress(stepped, *old))
         if squares is not None:  # the other segments of such a worker would spoil each one that is overwritten
-            fast, slow = fenced((fast, slow))  # fused with the reset, their writes would not be in place
+            fast, slow = add_barrier((fast, slow))  # fused with the reset, their writes would not be in place
             fast = jax.tree.map(partial(jnp.where, is_far_off), slow, fast)
-        return Values(fast, slow, error, state)
+        return OuterValues(fast, slow, error, state)
 
     def _restart_leaving(self, fast: PyTree, slow: PyTree, before: PyTree) -> tuple[PyTree, PyTree, list[PyTree]]:
         """Reset the outgoing segment of the fast weights to the slow weights plus this step's update.
@@ -149,27 +154,27 @@ class StreamedOuterStep:
         """
         read = self._segments.read
         # The numbers too: XLA:GPU fuses reads that share a mask, and the messages would wait for the gradient.
-        fast, slow, leaving, arriving = fenced((fast, slow, self._leaving, self._arriving))
-        fast, segment = fenced((fast, _with_work(read(slow, leaving), before, read(fast, leaving))))
-        fast = fenced(self._segments.write(fast, leaving, segment))
-        return fenced((fast, slow, [read(slow, arriving), read(fast, arriving)]))
+        fast, slow, leaving, arriving = add_barrier((fast, slow, self._leaving, self._arriving))
+        fast, segment = add_barrier((fast, _add_local_progress(read(slow, leaving), before, read(fast, leaving))))
+        fast = add_barrier(self._segments.write(fast, leaving, segment))
+        return add_barrier((fast, slow, [read(slow, arriving), read(fast, arriving)]))
 
     def _read_leaving(self, fast: PyTree, slow: PyTree, state: PyTree) -> tuple[PyTree, PyTree, jax.Array | None]:
         """Return the outgoing segment's pseudo-gradient, its fast weights if needed later, and the squared norms."""
         segment = self._segments.read(fast, self._leaving)
-        change = _change(segment, self._segments.read(slow, self._leaving))
+        change = _pseudo_gradient(segment, self._segments.read(slow, self._leaving))
         return change, segment if self._keeps_work else None, self._whole.squares(fast, slow, state)
 
 
-def _change(fast: PyTree, slow: PyTree) -> PyTree:
+def _pseudo_gradient(fast: PyTree, slow: PyTree) -> PyTree:
     """Return slow minus fast weights, in float32 or wider."""
-    return jax.tree.map(lambda x, y: _widened(difference(x, y).astype(x.dtype)), slow, fast)
+    return jax.tree.map(lambda x, y: _upcast(difference(x, y).astype(x.dtype)), slow, fast)
 
 
-def _with_work(weights: PyTree, before: PyTree, after: PyTree) -> PyTree:
+def _add_local_progress(weights: PyTree, before: PyTree, after: PyTree) -> PyTree:
     """Add `after − before` to the weights, wherever that difference is finite."""
-    return jax.tree.map(lambda x, old, new: _widened(x) + finite_values(difference(new, old)), weights, before, after)
+    return jax.tree.map(lambda x, old, new: _upcast(x) + zero_nonfinite(difference(new, old)), weights, before, after)
 
 
-def _widened(x: jax.Array) -> jax.Array:
+def _upcast(x: jax.Array) -> jax.Array:
     return x.astype(widened(x.dtype))

@@ -11,17 +11,26 @@ from jax.sharding import PartitionSpec as P
 from jaxtyping import Array, Float
 
 from crossover_jax._base.checks import warn_caller
-from crossover_jax._base.leafwise import stacked_results
-from crossover_jax._base.leaves import PyTree, averaged, flatten, on_automatic_axes, stacked, travels, unseal, widened
+from crossover_jax._base.leafwise import map_and_stack
+from crossover_jax._base.leaves import (
+    PyTree,
+    average_workers,
+    flatten,
+    require_worker_axis,
+    to_auto_axes,
+    travels,
+    unwrap_static_leaves,
+    widened,
+)
 from crossover_jax.algorithms.diloco import UnfilteredFeedbackState, is_diloco_state
 from crossover_jax.algorithms.optimizers import difference
-from crossover_jax.algorithms.outer_optimizers import is_refusals, momentum_of
+from crossover_jax.algorithms.outer_optimizers import find_outer_momentum, is_refusals_state
 from crossover_jax.algorithms.outer_steps import OuterState
-from crossover_jax.backends.placement import on_callers_axes, without_set_mesh
+from crossover_jax.backends.placement import reshard_like_sources, without_set_mesh
 from crossover_jax.exchange import changes
 
 
-class Verdict(NamedTuple):
+class OutlierReport(NamedTuple):
     """The workers whose pseudo-gradients an outer step would reject, or accept although they are unusually large."""
 
     outliers: tuple[int, ...] = ()  # the workers that it would refuse
@@ -70,26 +79,26 @@ def final_model(params: PyTree, state: PyTree) -> PyTree:
     >>> cj.final_model(jnp.array([1.0, 2.0, 3.0, 6.0]), state).item()
     3.0
     """
-    params = on_automatic_axes(stacked(params))
+    params = to_auto_axes(require_worker_axis(params))
     for node in filter(is_diloco_state, jax.tree.leaves(state, is_leaf=is_diloco_state)):
         with without_set_mesh():
-            verdict = verdict_on(*on_automatic_axes((params, node._replace(inner=None))))
+            verdict = find_outliers(*to_auto_axes((params, node._replace(inner=None))))
         if warning := verdict.warning("`refuse_outliers=False`"):
             warn_caller(warning)
         if outliers := verdict.outliers:
             with without_set_mesh():
-                reset = jax.jit(with_workers_reset, static_argnums=2)(*on_automatic_axes((params, node.slow)), outliers)
-            params = on_callers_axes(reset, params)
-    return unseal(averaged(params))
+                reset = jax.jit(reset_workers, static_argnums=2)(*to_auto_axes((params, node.slow)), outliers)
+            params = reshard_like_sources(reset, params)
+    return unwrap_static_leaves(average_workers(params))
 
 
-def verdict_on(params: PyTree, state: OuterState) -> Verdict:
+def find_outliers(params: PyTree, state: OuterState) -> OutlierReport:
     """Find the workers whose pseudo-gradients `diloco` would reject.
 
     Only norms are sent, and all processes get the result.
     """
     feedback, optimizer_state = state.outer
-    fast, shared = _by_name(params), _by_name(state.slow)
+    fast, shared = _leaves_by_name(params), _leaves_by_name(state.slow)
     for name, leaf in shared.items():
         if name not in fast or fast[name].shape != leaf.shape:
             raise ValueError(
@@ -97,18 +106,18 @@ def verdict_on(params: PyTree, state: OuterState) -> Verdict:
                 "the parameters of all workers, without a tree around them."
             )
     if not shared or isinstance(feedback, UnfilteredFeedbackState):
-        return Verdict()
+        return OutlierReport()
     sharding = getattr(next(iter(shared.values())), "sharding", None)
     replicated = NamedSharding(sharding.mesh, P()) if isinstance(sharding, NamedSharding) else None
     judge = jax.jit(_judge, out_shardings=replicated)
     is_accepted, is_usual, num_refused = jax.device_get(judge([fast[x] for x in shared], state.slow, optimizer_state))
     outliers, suspects = (tuple(np.flatnonzero(flags).tolist()) for flags in (~is_accepted, is_accepted & ~is_usual))
-    return Verdict(outliers, suspects, int(num_refused))
+    return OutlierReport(outliers, suspects, int(num_refused))
 
 
-def with_workers_reset(tree: PyTree, slow: PyTree, workers: Sequence[int]) -> PyTree:
+def reset_workers(tree: PyTree, slow: PyTree, workers: Sequence[int]) -> PyTree:
     """Reset these workers to the slow weights, and in leaves without any to the mean of the other workers."""
-    shared = _by_name(slow)
+    shared = _leaves_by_name(slow)
 
     def reset(name: str, leaf: Array) -> Array:
         is_reset = np.isin(np.arange(len(leaf)), workers).reshape(-1, *[1] * (leaf.ndim - 1))
@@ -123,7 +132,7 @@ def with_workers_reset(tree: PyTree, slow: PyTree, workers: Sequence[int]) -> Py
     return treedef.unflatten(map(reset, names, leaves))
 
 
-def _by_name(tree: PyTree) -> dict[str, Array]:
+def _leaves_by_name(tree: PyTree) -> dict[str, Array]:
     names, leaves, _ = flatten(tree)
     return dict(zip(names, leaves, strict=True))
 
@@ -134,13 +143,13 @@ def _judge(fast: list[Array], slow: PyTree, optimizer_state: PyTree) -> tuple[Ar
     Returns which workers are accepted, which would be by their peers' norms alone, and the number of earlier refusals.
     """
     leaves = jax.tree.leaves(slow)
-    momentum = jax.tree.leaves(momentum_of(optimizer_state, slow)) or list(map(jnp.zeros_like, leaves))
-    change_norms, *shared_norms = jnp.sqrt(stacked_results(_squared_norms, fast, leaves, momentum).sum(0))
+    momentum = jax.tree.leaves(find_outer_momentum(optimizer_state, slow)) or list(map(jnp.zeros_like, leaves))
+    change_norms, *shared_norms = jnp.sqrt(map_and_stack(_squared_norms, fast, leaves, momentum).sum(0))
     weight_norm, momentum_norm = map(jnp.median, shared_norms)  # groups may differ in these
-    counters = filter(is_refusals, jax.tree.leaves(optimizer_state, is_leaf=is_refusals))
+    counters = filter(is_refusals_state, jax.tree.leaves(optimizer_state, is_leaf=is_refusals_state))
     return (
-        changes.accepted(change_norms, weight_norm, jnp.where(momentum_norm > 0, momentum_norm, jnp.inf)),
-        changes.accepted(change_norms, weight_norm),
+        changes.accept_by_norm(change_norms, weight_norm, jnp.where(momentum_norm > 0, momentum_norm, jnp.inf)),
+        changes.accept_by_norm(change_norms, weight_norm),
         next((counter.total_refused.max() for counter in counters), 0),
     )
 
@@ -148,5 +157,5 @@ def _judge(fast: list[Array], slow: PyTree, optimizer_state: PyTree) -> tuple[Ar
 @jax.jit
 def _squared_norms(fast: Array, slow: Array, momentum: Array) -> Float[Array, "3 workers"]:
     """Return each worker's squared norms of one leaf's pseudo-gradient, slow weights and momentum."""
-    arrays = difference(slow, fast), changes.finite_values(slow), momentum
+    arrays = difference(slow, fast), changes.zero_nonfinite(slow), momentum
     return jnp.stack([jnp.square(jnp.abs(x).astype(jnp.float32)).sum(tuple(range(1, x.ndim))) for x in arrays])

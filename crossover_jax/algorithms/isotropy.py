@@ -40,13 +40,15 @@ def equalize_singular_values(
     def equalize(updates: PyTree, params: PyTree) -> PyTree:
         del params
         if matrix_axes is None:
-            return jax.tree.map(lambda leaf: _equalized(leaf, (0, 1) if leaf.ndim == 2 else None, keep_zeros), updates)
-        return jax.tree.map(partial(_equalized, keep_zeros=keep_zeros), updates, matrix_axes(updates))
+            return jax.tree.map(
+                lambda leaf: _equalize_leaf(leaf, (0, 1) if leaf.ndim == 2 else None, keep_zeros), updates
+            )
+        return jax.tree.map(partial(_equalize_leaf, keep_zeros=keep_zeros), updates, matrix_axes(updates))
 
     return optax.stateless(equalize)
 
 
-def _equalized(leaf: jax.Array, axes: MatrixAxes | None, keep_zeros: bool) -> jax.Array:
+def _equalize_leaf(leaf: jax.Array, axes: MatrixAxes | None, keep_zeros: bool) -> jax.Array:
     """Replace the singular values of each matrix in a leaf by their mean."""
     if axes is None or not leaf.size:
         return leaf

@@ -123,18 +123,18 @@ def gossip_lars(
 
     def init(params: PyTree) -> GossipTrustRatioState:
         # flax would shard a scalar in a parameter's place like the parameter, so the scalars have a tuple of their own.
-        cosines = tuple(jnp.ones((), jnp.float32) for _ in _masked(params, params, mask))
+        cosines = tuple(jnp.ones((), jnp.float32) for _ in _select_leaves(params, params, mask))
         return GossipTrustRatioState(jnp.zeros((), jnp.int32), cosines, OwnGradient(optax.tree.zeros_like(params)))
 
     def update(updates: PyTree, state: Any, params: PyTree = None) -> tuple[PyTree, GossipTrustRatioState]:
         check_num_workers(num_workers)
-        weights, grads, lasts = (_masked(tree, params, mask) for tree in (params, updates, state.last.tree))
-        cosines = tuple(map(_moved_cosine, state.cosines, grads, lasts))
+        weights, grads, lasts = (_select_leaves(tree, params, mask) for tree in (params, updates, state.last.tree))
+        cosines = tuple(map(_update_cosine_average, state.cosines, grads, lasts))
         shares = [jnp.sqrt(1 / num_workers + (1 - 1 / num_workers) * jnp.abs(cosine)) for cosine in cosines]
         norms = [(_norm(w), share * _norm(g)) for w, g, share in zip(weights, grads, shares, strict=True)]
         decay = weight_decay(state.count) if callable(weight_decay) else weight_decay
         new = GossipTrustRatioState(jnp.asarray(optax.safe_increment(state.count)), cosines, OwnGradient(updates))
-        return _with_trust_ratios(updates, params, mask, norms, coefficient, decay, eps), new
+        return _apply_trust_ratios(updates, params, mask, norms, coefficient, decay, eps), new
 
     return _with_momentum(optax.GradientTransformation(init, update), learning_rate, momentum, nesterov)
 
@@ -169,9 +169,11 @@ def scale_by_trust_ratio(
         return TrustRatioState(jnp.zeros((), jnp.int32))
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, TrustRatioState]:
-        norms = _norms(list(zip(_masked(params, params, mask), _masked(updates, params, mask), strict=True)), axis)
+        norms = _norms(
+            list(zip(_select_leaves(params, params, mask), _select_leaves(updates, params, mask), strict=True)), axis
+        )
         decay = weight_decay(state.count) if callable(weight_decay) else weight_decay
-        scaled = _with_trust_ratios(updates, params, mask, norms, coefficient, decay, eps)
+        scaled = _apply_trust_ratios(updates, params, mask, norms, coefficient, decay, eps)
         return scaled, TrustRatioState(jnp.asarray(optax.safe_increment(state.count)))
 
     return with_standard_promotion(optax.GradientTransformation(init, update))
@@ -185,7 +187,7 @@ def _with_momentum(
     return with_standard_promotion(chained)
 
 
-def _masked(tree: PyTree, params: PyTree, mask: Mask) -> list[jax.Array]:
+def _select_leaves(tree: PyTree, params: PyTree, mask: Mask) -> list[jax.Array]:
     """Return the leaves of `tree` whose parameters have a trust ratio."""
     if params is None:
         raise ValueError("`params` must be passed to `update`, as `tx.update(grads, state, params)`, got None.")
@@ -193,7 +195,7 @@ def _masked(tree: PyTree, params: PyTree, mask: Mask) -> list[jax.Array]:
     return list(itertools.compress(leaves, treedef.flatten_up_to(mask(params))))
 
 
-def _with_trust_ratios(
+def _apply_trust_ratios(
     updates: PyTree, params: PyTree, mask: Mask, norms: Any, coefficient: float, decay: Any, eps: float
 ) -> PyTree:
     """Add weight decay to each masked gradient, and scale it by its trust ratio.
@@ -210,7 +212,7 @@ def _with_trust_ratios(
     return treedef.unflatten(grads)
 
 
-def _moved_cosine(average: jax.Array, grad: jax.Array, last: jax.Array) -> jax.Array:
+def _update_cosine_average(average: jax.Array, grad: jax.Array, last: jax.Array) -> jax.Array:
     """Update the moving average of the cosine between consecutive gradients, unless one is zero (the first step)."""
     lengths = _norm(grad) * _norm(last)
     cosine = jnp.sum(grad.astype(jnp.float32) * last.astype(jnp.float32)) / lengths

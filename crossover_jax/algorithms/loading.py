@@ -8,9 +8,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from crossover_jax._base.axes import AROUND, is_bound
+from crossover_jax._base.axes import STEP_CONTEXT, is_bound
 from crossover_jax._base.checks import warn_caller
-from crossover_jax._base.leaves import PyTree, flatten, seal, travels
+from crossover_jax._base.leaves import PyTree, flatten, travels, wrap_static_leaves
 from crossover_jax.algorithms.algorithm import RelativeState
 from crossover_jax.algorithms.diloco import ErrorFeedbackState, UnfilteredFeedbackState
 from crossover_jax.algorithms.optimizers import CountedState
@@ -53,12 +53,12 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
     >>> params["w"][3].tolist(), opt_state.algorithm.slow["w"][3].tolist()
     ([5.0, 6.0], [5.0, 6.0])
     """
-    old, new = _floats_by_name(params), _floats_by_name(weights)
-    _check_weights(new, old, is_in_step=any(map(is_bound, AROUND.get().axes if axis is None else [axis])))
+    old, new = _float_leaves_by_name(params), _float_leaves_by_name(weights)
+    _check_weights(new, old, is_in_step=any(map(is_bound, STEP_CONTEXT.get().axes if axis is None else [axis])))
 
     def replace_leaves(tree: PyTree, get_value: Callable[[str], Any]) -> PyTree:
         names, leaves, treedef = flatten(tree)
-        if missing := _floats_by_name(tree).keys() - old.keys():
+        if missing := _float_leaves_by_name(tree).keys() - old.keys():
             raise ValueError(
                 f"`params` must have the leaves that the algorithm trains, got no {min(missing)!r}: pass the "
                 "parameters without a tree around them, and the state of their own optimizer."
@@ -67,9 +67,9 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
         return treedef.unflatten(broadcast_like(get_value(name), x) if name in new else x for name, x in pairs)
 
     def load_into_state(node: Any) -> Any:
-        if not _is_of_algorithm(node):
+        if not _is_algorithm_state(node):
             return node
-        fields = jax.tree.map(load_into_state, node._asdict(), is_leaf=_is_of_algorithm)
+        fields = jax.tree.map(load_into_state, node._asdict(), is_leaf=_is_algorithm_state)
         for name in COPIES.get(type(node), ()):
             fields[name] = replace_leaves(fields[name], new.get)
         for name in UNSENT.get(type(node), ()):
@@ -80,7 +80,7 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
             fields["weights"] = jax.tree.map(lambda x: broadcast_like(1, x), node.weights)
         return type(node)(**fields)
 
-    result = replace_leaves(params, new.get), jax.tree.map(load_into_state, state, is_leaf=_is_of_algorithm)
+    result = replace_leaves(params, new.get), jax.tree.map(load_into_state, state, is_leaf=_is_algorithm_state)
     _warn_of_several_algorithms(state, new)
     _warn_of_master_weights(state, {name: old[name] for name in new})
     return result
@@ -90,7 +90,7 @@ def _warn_of_several_algorithms(state: PyTree, weights: dict[str, Any]) -> None:
     """Warn if two algorithms keep a copy of a leaf. Its name cannot tell which of them trains these parameters."""
     nodes = jax.tree.leaves(state, is_leaf=lambda node: type(node) in COPIES)
     copies = [getattr(node, COPIES[type(node)][0]) for node in nodes if type(node) in COPIES]
-    counts = Counter(name for copy in copies for name in _floats_by_name(copy) if name in weights)
+    counts = Counter(name for copy in copies for name in _float_leaves_by_name(copy) if name in weights)
     for name, count in counts.most_common(1):
         if count > 1:
             warn_caller(
@@ -107,7 +107,7 @@ def _warn_of_master_weights(state: PyTree, params: dict[str, Any]) -> None:
         return package in ("optax", "crossover_jax") and not isinstance(node, CountedState)
 
     own_state = jax.tree.map(lambda node: None if is_library_state(node) else node, state, is_leaf=is_library_state)
-    for name, leaf in _floats_by_name(own_state).items():
+    for name, leaf in _float_leaves_by_name(own_state).items():
         parts = name.split("/")
         for ending in params.keys() & {"/".join(parts[i:]) for i in range(len(parts) + 1)}:
             is_wider = jnp.result_type(leaf).itemsize > jnp.result_type(params[ending]).itemsize
@@ -119,12 +119,12 @@ def _warn_of_master_weights(state: PyTree, params: dict[str, Any]) -> None:
                 return
 
 
-def _is_of_algorithm(node: Any) -> bool:
+def _is_algorithm_state(node: Any) -> bool:
     return isinstance(node, (*COPIES, *UNSENT, PushSumState))
 
 
-def _floats_by_name(tree: PyTree) -> dict[str, Any]:
-    names, leaves, _ = flatten(seal(tree))
+def _float_leaves_by_name(tree: PyTree) -> dict[str, Any]:
+    names, leaves, _ = flatten(wrap_static_leaves(tree))
     return {name: leaf for name, leaf in zip(names, leaves, strict=True) if travels(leaf)}
 
 

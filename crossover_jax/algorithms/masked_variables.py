@@ -21,12 +21,12 @@ class _Masked(optax.MaskedNode):
     dtype = np.dtype(bool)  # Tunix casts only what is floating-point
 
 
-def for_tunix(partition: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
+def adapt_to_tunix(partition: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
     """Wrap `optax.partition` so that Tunix accepts its state. `update` keeps a state in the form that it gets."""
 
     def init(params: PyTree) -> optax.OptState:
         state = partition.init(params)
-        return jax.tree.map(_without_value, state, is_leaf=is_variable) if "tunix" in sys.modules else state
+        return jax.tree.map(_clear_masked_variable, state, is_leaf=is_variable) if "tunix" in sys.modules else state
 
     def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> tuple[PyTree, optax.OptState]:
         if "tunix" not in sys.modules:
@@ -39,18 +39,18 @@ def for_tunix(partition: optax.GradientTransformationExtraArgs) -> optax.Gradien
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _without_value(node: Any) -> Any:
+def _clear_masked_variable(node: Any) -> Any:
     """Replace a masked Variable by one that holds None, has no sharding, and reads as a masked node with a dtype."""
     if not is_variable(node) or not is_masked(node.get_raw_value()):
         return node
     metadata = {key: value for key, value in node.get_metadata().items() if key not in ANNOTATIONS}
-    hooks = {"on_create_value": _stored, "on_set_value": _stored, "on_get_value": _read}
+    hooks = {"on_create_value": _discard_value, "on_set_value": _discard_value, "on_get_value": _read_as_masked}
     return node.from_metadata(None, metadata | hooks)
 
 
-def _stored(variable: Any, value: Any) -> None:
+def _discard_value(variable: Any, value: Any) -> None:
     return None
 
 
-def _read(variable: Any, value: None) -> _Masked:
+def _read_as_masked(variable: Any, value: None) -> _Masked:
     return _Masked()

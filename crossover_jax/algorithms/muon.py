@@ -9,11 +9,11 @@ import numpy as np
 import optax
 
 from crossover_jax._base.checks import at_least, warn_caller
-from crossover_jax._base.leaves import PyTree, arrays_of, flatten, travels
+from crossover_jax._base.leaves import PyTree, drop_static_leaves, flatten, travels
 from crossover_jax._base.promotion import with_standard_promotion
-from crossover_jax.algorithms.masked_variables import for_tunix
-from crossover_jax.algorithms.orthogonalization import orthogonalized
-from crossover_jax.algorithms.roles import MATRIX_KINDS, Role, Roles, check_roles, decay_mask, map_roles, role_of
+from crossover_jax.algorithms.masked_variables import adapt_to_tunix
+from crossover_jax.algorithms.orthogonalization import orthogonalize
+from crossover_jax.algorithms.roles import MATRIX_KINDS, Role, Roles, check_roles, decay_mask, get_role, map_roles
 
 ADAM_RMS = 0.2  # the usual root mean square of AdamW's steps, at a learning rate of 1
 # The defaults: the rate times the width, and the rate times the decay times the steps.
@@ -79,10 +79,10 @@ def muon(
         warn_caller(NO_MATRIX)
 
     def init(params: PyTree) -> optax.OptState:
-        state, weights = optimizer.init(params), _with_roles(params, roles)
+        state, weights = optimizer.init(params), _pair_with_roles(params, roles)
         if weights and not has_warned and not _has_matrix([role for _, role in weights]):  # all of them are frozen
             warn_caller(NO_MATRIX)
-        if problem := _axis_of_workers(weights):
+        if problem := _detect_worker_axis(weights):
             warn_caller(problem)
         return state
 
@@ -97,7 +97,7 @@ def _check_state(state: Any, updates: PyTree, roles: Roles) -> None:
     """Raise `ValueError` if a restored state divides the weights between Muon and AdamW differently than `roles`."""
     muon_names = set(flatten(state[0].inner_states["muon"].inner_state[0].trace)[0])
     for name, leaf in zip(*flatten(updates)[:2], strict=True):
-        if (role_of(name, leaf, roles).kind == "matrix") != (name in muon_names):
+        if (get_role(name, leaf, roles).kind == "matrix") != (name in muon_names):
             raise ValueError(
                 f"`roles` must be those that the state began with, got {roles[name][0]!r} for {name!r}, which has "
                 f"{'Muon' if name in muon_names else 'AdamW'}'s moments: give such weights their former roles by the "
@@ -123,13 +123,15 @@ def unchecked_muon(
     def orthogonal_steps(momenta: PyTree, params: PyTree) -> PyTree:
         del params
         names, leaves, treedef = flatten(momenta)
-        leaf_roles = [role_of(name, leaf, roles) for name, leaf in zip(names, leaves, strict=True)]
-        steps = zip(orthogonalized(leaves, leaf_roles, bfloat16=bfloat16), leaf_roles, strict=True)
-        return treedef.unflatten(ADAM_RMS * math.sqrt(max(_sides(x, role))) * x for x, role in steps)
+        leaf_roles = [get_role(name, leaf, roles) for name, leaf in zip(names, leaves, strict=True)]
+        steps = zip(orthogonalize(leaves, leaf_roles, bfloat16=bfloat16), leaf_roles, strict=True)
+        return treedef.unflatten(ADAM_RMS * math.sqrt(max(_matrix_shape(x, role))) * x for x, role in steps)
 
     for_matrices = optax.chain(optax.trace(beta, nesterov=True), optax.stateless(orthogonal_steps))
     optimizer = optax.chain(
-        for_tunix(optax.partition({"muon": for_matrices, "adam": optax.scale_by_adam(b1, b2, nesterov=True)}, labels)),
+        adapt_to_tunix(
+            optax.partition({"muon": for_matrices, "adam": optax.scale_by_adam(b1, b2, nesterov=True)}, labels)
+        ),
         optax.add_decayed_weights(weight_decay, mask=decay_mask(roles)),
         optax.scale_by_learning_rate(learning_rate),
     )
@@ -164,42 +166,44 @@ def muon_defaults(
     at_least(1, num_steps=num_steps, gossip_workers=gossip_workers)
     check_roles(roles)
     if learning_rate is None:
-        weights = _with_roles(params, roles)
+        weights = _pair_with_roles(params, roles)
         if not _has_matrix([role for _, role in weights]):
-            for name, leaf in zip(*flatten(arrays_of(params))[:2], strict=True):
+            for name, leaf in zip(*flatten(drop_static_leaves(params))[:2], strict=True):
                 if travels(leaf):
-                    role_of(name, leaf, roles)  # refuses the roles of another tree
+                    get_role(name, leaf, roles)  # refuses the roles of another tree
             warn_caller(f"{NO_MATRIX} The learning rate {HIGHEST_RATE} does not follow from its width.")
-        if problem := _axis_of_workers(weights):
+        if problem := _detect_worker_axis(weights):
             raise ValueError(problem)
         learning_rate = default_rate(params, roles, gossip_workers)
     weight_decay = TOTAL_DECAY / max(learning_rate * num_steps, TOTAL_DECAY / HIGHEST_DECAY)
-    return MuonDefaults(learning_rate, _two_digits(weight_decay))
+    return MuonDefaults(learning_rate, _round_to_two_digits(weight_decay))
 
 
 def default_rate(params: PyTree, roles: Roles, gossip_workers: int = 1) -> float:
     """Derive Muon's peak learning rate from the model's width, without the checks of `muon_defaults`."""
-    sizes = sorted((min(_sides(x, role)), x.size) for x, role in _with_roles(params, roles) if role.kind == "matrix")
+    sizes = sorted(
+        (min(_matrix_shape(x, role)), x.size) for x, role in _pair_with_roles(params, roles) if role.kind == "matrix"
+    )
     if not sizes:
         return HIGHEST_RATE
     ends = np.cumsum([size for _, size in sizes])
     width, _ = sizes[np.searchsorted(ends, ends[-1] / 2)]
     # Each gossiping worker orthogonalizes its own noisy momentum, so the mean of n steps is up to √n times too short.
     gossip_factor = math.sqrt(min(gossip_workers, MOST_GOSSIP_WORKERS))
-    return _two_digits(min(RATE_TIMES_WIDTH / width, HIGHEST_RATE) * gossip_factor)
+    return _round_to_two_digits(min(RATE_TIMES_WIDTH / width, HIGHEST_RATE) * gossip_factor)
 
 
-def _with_roles(params: PyTree, roles: Roles) -> list[tuple[Any, Role]]:
+def _pair_with_roles(params: PyTree, roles: Roles) -> list[tuple[Any, Role]]:
     """Return `(leaf, role)` for each leaf that has a role. Raises `ValueError` for one that does not fit."""
     names, leaves, _ = flatten(params)
-    return [(x, role_of(name, x, roles)) for name, x in zip(names, leaves, strict=True) if name in roles]
+    return [(x, get_role(name, x, roles)) for name, x in zip(names, leaves, strict=True) if name in roles]
 
 
 def _has_matrix(roles: Collection[Role]) -> bool:
     return any(kind == "matrix" for kind, *_ in roles)
 
 
-def _axis_of_workers(weights: Collection[tuple[Any, Role]]) -> str | None:
+def _detect_worker_axis(weights: Collection[tuple[Any, Role]]) -> str | None:
     """Return an error message if the weights seem to have a leading axis of workers, else None.
 
     They do if all leaves begin with the same axis, and no role names the last one.
@@ -214,10 +218,10 @@ def _axis_of_workers(weights: Collection[tuple[Any, Role]]) -> str | None:
     )
 
 
-def _sides(leaf: jax.Array, role: Role) -> tuple[int, int]:
+def _matrix_shape(leaf: jax.Array, role: Role) -> tuple[int, int]:
     """Return the number of inputs and of outputs of each matrix in a leaf."""
     return math.prod(leaf.shape[axis] for axis in role.inputs), math.prod(leaf.shape[axis] for axis in role.outputs)
 
 
-def _two_digits(value: float) -> float:
+def _round_to_two_digits(value: float) -> float:
     return float(f"{value:.2g}")

@@ -7,12 +7,12 @@ import optax
 from crossover_jax._base.leaves import PyTree
 from crossover_jax._base.old_calls import Function, warn
 from crossover_jax.exchange.mixing import AnyMix, as_mix
-from crossover_jax.exchange.old_calls import completed, with_cut_at
+from crossover_jax.exchange.old_calls import call_with_cut_first, fill_axis_and_specs
 
 
 def push_sum(today: Function, /, *args: Any, **kwargs: Any) -> Any:
     """Call `push_sum`, also accepting the order of arguments of version 0.1."""
-    return with_cut_at(2, today, args, kwargs)
+    return call_with_cut_first(2, today, args, kwargs)
 
 
 def mix_relative(
@@ -32,5 +32,5 @@ def mix_relative(
             "`mix_relative(..., axis, specs=...)` is of version 0.1: leave both out, or give them to a mix of your "
             "own, `Mix(mix, axis, specs=specs)`."
         )
-        mix = completed(as_mix(mix), axis, specs)
+        mix = fill_axis_and_specs(as_mix(mix), axis, specs)
     return today(optimizer, mix, renew_every, **options)

@@ -20,7 +20,7 @@ def crossover_sgd(
     today: Function, crossover: Function, /, optimizer: Optimizer, num_workers: int, **options: Any
 ) -> Algorithm:
     """Call `crossover_sgd`, translating the deprecated keywords of version 0.1."""
-    if options.get("pool") is None and (pool := _pool_for_a_refused_cut(num_workers, options)) is not None:
+    if options.get("pool") is None and (pool := _fallback_pool(num_workers, options)) is not None:
         options["pool"] = pool
     order = {key: options.pop(key) for key in ORDERS if key in options}
     if not order:
@@ -29,10 +29,10 @@ def crossover_sgd(
         f"`crossover_sgd` with any of {', '.join(ORDERS)} is of version 0.1: compose `crossover(n)` with `mix_during`, "
         "`every`, `repeat`, `mix_with_momentum` and `mix_relative`."
     )
-    return _in_order(optimizer, crossover(num_workers, **options), **order)
+    return _compose_from_old_keywords(optimizer, crossover(num_workers, **options), **order)
 
 
-def _pool_for_a_refused_cut(num_workers: int, options: dict[str, Any]) -> topology.Pool | None:
+def _fallback_pool(num_workers: int, options: dict[str, Any]) -> topology.Pool | None:
     """Return version 0.1's pool of permutations if no good one suits the number of segments, else None."""
     cut = options.get("cut")
     if not isinstance(cut, Cut) or not cut.is_equal:
@@ -47,7 +47,7 @@ def _pool_for_a_refused_cut(num_workers: int, options: dict[str, Any]) -> topolo
     return None
 
 
-def _in_order(
+def _compose_from_old_keywords(
     optimizer: Optimizer,
     once: Mix,
     *,

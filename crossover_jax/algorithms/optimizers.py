@@ -7,10 +7,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from crossover_jax._base.leaves import PyTree, arrays_of, flatten, holds, is_masked, travels, widened
+from crossover_jax._base.leaves import PyTree, contains_node, drop_static_leaves, flatten, is_masked, travels, widened
+from crossover_jax._jaxpr.accumulation import skips_updates
 from crossover_jax._jaxpr.guard import depends_on_arguments
-from crossover_jax._jaxpr.pauses import pauses
-from crossover_jax._jaxpr.reading import jaxpr_of
+from crossover_jax._jaxpr.reading import open_jaxpr
 from crossover_jax.backends.cpu_forms import all_finite
 
 
@@ -33,7 +33,7 @@ class TrackFiniteState(NamedTuple):
     total_notfinite: jax.Array  # shape=(), dtype=int32: the number of skipped updates
 
 
-def is_tracker(node: Any) -> bool:
+def is_track_finite_state(node: Any) -> bool:
     return isinstance(node, TrackFiniteState)
 
 
@@ -70,15 +70,15 @@ def track_finite() -> optax.GradientTransformation:
     return optax.GradientTransformation(init, update)
 
 
-def of_class(*names: str) -> Callable[[Any], bool]:
+def match_class_names(*names: str) -> Callable[[Any], bool]:
     """Return a predicate that matches nodes by class name, because old versions of optax lack some classes."""
     return lambda node: type(node).__name__ in names
 
 
-is_line_search = of_class("ScaleByZoomLinesearchState", "ScaleByBacktrackingLinesearchState")
+is_line_search = match_class_names("ScaleByZoomLinesearchState", "ScaleByBacktrackingLinesearchState")
 
 
-def evaluated_anew(state: PyTree) -> PyTree:
+def invalidate_cached_loss(state: PyTree) -> PyTree:
     """Set the loss that line searches cache to infinity, so that `optax.value_and_grad_from_state` recomputes it.
 
     Done after each step, because an exchange moves the parameters away from the point whose loss they store.
@@ -90,7 +90,7 @@ def evaluated_anew(state: PyTree) -> PyTree:
     )
 
 
-def is_like(params: PyTree) -> Callable[[PyTree], bool]:
+def match_shapes(params: PyTree) -> Callable[[PyTree], bool]:
     """Return a predicate for subtrees that have the shapes of `params`, apart from masked or absent leaves."""
 
     def is_absent(x: Any) -> bool:  # it may stand for several parameters
@@ -128,13 +128,13 @@ def apply_if_finite(
     """
     onto = params if onto is None else onto
     # Do not check `onto`: the check would wait for the exchange, which could then not overlap with the gradient.
-    checked = [_step_of(x, u) for x, u in zip(jax.tree.leaves(params), jax.tree.leaves(updates), strict=True)]
+    checked = [_values_to_check(x, u) for x, u in zip(jax.tree.leaves(params), jax.tree.leaves(updates), strict=True)]
     checked = [x for x in (*checked, *jax.tree.leaves(sent)) if travels(x)]
     ok = all_finite(checked)  # for the whole worker: no optimizer means to update only some of the layers
-    return _choose(ok, optax.apply_updates(onto, updates), onto), _choose(ok, new, old)
+    return _select_state(ok, optax.apply_updates(onto, updates), onto), _select_state(ok, new, old)
 
 
-def _step_of(x: Any, update: Any) -> Any:
+def _values_to_check(x: Any, update: Any) -> Any:
     """Return what must be finite: the update, or the updated parameter in narrow dtypes, where adding may overflow."""
     _check_shape(x, update)
     if not travels(x) or jnp.finfo(x.dtype).bits >= 32:
@@ -150,23 +150,25 @@ def _check_shape(x: Any, other: Any) -> None:
         )
 
 
-def _choose(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
+def _select_state(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
     """Return `new` if `ok` and otherwise `old`. Counters and schedules always advance."""
-    is_schedule = of_class("ReduceLROnPlateauState")  # its scale and its counters belong together
-    is_accumulator = of_class("MultiStepsState")
+    is_schedule = match_class_names("ReduceLROnPlateauState")  # its scale and its counters belong together
+    is_accumulator = match_class_names("MultiStepsState")
 
     def select_node(x: Any, y: Any) -> Any:
-        if is_tracker(x):
+        if is_track_finite_state(x):
             total = jnp.where(ok, y.total_notfinite, optax.safe_increment(y.total_notfinite))
             return TrackFiniteState(last_finite=ok, total_notfinite=total)
         if is_accumulator(x):
-            x = type(x)(*(_choose(ok, *fields) for fields in zip(x, y, strict=True)))
+            x = type(x)(*(_select_state(ok, *fields) for fields in zip(x, y, strict=True)))
             is_used = x.mini_step == 0  # also if its update was not finite
             return x._replace(acc_grads=jax.tree.map(lambda g: jnp.where(is_used, 0, g), x.acc_grads))
         is_counter = is_schedule(x) or not (travels(x) or getattr(x, "dtype", None) == jnp.bool_)
         return x if is_counter else jnp.where(ok, x, y)
 
-    return jax.tree.map(select_node, new, old, is_leaf=lambda x: is_schedule(x) or is_accumulator(x) or is_tracker(x))
+    return jax.tree.map(
+        select_node, new, old, is_leaf=lambda x: is_schedule(x) or is_accumulator(x) or is_track_finite_state(x)
+    )
 
 
 def difference(new: jax.Array, old: jax.Array) -> jax.Array:
@@ -188,7 +190,7 @@ def as_optimizer(optimizer: Any, argument: str = "optimizer") -> optax.GradientT
 
     def init(params: PyTree) -> PyTree:
         state = optimizer.init(params)
-        if holds(state, lambda node: isinstance(node, CountedState)):
+        if contains_node(state, lambda node: isinstance(node, CountedState)):
             raise ValueError(
                 f"`{argument}` must not exchange itself, got one of `as_optax`, and all would travel twice: pass the "
                 "optimizer that its algorithm is made of."
@@ -198,12 +200,12 @@ def as_optimizer(optimizer: Any, argument: str = "optimizer") -> optax.GradientT
     return optimizer._replace(init=init)
 
 
-def init_of(optimizer: optax.GradientTransformation) -> Callable[[PyTree], PyTree]:
+def make_checked_init(optimizer: optax.GradientTransformation) -> Callable[[PyTree], PyTree]:
     """Return an `init` that refuses an optimizer with its own copy of the parameters, which would drift apart."""
 
     def init(params: PyTree) -> PyTree:
         state = optimizer.init(params)
-        if kept := kept_parameters(optimizer, params):
+        if kept := find_parameter_copies(optimizer, params):
             raise ValueError(
                 f"`optimizer` must not move parameters of its own, which would not travel, but {kept[0]!r} of its "
                 "state begins as the parameters: use `mix_with_momentum`, by which it travels too. For SAM set "
@@ -225,25 +227,29 @@ def updates_in_some_calls(update: Callable[[PyTree], tuple[PyTree, PyTree]], sta
         by_index = dict(zip(indices, counters, strict=True))
         params, new = update(treedef.unflatten(by_index.get(i, x) for i, x in enumerate(leaves)))
         new = treedef.flatten_up_to(new)
-        return [new[i] for i in indices] + jax.tree.leaves(arrays_of(params))
+        return [new[i] for i in indices] + jax.tree.leaves(drop_static_leaves(params))
 
-    return bool(indices) and pauses(jax.make_jaxpr(update_with_counters)(*(leaves[i] for i in indices)))
+    return bool(indices) and skips_updates(jax.make_jaxpr(update_with_counters)(*(leaves[i] for i in indices)))
 
 
-def kept_parameters(optimizer: Any, params: PyTree) -> list[str]:
+def find_parameter_copies(optimizer: Any, params: PyTree) -> list[str]:
     """Return the names of the leaves of an optimizer's or algorithm's state that start as parameters and then move."""
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params)
     init_program, state = jax.make_jaxpr(optimizer.init, return_shape=True)(like)
-    copied = [i for i, depends in enumerate(depends_on_arguments(jaxpr_of(init_program))) if depends]
+    copied = [i for i, depends in enumerate(depends_on_arguments(open_jaxpr(init_program))) if depends]
     if not copied:
         return []
-    goes_back = holds(state, of_class("COCOBState", "MadgradState"))  # to x₀ + f(own gradients), undoing exchanges
+    goes_back = contains_node(
+        state, match_class_names("COCOBState", "MadgradState")
+    )  # to x₀ + f(own gradients), undoing exchanges
     try:
         step = jax.make_jaxpr(lambda state, g, x: optimizer.update(g, state, x, value=0.0)[1])(state, like, like)
     except Exception:  # it needs more than gradients, or an axis: assume that it moves what it keeps
         moved = copied
     else:
-        changed = depends_on_arguments(jaxpr_of(step), first=len(init_program.out_avals))  # on gradients or parameters
+        changed = depends_on_arguments(
+            open_jaxpr(step), first=len(init_program.out_avals)
+        )  # on gradients or parameters
         moved = [i for i in copied if goes_back or changed[i]]  # else it only remembers the first ones
     names, leaves, _ = flatten(state)
     # Values merely computed from the parameters have other shapes, or none, as a norm and perhaps a parameter too.

@@ -23,7 +23,7 @@ BYTES_AT_A_TIME = 1 << 28  # of matrices on a device; the iteration needs about 
 COEFFICIENTS, NUM_ITERATIONS = (3.4445, -4.7750, 2.0315), 5  # optax's, from Jordan et al.
 
 
-def orthogonalized(leaves: Sequence[jax.Array], roles: Sequence[Role], *, bfloat16: bool = False) -> list[jax.Array]:
+def orthogonalize(leaves: Sequence[jax.Array], roles: Sequence[Role], *, bfloat16: bool = False) -> list[jax.Array]:
     """Replace each matrix U S Vᵀ in the leaves by about U Vᵀ, with Newton-Schulz iterations in float32 or wider.
 
     With `bfloat16`, real matrices travel between devices and are multiplied in that dtype.
@@ -31,12 +31,12 @@ def orthogonalized(leaves: Sequence[jax.Array], roles: Sequence[Role], *, bfloat
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.explicit_axes:  # whose types cannot follow a sharded leaf through reshapes
         specs = [jax.typeof(leaf).sharding.spec for leaf in leaves]
-        function = partial(orthogonalized, roles=roles, bfloat16=bfloat16)
+        function = partial(orthogonalize, roles=roles, bfloat16=bfloat16)
         on_automatic_axes: Any = jax.sharding.auto_axes(function, axes=mesh.explicit_axes, out_sharding=specs)
         return on_automatic_axes(leaves)
     results = {}
-    for places in _equal_leaves(leaves, roles):
-        equal = _of_equal_leaves([leaves[i] for i in places], roles[places[0]], bfloat16)
+    for places in _group_leaves(leaves, roles):
+        equal = _orthogonalize_group([leaves[i] for i in places], roles[places[0]], bfloat16)
         results.update(zip(places, equal, strict=True))
     return [results[i] for i in range(len(leaves))]
 
@@ -44,16 +44,18 @@ def orthogonalized(leaves: Sequence[jax.Array], roles: Sequence[Role], *, bfloat
 def temporary_bytes(leaves: Sequence[Any], roles: Sequence[Role], num_devices: int, num_shards: int) -> float:
     """Estimate a device's memory for orthogonalizing the largest stack: its shard before and after, and scratch."""
     sizes = [0.0]
-    for places in _equal_leaves(leaves, roles):
+    for places in _group_leaves(leaves, roles):
         leaf, role = leaves[places[0]], roles[places[0]]
         matrix_size = max(1, math.prod(leaf.shape[axis] for axis in (*role.inputs, *role.outputs)))
         matrix_bytes = matrix_size * widened(leaf.dtype).itemsize
-        num_batches, per_device = _turns(max(1, len(places) * leaf.size // matrix_size), matrix_bytes, num_devices)
+        num_batches, per_device = _plan_batches(
+            max(1, len(places) * leaf.size // matrix_size), matrix_bytes, num_devices
+        )
         sizes.append(per_device * matrix_bytes * (2 * num_batches * num_devices / num_shards + 4))
     return max(sizes)
 
 
-def _equal_leaves(leaves: Sequence[Any], roles: Sequence[Role]) -> list[list[int]]:
+def _group_leaves(leaves: Sequence[Any], roles: Sequence[Role]) -> list[list[int]]:
     """Group the indices of leaves that have the same shape, dtype and role."""
     groups: dict[tuple, list[int]] = {}
     for i, (leaf, role) in enumerate(zip(leaves, roles, strict=True)):
@@ -61,10 +63,10 @@ def _equal_leaves(leaves: Sequence[Any], roles: Sequence[Role]) -> list[list[int
     return list(groups.values())
 
 
-def _turns(num_matrices: int, matrix_bytes: int, num_devices: int) -> tuple[int, int]:
+def _plan_batches(num_matrices: int, matrix_bytes: int, num_devices: int) -> tuple[int, int]:
     """Return in how many batches a stack of matrices is orthogonalized, and a device's matrices in each.
 
-    >>> _turns(30, 1 << 20, num_devices=8), _turns(30, 1 << 28, num_devices=8)
+    >>> _plan_batches(30, 1 << 20, num_devices=8), _plan_batches(30, 1 << 28, num_devices=8)
     ((1, 4), (4, 1))
     """
     per_device = math.ceil(num_matrices / num_devices)
@@ -73,7 +75,7 @@ def _turns(num_matrices: int, matrix_bytes: int, num_devices: int) -> tuple[int,
 
 
 @partial(jax.jit, static_argnames=("role", "bfloat16"))
-def _of_equal_leaves(leaves: list[jax.Array], role: Role, bfloat16: bool) -> list[jax.Array]:
+def _orthogonalize_group(leaves: list[jax.Array], role: Role, bfloat16: bool) -> list[jax.Array]:
     """Stack leaves of one shape, orthogonalize them in batches of bounded memory, and unstack them."""
     shape, dtype = leaves[0].shape, leaves[0].dtype
     if not leaves[0].size:
@@ -89,17 +91,19 @@ def _of_equal_leaves(leaves: list[jax.Array], role: Role, bfloat16: bool) -> lis
     mesh = jax.sharding.get_abstract_mesh()
     num_devices = math.prod(mesh.shape[axis] for axis in mesh.auto_axes)
     matrix_bytes = math.prod(matrix_shape) * widened(dtype).itemsize
-    num_batches, per_device = _turns(len(stack), matrix_bytes, num_devices)
+    num_batches, per_device = _plan_batches(len(stack), matrix_bytes, num_devices)
     padding = num_batches * per_device * num_devices - len(stack)
     batches = jnp.pad(stack, [(0, padding)] + [(0, 0)] * len(matrix_shape)).reshape(num_batches, -1, *matrix_shape)
-    run_batch = partial(_of_stack, num_inputs=math.prod(shape[axis] for axis in role.inputs), iterate=iterate)
+    run_batch = partial(
+        _orthogonalize_stack, num_inputs=math.prod(shape[axis] for axis in role.inputs), iterate=iterate
+    )
     batches = run_batch(batches[0]) if num_batches == 1 else lax.map(run_batch, batches)
 
     parts = jnp.split(batches.reshape(-1, *matrix_shape)[: len(stack)].astype(dtype), len(leaves))
     return [part.reshape([shape[axis] for axis in order]).transpose(np.argsort(order).tolist()) for part in parts]
 
 
-def _of_stack(stack: jax.Array, num_inputs: int, iterate: Callable[[jax.Array], jax.Array]) -> jax.Array:
+def _orthogonalize_stack(stack: jax.Array, num_inputs: int, iterate: Callable[[jax.Array], jax.Array]) -> jax.Array:
     """Reshard a stack so that each device has whole matrices, orthogonalize them, and reshard it back."""
     mesh = jax.sharding.get_abstract_mesh()
     is_shared = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)

@@ -9,7 +9,7 @@ from jaxtyping import Array
 
 from crossover_jax._base.leaves import PyTree, is_key, travels
 from crossover_jax._jaxpr.reading import Equation, bodies, equations
-from crossover_jax.algorithms.optimizers import apply_if_finite, is_like, is_tracker
+from crossover_jax.algorithms.optimizers import apply_if_finite, is_track_finite_state, match_shapes
 from crossover_jax.exchange.segments import Segments
 
 PROBE_SIZE = 101  # of the leaves on which an optimizer is traced, by which its equations on them are known
@@ -23,7 +23,7 @@ class RefusalsState(NamedTuple):
     total_refused: jax.Array  # shape=(), dtype=int32
 
 
-def is_refusals(node: Any) -> bool:
+def is_refusals_state(node: Any) -> bool:
     return isinstance(node, RefusalsState)
 
 
@@ -45,20 +45,20 @@ def count_refusals() -> optax.GradientTransformation:
     return optax.GradientTransformation(lambda params: RefusalsState(jnp.zeros((), jnp.int32)), update)
 
 
-def with_refusals(state: PyTree, num_refused: Array) -> PyTree:
+def add_refusals(state: PyTree, num_refused: Array) -> PyTree:
     """Add `num_refused` to the counter of rejected pseudo-gradients in the outer optimizer's state."""
 
     def add_to_counter(node: Any) -> Any:
-        return RefusalsState(node.total_refused + num_refused) if is_refusals(node) else node
+        return RefusalsState(node.total_refused + num_refused) if is_refusals_state(node) else node
 
-    return jax.tree.map(add_to_counter, state, is_leaf=is_refusals)
+    return jax.tree.map(add_to_counter, state, is_leaf=is_refusals_state)
 
 
-def momentum_of(state: PyTree, slow: PyTree) -> PyTree | None:
+def find_outer_momentum(state: PyTree, slow: PyTree) -> PyTree | None:
     """Return the momentum of `optax.sgd` in the outer optimizer's state, or None if it has none."""
 
     def is_momentum(node: Any) -> bool:
-        return isinstance(node, optax.TraceState) and is_like(slow)(node.trace)
+        return isinstance(node, optax.TraceState) and match_shapes(slow)(node.trace)
 
     return next((node.trace for node in jax.tree.leaves(state, is_leaf=is_momentum) if is_momentum(node)), None)
 
@@ -86,13 +86,13 @@ def apply_mean_to_segment(
 
     Counters advance after the last segment, so each segment's step sees the number of its own earlier steps.
     """
-    has_shapes = is_like(slow)
+    has_shapes = match_shapes(slow)
 
     def is_momentum(node: PyTree) -> bool:
-        return has_shapes(node) and all(map(travels, jax.tree.leaves(node))) and not is_tracker(node)
+        return has_shapes(node) and all(map(travels, jax.tree.leaves(node))) and not is_track_finite_state(node)
 
     def is_leaf(node: PyTree) -> bool:
-        return is_tracker(node) or is_momentum(node)
+        return is_track_finite_state(node) or is_momentum(node)
 
     def read(node: PyTree) -> PyTree:
         return segments.read(node, number) if is_momentum(node) else node
@@ -100,7 +100,7 @@ def apply_mean_to_segment(
     def write(old: PyTree, new: PyTree) -> PyTree:
         if is_momentum(old):
             return segments.write(old, number, new)
-        is_taken = number >= 0 if is_tracker(old) else number == segments.num_segments - 1
+        is_taken = number >= 0 if is_track_finite_state(old) else number == segments.num_segments - 1
         return jax.tree.map(lambda x, y: jnp.where(is_taken, y, x), old, new)
 
     stepped, new = apply_mean(optimizer, mean, segments.read(slow, number), jax.tree.map(read, state, is_leaf=is_leaf))

@@ -13,20 +13,20 @@ from crossover_jax._base import marks
 from crossover_jax._base.axes import all_axes
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree
-from crossover_jax.algorithms.algorithm import Algorithm, age_of_state, mix_after, params_as_they_are
+from crossover_jax.algorithms.algorithm import Algorithm, age_of_state, identity_model, mix_after
 from crossover_jax.algorithms.optimizers import (
     apply_if_finite,
     as_optimizer,
     difference,
-    is_like,
-    is_tracker,
-    kept_parameters,
+    find_parameter_copies,
+    is_track_finite_state,
+    match_shapes,
 )
-from crossover_jax.algorithms.references import check_reference_dtype, make_reference, mix_differences
-from crossover_jax.backends.gpus import beside_gradient, fenced
-from crossover_jax.exchange.intervals import Step, after_each, is_due
+from crossover_jax.algorithms.references import check_reference_dtype, make_reference, mix_weight_deltas
+from crossover_jax.backends.gpus import add_barrier, beside_gradient
+from crossover_jax.exchange.intervals import Step, apply_every, is_due
 from crossover_jax.exchange.mixing import AnyMix, as_mix, chain
-from crossover_jax.exchange.packing import Leaves, moving_part
+from crossover_jax.exchange.packing import Leaves, select_sent_leaves
 
 
 class OuterState(NamedTuple):
@@ -106,7 +106,7 @@ def outer(
     has_marks = marks.ARE_NEEDED.get()
 
     def init(params):
-        slow = first_slow_weights(inner, params, mix.leaves)
+        slow = init_slow_weights(inner, params, mix.leaves)
         state = OuterState(inner_algorithm.init(params), slow, outer_optimizer.init(slow))
         if relative:
             return RelativeOuterState(*state, make_reference(slow, reference_dtype))
@@ -114,16 +114,16 @@ def outer(
 
     def exchange(slow, reference, count):
         if relative:
-            return mix_differences(mix, slow, reference, count)
+            return mix_weight_deltas(mix, slow, reference, count)
         return mix(slow, count), None
 
     def outer_step(carried, count):
         fast, slow, state, reference = carried
         sent = slow
         if has_marks:
-            reference = marks.agreed(reference, all_axes(mix.axis))
+            reference = marks.require_equal(reference, all_axes(mix.axis))
         if overlap:
-            fast, slow = fenced((fast, slow))
+            fast, slow = add_barrier((fast, slow))
         delta = jax.tree.map(lambda x, y: difference(x, y).astype(x.dtype), slow, fast)
         updates, new = outer_optimizer.update(delta, state, slow)
         if overlap:
@@ -135,27 +135,32 @@ def outer(
         if mix.stays is None:
             return stepped, stepped, new, reference
         stays = mix.stays(slow, count)
-        fast = _at_home(stays, fast, stepped)
-        slow = _at_home(stays, slow, stepped)
-        return fast, slow, _state_at_home(stays, state, new), reference
+        fast = _keep_unsent(stays, fast, stepped)
+        slow = _keep_unsent(stays, slow, stepped)
+        return fast, slow, _keep_unsent_momenta(stays, state, new), reference
 
     def update(grads, state, params, step, **extra):
         params, stepped = inner_algorithm.update(grads, state.inner, params, step, **extra)
-        carried = (moving_part(params, mix.leaves), state.slow, state.outer, state.reference if relative else None)
-        fast, slow, outer_state, reference = after_each(every, step, outer_step, carried, mix.axis)
+        carried = (
+            select_sent_leaves(params, mix.leaves),
+            state.slow,
+            state.outer,
+            state.reference if relative else None,
+        )
+        fast, slow, outer_state, reference = apply_every(every, step, outer_step, carried, mix.axis)
         params = jax.tree.map(lambda x, y: x if y is None else y, params, fast)
         if relative:
-            reference = marks.successors(reference, state.reference) if has_marks else reference
+            reference = marks.mark_successors(reference, state.reference) if has_marks else reference
             return params, RelativeOuterState(stepped, slow, outer_state, reference)
         return params, OuterState(stepped, slow, outer_state)
 
     def is_exchange_in_flight(step):
         return overlap and is_due(step, every) is False
 
-    return Algorithm(init, from_loaded_weights(update, mix.leaves, is_exchange_in_flight) if has_marks else update)
+    return Algorithm(init, follow_loaded_weights(update, mix.leaves, is_exchange_in_flight) if has_marks else update)
 
 
-def from_loaded_weights(
+def follow_loaded_weights(
     update: Callable, leaves: Leaves, is_under_way: Callable[[Step], bool] = lambda step: False
 ) -> Callable:
     """Wrap `update` with marks by which the slow weights φ follow parameters that a loop has loaded or edited.
@@ -164,12 +169,12 @@ def from_loaded_weights(
     """
 
     def update_with_marks(grads: PyTree, state: Any, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
-        fast = moving_part(params, leaves)
-        slow = marks.restarted(age_of_state(step), fast, state.slow)
+        fast = select_sent_leaves(params, leaves)
+        slow = marks.reset_at_first_step(age_of_state(step), fast, state.slow)
         if not is_under_way(step):
             state = state._replace(slow=slow)
         params, new = update(grads, state, params, step, **extra)
-        fast, slow = marks.successors((moving_part(params, leaves), new.slow), (fast, state.slow))
+        fast, slow = marks.mark_successors((select_sent_leaves(params, leaves), new.slow), (fast, state.slow))
         return jax.tree.map(lambda x, y: x if y is None else y, params, fast), new._replace(slow=slow)
 
     return update_with_marks
@@ -178,16 +183,16 @@ def from_loaded_weights(
 def as_inner(inner: Algorithm | optax.GradientTransformation) -> Algorithm:
     """Return the inner optimizer as an `Algorithm`. Raises `ValueError` for push-sum."""
     algorithm = inner if isinstance(inner, Algorithm) else mix_after(as_optimizer(inner, "inner"), chain())
-    if algorithm.model is not params_as_they_are:
+    if algorithm.model is not identity_model:
         raise ValueError("`inner` must train its parameters as they are, but push-sum trains x / w: use `mix_after`.")
     return algorithm
 
 
-def first_slow_weights(inner: Algorithm | optax.GradientTransformation, params: PyTree, leaves: Leaves) -> PyTree:
+def init_slow_weights(inner: Algorithm | optax.GradientTransformation, params: PyTree, leaves: Leaves) -> PyTree:
     """Copy the exchanged parameters as initial slow weights. Raises `ValueError` if `inner` keeps its own copy."""
     # φ needs its own buffer: a loop that donates parameters and state would donate a shared one twice.
-    slow = jax.tree.map(jnp.copy, moving_part(params, leaves))
-    if isinstance(inner, Algorithm) and (kept := kept_parameters(inner, params)):
+    slow = jax.tree.map(jnp.copy, select_sent_leaves(params, leaves))
+    if isinstance(inner, Algorithm) and (kept := find_parameter_copies(inner, params)):
         raise ValueError(
             f"`inner` must keep no parameters of its own, which would take no outer step, but {kept[0]!r} of its "
             "state begins as the parameters: put float32 masters around `outer`, or take another optimizer."
@@ -195,17 +200,17 @@ def first_slow_weights(inner: Algorithm | optax.GradientTransformation, params: 
     return slow
 
 
-def _at_home(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:
+def _keep_unsent(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:
     """Take `old` for the elements that this exchange does not send, and `new` for the others."""
     return jax.tree.map(jnp.where, stays, old, new)
 
 
-def _state_at_home(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:
+def _keep_unsent_momenta(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:
     """Return the new optimizer state, with the old momenta of elements that take no outer step."""
-    is_momentum = is_like(stays)
+    is_momentum = match_shapes(stays)
     return jax.tree.map(
-        lambda x, y: _at_home(stays, x, y) if is_momentum(x) else y,
+        lambda x, y: _keep_unsent(stays, x, y) if is_momentum(x) else y,
         old,
         new,
-        is_leaf=lambda x: is_tracker(x) or is_momentum(x),
+        is_leaf=lambda x: is_track_finite_state(x) or is_momentum(x),
     )

@@ -12,7 +12,7 @@ from jax.typing import DTypeLike
 
 from crossover_jax._base.axes import must_begin_equal
 from crossover_jax._base.checks import at_least, warn_caller
-from crossover_jax._base.leaves import PyTree, holds, is_key, is_own_gradient
+from crossover_jax._base.leaves import PyTree, contains_node, is_key, is_own_gradient
 from crossover_jax._base.old_calls import accepts_old_calls, renamed_arguments
 from crossover_jax.algorithms import old_presets
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
@@ -458,12 +458,12 @@ def allreduce_sgd(
 
     def init(params):
         state = optimizer.init(params)
-        if holds(state, is_line_search) or any(map(is_key, jax.tree.leaves(state))):
+        if contains_node(state, is_line_search) or any(map(is_key, jax.tree.leaves(state))):
             raise ValueError(
                 "`optimizer` must take the same step on all workers, but this one draws random numbers or searches "
                 "along a line, on each worker its own: use `local_sgd(optimizer)`, which averages parameters."
             )
-        if axis is None and holds(state, is_own_gradient):
+        if axis is None and contains_node(state, is_own_gradient):
             raise ValueError(
                 "`optimizer` must take the average gradient, got `gossip_adamw` or `gossip_lars`, which take a "
                 "worker's own: use `optax.adamw`. For LARS, use `lars`."

@@ -14,10 +14,10 @@ from crossover_jax._base.leaves import PyTree, widened
 from crossover_jax._base.old_calls import accepts_old_calls, renamed_arguments
 from crossover_jax.algorithms import old_calls
 from crossover_jax.algorithms.algorithm import Algorithm
-from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer, init_of
+from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer, make_checked_init
 from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.lowering import Pieces, row_at
-from crossover_jax.exchange.mixing import TableOrFunction, by_segment, exchange, make_table
+from crossover_jax.exchange.mixing import TableOrFunction, exchange, fill_segments, make_table
 from crossover_jax.exchange.packing import Leaves, map_packed
 from crossover_jax.topology.pool import Pool, check_pool
 from crossover_jax.topology.tables import shuffle
@@ -72,12 +72,12 @@ def push_sum(
         raise ValueError("`pool` must keep mass (columns of W sum to 1) for push-sum, this one does not: transpose it?")
     optimizer, table = as_optimizer(optimizer), make_table(table, pool, cut)
     mix = exchange(pool, cut, table, axis, leaves, specs, wire, in_flight)
-    init_optimizer = init_of(optimizer)
+    init_optimizer = make_checked_init(optimizer)
 
     def debiased_params(params, state):
         axis_name = axis_or_default(axis)
         check_axis(axis_name)
-        return map_packed(_unbiased, params, cut, axis_name, leaves, specs, state.weights[:, lax.axis_index(axis_name)])
+        return map_packed(_debias, params, cut, axis_name, leaves, specs, state.weights[:, lax.axis_index(axis_name)])
 
     def init(params):
         weights = jnp.ones((cut.num_segments, pool.num_workers), jax.dtypes.canonicalize_dtype(np.float64))
@@ -89,12 +89,12 @@ def push_sum(
         axis_name = axis_or_default(axis)
         # Column i from worker i itself: what its peers hold is too new if its state was restored.
         weights = vary(lax.all_gather(state.weights[:, lax.axis_index(axis_name)], axis_name, axis=1), axis_name)
-        return mix(params, step), PushSumState(new, _pushed(weights, pool, row_at(table, jnp.asarray(step))))
+        return mix(params, step), PushSumState(new, _mix_weights(weights, pool, row_at(table, jnp.asarray(step))))
 
     return Algorithm(init, update, debiased_params)
 
 
-def _pushed(weights: Array, pool: Pool, row: Array) -> Array:
+def _mix_weights(weights: Array, pool: Pool, row: Array) -> Array:
     """Return all workers' push-sum weights after a round: w[s] <- pool.matrix(row[s]) w[s]; −1 changes nothing."""
     own, *others = jnp.moveaxis(jnp.asarray(pool.share, weights.dtype)[row], 1, 0)
     pushed = own * weights
@@ -103,8 +103,8 @@ def _pushed(weights: Array, pool: Pool, row: Array) -> Array:
     return jnp.where(row[:, None] < 0, weights, pushed)
 
 
-def _unbiased(arrays: list[Array], pieces: Pieces, weights: Array) -> list[Array]:
+def _debias(arrays: list[Array], pieces: Pieces, weights: Array) -> list[Array]:
     """Divide each segment of the parameters by its push-sum weight."""
     wide = [x.astype(widened(x.dtype)) for x in arrays]
-    scales = [by_segment(weights, x, d, bounds) for x, (d, bounds) in zip(wide, pieces, strict=True)]
+    scales = [fill_segments(weights, x, d, bounds) for x, (d, bounds) in zip(wide, pieces, strict=True)]
     return [(w / scale).astype(x.dtype) for x, w, scale in zip(arrays, wide, scales, strict=True)]

@@ -36,17 +36,17 @@ def make_reference(params: PyTree, dtype: DTypeLike | None) -> PyTree:
         x = jnp.copy(x)
         if dtype is None or not jnp.issubdtype(x.dtype, jnp.floating) or jnp.dtype(dtype).itemsize >= x.dtype.itemsize:
             return x
-        return _narrowed(x, dtype)
+        return _saturating_cast(x, dtype)
 
     return jax.tree.map(copy, params)
 
 
-def stored_as(values: PyTree, reference: PyTree) -> PyTree:
+def cast_like_reference(values: PyTree, reference: PyTree) -> PyTree:
     """Cast the values to the dtypes of the reference that they replace."""
-    return jax.tree.map(lambda x, r: _narrowed(x, r.dtype) if travels(x) else x, values, reference)
+    return jax.tree.map(lambda x, r: _saturating_cast(x, r.dtype) if travels(x) else x, values, reference)
 
 
-def _narrowed(x: jax.Array, dtype: DTypeLike) -> jax.Array:
+def _saturating_cast(x: jax.Array, dtype: DTypeLike) -> jax.Array:
     """Cast to `dtype` without overflow, because a delta from an infinite reference could not be mixed."""
     if x.dtype == dtype:
         return x
@@ -54,7 +54,7 @@ def _narrowed(x: jax.Array, dtype: DTypeLike) -> jax.Array:
     return jnp.where(jnp.isfinite(x), jnp.clip(x, -largest, largest), x).astype(dtype)
 
 
-def mix_differences(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> tuple[PyTree, PyTree]:
+def mix_weight_deltas(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> tuple[PyTree, PyTree]:
     """Mix the parameters' deltas from the reference with peers, and return the new parameters and reference.
 
     The parameters become x + (W d − d) for d = x − r. The reference follows a mean that `mix` gives to all workers.
@@ -70,15 +70,15 @@ def mix_differences(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> 
     def add_mixed_delta(x: Any, r: Any, before: Any, after: Any) -> Any:
         if r is None or not travels(x):
             return x
-        return _moved(x, before, after).astype(x.dtype)
+        return _add_change(x, before, after).astype(x.dtype)
 
     def move_reference(x: Any, r: Any, mean: Any) -> Any:
         if r is None or not travels(x):
             return r
-        moved = _moved(r, 0, mean)
+        moved = _add_change(r, 0, mean)
         if r.dtype == x.dtype:
             return moved.astype(r.dtype)
-        return _narrowed(moved, r.dtype)
+        return _saturating_cast(moved, r.dtype)
 
     differences = jax.tree.map(subtract_reference, params, reference)
     if mix.with_mean is None:
@@ -88,6 +88,6 @@ def mix_differences(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> 
     return jax.tree.map(add_mixed_delta, params, reference, differences, mixed), followed
 
 
-def _moved(x: jax.Array, before: Any, after: jax.Array) -> jax.Array:
+def _add_change(x: jax.Array, before: Any, after: jax.Array) -> jax.Array:
     """Return x + (after − before). Unlike reference + after, that keeps every bit of values that are not sent."""
     return x.astype(after.dtype) + (after - before)

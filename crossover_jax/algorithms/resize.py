@@ -9,10 +9,19 @@ from jax import lax
 from jaxtyping import Float64
 
 from crossover_jax._base.checks import at_least
-from crossover_jax._base.leaves import PyTree, flatten, fold_in, is_key, on_automatic_axes, seal, travels, widened
-from crossover_jax.algorithms.optimizers import TrackFiniteState, is_tracker
+from crossover_jax._base.leaves import (
+    PyTree,
+    flatten,
+    fold_in,
+    is_key,
+    to_auto_axes,
+    travels,
+    widened,
+    wrap_static_leaves,
+)
+from crossover_jax.algorithms.optimizers import TrackFiniteState, is_track_finite_state
 from crossover_jax.algorithms.push_sum import PushSumState
-from crossover_jax.backends.placement import on_callers_axes, without_set_mesh
+from crossover_jax.backends.placement import reshard_like_sources, without_set_mesh
 
 
 def overlap_matrix(n: int, m: int) -> Float64[np.ndarray, "m n"]:
@@ -73,7 +82,7 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
     if not has_rows or not np.allclose(matrix.sum(1), 1, rtol=0, atol=1e-6):
         got = f"sums {matrix.sum(1)}" if has_rows else f"shape {matrix.shape}"
         raise ValueError(f"`matrix` must be [m, n] with rows that sum to 1, got {got}: make it by `overlap_matrix`.")
-    tree = seal(tree)
+    tree = wrap_static_leaves(tree)
     names, leaves, _ = flatten(tree)
     for name, leaf in zip(names, leaves, strict=True):
         if np.shape(leaf)[:1] != (matrix.shape[1],):
@@ -86,12 +95,12 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
     earlier = np.tril(sources[:, :1] == sources[:, 0], -1).sum(1)  # earlier new workers with the same first source
     shares = np.take_along_axis(matrix, sources, 1)
     with without_set_mesh(), jax.transfer_guard_host_to_device("allow"):  # of the matrix
-        resized = _resized(on_automatic_axes(tree), sources.T, shares.T, earlier)
-    return on_callers_axes(resized, tree)
+        resized = _combine_workers(to_auto_axes(tree), sources.T, shares.T, earlier)
+    return reshard_like_sources(resized, tree)
 
 
 @jax.jit
-def _resized(tree: PyTree, sources: jax.Array, shares: jax.Array, earlier: jax.Array) -> PyTree:
+def _combine_workers(tree: PyTree, sources: jax.Array, shares: jax.Array, earlier: jax.Array) -> PyTree:
     """Compute each new worker as a weighted sum of old workers.
 
     Worker j becomes Σ_k shares[k, j]·(worker sources[k, j]), where the first source takes what is left to 1.
@@ -99,7 +108,7 @@ def _resized(tree: PyTree, sources: jax.Array, shares: jax.Array, earlier: jax.A
     This is a loop of gathers. A matrix product would hold n models on each device, and one diverged worker would spoil
     all others, because zero times infinity is NaN.
     """
-    tree = jax.tree.map(_with_all_workers, tree)
+    tree = jax.tree.map(_replicate_worker_axis, tree)
 
     def weighted_sum(x):
         wide = widened(x.dtype)
@@ -136,18 +145,21 @@ def _resized(tree: PyTree, sources: jax.Array, shares: jax.Array, earlier: jax.A
         )
 
     def resize_node(node):
-        if is_tracker(node):
+        if is_track_finite_state(node):
             return merge_finite_trackers(node)
         if isinstance(node, PushSumState):
             return PushSumState(
-                jax.tree.map(resize_node, node.optimizer, is_leaf=is_tracker), resize_push_sum_weights(node.weights)
+                jax.tree.map(resize_node, node.optimizer, is_leaf=is_track_finite_state),
+                resize_push_sum_weights(node.weights),
             )
         return weighted_sum(node) if travels(node) else resize_non_float(node)
 
-    return jax.tree.map(resize_node, tree, is_leaf=lambda node: isinstance(node, PushSumState) or is_tracker(node))
+    return jax.tree.map(
+        resize_node, tree, is_leaf=lambda node: isinstance(node, PushSumState) or is_track_finite_state(node)
+    )
 
 
-def _with_all_workers(x: jax.Array) -> jax.Array:
+def _replicate_worker_axis(x: jax.Array) -> jax.Array:
     """Reshard an array so that its leading axis of workers is not sharded.
 
     Inside the caller's `jit`, axes may be Explicit, and JAX refuses to gather along those.

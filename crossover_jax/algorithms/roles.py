@@ -8,11 +8,11 @@ from typing import Any
 import jax
 import numpy as np
 
-from crossover_jax._base.axes import AROUND
+from crossover_jax._base.axes import STEP_CONTEXT
 from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, flatten, is_parameter, is_variable, travels
 from crossover_jax._jaxpr.reading import Program
-from crossover_jax._jaxpr.roles import Kind, Role, roles_of_arguments
+from crossover_jax._jaxpr.roles import Kind, Role, classify_weights
 
 Roles = Mapping[str, Role]  # by the leaves' names, such as "layers/0/kernel"
 MATRIX_KINDS = ("matrix", "head", "table")
@@ -52,21 +52,21 @@ def weight_roles(
     >>> weight_roles(loss, params, np.arange(3), overrides={"c": "matrix"})["c"]
     Role(kind='matrix', inputs=(0,), outputs=(1,))
     """
-    program, positions = traced_loss(loss, params, args, axes)
-    found = roles_of_arguments(program, list(positions.values()))
-    if buffers := _buffers(params):  # they have roles, but are no layers to the parameters
-        without_buffers = roles_of_arguments(program, [i for name, i in positions.items() if name not in buffers])
+    program, positions = trace_loss(loss, params, args, axes)
+    found = classify_weights(program, list(positions.values()))
+    if buffers := _find_buffers(params):  # they have roles, but are no layers to the parameters
+        without_buffers = classify_weights(program, [i for name, i in positions.items() if name not in buffers])
         found = without_buffers._replace(roles=found.roles | without_buffers.roles)
     leaves = dict(zip(*flatten(params)[:2], strict=True))
     roles = {name: found.roles[i] for name, i in positions.items() if travels(leaves[name])}
-    roles = overridden(roles, params, overrides or {}, "overrides")
-    roles = {name: role_of(name, leaves[name], roles) for name in roles}
+    roles = override_roles(roles, params, overrides or {}, "overrides")
+    roles = {name: get_role(name, leaves[name], roles) for name in roles}
     if unknown := [name for name, role in roles.items() if role.kind == "unknown"]:
         warn_caller(
             f"the loss does not show what it does with {', '.join(unknown)}, so Muon leaves them to AdamW, and they "
             f"decay if they have two axes: to choose, pass `overrides={{{unknown[0]!r}: Role(kind, inputs, outputs)}}`."
         )
-    chosen = {name for pattern in overrides or {} for name in matching(roles, pattern, "overrides")}
+    chosen = {name for pattern in overrides or {} for name in match_names(roles, pattern, "overrides")}
     if doubtful := [name for name in roles if positions[name] in found.doubtful_heads and name not in chosen]:
         warn_caller(
             f"only matrices outside of `params` follow {', '.join(doubtful)}, so Muon leaves them to AdamW as heads: "
@@ -80,7 +80,7 @@ def weight_roles(
     return roles
 
 
-def traced_loss(
+def trace_loss(
     loss: Callable[..., Any], params: PyTree, args: tuple, axes: Collection[str] = ()
 ) -> tuple[Program, dict[str, int]]:
     """Trace a loss, and return its jaxpr and, by name, the position of each parameter among its arguments."""
@@ -95,12 +95,12 @@ def traced_loss(
         params, args = treedef.unflatten(traced.get(i, leaf) for i, leaf in enumerate(leaves))
         return [x for x in jax.tree.leaves(loss(params, *args)) if isinstance(x, jax.Array)]
 
-    axis_env = [(name, 1) for name in dict.fromkeys((*AROUND.get().axes, *axes))]
+    axis_env = [(name, 1) for name in dict.fromkeys((*STEP_CONTEXT.get().axes, *axes))]
     program = jax.make_jaxpr(flat_loss, axis_env=axis_env)(*(leaves[i] for i in array_indices))
     return program, {names[i]: position for position, i in enumerate(array_indices) if i < len(names)}
 
 
-def _buffers(params: PyTree) -> set[str]:
+def _find_buffers(params: PyTree) -> set[str]:
     """Return the names of an NNX module's leaves that are not parameters, such as statistics and constants."""
     nodes = jax.tree.leaves(params, is_leaf=is_variable)
     are_parameters = [is_parameter(node) for node in nodes for _ in jax.tree.leaves(node)]
@@ -109,23 +109,25 @@ def _buffers(params: PyTree) -> set[str]:
     return {name for name, is_trained in zip(flatten(params)[0], are_parameters, strict=True) if not is_trained}
 
 
-def overridden(roles: Roles, params: PyTree, overrides: Mapping[str, Role | Kind], argument: str) -> dict[str, Role]:
+def override_roles(
+    roles: Roles, params: PyTree, overrides: Mapping[str, Role | Kind], argument: str
+) -> dict[str, Role]:
     """Apply the user's `overrides` to the weights' roles. Later ones win, and errors call them `argument`."""
     roles = dict(roles)
     leaves = dict(zip(*flatten(params)[:2], strict=True))
     for pattern, role in overrides.items():
-        for name in matching(roles, pattern, argument):
+        for name in match_names(roles, pattern, argument):
             new = roles[name]._replace(kind=role) if isinstance(role, str) else role
             if isinstance(role, str) and not new.inputs and np.ndim(leaves[name]) == 2:
                 new = Role(role, (0,), (1,))
-            roles[name] = role_of(name, leaves[name], {name: new})
+            roles[name] = get_role(name, leaves[name], {name: new})
     return roles
 
 
-def matching(names: Collection[str], pattern: str, argument: str) -> list[str]:
+def match_names(names: Collection[str], pattern: str, argument: str) -> list[str]:
     """Return the names in which a glob pattern matches consecutive path components. Raises `ValueError` for none.
 
-    >>> matching(["a/fc/kernel", "a/fc2/kernel"], "fc/ker*", "overrides")
+    >>> match_names(["a/fc/kernel", "a/fc2/kernel"], "fc/ker*", "overrides")
     ['a/fc/kernel']
     """
     matches = [name for name in names if fnmatch.fnmatchcase(f"/{name}/", f"*/{pattern.strip()}/*")]
@@ -175,7 +177,7 @@ def matrix_axes(roles: Roles) -> Callable[[PyTree], PyTree]:
 def map_roles(function: Callable[[Role, Any], Any], roles: Roles, params: PyTree) -> PyTree:
     """Map `function(role, leaf)` over the parameters. Raises `ValueError` for a leaf without a role that fits it."""
     names, leaves, treedef = flatten(params)
-    return treedef.unflatten(function(role_of(name, x, roles), x) for name, x in zip(names, leaves, strict=True))
+    return treedef.unflatten(function(get_role(name, x, roles), x) for name, x in zip(names, leaves, strict=True))
 
 
 def check_roles(roles: Any) -> None:
@@ -184,7 +186,7 @@ def check_roles(roles: Any) -> None:
         raise ValueError(f"`roles` must be what `weight_roles(loss, params, batch)` gives, got {type(roles).__name__}.")
 
 
-def role_of(name: str, leaf: Any, roles: Roles) -> Role:
+def get_role(name: str, leaf: Any, roles: Roles) -> Role:
     """Look up a leaf's role and make its axes non-negative. Raises `ValueError` if it is missing or does not fit."""
     check_roles(roles)
     if name not in roles:

@@ -20,7 +20,7 @@ from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.backends.cpu_forms import concatenate
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix
-from crossover_jax.exchange.packing import Leaves, moving_part
+from crossover_jax.exchange.packing import Leaves, select_sent_leaves
 from crossover_jax.exchange.rounds import Rounds
 
 # a is this multiple of the correlation between successive updates, so it vanishes for an optimizer without momentum.
@@ -76,12 +76,14 @@ def with_last_update(
     """Wrap an optimizer so that its state also keeps the last update and the correlation of successive updates."""
 
     def init(params: PyTree) -> AheadState:
-        zeros = jax.tree.map(lambda x: jnp.zeros_like(_narrowed(x)), moving_part(params, leaves))
+        zeros = jax.tree.map(lambda x: jnp.zeros_like(_to_bfloat16(x)), select_sent_leaves(params, leaves))
         return AheadState(optimizer.init(params), zeros, jnp.zeros((), jnp.float32))
 
     def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> tuple[PyTree, AheadState]:
         updates, optimizer_state = optimizer.update(updates, state.optimizer, params, **extra)
-        last_update = jax.tree.map(lambda u, last: None if last is None else _narrowed(u), updates, state.last_update)
+        last_update = jax.tree.map(
+            lambda u, last: None if last is None else _to_bfloat16(u), updates, state.last_update
+        )
         cosine = _cosine(last_update, state.last_update)
         correlation = CORRELATION_DECAY * state.correlation + (1 - CORRELATION_DECAY) * cosine
         return updates, AheadState(optimizer_state, last_update, correlation)
@@ -110,17 +112,17 @@ def mix_ahead(
         return x if update is None else (jnp.asarray(x, change.dtype) + change).astype(jnp.result_type(x))
 
     predicted = jax.tree.map(predict, params, last_update, *([] if reference is None else [reference]))
-    return jax.tree.map(add_change, params, last_update, _change(mix, predicted, step))
+    return jax.tree.map(add_change, params, last_update, _change_from_mixing(mix, predicted, step))
 
 
-def _change(mix: Mix, tree: PyTree, step: Step) -> PyTree:
+def _change_from_mixing(mix: Mix, tree: PyTree, step: Step) -> PyTree:
     """Return `mix(tree, step) − tree`, which some exchanges compute directly."""
     if isinstance(mix.function, Rounds) and mix.function.computes_change(tree):
         return mix.function.change(tree, step)
     return jax.tree.map(lambda new, old: difference(new, old) if travels(old) else old, mix(tree, step), tree)
 
 
-def _narrowed(x: jax.Array) -> jax.Array:
+def _to_bfloat16(x: jax.Array) -> jax.Array:
     return x if jnp.iscomplexobj(x) else x.astype(jnp.bfloat16)
 
 

@@ -132,12 +132,12 @@ def add_rows(x: jax.Array) -> jax.Array:
     return lax.platform_dependent(x, cpu=add_in_turn, default=lambda x: x.sum(0))
 
 
-def stored(function: Callable[..., Any], *args: Any) -> Any:
+def materialize(function: Callable[..., Any], *args: Any) -> Any:
     """Compute `function(*args)` once into memory, where XLA:CPU would fuse it into each reader.
 
     XLA:CPU removes barriers before it fuses. But it fuses nothing across a conditional, even if that is always taken.
 
-    >>> stored(jnp.add, jnp.ones(2), jnp.ones(2)).tolist()
+    >>> materialize(jnp.add, jnp.ones(2), jnp.ones(2)).tolist()
     [2.0, 2.0]
     """
     arrays, structure = jax.tree.flatten(args)

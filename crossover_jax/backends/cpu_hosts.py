@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from crossover_jax._base.axes import are_devices_shared, holding
+from crossover_jax._base.axes import are_devices_shared, set_temporarily
 from crossover_jax._base.leaves import PyTree, travels
 
 _IS_IN_CONDITIONAL = contextvars.ContextVar("is_in_conditional", default=False)
@@ -29,7 +29,7 @@ def are_in_use() -> bool:
 
 def tracing_conditional() -> contextlib.AbstractContextManager[None]:
     """Return a context that marks the code traced in it as a branch of a conditional."""
-    return holding(_IS_IN_CONDITIONAL, True)
+    return set_temporarily(_IS_IN_CONDITIONAL, True)
 
 
 def may_swap_by_sum() -> bool:

@@ -18,11 +18,11 @@ from jax.experimental.layout import Layout, with_layout_constraint
 from jax.experimental.xla_metadata import set_xla_metadata
 from jax.sharding import Mesh
 
-from crossover_jax._base.axes import are_devices_shared, holding, mesh_platform
+from crossover_jax._base.axes import are_devices_shared, mesh_platform, set_temporarily
 from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, travels
 from crossover_jax._base.marks import always_true
-from crossover_jax._jaxpr.reading import Equation, Program, axes_of, equations
+from crossover_jax._jaxpr.reading import Equation, Program, equations, named_axes
 from crossover_jax._jaxpr.tracing import current_trace, is_tracing
 from crossover_jax.backends.cpu_forms import all_finite
 
@@ -65,11 +65,11 @@ def compiler_options(mesh: Mesh) -> dict[str, Any]:
     if mesh.devices.flat[0].platform != "gpu":
         return {}
     options = {name: value for name, value in OPTIONS.items() if name not in os.environ.get("XLA_FLAGS", "")}
-    return {name: value for name, value in options.items() if _is_known(name, value)}
+    return {name: value for name, value in options.items() if _is_known_option(name, value)}
 
 
 @functools.cache
-def _is_known(option: str, value: Any) -> bool:
+def _is_known_option(option: str, value: Any) -> bool:
     """Whether XLA accepts this compiler option. Warns if it does not.
 
     XLA renames its experimental options, and refuses to compile with an unknown one. All backends share them.
@@ -136,14 +136,14 @@ def needs_single_collective() -> bool:
     The collectives among those GPUs wait until every earlier message has started.
     """
     mesh = jax.sharding.get_abstract_mesh()
-    return _are_in_use() and any(size > 1 for name, size in mesh.shape.items() if name not in mesh.manual_axes)
+    return _is_tracing_for_gpus() and any(size > 1 for name, size in mesh.shape.items() if name not in mesh.manual_axes)
 
 
 def warn_of_queued_messages(step: Program) -> None:
     """Warn if a step overlaps several collectives with a gradient that would wait for all but the last of them."""
     if not needs_single_collective() or os.environ.get(LAUNCH_ORDER) == "0":
         return
-    num_messages = sum(bool(axes_of(equation)) for equation in equations(step) if _is_sent_early(equation))
+    num_messages = sum(bool(named_axes(equation)) for equation in equations(step) if _is_sent_early(equation))
     if num_messages > 1:
         warn_caller(
             f"this step overlaps {num_messages} collectives, but between workers of several GPUs only one can hide: "
@@ -158,7 +158,7 @@ def with_late_batch(step: Program, arguments: list[jax.Array], num_own: int) -> 
     quick. So the all-reduce after a scanned gradient would come before a message that must be packed.
     The batch is what the step does not return, among its first `num_own` arguments.
     """
-    if not _are_in_use() or not _sends_early(step):
+    if not _is_tracing_for_gpus() or not _sends_early(step):
         return arguments
     token = jnp.bool_(True)
     for _ in range(DELAY_KERNELS):
@@ -169,17 +169,17 @@ def with_late_batch(step: Program, arguments: list[jax.Array], num_own: int) -> 
     delayed = list(arguments)
     for i in range(num_own):
         if step.invars[i].aval not in returned:
-            delayed[i] = after(token, arguments[i])
+            delayed[i] = wait_for(token, arguments[i])
     return delayed
 
 
-def fenced(tree: PyTree) -> PyTree:
+def add_barrier(tree: PyTree) -> PyTree:
     """Put the arrays of a tree behind an optimization barrier, on GPUs.
 
     XLA fuses the readers of an array, so without it the packing would wait for the other readers.
     Both the exchange and the optimizer need one: a change of layout may come to stand in front of either.
     """
-    if not _are_in_use():
+    if not _is_tracing_for_gpus():
         return tree
     leaves, treedef = jax.tree.flatten(tree)
     arrays = lax.optimization_barrier({i: leaf for i, leaf in enumerate(leaves) if isinstance(leaf, jax.Array)})
@@ -203,12 +203,12 @@ def pin_layouts(grads: PyTree) -> PyTree:
 
 def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: PyTree) -> PyTree:
     """Run `exchange(*trees)` so that its messages leave at once, and are awaited only after `updates`."""
-    if not _are_in_use():
+    if not _is_tracing_for_gpus():
         return exchange(*trees)
     # `apply_if_finite` makes the same check, so it is computed once.
     is_finite = all_finite([leaf for leaf in jax.tree.leaves(updates) if travels(leaf)])
-    with holding(_OVERLAP, _Overlap(always_true(is_finite), current_trace())):
-        return exchange(*fenced(trees))
+    with set_temporarily(_OVERLAP, _Overlap(always_true(is_finite), current_trace())):
+        return exchange(*add_barrier(trees))
 
 
 def gradient_token() -> jax.Array | None:
@@ -225,19 +225,19 @@ def send_early(send: Callable[[jax.Array], jax.Array], message: jax.Array, token
         return send(message)
     with set_xla_metadata(**{STREAM_ATTRIBUTE: STREAM}):
         received = send(message)
-    return after(token, received)
+    return wait_for(token, received)
 
 
 def psum_on_own_stream(x: jax.Array, axis: str) -> jax.Array:
     """Sum `x` over `axis`. On GPUs, the all-reduce runs on the stream of overlapped messages."""
     total = lax.psum(x, axis)
-    if not _are_in_use():
+    if not _is_tracing_for_gpus():
         return total
     # The result is annotated, because the same annotation as a context around `psum` aborts the compiler of JAX 0.12.1.
     return cast(jax.Array, set_xla_metadata(total, **{STREAM_ATTRIBUTE: STREAM}))
 
 
-def after(token: jax.Array | None, x: jax.Array) -> jax.Array:
+def wait_for(token: jax.Array | None, x: jax.Array) -> jax.Array:
     """Return `x` with a data dependency on `token`, if there is one."""
     return x if token is None else lax.select(token, x, jnp.zeros_like(x))
 
@@ -257,6 +257,6 @@ def _is_sent_early(equation: Equation) -> bool:
     return STREAM_ATTRIBUTE in (equation.ctx.xla_metadata or {})
 
 
-def _are_in_use() -> bool:
+def _is_tracing_for_gpus() -> bool:
     """Whether the step being traced is for GPUs, none of which holds several workers."""
     return mesh_platform() == "gpu" and not are_devices_shared()

@@ -26,7 +26,7 @@ def without_set_mesh() -> contextlib.AbstractContextManager[Any]:
     return jax.set_mesh(None)
 
 
-def on_callers_axes(tree: PyTree, sources: PyTree) -> PyTree:
+def reshard_like_sources(tree: PyTree, sources: PyTree) -> PyTree:
     """Reshard `tree` like `sources` if the caller's mesh has Explicit axes; otherwise return it unchanged.
 
     If the mesh does not divide the number of workers, that axis is replicated.
@@ -53,23 +53,25 @@ def broadcast_like(value: Any, like: Any) -> jax.Array:
     with without_set_mesh(), jax.transfer_guard_host_to_device("allow"):
         if isinstance(at, NamedSharding):  # so that no device gets more than its part
             at = NamedSharding(at.mesh, P(*at.spec[like.ndim - np.ndim(value) :]))
-        return placed_like(like, _broadcast, static=(1, 2))(put(value, at), like.shape, like.dtype)
+        return jit_with_sharding_like(like, _broadcast, static=(1, 2))(put(value, at), like.shape, like.dtype)
 
 
 def _broadcast(value: jax.Array, shape: tuple[int, ...], dtype: Any) -> jax.Array:
     return jnp.broadcast_to(value.astype(dtype), shape)
 
 
-def placed_like(leaf: Any, function: Callable[..., jax.Array], static: tuple[int, ...] = ()) -> Callable[..., Any]:
+def jit_with_sharding_like(
+    leaf: Any, function: Callable[..., jax.Array], static: tuple[int, ...] = ()
+) -> Callable[..., Any]:
     """Jit `function` so that its result has the sharding of `leaf`.
 
     A state whose sharding has changed would compile the step again.
     """
     is_placed = isinstance(leaf, jax.Array) and not is_tracing() and leaf.committed
-    return _jitted(function, static, leaf.sharding if is_placed else None)
+    return _cached_jit(function, static, leaf.sharding if is_placed else None)
 
 
 @functools.lru_cache(maxsize=256)
-def _jitted(function: Callable[..., jax.Array], static: tuple[int, ...], sharding: Any) -> Callable[..., Any]:
+def _cached_jit(function: Callable[..., jax.Array], static: tuple[int, ...], sharding: Any) -> Callable[..., Any]:
     """Jit `function` with this output sharding, and cache the result."""
     return jax.jit(function, static_argnums=static, out_shardings=sharding)

@@ -5,9 +5,9 @@ import json
 
 from crossover_jax import topology
 from crossover_jax.commands.declaration import Command, Flag, path, switch
-from crossover_jax.commands.outputs import writable
+from crossover_jax.commands.outputs import prepare_output_file
 from crossover_jax.topology.describe import as_text, describe, draw
-from crossover_jax.topology.names import TOPOLOGIES, options_of, pool_of, summary_of_file
+from crossover_jax.topology.names import TOPOLOGIES, option_names, pool_of, summarize_file
 
 MAX_WORKERS = 2**16
 MAX_MESSAGES = 2**24  # in all rounds of a pool
@@ -35,16 +35,16 @@ def run(args: argparse.Namespace) -> str:
     """Return the report on a topology as text or JSON, and draw it if `--plot` is given."""
     pool = _make_topology(args)
     report = describe(pool, hosts=args.hosts, slices=args.slices)
-    if summary := summary_of_file(args.name, args.workers):
+    if summary := summarize_file(args.name, args.workers):
         report["file"] = summary
     if args.plot:
-        draw(args.name, pool, args.hosts, args.slices).savefig(writable("--plot", args.plot))
+        draw(args.name, pool, args.hosts, args.slices).savefig(prepare_output_file("--plot", args.plot))
     return json.dumps({"name": args.name} | report, indent=2) if args.json else as_text(args.name, report)
 
 
 def _make_topology(args: argparse.Namespace) -> topology.Pool:
     """Build the topology that the flags name, after checking its options and its size."""
-    taken = options_of(args.name)
+    taken = option_names(args.name)
     given = {name: getattr(args, name) for name in ("peers", "seed", "pool_size") if getattr(args, name) is not None}
     for name, value in given.items():
         if name not in taken:

@@ -29,7 +29,7 @@ from crossover_jax.commands.checks.checkup import GRACE_SECONDS, Checkup
 from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
 from crossover_jax.commands.checks.sharded_model import INNER_AXIS, count_shards
 from crossover_jax.commands.extra import missing_trainer
-from crossover_jax.commands.outputs import writable
+from crossover_jax.commands.outputs import prepare_output_file
 from crossover_jax.commands.parser import require
 from crossover_jax.costs.plan import Link
 from crossover_jax.workers.mesh import make_mesh
@@ -50,7 +50,7 @@ def run(args: argparse.Namespace, check_resume: ResumeCheck) -> int:
     _check_flags(args)
     for folder in filter(None, (args.profile, args.workdir)):
         pathlib.Path(folder).mkdir(parents=True, exist_ok=True)  # fail now, not after minutes
-    out = writable("--out", args.out) if args.out else None
+    out = prepare_output_file("--out", args.out) if args.out else None
     with Checkup(args.timeout, out, args.process or 0, has_peers=_is_distributed(args)) as checkup:
         checkup.run("devices", partial(_start_jax, args, checkup), is_needed=True)
         if checkup.report["checks"][-1]["result"] != "FAILED":

@@ -44,10 +44,10 @@ def require_trainer(command: str) -> None:
         raise ValueError(problem)
 
 
-def release(version: str) -> tuple[int, ...]:
+def parse_version(version: str) -> tuple[int, ...]:
     """Parse a version string into a tuple of up to three numbers, for comparisons.
 
-    >>> release("2.26.2.post1")
+    >>> parse_version("2.26.2.post1")
     (2, 26, 2)
     """
     return tuple(map(int, re.findall(r"\d+", version)[:3]))
@@ -60,7 +60,7 @@ def _jax_too_new(feature: str) -> str | None:
     """
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):
         jax, flax = map(importlib.metadata.version, ("jax", "flax"))
-        if release(jax) >= JAX_BOUND and release(flax) <= LAST_FLAX_WITH_BOUND:
+        if parse_version(jax) >= JAX_BOUND and parse_version(flax) <= LAST_FLAX_WITH_BOUND:
             bound = "<" + ".".join(map(str, JAX_BOUND))
             return (
                 f"`{feature}` needs jax{bound} to import Flax {flax}, got {jax}: run `pip install 'jax{bound}'`, with "

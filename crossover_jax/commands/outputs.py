@@ -21,7 +21,7 @@ def stdout_to_stderr() -> Iterator[None]:
         os.close(original)
 
 
-def writable(flag: str, name: str) -> pathlib.Path:
+def prepare_output_file(flag: str, name: str) -> pathlib.Path:
     """Check that a flag names a local output file, create its folder, and return its path.
 
     Raises `ValueError` if there can be no such file.

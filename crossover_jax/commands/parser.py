@@ -23,7 +23,7 @@ def parse(command: Command, words: Sequence[str], fail: Callable[[str], NoReturn
     parser = _Parser(command, fail)
     for flag in command.flags:
         parser.add_argument(flag.name, **_argparse_options(flag))
-    args, unknown = parser.parse_known_args(respelled(words, [flag.name for flag in command.flags]))
+    args, unknown = parser.parse_known_args(normalize_spelling(words, [flag.name for flag in command.flags]))
     if unknown:
         parser.error(f"unrecognized arguments: {' '.join(unknown)}{_advise_on_flag(command, unknown[0])}")
     return args
@@ -47,10 +47,11 @@ def exit_after_help(command: Command, words: Sequence[str]) -> None:
         sys.exit(0)
 
 
-def respelled(words: Sequence[str], names: Iterable[str]) -> list[str]:
+def normalize_spelling(words: Sequence[str], names: Iterable[str]) -> list[str]:
     """Rewrite each flag to its spelling in `names`, whether it was typed with hyphens or with underscores.
 
-    >>> respelled(["--plain-text", "--pool_size=a_b", "--config.num-workers=2"], ["--plain_text", "--pool-size"])
+    >>> words = ["--plain-text", "--pool_size=a_b", "--config.num-workers=2"]
+    >>> normalize_spelling(words, ["--plain_text", "--pool-size"])
     ['--plain_text', '--pool-size=a_b', '--config.num-workers=2']
     """
     declared = {_with_hyphens(name): name for name in names if "." not in name}  # the trainer respells config keys

@@ -94,7 +94,7 @@ def _format_advice(workload: _Workload, args: argparse.Namespace, *, from_scratc
     advice = _recommend(workload, args, from_scratch=from_scratch)
     lines = [
         f"Take  {advice.take}: {_format_seconds(advice.step)} a step.",
-        f"Flags {flags_of(advice)} --num_workers={args.workers}",
+        f"Flags {format_flags(advice)} --num_workers={args.workers}",
         advice.reason,
     ]
     keys = translate_advice(advice, name_algorithm(advice))
@@ -163,7 +163,7 @@ def _format_table(ways: list[plan.Way], tokens: float | None) -> str:
     return as_table(("algorithm", "wire", "sent", "exchange", "step", *(["per token"] if tokens else [])), rows)
 
 
-def flags_of(advice: plan.Advice) -> str:
+def format_flags(advice: plan.Advice) -> str:
     """Return the flags by which `train` runs the advice, also where a shipped config has another exchange."""
     algorithm = name_algorithm(advice)
     keys = translate_advice(advice, algorithm)

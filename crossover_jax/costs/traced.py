@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from crossover_jax._jaxpr.reading import Equation, axes_of, total
+from crossover_jax._jaxpr.reading import Equation, named_axes, total_cost
 from crossover_jax._jaxpr.tracing import trace_worker
 
 _FREE = ("axis_index", "pvary")  # primitives that name an axis but send nothing
@@ -27,7 +27,7 @@ def wire_bytes(function: Callable[..., Any], *args: Any, axis: str = "worker", n
     600.0
     """
     program = trace_worker(function, *args, axes={axis: num_workers})
-    return sum((total(eqn, partial(sent_bytes, axis, num_workers)) for eqn in program.eqns), 0.0)
+    return sum((total_cost(eqn, partial(sent_bytes, axis, num_workers)) for eqn in program.eqns), 0.0)
 
 
 def operations(function: Callable[..., Any], *args: Any, axes: dict[str, int] | None = None) -> float:
@@ -42,7 +42,7 @@ def operations(function: Callable[..., Any], *args: Any, axes: dict[str, int] | 
     >>> operations(lambda x: x @ x, jnp.zeros((10, 10)))
     2000.0
     """
-    return sum((total(eqn, _count_flops) for eqn in trace_worker(function, *args, axes=axes or {}).eqns), 0.0)
+    return sum((total_cost(eqn, _count_flops) for eqn in trace_worker(function, *args, axes=axes or {}).eqns), 0.0)
 
 
 def _count_flops(eqn: Equation) -> float:
@@ -61,7 +61,7 @@ def _count_flops(eqn: Equation) -> float:
 def sent_bytes(axis: str, n: int, eqn: Equation) -> float:
     """Count the bytes that one of `n` workers sends over `axis` in a jaxpr equation, on average."""
     name, params = eqn.primitive.name, eqn.params
-    if axis not in axes_of(eqn) or name in _FREE:
+    if axis not in named_axes(eqn) or name in _FREE:
         return 0.0
     size = sum(v.aval.size * v.aval.dtype.itemsize for v in eqn.invars)
     if name == "ppermute":

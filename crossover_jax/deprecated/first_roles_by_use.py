@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 from crossover_jax._base.leaves import is_key, travels
 from crossover_jax._jaxpr.evaluation import evaluate
-from crossover_jax._jaxpr.reading import Equation, Program, bodies, jaxpr_of, scan_arguments
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, open_jaxpr, scan_arguments
 from crossover_jax._jaxpr.roles import Kind, Role
-from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, gathered, moved, whole_view
+from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, follow_gather, follow_operation, whole_view
 
 _PRODUCTS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
 # A weight that only meets these is elementwise, as in a penalty on its norm.
@@ -34,7 +34,7 @@ class _Value(NamedTuple):
 
 def roles_of_arguments(program: Program, num_weights: int) -> list[Role]:
     """Classify a jaxpr's first `num_weights` arguments as matrices, embeddings or heads. The others are data."""
-    arguments = jaxpr_of(program).invars
+    arguments = open_jaxpr(program).invars
     weights = [_Value(frozenset({whole_view(i, len(_shape(x)))})) for i, x in enumerate(arguments[:num_weights])]
     # Random keys are no data: a weight with noise stays a weight.
     data = [_Value(is_activation=not is_key(x.aval)) for x in arguments[num_weights:]]
@@ -65,7 +65,7 @@ class _Uses:
 
     def of_program(self, program: Program, arguments: Sequence[_Value]) -> list[_Value]:
         """Interpret a jaxpr on abstract values, and cache the results."""
-        call = jaxpr_of(program), *arguments
+        call = open_jaxpr(program), *arguments
         if call not in self._results:
             self._results[call] = evaluate(program, arguments, self._of_equation, lambda value, variable: _Value())
         return self._results[call]
@@ -119,7 +119,7 @@ class _Uses:
         views = set()
         for view in array.views:
             if is_gather:
-                part, indexed = gathered(view, equation)
+                part, indexed = follow_gather(view, equation)
             else:
                 part, indexed = view, view.along([d for d in range(len(before)) if before[d] != after[d]])
             views.add(part._replace(is_looked_up=view.is_looked_up or is_lookup))
@@ -164,7 +164,7 @@ class _Uses:
         for i, operand in enumerate(operands):
             meets_activation = any(operands[j].is_activation for j in arrays if j != i)
             for view in operand.views:
-                new = moved(view, equation, i, result)
+                new = follow_operation(view, equation, i, result)
                 if new is None:
                     if view.has_two_axes and not view.is_modulated and not name.startswith(_SUMMARIES):
                         self.lost.add(view.argument)
@@ -205,7 +205,7 @@ def _called_program(equation: Equation) -> Program | None:
     with contextlib.suppress(ValueError):  # it cannot be looked into, so its weights are unknown
         programs = bodies(equation)
         if len(programs) == 1:
-            body = jaxpr_of(programs[0])
+            body = open_jaxpr(programs[0])
             if _ranks(body.invars) == _ranks(equation.invars) and _ranks(body.outvars) == _ranks(equation.outvars):
                 return programs[0]
     return None
@@ -216,7 +216,7 @@ def _is_one_hot(equation: Equation, operands: Sequence[_Value]) -> bool:
     arrays = [i for i, x in enumerate(equation.invars) if _size(x) > 1]
     if len(arrays) != 1 or not operands[arrays[0]].is_one_hot:
         return equation.primitive.name == "eq"
-    return moved(whole_view(0, len(_shape(equation.invars[arrays[0]]))), equation, arrays[0], 0) is not None
+    return follow_operation(whole_view(0, len(_shape(equation.invars[arrays[0]]))), equation, arrays[0], 0) is not None
 
 
 def _combined(operands: Sequence[_Value]) -> _Value:

@@ -8,10 +8,10 @@ import numpy as np
 from jax import lax
 
 from crossover_jax._base.axes import check_axis
-from crossover_jax._base.leaves import PyTree, flatten, is_key, on_automatic_axes, seal, travels
+from crossover_jax._base.leaves import PyTree, flatten, is_key, to_auto_axes, travels, wrap_static_leaves
 from crossover_jax.algorithms.old_presets import pool_size  # noqa: F401  # for `names`
-from crossover_jax.algorithms.optimizers import is_tracker
-from crossover_jax.algorithms.push_sum import PushSumState, _pushed, _unbiased
+from crossover_jax.algorithms.optimizers import is_track_finite_state
+from crossover_jax.algorithms.push_sum import PushSumState, _debias, _mix_weights
 from crossover_jax.backends.placement import without_set_mesh
 from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.intervals import Step
@@ -29,13 +29,13 @@ def check_counters(tree: PyTree) -> None:
 
     >>> check_counters({"w": jnp.arange(4.0), "count": jnp.full(4, 7)})
     """
-    tree = seal(tree)
+    tree = wrap_static_leaves(tree)
     names, leaves, _ = flatten(tree)
     for name, leaf, must_agree in zip(names, leaves, jax.tree.leaves(_must_agree(tree)), strict=True):
         if not must_agree or not np.size(leaf):
             continue
         with without_set_mesh():
-            worker, first, other = jax.device_get(_first_difference(on_automatic_axes(leaf)))
+            worker, first, other = jax.device_get(_first_difference(to_auto_axes(leaf)))
         if worker:
             raise ValueError(
                 f"leaf {name!r} must be equal on all workers, got {first} on worker 0 and {other} on worker {worker}: "
@@ -49,11 +49,13 @@ def _must_agree(tree: PyTree) -> PyTree:
     def of_node(node: PyTree) -> PyTree:
         if isinstance(node, PushSumState):
             return [_must_agree(node.optimizer), True]
-        if is_tracker(node):
+        if is_track_finite_state(node):
             return [False] * len(node)
         return not travels(node) and not is_key(node, leading=1)
 
-    return jax.tree.map(of_node, tree, is_leaf=lambda node: isinstance(node, PushSumState) or is_tracker(node))
+    return jax.tree.map(
+        of_node, tree, is_leaf=lambda node: isinstance(node, PushSumState) or is_track_finite_state(node)
+    )
 
 
 @jax.jit
@@ -68,7 +70,7 @@ def push_weights(pool: Pool, table: Table) -> Callable[[jax.Array, Step], jax.Ar
     """Make a function `(weights, step)` that advances push-sum's weights `[segments, workers]` by one round."""
 
     def push(weights: jax.Array, step: Step) -> jax.Array:
-        return _pushed(jnp.asarray(weights), pool, row_at(table, jnp.asarray(step)))
+        return _mix_weights(jnp.asarray(weights), pool, row_at(table, jnp.asarray(step)))
 
     return push
 
@@ -81,7 +83,7 @@ def unbias(
     def divide(tree: PyTree, weights: jax.Array) -> PyTree:
         check_axis(axis)
         own = jnp.asarray(weights)[:, lax.axis_index(axis)]
-        return map_packed(_unbiased, tree, cut, axis, where, specs, own)
+        return map_packed(_debias, tree, cut, axis, where, specs, own)
 
     return divide
 

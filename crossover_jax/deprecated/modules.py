@@ -34,7 +34,7 @@ MOVED = {
     "experiments.workdir": "crossover_jax.trainer.files.workdir",
     "experiments.csv_rows": "crossover_jax.trainer.files.csv_rows",
     "experiments.algorithms": "crossover_jax.trainer.core.algorithms",
-    "experiments.others": "crossover_jax.trainer.core.others",
+    "experiments.others": "crossover_jax.trainer.core.baselines",
     "experiments.optimizers": "crossover_jax.trainer.core.optimizers",
     "experiments.step": "crossover_jax.trainer.core.step",
     "experiments.evaluate": "crossover_jax.trainer.core.evaluate",
@@ -94,6 +94,13 @@ MOVED = {
     "crossover_jax.trainer.data.documents.split_names": "crossover_jax.trainer.data.split_names",
     "crossover_jax.trainer.data.images.split_names": "crossover_jax.trainer.data.split_names",
     "crossover_jax.trainer.island_joining": "crossover_jax.trainer.islands.joining",
+    "crossover_jax.trainer.core.others": "crossover_jax.trainer.core.baselines",
+    "crossover_jax.trainer.core.totals": "crossover_jax.trainer.core.metric_sums",
+    "crossover_jax.workers.handover": "crossover_jax.workers.synchronization",
+    "crossover_jax._jaxpr.agreement": "crossover_jax._jaxpr.shared_state",
+    "crossover_jax._jaxpr.rows": "crossover_jax._jaxpr.batch_coupling",
+    "crossover_jax._jaxpr.pauses": "crossover_jax._jaxpr.accumulation",
+    "crossover_jax.exchange.owners": "crossover_jax.exchange.quantized_allreduce",
 }
 # A folder of `islands` -> the modules in it that were beside it, up to version 0.6.
 ISLANDS_FOLDERS = {

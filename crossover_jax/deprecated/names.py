@@ -7,7 +7,7 @@ import pkgutil
 from types import ModuleType
 from typing import Any
 
-from crossover_jax._base.checks import frame_of_caller
+from crossover_jax._base.checks import find_caller_frame
 from crossover_jax.deprecated import advice, library_modules, modules, old_modules, warn
 
 PACKAGE = "crossover_jax"
@@ -113,7 +113,7 @@ def _old_name(path: str, name: str) -> Any:
 
 def _is_star_import() -> bool:
     """Return whether the caller runs `from ... import *`, which asks for every old name but may use none."""
-    frame, _ = frame_of_caller()
+    frame, _ = find_caller_frame()
     ahead = [step for step in dis.get_instructions(frame.f_code) if step.offset >= frame.f_lasti]
     # The statement is two instructions. The second is an operation in Python 3.11, and an intrinsic function later.
     return any("IMPORT_STAR" in (step.opname + step.argrepr) for step in ahead[:2])

@@ -9,7 +9,7 @@ import optax
 from optax.contrib import MuonDimensionNumbers
 
 from crossover_jax._base.leaves import flatten
-from crossover_jax.algorithms.roles import matching
+from crossover_jax.algorithms.roles import match_names
 
 PyTree = Any
 Names = tuple[str, ...]  # the path of a leaf
@@ -170,7 +170,9 @@ def _in_natural_order(names: Names) -> str:
 def _matching(shapes: Shapes, key: str, patterns: str | None) -> set[Names]:
     """Return the paths of the parameters that match any of the patterns."""
     all_names = ["/".join(names) for names in shapes]
-    matches = (matching(all_names, pattern, f"config.muon.{key}") for pattern in (patterns or "").split(",") if pattern)
+    matches = (
+        match_names(all_names, pattern, f"config.muon.{key}") for pattern in (patterns or "").split(",") if pattern
+    )
     return {tuple(name.split("/")) for names in matches for name in names}
 
 

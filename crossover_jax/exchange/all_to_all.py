@@ -125,7 +125,7 @@ def _send_all_to_all(rows: Array, step: Array, token: Array | None, routes: Rout
     slots_per_message = contents.size // num_messages
     message, slot = jnp.divmod(row_at(routes.slots, step).T, slots_per_message)
     # Own rows are read from the buffer that was sent, so `rows` takes no memory during the gradient.
-    own = _take_rows(gpus.after(token, sent), targets[message[0]] * slots_per_message + slot[0])
+    own = _take_rows(gpus.wait_for(token, sent), targets[message[0]] * slots_per_message + slot[0])
     return [own, *(_take_rows(received, index) for index in sources[message] * slots_per_message + slot)]
 
 
@@ -135,10 +135,10 @@ def _send_permutes(rows: Array, step: Array, token: Array | None, routes: Routes
     for contents, sources in zip(_rows_in_slots(routes, step), routes.sources.tolist(), strict=True):
         message = _take_rows(rows, contents)
         if messages and cpu_hosts.are_in_use():  # hosts that send in different orders wait for each other
-            message = gpus.after(always_true(messages[-1][0, 0] == 0), message)
+            message = gpus.wait_for(always_true(messages[-1][0, 0] == 0), message)
         messages.append(gpus.send_early(partial(permute, axis=axis, sources=sources), message, token))
     received = jnp.concatenate(messages)
-    return [gpus.after(token, rows), *(_take_rows(received, index) for index in row_at(routes.slots, step).T)]
+    return [gpus.wait_for(token, rows), *(_take_rows(received, index) for index in row_at(routes.slots, step).T)]
 
 
 def _rows_in_slots(routes: Routes, step: Array) -> Int[Array, "messages slots"]:

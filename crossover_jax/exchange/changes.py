@@ -24,7 +24,7 @@ from jax import lax
 from jaxtyping import Array, Bool, Float, UInt8
 
 from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
-from crossover_jax.exchange.means import BUCKET_BYTES, buckets
+from crossover_jax.exchange.means import BUCKET_BYTES, group_into_buckets
 from crossover_jax.exchange.wire import Seams, Wire, find_seams
 
 Rows = list[Array]  # `[rows, length]` for each bucket of leaves; the last axis alone for one row
@@ -56,7 +56,7 @@ class Codec:
         self._wire = wire
         self._shapes = [leaf.shape for leaf in leaves]
         self._buckets = []
-        for members in buckets(leaves, BUCKET_BYTES):
+        for members in group_into_buckets(leaves, BUCKET_BYTES):
             *starts, size = itertools.accumulate(leaves[i].size for i in members)
             length = max(1, -(-size // num_owners))
             seams = find_seams([[at % length for at in starts if at // length == j] for j in range(num_owners)])
@@ -137,7 +137,7 @@ def encode_change(codec: Codec, change: Rows, norm: Array | None = None) -> tupl
     return messages, quantized
 
 
-def norms_in(messages: UInt8[Array, "senders bytes"]) -> Float[Array, " senders"]:
+def read_norms(messages: UInt8[Array, "senders bytes"]) -> Float[Array, " senders"]:
     """Read each sender's pseudo-gradient norm from the end of its message."""
     return lax.bitcast_convert_type(messages[:, -NORM_BYTES:], jnp.bfloat16).astype(jnp.float32)
 
@@ -156,7 +156,7 @@ def average_changes(
       codec: the codec that the senders used.
       messages: for this owner, from `encode_change`.
       owner: the index of this owner's row.
-      is_accepted: which changes count, as `accepted` gives it. None: all.
+      is_accepted: which changes count, as `accept_by_norm` gives it. None: all.
       own: its place among the senders and its own row, which does not travel and so need not be quantized.
       shares: the weights of the changes in the mean, in place of `is_accepted`. None: equal ones.
     """
@@ -182,7 +182,7 @@ def decode_mean(codec: Codec, messages: UInt8[Array, "owners bytes"]) -> Rows:
     return jax.vmap(codec.decode)(messages, jnp.arange(codec.num_owners))
 
 
-def accepted(
+def accept_by_norm(
     norms: Float[Array, " senders"], weights_norm: Float[Array, ""], momentum_norm: Float[Array, ""] | float = 0.0
 ) -> Bool[Array, " senders"]:
     """Return a mask of the pseudo-gradients whose norms are finite and not outliers.
@@ -196,7 +196,7 @@ def accepted(
     With n > 16 workers the median's factor is n: a healthy worker that balances all others has n − 1 times their norm.
     Workers without any change do not lower the median.
 
-    >>> accepted(jnp.array([1.0, 0.0, 0.0, 9.0, 1000.0, jnp.nan, 2.0]), jnp.ones(())).tolist()
+    >>> accept_by_norm(jnp.array([1.0, 0.0, 0.0, 9.0, 1000.0, jnp.nan, 2.0]), jnp.ones(())).tolist()
     [True, True, True, True, False, False, True]
     """
     is_finite = jnp.isfinite(norms)
@@ -207,7 +207,7 @@ def accepted(
     return is_finite & (norms <= bound)
 
 
-def finite_values(weights: Array) -> Array:
+def zero_nonfinite(weights: Array) -> Array:
     """Replace NaN and infinities by zero, because a mask of −inf may be among the parameters."""
     return jnp.where(jnp.isfinite(weights), weights, 0)
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from crossover_jax._base.checks import at_least
-from crossover_jax._base.leaves import PyTree, arrays_of, flatten, travels
+from crossover_jax._base.leaves import PyTree, drop_static_leaves, flatten, travels
 
 
 class Packing(NamedTuple):
@@ -116,7 +116,7 @@ class Cut:
         >>> by_size(2).segment_of({"w": np.zeros((2, 2)), "b": np.zeros(2)})
         {'b': array([0, 0]), 'w': array([[0, 1], [1, 1]])}
         """
-        names, leaves, treedef = flatten(arrays_of(tree))
+        names, leaves, treedef = flatten(drop_static_leaves(tree))
         segments = [np.full(np.shape(leaf), -1) for leaf in leaves]
         sent = [i for i, leaf in enumerate(leaves) if travels(leaf)]
         for packing in self.packings([names[i] for i in sent], [leaves[i] for i in sent]):
@@ -211,7 +211,7 @@ def by_module(tree: PyTree, depth: int | Callable[[str], str] = 1) -> Cut:
     >>> cut.num_segments, cut.segment_of(params)["stem"]["kernel"]
     (2, array([1, 1, 1]))
     """
-    names, leaves, _ = flatten(arrays_of(tree))
+    names, leaves, _ = flatten(drop_static_leaves(tree))
     names = [name for name, leaf in zip(names, leaves, strict=True) if travels(leaf)]
     if not callable(depth):
         at_least(1, depth=depth)

@@ -17,7 +17,7 @@ import numpy as np
 from jaxtyping import Array
 
 from crossover_jax._base.axes import are_devices_shared, is_simulated
-from crossover_jax.backends.cpu_forms import LARGEST_INDEX, concatenate, stored, unpack
+from crossover_jax.backends.cpu_forms import LARGEST_INDEX, concatenate, materialize, unpack
 from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.lowering import average_rounded, permute, read_messages, row_at, traced_channels
 from crossover_jax.exchange.wire import BLOCK, Wire
@@ -126,4 +126,4 @@ def _receive_segments(table: Table, step: Array, pool: Pool, peer: int, axis: st
     arrived = [permute(messages[sent], axis, pool.receive_from[p, peer].tolist()) for p, sent in channels]
     order = jnp.concatenate([sent for _, sent in channels])
     places = jnp.zeros(len(messages), jnp.int32).at[order].set(np.arange(len(order), dtype=np.int32))
-    return jnp.take(stored(jnp.concatenate, arrived), places, axis=0, mode="clip")
+    return jnp.take(materialize(jnp.concatenate, arrived), places, axis=0, mode="clip")

@@ -9,8 +9,8 @@ import numpy as np
 from jax import lax
 from jaxtyping import Array, Integer
 
-from crossover_jax._base.axes import Axis, all_axes, check_axis, holding, same_on_all_workers, vary
-from crossover_jax._base.leaves import PyTree, seal, unseal
+from crossover_jax._base.axes import Axis, all_axes, check_axis, same_on_all_workers, set_temporarily, vary
+from crossover_jax._base.leaves import PyTree, unwrap_static_leaves, wrap_static_leaves
 from crossover_jax.backends.cpu_hosts import tracing_conditional
 
 Step = Integer[Array, ""] | int | np.integer
@@ -29,10 +29,10 @@ _POSITION: contextvars.ContextVar[PeriodPosition | None] = contextvars.ContextVa
 
 def tracing_at(position: PeriodPosition) -> contextlib.AbstractContextManager[None]:
     """Return a context that tells `is_due` which step of a multi-step program is being traced."""
-    return holding(_POSITION, position)
+    return set_temporarily(_POSITION, position)
 
 
-def first_of_program(step: Step) -> Step:
+def first_step_in_program(step: Step) -> Step:
     """Return the number of the first step of the multi-step program being traced, or `step` outside of one."""
     position = _POSITION.get()
     return position.first if position is not None and step is position.step else step
@@ -52,7 +52,7 @@ def is_due(step: Step, every: int) -> bool | None:
     return position.is_last
 
 
-def after_each(
+def apply_every(
     every: int, step: Step, function: Callable[[PyTree, Step], PyTree], tree: PyTree, axis: Axis | None
 ) -> PyTree:
     """Apply `function` to `tree` after every `every` steps, and return `tree` unchanged at other steps.
@@ -66,11 +66,16 @@ def after_each(
     due = is_due(step, every)
     if due is not None:
         return function(tree, step // every) if due else tree
-    step, sealed = same_on_all_workers(step), seal(tree)  # functions in Equinox modules are no leaves for JAX
+    step, sealed = (
+        same_on_all_workers(step),
+        wrap_static_leaves(tree),
+    )  # functions in Equinox modules are no leaves for JAX
     # Both branches must have the same type, and what an exchange returns varies between workers.
     for name in all_axes(axis):
         sealed = jax.tree.map(lambda x, name=name: vary(x, name), sealed)
     due = step % every == every - 1
     with tracing_conditional():
-        sealed = lax.cond(due, lambda x: seal(function(unseal(x), step // every)), lambda x: x, sealed)
-    return jax.tree.map(lambda _, x: unseal(x), tree, sealed)
+        sealed = lax.cond(
+            due, lambda x: wrap_static_leaves(function(unwrap_static_leaves(x), step // every)), lambda x: x, sealed
+        )
+    return jax.tree.map(lambda _, x: unwrap_static_leaves(x), tree, sealed)

@@ -138,7 +138,7 @@ def change_by_channels(
     changes = [jnp.zeros_like(x) for x in arrays]
     for (p, segments), x, wire, message, peer_messages in zip(channels, vectors, wires, sent, received, strict=True):
         wide = widened(x.dtype)
-        own = wire.decode(gpus.after(token, message), x).astype(wide)
+        own = wire.decode(gpus.wait_for(token, message), x).astype(wide)
         change = jnp.zeros_like(own)
         for share, peer_message in zip(_mixing_weights(pool, p, axis)[1:], peer_messages, strict=bool(x.size)):
             change += weighted_difference(share, wire.decode(peer_message, x).astype(wide), own)

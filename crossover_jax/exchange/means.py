@@ -65,7 +65,7 @@ def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Arra
     The function also gets the offsets of all arrays in the bucket but the first.
     """
     results = {}
-    for indices in buckets(parts, limit):
+    for indices in group_into_buckets(parts, limit):
         if len(indices) == 1:
             results[indices[0]] = function(parts[indices[0]], [])
             continue
@@ -76,7 +76,7 @@ def _map_buckets(function: Callable[[Array, list[int]], tuple], parts: list[Arra
     return [results[i] for i in range(len(parts))]
 
 
-def buckets(parts: Sequence[Any], limit: int) -> list[list[int]]:
+def group_into_buckets(parts: Sequence[Any], limit: int) -> list[list[int]]:
     """Group the indices of arrays by dtype into buckets of at most `limit` bytes.
 
     A larger array gets a bucket of its own. In a single bucket for all, the first array would wait for the last, and

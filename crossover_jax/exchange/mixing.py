@@ -20,7 +20,7 @@ from crossover_jax._base.old_calls import accepts_old_calls, renamed_arguments
 from crossover_jax.backends.cpu_hosts import InTurn
 from crossover_jax.exchange import old_calls
 from crossover_jax.exchange.cuts import Cut, check_cut
-from crossover_jax.exchange.intervals import Step, after_each
+from crossover_jax.exchange.intervals import Step, apply_every
 from crossover_jax.exchange.lowering import LARGEST_INDEX, Pieces, row_at
 from crossover_jax.exchange.means import bfloat16_means, means, round_to_bfloat16, rounded_means
 from crossover_jax.exchange.packing import Leaves, map_packed, map_parts
@@ -156,7 +156,7 @@ def exchange(
 
     def stays(tree: PyTree, step: Step) -> PyTree:
         def fill(arrays: list[Array], pieces: Pieces, row: Array) -> list[Array]:
-            return [by_segment(row < 0, x, d, bounds) for x, (d, bounds) in zip(arrays, pieces, strict=True)]
+            return [fill_segments(row < 0, x, d, bounds) for x, (d, bounds) in zip(arrays, pieces, strict=True)]
 
         tree = jax.tree.map(jnp.ones_like, tree)  # leaves that are not chosen stay
         filled = map_packed(fill, tree, cut, axis_or_default(axis), leaves, specs, row_at(table, jnp.asarray(step)))
@@ -165,7 +165,7 @@ def exchange(
     return Mix(rounds, axis, leaves, specs, is_channels(table, cut), stays if (table < 0).any() else None, (wire,))
 
 
-def by_segment(values: Array, like: Array, dimension: int, bounds: tuple[int, ...]) -> Array:
+def fill_segments(values: Array, like: Array, dimension: int, bounds: tuple[int, ...]) -> Array:
     """Broadcast one value per segment to an array of the shape of `like`."""
     values = values.astype(like.dtype)
     if bounds[-1] <= LARGEST_INDEX:
@@ -273,7 +273,7 @@ def every(k: int, mix: AnyMix) -> Mix:
     mix = as_mix(mix)
 
     def mix_sometimes(tree: PyTree, step: Step) -> PyTree:
-        return after_each(k, step, mix, tree, mix.axis)
+        return apply_every(k, step, mix, tree, mix.axis)
 
     def stays(tree: PyTree, step: Step) -> PyTree:
         return jax.tree.map(lambda x: x | (step % k != k - 1), _unsent_mask(mix, tree, step // k))

@@ -10,7 +10,7 @@ from crossover_jax.exchange.cuts import Cut
 
 def gossip(function: Function, /, *args: Any, **kwargs: Any) -> Any:
     """Call `gossip`, also accepting version 0.1's order of arguments."""
-    return with_cut_at(1, function, args, kwargs)
+    return call_with_cut_first(1, function, args, kwargs)
 
 
 def exchange(function: Function, /, *args: Any, **kwargs: Any) -> Any:
@@ -18,10 +18,10 @@ def exchange(function: Function, /, *args: Any, **kwargs: Any) -> Any:
     for position, name in enumerate(("leaves", "specs", "wire", "in_flight"), start=4):  # they had defaults
         if position >= len(args):
             kwargs.setdefault(name, None)
-    return with_cut_at(1, function, args, kwargs)
+    return call_with_cut_first(1, function, args, kwargs)
 
 
-def with_cut_at(position: int, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def call_with_cut_first(position: int, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Call a function, swapping its arguments `table` and `cut` if they are in version 0.1's order.
 
     Today the cut is at `position`, before the table.
@@ -39,11 +39,11 @@ def every(function: Function, as_mix: Function, /, k: int, mix: Any, axis: str |
     """Call `every`, also accepting version 0.1's argument `axis`."""
     if axis is not None:
         warn("`every(..., axis)` is of version 0.1: leave it out, or give it to a mix of your own, `Mix(mix, axis)`.")
-        mix = completed(as_mix(mix), axis, specs=None)
+        mix = fill_axis_and_specs(as_mix(mix), axis, specs=None)
     return function(k, mix)
 
 
-def completed(mix: Any, axis: str | None, specs: PyTree) -> Any:
+def fill_axis_and_specs(mix: Any, axis: str | None, specs: PyTree) -> Any:
     """Give an exchange the axis and specs that were passed beside it, unless it has its own."""
     if mix.axis is None and axis != "worker":  # the default, which on two levels stands for both
         mix = dataclasses.replace(mix, axis=axis)

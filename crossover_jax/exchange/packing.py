@@ -9,8 +9,8 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array
 
-from crossover_jax._base.axes import AROUND, vary
-from crossover_jax._base.leaves import PyTree, flatten, holds, is_masked, spec_of_each_leaf, travels
+from crossover_jax._base.axes import STEP_CONTEXT, vary
+from crossover_jax._base.leaves import PyTree, broadcast_specs, contains_node, flatten, is_masked, travels
 from crossover_jax._base.old_calls import renamed_arguments
 from crossover_jax.backends.cpu_forms import concatenate, unpack
 from crossover_jax.exchange.cuts import Cut
@@ -44,7 +44,7 @@ def map_packed_leaves(
 
     def on_packed(names: list[str], parts: list[Array], *replicated: PyTree) -> list[Array]:
         parts = [vary(part, axis) for part in parts]
-        for packing in cut.packings(names, parts, is_part=holds(tree, is_masked)):
+        for packing in cut.packings(names, parts, is_part=contains_node(tree, is_masked)):
             split_leaves = [i for i, *_ in packing.split]
             packed = [pack([parts[i] for i in packing.leaves], packing.bounds[-1])] if packing.leaves else []
             # With a leading dimension of one, as in `per_worker`, XLA:CPU writes into a leaf in place. If the last
@@ -79,12 +79,12 @@ def map_parts(
     """
     names, values, treedef = flatten(tree)
     sent = sent_leaf_indices(tree, leaves)
-    if specs is None and AROUND.get().is_sharded and needs_specs(axis):
+    if specs is None and STEP_CONTEXT.get().is_sharded and needs_specs(axis):
         raise ValueError(
             "`specs` must tell how leaves lie inside a worker, whose state `per_worker(out_specs=...)` says is sharded "
             "there, got None: pass the same specs as to `copies`, or `PartitionSpec()` if these leaves lie whole."
         )
-    leaf_specs = spec_of_each_leaf(specs, tree)
+    leaf_specs = broadcast_specs(specs, tree)
     apply = partial(function, [names[i] for i in sent])
     mixed = on_parts(apply, [values[i] for i in sent], [leaf_specs[i] for i in sent], axis, replicated, results)
     trees = [list(values) for _ in range(results)]
@@ -93,7 +93,7 @@ def map_parts(
     return tuple(map(treedef.unflatten, trees))
 
 
-def moving_part(tree: PyTree, leaves: Leaves) -> PyTree:
+def select_sent_leaves(tree: PyTree, leaves: Leaves) -> PyTree:
     """Return the tree with None in place of every leaf that is not exchanged."""
     tree = jax.tree.map(jnp.asarray, tree)  # a Python number may be a parameter too
     values, treedef = jax.tree.flatten(tree)
@@ -109,7 +109,7 @@ def sent_leaf_indices(tree: PyTree, leaves: Leaves) -> list[int]:
     names, values, _ = flatten(tree)
     floating = [i for i, leaf in enumerate(values) if hasattr(leaf, "dtype") and travels(leaf)]
     sent = [i for i in floating if leaves is None or leaves(names[i])]
-    if floating and not sent and not holds(tree, is_masked):
+    if floating and not sent and not contains_node(tree, is_masked):
         near = ", ".join(repr(names[i]) for i in floating[:4])
         raise ValueError(
             f"`leaves` must choose at least one leaf by its name, but it chooses none of {len(floating)}: nothing "

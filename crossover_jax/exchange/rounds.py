@@ -18,7 +18,7 @@ from crossover_jax._base.axes import (
     same_on_all_workers,
     vary,
 )
-from crossover_jax._base.leaves import PyTree, holds, is_masked
+from crossover_jax._base.leaves import PyTree, contains_node, is_masked
 from crossover_jax.backends.cpu_hosts import InTurn
 from crossover_jax.backends.gpus import gradient_token, needs_single_collective
 from crossover_jax.exchange import in_memory
@@ -157,7 +157,7 @@ class Rounds:
 
         def on_device(names: list[str], parts: list[Array], step: Array, token: Array | None) -> list[Array]:
             parts = [vary(part, axis) for part in parts]
-            packings = self.cut.packings(names, parts, is_part=holds(tree, is_masked))
+            packings = self.cut.packings(names, parts, is_part=contains_node(tree, is_masked))
             return list(map(combine, parts, exchange(parts, packings, step, token)))
 
         if _are_rows_equal(self.table):

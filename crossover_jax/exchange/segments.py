@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax import lax
 from jaxtyping import Array
 
-from crossover_jax._base.leaves import PyTree, spec_of_each_leaf
+from crossover_jax._base.leaves import PyTree, broadcast_specs
 from crossover_jax.exchange.shards import map_shards
 
 # With so many rows in a segment, whole rows waste little. They need no other layout, and no index beyond 32 bits.
@@ -53,7 +53,7 @@ class Segments(NamedTuple):
 
     def _map_shards(self, function: Callable[..., Array], number: Any, *trees: PyTree) -> PyTree:
         """Apply `function(*shards, number)` to each device's shards of the trees' leaves."""
-        specs, lists = spec_of_each_leaf(self.specs, trees[0]), [jax.tree.leaves(tree) for tree in trees]
+        specs, lists = broadcast_specs(self.specs, trees[0]), [jax.tree.leaves(tree) for tree in trees]
         leaves = map_shards(function, lists, specs, self.axis, jnp.asarray(number, jnp.int32))
         return jax.tree.structure(trees[0]).unflatten(leaves)
 

@@ -12,7 +12,7 @@ from jaxtyping import Array
 
 from crossover_jax._base.leaves import widened
 from crossover_jax._base.old_calls import renamed_arguments
-from crossover_jax.backends.cpu_forms import largest_magnitudes, stored
+from crossover_jax.backends.cpu_forms import largest_magnitudes, materialize
 from crossover_jax.exchange import signs
 
 WIRES = ("float32", "bfloat16", "float16", "int8", "int4")
@@ -136,7 +136,7 @@ class Wire(NamedTuple):
         if not self.has_blocks(x) or self.seams is not None:
             return Rounded(self.quantize(x))
         max_int = LARGEST[str(self.name)]
-        return Rounded(*stored(lambda x: self._quantize_blocks(_finite_blocks(x), max_int), x))
+        return Rounded(*materialize(lambda x: self._quantize_blocks(_finite_blocks(x), max_int), x))
 
     def encode(self, x: Array) -> Array:
         """Quantize the vector `x` into the message that is sent, or return `x` if that would save no bytes.

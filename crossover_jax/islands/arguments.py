@@ -54,7 +54,7 @@ def check_addresses(roster: Roster, bind: str | None, advertise: str | None, hos
             f"`advertise` must be None for an island that does not listen, got {advertise!r}: pass `bind`."
         )
     if advertise:
-        advertised(advertise, "host:1")
+        advertised_address(advertise, "host:1")
     if hosts > 1 and (bind is None or isinstance(roster, through)):
         raise ValueError(
             f"an island of several hosts, here {hosts}, must listen and must be in a directory, a list or a DNS name: "
@@ -62,10 +62,10 @@ def check_addresses(roster: Roster, bind: str | None, advertise: str | None, hos
         )
 
 
-def advertised(advertise: str, bound: str) -> str:
+def advertised_address(advertise: str, bound: str) -> str:
     """Return the address that peers are told. Without a port, or with 0, it has that of the `bound` address.
 
-    >>> [advertised(address, "10.0.0.1:7000") for address in ("a.org", "a.org:0", "a.org:80", "::1", "[::1]")]
+    >>> [advertised_address(address, "10.0.0.1:7000") for address in ("a.org", "a.org:0", "a.org:80", "::1", "[::1]")]
     ['a.org:7000', 'a.org:7000', 'a.org:80', '[::1]:7000', '[::1]:7000']
     """
     address = advertise

@@ -570,7 +570,7 @@ class Island:
             if node.listens:
                 address = await node.transport.serve(node.answer)
                 if self._advertise:
-                    address = arguments.advertised(self._advertise, address)
+                    address = arguments.advertised_address(self._advertise, address)
                 self._address = address
                 self._members.advertise(address)
             self._is_open = True

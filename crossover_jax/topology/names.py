@@ -15,7 +15,7 @@ DRAWN = (balanced, derangements, latin, pull, symmetric)
 TOPOLOGIES: dict[str, Callable[..., Pool]] = dict(sorted((make.__name__, make) for make in PLANNED + DRAWN))
 
 
-def options_of(name: str) -> list[str]:
+def option_names(name: str) -> list[str]:
     """Return the arguments of a topology besides the number of workers.
 
     Raises `ValueError` unless it is a name or a file.
@@ -29,7 +29,7 @@ def options_of(name: str) -> list[str]:
     raise ValueError(f"{name!r} is not a topology; {advice}")
 
 
-def summary_of_file(name: str, num_workers: int) -> str | None:
+def summarize_file(name: str, num_workers: int) -> str | None:
     """Describe how the graph file `name` is read, or return None if `name` is a built-in topology."""
     return None if name in TOPOLOGIES else files.read_with_summary(name, num_workers)[1]
 
@@ -40,7 +40,7 @@ def pool_of(name: str, num_workers: int, **options: int) -> Pool:
     >>> pool_of("exponential", 9, peers=2).num_rounds
     2
     """
-    taken = options_of(name)
+    taken = option_names(name)
     if name not in TOPOLOGIES:
         return files.read(name, num_workers)
     options = {"pool_size": advised_pool_size(num_workers), "slices": 1} | options

@@ -16,7 +16,7 @@ from crossover_jax.commands.tools import EVAL
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model
-from crossover_jax.trainer.checkpoints.model import at_step, stored_models
+from crossover_jax.trainer.checkpoints.model import open_stored_models, read_at_step
 from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.paths import RunPath, run_path
@@ -42,7 +42,7 @@ def main(argv: Sequence[str]) -> None:
         processes.share_accelerator()
         root = run_path("RUN", args.run)
         if checkpoints.steps(root):
-            lines = at_step(root, args.step, partial(_score_checkpoint, root, args))
+            lines = read_at_step(root, args.step, partial(_score_checkpoint, root, args))
         else:
             lines = _score_export(args)
     processes.say(report.table(lines))
@@ -52,13 +52,13 @@ def _score_checkpoint(root: RunPath, args: argparse.Namespace, step: int) -> dic
     record = checkpoints.read_record(root, step)
     worker = parse_worker(args.workers, record)
     config, task = _load_task(record, args, args.base)
-    stored = stored_models(root, record, config, task)
+    stored = open_stored_models(root, record, config, task)
     scores = _score(config, task, stored.read(worker), stored.shapes.params)
     return {"model": f"step {step} of {args.run}" + ("" if worker is None else f", worker {worker}"), **scores}
 
 
 def _score_export(args: argparse.Namespace) -> dict[str, str]:
-    record = card.read_training(cache.on_disk("RUN", args.run, [card.TRAINING, "README.md"]))
+    record = card.read_training(cache.ensure_local("RUN", args.run, [card.TRAINING, "README.md"]))
     if record is None:
         raise ValueError(f"`RUN` must hold a run's checkpoints or an export, got {args.run}: name such a folder.")
     if (args.step, args.workers) != ("last", "mean"):
@@ -97,14 +97,14 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
 
     def load_config(values: dict[str, Any]) -> ConfigDict:
         changed = record | {"config": record["config"] | values}
-        config = stored_run.config_from(changed, base=base, data_dir=args.data_dir, no_user_code=args.no_user_code)
+        config = stored_run.rebuild_config(changed, base=base, data_dir=args.data_dir, no_user_code=args.no_user_code)
         return with_objects(config, task=args.task, algorithm=args.algorithm)
 
     config = load_config({})
     task = add_run_data(record, config, stored_run.task_without_data(record, config, with_frozen=False))
     if args.split is None and args.eval_data is None:
         return config, task
-    kind = tasks.kind_of(config)
+    kind = tasks.get_task_kind(config)
     if args.eval_data is not None and kind.has_named_data:
         raise ValueError(f"`--eval_data` needs a run on --data, got one on {config.dataset.name}: pass --split.")
     if args.split is not None and kind.is_language_model:
@@ -122,6 +122,6 @@ def _score(config: ConfigDict, task: Task, model: Model, shapes: Any) -> dict[st
     """Evaluate the model, and return the table's lines for its data and metrics."""
     metrics = HeldOut(config, task, shapes).metrics(model)
     metrics |= task.scores(metrics) if task.scores else {}
-    kind = tasks.kind_of(config)
+    kind = tasks.get_task_kind(config)
     origin = f" of {config.dataset.name}, {task.eval_data.split}" if kind.has_named_data else ""
     return {"data": f"{len(task.eval_data)} {kind.example_unit}{origin}"} | {k: f"{x:.4f}" for k, x in metrics.items()}

@@ -48,10 +48,10 @@ from crossover_jax.islands.observe import OBSERVER
 from crossover_jax.trainer import checkpoints, data, models, processes, tasks
 from crossover_jax.trainer.checkpoints import Damaged, single_replica, stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
-from crossover_jax.trainer.checkpoints.model import Restored, at_step, restore, stored_models  # noqa: F401  # for callers
-from crossover_jax.trainer.checkpoints.saving import in_chunks
+from crossover_jax.trainer.checkpoints.model import Restored, open_stored_models, read_at_step, restore  # noqa: F401  # for callers
+from crossover_jax.trainer.checkpoints.saving import chunked_save_args
 from crossover_jax.trainer.core.step import Diverged
-from crossover_jax.trainer.core.worker_sample import sample_of
+from crossover_jax.trainer.core.worker_sample import draw_sample
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.outputs import check_vacant, publish
 from crossover_jax.trainer.files.paths import RunPath, run_path
@@ -62,12 +62,12 @@ from crossover_jax.trainer.hardware.memory import enlarge_pool
 from crossover_jax.trainer.loop import goodness
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.reporting import card, report
-from crossover_jax.trainer.reporting.figures import HeldOut, in_dtypes, make_figures, mean_metrics, row_at, workers_row
-from crossover_jax.trainer.reporting.summary import Figures, summary_of, task_card, verdict_text
-from crossover_jax.trainer.task import Task, Trained, Variables, language_model_of
+from crossover_jax.trainer.reporting.figures import HeldOut, cast_like, make_figures, mean_metrics, row_at, workers_row
+from crossover_jax.trainer.reporting.summary import Figures, format_summary, task_card, verdict_text
+from crossover_jax.trainer.task import Task, Trained, Variables, get_language_model
 from crossover_jax.trainer.tasks import batch_norm as task_statistics
 from crossover_jax.trainer.tasks.loss import loss_terms
-from crossover_jax.trainer.tasks.variables import place, shape_of
+from crossover_jax.trainer.tasks.variables import place, to_shape_dtype
 from crossover_jax.trainer.user_code import with_objects
 
 PyTree = Any
@@ -159,14 +159,14 @@ def export(
 
     def export_step(number: int) -> Figures:
         record = checkpoints.read_record(root, number)
-        config = stored_run.config_from(record, base=base, data_dir=data_dir, no_user_code=no_user_code)
+        config = stored_run.rebuild_config(record, base=base, data_dir=data_dir, no_user_code=no_user_code)
         worker = parse_worker(workers, record)
         if merge and config.lora.rank is None:
             raise ValueError(f"`--merge` must be left out for a run without --lora, got {root}: it has no adapter.")
         config = with_objects(config, task=task, algorithm=algorithm)
         return _export(root, target, record, config, request._replace(worker=worker))
 
-    return at_step(root, str(step), export_step)
+    return read_at_step(root, str(step), export_step)
 
 
 def parse_worker(workers: str | int, record: Record) -> int | None:
@@ -207,7 +207,7 @@ def _export(
 ) -> Figures:
     """Read one model from a checkpoint, recalibrate and evaluate it as requested, and write it to `out`."""
     task = stored_run.task_without_data(record, config, with_frozen=request.merge)
-    stored = stored_models(workdir, record, config, task)
+    stored = open_stored_models(workdir, record, config, task)
     row = row_at(workdir, record["step"])
     recalibrates = _should_recalibrate(record, config, task, stored, request)
     is_runs_model = request.worker is None and request.gather is None and not recalibrates
@@ -217,7 +217,7 @@ def _export(
         try:
             task = add_run_data(record, config, task)
         except (ValueError, OSError, data.DataMissing) as error:
-            if request.evaluate == "yes" or language_model_of(task) is None:
+            if request.evaluate == "yes" or get_language_model(task) is None:
                 raise
             processes.say(f"WARNING: the model is exported without its data: {error}")
             evaluates = False
@@ -278,7 +278,7 @@ def _should_recalibrate(
         return False
     if _is_mean_of_islands(record):  # they have averaged their statistics; each one's own data would give other ones
         return False
-    if tasks.kind_of(config).is_user_code and (task is None or tasks.digests(task) != record["config"]["data"]):
+    if tasks.get_task_kind(config).is_user_code and (task is None or tasks.digests(task) != record["config"]["data"]):
         processes.say(
             "WARNING: BatchNorm keeps the running statistics of training: recalibrating them needs `task=` with the "
             "data of the run."
@@ -295,16 +295,16 @@ def _should_evaluate(
         return choice == "yes"
     if task is None or not stored_run.is_available(config.task):
         return False
-    if tasks.kind_of(config).has_named_data:  # its card describes the data
+    if tasks.get_task_kind(config).has_named_data:  # its card describes the data
         return True
     num_weights = sum(math.prod(leaf.shape) for leaf in jax.tree.leaves((stored.shapes.params, task.frozen)))
-    is_whole_language_model = language_model_of(task) is not None and task.frozen is None
+    is_whole_language_model = get_language_model(task) is not None and task.frozen is None
     return num_weights <= (ALWAYS_EVALUATED if has_figures or is_whole_language_model else EVALUATED)
 
 
 def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task | None) -> Task:
     """Return the task with its data loaded, and raise `ValueError` if they are not the run's."""
-    if task is None or task.eval_data is None or tasks.kind_of(config).has_named_data:
+    if task is None or task.eval_data is None or tasks.get_task_kind(config).has_named_data:
         return stored_run.task_with_data(record, config)
     stored_run.require_same_data(record, config, task)
     return task
@@ -341,7 +341,7 @@ def _describe_kept_statistics(
     if _has_frozen_statistics(config):
         return "BatchNorm has the statistics of the starting model, which were frozen in training."
     averaged = ", averaged over the workers" if worker is None else ""
-    if tasks.kind_of(config).is_user_code:
+    if tasks.get_task_kind(config).is_user_code:
         return f"The model's state is that of training{averaged}."
     return f"BatchNorm has the running statistics of training{averaged}."
 
@@ -353,13 +353,13 @@ def _recalibrate_batch_norm(
     train_set = task.train_data
     examples = min(examples, len(train_set))
     recalibrate, most_rows = models.recalibrate, BATCH
-    if tasks.kind_of(config).is_user_code:  # whose examples may be of any size
+    if tasks.get_task_kind(config).is_user_code:  # whose examples may be of any size
         recalibrate, most_rows = task_statistics.recalibrate, min(BATCH, config.batch_size // config.num_workers)
     number = -(-examples // most_rows)
     size = examples // number
     batches = data.train_batches(train_set, batch_size=size, num_workers=1, seed=config.seed, augment=False)
-    params = jax.device_put(in_dtypes(model.params, shapes))
-    frozen = jax.tree.map(lambda leaf: place(leaf, shape_of(leaf)), task.frozen)
+    params = jax.device_put(cast_like(model.params, shapes))
+    frozen = jax.tree.map(lambda leaf: place(leaf, to_shape_dtype(leaf)), task.frozen)
 
     def forward(state: PyTree, numbered_batch: tuple[int, PyTree]) -> PyTree:
         number, batch = numbered_batch
@@ -382,7 +382,7 @@ def _recalibrate_batch_norm(
 def _sample_eval_data(task: Task, config: ml_collections.ConfigDict, examples: int) -> Task:
     """Reduce a task's held-out data to a sample, which is enough to compare two models."""
     unit = config.eval_batch_size if task.couples_examples else 1
-    return dataclasses.replace(task, eval_data=sample_of(task.eval_data, examples, unit))
+    return dataclasses.replace(task, eval_data=draw_sample(task.eval_data, examples, unit))
 
 
 def _objection(task: Task, old: Row, new: Row) -> str | None:
@@ -436,7 +436,7 @@ def _publish(
     what = _describe_model(record, request)
     if record.get(single_replica.KEY) and "eval/workers/loss" not in figures.workers:
         record = record | {"num_workers": 1}  # the card then leaves out the workers' metrics, which are not known
-    summary = summary_of(record, what, figures, remarks)
+    summary = format_summary(record, what, figures, remarks)
     if task is not None and task.export is not None:
         variables = Variables(model.params, model.state, task.frozen)
         export_files = task.export
@@ -466,7 +466,7 @@ def write(out: RunPath, tree: PyTree, readme: str, config: str, record: Record |
 
     def fill(folder: pathlib.Path) -> None:
         with ocp.StandardCheckpointer() as checkpointer:
-            checkpointer.save(folder / WEIGHTS, tree, save_args=in_chunks(tree))
+            checkpointer.save(folder / WEIGHTS, tree, save_args=chunked_save_args(tree))
         (folder / "README.md").write_text(readme)
         (folder / "config.json").write_text(config)
         if record is not None:

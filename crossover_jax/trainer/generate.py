@@ -29,7 +29,7 @@ from crossover_jax.trainer.models.language.sampling import Sampling
 from crossover_jax.trainer.quoting import for_terminal, one_line
 from crossover_jax.trainer.task import Variables
 from crossover_jax.trainer.tasks import language
-from crossover_jax.trainer.tasks.variables import place, shape_of
+from crossover_jax.trainer.tasks.variables import place, to_shape_dtype
 
 WEIGHTS_SHARE = 0.8  # of a device's pool; the rest is for the cache of keys and values
 LESS_MEMORY = "--quantize=nf4 needs about a third of bfloat16's memory, and JAX_PLATFORMS=cpu takes the host's"
@@ -83,10 +83,10 @@ def load(
         if not isinstance(task, language.LanguageTask):
             raise another_run
         model = dataclasses.replace(task.model, dtype=dtype, remat=False, kernel="blockwise")
-        if _format(quantize, model.quantize) != model.quantize:
+        if _choose_quantization(quantize, model.quantize) != model.quantize:
             if model.lora is None:
                 raise ValueError(f"`--quantize` needs an export or a run with --lora, got {name}: export it first.")
-            model = dataclasses.replace(model, quantize=_format(quantize, model.quantize))
+            model = dataclasses.replace(model, quantize=_choose_quantization(quantize, model.quantize))
             variables = variables._replace(frozen=model.stored_variables().frozen)
     else:
         if step is not None:
@@ -97,14 +97,14 @@ def load(
             raise ValueError(f"`MODEL` must have weights, got the file {name}: name the model's folder.")
         lora = source.adapter.lora if source.adapter else None
         model = language.LanguageModel(
-            source, lora, dtype, remat=False, quantize=_format(quantize, source.adapted_format)
+            source, lora, dtype, remat=False, quantize=_choose_quantization(quantize, source.adapted_format)
         )
         variables = model.stored_variables()
     graphdef, _, _ = model.abstract()
     shapes = jax.tree.map_with_path(
         lambda path, leaf: jax.ShapeDtypeStruct(leaf.shape, model.storage_dtype(path, leaf)), variables
     )
-    shapes = sharded_to_fit(shapes, jax.local_devices())
+    shapes = shard_to_fit(shapes, jax.local_devices())
     variables = jax.tree.map(lambda leaf, like: jax.block_until_ready(place(leaf, like)), variables, shapes)
     # A run from random weights has the template of its tokenizer, but has most likely seen no chat.
     is_chat = model.source.tokenizer.has_template and model.source.stored is not None
@@ -116,15 +116,15 @@ def _may_be_language_model(workdir: RunPath) -> bool:
 
     Records before format 4 do not tell.
     """
-    record, _ = checkpoints.newest_whole(workdir, lambda step: checkpoints.read_record(workdir, step))
+    record, _ = checkpoints.try_newest_first(workdir, lambda step: checkpoints.read_record(workdir, step))
     return record is None or "model" not in record or "language" in record["model"]
 
 
-def _format(option: str | None, as_trained: str | None) -> str | None:
+def _choose_quantization(option: str | None, as_trained: str | None) -> str | None:
     return None if option == "none" else option or as_trained
 
 
-def sharded_to_fit(shapes: Variables, devices: Sequence[jax.Device]) -> Variables:
+def shard_to_fit(shapes: Variables, devices: Sequence[jax.Device]) -> Variables:
     """Shard the shapes over the fewest devices that have memory to spare, or else so that each needs least.
 
     Raises `ValueError`.
@@ -132,7 +132,7 @@ def sharded_to_fit(shapes: Variables, devices: Sequence[jax.Device]) -> Variable
     pool_bytes = memory.available_memory(devices[0]) or math.inf
     candidates = []
     for count in range(1, len(devices) + 1):
-        candidates.append(_sharded(shapes, devices[:count]))
+        candidates.append(_shard_tensor_parallel(shapes, devices[:count]))
         if memory.bytes_per_chip(candidates[-1]) <= WEIGHTS_SHARE * pool_bytes:
             break
     leanest = min(candidates, key=memory.bytes_per_chip)
@@ -144,11 +144,11 @@ def sharded_to_fit(shapes: Variables, devices: Sequence[jax.Device]) -> Variable
     return leanest
 
 
-def _sharded(shapes: Variables, devices: Sequence[jax.Device]) -> Variables:
+def _shard_tensor_parallel(shapes: Variables, devices: Sequence[jax.Device]) -> Variables:
     """Give the shapes tensor-parallel shardings, with which the devices exchange only activations."""
     mesh = Mesh([devices], ("fsdp", "tensor"))
     specs = Variables(*(sharding.frozen_specs(tree, fsdp=1, tensor=len(devices)) for tree in shapes))
-    return jax.tree.map(lambda leaf, spec: shape_of(leaf, NamedSharding(mesh, spec)), shapes, specs)
+    return jax.tree.map(lambda leaf, spec: to_shape_dtype(leaf, NamedSharding(mesh, spec)), shapes, specs)
 
 
 def prompt_ids(tokenizer: Tokenizer, prompt: str, *, system: str | None, is_chat: bool) -> list[int]:
@@ -166,7 +166,7 @@ def prompt_ids(tokenizer: Tokenizer, prompt: str, *, system: str | None, is_chat
     return ids
 
 
-def pieces(tokenizer: Tokenizer, prompt: Sequence[int], tokens: Iterable[int]) -> Iterator[str]:
+def decode_incrementally(tokenizer: Tokenizer, prompt: Sequence[int], tokens: Iterable[int]) -> Iterator[str]:
     """Decode `tokens` as they arrive, and yield the text in whole characters, without the stop token."""
     ids = list(prompt)  # a decoder may drop the space before its first token
     text = tokenizer.decode(ids, skip_special_tokens=True)
@@ -182,7 +182,7 @@ def pieces(tokenizer: Tokenizer, prompt: Sequence[int], tokens: Iterable[int]) -
     yield text[shown:]
 
 
-def sampling_of(generation: Mapping[str, Any], args: argparse.Namespace) -> Sampling:
+def resolve_sampling(generation: Mapping[str, Any], args: argparse.Namespace) -> Sampling:
     """Build the sampling settings from the flags, with defaults from the model's generation_config.json."""
     config = Fields(generation, "generation_config.json")
     flags = {name: getattr(args, name) for name in ("temperature", "top_k", "top_p", "repetition_penalty")}
@@ -199,7 +199,7 @@ def sampling_of(generation: Mapping[str, Any], args: argparse.Namespace) -> Samp
     return Sampling(**(values | {name: value for name, value in flags.items() if value is not None}))
 
 
-def _check(args: argparse.Namespace) -> None:
+def _check_flags(args: argparse.Namespace) -> None:
     if args.raw and args.chat:
         raise ValueError("`--raw` and `--chat` exclude each other, got both.")
     require("max_new_tokens", args.max_new_tokens, args.max_new_tokens >= 1, "be at least 1")
@@ -222,7 +222,7 @@ def _check(args: argparse.Namespace) -> None:
 
 
 def _print_answer(args: argparse.Namespace) -> None:
-    _check(args)
+    _check_flags(args)
     model, source, is_chat = load(
         args.model,
         step=args.step,
@@ -243,10 +243,10 @@ def _print_answer(args: argparse.Namespace) -> None:
         prompt,
         max_new_tokens=args.max_new_tokens,
         stop_ids=tokenizer.stop_ids(is_chat=is_chat),
-        sampling=sampling_of(source.generation, args),
+        sampling=resolve_sampling(source.generation, args),
         seed=args.seed,
     )
-    for piece in pieces(tokenizer, prompt, tokens):
+    for piece in decode_incrementally(tokenizer, prompt, tokens):
         print(piece, end="", flush=True)
     print(flush=True)
 

@@ -20,9 +20,9 @@ from ml_collections import ConfigDict
 from crossover_jax import islands
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import continuation
-from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, island_start
+from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, restore_island
 from crossover_jax.trainer.core.program import place_workers
-from crossover_jax.trainer.core.sent_bytes import described
+from crossover_jax.trainer.core.sent_bytes import format_sent_bytes
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.hardware.announcement import announce
@@ -30,22 +30,22 @@ from crossover_jax.trainer.hardware.cluster import Cluster, survey
 from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.islands import joining as island_joining
-from crossover_jax.trainer.islands.ended import has_nothing_left, say_ended, warn_if_missed_the_mean
+from crossover_jax.trainer.islands.ended import has_nothing_left, mark_ended, warn_if_missed_the_mean
 from crossover_jax.trainer.islands.job import IslandJob
 from crossover_jax.trainer.islands.joining import say_above_bar
 from crossover_jax.trainer.islands.program import (
     IslandProgram,
     check_island_settings,
+    initial_reference,
     is_seeded,
-    label_of,
     make_island_program,
-    of_one_island,
-    reference_of,
+    single_island_config,
+    site_label,
 )
 from crossover_jax.trainer.islands.recipe import find_old_defaults, mark_roster
 from crossover_jax.trainer.islands.settings import Settings, check, expected_names, settings_from
 from crossover_jax.trainer.islands.sites import Sites
-from crossover_jax.trainer.islands.terms import data_settings, terms_of
+from crossover_jax.trainer.islands.terms import connection_terms, data_settings
 from crossover_jax.trainer.loop import Loop
 from crossover_jax.trainer.planning.admission import check_step, must_offload
 from crossover_jax.trainer.processes import (
@@ -58,9 +58,9 @@ from crossover_jax.trainer.run import Options, Run
 from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.layout import plain_sizes
 from crossover_jax.trainer.settings.loading import with_arguments
-from crossover_jax.trainer.settings.resolve import settle, with_plain_rules
+from crossover_jax.trainer.settings.resolve import settle, with_config_rules
 from crossover_jax.trainer.settings.sites import adopt_old_defaults, pin_batch_size
-from crossover_jax.trainer.settings.stored import kept_settings, open_layout
+from crossover_jax.trainer.settings.stored import open_layout, read_stored_settings
 from crossover_jax.trainer.task import Task
 
 PyTree = Any
@@ -206,7 +206,7 @@ def run_island(
             )
             if has_nothing_left(run.storage.root, int(sites.turn.total), settings, start):
                 warn_if_missed_the_mean(record, settings.name)
-                continuation.warn_of_unused_changes(start, run.storage.root, tasks.kind_of(made.config))
+                continuation.warn_of_unused_changes(start, run.storage.root, tasks.get_task_kind(made.config))
                 return start.state, []
             # Compile before joining: from then on, the peers count on this island.
             check_step(made.compile(), made.config, made.program.task, cluster)
@@ -223,10 +223,10 @@ def run_island(
             continuation.warn_of_new_site_data(start)
             sites.begin()
         else:  # it does not look for the others again
-            continuation.warn_of_unused_changes(start, run.storage.root, tasks.kind_of(made.config))
+            continuation.warn_of_unused_changes(start, run.storage.root, tasks.get_task_kind(made.config))
             warn_if_missed_the_mean(record, settings.name)
         state = train_from(run, job, start)
-        say_ended(settings.roster, int(sites.turn.total))
+        mark_ended(settings.roster, int(sites.turn.total))
         return state, job.rows
 
 
@@ -258,7 +258,9 @@ def train_from(run: Run, job: IslandJob, start: Start) -> TrainState:
     job.rows = loop.log.rows
     if job.rows:
         row = job.rows[-1]
-        say_verdict(held_out_lines(row, loop.history, has_peers=False) | described(row), loop.history, row["step"])
+        say_verdict(
+            held_out_lines(row, loop.history, has_peers=False) | format_sent_bytes(row), loop.history, row["step"]
+        )
     return state
 
 
@@ -275,20 +277,20 @@ def set_up(
             config = island_joining.config_of_run(
                 config, {} if may_change else record, settings.roster, settings.name, settings.tls, seconds
             )
-        check_island_settings(with_plain_rules(config))
+        check_island_settings(with_config_rules(config))
     if not record:
         config = adopt_old_defaults(config, find_old_defaults(settings.roster, settings.name, settings.tls))
     if record and record.get("local_batch_size") != settings.local_batch_size:
         may_change += open_layout(config)
-    recorded = kept_settings(record, may_change=may_change)
+    recorded = read_stored_settings(record, may_change=may_change)
     run_batch_size = None
     if settings.local_batch_size is not None:
-        run_batch_size = plain_sizes(with_plain_rules(config, recorded), cluster).batch_size
+        run_batch_size = plain_sizes(with_config_rules(config, recorded), cluster).batch_size
     config, task, _ = settle(config, cluster, devices, recorded, local_batch_size=settings.local_batch_size)
     with processes.agreement() as fields:
         made = make_island_program(
             config,
-            place_workers(of_one_island(config), devices),
+            place_workers(single_island_config(config), devices),
             task=task,
             run_batch_size=run_batch_size,
             is_pooled_length=not record or record.get("is_pooled_length", False),
@@ -305,12 +307,12 @@ def starting_point(run: Run, made: IslandProgram, resume: Resume) -> tuple[Start
     It never holds two states at once.
     """
     first = made.init()
-    reference = reference_of(made, first)
+    reference = initial_reference(made, first)
     if not checkpoints.steps(run.storage.root):
         return Start(first), reference
     shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=leaf.sharding), first)
     del first
-    start = island_start(run.storage.root, made.record, shapes, resume)
+    start = restore_island(run.storage.root, made.record, shapes, resume)
     if start.clock is None:  # all are damaged
         start = start._replace(state=made.init())
     return start, reference
@@ -330,9 +332,9 @@ def make_island(made: IslandProgram, settings: Settings, state: TrainState, refe
         transport=settings.transport,
         reference=reference,
         reference_is_seeded=is_seeded(made),
-        terms=terms_of(made.config, made.program.task),
+        terms=connection_terms(made.config, made.program.task),
         donate=True,
-        label=label_of(made),
+        label=site_label(made),
         settings=made.record["given"] | {"steps": made.fixed_steps} | data_settings(made.config, made.program.task),
         **made.exchange,
     )

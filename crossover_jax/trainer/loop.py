@@ -26,15 +26,15 @@ from crossover_jax.trainer.configs.keys import BY_TIME
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.instability import InstabilityWatch
 from crossover_jax.trainer.core.sent_bytes import Traffic
-from crossover_jax.trainer.core.shared_weights import RefusalWatch, mend_shared_weights, reset_outliers
+from crossover_jax.trainer.core.shared_weights import RefusalWatch, repair_shared_weights, reset_outliers
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, Row, rewrite, saying
+from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, Row, rewrite, warn_on_write_error
 from crossover_jax.trainer.hooks import SAVE, Step
 from crossover_jax.trainer.reporting import report, tracking
 from crossover_jax.trainer.reporting.profiling import Profile
 from crossover_jax.trainer.reporting.utilization import Utilization
-from crossover_jax.trainer.reporting.verdict import Criteria, Evaluation, History, figures_in
+from crossover_jax.trainer.reporting.verdict import Criteria, Evaluation, History, extract_metrics
 from crossover_jax.trainer.reporting.window import Metrics, Summary, Window
 from crossover_jax.trainer.run import Run
 from crossover_jax.trainer.settings.checks import as_json
@@ -231,7 +231,7 @@ class Loop:
     def _maybe_evaluate(self, position: Position, state: TrainState) -> Row | None:
         """Evaluate if that is due, and return the scores. SIGTERM postpones it, as it may outlast the grace period."""
         every = self._run.config.eval_every * self._job.steps_per_epoch
-        now, before = map(self._job.evaluator.latest_occasion, (position.progress, self._previous_position.progress))
+        now, before = map(self._job.evaluator.round_down_to_sync, (position.progress, self._previous_position.progress))
         if position.is_last or is_due(now, every, before):
             self._is_evaluation_due = True
         if not self._is_evaluation_due:
@@ -261,7 +261,7 @@ class Loop:
         """Repair DiLoCo's slow weights if they differ between workers, and at the last step reset outliers."""
         if self._checked_step != position.step:
             self._checked_step = position.step
-            if mended := mend_shared_weights(position.step, state):
+            if mended := repair_shared_weights(position.step, state):
                 self._repaired_state, num_bytes = mended
                 self._sent_bytes.update(evaluation=num_bytes)
             if position.is_last:
@@ -306,7 +306,7 @@ class Loop:
     def _add_evaluation_to_history(self, position: Position, scores: Row, train_loss: float) -> None:
         criteria = self._job.criteria
         workers_loss = scores.get("eval/workers/loss")
-        figures = figures_in(scores, criteria.metric)
+        figures = extract_metrics(scores, criteria.metric)
         self.history.add(Evaluation(position.step, figures, train_loss, workers_loss), criteria)
         self.log.set_history(self.history.as_json())
 
@@ -346,7 +346,7 @@ class Loop:
         log = self.window.state() | {"sent_bytes": dict(self._sent_bytes)}
         progress = {"log": log, "evaluation_due": self._is_evaluation_due, "history": self.history.as_json()}
         wins_tie = self.history.is_best(position.step)
-        with saying(METRICS):  # no checkpoint may be newer than its rows
+        with warn_on_write_error(METRICS):  # no checkpoint may be newer than its rows
             self.log.retry()
         self._run.storage.sync()
         if self._checkpoints.last == position.step:  # an earlier start has saved it, and left its evaluation
@@ -355,7 +355,7 @@ class Loop:
             record = self._job.record(position) | progress | {"directory": os.getcwd()}  # for relative paths
             record["given_values"] = given_values(self._run.config)
             record["fingerprint"] = self._fingerprint
-            stored, outer_record = outer_state.joined(state, self._job.outer_state())
+            stored, outer_record = outer_state.attach_outer_state(state, self._job.outer_state())
             self._checkpoints.save(position.step, stored, record | outer_record, score=score, wins_tie=wins_tie)
 
     def _describe_interruption(self, position: Position) -> str:
@@ -375,7 +375,7 @@ class Loop:
         storage = self._run.storage
         if not processes.is_first():
             return report.Log(None, num_steps=self._job.num_steps)
-        with saying(CONFIG):
+        with warn_on_write_error(CONFIG):
             rewrite(storage.local / CONFIG, json.dumps(as_json(config), indent=1))
             rewrite(storage.local / ORIGINS, origins_text(config))
         wandb = None

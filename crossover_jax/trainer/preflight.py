@@ -30,26 +30,32 @@ from crossover_jax.commands import training
 from crossover_jax.costs.plan import Link
 from crossover_jax.trainer import data, processes, tasks
 from crossover_jax.trainer.cli import flags
-from crossover_jax.trainer.core.program import steps_of
-from crossover_jax.trainer.core.sent_bytes import traffic_of
+from crossover_jax.trainer.core.program import count_steps
+from crossover_jax.trainer.core.sent_bytes import count_traffic
 from crossover_jax.trainer.data.speed import images_per_core_second
 from crossover_jax.trainer.files.buckets import BucketError
-from crossover_jax.trainer.hardware.cluster import Cluster, cluster_of
+from crossover_jax.trainer.hardware.cluster import Cluster, summarize_devices
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import available_memory, bytes_per_chip, num_bytes
 from crossover_jax.trainer.hardware.selection import select_devices
 from crossover_jax.trainer.islands.program import check_island_settings
 from crossover_jax.trainer.planning import island_times, storage, verdicts
 from crossover_jax.trainer.planning.island_sizes import IslandSizes
-from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit, exchange, of_compiled, of_evaluation  # noqa: F401  # for callers
+from crossover_jax.trainer.planning.programs import (  # noqa: F401  # for callers
+    AbstractRun,
+    DoesNotFit,
+    analyze_evaluation,
+    analyze_program,
+    exchange,
+)
 from crossover_jax.trainer.planning.table import as_table
 from crossover_jax.trainer.settings.devices import usable_devices
 from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.layout import KEYS
-from crossover_jax.trainer.settings.link import name_flag, parse_link
+from crossover_jax.trainer.settings.link import parse_link, suggest_link_flag
 from crossover_jax.trainer.settings.loading import with_arguments
-from crossover_jax.trainer.settings.resolve import settle, with_plain_rules
-from crossover_jax.trainer.task import language_model_of
+from crossover_jax.trainer.settings.resolve import settle, with_config_rules
+from crossover_jax.trainer.task import get_language_model
 
 PLATFORM = flags.define(training.PLATFORM)
 TOPOLOGY = flags.define(training.TOPOLOGY)
@@ -105,7 +111,7 @@ def preflight(
     link = _link_of_island(config, round_trip_ms, is_island=island)
     if link is not None:  # islands themselves take no link: they adapt to it
         config.link = None
-    is_builtin = tasks.kind_of(config).has_named_data
+    is_builtin = tasks.get_task_kind(config).has_named_data
     if step_time is not None and not is_builtin and link is None:
         raise ValueError(
             f"--step_time must be left out with --task or --data, got {step_time}: it times our own sets, and an "
@@ -117,7 +123,7 @@ def preflight(
     sizes = IslandSizes(config, run.program, cluster) if island else None
     findings = _from_shapes(config, run, cluster, sizes)
     if sizes and link:
-        findings["link"] = island_times.on_link(sizes, max(config.num_workers, 2), link, step_time)
+        findings["link"] = island_times.predict_times(sizes, max(config.num_workers, 2), link, step_time)
     if not island and not exchange_only and config.num_workers > 1:
         findings["sent"] = _sent_bytes(run, has_data=not is_builtin)
     if config.link is not None:
@@ -125,7 +131,7 @@ def preflight(
             "note: `train` chooses the exchange for --link by timing a step; this is the config's own exchange"
         )
     if not island:
-        name_flag(config, task, cluster.num_hosts)
+        suggest_link_flag(config, task, cluster.num_hosts)
     if step_time is not None and is_builtin:
         findings["input"] = cores_for_input(config, task.train_data, run.devices, step_time)
     refusal = None
@@ -141,9 +147,9 @@ def preflight(
         refusal = str(error)
         verdict = verdicts.refusal(refusal, config, task, cluster)
     if sizes:
-        findings |= storage.of_island(run, sizes, is_offloaded=findings.get("is_offloaded", True))
+        findings |= storage.estimate_for_island(run, sizes, is_offloaded=findings.get("is_offloaded", True))
     else:
-        findings |= storage.of_mesh(run, cluster)
+        findings |= storage.estimate_for_mesh(run, cluster)
     findings["save_seconds"] = findings["checkpoint_bytes"] / (1e6 * storage_mb_per_s)
     findings |= verdicts.with_host(verdict, findings["host_bytes"], host_memory_gib and host_memory_gib * GIB)._asdict()
     if refusal is not None:
@@ -161,12 +167,14 @@ def _plan_run(
 ) -> tuple[AbstractRun, ConfigDict, Cluster]:
     """Choose the settings that training would use on these devices, and build the run from shapes alone."""
     if is_island:
-        check_island_settings(with_plain_rules(config))
+        check_island_settings(with_config_rules(config))
     else:
-        devices = usable_devices(with_plain_rules(config), devices)
-    cluster = cluster_of(devices, available_memory(devices[0]), is_island=is_island)
+        devices = usable_devices(with_config_rules(config), devices)
+    cluster = summarize_devices(devices, available_memory(devices[0]), is_island=is_island)
     config, task, _ = settle(config, cluster, None)
-    num_steps = (config.steps or 1000) if tasks.kind_of(config).has_named_data else steps_of(config, task.train_data)
+    num_steps = (
+        (config.steps or 1000) if tasks.get_task_kind(config).has_named_data else count_steps(config, task.train_data)
+    )
     return AbstractRun(config, task, devices, num_steps=num_steps, is_island=is_island), config, cluster
 
 
@@ -217,7 +225,7 @@ def _from_shapes(config: ConfigDict, run: AbstractRun, cluster: Cluster, island:
         "optimizer_bytes_per_chip": bytes_per_chip(run.state.algorithm),
         "batch_bytes_per_chip": bytes_per_chip(run.batch),
     }
-    if model := language_model_of(run.program.task):
+    if model := get_language_model(run.program.task):
         findings["attention"] = model.kernel
     if run.frozen is not None:
         findings["frozen_bytes_per_chip"] = bytes_per_chip(run.frozen)
@@ -230,7 +238,7 @@ def _from_shapes(config: ConfigDict, run: AbstractRun, cluster: Cluster, island:
 
 def _sent_bytes(run: AbstractRun, *, has_data: bool) -> dict[str, float]:
     """Compute the bytes that a worker sends per step, per evaluation and, given the data, in the whole run."""
-    traffic = traffic_of(run.config, run.program, run.evaluator, run.num_steps)
+    traffic = count_traffic(run.config, run.program, run.evaluator, run.num_steps)
     sent = {"per_step": float(traffic.exchange.mean()), "per_evaluation": float(traffic.evaluation)}
     if has_data:
         totals = traffic.of_run(run.config, len(run.program.task.train_data) / run.config.batch_size)

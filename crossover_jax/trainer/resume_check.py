@@ -16,7 +16,7 @@ from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.train import train
 
 NUM_STEPS, SAVED_STEP, WIDTH, ROWS = 4, 2, 16, 4
-ALLOWED = 1e-4  # of the largest weight; GPUs may add in another order each time
+TOLERANCE = 1e-4  # of the largest weight; GPUs may add in another order each time
 
 
 def check(folder: str) -> Outcome:
@@ -26,7 +26,7 @@ def check(folder: str) -> Outcome:
     """
     num_workers = max(2, jax.device_count())
     config = load_config(
-        task=_regression(num_examples=NUM_STEPS * ROWS * num_workers),
+        task=_make_regression_task(num_examples=NUM_STEPS * ROWS * num_workers),
         algorithm="crossover",
         optimizer="sgd",
         num_workers=num_workers,
@@ -47,13 +47,13 @@ def check(folder: str) -> Outcome:
         cause = f"the second run took the steps {steps}, and should have gone on after step {SAVED_STEP}"
         return Outcome("FAILED", "not resumed", f"{cause}: try another `--workdir`")
     error = np.abs(resumed["slope"] - expected["slope"]).max() / np.abs(expected["slope"]).max()
-    if not error <= ALLOWED:
+    if not error <= TOLERANCE:
         cause = f"a resumed run ends {error:.2g} off the one that never stopped"
         return Outcome("FAILED", "other weights", f"{cause}: {REPORT_IT}")
     return Outcome("ok", f"weights {error:.1g} off" if error else "the bits of a run that never stopped")
 
 
-def _regression(num_examples: int) -> Task:
+def _make_regression_task(num_examples: int) -> Task:
     x = np.random.default_rng(0).standard_normal((num_examples, WIDTH), np.float32)
     data = x, x @ np.linspace(-1, 1, WIDTH, dtype=np.float32)
 

@@ -164,7 +164,7 @@ def as_command(
         sys.exit(passing_code)
     except (*MISTAKES, *mistakes) as error:
         logging.debug("", exc_info=True)
-        processes.leave(f"error: {_sentence(error)}")
+        processes.leave(f"error: {_format_error(error)}")
     except KeyboardInterrupt:
         processes.leave(INTERRUPTED)
     except Exception as error:
@@ -177,10 +177,10 @@ def as_command(
         processes.leave(traceback.format_exc())
 
 
-def _sentence(error: Exception) -> str:
+def _format_error(error: Exception) -> str:
     """Format an exception for the user; an `OSError` gets its file first and no error number.
 
-    >>> _sentence(PermissionError(13, "Permission denied", "run/logs"))
+    >>> _format_error(PermissionError(13, "Permission denied", "run/logs"))
     'run/logs cannot be used: Permission denied.'
     """
     if isinstance(error, OSError) and error.strerror and error.filename:

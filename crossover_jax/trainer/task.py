@@ -121,7 +121,7 @@ class Task:
         return None
 
 
-def language_model_of(task: Task | None) -> Any:
+def get_language_model(task: Task | None) -> Any:
     return None if task is None else task.language_model
 
 
@@ -135,7 +135,7 @@ def by_name(tree: PyTree) -> dict[str, Any]:
     return dict(zip(names, leaves, strict=True))
 
 
-def replaced(tree: PyTree, given: Mapping[str, Any]) -> PyTree:
+def replace_leaves(tree: PyTree, given: Mapping[str, Any]) -> PyTree:
     """Replace the leaves that are `given` by path, keeping the tree's dtypes."""
     if not given:
         return tree

@@ -28,17 +28,25 @@ from crossover_jax.trainer.core.graph_gossip import busiest_bytes
 from crossover_jax.trainer.core.program import (
     Program,
     abstract_batch,
+    build_program,
+    count_steps,
     place_workers,
-    program_of,
-    steps_of,
     train_batches,
 )
 from crossover_jax.trainer.core.rounding import RoundingWatch
-from crossover_jax.trainer.core.sent_bytes import Traffic, traffic_of
+from crossover_jax.trainer.core.sent_bytes import Traffic, count_traffic
 from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.data.streams import Ordered
-from crossover_jax.trainer.files.workdir import DIVERGED, FINISHED, METRICS, Row, read_rows, record_outcome, saying
+from crossover_jax.trainer.files.workdir import (
+    DIVERGED,
+    FINISHED,
+    METRICS,
+    Row,
+    read_rows,
+    record_outcome,
+    warn_on_write_error,
+)
 from crossover_jax.trainer.hardware.announcement import announce
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.environment import prepare_gpus, warn_of_single_queue
@@ -46,27 +54,27 @@ from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.loop import Loop, Position, title
 from crossover_jax.trainer.planning.admission import check_step
-from crossover_jax.trainer.planning.cores import avoid_cache_for, avoid_page_faults, num_cores, on_cores
+from crossover_jax.trainer.planning.cores import avoid_cache_for, avoid_page_faults, num_cores, spread_over_cores
 from crossover_jax.trainer.processes import (
     Preempted,  # noqa: F401  # what `train` raises, for its callers
     changes,
 )
 from crossover_jax.trainer.processes.spare_devices import own_devices
 from crossover_jax.trainer.quoting import for_shell
-from crossover_jax.trainer.reporting.baseline import criteria_of, with_baseline
+from crossover_jax.trainer.reporting.baseline import make_criteria, with_baseline
 from crossover_jax.trainer.reporting.closing import results, say_verdict
 from crossover_jax.trainer.reporting.verdict import Criteria, History
 from crossover_jax.trainer.reporting.window import Summary
 from crossover_jax.trainer.run import Options, Run
 from crossover_jax.trainer.settings.checks import as_json, device_counts, fingerprint, versions
 from crossover_jax.trainer.settings.effects import report_settings
-from crossover_jax.trainer.settings.link import name_flag
+from crossover_jax.trainer.settings.link import suggest_link_flag
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.muon import automatic_muon_keys
 from crossover_jax.trainer.settings.resolve import choose_devices, settle
-from crossover_jax.trainer.settings.stored import kept_settings, open_layout
+from crossover_jax.trainer.settings.stored import open_layout, read_stored_settings
 from crossover_jax.trainer.task import Task
-from crossover_jax.trainer.tasks.partitioning import partition_of, write_partition
+from crossover_jax.trainer.tasks.partitioning import make_partition, write_partition
 from crossover_jax.workers.mesh import Workers
 
 PyTree = Any
@@ -138,7 +146,9 @@ def train(
         if is_complete:
             work = f"is already complete at step {start.step}"
         processes.say(f"{many}set up in {run.setup_seconds:.0f} s; training {work}")
-        if is_complete and continuation.warn_of_unused_changes(start, run.storage.root, tasks.kind_of(run.config)):
+        if is_complete and continuation.warn_of_unused_changes(
+            start, run.storage.root, tasks.get_task_kind(run.config)
+        ):
             return start.state, read_rows(run.storage.local, start.step) if processes.is_first() else []
         if job.partition is not None:
             write_partition(run.storage.local, job.partition, task)
@@ -238,7 +248,7 @@ class MeshJob:
     @functools.cached_property
     def criteria(self) -> Criteria:
         """The criteria by which the run's results are judged for its closing warnings."""
-        return criteria_of(self.config, self.task, self.program.shapes.model_state)
+        return make_criteria(self.config, self.task, self.program.shapes.model_state)
 
     @functools.cached_property
     def busiest_bytes(self) -> dict[str, float]:
@@ -304,15 +314,15 @@ def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ConfigDict, 
     with processes.agreement():
         if processes.is_first():
             require_no_orphaned_rows(run)
-        record, _ = checkpoints.newest_whole(run.storage.root, partial(checkpoints.read_record, run.storage.root))
-    recorded = kept_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
+        record, _ = checkpoints.try_newest_first(run.storage.root, partial(checkpoints.read_record, run.storage.root))
+    recorded = read_stored_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
     cluster, devices = choose_devices(run.config, devices, recorded)
     config, task, run.slow_steps = settle(run.config, cluster, devices, recorded)
     with processes.agreement():
         workers = place_workers(config, devices)
-    name_flag(config, task, jax.process_count())
+    suggest_link_flag(config, task, jax.process_count())
     stored_cores = record["provenance"].get(CORES, 1) if record else None
-    return config, task, on_cores(config, task, cluster, workers, stored_cores), cluster
+    return config, task, spread_over_cores(config, task, cluster, workers, stored_cores), cluster
 
 
 def set_up_on_cores(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
@@ -332,14 +342,14 @@ def set_up_on_cores(config: ConfigDict, task: Task, workers: Workers) -> MeshJob
 def set_up(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
     """Build the job and compile its step and evaluation, checking that all processes agree on them."""
     with processes.busy_with("tracing the optimizer and the exchange"), processes.agreement() as fields:
-        num_steps = steps_of(config, task.train_data)
-        program = program_of(config, task, workers, num_steps)
+        num_steps = count_steps(config, task.train_data)
+        program = build_program(config, task, workers, num_steps)
         single_replica.check_algorithm(as_json(config), program.algorithm)
         report_settings(config, task, program.shapes.params, num_steps=num_steps, is_island=False)
         schedule = applied_schedule(config, program.shapes.params, num_steps)
         train_batches(config, task.train_data, program.batch_part).close()  # refuses a batch that cannot be made
         fields |= fingerprint(config, program) | {"data": tasks.digests(task)}
-        if (partition := partition_of(config, task)) is not None:
+        if (partition := make_partition(config, task)) is not None:
             fields["the partition of the data"] = partition.digest
     state = cj.abstract_copies(program.shapes, workers, specs=program.specs)
     batch = abstract_batch(config, task.train_data, workers)
@@ -354,7 +364,7 @@ def set_up(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
     with processes.busy_with("compiling the evaluation"):
         evaluator = evaluator_for_training(config, program, workers, frozen)
         evaluator.compile(state)  # if it does not fit into memory, that shows now and not after an epoch
-        traffic = traffic_of(config, program, evaluator, num_steps)
+        traffic = count_traffic(config, program, evaluator, num_steps)
     if single_replica.is_wanted(as_json(config)):
         traffic = traffic._replace(checkpoint=num_bytes(single_replica.abstract_replica(state)) // config.num_workers)
     return MeshJob(
@@ -415,7 +425,7 @@ def drawing_curves(run: Run, rows: list[Row]) -> Iterator[None]:
             try:
                 from crossover_jax.trainer.reporting import curves  # matplotlib is slow to import
 
-                with saying("curves.png"):
+                with warn_on_write_error("curves.png"):
                     curves.draw_curves(
                         rows, run.storage.local / "curves.png", title(run.config), run.config.num_workers > 1
                     )

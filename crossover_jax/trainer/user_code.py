@@ -45,7 +45,7 @@ class ObjectName(str):
     target: Any
 
     def __new__(cls, target: Any, text: str | None = None):
-        name = super().__new__(cls, text or _name_of(target))
+        name = super().__new__(cls, text or _describe_object(target))
         name.target = target
         return name
 
@@ -73,7 +73,9 @@ def name_for(value: Any, key: str) -> str:
     """Return the string that represents an object, a path or a name under `key` in a config."""
     if isinstance(value, str | os.PathLike):
         return os.fspath(value)
-    return ObjectName(value, _name_of(value, with_variables=key != "task"))  # those of a task are mostly its data
+    return ObjectName(
+        value, _describe_object(value, with_variables=key != "task")
+    )  # those of a task are mostly its data
 
 
 def without_arguments(name: str) -> str:
@@ -142,7 +144,7 @@ def load(name: str, key: str) -> Any:
 
 
 @contextlib.contextmanager
-def located(what: str) -> Iterator[None]:
+def locate_errors(what: str) -> Iterator[None]:
     """Turn any error in the block into a short `ValueError` that names the failing line of the user's code."""
     try:
         yield
@@ -157,18 +159,18 @@ def located(what: str) -> Iterator[None]:
         ) from error
 
 
-def locating(what: str, function: Callable) -> Callable:
+def with_error_location(what: str, function: Callable) -> Callable:
     """Wrap a function so that its errors name the failing line of the user's code."""
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        with located(what):
+        with locate_errors(what):
             return function(*args, **kwargs)
 
     return call
 
 
-def _name_of(target: Any, *, with_variables: bool = False) -> str:
+def _describe_object(target: Any, *, with_variables: bool = False) -> str:
     """Name an object as FILE:FUNCTION or MODULE:FUNCTION if it is importable, or else as `<name(arguments)>`."""
     function = target.func if isinstance(target, functools.partial) else target
     name = getattr(function, "__name__", type(function).__name__)
@@ -176,7 +178,7 @@ def _name_of(target: Any, *, with_variables: bool = False) -> str:
     file = getattr(module, "__file__", None)
     # Loading a script could start its training again.
     if module is None or file is None or module.__name__ == "__main__" or getattr(module, name, None) is not target:
-        texts = {label: _text_of(value) for label, value in _bound_values(target, with_variables).items()}
+        texts = {label: _format_value(value) for label, value in _bound_values(target, with_variables).items()}
         arguments = ", ".join(f"{label}={text}" for label, text in sorted(texts.items()) if text is not None)
         return f"<{name.strip('<>')}({arguments})>" if arguments else f"<{name.strip('<>')}>"
     if module.__package__ or file.startswith(LIBRARIES):
@@ -204,20 +206,20 @@ def _bound_values(target: Any, with_variables: bool) -> dict[str, Any]:
     return {name: value for name, value in outer.items() if isinstance(value, numbers.Number | str | tuple)} | defaults
 
 
-def _text_of(value: Any) -> str | None:
+def _format_value(value: Any) -> str | None:
     """Format a bound value the same way in every process. None for paths, which may move, and for other objects."""
     if isinstance(value, str):
         return None if os.sep in value else repr(value)
     if value is None or isinstance(value, numbers.Number):
         return str(value)
     if callable(value):
-        return _name_of(value) if isinstance(value, functools.partial) else getattr(value, "__name__", None)
+        return _describe_object(value) if isinstance(value, functools.partial) else getattr(value, "__name__", None)
     if isinstance(value, dict):
         value = list(value.items())
     elif hasattr(value, "tolist") and value.size <= MOST_ITEMS:
         return str(value.tolist())
     if isinstance(value, list | tuple) and len(value) <= MOST_ITEMS:
-        return f"[{', '.join(_text_of(item) or '...' for item in value)}]"
+        return f"[{', '.join(_format_value(item) or '...' for item in value)}]"
     return None
 
 
@@ -226,7 +228,7 @@ def _import(source: str, key: str) -> ModuleType:
     path = pathlib.Path(os.path.expanduser(source))
     if path.suffix != ".py":
         add_to_path(os.getcwd())
-        with located(f"importing --{key}={source}"):
+        with locate_errors(f"importing --{key}={source}"):
             return importlib.import_module(source)
     if not path.is_file():
         raise ValueError(f"`--{key}` must name a Python file or a module, got {source}, which does not exist.")
@@ -240,7 +242,7 @@ def run_file(path: pathlib.Path, key: str) -> ModuleType:
     module.__file__ = os.path.abspath(path)
     sys.modules[module.__name__] = module  # dataclasses look it up; the file's own name may be that of a library
     cloudpickle.register_pickle_by_value(module)  # other processes, such as grain's, cannot import it by this name
-    with located(f"importing --{key}={path}"):
+    with locate_errors(f"importing --{key}={path}"):
         # Not from cached bytecode, which misses an edit of the same length within a second.
         exec(compile(path.read_bytes(), module.__file__, "exec"), vars(module))
     return module

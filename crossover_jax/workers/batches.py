@@ -18,7 +18,7 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.axes import is_simulated
 from crossover_jax._base.checks import warn_caller
-from crossover_jax._base.leaves import PyTree, seal, unseal
+from crossover_jax._base.leaves import PyTree, unwrap_static_leaves, wrap_static_leaves
 from crossover_jax.workers.arguments import Place
 
 Step = Callable[[PyTree, PyTree], PyTree]  # (a worker's own arguments by their places, shared ones) -> results
@@ -38,7 +38,7 @@ def shard_within_worker(batch: PyTree, axis: str, dimension: int) -> PyTree:
         spec[dimension] = inner
         return lax.with_sharding_constraint(x, P(*spec)) if inner else x
 
-    return unseal(jax.tree.map(share, seal(batch)))
+    return unwrap_static_leaves(jax.tree.map(share, wrap_static_leaves(batch)))
 
 
 def reshard_over_workers(batch: PyTree, mesh: Mesh, axes: tuple[str, ...], dimension: int) -> PyTree:
@@ -49,7 +49,7 @@ def reshard_over_workers(batch: PyTree, mesh: Mesh, axes: tuple[str, ...], dimen
     num_workers = math.prod(mesh.shape[name] for name in axes)
 
     def place(x: jax.Array) -> jax.Array:
-        if not -x.ndim <= dimension < x.ndim or x.shape[dimension] % num_workers:  # `deal_out` refuses it
+        if not -x.ndim <= dimension < x.ndim or x.shape[dimension] % num_workers:  # `split_among_workers` refuses it
             return x
         names = tuple(jax.tree.leaves(jax.typeof(x).sharding.spec[dimension]))
         if not names or names[: len(axes)] == axes:

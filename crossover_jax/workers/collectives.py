@@ -18,11 +18,11 @@ from crossover_jax._jaxpr.evaluation import as_function, bind
 from crossover_jax._jaxpr.reading import (
     Equation,
     Program,
-    axes_of,
     contains,
     equations,
-    expanded,
+    expand_high_level,
     is_high_level,
+    named_axes,
     source_line,
 )
 from crossover_jax._jaxpr.rewriting import replace
@@ -44,7 +44,7 @@ def rewrite_collectives(step: Program, axis: str) -> Program:
     """
 
     def uses_axis(equation: Equation) -> bool:
-        return axis in axes_of(equation)
+        return axis in named_axes(equation)
 
     def is_replaced(equation: Equation) -> bool:
         if is_high_level(equation):
@@ -55,7 +55,7 @@ def rewrite_collectives(step: Program, axis: str) -> Program:
 
     def replacement(equation: Equation, *operands: jax.Array) -> list[jax.Array]:
         if is_high_level(equation):
-            return as_function(rewrite_collectives(expanded(equation, {axis: num_workers}), axis))(*operands)
+            return as_function(rewrite_collectives(expand_high_level(equation, {axis: num_workers}), axis))(*operands)
         return [_RULES[equation.primitive.name](equation, axis, *operands)]
 
     num_workers = lax.axis_size((DEVICE_AXIS, LOCAL_AXIS))

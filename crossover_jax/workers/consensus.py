@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 
 from crossover_jax._base.checksum import checksums
-from crossover_jax._base.leafwise import stacked_results
-from crossover_jax._base.leaves import PyTree, flatten, is_key, on_automatic_axes, stacked, travels, widened
+from crossover_jax._base.leafwise import map_and_stack
+from crossover_jax._base.leaves import PyTree, flatten, is_key, require_worker_axis, to_auto_axes, travels, widened
 from crossover_jax.backends.placement import without_set_mesh
 
 
@@ -25,10 +25,10 @@ def consensus_distance(tree: PyTree) -> jax.Array:
     >>> consensus_distance({"w": jnp.array([[0.0, 0.0], [6.0, 8.0]])}).item()
     5.0
     """
-    leaves = [x for x in jax.tree.leaves(stacked(tree)) if travels(x)]
+    leaves = [x for x in jax.tree.leaves(require_worker_axis(tree)) if travels(x)]
     if not leaves:
         return jnp.zeros(())
-    return jnp.sqrt(stacked_results(_mean_squared_distance, leaves).sum())
+    return jnp.sqrt(map_and_stack(_mean_squared_distance, leaves).sum())
 
 
 @jax.jit
@@ -50,7 +50,7 @@ def _first_with_other_checksum(leaves: list[jax.Array]) -> jax.Array:
 
     A checksum has four bytes. A comparison of the values would send them all.
     """
-    return jax.jit(jax.vmap(_first_that_differs))(stacked_results(checksums, leaves))
+    return jax.jit(jax.vmap(_first_that_differs))(map_and_stack(checksums, leaves))
 
 
 def check_copies(tree: PyTree) -> None:
@@ -73,7 +73,7 @@ def first_difference(tree: PyTree) -> tuple[str, int] | None:
 
     Random keys do not count.
     """
-    names, leaves, _ = flatten(stacked(tree))
+    names, leaves, _ = flatten(require_worker_axis(tree))
     compared = [(name, leaf) for name, leaf in zip(names, leaves, strict=True) if not is_key(leaf, leading=1)]
     workers = workers_that_differ([leaf for _, leaf in compared])
     return next(((name, first) for (name, _), first in zip(compared, workers, strict=True) if first), None)
@@ -89,4 +89,4 @@ def workers_that_differ(leaves: list[Any]) -> list[int]:
     if not leaves or are_values_on_host():
         return [int(_first_that_differs(jax.device_get(leaf))) for leaf in leaves]  # numpy compiles nothing
     with without_set_mesh():
-        return jax.device_get(_first_with_other_checksum(on_automatic_axes(leaves))).tolist()
+        return jax.device_get(_first_with_other_checksum(to_auto_axes(leaves))).tolist()

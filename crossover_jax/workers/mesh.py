@@ -81,7 +81,7 @@ def _suggest_devices(num_workers: int, devices: Sequence[jax.Device]) -> str:
     return f"pass `devices=[d for host in range({len(per_host)}) for d in jax.local_devices(host)[:{most}]]`"
 
 
-def mesh_of(workers: Workers) -> Mesh | None:
+def get_mesh(workers: Workers) -> Mesh | None:
     """Return the mesh over which the workers' values are sharded. None if the default device simulates all of them."""
     if isinstance(workers, SharedDevices):
         return workers.mesh
@@ -223,8 +223,8 @@ def axis_sizes(workers: Workers, axis: Axis) -> tuple[int, ...]:
     return tuple(map(int, sizes))
 
 
-def shardings_of(workers: Workers, specs: PyTree, axis: Axis) -> PyTree:
+def stacked_shardings(workers: Workers, specs: PyTree, axis: Axis) -> PyTree:
     """Turn one worker's PartitionSpecs into shardings for arrays with a leading axis of workers."""
-    mesh = mesh_of(workers)
+    mesh = get_mesh(workers)
     assert mesh is not None
     return jax.tree.map(lambda spec: NamedSharding(mesh, P(axis, *(as_spec(spec) or ()))), specs, is_leaf=is_spec)

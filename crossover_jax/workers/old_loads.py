@@ -15,13 +15,13 @@ import jax.numpy as jnp
 import numpy as np
 
 from crossover_jax._base.checks import warn_caller
-from crossover_jax._base.leafwise import stacked_results, wait_on_cpu
-from crossover_jax._base.leaves import on_automatic_axes
-from crossover_jax._jaxpr.agreement import SyncPlan, WeightPair
+from crossover_jax._base.leafwise import map_and_stack, wait_on_cpu
+from crossover_jax._base.leaves import to_auto_axes
 from crossover_jax._jaxpr.loads import can_load_weights
 from crossover_jax._jaxpr.reading import Program
+from crossover_jax._jaxpr.shared_state import SyncPlan, WeightPair
 from crossover_jax._jaxpr.tracing import is_tracing
-from crossover_jax.backends.placement import placed_like, without_set_mesh
+from crossover_jax.backends.placement import jit_with_sharding_like, without_set_mesh
 from crossover_jax.workers.consensus import workers_that_differ
 
 HOW_TO_LOAD = (
@@ -88,7 +88,7 @@ def copy_loaded_weights(plan: SyncPlan, leaves: list[Any], *, is_checked: bool) 
             continue
         if is_due is not False:
             needs_all = (plan.may_diverge or weights.slow in shared) and not is_tracing()  # it takes a collective
-            with_edits = placed_like(slow, _apply_edits, static=(4,))
+            with_edits = jit_with_sharding_like(slow, _apply_edits, static=(4,))
             with jax.transfer_guard_host_to_device("allow"):  # `is_due` may be a Python bool
                 leaves[weights.slow] = wait_on_cpu(with_edits(slow, before, fast, is_due, needs_all))
     if not is_checked or is_tracing() or not (successions or unexplained):
@@ -104,7 +104,7 @@ def _describe_load(successions: list[tuple[jax.Array, Any]], unexplained: list[t
     """
     if any(before.is_deleted() for before, _ in successions):
         return f"the parameters that the last step returned were freed or donated. If these are others, {HOW_TO_LOAD}"
-    if not all(jax.device_get(_are_arrays_equal(*pair)) for pair in on_automatic_axes(successions)):
+    if not all(jax.device_get(_are_arrays_equal(*pair)) for pair in to_auto_axes(successions)):
         return f"the parameters were replaced between two steps: {HOW_TO_LOAD}"
     if _seem_loaded(unexplained):
         return (
@@ -126,8 +126,8 @@ def _seem_loaded(pairs: list[tuple[Any, Any]]) -> bool:
     """
     if not pairs or len(pairs[0][0]) == 1:
         return False
-    fast, slow = on_automatic_axes([*map(list, zip(*pairs, strict=True))])
-    distances, norms = jax.device_get(stacked_results(_squared_norms, fast, slow)).T
+    fast, slow = to_auto_axes([*map(list, zip(*pairs, strict=True))])
+    distances, norms = jax.device_get(map_and_stack(_squared_norms, fast, slow)).T
     are_equal = np.equal(workers_that_differ(fast), 0)
     # Single leaves may be equal because only their weight decay has moved them.
     return distances[are_equal].sum() > (0 if are_equal.all() else FAR**2 * norms.sum())

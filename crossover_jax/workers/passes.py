@@ -6,18 +6,18 @@ from typing import Any
 
 import jax
 
-from crossover_jax._base.axes import AROUND, StepContext, holding, is_simulated
-from crossover_jax._base.leaves import PyTree, fold_in, is_frozen, is_key, seal, unseal
-from crossover_jax._jaxpr.agreement import find_shared_state, hoist_synchronization
+from crossover_jax._base.axes import STEP_CONTEXT, StepContext, is_simulated, set_temporarily
+from crossover_jax._base.leaves import PyTree, fold_in, is_frozen, is_key, unwrap_static_leaves, wrap_static_leaves
 from crossover_jax._jaxpr.dataflow import copied_arguments
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives
-from crossover_jax._jaxpr.reading import Program, jaxpr_of
+from crossover_jax._jaxpr.reading import Program, open_jaxpr
+from crossover_jax._jaxpr.shared_state import find_shared_state, hoist_synchronization
 from crossover_jax.backends.gpus import warn_of_queued_messages, with_late_batch
 from crossover_jax.workers import old_loads
-from crossover_jax.workers.handover import SIGNATURE
 from crossover_jax.workers.initial_weights import find_parameter_inputs
 from crossover_jax.workers.mapping import Binding
+from crossover_jax.workers.synchronization import SIGNATURE
 
 
 def run_passes(
@@ -38,11 +38,11 @@ def run_passes(
     flat_step = partial(_call_and_collect_writes, step, context, treedef)
     program, shapes = jax.make_jaxpr(flat_step, axis_env=binding.unbound_axes, return_shape=True)(*leaves)
 
-    _check_kept(jaxpr_of(program), len(jax.tree.leaves(shapes[0])))
+    _check_kept(open_jaxpr(program), len(jax.tree.leaves(shapes[0])))
     _check_no_worker_hangs(program, leaves, num_own, axes)
     _check_processes_meet(program, axes)
     old_loads.warn_of_loads_inside(program, axes)
-    warn_of_queued_messages(jaxpr_of(program))
+    warn_of_queued_messages(open_jaxpr(program))
     caller_indices = [None if is_key(x) else index for index, x in zip(caller_indices, leaves, strict=True)]
     plan = SIGNATURE.get().register_plan(find_shared_state(program, caller_indices, num_own, axes))
     note_weights([] if plan.may_diverge else find_parameter_inputs(program, leaves, num_own, axes))
@@ -52,7 +52,7 @@ def run_passes(
 
     program = hoist_synchronization(program, plan, binding.unbound_axes)
     program = binding.adapt(program)
-    leaves = with_late_batch(jaxpr_of(program), leaves, num_own)
+    leaves = with_late_batch(open_jaxpr(program), leaves, num_own)
     return jax.tree.unflatten(jax.tree.structure(shapes), as_function(program)(*leaves))[0]
 
 
@@ -63,24 +63,24 @@ def _fold_worker_into_keys(shared: PyTree, worker: Any) -> PyTree:
 
 def _call_and_collect_writes(step: Callable[..., PyTree], context: StepContext, treedef: Any, *leaves: Any) -> PyTree:
     """Call the step, and return its result with the arrays that it wrote into its arguments but did not return."""
-    own, shared = unseal(jax.tree.unflatten(treedef, leaves))
+    own, shared = unwrap_static_leaves(jax.tree.unflatten(treedef, leaves))
     objects = _find_mutable_objects((own, shared))
     before = {id(x) for x in jax.tree.leaves(objects)}
-    with holding(AROUND, context):
+    with set_temporarily(STEP_CONTEXT, context):
         result = step(own, shared)
     returned = _result_leaf_ids(result) | before
-    return seal((result, [x for x in jax.tree.leaves(objects) if id(x) not in returned]))
+    return wrap_static_leaves((result, [x for x in jax.tree.leaves(objects) if id(x) not in returned]))
 
 
 def _check_no_worker_hangs(program: Program, leaves: list[Any], num_own: int, axes: tuple[str, ...]) -> None:
     """Raise `ValueError` if the step has a collective that only some workers might reach."""
     differs = [frozenset(axes) if i < num_own or is_key(x) else SHARED for i, x in enumerate(leaves)]
-    check_collectives(jaxpr_of(program), differs, axes)
+    check_collectives(open_jaxpr(program), differs, axes)
 
 
 def _check_processes_meet(program: Program, axes: tuple[str, ...]) -> None:
     """Raise `ValueError` if several processes would each simulate all workers, and never communicate."""
-    if jax.process_count() > 1 and is_simulated(axes[0]) and any(collectives(jaxpr_of(program), {*axes})):
+    if jax.process_count() > 1 and is_simulated(axes[0]) and any(collectives(open_jaxpr(program), {*axes})):
         raise ValueError(
             f"`workers` must be a mesh where {jax.process_count()} processes train, as `make_mesh(8)`, got a number: "
             "each process would simulate all workers alone."

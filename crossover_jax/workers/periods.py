@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from crossover_jax._base.checks import at_least
-from crossover_jax._base.leaves import PyTree, seal, unseal
+from crossover_jax._base.leaves import PyTree, unwrap_static_leaves, wrap_static_leaves
 from crossover_jax.exchange.intervals import PeriodPosition, Step, tracing_at
 
 OneStep = Callable[[PyTree, PyTree, Step], tuple[PyTree, PyTree]]
@@ -47,7 +47,7 @@ def period(step: OneStep, length: int) -> OneStep:
         if isinstance(first, int) and first % length:
             raise ValueError(f"`first` must be a multiple of `length` = {length}, got {first}.")
         was_asked = False
-        given, state = state, seal(state)  # functions in Equinox modules are no leaves for JAX
+        given, state = state, wrap_static_leaves(state)  # functions in Equinox modules are no leaves for JAX
 
         def run_step(is_last: bool, state: PyTree, inputs: tuple[PyTree, jax.Array]) -> tuple[PyTree, PyTree]:
             nonlocal was_asked
@@ -55,9 +55,9 @@ def period(step: OneStep, length: int) -> OneStep:
             t = first + i
             position = PeriodPosition(t, first, length, is_last)
             with tracing_at(position):
-                state, outputs = step(unseal(state), batch, t)
+                state, outputs = step(unwrap_static_leaves(state), batch, t)
             was_asked |= position.was_asked
-            return seal((state, outputs))
+            return wrap_static_leaves((state, outputs))
 
         numbers = jnp.arange(length, dtype=jnp.result_type(first))
         all_inputs = (batches, numbers)
@@ -67,7 +67,7 @@ def period(step: OneStep, length: int) -> OneStep:
         if was_asked:  # otherwise every step is the same program
             state, last_outputs = run_step(True, state, last)
             outputs = jax.tree.map(lambda xs, x: jnp.concatenate([xs, jnp.asarray(x)[None]]), outputs, last_outputs)
-        return jax.tree.map(lambda _, x: unseal(x), given, state), outputs
+        return jax.tree.map(lambda _, x: unwrap_static_leaves(x), given, state), outputs
 
     return run_period
 

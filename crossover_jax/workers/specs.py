@@ -7,7 +7,7 @@ import numpy as np
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from crossover_jax._base.leaves import PyTree, flatten, spec_of_each_leaf
+from crossover_jax._base.leaves import PyTree, broadcast_specs, flatten
 
 
 def fsdp_specs(params: PyTree, mesh: Mesh, axis: str = "fsdp", *, min_size: int = 2**16) -> PyTree:
@@ -82,7 +82,7 @@ def state_specs(state: PyTree, params: PyTree, specs: PyTree) -> PyTree:
     True
     """
     names, leaves, _ = flatten(params)
-    named_specs = zip(names, leaves, spec_of_each_leaf(specs, params), strict=True)
+    named_specs = zip(names, leaves, broadcast_specs(specs, params), strict=True)
     known = {(name, np.shape(x)): spec or P() for name, x, spec in named_specs}
 
     def spec(name: str, leaf: Any) -> P:

@@ -14,21 +14,21 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax._base.axes import Axis
 from crossover_jax._base.leaves import (
     PyTree,
-    averaged,
+    average_workers,
     flatten,
     fold_in,
     index_worker,
     is_key,
     is_variable,
-    on_automatic_axes,
     put,
-    seal,
-    stacked,
+    require_worker_axis,
+    to_auto_axes,
     travels,
-    unseal,
+    unwrap_static_leaves,
+    wrap_static_leaves,
 )
 from crossover_jax._base.old_calls import renamed_arguments
-from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, mesh_of, shardings_of
+from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, get_mesh, stacked_shardings
 
 
 @renamed_arguments(where="workers")
@@ -57,8 +57,8 @@ def copies(
     (4, 3)
     """
     stack = partial(_broadcast_to_workers, num_workers=math.prod(axis_sizes(workers, axis)))
-    mesh = mesh_of(workers)
-    shardings = None if mesh is None else shardings_of(workers, specs, axis)
+    mesh = get_mesh(workers)
+    shardings = None if mesh is None else stacked_shardings(workers, specs, axis)
     if make := _as_initializer(tree):
         return jax.jit(lambda: stack(_validate_state(make())), out_shardings=shardings)()
     everywhere = None if mesh is None else NamedSharding(mesh, P())
@@ -90,8 +90,12 @@ def abstract_copies(
         partial(_broadcast_to_workers, num_workers=math.prod(axis_sizes(workers, axis))),
         _as_initializer(tree),
     )
-    shapes = jax.eval_shape(lambda: stack(seal(make()))) if make else jax.eval_shape(stack, seal(tree))
-    shardings = jnp.zeros(()).sharding if mesh_of(workers) is None else shardings_of(workers, specs, axis)
+    shapes = (
+        jax.eval_shape(lambda: stack(wrap_static_leaves(make())))
+        if make
+        else jax.eval_shape(stack, wrap_static_leaves(tree))
+    )
+    shardings = jnp.zeros(()).sharding if get_mesh(workers) is None else stacked_shardings(workers, specs, axis)
 
     def place(sharding, below):
         return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), below)
@@ -122,7 +126,7 @@ def _broadcast_to_workers(tree: PyTree, num_workers: int) -> PyTree:
 def _validate_state(tree: PyTree) -> PyTree:
     """Check that a state has only arrays and no tied weights, and return it with Equinox's non-arrays made static."""
     _check_untied(tree)
-    tree = seal(tree)
+    tree = wrap_static_leaves(tree)
     names, leaves, _ = flatten(tree)
     for name, leaf in zip(names, leaves, strict=True):
         if isinstance(leaf, jax.Ref) or type(leaf).__module__.startswith("flax."):
@@ -172,10 +176,10 @@ def split(batch: PyTree, workers: Workers, spec: P | None = None, *, axis: Axis 
     >>> split({"image": np.zeros((32, 28, 28))}, 8)["image"].shape
     (8, 4, 28, 28)
     """
-    parts = deal_out(batch, math.prod(axis_sizes(workers, axis)))
-    if mesh_of(workers) is None:
+    parts = split_among_workers(batch, math.prod(axis_sizes(workers, axis)))
+    if get_mesh(workers) is None:
         return jax.device_put(parts)
-    sharding = shardings_of(workers, spec, axis)
+    sharding = stacked_shardings(workers, spec, axis)
 
     def place(x):
         is_local = isinstance(x, np.ndarray) or (not isinstance(x, jax.core.Tracer) and x.is_fully_addressable)
@@ -188,7 +192,7 @@ def split(batch: PyTree, workers: Workers, spec: P | None = None, *, axis: Axis 
         return jax.tree.map(place, parts)
 
 
-def deal_out(batch: PyTree, num_workers: int, dimension: int = 0, argument: str = "`batch`") -> PyTree:
+def split_among_workers(batch: PyTree, num_workers: int, dimension: int = 0, argument: str = "`batch`") -> PyTree:
     """Split a batch along `dimension` into equal parts `[workers, ...]`. Raises `ValueError` for a remainder."""
     names, leaves, treedef = flatten(batch)
     parts = []
@@ -236,7 +240,7 @@ def local_part(
     (slice(0, 4, None), slice(0, 16, None))
     """
     shape = tuple(shape)
-    held = shardings_of(workers, spec, axis).addressable_devices_indices_map(shape).values()
+    held = stacked_shardings(workers, spec, axis).addressable_devices_indices_map(shape).values()
     blocks = {tuple(s.indices(n)[:2] for s, n in zip(index, shape, strict=True)) for index in held if index}
     box = [(min(start), max(stop)) for start, stop in (zip(*ends, strict=True) for ends in zip(*blocks, strict=True))]
     if sum(_volume(block) for block in blocks) != _volume(box):
@@ -271,7 +275,7 @@ def from_local(batch: PyTree, workers: Mesh | SharedDevices, spec: P | None = No
     >>> from_local(np.zeros((4, 16, 3)), mesh, P("data")).sharding.spec == P("worker", "data")
     True
     """
-    sharding = shardings_of(workers, spec, axis)
+    sharding = stacked_shardings(workers, spec, axis)
     with jax.transfer_guard_host_to_device("allow"):  # these transfers are intended
         return jax.tree.map(lambda x: jax.make_array_from_process_local_data(sharding, x), batch)
 
@@ -293,7 +297,9 @@ def mean_over_workers(tree: PyTree) -> PyTree:
     1.5
     """
     # A mean stays on the axes of the user's own arrays. Of all other leaves, the first worker's are taken.
-    return unseal(averaged(jax.tree.map(lambda x: x if travels(x) else on_automatic_axes(x), stacked(tree))))
+    return unwrap_static_leaves(
+        average_workers(jax.tree.map(lambda x: x if travels(x) else to_auto_axes(x), require_worker_axis(tree)))
+    )
 
 
 def one_worker(tree: PyTree, i: int) -> PyTree:
@@ -309,12 +315,12 @@ def one_worker(tree: PyTree, i: int) -> PyTree:
     >>> one_worker({"w": jnp.arange(4.0)}, 2)["w"].item()
     2.0
     """
-    tree = on_automatic_axes(stacked(tree))
+    tree = to_auto_axes(require_worker_axis(tree))
     num_workers = min((len(x) for x in jax.tree.leaves(tree)), default=i + 1)
     if not 0 <= i < num_workers:
         raise ValueError(f"`i` must be from 0 to {num_workers - 1}, got {i}.")
     with jax.transfer_guard_host_to_device("allow"):
-        return unseal(_select_worker(tree, i))
+        return unwrap_static_leaves(_select_worker(tree, i))
 
 
 _select_worker = jax.jit(lambda tree, i: jax.tree.map(lambda x: index_worker(x, i), tree))

@@ -13,19 +13,19 @@ from jax.sharding import Mesh
 
 from crossover_jax._base.axes import Axis, StepContext, all_axes
 from crossover_jax._base.checks import at_least
-from crossover_jax._base.leaves import PyTree, as_spec, flatten, is_key, is_spec, seal
+from crossover_jax._base.leaves import PyTree, as_spec, flatten, is_key, is_spec, wrap_static_leaves
 from crossover_jax._base.old_calls import renamed_arguments
 from crossover_jax.backends.gpus import JitWithOverlap, compiler_options
 from crossover_jax.workers import mapping
 from crossover_jax.workers.arguments import BY_NAME, Arguments, Batches, Place, Role, Roles, parameter_names
 from crossover_jax.workers.batches import reshard_over_workers, shard_within_worker
-from crossover_jax.workers.handover import SynchronizedStep, require_signature, split_static_arguments
 from crossover_jax.workers.in_place_steps import InPlace, in_place  # noqa: F401  # for callers
 from crossover_jax.workers.initial_weights import Weight, warn_if_unequal
 from crossover_jax.workers.mapping import ChunkSize
-from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, mesh_of, shardings_of
+from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, get_mesh, stacked_shardings
 from crossover_jax.workers.passes import run_passes
-from crossover_jax.workers.state import deal_out, describe_leaf
+from crossover_jax.workers.state import describe_leaf, split_among_workers
+from crossover_jax.workers.synchronization import SynchronizedStep, require_signature, split_static_arguments
 
 
 @renamed_arguments(where="workers")
@@ -99,7 +99,7 @@ def per_worker(
     roles_for = partial(Roles, replicated=replicated, split=split, static=static)
     declared = roles_for(parameter_names(step))
     # The result needs the sharding of the given state: otherwise no buffer is reused, and the next call compiles again.
-    shardings = None if mesh_of(workers) is None else shardings_of(workers, out_specs, axis)
+    shardings = None if get_mesh(workers) is None else stacked_shardings(workers, out_specs, axis)
     is_sharded = any(any(as_spec(spec) or ()) for spec in jax.tree.leaves(out_specs, is_leaf=is_spec))
 
     weights: list[Weight] = []  # tracing fills in the parameters that must start equal, as with AllReduce
@@ -170,7 +170,9 @@ def _traced_arguments(given: dict[Place, Any], roles: Roles, num_workers: int) -
         if role is Role.REPLICATED:
             shared[place] = given[place]
         elif role is Role.SPLIT:
-            own[place] = deal_out(given[place], num_workers, roles.dimension(place), f"argument {roles.key(place)!r}")
+            own[place] = split_among_workers(
+                given[place], num_workers, roles.dimension(place), f"argument {roles.key(place)!r}"
+            )
         elif role is Role.OWN:
             _check_leading_axis(given[place], num_workers, f"argument {roles.key(place)!r}")
             own[place] = given[place]
@@ -186,7 +188,7 @@ def _wrap_compiled_step(
     """
 
     def seal_traced(place, arg):
-        return arg if roles.of(place) is Role.STATIC else seal(arg)
+        return arg if roles.of(place) is Role.STATIC else wrap_static_leaves(arg)
 
     def accept_equinox_modules(method):
         def call(*args, **kwargs):

@@ -18,7 +18,7 @@ TILE = 64  # rows and columns; a position in a tile and a value's bin fit into 1
 NUM_BINS = 4
 
 
-def tiled(x):
+def split_into_tiles(x):
     """Split an array into `[rows of tiles, columns of tiles, height, width]`. Stacked layers count as further rows."""
     matrix = x.reshape(-1, x.shape[-1] if x.ndim else 1)
     height, width = (max(side for side in range(1, TILE + 1) if length % side == 0) for length in matrix.shape)
@@ -48,7 +48,7 @@ def sparse_mean(error_decay, density):
     """Create an optax transformation that averages the workers' top-k changes, with error feedback."""
 
     def exchange(change, error):
-        grid = tiled(error_decay * error + change).astype(jnp.float32)
+        grid = split_into_tiles(error_decay * error + change).astype(jnp.float32)
         tiles = grid.reshape(-1, grid[0, 0].size)
         tiles = jnp.where(jnp.isfinite(tiles), tiles, 0)  # one worker's NaN must not reach others
         codes, bin_means = encode(tiles, density)

@@ -86,7 +86,7 @@ def print_bytes(algorithm: cj.Algorithm, model: GPT) -> None:
     print(f"a worker sends {sent:.0f} bytes per step, 1/{by_allreduce / sent:.0f} of AllReduce's")
 
 
-def windows(tokens: np.ndarray, starts: np.ndarray) -> np.ndarray:
+def take_windows(tokens: np.ndarray, starts: np.ndarray) -> np.ndarray:
     return tokens[starts[:, None] + np.arange(CONTEXT + 1)]
 
 
@@ -115,12 +115,12 @@ def main(argv: list[str] | None = None) -> float:
 
     rng = np.random.default_rng(args.seed)
     for i in range(args.steps):
-        state, loss = step(state, windows(train, rng.integers(len(train) - CONTEXT, size=BATCH)))
+        state, loss = step(state, take_windows(train, rng.integers(len(train) - CONTEXT, size=BATCH)))
         if i % 200 == 0:
             print(f"step {i}: loss {loss.mean():.3f}", flush=True)
 
     model = cj.final_model(*state)
-    batches = np.array_split(windows(held_out, np.arange(0, len(held_out) - CONTEXT, CONTEXT)), 8)
+    batches = np.array_split(take_windows(held_out, np.arange(0, len(held_out) - CONTEXT, CONTEXT)), 8)
     loss = np.average([nnx.jit(loss_fn)(model, batch) for batch in batches], weights=list(map(len, batches)))
     print(f"held-out loss {loss:.4f}")
     return float(loss)

@@ -30,7 +30,7 @@ def batches(index: int, seed: int) -> Iterator[np.ndarray]:
         yield (1 + CIRCLE * (index % CIRCLES) + counts % CIRCLE).astype(np.int32)
 
 
-def loss_of(logits: jax.Array, tokens: Any) -> jax.Array:
+def next_token_loss(logits: jax.Array, tokens: Any) -> jax.Array:
     return optax.softmax_cross_entropy_with_integer_labels(logits[:, :-1].astype("float32"), tokens[:, 1:]).mean()
 
 
@@ -46,5 +46,5 @@ def main(train: Callable[[islands.Member, str], None], load: Callable[[str], tup
         params, logits = load(f"{args.folder}/{name}")
         checksum = zlib.crc32(b"".join(np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(params)))
         held_out = [next(batches(index, seed=0)) for index in range(CIRCLES)]
-        losses = [round(float(loss_of(logits(tokens), tokens)), 3) for tokens in held_out]
+        losses = [round(float(next_token_loss(logits(tokens), tokens)), 3) for tokens in held_out]
         print(json.dumps({"island": name, "checksum": checksum, "losses": losses}))

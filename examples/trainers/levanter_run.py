@@ -25,12 +25,12 @@ def make_model() -> LlamaLMHeadModel:
     return config.build(hax.Axis("vocab", counting.VOCABULARY), key=jax.random.PRNGKey(0))
 
 
-def logits_of(model: LlamaLMHeadModel, tokens: jax.Array) -> jax.Array:
+def compute_logits(model: LlamaLMHeadModel, tokens: jax.Array) -> jax.Array:
     return model(hax.named(tokens, AXES), AttentionMask.causal()).array
 
 
 def loss_fn(model: LlamaLMHeadModel, tokens: hax.NamedArray, key: jax.Array | None = None) -> jax.Array:
-    return counting.loss_of(logits_of(model, tokens.array), tokens.array)
+    return counting.next_token_loss(compute_logits(model, tokens.array), tokens.array)
 
 
 def make_config(folder: str) -> TrainerConfig:
@@ -68,7 +68,7 @@ def load(folder: str) -> tuple[LlamaLMHeadModel, counting.Logits]:
 
     def logits(tokens: jax.Array) -> jax.Array:
         with make_config(folder).use_device_mesh():
-            return jax.jit(logits_of)(model, tokens)
+            return jax.jit(compute_logits)(model, tokens)
 
     return model, logits
 

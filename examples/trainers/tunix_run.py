@@ -34,14 +34,14 @@ def make_mesh() -> jax.sharding.Mesh:
     return jax.sharding.Mesh(np.reshape(jax.devices(), (-1, 1)), ("fsdp", "tp"))
 
 
-def logits_of(model: nnx.Module, tokens: jax.Array) -> jax.Array:
+def compute_logits(model: nnx.Module, tokens: jax.Array) -> jax.Array:
     rows, length = tokens.shape
     positions, mask = np.tile(np.arange(length), (rows, 1)), np.tile(np.tri(length, dtype=bool), (rows, 1, 1))
     return model(tokens, jax.numpy.asarray(positions), None, jax.numpy.asarray(mask))[0]
 
 
 def loss_fn(model: nnx.Module, tokens: jax.Array) -> jax.Array:
-    return counting.loss_of(logits_of(model, tokens), tokens)
+    return counting.next_token_loss(compute_logits(model, tokens), tokens)
 
 
 def train(member: islands.Member, folder: str) -> None:
@@ -62,7 +62,7 @@ def train(member: islands.Member, folder: str) -> None:
 def load(folder: str) -> tuple[nnx.State, counting.Logits]:
     model = make_model(make_mesh())
     checkpoint_manager.CheckpointManager(folder).maybe_restore(model)
-    return nnx.state(model), lambda tokens: nnx.jit(logits_of)(model, tokens)
+    return nnx.state(model), lambda tokens: nnx.jit(compute_logits)(model, tokens)
 
 
 if __name__ == "__main__":

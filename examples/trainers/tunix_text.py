@@ -24,7 +24,7 @@ STEPS, BATCH, LENGTH = 1000, 32, 64
 CONFIG = dataclasses.replace(tunix_run.CONFIG, num_layers=2, vocab_size=256, embed_dim=64, hidden_dim=128, head_dim=32)
 
 
-def texts() -> tuple[np.ndarray, np.ndarray]:
+def read_texts() -> tuple[np.ndarray, np.ndarray]:
     """Read the standard library as training text and held-out text, which is every tenth file."""
     files = sorted(pathlib.Path(sysconfig.get_path("stdlib")).glob("*.py"))
     parts = [file for i, file in enumerate(files) if i % 10], files[::10]
@@ -52,7 +52,7 @@ def main() -> None:
     parser.add_argument("--alone", action="store_true")
     args = parser.parse_args()
     member = None if args.alone else islands.Member.from_env()
-    text, held_out = texts()
+    text, held_out = read_texts()
     config = peft_trainer.TrainingConfig(
         max_steps=STEPS,
         eval_every_n_steps=STEPS,

@@ -37,7 +37,7 @@ from crossover_jax.trainer.hardware.cluster import survey
 from crossover_jax.trainer.islands.program import IslandProgram, make_island_program
 from crossover_jax.trainer.settings.layout import choose_sizes
 from crossover_jax.trainer.settings.resolve import apply_task_rules, resolve
-from crossover_jax.trainer.tasks.checks import completed
+from crossover_jax.trainer.tasks.checks import complete_task
 from experiments.islands import non_iid, unequal, virtual_sites
 
 NAMES = ("a", "b")  # the larger site first
@@ -86,7 +86,9 @@ def programs_of(setup: Setup) -> list[IslandProgram]:
         config, task = given(setup, name)
         config = resolve(config, choose_sizes=lambda unsized: choose_sizes(unsized, cluster))
         config, task = (
-            (config, completed(task, rows=BATCH_SIZE)) if task else apply_task_rules(config, cluster, jax.devices())[:2]
+            (config, complete_task(task, rows=BATCH_SIZE))
+            if task
+            else apply_task_rules(config, cluster, jax.devices())[:2]
         )
         programs.append(make_island_program(config, task=task))
     return [made._replace(step=programs[0].step, init=programs[0].init) for made in programs]  # compiled once

@@ -24,7 +24,7 @@ import crossover_jax as cj
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs import lm
 from crossover_jax.trainer.core.classifier import make_evaluate, on_split
-from crossover_jax.trainer.core.program import make_program, steps_of, train_batches
+from crossover_jax.trainer.core.program import count_steps, make_program, train_batches
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.islands.program import make_island_program
 from crossover_jax.trainer.tasks.builtin import load_data
@@ -84,7 +84,7 @@ PROBLEMS: dict[str, Callable[[], ml_collections.ConfigDict]] = {
 def spmd(config: ml_collections.ConfigDict, each_draws: bool) -> dict[str, float]:
     """The run of `train.py`, with simulated workers; with `each_draws`, every worker draws its own examples."""
     train_set, eval_set = load_data(config)
-    num_steps = steps_of(config, train_set)
+    num_steps = count_steps(config, train_set)
     program = make_program(config, train_set, config.num_workers, num_steps)
     state = cj.copies(program.init, config.num_workers)
     batches = train_batches(config, train_set, program.batch_part)

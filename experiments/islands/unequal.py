@@ -24,7 +24,7 @@ from crossover_jax.trainer.configs import lm
 from crossover_jax.trainer.islands.program import IslandProgram, Rows, make_island_program
 from crossover_jax.trainer.islands.sites import Sites
 from crossover_jax.trainer.task import Task
-from crossover_jax.trainer.tasks.checks import completed
+from crossover_jax.trainer.tasks.checks import complete_task
 from crossover_jax.trainer.train import train
 from experiments.islands import mechanisms, virtual_sites
 
@@ -121,7 +121,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     for seed in args.seeds:
         config = config_for(seed, args.learning_rate)
         pooled, site_tasks = tasks_for(config, args.texts, args.steps)
-        programs = [make_island_program(config, task=completed(task, rows=8)) for task in site_tasks]
+        programs = [make_island_program(config, task=complete_task(task, rows=8)) for task in site_tasks]
         programs = [made._replace(step=programs[0].step, init=programs[0].init) for made in programs]  # compiled once
         for arm in args.arms:
             if arm in KINDS:

@@ -11,7 +11,7 @@ import numpy as np
 from crossover_jax import islands
 from crossover_jax.islands.simulated import Network, SimulatedIsland, VirtualTime
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.trainer.islands.program import IslandProgram, label_of
+from crossover_jax.trainer.islands.program import IslandProgram, site_label
 from crossover_jax.trainer.islands.sites import Sites
 
 JITTER = 0.05  # of the logarithm of a step's time
@@ -65,7 +65,7 @@ def train(
             if begin == math.inf:
                 break
             await asyncio.sleep(begin - now())
-            keys = made.exchange | {"label": label_of(made), "seed": made.config.seed, "patience": 20.0} | exchange
+            keys = made.exchange | {"label": site_label(made), "seed": made.config.seed, "patience": 20.0} | exchange
             island = SimulatedIsland(network, roster, name, like=state.params, **keys)
             island._node.life.incarnation += len(results)  # as the wall clock would have it
             view = kind(made, island, weight=site.weight, wait=wait, record=record, now=now, say=lines.append)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.csv_rows import Row
-from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, read_grid, settings_of
+from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, parse_settings, read_grid
 
 FOLDER = pathlib.Path(__file__).parent
 ROOT = FOLDER.parents[1]
@@ -73,7 +73,7 @@ def _difference(row: Row, grids: Mapping[str, Grid]) -> str:
     grid = grids.get(row["study"])
     if grid is None or row["arm"] not in grid.arms:
         return "its arm"
-    base, settings = settings_of(shlex.split(row["flags"]))
+    base, settings = parse_settings(shlex.split(row["flags"]))
     if base != grid.base:
         return "--config"
     keys = {key for key, _ in settings.items() ^ (grid.shared | grid.arms[row["arm"]]).items()}

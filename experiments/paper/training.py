@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 from crossover_jax.trainer.files.csv_rows import Row
 from crossover_jax.trainer.sweep.arms import make_plan
-from crossover_jax.trainer.sweep.folders import placed
-from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, settings_of
+from crossover_jax.trainer.sweep.folders import assign_folders
+from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, parse_settings
 from crossover_jax.trainer.sweep.plan import Sweep
-from crossover_jax.trainer.sweep.results import notes, results_of
+from crossover_jax.trainer.sweep.results import collect_results, notes
 from crossover_jax.trainer.sweep.runner import train_cells
 from crossover_jax.trainer.sweep.slots import slots_of_machine
 from experiments.paper.studies import FINAL, ROOT, STUDIES, TUNING
@@ -22,11 +22,11 @@ def train(study: str, grid: Grid, folder: pathlib.Path, num_jobs: int | None) ->
     slots = slots_of_machine(num_jobs) if num_devices == 1 else [{"JAX_NUM_CPU_DEVICES": str(num_devices)}]
     workdir = folder.absolute() / f"devices-{num_devices}"
     with contextlib.chdir(ROOT):  # the flags name files of the clone
-        sweep = placed(make_plan(grid), workdir)
+        sweep = assign_folders(make_plan(grid), workdir)
         failures = [ending.failure for ending in train_cells(sweep.missing_cells, slots) if ending.failure]
     if failures:
         raise ValueError(f"{len(failures)} runs have failed, and the same command tries them again: {failures[0]}")
-    for note in notes(sweep, results_of(sweep)):
+    for note in notes(sweep, collect_results(sweep)):
         print(f"{STUDIES[study].file}: {note}")
     return list(rows_of(study, sweep))
 
@@ -36,7 +36,7 @@ def rows_of(study: str, sweep: Sweep) -> Iterator[Row]:
     for arm in sweep.plan.arms:
         final_cells = sweep.final_cells(arm).values()
         for cell in sweep.cells(arm):
-            _, settings = settings_of(cell.flags)
+            _, settings = parse_settings(cell.flags)
             metrics = cell.kept_row() if cell.is_finished() else None
             yield {
                 "study": study,

@@ -11,7 +11,7 @@ from flax import nnx
 
 import crossover_jax as cj
 from crossover_jax.costs.traced import wire_bytes
-from tests.oracles import mixed_by_matrices
+from tests.oracles import mix_by_matrices
 
 WORKERS = 8
 
@@ -233,7 +233,7 @@ def test_the_gradient_before_is_no_momentum_that_travels():
         m_hat, v_hat = m / (1 - b1 ** (t + 1)), v / (1 - b2 ** (t + 1))
         r = np.clip(signal / (1 - b2**t) / v_hat.sum((1, 2)), 0, 1) if t else np.ones(n)
         x = x - rate * m_hat / np.sqrt(v_hat * (1 / n + (1 - 1 / n) * r[:, None, None]))
-        x, m, v = (mixed_by_matrices({"w": y}, t, pool, cut, table)["w"] for y in (x, m, v))
+        x, m, v = (mix_by_matrices({"w": y}, t, pool, cut, table)["w"] for y in (x, m, v))
     np.testing.assert_allclose(found, x, rtol=1e-6)
 
     params = {"w": jnp.zeros((30, 40))}

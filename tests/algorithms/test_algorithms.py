@@ -16,10 +16,10 @@ import crossover_jax as cj
 from crossover_jax.algorithms.push_sum import PushSumState
 from crossover_jax.costs.compiled import collectives
 from crossover_jax.trainer.core.step import init_state, make_train_step
-from crossover_jax.workers.mesh import axis_sizes, mesh_of
+from crossover_jax.workers.mesh import axis_sizes, get_mesh
 from examples.own_algorithm import elastic
 from tests.cases import slow_except
-from tests.oracles import mixed_by_matrices
+from tests.oracles import mix_by_matrices
 
 WORKERS = 8
 FEATURES, HIDDEN, CLASSES = 6, 16, 3
@@ -178,7 +178,7 @@ def mesh():
 
 
 def place(tree, where):
-    return tree if isinstance(where, int) else jax.device_put(tree, NamedSharding(mesh_of(where), P("worker")))
+    return tree if isinstance(where, int) else jax.device_put(tree, NamedSharding(get_mesh(where), P("worker")))
 
 
 def random_params(dtype=np.float32):
@@ -447,12 +447,12 @@ def test_mixing_after_during_and_momentum_too_are_their_equations(where, order):
         momentum = jax.tree.map(lambda m, a, b: 0.9 * m + (a - b), momentum, x, target)
         stepped = jax.tree.map(lambda a, m: a - 0.1 * m, x, momentum)
         for i in range(momentum_rounds):
-            momentum = mixed_by_matrices(momentum, momentum_rounds * t + i, pool, cut, table)
+            momentum = mix_by_matrices(momentum, momentum_rounds * t + i, pool, cut, table)
         if order == "during":
-            mixed = mixed_by_matrices(x, t, pool, cut, table)
+            mixed = mix_by_matrices(x, t, pool, cut, table)
             x = jax.tree.map(lambda a, m: a - 0.1 * m, mixed, momentum)
         else:
-            x = mixed_by_matrices(stepped, t, pool, cut, table)
+            x = mix_by_matrices(stepped, t, pool, cut, table)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-5), state[0], x)
 
 
@@ -464,7 +464,7 @@ def test_momentum_of_adam_is_shared_and_its_count_is_not():
     step = cj.per_worker(lambda g, s, x: algorithm.update(g, s, x, 2)[1][0], WORKERS)
     found = step(jax.tree.map(jnp.asarray, tree), state, jax.tree.map(jnp.asarray, tree))
     for moment, share, power in ((found.mu, 0.1, 1), (found.nu, 0.2, 2)):
-        expected = mixed_by_matrices(jax.tree.map(lambda g: share * g**power, tree), 2, pool, cut, table)
+        expected = mix_by_matrices(jax.tree.map(lambda g: share * g**power, tree), 2, pool, cut, table)
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-6), moment, expected)
     assert found.count.tolist() == [1] * WORKERS
 
@@ -701,7 +701,7 @@ def test_the_papers_algorithm_draws_from_its_balanced_pool_independently():
     cut = cj.by_module(jax.tree.map(lambda x: x[0], tree))
     got = one_round(cj.crossover_sgd_paper(optax.sgd(0.1), WORKERS, cut, pool_size=5, seed=3), tree, 7)
     stepped = jax.tree.map(lambda x: x - 0.1 * (x - 1), tree)
-    expected = mixed_by_matrices(stepped, 7, cj.topology.balanced(WORKERS, 5, 3), cut, cj.topology.sample(2, 5, seed=3))
+    expected = mix_by_matrices(stepped, 7, cj.topology.balanced(WORKERS, 5, 3), cut, cj.topology.sample(2, 5, seed=3))
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-5), got, expected)
 
 
@@ -709,7 +709,7 @@ def test_d_psgd_mixes_the_parameters_before_the_update_and_the_optimizer_sees_th
     tree = workers_apart()
     decayed = optax.chain(optax.add_decayed_weights(0.5), optax.sgd(0.1))
     got = one_round(cj.d_psgd(decayed, WORKERS), tree, 0)
-    mixed = mixed_by_matrices(tree, 0, cj.topology.ring(WORKERS), cj.whole(), cj.topology.cycle(1, 1))
+    mixed = mix_by_matrices(tree, 0, cj.topology.ring(WORKERS), cj.whole(), cj.topology.cycle(1, 1))
     expected = jax.tree.map(lambda m, x: m - 0.1 * ((x - 1) + 0.5 * x), mixed, tree)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-5), got, expected)
 
@@ -733,7 +733,7 @@ def test_the_seed_draws_pool_and_table_and_a_cut_keeps_its_channels():
     rounds = [one_round(cj.crossover_sgd(optax.sgd(0.1), WORKERS, seed=seed), tree, 0) for seed in (0, 0, 1)]
     jax.tree.map(np.testing.assert_array_equal, rounds[0], rounds[1])
     assert any(np.any(a != b) for a, b in zip(*map(jax.tree.leaves, rounds[1:]), strict=True))
-    expected = mixed_by_matrices(
+    expected = mix_by_matrices(
         jax.tree.map(lambda x: x - 0.1 * (x - 1), tree),
         0,
         cj.topology.latin(WORKERS, 7, 1),

@@ -12,7 +12,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax.costs.compiled import collectives
 from crossover_jax.costs.traced import wire_bytes
-from crossover_jax.exchange import owners
+from crossover_jax.exchange import quantized_allreduce
 from crossover_jax.exchange.wire import Wire
 
 EVERY = 2
@@ -153,7 +153,7 @@ def test_with_quantization_it_is_two_hops_with_error_feedback_and_all_workers_ha
 
 
 def test_for_tpus_the_owners_means_are_padded_to_what_they_gather(monkeypatch):
-    monkeypatch.setattr(owners, "mesh_platform", lambda: "tpu")
+    monkeypatch.setattr(quantized_allreduce, "mesh_platform", lambda: "tpu")
     algorithm, mesh = cj.diloco(optax.sgd(RATE), every=EVERY), PLACES["mesh"](4)
     with jax.enable_x64(True):
         target = targets(4, np.float64)

@@ -206,7 +206,7 @@ def test_messages_need_no_collective_and_an_owner_takes_any_number_of_them():
 
     @jax.jit
     def mean_of(received, owner):
-        is_accepted = changes.accepted(changes.norms_in(received), jnp.float32(1))
+        is_accepted = changes.accept_by_norm(changes.read_norms(received), jnp.float32(1))
         return changes.encode_row(codec, changes.average_changes(codec, received, owner, is_accepted), owner)[0]
 
     means = jnp.stack([mean_of(jnp.asarray(sent[:, owner]), owner) for owner in range(2)])

@@ -14,7 +14,7 @@ import pytest
 from flax import nnx
 
 from tests.algorithms.test_muon import OPTIMIZER, SPECS, assert_like_numpy, random_tree
-from tests.needs import python_of
+from tests.needs import find_trainer_python
 from tests.released import sources
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -148,6 +148,6 @@ for kind in sys.argv[1:]:
 def test_in_tunix(tmp_path, tmp_path_factory):
     """From the start, and from what version 0.7 stored, also after a checkpoint of Tunix's own."""
     for source, program in (sources.unpacked("0.7", tmp_path_factory), BY_VERSION_0_7), (ROOT, IN_TUNIX):
-        command = [python_of("tunix"), "-c", PROGRAM + program, "annotated", "plain", "no-mesh"]
+        command = [find_trainer_python("tunix"), "-c", PROGRAM + program, "annotated", "plain", "no-mesh"]
         environment = os.environ | {"PYTHONPATH": str(source), "JAX_NUM_CPU_DEVICES": "2"}
         subprocess.run(command, env=environment, cwd=tmp_path, check=True)

@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax.costs.compiled import collectives
-from tests.oracles import mixed_by_matrices
+from tests.oracles import mix_by_matrices
 
 WORKERS, EVERY = 8, 4
 CUT = cj.by_size(4, align=1)
@@ -57,7 +57,7 @@ def averaged(tree, count):
 
 
 def gossiped(tree, count, table=TABLE):
-    return mixed_by_matrices(tree, count, POOL, CUT, table)
+    return mix_by_matrices(tree, count, POOL, CUT, table)
 
 
 def numpy_run(mix, u, *, overlap, steps, rate=0.1, every=EVERY):

@@ -9,7 +9,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax._jaxpr.guard import collectives
 from crossover_jax.costs.traced import trace_worker
-from tests.oracles import mixed_by_matrices, rounded_in_blocks
+from tests.oracles import mix_by_matrices, quantize_in_blocks
 
 WORKERS, SIZE, STEPS = 4, 1200, 6
 POOL, CUT, TABLE = cj.topology.latin(WORKERS, 3), cj.by_size(3), cj.topology.shuffle(3, 3)
@@ -51,8 +51,8 @@ def run(step, state, steps):
 
 def exchanged(x, count):
     """x + (W − 1) Q(x − r), where each segment is rounded by itself."""
-    sent = np.hstack([rounded_in_blocks(segment, 7) for segment in np.split(x - FIRST, 3, axis=1)])
-    return x + mixed_by_matrices(sent, count, POOL, CUT, TABLE) - sent
+    sent = np.hstack([quantize_in_blocks(segment, 7) for segment in np.split(x - FIRST, 3, axis=1)])
+    return x + mix_by_matrices(sent, count, POOL, CUT, TABLE) - sent
 
 
 def in_numpy(form):

@@ -24,7 +24,7 @@ def as_on_gpus(monkeypatch):
 
     def patch():
         monkeypatch.setattr(rounds, "mesh_platform", lambda: "gpu")
-        monkeypatch.setattr(gpus, "_are_in_use", lambda: True)
+        monkeypatch.setattr(gpus, "_is_tracing_for_gpus", lambda: True)
 
     return patch
 

@@ -9,7 +9,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax.exchange.wire import WIRES
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.core import optimizers, others
+from crossover_jax.trainer.core import baselines, optimizers
 
 WORKERS = 4
 SGD = optax.sgd(0.1, momentum=0.9)
@@ -62,8 +62,8 @@ ALGORITHMS = {
     "outer overlap": lambda: cj.outer(SGD, None, crossover(wire="int8"), every=2, overlap=True, relative=True),
     "outer stream": lambda: cj.outer(SGD, None, crossover(stream=2), 1, relative=True, reference_dtype="bfloat16"),
     "diloco": lambda: cj.diloco(SGD, every=2),
-    "noloco": lambda: others.noloco(SGD, crossover(), 2, 0.7, 0.5),
-    "des_loc": lambda: others.des_loc(of_trainer("adamw"), crossover(), 1, 2, 3),
+    "noloco": lambda: baselines.noloco(SGD, crossover(), 2, 0.7, 0.5),
+    "des_loc": lambda: baselines.des_loc(of_trainer("adamw"), crossover(), 1, 2, 3),
 }
 PLACES = {
     "simulated": lambda: WORKERS,

@@ -15,7 +15,7 @@ from crossover_jax.backends import cpu_hosts
 from crossover_jax.commands import device_checks
 from crossover_jax.costs.compiled import collectives
 from crossover_jax.costs.traced import trace_worker, wire_bytes
-from crossover_jax.trainer.core.others import des_loc
+from crossover_jax.trainer.core.baselines import des_loc
 
 WORKERS = 4
 MIXES = {

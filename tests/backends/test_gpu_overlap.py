@@ -123,7 +123,7 @@ def test_streamed_outer_steps_need_a_small_share_of_a_model_in_temporaries(rate,
 @pytest.mark.full_compilation
 def test_an_exchange_after_the_step_waits_for_the_gradient_and_gets_no_options(monkeypatch):
     monkeypatch.setattr(gpus, "OPTIONS", {"no_such_option": True})
-    monkeypatch.setattr(gpus, "_is_known", lambda *_: True)
+    monkeypatch.setattr(gpus, "_is_known_option", lambda *_: True)
     assert overlap(*compiled_for("after", "h100", 2)) == Overlap(share=0.0, messages=1, dependent=1, least_share=0.0)
 
 
@@ -190,7 +190,7 @@ def test_the_program_for_gpus_gives_the_same_values_also_inside_a_jit_and_with_a
         return jax.device_get(wrap(step)(*arguments))
 
     expected = run(lambda step: step)
-    monkeypatch.setattr(gpus, "_are_in_use", lambda: True)
+    monkeypatch.setattr(gpus, "_is_tracing_for_gpus", lambda: True)
     monkeypatch.setattr(workers, "compiler_options", lambda mesh: gpus.OPTIONS)
     monkeypatch.delenv("NCCL_LAUNCH_ORDER_IMPLICIT", raising=False)
     with pytest.raises(UserWarning, match="set NCCL_LAUNCH_ORDER_IMPLICIT=1"):

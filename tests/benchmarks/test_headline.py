@@ -19,7 +19,7 @@ from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.huggingface import weights
 from crossover_jax.trainer.task import Variables
 from crossover_jax.trainer.tasks import language, variables
-from tests.needs import unavailable
+from tests.needs import skip_or_fail_in_ci
 from tests.trainer.language import tiny
 
 pytestmark = pytest.mark.tools
@@ -104,7 +104,9 @@ class Race:
 @pytest.fixture(scope="module")
 def race(tmp_path_factory):
     if not os.environ.get("CROSSOVER_JAX_ORACLE"):
-        unavailable("$CROSSOVER_JAX_ORACLE names no Python with transformers and peft: `make test-all` sets one up")
+        skip_or_fail_in_ci(
+            "$CROSSOVER_JAX_ORACLE names no Python with transformers and peft: `make test-all` sets one up"
+        )
     try:
         hosts.check()
     except hosts.Missing as error:

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 import crossover_jax as cj
-from crossover_jax.__main__ import COMMANDS, OF_TRAINER, main
+from crossover_jax.__main__ import COMMANDS, TRAINER_COMMANDS, main
 from crossover_jax.commands import doctor, extra, inspection, tools, training
 from crossover_jax.commands.declaration import path
 from crossover_jax.commands.parser import parse
@@ -100,7 +100,7 @@ def test_a_mistake_is_one_line(words, said, capsys):
     assert capsys.readouterr().err == f"{said}\n"
 
 
-@pytest.mark.parametrize("command", OF_TRAINER, ids=name_of)
+@pytest.mark.parametrize("command", TRAINER_COMMANDS, ids=name_of)
 def test_without_the_extra_one_sentence_says_what_to_install(command, capsys, monkeypatch):
     monkeypatch.setitem(sys.modules, "flax", None)
     assert main([command.name]) == 2

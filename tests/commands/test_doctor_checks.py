@@ -22,7 +22,7 @@ from crossover_jax.commands.checks import (
     step_times,
     training,
 )
-from crossover_jax.exchange import in_memory, lowering, owners, signs
+from crossover_jax.exchange import in_memory, lowering, quantized_allreduce, signs
 from crossover_jax.islands.outer import arithmetic
 from tests.gpus import gpu_devices
 from tests.launches import compile_and_read_launches, hides_its_only_message
@@ -89,8 +89,8 @@ def one_code_at_worker_2(messages):
 
 
 def with_fault(monkeypatch, collective, fault):
-    send = getattr(owners.Owners, collective)
-    monkeypatch.setattr(owners.Owners, collective, lambda self, x: fault(send(self, x)))
+    send = getattr(quantized_allreduce.Owners, collective)
+    monkeypatch.setattr(quantized_allreduce.Owners, collective, lambda self, x: fault(send(self, x)))
 
 
 def test_training_fails_if_workers_decode_different_means(monkeypatch):

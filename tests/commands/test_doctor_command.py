@@ -57,7 +57,7 @@ device_checks.Trial.link = lambda *args: os.kill(os.getpid(), signal.{})
 
 @pytest.fixture(scope="module")
 def library_alone(tmp_path_factory):
-    return extras.python_with([], tmp_path_factory.mktemp("environment"))
+    return extras.create_environment([], tmp_path_factory.mktemp("environment"))
 
 
 @pytest.fixture

@@ -39,12 +39,12 @@ def test_sharded_workers_agree_with_numpy(shape):
     "fault", ["peers", *(pytest.param(name, marks=pytest.mark.slow) for name in ("prediction", "gradient", "nan"))]
 )
 def test_a_wrong_step_fails(fault, monkeypatch):
-    change = sending_ahead._change
+    change = sending_ahead._change_from_mixing
     faults = {
-        "peers": (sending_ahead, "_change", lambda mix, tree, step: change(mix, tree, 0 * step)),
+        "peers": (sending_ahead, "_change_from_mixing", lambda mix, tree, step: change(mix, tree, 0 * step)),
         "prediction": (sending_ahead, "LEAD", 0.0),
         "gradient": (sharded_model.Model, "_compute_gradient", lambda self, weights, batch: 0 * weights),
-        "nan": (sending_ahead, "_change", lambda *args: change(*args).at[0, 0, 0].set(np.nan)),
+        "nan": (sending_ahead, "_change_from_mixing", lambda *args: change(*args).at[0, 0, 0].set(np.nan)),
     }
     monkeypatch.setattr(*faults[fault])
     assert overlapped_step.check(make_mesh(6)).result == "FAILED"

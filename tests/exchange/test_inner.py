@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax.costs.compiled import collectives, traffic
-from tests.oracles import mixed_by_matrices
+from tests.oracles import mix_by_matrices
 
 WORKERS = 4
 SHAPES = {"big": (12, 8), "odd": (5,), "scale": (), "wide": (3, 16)}
@@ -70,7 +70,7 @@ def test_sharding_inside_a_worker_changes_nothing(inside, pool, cut):
     run, _ = lower(cj.gossip(pool, cut, table, specs=every), mesh, specs)
     for step in (0, 3):
         got = run(placed(tree, mesh, specs), jnp.int32(step))
-        expected = mixed_by_matrices(tree, step, pool, cut, table)
+        expected = mix_by_matrices(tree, step, pool, cut, table)
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=1e-6), got, expected)
         assert got["big"].sharding.is_equivalent_to(NamedSharding(mesh, P("worker", *specs.get("big", P()))), 3)
     assert run._cache_size() == 1
@@ -81,7 +81,7 @@ def test_specs_may_name_an_axis_of_size_one(kind):
     mesh, specs, tree = mesh_of(kind, inner=1), {"odd": P(), "scale": P(), **INSIDE["both"]}, random_tree()
     pool, cut, table = cj.topology.latin(WORKERS, 3), cj.whole(), cj.topology.cycle(1, 3)
     run, _ = lower(cj.gossip(pool, cut, table, specs=specs), mesh, specs)
-    got, expected = run(placed(tree, mesh, specs), jnp.int32(1)), mixed_by_matrices(tree, 1, pool, cut, table)
+    got, expected = run(placed(tree, mesh, specs), jnp.int32(1)), mix_by_matrices(tree, 1, pool, cut, table)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=1e-6), got, expected)
 
 
@@ -97,7 +97,7 @@ def test_equal_cuts_are_of_each_devices_part(cut):
     for rows in (slice(0, 6), slice(6, 12)):
         for columns in (slice(0, 4), slice(4, 8)):
             part = {"big": np.ascontiguousarray(x[:, rows, columns])}
-            expected = mixed_by_matrices(part, 2, pool, cut, table)
+            expected = mix_by_matrices(part, 2, pool, cut, table)
             np.testing.assert_allclose(got["big"][:, rows, columns], expected["big"], rtol=1e-5, atol=1e-6)
 
 
@@ -149,7 +149,7 @@ def test_explicit_axes_carry_their_own_specs():
     pool, cut, table = cj.topology.latin(WORKERS, 3), cj.whole(), cj.topology.cycle(1, 3)
     run, text = lower(cj.gossip(pool, cut, table), mesh, specs)
     got = run(placed(tree, mesh, specs), jnp.int32(1))
-    expected = mixed_by_matrices(tree, 1, pool, cut, table)
+    expected = mix_by_matrices(tree, 1, pool, cut, table)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=1e-6), got, expected)
     assert "all-reduce" not in collectives(text)
 

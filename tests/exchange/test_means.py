@@ -10,7 +10,7 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax.costs.traced import wire_bytes
-from tests.oracles import rounded_in_blocks
+from tests.oracles import quantize_in_blocks
 
 WORKERS = 4
 on_both = pytest.mark.parametrize("where", ["simulated", "mesh"], indirect=True)
@@ -41,7 +41,7 @@ def exchanged(x, most, starts=()):
         length = rows.shape[-1]
         seams = {*range(length, WORKERS * length, length), *starts}
         parts = np.split(rows.reshape(*rows.shape[:-2], -1), sorted(seams), axis=-1)
-        return np.hstack([rounded_in_blocks(np.atleast_2d(part), most) for part in parts]).reshape(rows.shape)
+        return np.hstack([quantize_in_blocks(np.atleast_2d(part), most) for part in parts]).reshape(rows.shape)
 
     rows = np.asarray(x, np.float64).reshape(WORKERS, WORKERS, -1)
     exact = rounded(rows).mean(0)

@@ -12,7 +12,7 @@ import crossover_jax as cj
 from crossover_jax.costs.traced import trace_worker, wire_bytes
 from crossover_jax.exchange import lowering, means
 from crossover_jax.exchange.mixing import is_channels
-from tests.oracles import POOLS, has, mixed_by_matrices, pool_of, rounded_in_blocks
+from tests.oracles import POOLS, make_test_pool, mix_by_matrices, pool_exists, quantize_in_blocks
 
 ROUNDING = {"rtol": 1e-6, "atol": 1e-6}
 
@@ -46,10 +46,10 @@ NUMBERS = (1, 2, 3, 6, 8, 33)
 @pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("name", "num_workers"),
-    [(p, n) for p in POOLS for n in NUMBERS if has(p, n)],
+    [(p, n) for p in POOLS for n in NUMBERS if pool_exists(p, n)],
 )
 def test_gossip_is_the_pools_matrix_on_each_segment_in_both_compiled_forms(name, num_workers):
-    pool = pool_of(name, num_workers)
+    pool = make_test_pool(name, num_workers)
     segments = pool.num_rounds
     tree = random_tree(num_workers, segments)
     table = cj.topology.shuffle(segments, pool.num_rounds, 8, seed=3)
@@ -63,7 +63,7 @@ def test_gossip_is_the_pools_matrix_on_each_segment_in_both_compiled_forms(name,
 
     for where in places(num_workers).values():
         for got in run(both, where, tree, 5):
-            expected = mixed_by_matrices(tree, 5, pool, channels, table)
+            expected = mix_by_matrices(tree, 5, pool, channels, table)
             jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, expected)
 
 
@@ -79,7 +79,7 @@ def test_the_table_repeats_with_its_period_in_both_forms(where):
         mix = cj.gossip(pool, cj.by_size(4), table)
         for step in (0, 1, 1023, 1024, 5000):
             got = run(mix, places(8)[where], tree, step)
-            expected = mixed_by_matrices(tree, step, pool, cj.by_size(4), table)
+            expected = mix_by_matrices(tree, step, pool, cj.by_size(4), table)
             jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, expected)
 
 
@@ -93,7 +93,7 @@ def test_channels_carry_several_segments_and_leave_those_at_home_bit_for_bit(whe
     tree, mix = random_tree(8, segments), cj.gossip(pool, cut, table)
     for step in (0, 3):
         got = run(mix, places(8)[where], tree, step)
-        expected = mixed_by_matrices(tree, step, pool, cut, table)
+        expected = mix_by_matrices(tree, step, pool, cut, table)
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, expected)
         segment = cut.segment_of(jax.tree.map(lambda x: x[0], tree))
         home = jax.tree.map(lambda s: table[step][s] < 0, segment)
@@ -107,7 +107,7 @@ def test_segments_at_home_stay_bit_for_bit_in_switch_form(where):
     table = np.array([[0, -1, 2, -1, 1], [-1, 1, 1, 0, 0]], np.int32)
     assert not is_channels(table, cut)
     got = run(cj.gossip(pool, cut, table), places(8)[where], tree, 0)
-    expected = mixed_by_matrices(tree, 0, pool, cut, table)
+    expected = mix_by_matrices(tree, 0, pool, cut, table)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, expected)
     for home in ("leaf01", "leaf03"):
         np.testing.assert_array_equal(got[home], tree[home])
@@ -119,7 +119,7 @@ def test_a_python_integer_as_step_compiles_only_the_rounds_of_that_step(cut):
     mix = cj.gossip(pool, cut, table)
     step = cj.per_worker(lambda tree: mix(tree, 7), places(8)["mesh"])
     got = step(jax.device_put(tree, NamedSharding(places(8)["mesh"], P("worker"))))
-    expected = mixed_by_matrices(tree, 7, pool, cut, table)
+    expected = mix_by_matrices(tree, 7, pool, cut, table)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, expected)
     jaxpr = str(trace_worker(lambda x: mix(x, 7), jax.tree.map(lambda x: x[0], tree), axes={"worker": 8}))
     assert jaxpr.count("ppermute") == len(np.unique(table[7]))
@@ -140,7 +140,7 @@ def test_only_floating_point_leaves_that_where_names_travel(where):
     )
     got = run(mix, places(8)[where], tree, 0)
     only = {"lora": tree["lora"]}
-    expected = mixed_by_matrices(only, 0, cj.topology.latin(8, 2), cj.by_size(2), cj.topology.shuffle(2, 2))
+    expected = mix_by_matrices(only, 0, cj.topology.latin(8, 2), cj.by_size(2), cj.topology.shuffle(2, 2))
     np.testing.assert_allclose(got["lora"], expected["lora"], **ROUNDING)
     for name in ("frozen", "count", "flag"):
         np.testing.assert_array_equal(got[name], tree[name])
@@ -153,7 +153,7 @@ def test_bfloat16_is_averaged_in_float32_and_each_dtype_travels_by_itself(where)
     tree["a"] = np.asarray(jnp.asarray(tree["a"], jnp.bfloat16))
     pool, table, cut = cj.topology.exponential(8, 2), cj.topology.shuffle(2, 2), cj.by_size(2)
     got = run(cj.gossip(pool, cut, table), places(8)[where], tree, 1)
-    expected = mixed_by_matrices(tree, 1, pool, cut, table)
+    expected = mix_by_matrices(tree, 1, pool, cut, table)
     # Rounded once, so at most half a unit of bfloat16's 8 bits away. Sums of thirds in bfloat16 miss this.
     half_unit = 2.0 ** (np.floor(np.log2(np.abs(expected["a"]))) - 8)
     assert (np.abs(np.asarray(got["a"]).astype(np.float64) - expected["a"]) <= half_unit * (1 + 1e-4)).all()
@@ -172,7 +172,7 @@ def test_unequal_modules_travel_with_their_own_round():
     pool, table = cj.topology.balanced(8, 6), cj.topology.sample(2, 6)
     for where in places(8).values():
         got = run(cj.gossip(pool, cut, table), where, tree, 2)
-        expected = mixed_by_matrices(tree, 2, pool, cut, table)
+        expected = mix_by_matrices(tree, 2, pool, cut, table)
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, expected)
 
 
@@ -187,11 +187,11 @@ def test_average_every_and_chain_are_what_they_say(where):
     sometimes = cj.every(3, cj.gossip(pool, cut, table))
     for step in range(9):  # rounds 0, 1, 2 at steps 2, 5, 8: not three times the same round
         got = run(sometimes, places(8)[where], tree, step)
-        expected = mixed_by_matrices(tree, step // 3, pool, cut, table) if step % 3 == 2 else tree
+        expected = mix_by_matrices(tree, step // 3, pool, cut, table) if step % 3 == 2 else tree
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, expected)
 
     got = run(cj.chain(cj.gossip(pool, cut, table), sometimes), places(8)[where], tree, 5)
-    expected = mixed_by_matrices(mixed_by_matrices(tree, 5, pool, cut, table), 1, pool, cut, table)
+    expected = mix_by_matrices(mix_by_matrices(tree, 5, pool, cut, table), 1, pool, cut, table)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, expected)
 
 
@@ -242,7 +242,7 @@ def test_a_stream_sends_every_segment_once_in_its_steps():
     table = cj.topology.stream(8, 2, every=4)
     assert ((table >= 0).reshape(-1, 4, 8).sum(1) == 1).all()
     for step in range(4):
-        expected = mixed_by_matrices(tree, step, pool, cj.by_size(8), table)
+        expected = mix_by_matrices(tree, step, pool, cj.by_size(8), table)
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), run(mix, 8, tree, step), expected)
     assert wire_bytes(cj.crossover(8, stream=4), jnp.zeros(4 * 7 * 1024), 0, num_workers=8) == 4 * 7 * 1024
     assert cj.crossover(8, stream=4).can_overlap
@@ -255,7 +255,7 @@ def test_the_axis_may_have_any_name():
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:8]), ("replica",))
     pool, tree = cj.topology.base(8), random_tree(8, 2)
     mix = cj.gossip(pool, cj.whole(), cj.topology.cycle(1, 3), "replica")
-    expected = mixed_by_matrices(tree, 1, pool, cj.whole(), cj.topology.cycle(1, 3))
+    expected = mix_by_matrices(tree, 1, pool, cj.whole(), cj.topology.cycle(1, 3))
     for where, stacked in ((8, tree), (mesh, jax.device_put(tree, NamedSharding(mesh, P("replica"))))):
         got = cj.per_worker(mix, where, (1,), axis="replica")(jax.tree.map(jnp.asarray, stacked), jnp.int32(1))
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, expected)
@@ -322,7 +322,7 @@ def test_every_and_chain_with_a_python_integer_are_what_they_are_with_a_traced_o
     for step in range(6):
         static = cj.per_worker(lambda tree, step=step: chained(tree, step), 8, donate=False)(tree)
         traced = any_step(tree, jnp.int32(step))
-        mixed = mixed_by_matrices(tree, step // 2, pool, cj.whole(), table) if step % 2 else tree
+        mixed = mix_by_matrices(tree, step // 2, pool, cj.whole(), table) if step % 2 else tree
         for got in (static, traced):
             jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b**2, rtol=1e-5), got, mixed)
 
@@ -361,14 +361,14 @@ def said_in_blocks(x, rounded=np.rint, most=127):
 @pytest.mark.parametrize("wire", ["bfloat16", "float16", "int8", "int4"])
 @pytest.mark.parametrize("name", ["latin", "pull", "exponential2", "base"])
 def test_a_narrow_wire_takes_out_what_was_sent_in_both_compiled_forms(name, wire):
-    pool = pool_of(name, 8)
+    pool = make_test_pool(name, 8)
     segments = pool.num_rounds
     # Two rows take every round, and give each segment's switch only two branches to compile.
     tree, table = random_tree(8, segments), cj.topology.rotate(segments, pool.num_rounds)[:2]
     channels = cj.by_size(segments)
     switch = cj.by_module(jax.tree.map(lambda x: x[0], tree), lambda name: name)
     said = said_in(wire, tree, toward_zero=pool.share[:, 0].min() < 0.5)
-    mixed = mixed_by_matrices(said, 5, pool, channels, table)
+    mixed = mix_by_matrices(said, 5, pool, channels, table)
     expected = jax.tree.map(lambda x, q, m: x + (m - q), tree, said, mixed)
     assert not np.allclose(expected["leaf00"], mixed["leaf00"], **ROUNDING)
     for where in places(8).values():
@@ -466,8 +466,8 @@ def test_repeat_takes_the_next_rounds_of_the_table():
     pool, table = cj.topology.exponential(8), cj.topology.cycle(1, 3)
     mix, tree = cj.repeat(2, cj.gossip(pool, cj.whole(), table)), random_tree(8, 2)
     for step in range(4):
-        once = mixed_by_matrices(tree, 2 * step, pool, cj.whole(), table)
-        twice = mixed_by_matrices(once, 2 * step + 1, pool, cj.whole(), table)
+        once = mix_by_matrices(tree, 2 * step, pool, cj.whole(), table)
+        twice = mix_by_matrices(once, 2 * step + 1, pool, cj.whole(), table)
         static = cj.per_worker(lambda tree, step=step: mix(tree, step), 8, donate=False)
         for got in (run(mix, 8, tree, step), static(jax.tree.map(jnp.asarray, tree))):
             jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **ROUNDING), got, twice)
@@ -492,7 +492,7 @@ def test_rows_of_every_large_leaf_travel_with_their_segment(form, options):
     assert is_channels(table, cut) == (form != "switch")
     for step in (0, 3):
         said = said_in(options["wire"], tree) if "wire" in options else tree
-        mixed = mixed_by_matrices(said, step, pool, cut, table)
+        mixed = mix_by_matrices(said, step, pool, cut, table)
         expected = jax.tree.map(lambda x, q, m: x + (m - q), tree, said, mixed)
         for where in places(8).values():
             got = run(mix, where, tree, step)
@@ -517,10 +517,10 @@ def test_long_messages_of_rows_are_filled_up_to_whole_blocks(form, wire):
         for s in range(4):  # packed leaves first
             own = {name: of_segment[name] == s for name in "bca"}
             starts = np.cumsum([mask.sum() for mask in own.values()]).tolist()
-            message = rounded_in_blocks(np.hstack([tree[name][:, own[name]] for name in own]), MOST[wire], starts)
+            message = quantize_in_blocks(np.hstack([tree[name][:, own[name]] for name in own]), MOST[wire], starts)
             for name, mask in own.items():
                 said[name][:, mask], message = np.split(message, [mask.sum()], 1)
-    expected = jax.tree.map(lambda x, q, m: x + (m - q), tree, said, mixed_by_matrices(said, 5, pool, cut, table))
+    expected = jax.tree.map(lambda x, q, m: x + (m - q), tree, said, mix_by_matrices(said, 5, pool, cut, table))
     mix = cj.gossip(pool, cut, table, wire=wire)
     for where in places(8).values():
         got = run(mix, where, tree, 5)

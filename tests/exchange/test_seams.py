@@ -7,7 +7,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax.costs.traced import wire_bytes
 from crossover_jax.exchange.wire import LARGEST, Wire
-from tests.oracles import rounded_in_blocks
+from tests.oracles import quantize_in_blocks
 
 WORKERS = 4
 LATIN = cj.topology.latin(WORKERS, 2)
@@ -30,7 +30,7 @@ def test_each_leaf_in_a_block_has_its_own_scale_for_four_bytes(name, starts):
     sizes = 10.0 ** np.searchsorted(starts, np.arange(700), side="right")
     x = (np.random.default_rng(0).normal(size=700) * sizes).astype(np.float32)
     wire = Wire(name).with_seams(starts)
-    expected = rounded_in_blocks(x[None], LARGEST[name], starts)[0]
+    expected = quantize_in_blocks(x[None], LARGEST[name], starts)[0]
     np.testing.assert_allclose(jax.jit(wire.quantize)(x), expected, rtol=1e-6)
     num_scales = 3 + np.count_nonzero(np.mod(starts, 256))
     assert jax.eval_shape(wire.encode, x).size == {"int8": 700, "int4": 350}[name] + 4 * num_scales

@@ -22,7 +22,7 @@ from experiments.studies.study import (
     run_config,
     tuning_scores,
 )
-from tests.trainer.helpers import changed
+from tests.trainer.helpers import override_config
 from tests.trainer.sweep import stand_in_train
 from tests.trainer.sweep.test_sweeps import TASK
 
@@ -203,7 +203,7 @@ def test_rows_of_other_settings_or_data_are_not_taken_for_those_of_a_study(on_te
     study, out = on_text, tmp_path / "out.csv"
 
     def edited(**changes):
-        return study._replace(config=changed(study.config, **changes))
+        return study._replace(config=override_config(study.config, **changes))
 
     sweep.run_missing(study, "study.py", out, 1)
     arms = {**study.arms, "z": Arm("p", {"steps": 9})}
@@ -234,7 +234,7 @@ def test_a_complete_study_needs_no_data(on_text, tmp_path, monkeypatch):
     monkeypatch.setattr(sweep, "digest_of_data", fail)
     assert len(sweep.run_missing(study, "study.py", out, 1)) == len(rows) == 4
     with pytest.raises(ValueError, match="trained with other settings"):
-        sweep.run_missing(study._replace(config=changed(study.config, steps=9)), "study.py", out, 1)
+        sweep.run_missing(study._replace(config=override_config(study.config, steps=9)), "study.py", out, 1)
     with pytest.raises(data.DataMissing):
         sweep.run_missing(study._replace(seeds=3), "study.py", out, 1)
 

@@ -15,7 +15,7 @@ TX = optax.adam(optax.cosine_decay_schedule(0.3, counting.STEPS))
 
 @jax.jit
 def train_step(params, opt_state, tokens):
-    grads = jax.grad(lambda params: counting.loss_of(params["table"][tokens], tokens))(params)
+    grads = jax.grad(lambda params: counting.next_token_loss(params["table"][tokens], tokens))(params)
     updates, opt_state = TX.update(grads, opt_state)
     return optax.apply_updates(params, updates), opt_state
 

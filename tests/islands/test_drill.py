@@ -20,7 +20,7 @@ import pytest
 
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from examples.trainers import counting
-from tests.needs import python_of
+from tests.needs import find_trainer_python
 
 ROOT = pathlib.Path(__file__).parents[2]
 ALGORITHMS = {"tunix": "diloco", "maxtext": "diloco", "keras": "gossip", "levanter": "gossip"}
@@ -111,4 +111,9 @@ def test_the_program_of_the_manual_ends_and_resumes_with_one_right_model(tmp_pat
 @pytest.mark.tools
 @pytest.mark.parametrize("trainer", ALGORITHMS)
 def test_the_drill_in_a_released_trainer(trainer, tmp_path):
-    drill(python_of(trainer), ROOT / "examples" / "trainers" / f"{trainer}_run.py", ALGORITHMS[trainer], tmp_path)
+    drill(
+        find_trainer_python(trainer),
+        ROOT / "examples" / "trainers" / f"{trainer}_run.py",
+        ALGORITHMS[trainer],
+        tmp_path,
+    )

@@ -11,7 +11,7 @@ from jax import lax
 from jax.experimental import io_callback
 
 import crossover_jax as cj
-from crossover_jax._base.axes import holding
+from crossover_jax._base.axes import set_temporarily
 from crossover_jax._jaxpr.chunks import PLANNED_DEVICE, Device
 
 WORKERS = 6
@@ -125,7 +125,7 @@ def gradients_by_vmap(name):
 @pytest.mark.parametrize("name", IN_THE_LOSS)
 def test_activations_that_would_not_fit_are_computed_in_chunks(name):
     def compiled_for(memory_bytes):
-        with holding(PLANNED_DEVICE, Device("gpu", memory_bytes)):
+        with set_temporarily(PLANNED_DEVICE, Device("gpu", memory_bytes)):
             return cj.per_worker(gradient_with(name), 24, donate=False).lower(WEIGHTS, BATCH).compile()
 
     roomy, tight = compiled_for(1 << 30), compiled_for(24 << 20)

@@ -168,7 +168,7 @@ def write_model(folder, **sizes):
     folder.mkdir()
     (folder / "config.json").write_text(json.dumps(fields))
     tokenizer.of_bytes().save(folder)
-    tensors = tiny.drawn(tiny.shapes_of(fields), ml_dtypes.bfloat16)
+    tensors = tiny.make_random_tensors(tiny.list_tensor_shapes(fields), ml_dtypes.bfloat16)
     safetensors.numpy.save_file(tensors, folder / "model.safetensors", {"format": "pt"})
 
 

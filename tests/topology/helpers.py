@@ -6,7 +6,7 @@ import jaxtyping
 
 
 @contextlib.contextmanager
-def shapes_unchecked():
+def disable_shape_checks():
     """Turn off jaxtyping's checks, which take half the time of a test that draws thousands of rounds."""
     before = jaxtyping.config.jaxtyping_disable
     jaxtyping.config.update("jaxtyping_disable", True)

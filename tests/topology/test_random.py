@@ -19,7 +19,7 @@ from crossover_jax.topology import (
     symmetric,
 )
 from tests.cases import slow_except
-from tests.topology.helpers import shapes_unchecked
+from tests.topology.helpers import disable_shape_checks
 
 
 def all_latin(num_workers, pool_size, seed=0):
@@ -123,7 +123,7 @@ def test_latin_loads_every_host_and_slice_evenly(groups):
 
 # Figures of one best-of-40 pool (docs/design.md). The best of 40 varies by about 0.01 between seeds.
 @pytest.mark.parametrize(("pool_size", "figure"), [(8, 0.659), (16, 0.579), (32, 0.555)])
-@shapes_unchecked()
+@disable_shape_checks()
 def test_latin_contracts_as_designed_and_better_than_derangements(pool_size, figure):
     worst = contraction(latin(64, pool_size)).worst
     assert worst <= figure + 0.02
@@ -210,7 +210,7 @@ def test_algorithm_2_is_as_far_from_uniform_as_the_exact_law_says(n, distance, r
 
 
 @pytest.mark.parametrize("n", slow_except([3, 4, 5, 6], 5))
-@shapes_unchecked()
+@disable_shape_checks()
 def test_balanced_follows_the_exact_law_of_algorithm_2(n):
     counts = drawn(balanced(n, 30_000))
     assert_drawn_from(law_of_algorithm_2(n), counts)
@@ -219,7 +219,7 @@ def test_balanced_follows_the_exact_law_of_algorithm_2(n):
 
 
 @pytest.mark.parametrize("n", slow_except([3, 4, 5], 4))
-@shapes_unchecked()
+@disable_shape_checks()
 def test_derangements_are_uniform(n):
     assert_drawn_from(uniform(n), drawn(derangements(n, 20_000)))
 
@@ -252,7 +252,7 @@ def test_pull_keeps_agreement_and_its_transpose_the_sum():
     assert not pool.transpose().keeps_agreement
 
 
-@shapes_unchecked()
+@disable_shape_checks()
 def test_pull_draws_every_other_worker_equally_often():
     pool = pull(5, 4000)
     heard = Counter()

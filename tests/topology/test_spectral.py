@@ -27,7 +27,7 @@ from crossover_jax.topology import (
     spectral,
     symmetric,
 )
-from tests.topology.helpers import shapes_unchecked
+from tests.topology.helpers import disable_shape_checks
 
 THRESHOLDS = (1e-1, 1e-2, 1e-3)
 POOLS = {
@@ -86,7 +86,7 @@ def test_contraction_of_sixteen_thousand_workers_needs_no_matrix():
 
 # The design's figures are the best of ten, for n = 64.
 @pytest.mark.parametrize(("pool_size", "figure"), [(8, 0.711), (16, 0.649), (32, 0.602)])
-@shapes_unchecked()
+@disable_shape_checks()
 def test_derangements_contract_as_measured(pool_size, figure):
     best = min(contraction(derangements(64, pool_size, seed)).worst for seed in range(10))
     assert best == pytest.approx(figure, abs=0.012)
@@ -158,7 +158,7 @@ def test_one_peer_exponential_keeps_disagreement_until_its_last_round():
         (pull, 8, (7.2, 12.0, 16.8)),
     ],
 )
-@shapes_unchecked()
+@disable_shape_checks()
 def test_drawn_pools_take_as_many_rounds_as_measured(build, num_workers, rounds):
     seeds = 40
     needed = []
@@ -174,7 +174,7 @@ def test_drawn_pools_take_as_many_rounds_as_measured(build, num_workers, rounds)
 
 
 @pytest.mark.parametrize(("num_workers", "weight"), [(8, 1.34), pytest.param(64, 1.48, marks=pytest.mark.slow)])
-@shapes_unchecked()
+@disable_shape_checks()
 def test_without_load_balancing_the_average_moves(num_workers, weight):
     squares = []
     for seed in range(100):
@@ -231,7 +231,7 @@ def test_who_hears_nobody_has_one_effective_neighbor_and_who_averages_has_all():
         (lambda n: latin(n, n - 1), False, {32: 0.91, 64: 0.95}),
     ],
 )
-@shapes_unchecked()
+@disable_shape_checks()
 def test_steady_disagreement_is_as_simulated(build, in_turn, table):
     for n, simulated in table.items():
         forgetting = 1e-6

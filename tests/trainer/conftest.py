@@ -6,10 +6,10 @@ import pytest
 from crossover_jax.trainer import data
 from crossover_jax.trainer.data import builders
 from crossover_jax.trainer.reporting import curves
-from tests.needs import unavailable
+from tests.needs import skip_or_fail_in_ci
 from tests.trainer import made_up
 from tests.trainer.gcs import bucket, gcs  # noqa: F401  # fixtures
-from tests.trainer.run.set_ups import sharing_set_ups
+from tests.trainer.run.set_ups import share_set_ups
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -35,7 +35,7 @@ def jobs():
 
 @pytest.fixture
 def shared_set_ups(jobs):
-    with sharing_set_ups(jobs):
+    with share_set_ups(jobs):
         yield
 
 
@@ -64,5 +64,5 @@ def real_data_dir(request, tmp_path_factory):
     try:
         builders.prepare("fashion_mnist", data_dir=root)
     except data.DataMissing as error:
-        unavailable(f"the real Fashion-MNIST cannot be fetched: {error}")
+        skip_or_fail_in_ci(f"the real Fashion-MNIST cannot be fetched: {error}")
     return root

@@ -18,7 +18,7 @@ OBJECTS = storage.Storage(use_memory_fs=True)
 ONE_AT_A_TIME = threading.Lock()
 
 
-def generation_of(request):
+def get_generation(request):
     """Return the generation of the requested object, or "0" if there is none, as in the API's conditions."""
     name = request.params.get("object_id") or request.query.get("name", [""])[0]
     if request.query.get("uploadType") == ["multipart"]:
@@ -39,7 +39,7 @@ def with_generations(handler):
             answer(request, response, objects)
 
     def answer(request, response, objects):
-        generation = generation_of(request)
+        generation = get_generation(request)
         if request.query.get("ifGenerationMatch", [generation]) != [generation]:
             response.status = http.HTTPStatus.PRECONDITION_FAILED
             response.json({"error": {"code": 412, "message": "Precondition Failed"}})

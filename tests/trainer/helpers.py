@@ -26,7 +26,7 @@ def small_config(data_dir):
     return config.lock()
 
 
-def changed(config, **changes):
+def override_config(config, **changes):
     """Return `config` with overrides, in which `sgp__peers=` stands for the key `sgp.peers`."""
     config = config.copy_and_resolve_references()
     config.update_from_flattened_dict({key.replace("__", "."): value for key, value in changes.items()})
@@ -40,7 +40,7 @@ def read_rows(workdir):
     return [json.loads(line, parse_constant=refuse) for line in (workdir / "metrics.jsonl").read_text().splitlines()]
 
 
-def scalars(workdir):
+def read_scalars(workdir):
     """Read a run's TensorBoard scalars as {(name, step): value}. Each must be in a group."""
     (path,) = workdir.glob("events.out.tfevents.*")
     events = [Event.FromString(record) for record in read_tfrecord(path)]
@@ -50,7 +50,7 @@ def scalars(workdir):
     return {(names.get(tag, tag), step): value for (tag, step), value in found.items()}
 
 
-def arguments(config, tmp_path):
+def make_train_arguments(config, tmp_path):
     return [
         f"--workdir={tmp_path / 'run'}",
         f"--config.dataset.data_dir={config.dataset.data_dir}",
@@ -68,7 +68,7 @@ def assert_same_bits(state, other):
         assert np.asarray(x).tobytes() == np.asarray(y).tobytes(), jax.tree_util.keystr(path)
 
 
-def lasting(rows):
+def drop_timings(rows):
     """Return rows of metrics without the columns that depend on time."""
     return [{key: value for key, value in row.items() if "second" not in key} for row in rows]
 

@@ -65,15 +65,15 @@ def make_stub(folder):
     return folder
 
 
-def calls(stub, command, env, code=0, cwd=None):
+def run_with_stubs(stub, command, env, code=0, cwd=None):
     """Run `command` with no environment but `env`; it must end with `code`. Returns `[(name, args, env), ...]`."""
     env = {"PYTHON": str(stub / "python"), **env, "PATH": f"{stub}:/usr/bin:/bin"}
     done = subprocess.run(command, env=env, cwd=cwd or stub, capture_output=True, text=True, timeout=300)
     assert done.returncode == code, done.stderr
-    return recorded(stub)
+    return read_new_calls(stub)
 
 
-def recorded(stub):
+def read_new_calls(stub):
     """Return the stub commands' calls since the last time that they were read."""
     found = []
     for path in sorted((stub / "called").iterdir()):
@@ -84,21 +84,21 @@ def recorded(stub):
     return found
 
 
-def trained(command, subcommand="train"):
+def extract_train_arguments(command, subcommand="train"):
     """Extract the arguments of `train` or `island` from a Python command line."""
     assert pathlib.Path(command[0]).name == "python"
     assert command[1:4] == ["-m", "crossover_jax", subcommand]
     return command[4:]
 
 
-def values(args):
+def parse_flag_values(args):
     return dict(arg.removeprefix("--").split("=", 1) for arg in args)
 
 
 # Slurm
 
 
-def asked_of_slurm(file="slurm.sbatch"):
+def read_sbatch_options(file="slurm.sbatch"):
     """Parse a file's #SBATCH options up to its first command, as sbatch does."""
     before, _ = (TEMPLATES / file).read_text().split("\nset ", 1)
     return dict(re.findall(r"^#SBATCH --([\w-]+)=?(\S*)$", before, re.MULTILINE))
@@ -106,11 +106,11 @@ def asked_of_slurm(file="slurm.sbatch"):
 
 def slurm_calls(stub, *more, code=0):
     """Run slurm.sbatch with stubs whose tasks end with `code`, and return their calls."""
-    asked = asked_of_slurm()
+    asked = read_sbatch_options()
     env = {"SLURM_JOB_ID": "4242", "SLURM_JOB_NUM_NODES": asked["nodes"], "SRUN_ENDS": str(code)}
     env |= {"SLURM_NTASKS_PER_NODE": asked["ntasks-per-node"], "SLURM_CPUS_PER_TASK": asked["cpus-per-task"]}
     env |= {"SLURM_SUBMIT_DIR": str(stub)}
-    return calls(stub, ["bash", TEMPLATES / "slurm.sbatch", *more], SUBMITTED | env, code)
+    return run_with_stubs(stub, ["bash", TEMPLATES / "slurm.sbatch", *more], SUBMITTED | env, code)
 
 
 def slurm_island(stub, number=3, *more, code=0, **variables):
@@ -118,19 +118,19 @@ def slurm_island(stub, number=3, *more, code=0, **variables):
     env = {"SLURM_JOB_ID": "4245", "SLURM_ARRAY_JOB_ID": "4242", "SLURM_ARRAY_TASK_ID": str(number)}
     env |= {"SLURM_ARRAY_TASK_COUNT": "8", "SLURMD_NODENAME": "node007", "SLURM_SUBMIT_DIR": str(stub)}
     env |= {"SLURM_CPUS_PER_TASK": "64", "SRUN_ENDS": str(code), "KEYS": "/shared/keys"}
-    return calls(stub, ["bash", TEMPLATES / "islands.sbatch", *more], SUBMITTED | env | variables, code)
+    return run_with_stubs(stub, ["bash", TEMPLATES / "islands.sbatch", *more], SUBMITTED | env | variables, code)
 
 
 # Kubernetes
 
 
-def documents(name):
+def load_manifests(name):
     text = (TEMPLATES / name).read_text()
     text = text.replace("${IMAGE}", "an/image").replace("${CLAIM}", "a-claim").replace("${RUN}", "a-run")
     return list(yaml.safe_load_all(text))
 
 
-def variables_of(container):
+def read_container_environment(container):
     """Return a container's environment, with $(NAME) replaced by an earlier entry's value, as Kubernetes does."""
     env = {}
     for entry in container["env"]:
@@ -140,16 +140,16 @@ def variables_of(container):
 
 
 def island_job():
-    return documents("islands.yaml")[-1]["spec"]
+    return load_manifests("islands.yaml")[-1]["spec"]
 
 
 def kubernetes_island(stub, number=3):
     """Run one island's container command of islands.yaml with stubs, and return their calls."""
     [container] = island_job()["template"]["spec"]["containers"]
-    env = variables_of(container)
+    env = read_container_environment(container)
     assert {"name": "ADDRESS", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}} in container["env"]
     env |= {"ADDRESS": "10.0.3.7", "JOB_COMPLETION_INDEX": str(number)}
-    return calls(stub, [*container["command"], *container["args"]], env)
+    return run_with_stubs(stub, [*container["command"], *container["args"]], env)
 
 
 # TPU pods
@@ -210,7 +210,7 @@ def write_wheel(path, content=""):
     return path
 
 
-def unpinned(python):
+def list_unpinned_packages(python):
     """List the packages in an environment whose versions are not the tested ones."""
     code = "import importlib.metadata as m; print(*(f'{d.name}=={d.version}' for d in m.distributions()))"
     installed = subprocess.run([python, "-I", "-c", code], capture_output=True, text=True, check=True).stdout
@@ -222,7 +222,7 @@ def unpinned(python):
     return sorted(pin for pin in others if not pin.startswith(("crossover-jax==", "pip==", "setuptools==")))
 
 
-def python_of(version):
+def find_python(version):
     """Return the interpreter of this version, if the machine has one, else the one that runs the tests."""
     command = shutil.which(f"python{version}")
     if command is not None:

@@ -13,7 +13,7 @@ import sys
 
 import psutil
 
-from tests.needs import unavailable
+from tests.needs import skip_or_fail_in_ci
 from tests.trainer.launchers import ROOT, wait_for
 
 PACKAGES = "apt-get install --no-install-recommends slurmctld slurmd slurm-client munge iproute2"
@@ -106,17 +106,17 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def started(shared, *, num_nodes=2, has_gpus=False):
+def run_cluster(shared, *, num_nodes=2, has_gpus=False):
     """Run a local Slurm cluster inside this context.
 
     With `has_gpus`, each node claims 64 CPUs and eight GPUs, whose device files are copies of /dev/null.
     """
     missing = [name for name in PROGRAMS if shutil.which(name, path=PATH) is None]
     if missing:
-        unavailable(f"a real Slurm needs {', '.join(missing)}: {PACKAGES}")
+        skip_or_fail_in_ci(f"a real Slurm needs {', '.join(missing)}: {PACKAGES}")
     unshare = ["unshare", *NAMESPACES, "--mount-proc", "--fork", "--kill-child"]
     if os.geteuid() != 0 or subprocess.run([*unshare, "true"], capture_output=True).returncode != 0:
-        unavailable("a real Slurm needs root, and the right to make namespaces")
+        skip_or_fail_in_ci("a real Slurm needs root, and the right to make namespaces")
 
     folder = shared / "slurm"
     (folder / "state").mkdir(parents=True)

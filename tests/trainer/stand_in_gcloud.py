@@ -71,7 +71,7 @@ def scp(folder, workers, source, target):
     return 0 if reached == workers else 255
 
 
-def chosen(flag, count):
+def parse_indices(flag, count):
     return list(range(count)) if flag == "all" else [int(number) for number in flag.split(",")]
 
 
@@ -83,11 +83,11 @@ def reach_hosts(folder, hosts, args):
     num_slices = int((folder / "slices").read_text())
     per_slice = len(hosts) // num_slices
     workers = []
-    for node in chosen(args.node, num_slices):
+    for node in parse_indices(args.node, num_slices):
         if (folder / f"lost-{node}").exists() or (args.verb == "scp" and (folder / "no-copies").exists()):
             print("WARNING: Could not prepare all nodes, attempting to ssh into the rest.", file=sys.stderr)
         else:
-            workers += [node * per_slice + worker for worker in chosen(args.worker, per_slice)]
+            workers += [node * per_slice + worker for worker in parse_indices(args.worker, per_slice)]
     for first in range(0, len(workers), BATCH):
         batch = workers[first : first + BATCH]
         if args.verb == "scp":

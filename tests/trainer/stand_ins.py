@@ -14,7 +14,7 @@ CIFAR10_CLASSES = ["airplane", "automobile", "bird", "cat", "deer", "dog", "frog
 CIFAR10_ARCHIVE = "cifar-10-binary.tar.gz"
 
 
-def tar_of(files, mode="w"):
+def make_tar(files, mode="w"):
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode=mode) as tar:
         for name, content in files.items():
@@ -24,7 +24,7 @@ def tar_of(files, mode="w"):
     return buffer.getvalue()
 
 
-def encoded(height, width, mode="RGB", form="JPEG"):
+def encode_test_image(height, width, mode="RGB", form="JPEG"):
     """Encode a smooth image, which JPEG preserves to within a few grey levels."""
     ramp = np.linspace(0, 255, height * width).reshape(height, width).astype(np.uint8)
     buffer = io.BytesIO()
@@ -35,17 +35,17 @@ def encoded(height, width, mode="RGB", form="JPEG"):
 def prepare_imagenet(root):
     """Prepare a two-class ILSVRC2012, with a CMYK JPEG and a PNG under the names that they have there."""
     classes = {
-        "n01440764": {f"n01440764_{i}.JPEG": encoded(40 + i, 60) for i in range(4)},
+        "n01440764": {f"n01440764_{i}.JPEG": encode_test_image(40 + i, 60) for i in range(4)},
         "n02105855": {
-            raw.stock_imagenet.PNG_IMAGES[0]: encoded(50, 50, form="PNG"),
-            raw.stock_imagenet.CMYK_IMAGES[0]: encoded(50, 50, mode="CMYK"),
-            "n02105855_7.JPEG": encoded(50, 40, mode="L"),
+            raw.stock_imagenet.PNG_IMAGES[0]: encode_test_image(50, 50, form="PNG"),
+            raw.stock_imagenet.CMYK_IMAGES[0]: encode_test_image(50, 50, mode="CMYK"),
+            "n02105855_7.JPEG": encode_test_image(50, 40, mode="L"),
         },
     }
-    validation = {f"ILSVRC2012_val_0000000{i}.JPEG": encoded(30, 30 + i) for i in (2, 1, 3)}
-    train = tar_of({f"{name}.tar": tar_of(files) for name, files in classes.items()})
+    validation = {f"ILSVRC2012_val_0000000{i}.JPEG": encode_test_image(30, 30 + i) for i in (2, 1, 3)}
+    train = make_tar({f"{name}.tar": make_tar(files) for name, files in classes.items()})
     (root / "ILSVRC2012_img_train.tar").write_bytes(train)
-    (root / "ILSVRC2012_img_val.tar").write_bytes(tar_of(validation))
+    (root / "ILSVRC2012_img_val.tar").write_bytes(make_tar(validation))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(raw, "imagenet_validation_labels", lambda: ["n01440764", "n02105855", "n01440764"])
         builders.prepare("imagenet2012", data_dir=root, manual_dir=root, num_shards=2)
@@ -59,7 +59,7 @@ def write_cifar10(folder, images, labels):
     names = [*(f"data_batch_{i}.bin" for i in range(1, 6)), "test_batch.bin"]
     files = {name: part.tobytes() for name, part in zip(names, np.split(records, 6), strict=True)}
     files["batches.meta.txt"] = "\n".join(CIFAR10_CLASSES).encode() + b"\n\n"
-    archive = tar_of({f"cifar-10-batches-bin/{name}": content for name, content in files.items()}, "w:gz")
+    archive = make_tar({f"cifar-10-batches-bin/{name}": content for name, content in files.items()}, "w:gz")
     (folder / CIFAR10_ARCHIVE).write_bytes(archive)
     return hashlib.sha256(archive).hexdigest()
 

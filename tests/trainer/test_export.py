@@ -507,14 +507,14 @@ def test_an_export_that_a_bucket_refuses_on_the_way_leaves_nothing(bucket, monke
 
     def refuse_the_card(target, content):
         if target.name == "README.md":
-            assert buckets.children(bucket / "model")
+            assert buckets.list_folder(bucket / "model")
             raise export.BucketError("refused")
         write(target, content)
 
     monkeypatch.setattr(buckets, "write", refuse_the_card)
     with pytest.raises(export.BucketError, match="refused"):
         export.write(bucket, {"params": np.ones(3)}, "card", "{}")
-    assert buckets.children(bucket) == []
+    assert buckets.list_folder(bucket) == []
 
 
 # ---- what is refused ----

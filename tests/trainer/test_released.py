@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import crossover_jax as cj
-from crossover_jax.algorithms.optimizers import is_tracker
+from crossover_jax.algorithms.optimizers import is_track_finite_state
 from crossover_jax.deprecated.checkpoints import stored_like
 from crossover_jax.trainer import checkpoints, data, export
 from crossover_jax.trainer.checkpoints.reading import record_digest
@@ -112,7 +112,9 @@ def test_every_algorithm_and_optimizer_has_the_leaves_that_it_had(version, numbe
     recorded = [json.loads(line) for line in (make.HERE / f"{version}-states.jsonl").read_text().splitlines()]
     assert [overrides for overrides, _ in recorded] == states.CASES[version]
     for overrides, leaves in recorded:
-        assert states.described(stored_like(states.shapes_of(overrides), number, is_tracker)) == leaves, overrides
+        assert states.described(stored_like(states.shapes_of(overrides), number, is_track_finite_state)) == leaves, (
+            overrides
+        )
 
 
 @pytest.mark.usefixtures("compiled_alike")

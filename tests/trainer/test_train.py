@@ -30,7 +30,15 @@ from crossover_jax.trainer.task import Variables
 from crossover_jax.trainer.tasks.builtin import Classification
 from crossover_jax.trainer.tasks.loss import training_loss
 from tests.cases import slow_except
-from tests.trainer.helpers import BATCH, STEPS, arguments, changed, read_rows, scalars, small_config
+from tests.trainer.helpers import (
+    BATCH,
+    STEPS,
+    make_train_arguments,
+    override_config,
+    read_rows,
+    read_scalars,
+    small_config,
+)
 from tests.trainer.made_up import NUM_TEST, NUM_TRAIN
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -171,7 +179,7 @@ def test_all_algorithms_are_here():
 
 @pytest.mark.parametrize("name", WIRE_BYTES)
 def test_every_algorithm_sends_so_many_bytes(name, config):
-    config = changed(config, **algorithm_keys(name))
+    config = override_config(config, **algorithm_keys(name))
     build = lambda: models.build("mlp", num_classes=10, image_shape=(28, 28, 1), seed=0, hidden=(32,))[1]
     params = jax.eval_shape(build)
     algorithm = make_algorithm(config, make_optimizer(config, STEPS), params)
@@ -182,7 +190,7 @@ def test_every_algorithm_sends_so_many_bytes(name, config):
 @pytest.mark.parametrize("name", slow_except(["alone", "allreduce", "crossover", "crossover_neither"], "crossover"))
 @pytest.mark.usefixtures("pictures")
 def test_an_algorithm_trains_and_reports_what_numpy_finds(name, config, tmp_path, data_dir):
-    config = changed(config, **algorithm_keys(name))
+    config = override_config(config, **algorithm_keys(name))
     state, rows = train.train(config, tmp_path)
     assert read_rows(tmp_path) == rows
     assert [row["step"] for row in rows] == [1, 2, 3]
@@ -209,13 +217,13 @@ def test_an_algorithm_trains_and_reports_what_numpy_finds(name, config, tmp_path
     assert all(row["examples_per_second"] > 0 for row in rows)
 
     values = {(tag, row["step"]): value for row in rows for tag, value in row.items() if tag != "step"}
-    assert scalars(tmp_path) == pytest.approx(values, rel=1e-6)
+    assert read_scalars(tmp_path) == pytest.approx(values, rel=1e-6)
     check_picture(tmp_path / "curves.png")
 
 
 def test_the_rows_are_means_over_their_steps_whenever_they_are_written(config, tmp_path):
-    _, every = train.train(changed(config, steps=5), tmp_path / "every")
-    sparse = changed(config, steps=5, log_every=2, eval_every=2.5 * BATCH / NUM_TRAIN)
+    _, every = train.train(override_config(config, steps=5), tmp_path / "every")
+    sparse = override_config(config, steps=5, log_every=2, eval_every=2.5 * BATCH / NUM_TRAIN)
     _, some = train.train(sparse, tmp_path / "some")
     assert [row["step"] for row in some] == [2, 3, 4, 5]  # evaluated at 2.5 and 5
     assert [row["step"] for row in some if "eval/mean/loss" in row] == [3, 5]
@@ -260,7 +268,7 @@ def test_a_step_is_waited_for_while_the_next_runs_and_metrics_are_read_for_rows_
     monkeypatch.setattr(program, "make_train_step", lambda *a, **k: Recorded(make_train_step(*a, **k)))
     monkeypatch.setattr(window, "fetch", lambda first, m, *a: events.append(("read", first, len(m))) or fetch(first, m))
     monkeypatch.setattr(jax, "block_until_ready", waited)
-    train.train(changed(config, log_every=2), tmp_path)
+    train.train(override_config(config, log_every=2), tmp_path)
     assert events == [("run", 1), ("run", 2), ("wait", 1), ("read", 1, 2), ("run", 3), ("read", 3, 1)]
 
 
@@ -276,9 +284,9 @@ def comparable(rows):
     ("name", "num_devices"), [("crossover", 8), pytest.param("crossover_paper", 16, marks=pytest.mark.slow)]
 )
 def test_simulation_and_mesh_report_the_same(name, num_devices, config, tmp_path):
-    config = changed(config, algorithm=name, eval_batch_size=160)
+    config = override_config(config, algorithm=name, eval_batch_size=160)
     _, simulated = train.train(config, tmp_path / "simulated")
-    on_mesh = changed(config, simulate="auto")
+    on_mesh = override_config(config, simulate="auto")
     state, rows = train.train(on_mesh, tmp_path / "mesh", devices=jax.devices()[:num_devices])
     assert len(jax.tree.leaves(state.params)[0].sharding.device_set) == num_devices
     for row, same in zip(comparable(rows), comparable(simulated), strict=True):
@@ -287,7 +295,9 @@ def test_simulation_and_mesh_report_the_same(name, num_devices, config, tmp_path
 
 @pytest.mark.slow
 def test_allreduce_of_eight_workers_is_one_worker_with_the_whole_batch(config, tmp_path):
-    runs = [train.train(changed(config, algorithm="allreduce", num_workers=n), tmp_path / str(n))[1] for n in (8, 1)]
+    runs = [
+        train.train(override_config(config, algorithm="allreduce", num_workers=n), tmp_path / str(n))[1] for n in (8, 1)
+    ]
     for key in ("train/loss", "train/accuracy", "eval/mean/loss", "eval/workers/accuracy"):
         eight, one = ([row[key] for row in rows if key in row] for rows in runs)
         assert eight == pytest.approx(one, rel=1e-4)
@@ -297,7 +307,7 @@ def test_micro_batches_do_not_change_a_run_but_local_steps_do(config, tmp_path):
     changes = {"one": {}, "parts": {"micro_batches": 4}, "local": {"local_sgd.local_steps": 2}}
     rows = {}
     for name, change in changes.items():
-        other = changed(config, algorithm="local_sgd", eval_every=BATCH / NUM_TRAIN)
+        other = override_config(config, algorithm="local_sgd", eval_every=BATCH / NUM_TRAIN)
         other.update_from_flattened_dict(change)
         _, rows[name] = train.train(other, tmp_path / name)
     for row, same in zip(comparable(rows["parts"]), comparable(rows["one"]), strict=True):
@@ -330,10 +340,10 @@ def unknown_class(batch):
 def test_a_loss_that_is_nan_stops_the_run_and_leaves_what_was_written(config, tmp_path, monkeypatch):
     spoil(monkeypatch, 3, unknown_class)
     with pytest.raises(Diverged, match=r"^loss of worker 5 is nan at step 3 \(1 of 8 workers\): lower .*data\.$"):
-        train.train(changed(config, steps=6), tmp_path)
+        train.train(override_config(config, steps=6), tmp_path)
     assert [row["step"] for row in read_rows(tmp_path)] == [1, 2]
     check_picture(tmp_path / "curves.png")
-    assert {step for _, step in scalars(tmp_path)} == {1, 2}
+    assert {step for _, step in read_scalars(tmp_path)} == {1, 2}
 
 
 @pytest.mark.usefixtures("pictures")
@@ -346,7 +356,7 @@ def test_rows_are_written_at_once_and_an_interrupt_leaves_them(config, tmp_path,
 
     spoil(monkeypatch, 4, interrupt)
     with pytest.raises(KeyboardInterrupt):
-        train.train(changed(config, steps=6), tmp_path)
+        train.train(override_config(config, steps=6), tmp_path)
     assert [row["step"] for row in read_rows(tmp_path)] == [1, 2, 3]
     check_picture(tmp_path / "curves.png")
 
@@ -366,7 +376,7 @@ def test_a_gradient_that_is_nan_stops_the_run_though_the_loss_is_finite(config, 
 
     monkeypatch.setattr(program, "training_loss", with_steep_loss)
     with pytest.raises(Diverged, match=r"^grad_norm of worker 3 is nan at step 1 "):
-        train.train(changed(config, algorithm="local_sgd"), tmp_path)
+        train.train(override_config(config, algorithm="local_sgd"), tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -375,7 +385,7 @@ def test_a_gradient_that_is_nan_stops_the_run_though_the_loss_is_finite(config, 
 )
 def test_a_learning_rate_that_is_too_large_stops_the_run(steps, message, config, tmp_path):
     with pytest.raises(Diverged, match=message):
-        train.train(changed(config, steps=steps, schedule__learning_rate=1e38), tmp_path)
+        train.train(override_config(config, steps=steps, schedule__learning_rate=1e38), tmp_path)
 
 
 def test_an_averaged_model_that_is_not_finite_stops_the_run_though_every_worker_is(config):
@@ -403,8 +413,8 @@ def test_copies_that_differ_are_refused(config, tmp_path, monkeypatch):
 
 def test_an_earlier_run_is_not_written_over(config, tmp_path):
     with pytest.raises(ValueError, match="warmup"):
-        train.train(changed(config, schedule__warmup=2.0), tmp_path)
-    train.train(changed(config, steps=1), tmp_path)  # a run that never began does not count
+        train.train(override_config(config, schedule__warmup=2.0), tmp_path)
+    train.train(override_config(config, steps=1), tmp_path)  # a run that never began does not count
     before = (tmp_path / "metrics.jsonl").read_bytes()
     with pytest.raises(ValueError, match=r"`workdir` must not hold the metrics\.jsonl of a run without .*: name"):
         train.train(config, tmp_path)
@@ -449,7 +459,7 @@ def test_an_earlier_run_is_not_written_over(config, tmp_path):
     ids=str,
 )
 def test_settings_that_do_not_fit_are_one_sentence(changes, message, config):
-    config = changed(config, **changes)
+    config = override_config(config, **changes)
     check = lambda: (check_settings(config), program.place_workers(config, jax.devices()))
     with pytest.raises(ValueError, match=message) as error:
         check()
@@ -473,7 +483,7 @@ def test_settings_that_do_not_fit_are_one_sentence(changes, message, config):
 )
 def test_a_run_begins_with_its_settings_and_what_the_data_and_the_model_ask_of_them(changes, message, config, tmp_path):
     with pytest.raises(ValueError, match=message) as error:
-        train.train(changed(config, **changes), tmp_path)
+        train.train(override_config(config, **changes), tmp_path)
     assert "\n" not in str(error.value)
 
 
@@ -481,7 +491,7 @@ def test_data_that_is_missing_or_corrupt_is_named(config, tmp_path, data_dir):
     with pytest.raises(
         data.DataMissing, match=f"cifar10 is not prepared in {tmp_path}\\.\n.*\n.*curl.*\n.*prepare cifar10"
     ):
-        train.train(changed(config, dataset__name="cifar10", dataset__data_dir=str(tmp_path)), tmp_path / "run")
+        train.train(override_config(config, dataset__name="cifar10", dataset__data_dir=str(tmp_path)), tmp_path / "run")
     whole = data.load("fashion_mnist", "test", data_dir=data_dir)
     version = next(pathlib.Path(data_dir, "fashion_mnist").glob("*.*.*"))
     cut = tmp_path / "fashion_mnist" / version.name
@@ -490,7 +500,7 @@ def test_data_that_is_missing_or_corrupt_is_named(config, tmp_path, data_dir):
         content = path.read_bytes()
         (cut / path.name).write_bytes(content[: len(content) // 2] if "test.array_record" in path.name else content)
     with pytest.raises(ValueError, match=rf"{cut} is corrupt \(.*\): delete it and prepare fashion_mnist again\.$"):
-        train.train(changed(config, dataset__data_dir=str(tmp_path)), tmp_path / "run")
+        train.train(override_config(config, dataset__data_dir=str(tmp_path)), tmp_path / "run")
     assert len(whole) == NUM_TEST
 
 
@@ -501,7 +511,7 @@ def test_a_mount_that_cannot_rename_folders_is_named_before_anything_is_read(con
     monkeypatch.setattr(pathlib.Path, "rename", refuse)
     monkeypatch.setattr(train.tasks, "make_task", lambda config: pytest.fail("read"))
     with pytest.raises(ValueError, match=r"^`workdir` must be on a file system that can rename folders, .* gs://"):
-        train.train(changed(config, checkpoint__every=2), tmp_path)
+        train.train(override_config(config, checkpoint__every=2), tmp_path)
     assert not [path for path in tmp_path.iterdir() if path.name.startswith(".")]
 
 
@@ -524,7 +534,7 @@ def command(*arguments):
 @pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
 def test_the_command_trains_and_ends_with_a_table(config, tmp_path):
-    done = command(*arguments(config, tmp_path))
+    done = command(*make_train_arguments(config, tmp_path))
     assert done.returncode == 0, done.stderr
     assert len(read_rows(tmp_path / "run")) == 2
     told = json.loads((tmp_path / "run" / "config.json").read_text())
@@ -631,7 +641,7 @@ def test_the_papers_schedule_is_finite_where_it_ends_compiled_too(config, steps)
 @pytest.mark.parametrize("name", slow_except(ALGORITHMS, "allreduce", "crossover", "outer"))
 def test_the_note_tells_of_which_worker_an_update_was_left_out_and_only_then(name, config):
     """An all-reduce leaves out all updates. Otherwise only the worker whose gradient is not finite is left out."""
-    config = changed(config, algorithm=name, optimizer="adamw")  # some algorithms also send its moments
+    config = override_config(config, algorithm=name, optimizer="adamw")  # some algorithms also send its moments
     params = {"fc": {"kernel": jnp.ones((24, 40)), "bias": jnp.ones(24)}}
     algorithm = make_algorithm(config, make_optimizer(config, 10), params)
     step = cj.per_worker(lambda s, g, t: algorithm.update(g, s[1], s[0], t), N, replicated=(2,))
@@ -681,7 +691,7 @@ def test_curves_are_drawn_of_rows_without_evaluation(tmp_path):
 
 @pytest.mark.usefixtures("pictures")
 def test_a_run_may_leave_the_evaluation_of_its_workers_to_the_export(config, tmp_path, data_dir):
-    config = changed(config, eval_workers=False, checkpoint__every=STEPS)
+    config = override_config(config, eval_workers=False, checkpoint__every=STEPS)
     state, rows = train.train(config, tmp_path / "run")
     test = data.load("fashion_mnist", config.dataset.eval_split, data_dir=data_dir).source
     expected = evaluation(state.params, test.image, test.label)

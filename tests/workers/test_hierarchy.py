@@ -17,7 +17,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax.costs.compiled import collectives, schedule, traffic
 from crossover_jax.topology.spectral import messages
-from tests.oracles import mixed_by_matrices
+from tests.oracles import mix_by_matrices
 
 SLOW, FAST, EVERY = 3, 4, 2
 SHAPES = {"body": (6, 4), "bias": (8,), "head": (4, 2)}
@@ -62,8 +62,8 @@ def mixed_on_two_levels(tree, step, inside, between):
     (fast, *how), (slow, *how_between) = inside, between
     all_inside = SimpleNamespace(matrix=lambda p: np.kron(np.eye(SLOW), fast.matrix(p)))
     all_between = SimpleNamespace(matrix=lambda p: np.kron(slow.matrix(p), np.eye(FAST)))
-    tree = mixed_by_matrices(tree, step, all_inside, *how)
-    return mixed_by_matrices(tree, step // EVERY, all_between, *how_between) if step % EVERY == EVERY - 1 else tree
+    tree = mix_by_matrices(tree, step, all_inside, *how)
+    return mix_by_matrices(tree, step // EVERY, all_between, *how_between) if step % EVERY == EVERY - 1 else tree
 
 
 @pytest.mark.each_value_once

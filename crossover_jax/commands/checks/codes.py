@@ -8,7 +8,7 @@ import numpy as np
 
 from crossover_jax.commands.checks import hosts
 from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
-from crossover_jax.exchange.owners import Owners
+from crossover_jax.exchange.quantized_allreduce import Owners
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.workers.mesh import Workers, axis_sizes
 from crossover_jax.workers.state import split

@@ -17,7 +17,7 @@ from crossover_jax.backends.accelerators import ACCELERATORS, advice_if_idle
 from crossover_jax.backends.gpus import LAUNCH_ORDER
 from crossover_jax.commands.checks import hosts
 from crossover_jax.commands.checks.outcome import Outcome
-from crossover_jax.commands.extra import release
+from crossover_jax.commands.extra import parse_version
 
 PACKAGES = re.compile(r"jax|jaxlib|optax|numpy|flax|orbax-checkpoint|jax-\w+-plugin|nvidia-(nccl|cudnn)-cu\d+|libtpu.*")
 VARIABLES = ("JAX_PLATFORMS", "XLA_FLAGS", "LIBTPU_INIT_ARGS", LAUNCH_ORDER, "CUDA_DEVICE_MAX_CONNECTIONS")
@@ -68,7 +68,7 @@ def check_devices(*, are_virtual: bool) -> Outcome:
         return Outcome("warning", f"{found}; the accelerator is idle", cause)
     if jax.default_backend() == "gpu":
         for name, version in versions().items():
-            if name.startswith("nvidia-nccl") and release(version) < (2, 26):
+            if name.startswith("nvidia-nccl") and parse_version(version) < (2, 26):
                 cause = f"overlapped exchanges may hang with NCCL {version}: run `pip install '{name}>=2.26'`"
                 return Outcome("warning", f"{found}; NCCL is old", cause)
     return Outcome("ok", found)

@@ -13,7 +13,7 @@ from crossover_jax.exchange.wire import Wire, check_wire
 from crossover_jax.islands.gossip import coding
 from crossover_jax.islands.gossip.coding import Vector
 from crossover_jax.islands.gossip.ledger import Arrival
-from crossover_jax.islands.gossip.reference import largest_of, make_reference
+from crossover_jax.islands.gossip.reference import make_reference, max_magnitude
 from crossover_jax.islands.protocol.layout import PROTOCOL, Layout, Segment, digest
 from crossover_jax.islands.transfer import boxes
 from crossover_jax.islands.transfer.boxes import Box
@@ -76,7 +76,7 @@ class Payload(Parameters):
                 return segments, False
         # Equal leaves lie side by side, so that most segments are alike and share their programs.
         order = sorted(range(len(shapes)), key=lambda i: (self.shapes[i].size, shapes[i], str(self.shapes[i].dtype)))
-        return boxes.bounded([[i] for i in order], shapes), True
+        return boxes.split_into_messages([[i] for i in order], shapes), True
 
     def _group_by_dtype(self, segment: Sequence[Box]) -> tuple[Vector, ...]:
         """Group the leaf slices of a segment into one vector for each dtype."""
@@ -211,7 +211,7 @@ class Payload(Parameters):
     def measure(self, params: PyTree) -> None:
         """Note the largest parameter of a large model, which stands for each segment until that has been packed."""
         if self.is_large:
-            self._largest[:] = largest_of(self.float_leaves(params))
+            self._largest[:] = max_magnitude(self.float_leaves(params))
 
     def scale(self, segments: Sequence[Segment | None]) -> float:
         """Update and return the model's largest magnitude, by which implausible segments of peers are refused."""

@@ -40,7 +40,7 @@ def make_reference(
     if not given:
         return Reference([None] * len(names), "", 0.0)
     copies = {name: jnp.array(leaf) for name, leaf in given.items()}
-    largest = largest_of(list(copies.values()))
+    largest = max_magnitude(list(copies.values()))
     if not np.isfinite(largest):
         raise ValueError(f"`reference` must be finite, got a magnitude of {largest}.")
     if is_seeded:
@@ -50,7 +50,7 @@ def make_reference(
     return Reference([copies.get(name) for name in names], digest(identity), largest)
 
 
-def largest_of(leaves: Sequence[Any]) -> float:
+def max_magnitude(leaves: Sequence[Any]) -> float:
     """Return the largest magnitude in all leaves, or NaN. It goes leaf by leaf, so equal shapes share a program."""
     return float(np.max([float(_leaf_max_magnitude(leaf)) for leaf in leaves]))
 

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from crossover_jax._base.checksum import checksum_of_words
-from crossover_jax._base.leaves import PyTree, arrays_of
+from crossover_jax._base.leaves import PyTree, drop_static_leaves
 
 
 def checksum(tree: PyTree, *, with_positions: bool = False) -> int:
@@ -19,7 +19,9 @@ def checksum(tree: PyTree, *, with_positions: bool = False) -> int:
     >>> checksum({"w": jnp.ones(3)}) == checksum([np.ones(3)]) != checksum([np.ones(3) + 1e-6])
     True
     """
-    leaves = [x for x in jax.tree.leaves(arrays_of(tree)) if jax.dtypes.issubdtype(jnp.result_type(x), np.number)]
+    leaves = [
+        x for x in jax.tree.leaves(drop_static_leaves(tree)) if jax.dtypes.issubdtype(jnp.result_type(x), np.number)
+    ]
     # One program after the other: on CPU hosts, the collectives of two could meet each other.
     return zlib.crc32(b"".join(np.asarray(_sum_of_bits(leaf, with_positions)).tobytes() for leaf in leaves))
 

@@ -14,7 +14,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from crossover_jax._base.checks import at_least
-from crossover_jax._base.leaves import PyTree, arrays_of, travels
+from crossover_jax._base.leaves import PyTree, drop_static_leaves, travels
 from crossover_jax.exchange.cuts import Cut, by_size
 from crossover_jax.islands.hook import schedules as counters
 from crossover_jax.islands.hook.checksums import checksum
@@ -420,7 +420,7 @@ def _choose_cut(params: PyTree) -> Cut:
 
 def _float_leaves(tree: PyTree) -> list[Any]:
     """Return the floating-point leaves. Counters would advance also in a step that changes nothing."""
-    return list(filter(travels, jax.tree.leaves(arrays_of(tree))))
+    return list(filter(travels, jax.tree.leaves(drop_static_leaves(tree))))
 
 
 def _broadcast_decision(decision: bool) -> bool:

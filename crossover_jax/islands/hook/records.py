@@ -13,7 +13,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from crossover_jax._base.leaves import PyTree, arrays_of, travels, widened
+from crossover_jax._base.leaves import PyTree, drop_static_leaves, travels, widened
 from crossover_jax.islands.outer.saved import OuterState
 
 # Outer states that are kept: for the checkpoint that begins, one that is still being written, and the last whole one.
@@ -83,7 +83,9 @@ class Records:
         """Load a record's DiLoCo state, for parameters in any sharding; None if it is incomplete."""
         if not record.get("outer"):
             return None
-        likes, tree = jax.tree.flatten(jax.tree.map(lambda leaf: leaf if travels(leaf) else None, arrays_of(params)))
+        likes, tree = jax.tree.flatten(
+            jax.tree.map(lambda leaf: leaf if travels(leaf) else None, drop_static_leaves(params))
+        )
         shards: dict[str, list[Shards]] = {field: [{} for _ in likes] for field in FIELDS}
         with contextlib.ExitStack() as files:
             for path in self._folder.glob(f"{record['step']}.{record['life']}.*.npz"):

@@ -98,7 +98,7 @@ class Arithmetic:
         quantized = self._codec.decode(message, row)
         error = [(x - y).astype(old.dtype) for x, y, old in zip(wanted, quantized, values.error, strict=False)]
         sizes = jnp.stack(
-            [_norm(change), _norm(list(map(changes.finite_values, values.slow))), _max_finite_magnitude(fast)]
+            [_norm(change), _norm(list(map(changes.zero_nonfinite, values.slow))), _max_finite_magnitude(fast)]
         )
         return jnp.concatenate([message, sizes.view(jnp.uint8), _trailer(values).view(jnp.uint8)]), error
 
@@ -152,7 +152,7 @@ class Arithmetic:
 def write_offset(write: Write, slow: jax.Array, earlier: jax.Array, origin: jax.Array, sent: jax.Array) -> jax.Array:
     """Compute what a `Write` of arrays adds to the local parameters. A factor of zero also cancels NaN and inf."""
     shift = difference(slow, jnp.where(write.is_from_origin == 1, origin, earlier))
-    terms = (write.slow, slow), (write.shift, shift), (-write.sent, changes.finite_values(sent))
+    terms = (write.slow, slow), (write.shift, shift), (-write.sent, changes.zero_nonfinite(sent))
     return functools.reduce(jnp.add, [jnp.where(x == 0, 0, jnp.asarray(x, slow.dtype) * y) for x, y in terms])
 
 
@@ -200,4 +200,4 @@ def _norm(rows: Rows) -> jax.Array:
 
 def _max_finite_magnitude(rows: Rows) -> jax.Array:
     """Return the largest magnitude in all rows, ignoring NaN and infinity."""
-    return jnp.stack([jnp.abs(changes.finite_values(x)).max().astype(jnp.float32) for x in rows]).max()
+    return jnp.stack([jnp.abs(changes.zero_nonfinite(x)).max().astype(jnp.float32) for x in rows]).max()

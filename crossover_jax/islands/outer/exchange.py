@@ -11,7 +11,7 @@ import jax
 import numpy as np
 import optax
 
-from crossover_jax._base.leaves import PyTree, holds
+from crossover_jax._base.leaves import PyTree, contains_node
 from crossover_jax.islands.lifecycle.spreading import References
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head
@@ -96,7 +96,7 @@ class OuterSteps:
 
     def prepare(self, state: PyTree, outer_state: OuterState | None) -> None:
         """Validate a saved outer state, and detect whether the optimizer accumulates gradients."""
-        self._local.keeps_all_steps = holds(state, lambda node: isinstance(node, ACCUMULATING))
+        self._local.keeps_all_steps = contains_node(state, lambda node: isinstance(node, ACCUMULATING))
         if outer_state is not None:
             saved.check(outer_state, self._parameters)
 

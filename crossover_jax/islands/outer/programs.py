@@ -238,4 +238,4 @@ def _find_mesh(shardings: Shardings) -> Mesh | None:
     return next((Mesh(list(x.device_set), ("device",)) for x in shardings if x is not None), None)
 
 
-programs_of = functools.lru_cache(16)(Programs)  # islands of one process share them
+cached_programs = functools.lru_cache(16)(Programs)  # islands of one process share them

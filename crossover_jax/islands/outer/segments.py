@@ -8,7 +8,7 @@ import jax
 
 from crossover_jax._base.leaves import PyTree, widened
 from crossover_jax.exchange.changes import Codec
-from crossover_jax.exchange.means import BUCKET_BYTES, buckets
+from crossover_jax.exchange.means import BUCKET_BYTES, group_into_buckets
 from crossover_jax.exchange.segments import Segments
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.islands.outer.coding import PartCodec
@@ -42,7 +42,7 @@ class Segmentation:
         dtypes = [widened(leaf.dtype) for leaf in shapes]
         self.num_parts = num_parts = _num_parts(sum(x.size * x.count // every for x in windows))
         vectors = [jax.ShapeDtypeStruct((x.size,), dtype) for x, dtype in zip(windows, dtypes, strict=True)]
-        members = buckets(vectors, BUCKET_BYTES)
+        members = group_into_buckets(vectors, BUCKET_BYTES)
         num_windows = [max(windows[i].count for i in leaves) // every for leaves in members]
 
         def codecs(wire: Wire) -> list[Codec]:

@@ -3,7 +3,7 @@
 import dataclasses
 
 from crossover_jax._base.checks import at_least
-from crossover_jax.algorithms.diloco import unstable_feedback
+from crossover_jax.algorithms.diloco import describe_unstable_feedback
 from crossover_jax.exchange.wire import FEEDBACK_WIRES, check_wire
 
 
@@ -59,7 +59,7 @@ class Diloco:
         for name, value in (("momentum", self.momentum), ("error_decay", self.error_decay)):
             if not 0 <= value <= 1:
                 raise ValueError(f"`{name}` must be from 0 to 1, got {value}.")
-        if problem := unstable_feedback("error_decay", self.error_decay, self.wire):
+        if problem := describe_unstable_feedback("error_decay", self.error_decay, self.wire):
             raise ValueError(problem)
 
     @property

@@ -16,7 +16,7 @@ from crossover_jax._base.leaves import PyTree, widened
 from crossover_jax.exchange.changes import Rows
 from crossover_jax.islands.outer import offload
 from crossover_jax.islands.outer.arithmetic import STATISTICS, Feedback, Values, Write
-from crossover_jax.islands.outer.programs import programs_of
+from crossover_jax.islands.outer.programs import cached_programs
 from crossover_jax.islands.outer.replica import Mean, Restart
 from crossover_jax.islands.outer.segments import SegmentedParameters
 from crossover_jax.islands.transfer.boxes import committed_sharding
@@ -86,7 +86,7 @@ class Store:
         self._origins = offload.OffloadedTrees[Rows](is_offloaded=None)  # θ at the join, until φ has come
         self._sent: dict[int, _Sent] = {}
         self._shardings = tuple(parameters.shardings)
-        self._programs = programs_of(self._segmentation, parameters.settings, self._shardings)
+        self._programs = cached_programs(self._segmentation, parameters.settings, self._shardings)
         self._relay = Relay(parameters.hosts, self._programs.sharding)
         self.arithmetic = self._programs.arithmetic
 
@@ -283,7 +283,7 @@ class Store:
         if shardings == self._shardings:
             return
         self._shardings = shardings
-        self._programs = programs = programs_of(self._segmentation, self._parameters.settings, shardings)
+        self._programs = programs = cached_programs(self._segmentation, self._parameters.settings, shardings)
         if programs.sharding == before.sharding:
             return
         self._relay = Relay(self._parameters.hosts, programs.sharding)

@@ -73,7 +73,7 @@ def _cover_flat_range(shape: Shape, begin: int, end: int) -> Iterator[tuple[Shap
             begin = first * row + until
 
 
-def bounded(families: Sequence[Sequence[int]], shapes: Sequence[Shape]) -> list[list[Box]]:
+def split_into_messages(families: Sequence[Sequence[int]], shapes: Sequence[Shape]) -> list[list[Box]]:
     """Split leaves into messages of at most `LARGEST_MESSAGE` elements: large ones by rows, small ones together.
 
     The leaves of a family have one shape, and the same box of each of them is in the same message.

@@ -96,7 +96,7 @@ class Hosts:
     def _gather_to_host(self, array: jax.Array, is_kept: bool) -> np.ndarray:
         """Gather a multi-host array into host memory slice by slice: a device may lack the room for a whole leaf."""
         whole = np.zeros(array.shape, array.dtype)  # it takes memory only when it is written
-        for (box,) in boxes.bounded([[0]], [array.shape]):
+        for (box,) in boxes.split_into_messages([[0]], [array.shape]):
             part = self.in_order(boxes.read_box(array, box))
             part = jax.block_until_ready(self._replicated(part) if _is_sharded_across_hosts(part) else part)
             if is_kept:

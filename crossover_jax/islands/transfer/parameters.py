@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding
 
-from crossover_jax._base.leaves import Constant, PyTree, flatten, seal, travels
+from crossover_jax._base.leaves import Constant, PyTree, flatten, travels, wrap_static_leaves
 from crossover_jax.islands.protocol.layout import digest
 from crossover_jax.islands.transfer import boxes
 from crossover_jax.islands.transfer.hosts import Hosts
@@ -22,7 +22,7 @@ class Parameters:
         names, _, self._tree = flatten(like)
         shapes = {
             i: jax.ShapeDtypeStruct(np.shape(leaf), jnp.result_type(leaf))
-            for i, leaf in enumerate(self._tree.flatten_up_to(seal(like)))
+            for i, leaf in enumerate(self._tree.flatten_up_to(wrap_static_leaves(like)))
             if not isinstance(leaf, Constant)  # a function in an Equinox module stays at home
         }
         self._float_indices = [i for i, leaf in shapes.items() if travels(leaf)]

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from crossover_jax._base.leaves import PyTree, flatten, seal, unseal
+from crossover_jax._base.leaves import PyTree, flatten, unwrap_static_leaves, wrap_static_leaves
 from crossover_jax.islands.network.stream import Head, LinkError, as_bytes
 from crossover_jax.islands.protocol.layout import digest
 from crossover_jax.islands.transfer import boxes
@@ -45,7 +45,7 @@ class Pieces:
     """
 
     def __init__(self, tree: PyTree, parameters: Collection[str] = ()):
-        names, self.leaves, self._tree = flatten(seal(tree))
+        names, self.leaves, self._tree = flatten(wrap_static_leaves(tree))
         kinds = [_shape_and_dtype(name, leaf) for name, leaf in zip(names, self.leaves, strict=True)]
         self.digest = digest([[name, *kind] for name, kind in zip(names, kinds, strict=True)])
         self.shapes = [shape for shape, _ in kinds]
@@ -56,7 +56,7 @@ class Pieces:
         for i, (name, shape) in enumerate(zip(names, self.shapes, strict=True)):
             if shape:
                 families.setdefault((_parameter_suffix(name, parameters), shape), []).append(i)
-        self.boxes = boxes.bounded(list(families.values()), self.shapes) or [[]]
+        self.boxes = boxes.split_into_messages(list(families.values()), self.shapes) or [[]]
 
     def describe(self) -> Head:
         """Return the header of a transfer: a hash of the tree's structure, and which host arrays have 64 bits."""
@@ -103,7 +103,9 @@ class Pieces:
 
     def placed(self, values: Sequence[Any]) -> PyTree:
         """Build a tree from these leaf values, with this tree's structure and shardings."""
-        return unseal(self._tree.unflatten(itertools.starmap(_device_put_like, zip(values, self.leaves, strict=True))))
+        return unwrap_static_leaves(
+            self._tree.unflatten(itertools.starmap(_device_put_like, zip(values, self.leaves, strict=True)))
+        )
 
 
 class Receiver:

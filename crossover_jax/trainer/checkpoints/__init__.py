@@ -19,10 +19,10 @@ from crossover_jax.trainer.checkpoints.errors import Damaged, Unreadable
 from crossover_jax.trainer.checkpoints.folders import DAMAGED, FOLDER, set_aside, steps
 from crossover_jax.trainer.checkpoints.reading import (
     FORMAT,
-    newest_whole,
     read_record,
     restore,
-    spread,
+    shard_for_resize,
+    try_newest_first,
     verify,
 )
 from crossover_jax.trainer.checkpoints.saving import SMALL, Best, Checkpoints, NotSaved

@@ -15,8 +15,8 @@ import numpy as np
 
 import crossover_jax as cj
 from crossover_jax._base.leaves import flatten, travels, widened
-from crossover_jax._jaxpr.reading import jaxpr_of
-from crossover_jax.algorithms.algorithm import params_as_they_are
+from crossover_jax._jaxpr.reading import open_jaxpr
+from crossover_jax.algorithms.algorithm import identity_model
 from crossover_jax.algorithms.push_sum import PushSumState
 from crossover_jax.costs.traced import trace_worker
 from crossover_jax.trainer.checkpoints.pieces import Box, StoredLeaves, blocks
@@ -65,7 +65,7 @@ class StoredModels:
         self._names = treedef.unflatten(map(leaves.recorded_name, names))
         self._weights: np.ndarray | None = None  # of push-sum, one for each worker
         self._computed: dict[str, np.ndarray] = {}  # all workers' models, if they cannot be read in pieces
-        if algorithm is None or algorithm.model is params_as_they_are:
+        if algorithm is None or algorithm.model is identity_model:
             return
         if is_built_in and isinstance(shapes.algorithm, PushSumState) and shapes.algorithm.weights.shape[0] == 1:
             self._weights = leaves.whole(self._names.algorithm.weights)[:, 0].diagonal()
@@ -138,7 +138,7 @@ class StoredModels:
         arguments = self.shapes.params, self.shapes.algorithm
         shapes, treedef = jax.tree.flatten(arguments)
         names = jax.tree.leaves((self._names.params, self._names.algorithm))
-        jaxpr = jaxpr_of(trace_worker(algorithm.model, *arguments, axes={"worker": self.num_workers}))
+        jaxpr = open_jaxpr(trace_worker(algorithm.model, *arguments, axes={"worker": self.num_workers}))
         used = {id(var) for equation in jaxpr.eqns for var in equation.invars} | set(map(id, jaxpr.outvars))
         needed = {
             name: self._leaves.whole(name) for name, var in zip(names, jaxpr.invars, strict=True) if id(var) in used

@@ -13,7 +13,7 @@ import numpy as np
 from jax import lax
 
 from crossover_jax._base.host import on_host
-from crossover_jax._base.leafwise import stacked_results
+from crossover_jax._base.leafwise import map_and_stack
 from crossover_jax._base.leaves import travels
 
 PyTree = Any
@@ -26,7 +26,7 @@ def inspect(state: PyTree) -> tuple[jax.Array, jax.Array, jax.Array]:
 
     Returns checksums of leaves `[leaves, 2]` and of workers `[workers, 2]`, and flags `[leaves, workers]`.
     """
-    return _totals(stacked_results(_summary_in_place, jax.tree.leaves(state)))
+    return _totals(map_and_stack(_summary_in_place, jax.tree.leaves(state)))
 
 
 def _summary_in_place(leaf: Any) -> jax.Array:
@@ -34,13 +34,13 @@ def _summary_in_place(leaf: Any) -> jax.Array:
     return jnp.asarray(on_host(_leaf_summary)(leaf)) if isinstance(leaf, np.ndarray) else _leaf_summary(leaf)
 
 
-def of_each_worker(leaves: Sequence[jax.Array]) -> jax.Array:
+def per_worker_checksums(leaves: Sequence[jax.Array]) -> jax.Array:
     """Return checksums `[leaves, workers, 2]` that are the same for workers with the same bits."""
-    return stacked_results(_without_worker, leaves)
+    return map_and_stack(_checksum_each_worker, leaves)
 
 
 @jax.jit
-def _without_worker(x: jax.Array) -> jax.Array:
+def _checksum_each_worker(x: jax.Array) -> jax.Array:
     """Checksum each worker's part of a leaf, independently of the worker's index."""
     return jax.vmap(lambda own: _leaf_summary(own[None])[0, :2])(x)
 
@@ -61,22 +61,22 @@ def _leaf_summary(x: jax.Array) -> jax.Array:
     Integer sums do not depend on their order, so the checksum does not depend on the sharding. The mixing is one to one
     in the word: it detects every change of a single word, and misses other changes with probability 2**-64.
     """
-    words = _words(x)
+    words = _to_words(x)
     place, stride = jnp.zeros(words.shape, jnp.uint32), 1
     for d in reversed(range(words.ndim)):
         place += lax.broadcasted_iota(jnp.uint32, words.shape, d) * np.uint32(stride % 2**32)
         stride *= words.shape[d]
-    first, second = (_mixed(words, place, seed) for seed in SEEDS)
+    first, second = (_hash_words(words, place, seed) for seed in SEEDS)
     is_finite = jnp.ones_like(words, bool)
     if travels(x):
         is_finite &= jnp.expand_dims(jnp.isfinite(x), range(x.ndim, words.ndim))
     # One reduction for all three. For separate ones, XLA:CPU first writes their operands to memory: twice the state.
     empty = (np.uint32(0), np.uint32(0), np.True_)
-    summary = lax.reduce((first, second, is_finite), empty, _merge, range(1, words.ndim))
+    summary = lax.reduce((first, second, is_finite), empty, _merge_summaries, range(1, words.ndim))
     return jnp.stack(summary, -1, dtype=jnp.uint32)
 
 
-def _merge(left: Summary, right: Summary) -> Summary:
+def _merge_summaries(left: Summary, right: Summary) -> Summary:
     return left[0] + right[0], left[1] + right[1], left[2] & right[2]
 
 
@@ -89,10 +89,10 @@ def piece_checksums(piece: np.ndarray, origin: Sequence[int], leaf_shape: Sequen
         indices = np.arange(origin[d], origin[d] + piece.shape[d]).astype(np.uint32)
         place = np.add.outer(indices * np.uint32(stride % 2**32), place)
         stride *= leaf_shape[d]
-    return np.array([_mixed(words, place, seed).sum(dtype=np.uint32) for seed in SEEDS])
+    return np.array([_hash_words(words, place, seed).sum(dtype=np.uint32) for seed in SEEDS])
 
 
-def _mixed(words: Any, place: Any, seed: int) -> Any:
+def _hash_words(words: Any, place: Any, seed: int) -> Any:
     """Hash each word together with its position. It takes arrays of JAX and of numpy."""
     mixed = words ^ (place * np.uint32(0x9E3779B1) + np.uint32(seed))
     for factor in (0x85EBCA6B, 0xC2B2AE35):  # the finaliser of MurmurHash3
@@ -101,10 +101,10 @@ def _mixed(words: Any, place: Any, seed: int) -> Any:
     return mixed ^ (mixed >> np.uint32(15))
 
 
-def _words(x: jax.Array) -> jax.Array:
+def _to_words(x: jax.Array) -> jax.Array:
     """Return an array's bits as uint32: one word per element, or for 64-bit dtypes two on a new last axis."""
     if jnp.iscomplexobj(x):
-        return _words(jnp.stack([x.real, x.imag], -1))
+        return _to_words(jnp.stack([x.real, x.imag], -1))
     if x.dtype == bool:
         return x.astype(jnp.uint32)
     unsigned = {1: jnp.uint8, 2: jnp.uint16, 4: jnp.uint32, 8: jnp.uint32}[x.dtype.itemsize]

@@ -11,9 +11,9 @@ from crossover_jax.trainer.data.batches import count_unread, end_of_whole_epoch
 from crossover_jax.trainer.files.paths import RunPath
 from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.task import Task
-from crossover_jax.trainer.tasks.fingerprint import changed_fields, describe_change, fingerprint_of
+from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint, describe_change
 
-OF_LENGTH = ("steps", "epochs")
+LENGTH_KEYS = ("steps", "epochs")
 
 
 def with_fingerprint(start: Start, config: ml_collections.ConfigDict, task: Task) -> Start:
@@ -22,11 +22,11 @@ def with_fingerprint(start: Start, config: ml_collections.ConfigDict, task: Task
     A change is not refused, because another version of JAX traces the same code differently. All processes must
     call this.
     """
-    if not tasks.kind_of(config).is_user_code:
+    if not tasks.get_task_kind(config).is_user_code:
         return start
     before = start.fingerprint
     rows = before["rows"] if before else max(1, config.batch_size // config.num_workers // config.micro_batches)
-    now = fingerprint_of(task, rows, augments=config.dataset.augment)
+    now = compute_fingerprint(task, rows, augments=config.dataset.augment)
     start = start._replace(fingerprint=now)
     if before is None:
         return start
@@ -49,7 +49,7 @@ def with_fingerprint(start: Start, config: ml_collections.ConfigDict, task: Task
 
 def warn_of_unused_changes(start: Start, workdir: RunPath, kind: tasks.Kind) -> bool:
     """Warn if settings have changed for a run that is already complete, and return whether any have."""
-    changed = [key for key in start.changed if key not in OF_LENGTH]
+    changed = [key for key in start.changed if key not in LENGTH_KEYS]
     if changed:
         weights = "MODEL's arrays as `Task.pretrained`" if kind.is_user_code else "--model=MODEL and --data"
         processes.say(
@@ -77,7 +77,7 @@ def warn_of_unread_examples(
             f"WARNING: with the new {' and '.join(causes)}, the remaining {num_steps - start.step} steps leave out "
             f"{num_unread:,} of the {num_examples:,} training examples, whether they have been trained before or not. "
             f"--config.steps={enough} in place of any epochs, with "
-            f"--allow_config_change={','.join(dict.fromkeys([*start.changed, *OF_LENGTH]))}, trains every one."
+            f"--allow_config_change={','.join(dict.fromkeys([*start.changed, *LENGTH_KEYS]))}, trains every one."
         )
 
 

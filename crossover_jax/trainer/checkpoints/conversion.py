@@ -9,10 +9,10 @@ import jax.numpy as jnp
 from ml_collections import ConfigDict
 
 import crossover_jax as cj
-from crossover_jax._base.leaves import PyTree, flatten, holds, is_none, is_own_gradient
+from crossover_jax._base.leaves import PyTree, contains_node, flatten, is_none, is_own_gradient
 from crossover_jax.algorithms.adam import ScaleByGossipAdamState
 from crossover_jax.trainer.checkpoints.single_replica import get_optimizer_state, replace_optimizer_state
-from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, forms_of
+from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, optimizer_family
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import Program
@@ -31,7 +31,7 @@ def find_earlier_shapes(was: Settings, config: ConfigDict, program: Program) -> 
     checkpoint of another model or optimizer does not fit these shapes, and is refused.
     """
     names = [key.name for key in ALGORITHMS if key.name in DEFAULTS]
-    if was["optimizer"] in forms_of(config["optimizer"]):
+    if was["optimizer"] in optimizer_family(config["optimizer"]):
         names += ["optimizer", *(name for name in DEFAULTS if name.startswith(f"{was['optimizer']}."))]
     changes = {name: was[name] for name in names if was[name] != config[name]}
     if not changes or is_user_code(was["algorithm"]) or not _has_known_state(config, program, program.shapes):
@@ -75,7 +75,7 @@ def convert_optimizer_state(stored: PyTree, initial: PyTree, was: Settings, now:
     stored_leaves = by_name(stored)
     names, leaves, treedef = flatten(initial)
     state = treedef.unflatten(stored_leaves.get(name, leaf) for name, leaf in zip(names, leaves, strict=True))
-    if not holds(stored, is_own_gradient):
+    if not contains_node(stored, is_own_gradient):
         state = jax.tree.map(_enter_gossip_adam, state, is_leaf=_is_adam_state)
     return state
 
@@ -98,7 +98,7 @@ def _leave_gossip_adam(node: PyTree, was: Settings) -> PyTree:
     def scale(signal: jax.Array, moment: jax.Array | None) -> jax.Array | None:
         if moment is None:
             return None
-        ratio = jnp.where(signal == 0, 1.0, jnp.clip(signal / _total(moment), 0, 1))
+        ratio = jnp.where(signal == 0, 1.0, jnp.clip(signal / _sum_moment(moment), 0, 1))
         return moment * (noise_share + (1 - noise_share) * ratio).astype(moment.dtype)
 
     signals = jax.tree.structure(node.nu, is_leaf=is_none).unflatten(node.signal)
@@ -111,9 +111,9 @@ def _enter_gossip_adam(node: PyTree) -> PyTree:
     Otherwise it would take that moment for noise, which makes steps up to √n times too long.
     """
     if isinstance(node, ScaleByGossipAdamState):
-        return node._replace(signal=tuple(map(_total, jax.tree.leaves(node.nu, is_leaf=is_none))))
+        return node._replace(signal=tuple(map(_sum_moment, jax.tree.leaves(node.nu, is_leaf=is_none))))
     return node
 
 
-def _total(moment: jax.Array | None) -> jax.Array:
+def _sum_moment(moment: jax.Array | None) -> jax.Array:
     return jnp.sum(0 if moment is None else jnp.real(moment), dtype=jnp.float32)

@@ -30,17 +30,17 @@ def timeout(num_bytes: int) -> int:
     return TIMEOUT + math.floor(num_bytes / SLOWEST)
 
 
-def gigabytes_in_writing(state: PyTree) -> int:
+def concurrent_write_gigabytes(state: PyTree) -> int:
     """Return how many gigabytes orbax may compress and write at once. The limit must exceed the largest shard."""
     return max(map(memory.bytes_per_chip, jax.tree.leaves(state)), default=0) // GB + 1
 
 
-def gigabytes_in_reading(state: PyTree) -> int:
+def concurrent_read_gigabytes(state: PyTree) -> int:
     """Return how many gigabytes orbax may read at once. A shard counts with all its chunks, up to its whole leaf."""
     return max(map(memory.num_bytes, jax.tree.leaves(state)), default=0) // GB + 1
 
 
-def notice() -> float:
+def read_grace_period() -> float:
     """Return the seconds between SIGTERM and the kill, as the environment gives them."""
     try:
         return float(os.environ.get(NOTICE) or DEFAULT_NOTICE)
@@ -50,7 +50,7 @@ def notice() -> float:
 
 def report_save(num_bytes: int, seconds: float, notice_seconds: float) -> None:
     """Log a save's size and duration, and warn if it outlasts the grace period. Small saves are not printed."""
-    took = f"a checkpoint holds {_size(num_bytes)}, and saving it took {seconds:.1f} s"
+    took = f"a checkpoint holds {_format_bytes(num_bytes)}, and saving it took {seconds:.1f} s"
     with tqdm.external_write_mode():
         if seconds > notice_seconds:
             processes.say(
@@ -68,10 +68,10 @@ def warn_of_small_disk(workdir: RunPath, num_bytes: int, keep: int) -> None:
     free = shutil.disk_usage(workdir).free
     if free < (keep + 2) * num_bytes:
         processes.say(
-            f"WARNING: {workdir} has {_size(free)} free, and may have to hold {keep + 2} checkpoints of up to "
-            f"{_size(num_bytes)}: make room, or lower `config.checkpoint.keep`."
+            f"WARNING: {workdir} has {_format_bytes(free)} free, and may have to hold {keep + 2} checkpoints of up to "
+            f"{_format_bytes(num_bytes)}: make room, or lower `config.checkpoint.keep`."
         )
 
 
-def _size(num_bytes: int) -> str:
+def _format_bytes(num_bytes: int) -> str:
     return f"{num_bytes / 1e9:.1f} GB" if num_bytes >= 1e9 else f"{num_bytes / 1e6:.1f} MB"

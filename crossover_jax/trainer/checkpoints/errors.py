@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 
 import jax
 
-from crossover_jax.trainer.checkpoints.quiet import quieten
+from crossover_jax.trainer.checkpoints.quiet import silence_orbax
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
@@ -31,22 +31,22 @@ class Unreadable(OSError):
 
 
 @contextlib.contextmanager
-def reading(folder: RunPath, what: str = "it") -> Iterator[None]:
+def classify_read_errors(folder: RunPath, what: str = "it") -> Iterator[None]:
     """Turn the errors of a block that reads `what` of the checkpoint in `folder` into `Unreadable` or `Damaged`.
 
     An error that neither the machine nor the files explain, such as that of a changed API, stays what it is.
     """
-    quieten()
+    silence_orbax()
     try:
         yield
     except (Damaged, Unreadable, BucketError):
         raise
     except Exception as error:
-        cause = next(filter(_is_of_machine, _chain(error)), None) or _first_refusal(folder)
-        if cause is None and any(map(_is_of_files, _chain(error))):
+        cause = next(filter(_is_machine_error, _error_chain(error)), None) or _find_access_error(folder)
+        if cause is None and any(map(_is_file_error, _error_chain(error))):
             raise Damaged(f"{what} cannot be read: {_summary(error)}") from error
         if cause is None:
-            error.add_note(f"This is no sign of damage, so the checkpoint {folder} is left as it is: {_check_orbax()}.")
+            error.add_note(f"This is no sign of damage, so the checkpoint {folder} is left as it is: {_orbax_hint()}.")
             raise
         advice = "check the permissions and the connection to its storage"
         if isinstance(cause, MemoryError) or NO_MEMORY.search(str(cause)):
@@ -57,33 +57,33 @@ def reading(folder: RunPath, what: str = "it") -> Iterator[None]:
         ) from error
 
 
-def common_cause(errors: Iterable[Damaged]) -> str:
+def describe_common_cause(errors: Iterable[Damaged]) -> str:
     """Return a hint if all checkpoints failed with the same error of a library, which damage seldom causes."""
-    causes = [list(_chain(error))[-1] for error in errors]
+    causes = [list(_error_chain(error))[-1] for error in errors]
     summaries = {re.sub(r"\d+", "", _summary(cause)) for cause in causes}  # they may name their steps
     if len(causes) < 2 or len(summaries) > 1 or isinstance(causes[0], Damaged):
         return ""
-    return f" All fail alike ({_summary(causes[0])}): check that the folder was copied whole, and {_check_orbax()}."
+    return f" All fail alike ({_summary(causes[0])}): check that the folder was copied whole, and {_orbax_hint()}."
 
 
-def without_locals(error: Damaged) -> Damaged:
+def clear_traceback_locals(error: Damaged) -> Damaged:
     """Clear the locals in an error's traceback, which would keep a damaged state in memory, and return the error."""
-    for cause in _chain(error):
+    for cause in _error_chain(error):
         traceback.clear_frames(cause.__traceback__)
     return error
 
 
-def _check_orbax() -> str:
+def _orbax_hint() -> str:
     version = importlib.metadata.version("orbax-checkpoint")
     return f"try the version of orbax-checkpoint that its record/metadata names; this is {version}"
 
 
-def _is_of_files(error: BaseException) -> bool:
+def _is_file_error(error: BaseException) -> bool:
     """Whether missing, truncated or changed files can cause this error."""
     return isinstance(error, ValueError | LookupError | EOFError | OSError) or getattr(error, "code", None) == 404
 
 
-def _is_of_machine(error: BaseException) -> bool:
+def _is_machine_error(error: BaseException) -> bool:
     """Whether the error comes from memory, permissions or the network, and not from the checkpoint's content."""
     if isinstance(error, FileNotFoundError | NotADirectoryError | IsADirectoryError):
         return False
@@ -94,24 +94,24 @@ def _is_of_machine(error: BaseException) -> bool:
     return bool(NO_MEMORY.search(str(error)) or NO_ACCESS.search(str(error)))
 
 
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
+def _error_chain(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an error and then each of its causes."""
     while error is not None:
         yield error
         error = error.__cause__
 
 
-def _first_refusal(path: RunPath) -> OSError | None:
+def _find_access_error(path: RunPath) -> OSError | None:
     """Return the error of the first file below `path` that cannot be opened. orbax may report it as missing."""
     if is_bucket(path):
         return None
     try:
         if os.path.isdir(path):
-            return next(filter(None, map(_first_refusal, path.iterdir())), None)
+            return next(filter(None, map(_find_access_error, path.iterdir())), None)
         with open(path, "rb"):
             return None
     except OSError as error:
-        return error if _is_of_machine(error) else None
+        return error if _is_machine_error(error) else None
 
 
 def _summary(error: BaseException) -> str:

@@ -3,8 +3,8 @@
 from typing import Any
 
 import crossover_jax as cj
-from crossover_jax.algorithms.algorithm import params_as_they_are
-from crossover_jax.trainer.task import Task, language_model_of
+from crossover_jax.algorithms.algorithm import identity_model
+from crossover_jax.trainer.task import Task, get_language_model
 
 
 def model_facts(task: Task, algorithm: cj.Algorithm, *, is_shared_weights: bool = False) -> dict[str, Any]:
@@ -13,13 +13,13 @@ def model_facts(task: Task, algorithm: cj.Algorithm, *, is_shared_weights: bool 
     `is_shared_weights` says that evaluations at its step take φ of `diloco`, and not the workers' mean.
     """
     facts: dict[str, Any] = {
-        "is_params": algorithm.model is params_as_they_are,
+        "is_params": algorithm.model is identity_model,
         "has_own_export": task.export is not None,
         "roles": dict(task.roles or {}),
     }
     if is_shared_weights:
         facts["is_shared_weights"] = True
-    if (model := language_model_of(task)) is not None:
+    if (model := get_language_model(task)) is not None:
         facts["language"] = {"has_chats": getattr(task, "has_chats", True), "tokenizer": model.source.tokenizer.meaning}
         facts["language"]["end_of_turn"] = model.source.tokenizer.end_of_turn_id
         facts["starts_from_files"] = starts_from_files(task)
@@ -28,5 +28,5 @@ def model_facts(task: Task, algorithm: cj.Algorithm, *, is_shared_weights: bool 
 
 def starts_from_files(task: Task) -> bool:
     """Whether all initial weights come from a pretrained language model, and so have the same bits on every machine."""
-    model = language_model_of(task)
+    model = get_language_model(task)
     return model is not None and task.pretrained is not None and model.source.adapter is None

@@ -24,7 +24,9 @@ UNFINISHED = re.compile(r"[0-9]+\.(orbax-checkpoint-tmp.*|deleted)")  # on a dis
 
 def steps(workdir: RunPath) -> list[int]:
     """List the steps that have a finished checkpoint, damaged or not."""
-    return sorted(int(path.name) for path in _children(workdir) if path.name.isdigit() and _is_finished(path))
+    return sorted(
+        int(path.name) for path in _list_checkpoint_folders(workdir) if path.name.isdigit() and _is_finished(path)
+    )
 
 
 def delete(workdir: RunPath, step: int) -> None:
@@ -32,19 +34,19 @@ def delete(workdir: RunPath, step: int) -> None:
     path = workdir / FOLDER / str(step)
     if is_bucket(path):
         with contextlib.suppress(FileNotFoundError):  # a request that was repeated
-            buckets.patiently(path, (path / COMMITTED).unlink)
-        _remove(path)
+            buckets.call_with_retries(path, (path / COMMITTED).unlink)
+        _remove_folder(path)
     elif os.path.islink(path):
         path.unlink()
     else:
-        _remove(path.rename(path.with_name(f"{step}.deleted")))
+        _remove_folder(path.rename(path.with_name(f"{step}.deleted")))
 
 
 def delete_unfinished(workdir: RunPath) -> None:
     """Delete what an interrupted save or deletion has left. Only the holder of the lock may: no save is under way."""
-    for path in _children(workdir):
+    for path in _list_checkpoint_folders(workdir):
         if UNFINISHED.fullmatch(path.name) or (path.name.isdigit() and not _is_finished(path)):
-            _remove(path)
+            _remove_folder(path)
 
 
 def set_aside(workdir: RunPath, damaged: Sequence[int]) -> None:
@@ -68,10 +70,10 @@ def _set_aside(workdir: RunPath, step: int) -> None:
         source.rename(target)
 
 
-def _children(workdir: RunPath) -> list[RunPath]:
+def _list_checkpoint_folders(workdir: RunPath) -> list[RunPath]:
     folder = workdir / FOLDER
     if is_bucket(folder):
-        return buckets.children(folder)
+        return buckets.list_folder(folder)
     if not folder.is_dir():
         return []
     return list(folder.iterdir())
@@ -80,10 +82,10 @@ def _children(workdir: RunPath) -> list[RunPath]:
 def _is_finished(path: RunPath) -> bool:
     if not is_bucket(path):
         return True
-    return any(child.name == COMMITTED for child in buckets.children(path))
+    return any(child.name == COMMITTED for child in buckets.list_folder(path))
 
 
-def _remove(path: RunPath) -> None:
+def _remove_folder(path: RunPath) -> None:
     if is_bucket(path):
         buckets.delete_folder(path)
     else:

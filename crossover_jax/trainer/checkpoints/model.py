@@ -15,13 +15,18 @@ from crossover_jax.trainer import checkpoints, data, processes, user_code
 from crossover_jax.trainer.checkpoints import Damaged, outer_state, single_replica
 from crossover_jax.trainer.checkpoints.averaging import StoredModels
 from crossover_jax.trainer.checkpoints.conversion import start_workers
-from crossover_jax.trainer.checkpoints.errors import common_cause
+from crossover_jax.trainer.checkpoints.errors import describe_common_cause
 from crossover_jax.trainer.checkpoints.pieces import StoredLeaves
 from crossover_jax.trainer.checkpoints.reading import require_leaves, require_state
-from crossover_jax.trainer.checkpoints.stored_run import announce_import, config_from, task_with_data, task_without_data
+from crossover_jax.trainer.checkpoints.stored_run import (
+    announce_import,
+    rebuild_config,
+    task_with_data,
+    task_without_data,
+)
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer
-from crossover_jax.trainer.core.program import Program, program_of
+from crossover_jax.trainer.core.program import Program, build_program
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.task import Task, Variables
@@ -49,15 +54,15 @@ def read_model(
 
     def read(number: int) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
         record = checkpoints.read_record(root, number)
-        config = config_from(record, base=base, no_user_code=no_user_code)
+        config = rebuild_config(record, base=base, no_user_code=no_user_code)
         task = task_without_data(record, config, with_frozen=True)
-        model = stored_models(root, record, config, task).read()
+        model = open_stored_models(root, record, config, task).read()
         return config, task, Variables(model.params, model.state, None if task is None else task.frozen)
 
-    return at_step(root, step, read)
+    return read_at_step(root, step, read)
 
 
-def stored_models(
+def open_stored_models(
     workdir: RunPath, record: dict[str, Any], config: ml_collections.ConfigDict, task: Task | None
 ) -> StoredModels:
     """Return a reader of a checkpoint's models, which gives trees like the task's, or without a task nested dicts.
@@ -102,9 +107,9 @@ def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restore
 
     def read(number: int) -> Restored:
         record = checkpoints.read_record(workdir, number)
-        config = config_from(record, data_dir=data_dir)
+        config = rebuild_config(record, data_dir=data_dir)
         task = task_with_data(record, config)
-        program = program_of(config, task, record["num_workers"], 1)
+        program = build_program(config, task, record["num_workers"], 1)
         like = outer_state.stored_like(record, cj.abstract_copies(program.shapes, record["num_workers"]))
         if record.get(single_replica.KEY):
             like = single_replica.abstract_replica(cj.abstract_copies(program.shapes, 1))
@@ -114,10 +119,10 @@ def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restore
             state = start_workers(state, record["config"], record["config"], program, record["num_workers"])
         return Restored(record, config, task.train_data, task.eval_data, program, outer_state.split(record, state)[0])
 
-    return at_step(workdir, step, read)
+    return read_at_step(workdir, step, read)
 
 
-def at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
+def read_at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
     """Call `read` with the checkpoint that `step` names: a number, "last" (the newest undamaged one) or "best"."""
 
     def read_or_explain(number: int) -> T:
@@ -135,16 +140,16 @@ def at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
         )
     all_damaged = f"`WORKDIR` must hold a whole checkpoint, got {workdir} where all {len(found)} are damaged."
     if step == "last":
-        result, damaged = checkpoints.newest_whole(
+        result, damaged = checkpoints.try_newest_first(
             workdir, read_or_explain, lambda _, error: processes.say(f"WARNING: {error}")
         )
         if result is None:
-            raise Damaged(all_damaged + common_cause(damaged.values())) from damaged[max(damaged)]
+            raise Damaged(all_damaged + describe_common_cause(damaged.values())) from damaged[max(damaged)]
         return result
     if step == "best":
-        record, damaged = checkpoints.newest_whole(workdir, lambda number: checkpoints.read_record(workdir, number))
+        record, damaged = checkpoints.try_newest_first(workdir, lambda number: checkpoints.read_record(workdir, number))
         if record is None:
-            raise Damaged(all_damaged + common_cause(damaged.values())) from damaged[max(damaged)]
+            raise Damaged(all_damaged + describe_common_cause(damaged.values())) from damaged[max(damaged)]
         if record["best"] is None or not math.isfinite(record["best"][1]):  # version 0.4 kept a first score of NaN
             raise ValueError(
                 f"`--step` must not be 'best' where {workdir} has no evaluation up to step {record['step']}: name one. "

@@ -41,13 +41,13 @@ def has_state(record: Record) -> bool:
     return len(record.get("omitted", ())) < len(record["leaves"])
 
 
-def without(state: PyTree, omitted: Collection[str]) -> PyTree:
+def drop_leaves(state: PyTree, omitted: Collection[str]) -> PyTree:
     """Return the state with None in place of the named leaves."""
     names, leaves, treedef = flatten(state)
     return treedef.unflatten(None if name in omitted else leaf for name, leaf in zip(names, leaves, strict=True))
 
 
-def with_reference(saved: PyTree, like: PyTree, first_params: PyTree) -> PyTree:
+def restore_reference(saved: PyTree, like: PyTree, first_params: PyTree) -> PyTree:
     """Complete a restored state by rebuilding the omitted reference of weight deltas from the initial weights."""
     restored = by_name(saved)
     sources = {REFERENCE + name: leaf for name, leaf in by_name(first_params).items()}
@@ -58,11 +58,11 @@ def with_reference(saved: PyTree, like: PyTree, first_params: PyTree) -> PyTree:
         if name not in sources:
             raise ValueError(f"the checkpoint takes {name} from the model that its run began from, got none: name it.")
         sharding = shape.sharding or SingleDeviceSharding(jax.local_devices()[0])
-        restored[name] = jax.make_array_from_callback(shape.shape, sharding, partial(_copies, sources[name], shape))
+        restored[name] = jax.make_array_from_callback(shape.shape, sharding, partial(_make_shard, sources[name], shape))
     return treedef.unflatten(restored[name] for name in names)
 
 
-def _copies(source: Any, like: jax.ShapeDtypeStruct, index: Any) -> np.ndarray:
+def _make_shard(source: Any, like: jax.ShapeDtypeStruct, index: Any) -> np.ndarray:
     """Build one device's shard of a leaf by repeating a slice of `source` for each of its workers."""
     part = np.asarray(source[index[1:]], like.dtype)
     return np.stack([part] * len(range(like.shape[0])[index[0]]))

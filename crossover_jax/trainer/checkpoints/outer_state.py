@@ -22,7 +22,9 @@ class IslandState(NamedTuple):
     momentum: PyTree
 
 
-def joined(state: TrainState, outer_state: OuterState | None) -> tuple[TrainState | IslandState, dict[str, Any]]:
+def attach_outer_state(
+    state: TrainState, outer_state: OuterState | None
+) -> tuple[TrainState | IslandState, dict[str, Any]]:
     """Combine the training state and the outer optimizer's into the tree to save and the entries for its record."""
     if outer_state is None:
         return state, {}

@@ -18,7 +18,7 @@ from etils import epath
 
 from crossover_jax.trainer.checkpoints import replicas
 from crossover_jax.trainer.checkpoints.checksums import piece_checksums
-from crossover_jax.trainer.checkpoints.errors import Damaged, reading
+from crossover_jax.trainer.checkpoints.errors import Damaged, classify_read_errors
 from crossover_jax.trainer.checkpoints.folders import FOLDER
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
@@ -36,7 +36,7 @@ class StoredLeaves:
         self._verified: set[str] = set()
         state = str(self._folder / "state") if is_bucket(workdir) else os.path.abspath(self._folder / "state")
         self._store = f"{state}/" if is_bucket(workdir) else {"driver": "file", "path": f"{state}/"}
-        with reading(self._folder):
+        with classify_read_errors(self._folder):
             metadata: Any = ocp.PyTreeCheckpointHandler().metadata(epath.Path(state))
         self._driver = "zarr3" if metadata.use_zarr3 else "zarr"
         self._keys: dict[str, list[str]] = {}
@@ -59,7 +59,7 @@ class StoredLeaves:
         tree: dict[str, Any] = {part: {}}
         for name in self._described:
             if name.partition("/")[0] == part:
-                with reading(self._folder, name):
+                with classify_read_errors(self._folder, name):
                     *parents, last = self._keys[name]
                 node = tree
                 for key in parents:
@@ -87,7 +87,7 @@ class StoredLeaves:
         shape, _ = self._described[name]["array"]
         is_verified = name in self._verified
         sums = np.zeros(2, np.uint32)
-        with reading(self._folder, name):
+        with classify_read_errors(self._folder, name):
             store = {"driver": "ocdbt", "base": self._store, "path": f"{self._arrays[name]}/"}
             array: Any = ts.open({"driver": self._driver, "kvstore": store}, read=True).result()
             chunk_workers, *chunk_shape = array.chunk_layout.read_chunk.shape

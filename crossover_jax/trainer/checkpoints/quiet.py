@@ -12,9 +12,9 @@ from crossover_jax.trainer.processes import changes
 
 
 @functools.cache
-def quieten() -> None:
+def silence_orbax() -> None:
     """Suppress the pages that orbax logs for a failed read or write, which `NotSaved` and `Damaged` summarize."""
-    changes.undo_later(quieten.cache_clear)
+    changes.undo_later(silence_orbax.cache_clear)
     _add_filter(absl.logging.get_absl_handler(), lambda record: f"{os.sep}orbax{os.sep}" not in record.pathname)
     for name in ("asyncio", "concurrent.futures"):
         _add_filter(logging.getLogger(name), _is_not_about_orbax)  # an island's network logs there too

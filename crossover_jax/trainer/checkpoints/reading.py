@@ -14,19 +14,19 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.leaves import flatten
-from crossover_jax.algorithms.optimizers import is_tracker
+from crossover_jax.algorithms.optimizers import is_track_finite_state
 from crossover_jax.deprecated import checkpoints as old_formats
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints import omissions, replicas
 from crossover_jax.trainer.checkpoints.checksums import inspect
-from crossover_jax.trainer.checkpoints.costs import gigabytes_in_reading
-from crossover_jax.trainer.checkpoints.errors import Damaged, reading, without_locals
+from crossover_jax.trainer.checkpoints.costs import concurrent_read_gigabytes
+from crossover_jax.trainer.checkpoints.errors import Damaged, classify_read_errors, clear_traceback_locals
 from crossover_jax.trainer.checkpoints.folders import FOLDER, steps
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 from crossover_jax.trainer.files.workdir import read_rows
-from crossover_jax.trainer.settings.checks import completed
-from crossover_jax.workers.mesh import Workers, mesh_of
+from crossover_jax.trainer.settings.checks import complete_recorded_values
+from crossover_jax.workers.mesh import Workers, get_mesh
 
 PyTree = Any
 T = TypeVar("T")
@@ -36,7 +36,7 @@ FORMAT = 5
 SINGLE_REPLICA_FORMAT = 6  # so that earlier releases refuse it, instead of taking it for all workers
 
 
-def newest_whole(
+def try_newest_first(
     workdir: RunPath, attempt: Callable[[int], T], tell: Callable[[int, Damaged], None] = lambda *_: None
 ) -> tuple[T | None, dict[int, Damaged]]:
     """Call `attempt` on checkpoints, newest first, until one is undamaged. Return its result and the damaged steps.
@@ -49,7 +49,7 @@ def newest_whole(
             return attempt(step), damaged
         except Damaged as error:
             tell(step, error)
-            damaged[step] = without_locals(error)
+            damaged[step] = clear_traceback_locals(error)
     return None, damaged
 
 
@@ -59,15 +59,17 @@ def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
     Raises `Damaged`, `Unreadable`, and `ValueError` for a format of a later version.
     """
     path = workdir / FOLDER / str(step) / "record" / "metadata"
-    with reading(path.parent.parent, "its record"):
-        record = json.loads(buckets.patiently(path, path.read_bytes) if is_bucket(path) else path.read_text())
+    with classify_read_errors(path.parent.parent, "its record"):
+        record = json.loads(buckets.call_with_retries(path, path.read_bytes) if is_bucket(path) else path.read_text())
         if not isinstance(record, dict):
             raise Damaged("its record is not as it was written")
         found, expected = record_digest({k: v for k, v in record.items() if k != "digest"}), record["digest"]
     if found != expected or record["step"] != step:
         raise Damaged("its record is not as it was written")
     if record["format"] in old_formats.FORMATS:
-        return old_formats.migrated_record(record, completed({}), lambda: _rows(workdir, step))
+        return old_formats.migrated_record(
+            record, complete_recorded_values({}), lambda: _read_logged_metrics(workdir, step)
+        )
     if record["format"] not in (3, 4, FORMAT, SINGLE_REPLICA_FORMAT):
         raise ValueError(
             f"the checkpoint of step {step} must have format {SINGLE_REPLICA_FORMAT} or an earlier one, got "
@@ -85,15 +87,15 @@ def restore(workdir: RunPath, record: dict[str, Any], like: PyTree, first_params
     require_state(record)
     if record.get("omitted"):
         with jax.transfer_guard("allow"):
-            return omissions.with_reference(_read_state(workdir, record, like), like, first_params)
+            return omissions.restore_reference(_read_state(workdir, record, like), like, first_params)
     if record["format"] not in old_formats.FORMATS:
         return _read_state(workdir, record, like)
-    stored_like = old_formats.stored_like(like, record["format"], is_tracker)
+    stored_like = old_formats.stored_like(like, record["format"], is_track_finite_state)
     stored = _read_state(workdir, record, stored_like)
     with jax.transfer_guard("allow"):
         _verify_replaced(record, stored_like, stored)
-        state = old_formats.migrated_state(stored, like, record["format"], is_tracker)
-        return jax.tree.map(_placed, state, like)
+        state = old_formats.migrated_state(stored, like, record["format"], is_track_finite_state)
+        return jax.tree.map(_put_on_devices, state, like)
 
 
 def require_state(record: dict[str, Any]) -> None:
@@ -114,7 +116,7 @@ def require_leaves(record: dict[str, Any], like: PyTree, parts: tuple[str, ...] 
         name = wrong[0]
         raise ValueError(
             f"the checkpoint of step {record['step']} must have the leaves of this config's state, but {len(wrong)} "
-            f"differ: {name} is {_described(saved.get(name))} there and {_described(wanted.get(name))} here. If "
+            f"differ: {name} is {_array_type(saved.get(name))} there and {_array_type(wanted.get(name))} here. If "
             "you have changed the model, the optimizer or the algorithm, export the run and begin a new one from that."
         )
 
@@ -122,23 +124,25 @@ def require_leaves(record: dict[str, Any], like: PyTree, parts: tuple[str, ...] 
 def _read_state(workdir: RunPath, record: dict[str, Any], like: PyTree) -> PyTree:
     """Read the stored arrays with orbax, and give each worker those that were stored once for all."""
     require_leaves(record, like)
-    like = omissions.without(like, record.get("omitted", ()))
+    like = omissions.drop_leaves(like, record.get("omitted", ()))
     path = workdir / FOLDER / str(record["step"]) / "state"
-    stored = replicas.once(like, record.get(replicas.KEY, ()))
+    stored = replicas.deduplicate(like, record.get(replicas.KEY, ()))
     args = ocp.args.PyTreeRestore(stored, restore_args=ocp.checkpoint_utils.construct_restore_args(stored))
     with (
-        reading(path.parent),
-        contextlib.closing(ocp.PyTreeCheckpointHandler(restore_concurrent_gb=gigabytes_in_reading(like))) as handler,
+        classify_read_errors(path.parent),
+        contextlib.closing(
+            ocp.PyTreeCheckpointHandler(restore_concurrent_gb=concurrent_read_gigabytes(like))
+        ) as handler,
         jax.transfer_guard("allow"),
     ):
         stored = handler.restore(epath.Path(path if is_bucket(path) else os.path.abspath(path)), args=args)
-    return replicas.repeated(stored, like) if record.get(replicas.KEY) else stored
+    return replicas.repeat_for_workers(stored, like) if record.get(replicas.KEY) else stored
 
 
 def verify(record: dict[str, Any], state: PyTree) -> None:
     """Compare the checksums of all leaves on the devices of all processes. Raises `Damaged`, naming leaf and worker."""
     if record["format"] in old_formats.FORMATS:
-        _verify_kept(record, old_formats.stored_like(state, record["format"], is_tracker))
+        _verify_kept(record, old_formats.stored_like(state, record["format"], is_track_finite_state))
         return
     leaf_checksums, worker_checksums, _ = processes.fetch(inspect(state))
     expected = np.array([leaf["sums"] for leaf in record["leaves"].values()], np.uint32)
@@ -163,7 +167,7 @@ def _verify_replaced(record: dict[str, Any], stored_like: PyTree, stored: PyTree
     replaced = {name: x for name, x, like in zip(names, leaves, likes, strict=True) if isinstance(like, np.ndarray)}
     if replaced:
         sums, _, _ = inspect(list(replaced.values()))
-        _compare(record, list(replaced), np.asarray(sums))
+        _compare_checksums(record, list(replaced), np.asarray(sums))
 
 
 def _verify_kept(record: dict[str, Any], stored: PyTree) -> None:
@@ -171,17 +175,17 @@ def _verify_kept(record: dict[str, Any], stored: PyTree) -> None:
     names, leaves, _ = flatten(stored)
     kept = {name: leaf for name, leaf in zip(names, leaves, strict=True) if isinstance(leaf, jax.Array)}
     sums, _, _ = processes.fetch(inspect(list(kept.values())))
-    _compare(record, list(kept), sums)
+    _compare_checksums(record, list(kept), sums)
 
 
-def _compare(record: dict[str, Any], names: list[str], sums: np.ndarray) -> None:
+def _compare_checksums(record: dict[str, Any], names: list[str], sums: np.ndarray) -> None:
     """Raise `Damaged` if the checksums of these leaves differ from the recorded ones."""
     wrong = [name for name, found in zip(names, sums.tolist(), strict=True) if found != record["leaves"][name]["sums"]]
     if wrong:
         raise Damaged(f"{wrong[0]} is not as it was saved ({len(wrong)} of {len(record['leaves'])} leaves)")
 
 
-def _placed(leaf: jax.Array | np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Array:
+def _put_on_devices(leaf: jax.Array | np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Array:
     if isinstance(leaf, jax.Array):
         return leaf
     if like.sharding is None:
@@ -189,20 +193,20 @@ def _placed(leaf: jax.Array | np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Arr
     return jax.make_array_from_callback(leaf.shape, like.sharding, lambda index: leaf[index])
 
 
-def _rows(workdir: RunPath, last_step: int) -> list[dict[str, Any]]:
+def _read_logged_metrics(workdir: RunPath, last_step: int) -> list[dict[str, Any]]:
     try:
         return read_rows(workdir, last_step)
     except FileNotFoundError:  # a checkpoint may be copied without its run
         return []
 
 
-def spread(states: PyTree, workers: Workers) -> PyTree:
+def shard_for_resize(states: PyTree, workers: Workers) -> PyTree:
     """Assign shardings to an abstract state of another number of workers, along axes other than the workers'.
 
     The state can then be resized in place, in the memory that one state takes. Only leaves without a dimension that the
     number of devices divides are replicated on every device.
     """
-    mesh = mesh_of(workers)
+    mesh = get_mesh(workers)
     if mesh is None:
         return states
 
@@ -220,5 +224,5 @@ def record_digest(record: dict[str, Any]) -> str:
     return processes.digest(json.dumps(record, sort_keys=True).encode())
 
 
-def _described(array: list | None) -> str:
+def _array_type(array: list | None) -> str:
     return "absent" if array is None else f"{array[1]}{array[0]}"

@@ -15,21 +15,21 @@ from crossover_jax.deprecated.config_keys import todays_keys
 from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, omissions, outer_state, single_replica
 from crossover_jax.trainer.checkpoints.conversion import find_earlier_shapes, start_workers
-from crossover_jax.trainer.checkpoints.errors import common_cause
-from crossover_jax.trainer.configs.keys import ALGORITHMS, KEYS, forms_of, key_in_effect, keys_with
+from crossover_jax.trainer.checkpoints.errors import describe_common_cause
+from crossover_jax.trainer.configs.keys import ALGORITHMS, KEYS, key_in_effect, keys_with, optimizer_family
 from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 from crossover_jax.trainer.processes.log import log_traceback
-from crossover_jax.trainer.settings.checks import as_json, completed
+from crossover_jax.trainer.settings.checks import as_json, complete_recorded_values
 from crossover_jax.trainer.tasks.variables import by_name
 from crossover_jax.workers.mesh import Workers
 
 MATRICES = {"overlap": cj.overlap_matrix, "average": cj.average_matrix}
-OF_SCHEDULE = ("steps", "epochs", "schedule.")
+SCHEDULE_KEYS = ("steps", "epochs", "schedule.")
 # Digests of the traced update, by their names in a record.
 TRACED = {"pool and cut": "the program of optimizer and exchange", "table": "the table of exchanges"}
-OF_WORKERS = keys_with(on_resume="resize")
+RESIZE_KEYS = keys_with(on_resume="resize")
 
 
 class Resume(NamedTuple):
@@ -78,7 +78,7 @@ def first_or_restored(
         if "clock" in record:
             raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
         check_config(record["config"], now, resume)
-        return _stored_like(record, config, program, workers)
+        return _restore_target(record, config, program, workers)
 
     pretrained = program.task.pretrained
     found, damaged = read_newest(workdir, restore_target, None if pretrained is None else pretrained.params)
@@ -86,37 +86,37 @@ def first_or_restored(
         if damaged:
             raise ValueError(
                 f"`workdir` must hold a whole checkpoint, got {workdir} where all {len(damaged)} are damaged; nothing "
-                f"was deleted: name another one to begin anew.{common_cause(damaged.values())}"
+                f"was deleted: name another one to begin anew.{describe_common_cause(damaged.values())}"
             ) from damaged[max(damaged)]
-        return _first(program, workers)
+        return _initialize_new_run(program, workers)
     record, state = found
     if damaged:
         checkpoints.set_aside(workdir, list(damaged))
         processes.say(f"going back to step {record['step']}; the damaged are in {workdir / checkpoints.DAMAGED}")
     if state is None:
-        return _first(program, workers)
+        return _initialize_new_run(program, workers)
     _warn_of_differences(now, provenance, record)
-    state = _hand_over(state, record, now, program, workers, resume)
+    state = _convert_state(state, record, now, program, workers, resume)
     return Start(
         state,
         step=record["step"],
         rollbacks=record["rollbacks"],
-        best=_best(record, provenance["data"]),
+        best=_recorded_best(record, provenance["data"]),
         window=record["log"],
         is_evaluation_due=record.get("evaluation_due", False),
         changed=_changed_keys(record["config"], now),
         fingerprint=record.get("fingerprint"),
-        history=record.get("history") if _has_same_held_out(record, provenance["data"]) else None,
+        history=record.get("history") if _has_same_eval_data(record, provenance["data"]) else None,
     )
 
 
-def _first(program: Program, workers: Workers) -> Start:
+def _initialize_new_run(program: Program, workers: Workers) -> Start:
     state = first_state(program, workers)
     cj.check_copies(state)
     return Start(state)
 
 
-def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState, resume: Resume) -> Start:
+def restore_island(workdir: RunPath, described: dict[str, Any], first: TrainState, resume: Resume) -> Start:
     """Restore an island's newest undamaged checkpoint, or else start from `first`, which may be abstract.
 
     `described` is what the island records as its config. All its processes must call this. Damaged checkpoints are set
@@ -142,28 +142,28 @@ def island_start(workdir: RunPath, described: dict[str, Any], first: TrainState,
     return Start(
         state,
         step=record["step"] + 1,  # the state that a peer gives instead has no checkpoint of its own yet
-        best=_best(record, described["data"]),
+        best=_recorded_best(record, described["data"]),
         window=record["log"] if is_evaluation_due else None,
         is_evaluation_due=is_evaluation_due,
         clock=record["clock"],
         outer_state=saved_outer_state,
         changed=_changed_keys(record["config"]["given"] | {"data": record["config"]["data"]}, now),
         fingerprint=record.get("fingerprint"),
-        history=record.get("history") if _has_same_held_out(record, described["data"]) else None,
+        history=record.get("history") if _has_same_eval_data(record, described["data"]) else None,
     )
 
 
-def _hand_over(
+def _convert_state(
     state: TrainState, record: dict[str, Any], now: dict[str, Any], program: Program, workers: Workers, resume: Resume
 ) -> TrainState:
     """Convert a restored state to this run's algorithm and number of workers. Its arrays may be deleted."""
-    was = completed(record["config"])
+    was = complete_recorded_values(record["config"])
     old = record["num_workers"]
     new = now["num_workers"]
     is_replica = record.get(single_replica.KEY)
     # Averaged gradients never bring workers together, so they must begin equal, as in a new run.
     needs_equal_workers = now["algorithm"] == "allreduce" and was["algorithm"] != "allreduce"
-    if is_replica or needs_equal_workers or not _has_same_leaves(state, _like(old, new, program, workers)):
+    if is_replica or needs_equal_workers or not _has_same_leaves(state, _abstract_state(old, new, program, workers)):
         source = "a single replica" if is_replica else f"{was['algorithm']} with {was['optimizer']}"
         processes.say(
             f"resuming {source} as {now['algorithm']} with {now['optimizer']}: all {new} begin from the mean of the "
@@ -196,15 +196,15 @@ def _has_same_leaves(state: TrainState, other: TrainState) -> bool:
     return describe(state) == describe(other)
 
 
-def _best(record: dict[str, Any], digests: str) -> Best | None:
+def _recorded_best(record: dict[str, Any], digests: str) -> Best | None:
     """Return the step and score of the best checkpoint so far, unless it was evaluated on other data."""
-    if record["best"] is None or not _has_same_held_out(record, digests):
+    if record["best"] is None or not _has_same_eval_data(record, digests):
         return None
     best = Best(*record["best"])
     return best if math.isfinite(best.score) else None  # version 0.4 kept a first score of NaN
 
 
-def _has_same_held_out(record: dict[str, Any], digests: str) -> bool:
+def _has_same_eval_data(record: dict[str, Any], digests: str) -> bool:
     return record["config"]["data"].endswith(digests.rpartition(", ")[2])
 
 
@@ -225,7 +225,7 @@ def read_newest(
         log_traceback(error)
         processes.say(f"WARNING: the checkpoint of step {step} is damaged: {error}")
 
-    return checkpoints.newest_whole(workdir, read_with_retry, warn_of_damage)
+    return checkpoints.try_newest_first(workdir, read_with_retry, warn_of_damage)
 
 
 def read(
@@ -243,7 +243,7 @@ def read(
             state = checkpoints.restore(workdir, record, placement, first_params)
     except Exception as caught:
         error = caught
-    message = processes.failures(error)
+    message = processes.gather_errors(error)
     is_other_error = error is not None and not isinstance(error, Damaged)
     if message and processes.any_process(is_other_error):
         raise error if error is not None and is_other_error else Unreadable(message)
@@ -256,10 +256,10 @@ def read(
 
 def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record: dict[str, Any]) -> None:
     """Report the settings and versions that have changed since the checkpoint, and so may change the results."""
-    was = completed(record["config"])
+    was = complete_recorded_values(record["config"])
     changed = _changed_keys(record["config"], now)
     for key in changed:
-        effect = ": the schedule of the learning rate changes from here on" if key.startswith(OF_SCHEDULE) else ""
+        effect = ": the schedule of the learning rate changes from here on" if key.startswith(SCHEDULE_KEYS) else ""
         processes.say(f"{key} is {now.get(key)}, and was {was.get(key)}{effect}")
     if "num_workers" in changed:
         return
@@ -275,7 +275,7 @@ def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record
 
 def _changed_keys(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
     """Return the config keys whose change matters to a resumed run, without those that only follow from another."""
-    was = {key: value for key, value in completed(was).items() if key in now or key in was}
+    was = {key: value for key, value in complete_recorded_values(was).items() if key in now or key in was}
     for old in [key for key in was if key.startswith(f"{was.get('optimizer')}.")]:
         if (new := key_in_effect(old, now.get("optimizer", ""))) != old:  # it has moved to another optimizer's group
             was |= {new: was[old], old: now[old]}
@@ -287,7 +287,7 @@ def _changed_keys(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
         if key.follows:  # a commit counts only if both configs have one, of the same repository
             return None in (was.get(name), now.get(name)) or any(cause in changed for cause in key.follows)
         if name == "optimizer":
-            return "algorithm" in changed and now["optimizer"] in forms_of(was["optimizer"])
+            return "algorithm" in changed and now["optimizer"] in optimizer_family(was["optimizer"])
         readers = [*key.unmet_readers(was), *key.unmet_readers(now)]
         causes = {reader.cause for reader in readers if reader.cause in changed}  # why only one of both runs reads it
         if key in ALGORITHMS:
@@ -308,7 +308,7 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, re
     ValueError: `workdir` must hold a run of this config, but in its checkpoint seed is 0, not 1: name another one, ...
     """
     changed = _changed_keys(was, now)
-    was = completed(was)
+    was = complete_recorded_values(was)
     if "batch_size" in changed:  # steps, schedules and the position in the data count batches
         raise ValueError(
             f"`config.batch_size` must stay {was['batch_size']} in this workdir, got {now['batch_size']}: name another."
@@ -317,7 +317,7 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, re
     if resizes:
         allowed.discard("num_workers")  # that needs a matrix
         if resume.matrix is not None:
-            allowed.update(OF_WORKERS)
+            allowed.update(RESIZE_KEYS)
     wrong = [key for key in changed if key not in allowed]
     if not wrong:
         return
@@ -325,7 +325,7 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, re
     named = wrong
     if resizes and "num_workers" in wrong:
         flags.append("--resume_workers=overlap")
-        named = [key for key in wrong if key not in OF_WORKERS]
+        named = [key for key in wrong if key not in RESIZE_KEYS]
     if named:
         flags.append(f"--allow_config_change={','.join(named)}")
     found = "; ".join(f"{key} is {was.get(key)}, not {now.get(key)}" for key in wrong)
@@ -335,15 +335,15 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, re
     )
 
 
-def _stored_like(
+def _restore_target(
     record: dict[str, Any], config: ml_collections.ConfigDict, program: Program, workers: Workers
 ) -> TrainState:
     """Return the shapes that the checkpoint must have, placed on this run's devices."""
     old = record["num_workers"]
     new = config.num_workers
-    shapes = find_earlier_shapes(completed(record["config"]), config, program)
+    shapes = find_earlier_shapes(complete_recorded_values(record["config"]), config, program)
     if shapes is None and not record.get(single_replica.KEY):
-        return _like(old, new, program, workers)
+        return _abstract_state(old, new, program, workers)
     shapes = shapes or program.shapes
     specs = program.specs
     if specs is not None:
@@ -351,13 +351,13 @@ def _stored_like(
     placed = cj.abstract_copies(shapes, workers, specs=specs)
     if record.get(single_replica.KEY):
         return single_replica.abstract_replica(placed)
-    return placed if old == new else checkpoints.spread(cj.abstract_copies(shapes, old), workers)
+    return placed if old == new else checkpoints.shard_for_resize(cj.abstract_copies(shapes, old), workers)
 
 
-def _like(old: int, new: int, program: Program, workers: Workers) -> TrainState:
+def _abstract_state(old: int, new: int, program: Program, workers: Workers) -> TrainState:
     """Return shapes and shardings for the state of `old` workers on the devices of the `new` ones."""
     if old == new:
         return cj.abstract_copies(program.shapes, workers, specs=program.specs)
     # Made from the new state: a program for the old workers may be impossible with settings that are for the new ones.
     resize = partial(cj.resize, matrix=cj.average_matrix(new, old))
-    return checkpoints.spread(jax.eval_shape(resize, cj.abstract_copies(program.shapes, new)), workers)
+    return checkpoints.shard_for_resize(jax.eval_shape(resize, cj.abstract_copies(program.shapes, new)), workers)

@@ -23,13 +23,13 @@ from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints import costs, folders, omissions, replicas, single_replica
 from crossover_jax.trainer.checkpoints.checksums import inspect
-from crossover_jax.trainer.checkpoints.quiet import quieten
+from crossover_jax.trainer.checkpoints.quiet import silence_orbax
 from crossover_jax.trainer.checkpoints.reading import (
     FORMAT,
     SINGLE_REPLICA_FORMAT,
-    newest_whole,
     read_record,
     record_digest,
+    try_newest_first,
 )
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files import buckets
@@ -55,23 +55,23 @@ class Best(NamedTuple):
     score: float
 
 
-class _Save(NamedTuple):
+class _PendingSave(NamedTuple):
     """A save that is under way."""
 
     step: int
     best: Best | None  # once it has succeeded
-    done: Future  # of a `_Written`
+    done: Future  # of a `_FinishedWrite`
     began: float
 
 
-class _Begun(NamedTuple):
+class _StartedWrite(NamedTuple):
     checkpointer: ocp.AsyncCheckpointer
     record: dict[str, Any]
     num_bytes: int
     began: float
 
 
-class _Written(NamedTuple):
+class _FinishedWrite(NamedTuple):
     record: dict[str, Any]
     num_bytes: int
     seconds: float
@@ -90,17 +90,17 @@ class Checkpoints:
         best: Best | None = None,
         on_saved: Callable[[int, RunPath], object] | None = None,
     ):
-        quieten()
+        silence_orbax()
         self._on_saved = on_saved
         self._workdir = workdir
         self._keep = keep
-        self._saving: _Save | None = None
+        self._saving: _PendingSave | None = None
         self._has_succeeded = True  # the last save
         self._undeletable: set[int] = set()
         self.best = best  # of the checkpoints that are known to be complete
         self.last = max(folders.steps(workdir), default=None)  # likewise
-        self._last_record, _ = newest_whole(workdir, lambda step: read_record(workdir, step))
-        self._notice = costs.notice()
+        self._last_record, _ = try_newest_first(workdir, lambda step: read_record(workdir, step))
+        self._notice = costs.read_grace_period()
         self._has_reported = False
         self._last_seconds = 0.0
         self.total_seconds = 0.0  # of this process's finished saves
@@ -145,13 +145,13 @@ class Checkpoints:
                 record |= {single_replica.KEY: True, "format": SINGLE_REPLICA_FORMAT}
                 is_shared_weights = record["model"].get("is_shared_weights", False)
                 state = single_replica.make_replica(state, takes_shared_weights=is_shared_weights)
-            record[replicas.KEY] = replicas.equal_leaves(state, record.get("config", {}).get("algorithm"))
+            record[replicas.KEY] = replicas.find_equal_leaves(state, record.get("config", {}).get("algorithm"))
         inspected = inspect(state)
         # The loop donates the state to the next step. It continues at once if the writer has a copy on the devices,
         # otherwise when orbax has its own copy on the host.
         is_copied = jax.process_count() == 1 and all(leaf.nbytes < SMALL for leaf in jax.tree.leaves(state))
-        begun = self._thread.submit(self._begin, _copied(state) if is_copied else state, record, inspected)
-        self._saving = _Save(step, best, self._thread.submit(self._finish, begun, best), time.monotonic())
+        begun = self._thread.submit(self._begin, _copy_on_devices(state) if is_copied else state, record, inspected)
+        self._saving = _PendingSave(step, best, self._thread.submit(self._finish, begun, best), time.monotonic())
         if not is_copied:
             begun.exception()
             if is_replica:  # the next step needs its memory, though orbax may still refer to it
@@ -168,7 +168,7 @@ class Checkpoints:
             text = json.dumps(record | {"digest": record_digest(record)})
             path = self._workdir / folders.FOLDER / str(step) / "record" / "metadata"
             if is_bucket(path):
-                buckets.patiently(path, lambda: path.write_text(text))
+                buckets.call_with_retries(path, lambda: path.write_text(text))
             else:
                 rewrite(pathlib.Path(path), text)
             self._delete_old(self.best)
@@ -215,7 +215,7 @@ class Checkpoints:
             return Best(step, score)
         return self.best
 
-    def _record_finished_save(self, written: _Written) -> None:
+    def _record_finished_save(self, written: _FinishedWrite) -> None:
         """Remember a finished save's record and duration, and log the cost of the first."""
         self._last_record = written.record
         self._last_seconds = written.seconds
@@ -224,26 +224,26 @@ class Checkpoints:
             costs.report_save(written.num_bytes, written.seconds, self._notice)
             self._has_reported = True
 
-    def _begin(self, state: PyTree, record: dict[str, Any], inspected: tuple[jax.Array, ...]) -> _Begun:
+    def _begin(self, state: PyTree, record: dict[str, Any], inspected: tuple[jax.Array, ...]) -> _StartedWrite:
         """Copy the state to the host, and start writing it with orbax.
 
         Each save has a checkpointer of its own, so that no error outlives it.
         """
         with jax.transfer_guard("allow"):  # the copy to the host is intended
-            record = record | _described_leaves(record["step"], state, inspected, self._last_record)
+            record = record | _describe_leaves(record["step"], state, inspected, self._last_record)
             began = time.monotonic()  # after the checksums, which a first save has to compile
-            record["omitted"] = omissions.omitted_leaves(record, self._last_record, _bytes_of(state))
+            record["omitted"] = omissions.omitted_leaves(record, self._last_record, _count_bytes(state))
             record["digest"] = record_digest(record)
-            saved = replicas.once(omissions.without(state, record["omitted"]), record[replicas.KEY])
+            saved = replicas.deduplicate(omissions.drop_leaves(state, record["omitted"]), record[replicas.KEY])
             items: dict[str, Any] = {"record": ocp.args.JsonSave(record)}
             if omissions.has_state(record):
-                items["state"] = ocp.args.PyTreeSave(_gathered(saved), save_args=in_chunks(saved))
+                items["state"] = ocp.args.PyTreeSave(_fetch_small_leaves(saved), save_args=chunked_save_args(saved))
             else:
-                costs.warn_of_small_disk(self._workdir, _bytes_of(state), self._keep)
+                costs.warn_of_small_disk(self._workdir, _count_bytes(state), self._keep)
             checkpointer = ocp.AsyncCheckpointer(
-                _handler(saved),
+                _make_handler(saved),
                 async_options=ocp.options.AsyncOptions(
-                    timeout_secs=costs.timeout(_bytes_of(saved)),
+                    timeout_secs=costs.timeout(_count_bytes(saved)),
                     # If a thread fails to make the folders, the writers wait five minutes for it, and Python for them.
                     # One of several processes ends without waiting, and would need a barrier to make them here.
                     create_directories_asynchronously=jax.process_count() > 1,
@@ -254,9 +254,9 @@ class Checkpoints:
             )
             path = self._workdir / folders.FOLDER / str(record["step"])
             checkpointer.save(str(path) if is_bucket(path) else os.path.abspath(path), args=ocp.args.Composite(**items))
-        return _Begun(checkpointer, record, _bytes_of(saved), began)
+        return _StartedWrite(checkpointer, record, _count_bytes(saved), began)
 
-    def _finish(self, begun: Future, best: Best | None) -> _Written:
+    def _finish(self, begun: Future, best: Best | None) -> _FinishedWrite:
         """Wait until orbax has written the checkpoint, and then delete old ones."""
         checkpointer, record, num_bytes, began = begun.result()
         checkpointer.wait_until_finished()
@@ -264,7 +264,7 @@ class Checkpoints:
         seconds = time.monotonic() - began
         if processes.is_first():
             self._delete_old(best)
-        return _Written(record, num_bytes, seconds)
+        return _FinishedWrite(record, num_bytes, seconds)
 
     def _delete_old(self, best: Best | None) -> None:
         """Delete all checkpoints but the last `keep` and the best. Call it only after a save has succeeded.
@@ -282,13 +282,15 @@ class Checkpoints:
                 folders.delete(self._workdir, step)
             except (OSError, buckets.BucketError) as error:
                 self._undeletable.add(step)
-                processes.say(f"WARNING: the old checkpoint of step {step} could not be deleted: {_reason(error)}")
+                processes.say(
+                    f"WARNING: the old checkpoint of step {step} could not be deleted: {_summarize_error(error)}"
+                )
 
     def _delete_unfinished(self) -> None:
         try:
             folders.delete_unfinished(self._workdir)
         except (OSError, buckets.BucketError) as error:
-            processes.say(f"WARNING: an unfinished checkpoint could not be deleted: {_reason(error)}")
+            processes.say(f"WARNING: an unfinished checkpoint could not be deleted: {_summarize_error(error)}")
 
     def _report_failure(self, step: int, error: BaseException | None) -> None:
         """Clean up after a failed save and warn, or raise `NotSaved` if no earlier state is saved."""
@@ -296,7 +298,7 @@ class Checkpoints:
             self._delete_unfinished()  # it takes up room
         if error is not None:
             log_traceback(error)
-        reason = "another process could not write its part" if error is None else _reason(error)
+        reason = "another process could not write its part" if error is None else _summarize_error(error)
         if self.last is None or (self._last_record is not None and not omissions.has_state(self._last_record)):
             advice = "use faster storage" if isinstance(error, TimeoutError) else "make room"
             raise NotSaved(
@@ -307,26 +309,26 @@ class Checkpoints:
         processes.say(f"WARNING: the checkpoint of step {step} could not be saved, the run goes on; {kept}: {reason}")
 
 
-def _handler(state: PyTree) -> ocp.CompositeCheckpointHandler:
+def _make_handler(state: PyTree) -> ocp.CompositeCheckpointHandler:
     """Create an orbax handler with bounded memory. By default, it holds up to 96 GB twice while it writes them."""
     state_handler = ocp.PyTreeCheckpointHandler(
-        save_concurrent_gb=costs.gigabytes_in_writing(state),
+        save_concurrent_gb=costs.concurrent_write_gigabytes(state),
         enable_pinned_host_transfer=False,  # XLA's pool of pinned memory ends at 64 GB
     )
     registry = ocp.handlers.create_default_handler_registry(state=state_handler, record=ocp.JsonCheckpointHandler())
     return ocp.CompositeCheckpointHandler(handler_registry=registry)
 
 
-def in_chunks(tree: PyTree) -> PyTree:
+def chunked_save_args(tree: PyTree) -> PyTree:
     """Return `SaveArgs` that limit chunks to `CHUNK` bytes. By default, a chunk is a device's shard, up to 2 GB."""
     return jax.tree.map(lambda leaf: ocp.SaveArgs(chunk_byte_size=CHUNK if leaf.nbytes > CHUNK else None), tree)
 
 
-def _bytes_of(tree: PyTree) -> int:
+def _count_bytes(tree: PyTree) -> int:
     return sum(leaf.nbytes for leaf in jax.tree.leaves(tree))
 
 
-def _reason(error: BaseException) -> str:
+def _summarize_error(error: BaseException) -> str:
     """Return an error's cause in a few words. On a full disk, orbax raises various types, with pages of context."""
     if isinstance(error, OSError) and error.strerror:
         return error.strerror
@@ -356,7 +358,7 @@ def _require_shared(workdir: pathlib.Path) -> None:
         )
 
 
-def _gathered(state: PyTree) -> PyTree:
+def _fetch_small_leaves(state: PyTree) -> PyTree:
     """Copy small leaves to numpy arrays, because orbax would make a separate write for each of their shards.
 
     They are copies: on a CPU, a view would change when the next step writes into the donated state.
@@ -368,11 +370,11 @@ def _gathered(state: PyTree) -> PyTree:
     return jax.tree.map(lambda x: next(copies) if x.nbytes < SMALL else x, state)
 
 
-def _copied(state: PyTree) -> PyTree:
+def _copy_on_devices(state: PyTree) -> PyTree:
     return jax.device_put(state, may_alias=False)
 
 
-def _described_leaves(
+def _describe_leaves(
     step: int, state: PyTree, inspected: tuple[jax.Array, ...], last_record: dict[str, Any] | None
 ) -> dict[str, Any]:
     """Return each leaf's shape, dtype and checksum, and each worker's checksum, for the record. Raises `Diverged`."""

@@ -16,13 +16,13 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax._base.leaves import OwnGradient, PyTree, is_none, is_own_gradient, travels, widened
-from crossover_jax.algorithms.algorithm import RelativeState, params_as_they_are
+from crossover_jax.algorithms.algorithm import RelativeState, identity_model
 from crossover_jax.algorithms.diloco import is_diloco_state
-from crossover_jax.algorithms.final_model import verdict_on
+from crossover_jax.algorithms.final_model import find_outliers
 from crossover_jax.algorithms.outer_steps import OuterState, RelativeOuterState
 from crossover_jax.algorithms.push_sum import PushSumState
 from crossover_jax.algorithms.sending_ahead import AheadState
-from crossover_jax.trainer.core.others import NoLoCoState
+from crossover_jax.trainer.core.baselines import NoLoCoState
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.user_code import is_user_code
 
@@ -51,7 +51,7 @@ def is_wanted(settings: Mapping[str, Any]) -> bool:
 
 def check_algorithm(settings: Mapping[str, Any], algorithm: cj.Algorithm) -> None:
     """Raise `ValueError` if single replicas are wanted, but the mean of the parameters may not be the model."""
-    if is_wanted(settings) and is_user_code(settings["algorithm"]) and algorithm.model is not params_as_they_are:
+    if is_wanted(settings) and is_user_code(settings["algorithm"]) and algorithm.model is not identity_model:
         raise ValueError(
             f"`config.{SETTING}` must be False for {settings['algorithm']}, whose own `model` may need the state of "
             "all workers, got True: leave it out."
@@ -105,7 +105,7 @@ def make_replica(state: TrainState, *, takes_shared_weights: bool = False) -> Tr
     jax.block_until_ready(state)
     is_included = np.ones(len(jax.tree.leaves(state)[0]), bool)
     if is_diloco_state(state.algorithm):
-        outliers = verdict_on(state.params, state.algorithm).outliers
+        outliers = find_outliers(state.params, state.algorithm).outliers
         if len(outliers) < len(is_included):
             is_included[list(outliers)] = False
     if takes_shared_weights:

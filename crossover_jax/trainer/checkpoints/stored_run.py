@@ -13,17 +13,17 @@ from crossover_jax.trainer.configs.config import set_basis
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.settings.checks import config_of
-from crossover_jax.trainer.task import Task, language_model_of
-from crossover_jax.trainer.tasks.fingerprint import changed_fields, describe_change, fingerprint_of
+from crossover_jax.trainer.task import Task, get_language_model
+from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint, describe_change
 from crossover_jax.trainer.tasks.kinds import without_user_task
 from crossover_jax.trainer.tasks.roles import stored_roles
 
 Record = dict[str, Any]
 NOT_SETTINGS = ("data", "given")
-OF_DEVICES = ("model.options.attention",)  # this machine may lack the kernel
+DEVICE_SPECIFIC_KEYS = ("model.options.attention",)  # this machine may lack the kernel
 
 
-def config_from(
+def rebuild_config(
     record: Record, *, base: str | None = None, data_dir: str | None = None, no_user_code: bool = False
 ) -> ml_collections.ConfigDict:
     """Rebuild a run's config from a checkpoint's record, without the BatchNorm groups that only training needs.
@@ -31,15 +31,17 @@ def config_from(
     `base` and `data_dir` say where the model that it began from and its data are now. With `no_user_code`, the
     config cannot import the run's own task, algorithm or optimizer.
 
-    >>> config = config_from({"config": {"seed": 3, "model.options.bn_groups": 8, "data": "mnist"}})
+    >>> config = rebuild_config({"config": {"seed": 3, "model.options.bn_groups": 8, "data": "mnist"}})
     >>> config.seed, config.model.options.bn_groups
     (3, 1)
     """
-    config = config_of({key: value for key, value in record["config"].items() if key not in NOT_SETTINGS + OF_DEVICES})
+    config = config_of(
+        {key: value for key, value in record["config"].items() if key not in NOT_SETTINGS + DEVICE_SPECIFIC_KEYS}
+    )
     if "bn_groups" in config.model.options:
         config.model.options.bn_groups = 1
     if "directory" in record:
-        _find_files(config, record["directory"])
+        _resolve_paths(config, record["directory"])
     if data_dir is not None:
         config.dataset.data_dir = os.fspath(data_dir)
     if base is not None:
@@ -92,7 +94,7 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
             return None
         config = without_user_task(config)
     announce_import(config.task, "task")
-    kind = _kind_of(config)
+    kind = _get_task_kind(config)
     if kind.needs_data:
         return task_with_data(record, config)
     if not kind.is_language_model:
@@ -103,12 +105,12 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
 
     with target.planning(target.current()):
         task = tasks.make_task(config, with_data=False)
-    if task.frozen is not None and (with_frozen or language_model_of(task).source.stored):
+    if task.frozen is not None and (with_frozen or get_language_model(task).source.stored):
         task = tasks.make_task(config, with_data=False)
         require_same_frozen(record, config, task)
     if facts is None:
         return task
-    language_model = language_model_of(task)
+    language_model = get_language_model(task)
     tokenizer = language_model.source.tokenizer
     end_of_turn = facts.get("end_of_turn")
     if end_of_turn in tokenizer.eos_ids and tokenizer.end_of_turn_id not in (None, end_of_turn):  # the run replaced it
@@ -129,7 +131,7 @@ def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task:
         was = record["config"]["data"].partition(", ")[0]
         if digest != was:
             advice = (
-                "" if language_model_of(task) is None else ", or name it by --base=FOLDER or --base=OWNER/MODEL@COMMIT"
+                "" if get_language_model(task) is None else ", or name it by --base=FOLDER or --base=OWNER/MODEL@COMMIT"
             )
             raise ValueError(
                 f"{config.task or config.model.name} must have the weights that the run was trained on, {was}, got "
@@ -142,7 +144,7 @@ def require_same_data(record: Record, config: ml_collections.ConfigDict, task: T
     digests = tasks.digests(task)
     if digests == record["config"]["data"]:
         return
-    if tasks.kind_of(config).is_user_code:
+    if tasks.get_task_kind(config).is_user_code:
         raise ValueError(
             f"{config.task} must give the data of the run, {record['config']['data']}, got {digests}: draw random "
             "data and splits from a fixed seed, or pass --evaluate=no."
@@ -158,20 +160,20 @@ def _warn_of_other_task(record: Record, name: str, task: Task) -> None:
     before = record.get("fingerprint")
     if before is None or task.language_model is not None:  # whose kernels and dtype follow this machine
         return
-    now = fingerprint_of(task, before["rows"], augments=False)
+    now = compute_fingerprint(task, before["rows"], augments=False)
     if fields := [field for field in changed_fields(before, now) if field in ("loss", "classes", "eval_data")]:
         processes.say(f"WARNING: {describe_change(name, fields, before, now)} The export uses the new one.")
 
 
-def _kind_of(config: ml_collections.ConfigDict) -> tasks.Kind:
+def _get_task_kind(config: ml_collections.ConfigDict) -> tasks.Kind:
     """Return the config's kind of task, and advise `--base` if its pretrained model cannot be found."""
     try:
-        return tasks.kind_of(config)
+        return tasks.get_task_kind(config)
     except ValueError as error:
         raise ValueError(f"The run began from {config.model.name}; --base names it if it has moved. {error}") from None
 
 
-def _find_files(config: ml_collections.ConfigDict, directory: str) -> None:
+def _resolve_paths(config: ml_collections.ConfigDict, directory: str) -> None:
     """Resolve the config's relative paths against the folder in which the run was started, where they still exist."""
 
     def resolve_path(path: str) -> str:

@@ -9,7 +9,7 @@ from absl import flags
 
 from crossover_jax.commands import training
 from crossover_jax.commands.declaration import Command, Flag, path
-from crossover_jax.commands.parser import exit_after_help, respelled
+from crossover_jax.commands.parser import exit_after_help, normalize_spelling
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli import parsing
 from crossover_jax.trainer.cli.parsing import CONFIG, DEFAULT_CONFIG  # noqa: F401  # for callers
@@ -60,7 +60,7 @@ def parse_flags(argv: Sequence[str], command: Command | None = None) -> list[str
             command = candidate
             exit_after_help(command, words)
     names = [f"--{negation}{name}" for name in flags.FLAGS for negation in ("", "no")]
-    rest = parsing.parse_flags([program, *respelled(words, names)])
+    rest = parsing.parse_flags([program, *normalize_spelling(words, names)])
     if DRY_RUN.value and command not in (None, training.TRAIN):  # after a mere warning, an island would train
         sys.exit("error: --dry_run must be given to `train`; `preflight --island` checks the settings of an island.")
     for flag, reason in _find_ignored_flags(command):

@@ -4,7 +4,7 @@ import argparse
 import os
 import pathlib
 
-from crossover_jax.commands.outputs import writable
+from crossover_jax.commands.outputs import prepare_output_file
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.sweep.page import write_report
@@ -21,5 +21,5 @@ def run(args: argparse.Namespace) -> str:
             f"`WORKDIR` must be one sweep, or runs, got the sweep {sweeps[0]} among others: name it alone."
         )
     processes.take_cpu()
-    out = writable("--out", args.out or str(sweeps[0] / "report.html"))
+    out = prepare_output_file("--out", args.out or str(sweeps[0] / "report.html"))
     return f"{write_report(read_sweep(sweeps[0]), out)}\n{out}"

@@ -20,9 +20,9 @@ from crossover_jax.trainer.quoting import for_terminal, some_of
 from crossover_jax.trainer.run import INTERRUPTED
 from crossover_jax.trainer.settings.loading import Overrides
 from crossover_jax.trainer.sweep import runner
-from crossover_jax.trainer.sweep.arms import grid_of, make_plan
+from crossover_jax.trainer.sweep.arms import make_plan, reconstruct_grid
 from crossover_jax.trainer.sweep.cells import Cell
-from crossover_jax.trainer.sweep.folders import default_workdir, placed
+from crossover_jax.trainer.sweep.folders import assign_folders, default_workdir
 from crossover_jax.trainer.sweep.grid import Grid, add_flags, read_grid
 from crossover_jax.trainer.sweep.inputs import InputRecord
 from crossover_jax.trainer.sweep.page import write_report
@@ -46,7 +46,7 @@ def main(words: Sequence[str]) -> int:
         if workdir is not None and (workdir / METRICS).exists():
             raise ValueError(f"`--workdir` must be a new folder or a sweep's, got the run {workdir}: name another.")
         plan = make_plan(_build_grid(args, base, overrides, workdir))
-        sweep = placed(plan, workdir or default_workdir(plan))
+        sweep = assign_folders(plan, workdir or default_workdir(plan))
         return _print_commands(sweep) if args.commands else _train(sweep, args.jobs)
     except KeyboardInterrupt:
         print("interrupted; the same command goes on", file=sys.stderr)
@@ -64,7 +64,7 @@ def _build_grid(args: argparse.Namespace, base: str | None, overrides: Overrides
         add_flags(grid, args, base, overrides)
         return grid
     plan = (read_pending(workdir) or read_sweep(workdir)).plan
-    grid = grid_of(plan)
+    grid = reconstruct_grid(plan)
     add_flags(grid, args, base, overrides)
     if grid.num_seeds is not None:  # the stored seeds count
         first = max(plan.seeds) + 1

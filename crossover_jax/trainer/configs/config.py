@@ -17,7 +17,7 @@ from ml_collections import ConfigDict, FieldReference
 from crossover_jax.deprecated.configs import Suggestion, WithOldKeys, suggested_keys
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, OPTION_GROUPS, SHORT, keys_with
-from crossover_jax.trainer.configs.values import spelled_out, typed
+from crossover_jax.trainer.configs.values import expand_shorthand, typed
 from crossover_jax.trainer.user_code import ObjectName
 
 Origin = Literal["default", "preset", "chosen", "stored", "user"]
@@ -141,7 +141,7 @@ class Config(WithOldKeys, Group):
     def __setitem__(self, key: str, value: Any) -> None:
         is_short = SHORT.get(key, key) != key and self.is_locked and not isinstance(value, dict | ConfigDict)
         if is_short and (key not in self or isinstance(self[key], ConfigDict)):  # else a user's own key has that name
-            self.update_from_flattened_dict(dict(spelled_out(key, value)))
+            self.update_from_flattened_dict(dict(expand_shorthand(key, value)))
         else:
             super().__setitem__(key, value)
 

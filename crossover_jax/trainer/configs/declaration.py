@@ -20,7 +20,7 @@ class Reader(NamedTuple):
 
     Attributes:
       description: of those runs, for a message.
-      cause: the config key that decides, or a fact about the run from `settings.effects.facts_of`.
+      cause: the config key that decides, or a fact about the run from `collect_run_facts`.
       reads: whether a run with this value of `cause` reads the key.
       is_strict: whether other runs refuse any value but the default. Otherwise they warn. What a release has accepted
         may not be refused.

@@ -587,11 +587,11 @@ def key_in_effect(key: str, optimizer: str) -> str:
     ('gossip_adamw.b2', 'adamw.b2')
     """
     prefix, _, name = key.partition(".")
-    forms = forms_of(optimizer)
+    forms = optimizer_family(optimizer)
     return f"{optimizer}.{name}" if prefix in forms and name in FAMILIES[forms] else key
 
 
-def forms_of(optimizer: str) -> tuple[str, ...]:
+def optimizer_family(optimizer: str) -> tuple[str, ...]:
     """Return the names of all variants in the optimizer's family, or an empty tuple."""
     return next((forms for forms in FAMILIES if optimizer in forms), ())
 

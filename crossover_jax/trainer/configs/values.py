@@ -28,10 +28,10 @@ class WrongType(ValueError, TypeError):
     """
 
 
-def spelled_out(name: str, value: Any) -> list[tuple[str, Any]]:
+def expand_shorthand(name: str, value: Any) -> list[tuple[str, Any]]:
     """Expand a shorthand such as `data` into full config keys and values; other keys stay as they are.
 
-    >>> spelled_out("data", "photos")
+    >>> expand_shorthand("data", "photos")
     [('dataset.name', 'files'), ('dataset.data_dir', 'photos')]
     """
     if name in SHORT and isinstance(value, str | os.PathLike):
@@ -53,9 +53,9 @@ def typed(key: str, value: Any, own_type: type = object) -> Any:
     if key in ("task", "algorithm", "optimizer") and not isinstance(value, str):
         return user_code.name_for(value, key)
     if key in DEFAULTS:
-        return _converted(key, value, KEYS[key].value_type)
+        return _convert_value(key, value, KEYS[key].value_type)
     if isinstance(value, str | numbers.Real) and own_type in REQUIREMENTS:
-        return _converted(key, value, own_type)
+        return _convert_value(key, value, own_type)
     is_single = isinstance(value, Word) and own_type is tuple
     value = _plain(value)
     if isinstance(value, list | tuple):
@@ -70,7 +70,7 @@ def require_json(key: str, value: Any) -> None:
     except TypeError:
         raise WrongType(
             f"`config.{key}` must be a number, text, True, False, None, or a list or dict of those, got "
-            f"{_shown(value)}: pass its name or a list, or bind it to your function with `functools.partial`."
+            f"{_format_value(value)}: pass its name or a list, or bind it to your function with `functools.partial`."
         ) from None
 
 
@@ -94,10 +94,10 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def _converted(key: str, value: Any, value_type: type) -> Any:
+def _convert_value(key: str, value: Any, value_type: type) -> Any:
     """Convert a config value to `value_type`, or raise `WrongType`."""
     if value_type is str and isinstance(value, list | tuple):
-        return _joined(key, [str(item) for item in value])
+        return _join_items(key, [str(item) for item in value])
     value = str(value) if isinstance(value, Word) else _plain(value)
     if isinstance(value, str) and value == "None":
         return None
@@ -105,13 +105,13 @@ def _converted(key: str, value: Any, value_type: type) -> Any:
         return value
     if isinstance(value, str | numbers.Real):
         try:
-            return _parsed(str(value), value_type)
+            return _parse_scalar(str(value), value_type)
         except (KeyError, ValueError):
             pass
-    raise WrongType(f"`config.{key}` must be {REQUIREMENTS[value_type]}, got {_shown(value)}.")
+    raise WrongType(f"`config.{key}` must be {REQUIREMENTS[value_type]}, got {_format_value(value)}.")
 
 
-def _parsed(text: str, value_type: type) -> Any:
+def _parse_scalar(text: str, value_type: type) -> Any:
     if value_type is bool:
         return (TRUTHS | {"t": True, "1": True, "f": False, "0": False})[text.lower()]
     if value_type is int and text.startswith(("0x", "0o")):
@@ -121,7 +121,7 @@ def _parsed(text: str, value_type: type) -> Any:
     return value_type(text)
 
 
-def _joined(key: str, items: list[str]) -> str:
+def _join_items(key: str, items: list[str]) -> str:
     """Join a list into the comma-separated string that a config key holds."""
     if not any("," in item for item in items):
         return ",".join(items)
@@ -130,6 +130,6 @@ def _joined(key: str, items: list[str]) -> str:
     raise WrongType(f"`config.{key}` must be a list of items without commas, got {items}: pass it as one string.")
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     """Format a value for an error message, naming only the type of objects that may print all their data."""
     return repr(value) if isinstance(value, str | numbers.Real | type) else f"an object of type {type(value).__name__}"

@@ -13,13 +13,13 @@ import optax
 import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax._base import marks
-from crossover_jax._base.axes import holding
+from crossover_jax._base.axes import set_temporarily
 from crossover_jax.algorithms.roles import Roles
 from crossover_jax.deprecated.roles_by_name import hidden_matrices
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
-from crossover_jax.trainer.core import others
+from crossover_jax.trainer.core import baselines
 from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, load_function, user_algorithm
 from crossover_jax.trainer.core.graph_gossip import graph_gossip
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
@@ -45,14 +45,14 @@ def make_algorithm(
     `task` tells whether training begins from given weights. Raises `ValueError` if the keys of the algorithm's group do
     not fit together.
     """
-    options = dict(own_keys(config))
+    options = dict(algorithm_keys(config))
     if user_code.is_user_code(config.algorithm):
         options = config.algorithm_options.to_dict()
     if config.algorithm == "diloco" and task is not None:
         options["roles"] = task.roles
     if sends_differences(config, task):
         options |= {"relative": True, "reference_dtype": reference_dtype(task)}
-    with holding(marks.ARE_NEEDED, False):  # our loops undo nothing, and compare shared weights themselves
+    with set_temporarily(marks.ARE_NEEDED, False):  # our loops undo nothing, and compare shared weights themselves
         return algorithm_definition(config).build(optimizer, config.num_workers, params, specs, **options)
 
 
@@ -60,9 +60,9 @@ def make_overlapped_allreduce(
     config: ml_collections.ConfigDict, optimizer: optax.GradientTransformation
 ) -> OverlappedAllReduce | None:
     """Build the overlapped form of AllReduce, if the config asks for it and has several workers."""
-    if config.algorithm != "allreduce" or not own_keys(config).get("overlap") or config.num_workers == 1:
+    if config.algorithm != "allreduce" or not algorithm_keys(config).get("overlap") or config.num_workers == 1:
         return None
-    with holding(marks.ARE_NEEDED, False):
+    with set_temporarily(marks.ARE_NEEDED, False):
         return OverlappedAllReduce(cj.mix_after(optimizer, cj.chain()), config.allreduce.wire)
 
 
@@ -77,7 +77,7 @@ def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefiniti
 
 def streams_between_workers(config: ml_collections.ConfigDict) -> bool:
     """Whether several workers run streamed DiLoCo, whose shared outer parameters stand for their mean."""
-    return config.num_workers > 1 and algorithm_definition(config).streams(own_keys(config))
+    return config.num_workers > 1 and algorithm_definition(config).streams(algorithm_keys(config))
 
 
 def check_user_algorithm(config: ml_collections.ConfigDict) -> None:
@@ -99,9 +99,9 @@ def check_user_algorithm(config: ml_collections.ConfigDict) -> None:
         raise ValueError(f"`config.optimizer` must name one for {config.algorithm}, got 'none': pass --optimizer=sgd.")
 
 
-def narrow_wire(config: ml_collections.ConfigDict) -> str | None:
+def quantized_wire(config: ml_collections.ConfigDict) -> str | None:
     """Return the dtype to which the config's algorithm quantizes messages, or None if they stay float32."""
-    wire = own_keys(config).get("wire")
+    wire = algorithm_keys(config).get("wire")
     return None if wire == "float32" else wire
 
 
@@ -114,7 +114,7 @@ def sends_differences(config: ml_collections.ConfigDict, task: Task | None) -> b
         return False
     if config.differences is not None:
         return config.differences
-    if task is None or narrow_wire(config) is None or own_keys(config).get("momentum_rounds"):
+    if task is None or quantized_wire(config) is None or algorithm_keys(config).get("momentum_rounds"):
         return False
     return task.pretrained is not None or task.frozen is not None
 
@@ -130,7 +130,7 @@ def reference_dtype(task: Task | None) -> Any:
     return dtype if jnp.issubdtype(dtype, jnp.floating) else None
 
 
-def own_keys(config: ml_collections.ConfigDict) -> Mapping[str, Any]:
+def algorithm_keys(config: ml_collections.ConfigDict) -> Mapping[str, Any]:
     """Return the config group of the chosen algorithm, which is empty if it has none."""
     if user_code.is_user_code(config.algorithm):
         return {}
@@ -383,9 +383,9 @@ def _noloco(
 ) -> cj.Algorithm:
     """Build NoLoCo, in which random pairs of workers exchange the whole model."""
     del params
-    pool = others.pairs(num_workers, pool_size, seed)
+    pool = baselines.pairs(num_workers, pool_size, seed)
     pair_specs = None if specs is None else (specs, specs)  # φ and φ − θ travel together
-    return others.noloco(optimizer, cj.gossip(pool, cj.whole(), topology.cycle, specs=pair_specs), **own)
+    return baselines.noloco(optimizer, cj.gossip(pool, cj.whole(), topology.cycle, specs=pair_specs), **own)
 
 
 def _des_loc(
@@ -402,7 +402,7 @@ def _des_loc(
     """Build DES-LOC with gossip, where the paper averages over all workers."""
     del params
     mix = cj.repeat(rounds, cj.crossover(num_workers, wire=wire, seed=seed, specs=specs))
-    return others.des_loc(optimizer, mix, **own)
+    return baselines.des_loc(optimizer, mix, **own)
 
 
 def _always(_keys: Keys) -> bool:

@@ -11,7 +11,7 @@ import optax
 from ml_collections import ConfigDict
 
 import crossover_jax as cj
-from crossover_jax._jaxpr.scalings import scalings
+from crossover_jax._jaxpr.scalings import find_scalings
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, learning_rate_schedule, optimizer_definition
@@ -32,13 +32,13 @@ def applied_schedule(config: ConfigDict, params: PyTree, num_steps: int) -> opta
     rate = _trial_rate(config)
     trials: dict[str, Callable[[PyTree], cj.Algorithm]] = {}
     if user_code.is_user_code(config.optimizer):
-        trials[f"the optimizer {config.optimizer}"] = lambda _: _alone(trial_optimizer(config))
+        trials[f"the optimizer {config.optimizer}"] = lambda _: _as_trial_algorithm(trial_optimizer(config))
     if user_code.is_user_code(config.algorithm):  # Adam's division keeps factors of the gradient apart from the rate
         trials[f"the algorithm {config.algorithm}"] = lambda params: make_algorithm(config, optax.adam(rate), params)
 
     for what, make in trials.items():
         try:
-            follows = _follows(rate, make, params, config.num_workers, num_steps)
+            follows = _applies_learning_rate(rate, make, params, config.num_workers, num_steps)
         except Exception:  # it may need the true shapes, or a mesh; any mistake shows when the step is built
             processes.say(f"note: the metrics have the learning rate that {what} is given; it could not be tried")
             continue
@@ -64,12 +64,12 @@ def _trial_rate(config: ConfigDict) -> float | Callable:
     return lambda count: TRIAL_RATE * (1 + count % TRIAL_STEPS)
 
 
-def _alone(optimizer: optax.GradientTransformation) -> cj.Algorithm:
+def _as_trial_algorithm(optimizer: optax.GradientTransformation) -> cj.Algorithm:
     """Give an optimizer the signature of an `Algorithm`, so that both can be traced alike."""
     return cj.Algorithm(optimizer.init, lambda grads, state, params, step: optimizer.update(grads, state, params))
 
 
-def _follows(
+def _applies_learning_rate(
     rate: float | Callable,
     make: Callable[[PyTree], cj.Algorithm],
     shapes: PyTree,
@@ -96,7 +96,7 @@ def _follows(
     labels = [label for label in range(-1, TRIAL_STEPS) for _ in jax.tree.leaves(params)]  # a gradient has its step
     with jax.transfer_guard("allow"):
         program = jax.make_jaxpr(jax.vmap(run_trial_steps, (None, 0), axis_name="worker"))(*arguments)
-        applied = scalings(program, jax.tree.leaves(arguments), labels)
+        applied = find_scalings(program, jax.tree.leaves(arguments), labels)
     return all(
         any(label == step and math.isclose(factor, expected, rel_tol=1e-5) for label, factor in applied)
         for step, expected in enumerate(rate(step) if callable(rate) else rate for step in range(TRIAL_STEPS))

@@ -10,7 +10,7 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax._base.leafwise import stacked_results
+from crossover_jax._base.leafwise import map_and_stack
 from crossover_jax._base.leaves import flatten, is_none, travels
 from crossover_jax.algorithms.algorithm import RelativeState
 from crossover_jax.algorithms.diloco import is_diloco_state
@@ -18,7 +18,7 @@ from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.algorithms.outer_steps import RelativeOuterState
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.models.segments import fine
-from crossover_jax.workers.mesh import Workers, mesh_of
+from crossover_jax.workers.mesh import Workers, get_mesh
 
 PyTree = Any
 Model = tuple[PyTree, PyTree]  # parameters and model state
@@ -26,15 +26,15 @@ Model = tuple[PyTree, PyTree]  # parameters and model state
 WIRE = "int8"
 
 
-class Agreement(NamedTuple):
+class SharedWeights(NamedTuple):
     """Weights that are equal on all workers and stand for their mean, so that only the model state is averaged."""
 
     weights: PyTree = None  # None for leaves that are the parameters
 
 
-def agreement_of(state: TrainState) -> Agreement:
+def get_shared_weights(state: TrainState) -> SharedWeights:
     """Return the weights that all workers share: the slow weights of `diloco`, or else a marker for the parameters."""
-    return Agreement(state.algorithm.slow if is_diloco_state(state.algorithm) else None)
+    return SharedWeights(state.algorithm.slow if is_diloco_state(state.algorithm) else None)
 
 
 def shared_reference(state: TrainState) -> PyTree | None:
@@ -53,7 +53,7 @@ def mean_on_worker(model: Model, reference: PyTree | None, specs: PyTree = None)
     """Average the model over all workers, inside `per_worker`. With a `reference`, quantized weight deltas are sent."""
     params, model_state = model
     model_state = cj.average(specs=P())(model_state, 0)
-    if isinstance(reference, Agreement):
+    if isinstance(reference, SharedWeights):
         shared = jax.tree.map(lambda x, own: own if x is None else x, reference.weights, params, is_leaf=is_none)
         return shared, model_state
     if reference is None:
@@ -71,7 +71,7 @@ def mean_and_distances(
 
     On a mesh every worker holds the mean. Simulated workers share one, with a leading axis of 1.
     """
-    if mesh_of(workers) is not None:
+    if get_mesh(workers) is not None:
         out_specs = None if specs is None else (specs.params, specs.model_state)
         on_worker = partial(mean_on_worker, specs=None if specs is None else specs.params)
         mean = cj.per_worker(on_worker, workers, out_specs=out_specs, donate=False)(models, reference)
@@ -82,10 +82,10 @@ def mean_and_distances(
     else:
         mean = jax.tree.map(lambda x: x[:1], cj.per_worker(mean_on_worker, workers, donate=False)(models, reference))
     distances = partial(_squared_distances, is_sharded=isinstance(workers, Mesh) and len(workers.axis_names) > 1)
-    return mean, stacked_results(distances, jax.tree.leaves(models[0]), jax.tree.leaves(mean[0])).T
+    return mean, map_and_stack(distances, jax.tree.leaves(models[0]), jax.tree.leaves(mean[0])).T
 
 
-def by_segment(params: PyTree, values: np.ndarray) -> dict[str, float]:
+def sum_by_segment(params: PyTree, values: np.ndarray) -> dict[str, float]:
     """Sum one value per parameter over each group of layers. These are the paper's segments, whatever the run's cut."""
     names, _, _ = flatten(params)
     sums = dict.fromkeys(sorted(map(fine, names)), 0.0)

@@ -9,7 +9,7 @@ import numpy as np
 
 from crossover_jax import Algorithm
 from crossover_jax.trainer import data, processes
-from crossover_jax.trainer.core.evaluate import Row, batch_sharding, evaluate_state, make_stages, rows_of
+from crossover_jax.trainer.core.evaluate import Row, batch_sharding, evaluate_state, make_stages, take_rows
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.tasks import builtin
 from crossover_jax.workers.mesh import Workers
@@ -47,7 +47,7 @@ def make_evaluate(
                     continue
                 yield {"of_mean": place(masked)}
                 for rows in np.arange(len(batch["mask"])).reshape(repeats, -1):
-                    yield {"of_workers": place(rows_of(masked, np.tile(rows, repeats)))}
+                    yield {"of_workers": place(take_rows(masked, np.tile(rows, repeats)))}
 
         return evaluate_state(stages, step, state, device_batches)
 

@@ -80,16 +80,16 @@ def user_algorithm(name: str) -> AlgorithmDefinition:
     ) -> cj.Algorithm:
         function = load_function(name, options)
         offered = {"num_workers": num_workers, "params": params, "specs": specs}
-        with user_code.located(f"the algorithm {name}"):
-            algorithm = function(optimizer, **{key: offered[key] for key in _asked_for(function)}, **options)
+        with user_code.locate_errors(f"the algorithm {name}"):
+            algorithm = function(optimizer, **{key: offered[key] for key in _accepted_arguments(function)}, **options)
         if not isinstance(algorithm, cj.Algorithm):
             raise ValueError(
                 f"the algorithm {name} must return a `crossover_jax.Algorithm`, got {type(algorithm).__name__}: "
                 "return `Algorithm(init, update)`, or what `mix_after` gives, without `as_optax`."
             )
         return algorithm._replace(
-            init=user_code.locating(f"`init` of the algorithm {name}", algorithm.init),
-            update=user_code.locating(f"`update` of the algorithm {name}", algorithm.update),
+            init=user_code.with_error_location(f"`init` of the algorithm {name}", algorithm.init),
+            update=user_code.with_error_location(f"`update` of the algorithm {name}", algorithm.update),
         )
 
     return AlgorithmDefinition(
@@ -106,7 +106,7 @@ def load_function(name: str, options: Keys) -> Callable[..., Any]:
             "`lambda optimizer, num_workers: ...`."
         )
     try:
-        inspect.signature(function).bind("optimizer", **dict.fromkeys(_asked_for(function)), **options)
+        inspect.signature(function).bind("optimizer", **dict.fromkeys(_accepted_arguments(function)), **options)
     except TypeError as error:
         raise ValueError(
             f"the algorithm {name} must take the optimizer, and by name any of `num_workers`, `params`, `specs` and "
@@ -116,7 +116,7 @@ def load_function(name: str, options: Keys) -> Callable[..., Any]:
     return function
 
 
-def _asked_for(function: Callable[..., Any]) -> list[str]:
+def _accepted_arguments(function: Callable[..., Any]) -> list[str]:
     """Return those of `num_workers`, `params` and `specs` that a user's function accepts."""
     parameters = inspect.signature(function).parameters
     names = [name for name in ("num_workers", "params") if name in parameters]
@@ -146,7 +146,7 @@ def foreign_optimizer(name: str) -> OptimizerDefinition:
 
     def build(learning_rate: Any, num_workers: int, /, **options: Any) -> optax.GradientTransformation:
         function, offered = load_optimizer(name, options)
-        with user_code.located(f"the optimizer {name}"):
+        with user_code.locate_errors(f"the optimizer {name}"):
             optimizer = function(learning_rate, **dict.fromkeys(offered, num_workers), **options)
         if not isinstance(optimizer, optax.GradientTransformation | optax.MultiSteps):
             raise ValueError(
@@ -154,8 +154,8 @@ def foreign_optimizer(name: str) -> OptimizerDefinition:
                 "return one such as `optax.lion(learning_rate)`."
             )
         return optax.GradientTransformation(
-            user_code.locating(f"`init` of the optimizer {name}", optimizer.init),
-            user_code.locating(f"`update` of the optimizer {name}", optimizer.update),
+            user_code.with_error_location(f"`init` of the optimizer {name}", optimizer.init),
+            user_code.with_error_location(f"`update` of the optimizer {name}", optimizer.update),
         )
 
     return OptimizerDefinition(build)

@@ -18,24 +18,30 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax import Algorithm, per_worker
-from crossover_jax.algorithms.algorithm import params_as_they_are
+from crossover_jax.algorithms.algorithm import identity_model
 from crossover_jax.trainer import data, processes, tasks, user_code
-from crossover_jax.trainer.core.algorithms import algorithm_definition, narrow_wire, own_keys
-from crossover_jax.trainer.core.averaging import Model, agreement_of, by_segment, mean_and_distances, shared_reference
-from crossover_jax.trainer.core.step import Diverged, TrainState, platform_of, require_finite
-from crossover_jax.trainer.core.totals import Totals, added, reduced, totals
-from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE, Sample, estimated_totals, sample_for_workers
-from crossover_jax.trainer.data.batches import spans_of, whole_batches
-from crossover_jax.trainer.files.workdir import OF_SEGMENT
+from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, quantized_wire
+from crossover_jax.trainer.core.averaging import (
+    Model,
+    get_shared_weights,
+    mean_and_distances,
+    shared_reference,
+    sum_by_segment,
+)
+from crossover_jax.trainer.core.metric_sums import MetricSums, merge_sums, reduce_sums, sum_metrics
+from crossover_jax.trainer.core.step import Diverged, TrainState, get_platform, require_finite
+from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE, Sample, extrapolate_sums, sample_for_workers
+from crossover_jax.trainer.data.batches import split_off_last_batch, whole_batches
+from crossover_jax.trainer.files.workdir import SEGMENT_METRIC_PREFIX
 from crossover_jax.trainer.hardware.memory import bytes_per_chip
 from crossover_jax.trainer.task import LossFunction, Task, Variables
-from crossover_jax.workers.mesh import Workers, axis_sizes, mesh_of, shardings_of
-from crossover_jax.workers.state import deal_out
+from crossover_jax.workers.mesh import Workers, axis_sizes, get_mesh, stacked_shardings
+from crossover_jax.workers.state import split_among_workers
 
 PyTree = Any
 Row = dict[str, float]
 Scores = Callable[[Mapping[str, float]], Mapping[str, float]]
-# Yields batches on the devices, as `totals` takes them, keyed by the names of their stages. With the argument k,
+# Yields batches on the devices, as `sum_metrics` takes them, keyed by the names of their stages. With the argument k,
 # those for "of_workers" consist of k equal parts, one for each of the workers that share a batch.
 Batches = Callable[[int], Generator[dict[str, PyTree], None, None]]
 CPU_BATCH_ELEMENTS = 200_704  # of its largest array: the activations of a larger batch leave the processor's cache
@@ -66,7 +72,9 @@ class Stages(NamedTuple):
     rounded_average: Any  # the same for (models, reference), in a run that sends quantized weight deltas
     of_mean: Any  # (averaged model, frozen, (examples, mask)) -> totals, with a leading axis
     of_workers: Any  # the same for the workers' models, if they are evaluated; on a mesh the same program
-    agreed_average: Any = None  # `average` of (models, agreement_of(state)), where shared weights stand for the mean
+    agreed_average: Any = (
+        None  # `average` of (models, get_shared_weights(state)), where shared weights stand for the mean
+    )
 
 
 class _WeightlessSample(Exception):
@@ -126,20 +134,20 @@ class Evaluator:
                 return evaluate(partial(self._batches, between_batches, self.sample)) | {SAMPLE_SIZE: len(self.sample)}
         return evaluate(partial(self._batches, between_batches, None))
 
-    def latest_occasion(self, progress: float) -> float:
+    def round_down_to_sync(self, progress: float) -> float:
         """Round `progress` down to a step after which all workers are equal, if the algorithm has such steps."""
         return progress if self.agrees_every is None else progress - progress % self.agrees_every
 
     def at_start(self, state: TrainState, between_batches: Callable[[], object] = lambda: None) -> Row:
         """Evaluate the initial model. The workers are still equal, so no mean is sent."""
-        models = _models_of(self.stages, state)
-        if self.sharding is None and _count(models) > 1:
-            models = _first_worker(models)
+        models = _get_models(self.stages, state)
+        if self.sharding is None and _count_models(models) > 1:
+            models = _take_first_worker(models)
         batches = self._read(between_batches, self.dataset, 1, "of_mean")
-        sums = _summed({"of_mean": partial(self.stages.of_mean, models, self.frozen)}, batches)
-        mean_totals = reduced(sums["of_mean"])
+        sums = _sum_over_batches({"of_mean": partial(self.stages.of_mean, models, self.frozen)}, batches)
+        mean_totals = reduce_sums(sums["of_mean"])
         _check_finite(0, mean_totals, None)
-        return _mean_row(mean_totals, None)
+        return _mean_model_metrics(mean_totals, None)
 
     def compile(self, state: TrainState, compiler_options: dict[str, Any] | None = None) -> Stages:
         """Compile for a state of these shapes and shardings, as `abstract_copies` gives them. Reads no example.
@@ -156,7 +164,7 @@ class Evaluator:
         models = (state.params, state.model_state) if to_models is None else to_models.out_info
         average = compile_stage(jitted.average, models, None)
         rounded_average = compile_stage(jitted.rounded_average, models, shared_reference(state))
-        agreed_average = compile_stage(jitted.agreed_average, models, agreement_of(state))
+        agreed_average = compile_stage(jitted.agreed_average, models, get_shared_weights(state))
         mean = models if average is None else average.out_info[0]
         of_mean = of_workers = compile_stage(jitted.of_mean, mean, self.frozen, batch)
         if jitted.of_workers is not jitted.of_mean:
@@ -187,7 +195,7 @@ class Evaluator:
 
         In a call, every worker of a mesh has a batch of its own.
         """
-        return [(span, self.num_parts * size) for span, size in spans_of(len(examples), self.batch_size)]
+        return [(span, self.num_parts * size) for span, size in split_off_last_batch(len(examples), self.batch_size)]
 
     def _batches(
         self, between_batches: Callable[[], object], sample: Sample | None, repeats: int
@@ -218,7 +226,7 @@ class Evaluator:
                 for batch in local:
                     between_batches()
                     yield dict.fromkeys(
-                        stages, self._place(batch if repeats == 1 else rows_of(batch, places), num_rows)
+                        stages, self._place(batch if repeats == 1 else take_rows(batch, places), num_rows)
                     )
 
     def _place(self, batch: PyTree, num_rows: int) -> PyTree:
@@ -250,16 +258,16 @@ def make_evaluator(
     task = program.task
     stages = make_stages(task.loss, program.algorithm, workers, program.specs, each and config.eval_workers)
     # We do not know the wire of a user's algorithm, but a reference serves only quantized messages.
-    is_quantized = narrow_wire(config) is not None or user_code.is_user_code(config.algorithm)
+    is_quantized = quantized_wire(config) is not None or user_code.is_user_code(config.algorithm)
     if is_quantized and stages.average is not None and shared_reference(program.shapes) is not None:
         stages = stages._replace(rounded_average=stages.average)
     definition = algorithm_definition(config)
-    agrees_every = definition.agrees_every(own_keys(config))
+    agrees_every = definition.agrees_every(algorithm_keys(config))
     if definition.sends_gradients and task.writes_params:
         agrees_every = None
     if agrees_every is not None:
         agrees_every = math.lcm(agrees_every, config.period)  # the loop sees no step inside a period
-    if agrees_every is not None or definition.streams(own_keys(config)):
+    if agrees_every is not None or definition.streams(algorithm_keys(config)):
         stages = stages._replace(agreed_average=stages.average)
     is_whole = bool(task.couples_examples)
     multiple = 1 if is_whole else _num_parts(workers)  # workers that share a device need not divide the config's size
@@ -280,11 +288,11 @@ def evaluator_for_training(
     if config.eval_workers and config.sample_eval_workers:
         unit = evaluator.batch_size if evaluator.is_whole else 1
         evaluator.sample = sample_for_workers(task.eval_data, config.num_workers, task.mean_weight or 1, unit)
-    if not tasks.kind_of(config).is_user_code:  # our own losses give the same in batches of any size
+    if not tasks.get_task_kind(config).is_user_code:  # our own losses give the same in batches of any size
         num_shards = _num_parts(workers)
         if isinstance(workers, Mesh):
             num_shards = workers.size // workers.shape.get("tensor", 1)
-        elif platform_of(workers) == "cpu":
+        elif get_platform(workers) == "cpu":
             example_size = max(leaf.size for leaf in jax.tree.leaves(task.eval_data.shapes(1)))
             in_cache = max(CPU_BATCH_ELEMENTS // example_size, MIN_CPU_BATCH)
             evaluator.batch_size = num_shards * min(config.eval_batch_size, in_cache)  # they take turns
@@ -294,7 +302,7 @@ def evaluator_for_training(
 
 def _num_parts(workers: Workers) -> int:
     """Return into how many parts a batch is split: one per worker, or one if a single device simulates them."""
-    return 1 if mesh_of(workers) is None else axis_sizes(workers, "worker")[0]
+    return 1 if get_mesh(workers) is None else axis_sizes(workers, "worker")[0]
 
 
 def _even_batch_size(num_examples: int, limit: int, multiple: int) -> int:
@@ -326,13 +334,13 @@ def batch_sharding(workers: Workers, is_whole: bool = False) -> NamedSharding | 
 
     The devices of a worker need not divide a whole batch, so each gets all of it, and they split it in the program.
     """
-    mesh = mesh_of(workers)
+    mesh = get_mesh(workers)
     if mesh is None:
         return None
     return NamedSharding(mesh, P("worker") if is_whole else P(("worker", *batch_axes(mesh))))
 
 
-def rows_of(batch: PyTree, rows: np.ndarray) -> PyTree:
+def take_rows(batch: PyTree, rows: np.ndarray) -> PyTree:
     return jax.tree.map(lambda x: x[rows], batch)
 
 
@@ -344,46 +352,50 @@ def make_stages(
     def get_model(state: TrainState) -> Model:
         return algorithm.model(state.params, state.algorithm), state.model_state
 
-    def evaluate_batch(model: Model, frozen: PyTree, batch: tuple[PyTree, ...]) -> Totals:
-        return totals(loss, Variables(*model, frozen), *batch)
+    def evaluate_batch(model: Model, frozen: PyTree, batch: tuple[PyTree, ...]) -> MetricSums:
+        return sum_metrics(loss, Variables(*model, frozen), *batch)
 
     model_specs = None if specs is None else (specs.params, specs.model_state)
     models = None
-    if algorithm.model is not params_as_they_are:
+    if algorithm.model is not identity_model:
         models = per_worker(get_model, workers, out_specs=model_specs, donate=False)
     average = partial(mean_and_distances, workers=workers, specs=specs)
     (num_workers,) = axis_sizes(workers, "worker")
-    if mesh_of(workers) is not None:
-        average = jax.jit(average, out_shardings=shardings_of(workers, (model_specs, None), "worker"))
-        of_mean = of_workers = jax.jit(partial(_on_parts, evaluate_batch, workers))
+    if get_mesh(workers) is not None:
+        average = jax.jit(average, out_shardings=stacked_shardings(workers, (model_specs, None), "worker"))
+        of_mean = of_workers = jax.jit(partial(_evaluate_on_mesh, evaluate_batch, workers))
     else:
         average = jax.jit(average)
-        of_mean = jax.jit(partial(_in_turn, evaluate_batch))
-        of_workers = of_mean if workers == 1 else jax.jit(partial(_in_turn, evaluate_batch))
+        of_mean = jax.jit(partial(_evaluate_sequentially, evaluate_batch))
+        of_workers = of_mean if workers == 1 else jax.jit(partial(_evaluate_sequentially, evaluate_batch))
     return Stages(models, average if num_workers > 1 else None, None, of_mean, of_workers if each else None)
 
 
-def _on_parts(evaluate_batch: Callable, workers: Workers, models: Model, frozen: PyTree, batch: PyTree) -> Totals:
+def _evaluate_on_mesh(
+    evaluate_batch: Callable, workers: Workers, models: Model, frozen: PyTree, batch: PyTree
+) -> MetricSums:
     """Evaluate each worker's model on its own part of the batch, without communication between workers."""
-    mesh = mesh_of(workers)
+    mesh = get_mesh(workers)
     assert mesh is not None
-    parts = deal_out(batch, _num_parts(workers))
+    parts = split_among_workers(batch, _num_parts(workers))
     parts = lax.with_sharding_constraint(parts, NamedSharding(mesh, P("worker", batch_axes(mesh))))
     return per_worker(evaluate_batch, workers, replicated="frozen", donate=False)(models, frozen, parts)
 
 
-def _in_turn(evaluate_batch: Callable, models: Model, frozen: PyTree, batch: PyTree) -> Totals:
+def _evaluate_sequentially(evaluate_batch: Callable, models: Model, frozen: PyTree, batch: PyTree) -> MetricSums:
     """Evaluate one model after another on the whole batch, on one device."""
-    if _count(models) == 1:  # a loop would copy the model
+    if _count_models(models) == 1:  # a loop would copy the model
         return jax.tree.map(lambda x: x[None], evaluate_batch(jax.tree.map(lambda x: x[0], models), frozen, batch))
     return lax.map(lambda model: evaluate_batch(model, frozen, batch), models)
 
 
-def _count(models: Model) -> int:
+def _count_models(models: Model) -> int:
     return len(jax.tree.leaves(models)[0])
 
 
-def _summed(programs: Mapping[str, Callable], batches: Generator[dict[str, PyTree], None, None]) -> dict[str, Totals]:
+def _sum_over_batches(
+    programs: Mapping[str, Callable], batches: Generator[dict[str, PyTree], None, None]
+) -> dict[str, MetricSums]:
     """Run each evaluation program on its batches, and return the summed metrics on the host."""
     sums = {}
     with contextlib.closing(batches):
@@ -394,7 +406,7 @@ def _summed(programs: Mapping[str, Callable], batches: Generator[dict[str, PyTre
             for name, program in programs.items():
                 if name in batch:
                     more = program(batch[name])
-                    sums[name] = added(sums[name], more) if name in sums else more
+                    sums[name] = merge_sums(sums[name], more) if name in sums else more
     return processes.fetch(sums)
 
 
@@ -402,11 +414,11 @@ def evaluate_state(
     stages: Stages, step: int, state: TrainState, batches: Batches, frozen: PyTree = None, scores: Scores | None = None
 ) -> Row:
     """Return the metrics of the averaged model and of the workers' models, and their consensus distance."""
-    mean = models = _models_of(stages, state)
+    mean = models = _get_models(stages, state)
     squares = np.zeros(len(jax.tree.leaves(models[0])))
     if stages.average is not None:
         if stages.agreed_average is not None:
-            mean, distances = stages.agreed_average(models, agreement_of(state))
+            mean, distances = stages.agreed_average(models, get_shared_weights(state))
         elif stages.rounded_average is None:
             mean, distances = stages.average(models, None)
         else:
@@ -417,32 +429,34 @@ def evaluate_state(
     repeats = 1
     if stages.of_workers is not None and stages.average is not None:  # a single worker is the averaged model
         programs["of_workers"] = partial(stages.of_workers, models, frozen)
-        repeats = _count(mean)
-    sums = _summed(programs, batches(repeats))
-    mean_totals = reduced(sums["of_mean"])
+        repeats = _count_models(mean)
+    sums = _sum_over_batches(programs, batches(repeats))
+    mean_totals = reduce_sums(sums["of_mean"])
     worker_totals = None if stages.of_workers is None else sums.get("of_workers", sums["of_mean"])
     _check_finite(step, mean_totals, worker_totals)
     if "of_mean_on_sample" in sums and worker_totals is not None:
-        on_sample = reduced(sums["of_mean_on_sample"])
+        on_sample = reduce_sums(sums["of_mean_on_sample"])
         if not on_sample.weight > 0:
             raise _WeightlessSample
-        worker_totals = estimated_totals(worker_totals, on_sample, mean_totals)
-    row = _mean_row(mean_totals, scores)
+        worker_totals = extrapolate_sums(worker_totals, on_sample, mean_totals)
+    row = _mean_model_metrics(mean_totals, scores)
     if worker_totals is not None:
         for name, each in worker_totals.sums.items():
             row[f"eval/workers/{name}"] = float(each.mean() / mean_totals.weight)
             row[f"eval/workers/{name}_min"] = float(each.min() / mean_totals.weight)
             row[f"eval/workers/{name}_max"] = float(each.max() / mean_totals.weight)
     row["consensus_distance"] = math.sqrt(squares.sum())
-    return row | {OF_SEGMENT + name: math.sqrt(square) for name, square in by_segment(models[0], squares).items()}
+    return row | {
+        SEGMENT_METRIC_PREFIX + name: math.sqrt(square) for name, square in sum_by_segment(models[0], squares).items()
+    }
 
 
-def _models_of(stages: Stages, state: TrainState) -> Model:
+def _get_models(stages: Stages, state: TrainState) -> Model:
     """Return all workers' parameters, as `algorithm.model` gives them, and their model states."""
     return (state.params, state.model_state) if stages.models is None else stages.models(state)
 
 
-def _mean_row(mean_totals: Totals, scores: Scores | None) -> Row:
+def _mean_model_metrics(mean_totals: MetricSums, scores: Scores | None) -> Row:
     """Turn the averaged model's sums into the metrics "eval/mean/...", and add the task's scores."""
     means = mean_totals.means()
     row = {f"eval/mean/{name}": mean for name, mean in means.items()}
@@ -451,7 +465,7 @@ def _mean_row(mean_totals: Totals, scores: Scores | None) -> Row:
     return row
 
 
-def _check_finite(step: int, mean_totals: Totals, worker_totals: Totals | None) -> None:
+def _check_finite(step: int, mean_totals: MetricSums, worker_totals: MetricSums | None) -> None:
     """Raise `Diverged` if an evaluation loss is not finite, and `ValueError` if no example has any weight."""
     if not mean_totals.weight > 0:
         raise ValueError(
@@ -467,5 +481,5 @@ def _check_finite(step: int, mean_totals: Totals, worker_totals: Totals | None) 
 
 
 @jax.jit
-def _first_worker(models: Model) -> Model:
+def _take_first_worker(models: Model) -> Model:
     return jax.tree.map(lambda x: x[:1], models)

@@ -12,9 +12,9 @@ import numpy as np
 
 import crossover_jax as cj
 from crossover_jax._jaxpr.evaluation import bind, evaluate
-from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, jaxpr_of, total
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, named_axes, open_jaxpr, total_cost
 from crossover_jax.costs import traced
-from crossover_jax.trainer.core.algorithms import algorithm_definition, own_keys
+from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys
 
 PyTree = Any
 FEWEST_ROUNDS = 8
@@ -30,23 +30,23 @@ def wire_bytes_per_step(algorithm: cj.Algorithm, params: PyTree, config: ml_coll
     cycle = algorithm_definition(config).cycle
     if cycle is None:
         return float(bytes_by_step(algorithm, params, config.num_workers, NUM_STEPS).mean())
-    every, period = cycle(own_keys(config))
+    every, period = cycle(algorithm_keys(config))
     num_steps = period * math.ceil(FEWEST_ROUNDS * every / period)
     return float(bytes_by_step(algorithm, params, config.num_workers, num_steps).mean())
 
 
-def traced_update(algorithm: cj.Algorithm, params: PyTree, num_workers: int) -> Program:
+def trace_update(algorithm: cj.Algorithm, params: PyTree, num_workers: int) -> Program:
     """Trace one worker's update on a mesh, with the step number as its first argument.
 
     Byte counts and digests share this trace.
     """
     leaves, structure = jax.tree.flatten(params)
     shapes = tuple(jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves)
-    return _traced_update(algorithm.init, algorithm.update, structure, shapes, num_workers)
+    return _trace_update_cached(algorithm.init, algorithm.update, structure, shapes, num_workers)
 
 
 @functools.lru_cache(maxsize=1)
-def _traced_update(
+def _trace_update_cached(
     init: Callable, update: Callable, structure: Any, shapes: tuple[jax.ShapeDtypeStruct, ...], num_workers: int
 ) -> Program:
     """Trace an algorithm's update for parameters of these shapes, and cache the latest jaxpr."""
@@ -70,8 +70,8 @@ def bytes_by_step(algorithm: cj.Algorithm, params: PyTree, num_workers: int, num
     >>> bytes_by_step(cj.local_sgd(optax.sgd(0.1), 3), jnp.zeros(100), num_workers=4, num_steps=6)
     array([  0.,   0., 600.,   0.,   0., 600.])
     """
-    trace = traced_update(algorithm, params, num_workers)
-    unknown = [None] * (len(jaxpr_of(trace).invars) - 1)
+    trace = trace_update(algorithm, params, num_workers)
+    unknown = [None] * (len(open_jaxpr(trace).invars) - 1)
     cost = functools.partial(traced.sent_bytes, "worker", num_workers)
 
     def sent(step: jax.Array) -> jax.Array:
@@ -108,8 +108,8 @@ def _cost_and_outputs(
             index, *operands = inputs
             branch_costs = jnp.stack([_cost_and_outputs(branch, operands, cost)[0] for branch in bodies(equation)])
             costs.append(branch_costs.max() if index is None else branch_costs[index])
-        elif axes_of(equation) or bodies(equation):
-            costs.append(total(equation, cost))
+        elif named_axes(equation) or bodies(equation):
+            costs.append(total_cost(equation, cost))
         elif is_known and not equation.effects:
             # The trace's shardings are of a mesh that does not exist.
             return bind(equation, *inputs, **{key: None for key in equation.params if key.endswith("sharding")})
@@ -123,6 +123,6 @@ def _is_short_loop(equation: Equation) -> bool:
     """Whether this is a `scan` of few steps that has only constants and a carry."""
     if equation.primitive.name != "scan" or equation.params["length"] > LONGEST_LOOP:
         return False
-    body = jaxpr_of(equation.params["jaxpr"])
+    body = open_jaxpr(equation.params["jaxpr"])
     pairs = zip([*equation.invars, *equation.outvars], [*body.invars, *body.outvars], strict=True)
     return all(outer.aval.shape == inner.aval.shape for outer, inner in pairs)

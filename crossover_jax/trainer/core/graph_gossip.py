@@ -10,7 +10,7 @@ import optax
 import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax.exchange.failures import lossy_gossip
-from crossover_jax.topology.names import DRAWN, TOPOLOGIES, options_of, pool_of, summary_of_file
+from crossover_jax.topology.names import DRAWN, TOPOLOGIES, option_names, pool_of, summarize_file
 
 PyTree = Any
 NAME = "gossip"
@@ -21,8 +21,8 @@ def graph_gossip(
 ) -> cj.Algorithm:
     """Build the algorithm that gossips the whole model along the graph of `config.gossip.topology`."""
     del params
-    pool = _pool(keys["topology"], num_workers, keys["seed"])
-    table = _table(keys["topology"], pool, keys["seed"])
+    pool = _load_topology(keys["topology"], num_workers, keys["seed"])
+    table = _schedule_rounds(keys["topology"], pool, keys["seed"])
     if keys["drop"]:
         mix = lossy_gossip(pool, keys["drop"], table, seed=keys["seed"], specs=specs, wire=keys["wire"])
     else:
@@ -33,16 +33,16 @@ def graph_gossip(
 def check_topology(config: ml_collections.ConfigDict) -> None:
     """Raise `ValueError` for a topology that is neither one of ours nor like the name of a file."""
     if config.algorithm == NAME:
-        options_of(config.gossip.topology)
+        option_names(config.gossip.topology)
 
 
 def messages_per_step(config: ml_collections.ConfigDict) -> np.ndarray:
     """Return how many models each worker sends in a step, on average."""
     keys = config.gossip
-    pool = _pool(keys.topology, config.num_workers, keys.seed)
+    pool = _load_topology(keys.topology, config.num_workers, keys.seed)
     # If any worker gives a permutation weight, all its messages are sent, also those with the weight zero.
     is_sent = pool.share[:, 1:].any(-1, keepdims=True) & (pool.receive_from != np.arange(pool.num_workers))
-    return is_sent.sum(1)[_table(keys.topology, pool, keys.seed)[:, 0]].mean(0)
+    return is_sent.sum(1)[_schedule_rounds(keys.topology, pool, keys.seed)[:, 0]].mean(0)
 
 
 def busiest_bytes(config: ml_collections.ConfigDict, mean_bytes: float) -> dict[str, float]:
@@ -58,14 +58,14 @@ def describe_graph(config: ml_collections.ConfigDict) -> Iterator[str]:
     if config.algorithm != NAME or config.num_workers == 1:
         return
     name, messages = config.gossip.topology, messages_per_step(config)
-    if summary := summary_of_file(name, config.num_workers):
+    if summary := summarize_file(name, config.num_workers):
         yield f"topology {name}: {summary}"
     yield f"topology {name}: models sent per step, mean {messages.mean():.3g}, busiest worker {messages.max():.3g}"
-    if not _pool(name, config.num_workers, config.gossip.seed).keeps_mass:
+    if not _load_topology(name, config.num_workers, config.gossip.seed).keeps_mass:
         yield f"WARNING: the weights of {name} lose the workers' mean: their columns do not sum to 1."
 
 
-def _pool(name: str, num_workers: int, seed: int) -> topology.Pool:
+def _load_topology(name: str, num_workers: int, seed: int) -> topology.Pool:
     """Build or read the named topology, and check that the rows of its mixing matrices sum to 1."""
     pool = pool_of(name, num_workers, seed=seed)
     if not pool.keeps_agreement:
@@ -78,7 +78,7 @@ def _pool(name: str, num_workers: int, seed: int) -> topology.Pool:
     return pool
 
 
-def _table(name: str, pool: topology.Pool, seed: int) -> np.ndarray:
+def _schedule_rounds(name: str, pool: topology.Pool, seed: int) -> np.ndarray:
     """Return which round of the topology each step takes: shuffled for random topologies, and otherwise in turn."""
     if TOPOLOGIES.get(name) in DRAWN:
         return topology.shuffle(1, pool.num_rounds, seed=seed)

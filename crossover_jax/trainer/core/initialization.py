@@ -18,29 +18,29 @@ MAX_UNOPTIMIZED_ELEMENTS = 2**22
 UNOPTIMIZED = {"xla_backend_optimization_level": 0, "xla_cpu_parallel_codegen_split_count": 1}
 
 
-def drawn_on_host(init: Callable[[], Variables], shapes: Variables) -> Variables | None:
+def initialize_if_small(init: Callable[[], Variables], shapes: Variables) -> Variables | None:
     """Run a small model's `init`, and return numpy arrays. Return None for a model that is better made in place."""
     leaves = jax.tree.leaves(shapes)
     num_elements = sum(leaf.size for leaf in leaves)
     if len(leaves) >= MANY_LEAVES and num_elements <= MAX_ELEMENTS:
-        return jax.device_get(_operation_by_operation(init))
+        return jax.device_get(_initialize_eagerly(init))
     if jax.default_backend() == "cpu" and num_elements <= MAX_UNOPTIMIZED_ELEMENTS:
         # LLVM would optimize the random number generator for a second for each shape of filters.
         return jax.device_get(jax.jit(init, compiler_options=UNOPTIMIZED)())
     return None
 
 
-def _operation_by_operation(init: Callable[[], Variables]) -> Variables:
+def _initialize_eagerly(init: Callable[[], Variables]) -> Variables:
     """Run `init` one operation at a time, instead of compiling it as a whole.
 
     Layers of one shape share their programs. What `jit` would drop, such as Linen's forward pass, does not run.
     """
     program, shapes = jax.make_jaxpr(init, return_shape=True)()
-    leaves = evaluate(without_dead_code(program)[0], [], _with_dynamic_start)
+    leaves = evaluate(without_dead_code(program)[0], [], _bind_with_dynamic_slice)
     return jax.tree.unflatten(jax.tree.structure(shapes), map(jnp.asarray, leaves))  # a constant may be a number
 
 
-def _with_dynamic_start(equation: Equation, *operands: jax.Array) -> list[jax.Array]:
+def _bind_with_dynamic_slice(equation: Equation, *operands: jax.Array) -> list[jax.Array]:
     """Run a jaxpr equation, with a static slice made dynamic so that `keys[i]` is not compiled for each layer."""
     if equation.primitive is not lax.slice_p or set(equation.params["strides"] or ()) - {1}:
         return bind(equation, *operands)

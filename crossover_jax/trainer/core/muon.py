@@ -7,7 +7,7 @@ import optax
 
 import crossover_jax as cj
 from crossover_jax.algorithms.muon import unchecked_muon
-from crossover_jax.algorithms.roles import MATRIX_KINDS, Roles, matching
+from crossover_jax.algorithms.roles import MATRIX_KINDS, Roles, match_names
 from crossover_jax.deprecated import roles_by_name
 from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.task import by_name
@@ -37,7 +37,7 @@ def roles_for_muon(roles: Roles, include: str | None, exclude: str | None) -> di
     roles = dict(roles)
     for key, patterns, kind in (("include", include, "matrix"), ("exclude", exclude, "head")):
         for pattern in patterns.split(",") if patterns else ():
-            for name in matching(roles, pattern, f"config.muon.{key}"):
+            for name in match_names(roles, pattern, f"config.muon.{key}"):
                 if roles[name].kind in MATRIX_KINDS:
                     roles[name] = roles[name]._replace(kind=kind)
     return roles

@@ -8,15 +8,15 @@ import jax.numpy as jnp
 import optax
 from ml_collections import ConfigDict
 
-from crossover_jax._base.leaves import holds
-from crossover_jax.algorithms.algorithm import params_as_they_are
-from crossover_jax.algorithms.optimizers import kept_parameters, of_class
+from crossover_jax._base.leaves import contains_node
+from crossover_jax.algorithms.algorithm import identity_model
+from crossover_jax.algorithms.optimizers import find_parameter_copies, match_class_names
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs.config import basis, is_given
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, make_algorithm
 from crossover_jax.trainer.core.applied_rate import trial_optimizer
 from crossover_jax.trainer.core.definitions import optax_optimizers
-from crossover_jax.trainer.core.exchange_bytes import traced_update
+from crossover_jax.trainer.core.exchange_bytes import trace_update
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, OPTIMIZERS, make_optimizer, optimizer_definition
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import first_variables
@@ -25,7 +25,7 @@ PyTree = Any
 RATE = "schedule.learning_rate"
 # Of line searches, Polyak's step and plateaus, of Sophia, and of SAM. Some optimizers refuse those of the others.
 FURTHER_ARGUMENTS = (("value", "grad", "value_fn"), ("obj_fn",), ("grad_fn",))
-finds_step_size = of_class("ProdigyState", "DAdaptAdamWState", "DoGState", "DoWGState", "COCOBState")
+finds_step_size = match_class_names("ProdigyState", "DAdaptAdamWState", "DoGState", "DoWGState", "COCOBState")
 
 
 def check_named_optimizer(config: ConfigDict) -> None:
@@ -34,7 +34,7 @@ def check_named_optimizer(config: ConfigDict) -> None:
     if function is None or config.optimizer in OPTIMIZERS:
         return
     if function is optax.contrib.dpsgd:  # it cannot be traced without options, and asking for them would mislead
-        raise ValueError(_needs(config, "the gradient of each example"))
+        raise ValueError(_format_refusal(config, "the gradient of each example"))
     optimizer = optimizer_definition(config).build(1.0, config.num_workers, **config.optimizer_options.to_dict())
     _check_optimizer(config, optimizer, {"kernel": jax.ShapeDtypeStruct((4, 4), jnp.float32)})
 
@@ -50,12 +50,12 @@ def check_optimizer_use(config: ConfigDict, task: Task) -> bool:
     if config.optimizer not in (*OPTIMIZERS, NO_OPTIMIZER):
         optimizer = trial_optimizer(config)
         state = _check_optimizer(config, optimizer, params)
-        if holds(state, finds_step_size) and config[RATE] != 1 and not is_given(config, RATE):
+        if contains_node(state, finds_step_size) and config[RATE] != 1 and not is_given(config, RATE):
             processes.say(
                 f"WARNING: {config.optimizer} finds its own step size, and multiplies it by the learning rate, which "
                 f"is {config[RATE]:g} in this config: pass --lr=1."
             )
-        if user_code.is_user_code(config.optimizer) and (kept := kept_parameters(optimizer, params)):
+        if user_code.is_user_code(config.optimizer) and (kept := find_parameter_copies(optimizer, params)):
             processes.say(
                 f"note: {config.optimizer} keeps parameters of its own, such as {kept[0]}; the run evaluates and "
                 "exports those at which it takes gradients"
@@ -67,14 +67,14 @@ def _check_optimizer(config: ConfigDict, optimizer: optax.GradientTransformation
     """Raise `ValueError` if the trainer cannot run the optimizer, and return the shapes of its state."""
     state = jax.eval_shape(optimizer.init, params)
     _require_evaluation_point(config, f"the optimizer {config.optimizer}", state)
-    if holds(state, of_class("DifferentiallyPrivateAggregateState")):
-        raise ValueError(_needs(config, "the gradient of each example"))
+    if contains_node(state, match_class_names("DifferentiallyPrivateAggregateState")):
+        raise ValueError(_format_refusal(config, "the gradient of each example"))
     if _needs_loss(optimizer, state, params):
-        raise ValueError(_needs(config, "the loss, or further gradients"))
+        raise ValueError(_format_refusal(config, "the loss, or further gradients"))
     return state
 
 
-def _needs(config: ConfigDict, what: str) -> str:
+def _format_refusal(config: ConfigDict, what: str) -> str:
     """Format the error for an optimizer that needs more than one gradient per batch."""
     return (
         f"`config.optimizer` must work on one gradient of a batch, got {config.optimizer}, which needs {what}: take "
@@ -104,11 +104,11 @@ def _needs_loss(optimizer: optax.GradientTransformation, state: PyTree, params: 
 
 def _other_evaluation_point(state: PyTree) -> str | None:
     """Explain why an optimizer trains other parameters than should be evaluated, or return None."""
-    if holds(state, of_class("ScheduleFreeState")):
+    if contains_node(state, match_class_names("ScheduleFreeState")):
         return "it is schedule-free, and trains at another point than it evaluates"
-    if holds(state, of_class("LookaheadState")):
+    if contains_node(state, match_class_names("LookaheadState")):
         return "it has fast and slow parameters"
-    if holds(state, lambda node: of_class("SAMState")(node) and node.cache is not None):
+    if contains_node(state, lambda node: match_class_names("SAMState")(node) and node.cache is not None):
         return "it is SAM, which perturbs them between its steps"
     return None
 
@@ -141,10 +141,10 @@ def _calls_optimizer(config: ConfigDict, task: Task, params: PyTree) -> bool:
 
     try:
         algorithm = make_algorithm(config, optimizer._replace(update=update), params, task=task)
-        traced_update(algorithm, params, config.num_workers)
+        trace_update(algorithm, params, config.num_workers)
     except ValueError:  # it may need the specs of a mesh; any other mistake shows again when the step is built
         return True
-    if algorithm.model is params_as_they_are:  # or else it says itself what to evaluate
+    if algorithm.model is identity_model:  # or else it says itself what to evaluate
         state = jax.eval_shape(algorithm.init, params)
         _require_evaluation_point(config, f"the optimizer of the algorithm {config.algorithm}", state)
     return is_called

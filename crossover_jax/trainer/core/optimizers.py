@@ -42,7 +42,9 @@ def make_optimizer(
     The peak learning rate is `config.schedule.learning_rate`, or `learning_rate`, which may be traced.
     """
     scheduled = partial(make_schedule, config.schedule, num_steps)
-    if config.optimizer not in OPTIMIZERS and _is_constant(config.schedule):  # some of optax's take only a number
+    if config.optimizer not in OPTIMIZERS and _is_constant_schedule(
+        config.schedule
+    ):  # some of optax's take only a number
         rate = config.schedule.learning_rate if learning_rate is None else learning_rate
     elif learning_rate is None:
         rate = learning_rate_schedule(config, num_steps)
@@ -52,7 +54,7 @@ def make_optimizer(
         def rate(step):  # optax' own schedules take no traced rate
             return learning_rate * shape(step)
 
-    return _chain(config, rate, scheduled, roles)
+    return _build_optimizer(config, rate, scheduled, roles)
 
 
 def optimizer_at(
@@ -66,8 +68,10 @@ def optimizer_at(
     if optimizer_definition(config).needs_schedule:
         raise ValueError(f"`config.optimizer` must not be {config.optimizer!r} at a given rate: it needs the schedule.")
     if callable(rate):
-        return _chain(config, rate, None, roles)
-    return _chain(config, lambda count: rate, None, roles)  # for a plain number, optax would keep no count in the state
+        return _build_optimizer(config, rate, None, roles)
+    return _build_optimizer(
+        config, lambda count: rate, None, roles
+    )  # for a plain number, optax would keep no count in the state
 
 
 def optimizer_definition(config: ml_collections.ConfigDict) -> OptimizerDefinition:
@@ -93,14 +97,14 @@ def check_foreign_optimizer(config: ml_collections.ConfigDict) -> None:
     if user_code.is_user_code(name):
         return
     parameters = inspect.signature(function).parameters
-    if "Callable" not in str(parameters["learning_rate"].annotation) and not _is_constant(config.schedule):
+    if "Callable" not in str(parameters["learning_rate"].annotation) and not _is_constant_schedule(config.schedule):
         raise ValueError(
             f"`config.schedule` must be constant for {name}, which takes no schedule, got {config.schedule.decay} with "
             f"a warm-up of {config.schedule.warmup}: pass --config.schedule.decay=constant --config.schedule.warmup=0."
         )
 
 
-def _is_constant(schedule: ml_collections.ConfigDict) -> bool:
+def _is_constant_schedule(schedule: ml_collections.ConfigDict) -> bool:
     return schedule.decay == "constant" and schedule.warmup == 0
 
 
@@ -114,7 +118,7 @@ def learning_rate_schedule(config: ml_collections.ConfigDict, num_steps: int) ->
     return make_schedule(config.schedule, num_steps, config.schedule.learning_rate)
 
 
-def _chain(
+def _build_optimizer(
     config: ml_collections.ConfigDict,
     rate: ScalarOrSchedule,
     scheduled: Callable[[float], optax.Schedule] | None,
@@ -187,34 +191,34 @@ def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float
     return optax.schedules.join_schedules([linear_warmup, polynomial_decay], [warmup])
 
 
-def _sgd(rate, *, mask, momentum, nesterov, weight_decay):
+def _make_sgd(rate, *, mask, momentum, nesterov, weight_decay):
     return optax.chain(
         optax.add_decayed_weights(weight_decay, mask=mask),
         optax.sgd(rate, momentum=momentum, nesterov=nesterov),
     )
 
 
-def _lars(rate, *, mask, scheduled, weight_decay, average_norms, **options):
+def _make_lars(rate, *, mask, scheduled, weight_decay, average_norms, **options):
     # As in the paper, weight decay follows the learning rate. Constant decay would dominate as the rate falls to zero.
     return cj.lars(
         rate, weight_decay=scheduled(weight_decay), mask=mask, axis="worker" if average_norms else None, **options
     )
 
 
-def _gossip_lars(
+def _make_gossip_lars(
     rate: ScalarOrSchedule, num_workers: int, *, mask: Callable, scheduled: Callable, weight_decay: float, **keys: Any
 ) -> optax.GradientTransformation:
     return cj.gossip_lars(rate, num_workers, weight_decay=scheduled(weight_decay), mask=mask, **keys)
 
 
-def _gossip_adamw(
+def _make_gossip_adamw(
     rate: ScalarOrSchedule, num_workers: int, *, mask: Callable, sketch: bool, **keys: Any
 ) -> optax.GradientTransformation:
     # New runs have the sketch, so one without it goes on with the estimate that it began with.
     return cj.gossip_adamw(rate, num_workers, mask=mask, sketch=sketch, signed=not sketch, **keys)
 
 
-def _oracle_adamw(rate, *, mask, b1, b2, weight_decay):
+def _make_oracle_adamw(rate, *, mask, b1, b2, weight_decay):
     """Build an AdamW that takes its second moment from the all-reduced gradient."""
     return optax.chain(
         scale_by_oracle_adam(b1, b2),
@@ -264,11 +268,11 @@ def scale_by_oracle_adam(b1: float, b2: float, eps: float = 1e-8, axis: str = "w
 
 
 OPTIMIZERS: dict[str, OptimizerDefinition] = {
-    "sgd": OptimizerDefinition(_sgd, divisor="nothing"),
-    "lars": OptimizerDefinition(_lars, needs_schedule=True),
-    "gossip_lars": OptimizerDefinition(_gossip_lars, needs_schedule=True, with_allreduce="lars"),
+    "sgd": OptimizerDefinition(_make_sgd, divisor="nothing"),
+    "lars": OptimizerDefinition(_make_lars, needs_schedule=True),
+    "gossip_lars": OptimizerDefinition(_make_gossip_lars, needs_schedule=True, with_allreduce="lars"),
     "adamw": OptimizerDefinition(optax.adamw, divisor="second moment", with_gossip="gossip_adamw"),
-    "gossip_adamw": OptimizerDefinition(_gossip_adamw, divisor="second moment", with_allreduce="adamw"),
-    "oracle_adamw": OptimizerDefinition(_oracle_adamw),  # it needs the gradients of all workers
+    "gossip_adamw": OptimizerDefinition(_make_gossip_adamw, divisor="second moment", with_allreduce="adamw"),
+    "oracle_adamw": OptimizerDefinition(_make_oracle_adamw),  # it needs the gradients of all workers
     "muon": OptimizerDefinition(muon.make_muon, divisor="norm", describe=muon.describe),
 }

@@ -17,12 +17,12 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax import Algorithm
 from crossover_jax._base.axes import are_devices_shared
-from crossover_jax._base.leaves import spec_of_each_leaf, widened
+from crossover_jax._base.leaves import broadcast_specs, widened
 from crossover_jax._base.marks import always_true
 from crossover_jax._jaxpr.evaluation import as_function, bind, evaluate
 from crossover_jax._jaxpr.gradient_buckets import Bucket, index_leaves, plan_buckets
 from crossover_jax._jaxpr.guard import collectives
-from crossover_jax._jaxpr.reading import Equation, Program, jaxpr_of, scan_arguments
+from crossover_jax._jaxpr.reading import Equation, Program, open_jaxpr, scan_arguments
 from crossover_jax._jaxpr.rewriting import without_dead_code
 from crossover_jax.backends import cpu_forms, gpus
 from crossover_jax.exchange.shards import on_parts
@@ -47,7 +47,7 @@ def find_obstacle(gradient: Gradient) -> str | None:
     leaves = jax.tree.leaves(grads)
     if any(jnp.issubdtype(leaf.dtype, jnp.complexfloating) for leaf in leaves):
         return "the model has complex parameters"
-    if any(collectives(jaxpr_of(program), {"worker"})):
+    if any(collectives(open_jaxpr(program), {"worker"})):
         return "the loss itself communicates between workers"
     if not plan_buckets(program, len(leaves)):
         return (
@@ -66,7 +66,7 @@ def average_during_backward_pass(
     Returns the mean, the squared norm of each leaf of this worker's own mean, and the other results of `gradient`.
     """
     program, shapes = _trace(gradient)
-    leaf_specs = [spec or P() for spec in spec_of_each_leaf(specs, shapes[0])]
+    leaf_specs = [spec or P() for spec in broadcast_specs(specs, shapes[0])]
     indices = index_leaves(program, len(leaf_specs))
     buckets = plan_buckets(program, len(leaf_specs))
     reducer = _Reducer(jax.tree.leaves(earlier), micro_batches, leaf_specs, wire)
@@ -199,7 +199,7 @@ def _all_reduce(terms: Leaves, specs: list[P], token: jax.Array | None = None) -
 
     def sum_shards(shards: list[jax.Array], token: jax.Array | None) -> list[jax.Array]:
         message = jnp.concatenate([shard.reshape(-1) for shard in shards])
-        total = gpus.after(token, gpus.psum_on_own_stream(message, "worker"))
+        total = gpus.wait_for(token, gpus.psum_on_own_stream(message, "worker"))
         sums = cpu_forms.unpack(total, [shard.shape for shard in shards])
         return [x.astype(shard.dtype) for x, shard in zip(sums, shards, strict=True)]
 

@@ -35,8 +35,8 @@ def measure_link(mesh: Mesh, num_params: int) -> plan.Link:
     The latency is the time of a whole exchange of a few bytes, with the handshake of the library that sends it.
     """
     size = message_bytes(num_params)
-    latency = _exchange_seconds(mesh, 1, SMALL_MESSAGES)
-    seconds = _exchange_seconds(mesh, size, LARGE_MESSAGES)
+    latency = _time_ring_exchange(mesh, 1, SMALL_MESSAGES)
+    seconds = _time_ring_exchange(mesh, size, LARGE_MESSAGES)
     transfer = max(seconds - latency, seconds / 10)  # on a fast link the difference is noise
     return plan.Link(size / transfer, latency)
 
@@ -46,7 +46,7 @@ def slowest(seconds: float) -> float:
     return float(processes.fetch(np.array([seconds], np.float32)).max())
 
 
-def _exchange_seconds(mesh: Mesh, num_bytes: int, repeats: int) -> float:
+def _time_ring_exchange(mesh: Mesh, num_bytes: int, repeats: int) -> float:
     """Return the mean seconds of an exchange in which each worker sends `num_bytes` to its neighbour."""
     num_workers = mesh.shape["worker"]
     num_devices = mesh.size // num_workers

@@ -14,19 +14,19 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax._base.leaves import flatten, spec_of_each_leaf
+from crossover_jax._base.leaves import broadcast_specs, flatten
 from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.core.algorithms import make_algorithm, make_overlapped_allreduce
 from crossover_jax.trainer.core.evaluate import batch_axes
 from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step  # noqa: F401  # for callers
-from crossover_jax.trainer.core.initialization import drawn_on_host
+from crossover_jax.trainer.core.initialization import initialize_if_small
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.step import TrainState, init_state, make_train_step
 from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks import builtin, variables
 from crossover_jax.trainer.tasks.loss import training_loss
-from crossover_jax.workers.mesh import Workers, mesh_of
+from crossover_jax.workers.mesh import Workers, get_mesh
 
 PyTree = Any
 
@@ -65,10 +65,10 @@ def make_program(
     config: ml_collections.ConfigDict, dataset: data.Dataset, workers: Workers, num_steps: int, **overrides: Any
 ) -> Program:
     """Build the training program for the config's built-in model on `dataset`, which need not hold its examples."""
-    return program_of(config, builtin.task_on(config, dataset, dataset), workers, num_steps, **overrides)
+    return build_program(config, builtin.task_on(config, dataset, dataset), workers, num_steps, **overrides)
 
 
-def program_of(
+def build_program(
     config: ml_collections.ConfigDict,
     task: Task,
     workers: Workers,
@@ -87,13 +87,15 @@ def program_of(
     """
     first = partial(variables.first_variables, task, config.seed if seed is None else seed)
     params, model_state, _ = jax.eval_shape(first)
-    frozen = jax.tree.map(variables.shape_of, task.frozen)
+    frozen = jax.tree.map(variables.to_shape_dtype, task.frozen)
     param_specs = None
     if isinstance(workers, Mesh):
         param_specs, _, frozen_specs = variable_specs(config, task, workers, Variables(params, frozen=frozen))
-        frozen = jax.tree.map(lambda x, spec: variables.shape_of(x, NamedSharding(workers, spec)), frozen, frozen_specs)
+        frozen = jax.tree.map(
+            lambda x, spec: variables.to_shape_dtype(x, NamedSharding(workers, spec)), frozen, frozen_specs
+        )
     elif isinstance(workers, cj.SharedDevices):
-        frozen = jax.tree.map(partial(variables.shape_of, sharding=NamedSharding(workers.mesh, P())), frozen)
+        frozen = jax.tree.map(partial(variables.to_shape_dtype, sharding=NamedSharding(workers.mesh, P())), frozen)
     if optimizer is None:
         optimizer = make_optimizer(config, num_steps, learning_rate, task.roles)
     algorithm = make_algorithm(config, optimizer, params, param_specs, task)
@@ -110,7 +112,7 @@ def program_of(
         specs=specs,
         period=config.period,
         conjugates=config.task is None or config.task_version > 2,
-        overlap=None if mesh_of(workers) is None else make_overlapped_allreduce(config, optimizer),
+        overlap=None if get_mesh(workers) is None else make_overlapped_allreduce(config, optimizer),
     )
     names, _, _ = flatten(params)
 
@@ -126,7 +128,7 @@ def first_state(program: Program, workers: Workers) -> TrainState:
     """Create all workers' state before the first step, with the task's pretrained variables."""
     given = program.task.pretrained
     if given is None:
-        given = drawn_on_host(lambda: Variables(*program.init()[:2]), Variables(*program.shapes[:2]))
+        given = initialize_if_small(lambda: Variables(*program.init()[:2]), Variables(*program.shapes[:2]))
     shapes = pretrained_shapes(program, workers, given)
     leaves = variables.by_name(given)
     load = state_loader(program, workers, cj.abstract_copies(program.shapes, workers, specs=program.specs))
@@ -138,10 +140,10 @@ def pretrained_shapes(
 ) -> dict[str, jax.ShapeDtypeStruct]:
     """Return the shape and sharding in which each `given` or else pretrained leaf is loaded, by its name."""
     specs = {} if program.specs is None else variables.by_name(Variables(program.specs.params))
-    mesh, shapes = mesh_of(workers), {}
+    mesh, shapes = get_mesh(workers), {}
     for name, leaf in variables.by_name(given or program.task.pretrained).items():
         sharding = None if mesh is None else NamedSharding(mesh, specs.get(name, P()))
-        shapes[name] = variables.shape_of(leaf, sharding)
+        shapes[name] = variables.to_shape_dtype(leaf, sharding)
     return shapes
 
 
@@ -166,7 +168,7 @@ def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, sh
     def complete_specs(specs: PyTree, part: PyTree) -> PyTree:
         if specs is None:
             return cj.fsdp_specs(part, mesh)
-        leaf_specs = [spec or P() for spec in spec_of_each_leaf(specs, part)]
+        leaf_specs = [spec or P() for spec in broadcast_specs(specs, part)]
         return cj.on_mesh(jax.tree.structure(part).unflatten(leaf_specs), mesh)
 
     given = given or Variables(None)
@@ -182,13 +184,13 @@ def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, sh
     return specs
 
 
-def steps_of(config: ml_collections.ConfigDict, dataset: Sized) -> int:
+def count_steps(config: ml_collections.ConfigDict, dataset: Sized) -> int:
     """Return the number of steps of a run: `config.steps`, or `config.epochs` rounded to whole periods.
 
     Raises `ValueError` if `config.steps` is not a multiple of the period.
     """
     if config.steps is None:
-        return config.period * whole_steps(
+        return config.period * round_steps(
             config.epochs * (len(dataset) / config.batch_size) / config.period, bool(config.get("round_up_steps"))
         )
     if config.steps % config.period:
@@ -196,10 +198,10 @@ def steps_of(config: ml_collections.ConfigDict, dataset: Sized) -> int:
     return config.steps
 
 
-def whole_steps(steps: float, round_up: bool) -> int:
+def round_steps(steps: float, round_up: bool) -> int:
     """Round a number of steps to an integer of at least one.
 
-    >>> whole_steps(2.4, False), whole_steps(2.4, True), whole_steps(1.1 * 50, True)
+    >>> round_steps(2.4, False), round_steps(2.4, True), round_steps(1.1 * 50, True)
     (2, 3, 55)
     """
     return max(1, math.ceil(round(steps, 9)) if round_up else round(steps))
@@ -285,7 +287,7 @@ def placements(workers: Workers, period: int = 1) -> tuple[Callable, Callable, C
             return batches[0]
         return jax.tree.map(lambda *x: np.stack(x, 1), *batches)  # [workers, period, per worker, ...]
 
-    mesh = mesh_of(workers)
+    mesh = get_mesh(workers)
     if mesh is None:
         return (
             lambda shape: (slice(0, shape[0]), slice(0, shape[1])),

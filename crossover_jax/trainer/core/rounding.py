@@ -14,7 +14,12 @@ from crossover_jax._base.leaves import travels
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
-from crossover_jax.trainer.core.algorithms import algorithm_definition, narrow_wire, own_keys, sends_differences
+from crossover_jax.trainer.core.algorithms import (
+    algorithm_definition,
+    algorithm_keys,
+    quantized_wire,
+    sends_differences,
+)
 from crossover_jax.trainer.task import Task
 
 PyTree = Any
@@ -30,10 +35,10 @@ class RoundingWatch:
     """
 
     def __init__(self, config: ml_collections.ConfigDict, task: Task):
-        has_reference = sends_differences(config, task) or own_keys(config).get("renew_every")
-        definition, keys = algorithm_definition(config), own_keys(config)
+        has_reference = sends_differences(config, task) or algorithm_keys(config).get("renew_every")
+        definition, keys = algorithm_definition(config), algorithm_keys(config)
         agrees = definition.agrees_every(keys) or definition.streams(keys)  # on any wire
-        self._wire = None if has_reference or agrees else narrow_wire(config)
+        self._wire = None if has_reference or agrees else quantized_wire(config)
         if task.pretrained is None and task.frozen is None and self._wire != "int4":
             self._wire = None
         sends_momentum = definition.sends_momentum(keys)
@@ -46,7 +51,7 @@ class RoundingWatch:
         """Return the device memory that estimating the quantization error needs. `params` may be shapes."""
         if self._wire is None:
             return 0
-        memory = _squared_errors.lower(params, self._wire, _shardings(params)).compile().memory_analysis()
+        memory = _squared_errors.lower(params, self._wire, _leaf_shardings(params)).compile().memory_analysis()
         assert memory is not None
         return memory.temp_size_in_bytes
 
@@ -67,10 +72,10 @@ class RoundingWatch:
 
 def _rounding_error(params: PyTree, wire: str) -> float:
     """Estimate the norm of the quantization error of the first worker's parameters."""
-    return math.sqrt(processes.fetch(_squared_errors(params, wire, _shardings(params)))[0].mean())
+    return math.sqrt(processes.fetch(_squared_errors(params, wire, _leaf_shardings(params)))[0].mean())
 
 
-def _shardings(params: PyTree) -> tuple[Sharding, ...]:
+def _leaf_shardings(params: PyTree) -> tuple[Sharding, ...]:
     return tuple(leaf.sharding for leaf in jax.tree.leaves(params))
 
 

@@ -13,7 +13,7 @@ import ml_collections
 import numpy as np
 
 from crossover_jax.costs.traced import wire_bytes
-from crossover_jax.trainer.core.averaging import Agreement, mean_on_worker, shared_reference
+from crossover_jax.trainer.core.averaging import SharedWeights, mean_on_worker, shared_reference
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.exchange_bytes import bytes_by_step
 from crossover_jax.trainer.core.probe import probe_bytes
@@ -67,7 +67,7 @@ class Traffic(NamedTuple):
         return {"sent_bytes/total": sum(parts.values()), **parts, "checkpoint_bytes": self.checkpoint}
 
 
-def traffic_of(config: ml_collections.ConfigDict, program: Program, evaluator: Evaluator, num_steps: int) -> Traffic:
+def count_traffic(config: ml_collections.ConfigDict, program: Program, evaluator: Evaluator, num_steps: int) -> Traffic:
     """Compute the bytes that a worker sends in a run of `num_steps`, with any algorithm."""
     state = program.shapes
     num_workers = config.num_workers
@@ -79,7 +79,7 @@ def traffic_of(config: ml_collections.ConfigDict, program: Program, evaluator: E
     if evaluator.stages.rounded_average is not None:
         rounded = wire_bytes(mean_on_worker, model, shared_reference(state), num_workers=num_workers)
     if evaluator.stages.agreed_average is not None:
-        rounded = wire_bytes(mean_on_worker, model, Agreement(), num_workers=num_workers)
+        rounded = wire_bytes(mean_on_worker, model, SharedWeights(), num_workers=num_workers)
     if evaluator.agrees_every is not None and num_steps % evaluator.agrees_every == 0:
         exact = rounded
     num_params = sum(leaf.size for leaf in jax.tree.leaves(state.params))
@@ -95,10 +95,10 @@ def traffic_of(config: ml_collections.ConfigDict, program: Program, evaluator: E
     )
 
 
-def described(row: Mapping[str, Any]) -> dict[str, str]:
+def format_sent_bytes(row: Mapping[str, Any]) -> dict[str, str]:
     """Format the byte counts among logged metrics as lines of a table.
 
-    >>> described({"sent_bytes/total": 3e6, "sent_bytes/exchange": 2e6, "sent_bytes/end": 1e6})
+    >>> format_sent_bytes({"sent_bytes/total": 3e6, "sent_bytes/exchange": 2e6, "sent_bytes/end": 1e6})
     {'sent per worker in all': '3.00 MB: exchange 2.00, last mean 1.00'}
     """
     lines = {}

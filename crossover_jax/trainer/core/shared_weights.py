@@ -8,11 +8,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from crossover_jax._base.checksum import checksums
-from crossover_jax._base.leafwise import stacked_results
+from crossover_jax._base.leafwise import map_and_stack
 from crossover_jax._base.leaves import flatten, is_none
 from crossover_jax.algorithms.diloco import is_diloco_state
-from crossover_jax.algorithms.final_model import verdict_on, with_workers_reset
-from crossover_jax.algorithms.outer_optimizers import is_refusals
+from crossover_jax.algorithms.final_model import find_outliers, reset_workers
+from crossover_jax.algorithms.outer_optimizers import is_refusals_state
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.step import TrainState
 
@@ -20,7 +20,7 @@ PyTree = Any
 IF_HEALTHY = "If the workers' data explain it, pass --config.diloco.refuse_outliers=False."
 
 
-def mend_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] | None:
+def repair_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] | None:
     """Give the majority's slow weights and outer optimizer state to workers whose checksums differ, with a warning.
 
     Returns None if all are equal. Otherwise `state` is donated, and the result is the mended one with the bytes of the
@@ -28,7 +28,7 @@ def mend_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] 
     """
     if not is_diloco_state(state.algorithm):
         return None
-    shared = _shared(state)
+    shared = _get_shared_state(state)
     digests, is_finite = processes.fetch(_digests(shared))
     if len(set(digests.tolist())) == 1:
         return None
@@ -36,7 +36,7 @@ def mend_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] 
     source = max(range(len(digests)), key=lambda worker: (is_finite[worker], votes[digests[worker]]))
     differs = digests != digests[source]
     names, leaves, _ = flatten(shared)
-    leaf_checksums = processes.fetch(jax.jit(lambda leaves: stacked_results(checksums, leaves).T)(leaves))
+    leaf_checksums = processes.fetch(jax.jit(lambda leaves: map_and_stack(checksums, leaves).T)(leaves))
     first = names[(leaf_checksums != leaf_checksums[source]).any(0).argmax()]
     processes.say(
         f"WARNING: at step {step}, the shared weights of worker {', '.join(map(str, np.flatnonzero(differs)))} differ "
@@ -45,7 +45,7 @@ def mend_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] 
     )
     num_bytes = sum(leaf.nbytes for leaf in leaves) // len(digests)
     shardings = jax.tree.map(lambda leaf: leaf.sharding, state)
-    mend = jax.jit(lambda state: _mended(state, source, differs), out_shardings=shardings, donate_argnums=0)
+    mend = jax.jit(lambda state: _copy_from_worker(state, source, differs), out_shardings=shardings, donate_argnums=0)
     return mend(state), num_bytes
 
 
@@ -58,20 +58,20 @@ def reset_outliers(step: int, state: TrainState) -> TrainState | None:
     """
     if not is_diloco_state(state.algorithm):
         return None
-    verdict = verdict_on(state.params, state.algorithm)
+    verdict = find_outliers(state.params, state.algorithm)
     if warning := verdict.warning("--config.diloco.refuse_outliers=False"):
         processes.say(f"WARNING: at step {step}, {warning}")
     if not (workers := verdict.outliers):
         return None
 
     def reset(state: TrainState) -> TrainState:
-        params = with_workers_reset(state.params, state.algorithm.slow, workers)
-        return state._replace(params=params, model_state=with_workers_reset(state.model_state, None, workers))
+        params = reset_workers(state.params, state.algorithm.slow, workers)
+        return state._replace(params=params, model_state=reset_workers(state.model_state, None, workers))
 
     return jax.jit(reset, out_shardings=jax.tree.map(lambda leaf: leaf.sharding, state), donate_argnums=0)(state)
 
 
-def _shared(state: TrainState) -> dict[str, PyTree]:
+def _get_shared_state(state: TrainState) -> dict[str, PyTree]:
     """Return the parts of DiLoCo's state that must be equal on all workers."""
     return {"weights": state.algorithm.slow, "outer_optimizer": state.algorithm.outer[1]}
 
@@ -80,20 +80,20 @@ def _shared(state: TrainState) -> dict[str, PyTree]:
 def _digests(shared: PyTree) -> tuple[jax.Array, jax.Array]:
     """Return a 32-bit checksum of each worker's values, and whether they are finite."""
     leaves = jax.tree.leaves(shared)
-    return checksums(stacked_results(checksums, leaves).T), stacked_results(_is_finite, leaves).all(0)
+    return checksums(map_and_stack(checksums, leaves).T), map_and_stack(_is_finite_per_worker, leaves).all(0)
 
 
 @jax.jit
-def _is_finite(leaf: jax.Array) -> jax.Array:
+def _is_finite_per_worker(leaf: jax.Array) -> jax.Array:
     return jnp.isfinite(leaf).all(tuple(range(1, leaf.ndim)))
 
 
-def _mended(state: TrainState, source: int, differs: np.ndarray) -> TrainState:
+def _copy_from_worker(state: TrainState, source: int, differs: np.ndarray) -> TrainState:
     """Give all workers the slow weights and the outer optimizer's state of the worker `source`.
 
     Workers that differ also begin their inner steps anew, because their changes were made to other weights.
     """
-    shared = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf[source][None], leaf.shape), _shared(state))
+    shared = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf[source][None], leaf.shape), _get_shared_state(state))
 
     def reset_if_different(slow: jax.Array | None, fast: jax.Array) -> jax.Array:
         return fast if slow is None else jnp.where(differs.reshape(-1, *[1] * (fast.ndim - 1)), slow, fast)
@@ -116,7 +116,7 @@ class RefusalWatch:
 
         All processes must call this.
         """
-        counters = list(filter(is_refusals, jax.tree.leaves(state.algorithm, is_leaf=is_refusals)))
+        counters = list(filter(is_refusals_state, jax.tree.leaves(state.algorithm, is_leaf=is_refusals_state)))
         if not counters:
             return {}
         total = int(processes.fetch(counters[0].total_refused).max())

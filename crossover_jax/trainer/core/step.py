@@ -16,8 +16,8 @@ from crossover_jax import Algorithm, per_worker
 from crossover_jax import period as make_period
 from crossover_jax._jaxpr.chunks import PLANNED_DEVICE
 from crossover_jax._jaxpr.convolutions import with_channels_last
-from crossover_jax.algorithms.algorithm import params_as_they_are
-from crossover_jax.algorithms.optimizers import is_tracker
+from crossover_jax.algorithms.algorithm import identity_model
+from crossover_jax.algorithms.optimizers import is_track_finite_state
 from crossover_jax.backends.cpu_forms import concatenate
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.overlapped_allreduce import (
@@ -25,8 +25,8 @@ from crossover_jax.trainer.core.overlapped_allreduce import (
     average_during_backward_pass,
     find_obstacle,
 )
-from crossover_jax.trainer.task import Variables, by_name, replaced
-from crossover_jax.workers.mesh import Workers, mesh_of
+from crossover_jax.trainer.task import Variables, by_name, replace_leaves
+from crossover_jax.workers.mesh import Workers, get_mesh
 
 PyTree = Any
 # (params, model_state, batch, key) -> (loss, (model_state, metrics)); with frozen variables, also `frozen=`.
@@ -78,7 +78,7 @@ def train_step(
     param_specs = None if specs is None else specs.params
 
     def gradient(written: Variables, micro_batch: PyTree, index: jax.Array | int) -> tuple[PyTree, tuple]:
-        current = replaced(params, written.params)
+        current = replace_leaves(params, written.params)
         arguments = (current, written.state, micro_batch, jax.random.fold_in(key, index))
         (_, (new, metrics)), grads = jax.value_and_grad(loss_fn, has_aux=True)(*arguments)
         new = new if isinstance(new, Variables) else Variables({}, new)
@@ -100,23 +100,29 @@ def train_step(
     bad = ~jnp.isfinite(squares)
     metrics = {**metrics, "grad_norm": jnp.sqrt(squares.sum()), "bad_leaves": bad.sum(), "first_bad": bad.argmax()}
     params, algorithm_state = algorithm.update(
-        grads, state.algorithm, _with_writes(algorithm, state, written.params), step
+        grads, state.algorithm, _apply_writes(algorithm, state, written.params), step
     )
-    applied = [node.last_finite for node in jax.tree.leaves(algorithm_state, is_leaf=is_tracker) if is_tracker(node)]
+    applied = [
+        node.last_finite
+        for node in jax.tree.leaves(algorithm_state, is_leaf=is_track_finite_state)
+        if is_track_finite_state(node)
+    ]
     if applied:  # no other metric shows a skipped update, so report NaN, which `fetch` detects
         metrics["update"] = jnp.where(jnp.stack(applied).all(), 0.0, jnp.nan)
     return TrainState(params, written.state, algorithm_state), metrics
 
 
-def _with_writes(algorithm: Algorithm, state: TrainState, written: Mapping[str, jax.Array]) -> PyTree:
+def _apply_writes(algorithm: Algorithm, state: TrainState, written: Mapping[str, jax.Array]) -> PyTree:
     """Return the state's parameters, updated with the leaves that the loss has overwritten."""
-    if not written or algorithm.model is params_as_they_are:
-        return replaced(state.params, written)
+    if not written or algorithm.model is identity_model:
+        return replace_leaves(state.params, written)
     # Push-sum keeps a multiple of the model, so a change of the model is scaled by the same factor.
     ones = jax.tree.map(jnp.ones_like, state.params)
     model, slopes = map(by_name, jax.jvp(lambda x: algorithm.model(x, state.algorithm), (state.params,), (ones,)))
     kept = by_name(state.params)
-    return replaced(state.params, {name: kept[name] + (x - model[name]) / slopes[name] for name, x in written.items()})
+    return replace_leaves(
+        state.params, {name: kept[name] + (x - model[name]) / slopes[name] for name, x in written.items()}
+    )
 
 
 @partial(jax.jit, inline=True)  # traced once for each shape
@@ -217,10 +223,10 @@ def _split_batch(batch: PyTree, micro_batches: int) -> PyTree:
     if size % micro_batches:
         raise ValueError(f"`micro_batches` must divide each worker's batch of {size}, got {micro_batches}.")
     parts = jax.tree.map(lambda x: x.reshape(micro_batches, -1, *x.shape[1:]), batch)
-    return jax.tree.map(_on_their_devices, parts)  # once, before the loop
+    return jax.tree.map(_shard_examples, parts)  # once, before the loop
 
 
-def _on_their_devices(parts: jax.Array) -> jax.Array:
+def _shard_examples(parts: jax.Array) -> jax.Array:
     """Shard the examples of `[micro-batches, examples, ...]` over all axes of a worker but "tensor"."""
     mesh = jax.sharding.get_abstract_mesh()
     if not mesh.auto_axes:
@@ -260,7 +266,7 @@ def make_train_step(
             seed=seed,
             micro_batches=micro_batches,
             specs=specs,
-            is_cpu=platform_of(workers) == "cpu",
+            is_cpu=get_platform(workers) == "cpu",
             conjugates=conjugates,
             overlap=overlap,
         )
@@ -270,11 +276,11 @@ def make_train_step(
     return per_worker(steps, workers, replicated=("step", "frozen"), out_specs=(specs, None))
 
 
-def platform_of(workers: Workers) -> str:
+def get_platform(workers: Workers) -> str:
     """Return the platform that the workers' step is compiled for: "cpu", "gpu" or "tpu"."""
     if planned := PLANNED_DEVICE.get():
         return planned.platform
-    mesh = mesh_of(workers)
+    mesh = get_mesh(workers)
     return jax.default_backend() if mesh is None else mesh.devices.flat[0].platform
 
 

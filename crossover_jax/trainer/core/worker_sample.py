@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from crossover_jax.trainer.core.totals import Totals
+from crossover_jax.trainer.core.metric_sums import MetricSums
 from crossover_jax.trainer.data.split import Draw, Split
 
 PyTree = Any
@@ -48,11 +48,11 @@ def sample_for_workers(
     All workers together then read about as much as the averaged model.
     """
     size = math.ceil(max(len(examples) / num_workers, MIN_TERMS / terms_per_example, MIN_EXAMPLES))
-    sample = sample_of(examples, size, batch_size)
+    sample = draw_sample(examples, size, batch_size)
     return sample if 2 * len(sample) < len(examples) else None
 
 
-def sample_of(examples: Split, size: int, batch_size: int = 1) -> Sample:
+def draw_sample(examples: Split, size: int, batch_size: int = 1) -> Sample:
     """Draw a fixed random sample of at least `size` examples in whole batches, or all if there are no more.
 
     It is random, because examples may be sorted by class, and the same in every process and evaluation.
@@ -64,7 +64,7 @@ def sample_of(examples: Split, size: int, batch_size: int = 1) -> Sample:
     return Sample(examples, np.add.outer(np.sort(order[:num_batches]) * batch_size, np.arange(batch_size)).ravel())
 
 
-def estimated_totals(workers_on_sample: Totals, mean_on_sample: Totals, mean_on_all: Totals) -> Totals:
+def extrapolate_sums(workers_on_sample: MetricSums, mean_on_sample: MetricSums, mean_on_all: MetricSums) -> MetricSums:
     """Estimate each worker's metrics on all examples: the averaged model's, plus their difference on the sample.
 
     The averaged model is a control variate. Without it, an easy sample would put all workers ahead of it. An estimate

@@ -75,7 +75,7 @@ def _places(dataset: Split, positions: np.ndarray, seed: int) -> np.ndarray:
     """Map positions in the run's stream of examples to indices of the data set."""
     if isinstance(dataset, Ordered):
         return positions
-    places = shuffled(positions, len(dataset), seed)
+    places = shuffle_indices(positions, len(dataset), seed)
     if isinstance(dataset, Epochs):
         return places + positions // len(dataset) * len(dataset)
     return places
@@ -119,10 +119,10 @@ def whole_batches(
     return _make_prefetching_iterator(dataset, read, rows, -(-len(span) // batch_size), num_threads)
 
 
-def spans_of(num_examples: int, batch_size: int) -> list[tuple[range, int]]:
+def split_off_last_batch(num_examples: int, batch_size: int) -> list[tuple[range, int]]:
     """Return the index range and batch size of all full batches, and those of a shorter last batch.
 
-    >>> spans_of(10, 4), spans_of(3, 4)
+    >>> split_off_last_batch(10, 4), split_off_last_batch(3, 4)
     ([(range(0, 8), 4), (range(8, 10), 2)], [(range(0, 3), 3)])
     """
     end = num_examples - num_examples % batch_size
@@ -175,10 +175,10 @@ def _make_prefetching_iterator(
     return Prefetched(read, rows, num_batches=num_batches, piece=PIECE, num_threads=num_threads)
 
 
-def shuffled(positions: Int[np.ndarray, "rows"], num_examples: int, seed: int) -> Int[np.ndarray, "rows"]:
+def shuffle_indices(positions: Int[np.ndarray, "rows"], num_examples: int, seed: int) -> Int[np.ndarray, "rows"]:
     """Return the example indices at `positions` of an endless stream that is reshuffled in each epoch.
 
-    >>> sorted(shuffled(np.arange(5, 10), 5, seed=0).tolist())
+    >>> sorted(shuffle_indices(np.arange(5, 10), 5, seed=0).tolist())
     [0, 1, 2, 3, 4]
     """
     epochs, within = np.divmod(positions, num_examples)
@@ -198,7 +198,9 @@ def count_unread(positions: range, num_examples: int, seed: int) -> int:
     """
     if positions.stop >= end_of_whole_epoch(positions.start, num_examples):
         return 0
-    return num_examples - len(np.unique(shuffled(np.arange(positions.start, positions.stop), num_examples, seed)))
+    return num_examples - len(
+        np.unique(shuffle_indices(np.arange(positions.start, positions.stop), num_examples, seed))
+    )
 
 
 def end_of_whole_epoch(position: int, num_examples: int) -> int:

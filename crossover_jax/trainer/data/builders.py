@@ -79,7 +79,7 @@ def _prepare_on_disk(
         if has_failed and manual_dir is None and from_tfrecord is None:  # many tries in turn could take hours
             raise sources.missing(name, data_dir, ["Another process has just tried in vain; its message says why."])
         if from_tfrecord is not None:
-            convert.convert(name, cache.on_disk("from_tfrecord", from_tfrecord, [name]), data_dir)
+            convert.convert(name, cache.ensure_local("from_tfrecord", from_tfrecord, [name]), data_dir)
         else:
             _build(name, data_dir, manual_dir, num_shards)
     return find(name, data_dir)
@@ -88,7 +88,7 @@ def _prepare_on_disk(
 def open_builder(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBuilder | None:
     """Read the metadata of data set NAME[/CONFIG][:VERSION] in `data_dir`, or return None if it is not prepared."""
     folder = run_path("data_dir", data_dir)
-    if is_bucket(folder) and not cache.objects(folder / name.partition(":")[0]):
+    if is_bucket(folder) and not cache.list_objects(folder / name.partition(":")[0]):
         return None  # asked here, because TFDS would take a refusal for a missing folder
     try:
         return builder_from_files(name, data_dir=str(folder))
@@ -120,8 +120,8 @@ def folder_on_disk(builder: tfds.core.DatasetBuilder) -> str:
     if not is_bucket(folder):
         return os.fspath(folder)
     # A folder that was used on a disk has decoded splits too, which are valid only for the files there.
-    cache.download(folder, [each for each in cache.objects(folder) if not each.name.endswith(".npz")])
-    return os.fspath(cache.place_of(folder))
+    cache.download(folder, [each for each in cache.list_objects(folder) if not each.name.endswith(".npz")])
+    return os.fspath(cache.cached_path(folder))
 
 
 def require_own_folder(name: str, data_dir: str | pathlib.Path) -> None:

@@ -7,12 +7,12 @@ from crossover_jax.trainer.data.sources import RAW_FILES
 from crossover_jax.trainer.files.cache import (  # noqa: F401  # for callers
     VARIABLE,
     Object,
+    cached_path,
     download,
+    ensure_local,
+    file_lock,
     folder,
-    locked,
-    objects,
-    on_disk,
-    place_of,
+    list_objects,
     progress,
     staging,
     upload,
@@ -23,4 +23,4 @@ def raw_folder(name: str, manual_dir: str | os.PathLike | None) -> pathlib.Path 
     """Return a local folder with a data set's raw files, copying them if `manual_dir` is in a bucket."""
     if manual_dir is None:
         return None
-    return on_disk("manual_dir", manual_dir, [file + suffix for file in RAW_FILES[name] for suffix in ("", ".gz")])
+    return ensure_local("manual_dir", manual_dir, [file + suffix for file in RAW_FILES[name] for suffix in ("", ".gz")])

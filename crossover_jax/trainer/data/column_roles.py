@@ -21,8 +21,8 @@ def parse(setting: str | None, roles: Collection[str]) -> dict[str, str]:
     allowed = [*roles, IGNORE]
     mapping = {}
     for given_column, given_role in _parse_column_role_pairs(setting or ""):
-        column = normalized(given_column)
-        role = normalized(given_role)
+        column = normalize_name(given_column)
+        role = normalize_name(given_role)
         if role not in allowed:
             advice = f"write {given_role}={column}" if column in allowed else "take one of those"
             raise ValueError(
@@ -49,7 +49,7 @@ def as_flag(mapping: Mapping[str, str]) -> str:
     return f"--config.dataset.columns={for_shell(setting)}"
 
 
-def normalized(column: str) -> str:
+def normalize_name(column: str) -> str:
     """Lower-case a column's name and strip the spaces around it."""
     return column.strip(" \t\n\xa0\ufeff").lower()
 

@@ -31,7 +31,7 @@ def prepare_text(name: str, *, data_dir: str | pathlib.Path, manual_dir: str | p
     if not is_bucket(target):
         return _prepare_on_disk(name, pathlib.Path(target), manual_dir)
     url = target / f"{name}.txt"
-    if not cache.objects(url):
+    if not cache.list_objects(url):
         with cache.staging(target, name) as staging:
             cache.upload([_prepare_on_disk(name, staging, manual_dir)], target)
     return url

@@ -233,12 +233,12 @@ def _open_image_split(name: str, split: str, data_dir: str | pathlib.Path) -> tu
     version_dir = builders.folder_on_disk(builder)
     on_disk = tfds.builder_from_directory(version_dir)
     if not is_small:
-        return _open_encoded(on_disk, split), overlap.numbered(on_disk)
+        return _open_encoded(on_disk, split), overlap.number_splits(on_disk)
 
     def read(whole_split: str) -> Arrays:
         return _decode_split(name, version_dir, whole_split, _stamp(on_disk, whole_split))
 
-    return _slice_splits(split, on_disk.info.splits, read), overlap.numbered(on_disk)
+    return _slice_splits(split, on_disk.info.splits, read), overlap.number_splits(on_disk)
 
 
 def _open_encoded(builder: "tfds.core.DatasetBuilder", split: str):

@@ -72,7 +72,7 @@ def as_in_version_2(source: Any, name: str) -> Any:
     return lambda: stage
 
 
-def examples_of(pipeline: Any, epoch: int) -> Iterator[Any]:
+def iterate_examples(pipeline: Any, epoch: int) -> Iterator[Any]:
     """Yield the single examples of one epoch of a pipeline, taking its batches apart."""
     batch_stage = _last_stage(pipeline, BATCHES)
     if _last_stage(pipeline, ("ProcessPrefetchIterDataset",)) is not None:

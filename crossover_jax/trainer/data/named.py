@@ -63,7 +63,7 @@ def describe(keys: ConfigDict, prepared: Prepared) -> Dataset:
         flip=recipe.flip,
         features=(prepared.image, prepared.label),
         classes=tuple(prepared.classes),
-        whole_splits=overlap.numbered(prepared.builder),
+        whole_splits=overlap.number_splits(prepared.builder),
     )
 
 

@@ -33,7 +33,7 @@ def select(split: str, splits: Mapping[str, range]) -> list[range]:
     return [splits[part.splitname][part.from_ : part.to] for part in parts]
 
 
-def numbered(builder: tfds.core.DatasetBuilder) -> dict[str, range]:
+def number_splits(builder: tfds.core.DatasetBuilder) -> dict[str, range]:
     """Assign consecutive ranges of example indices to the splits of a prepared data set."""
     splits = {}
     start = 0

@@ -17,7 +17,7 @@ from crossover_jax.trainer.data.examples import Examples, Preprocess, as_split
 from crossover_jax.trainer.data.grain_pipelines import Epochs, Pipeline, is_endless
 from crossover_jax.trainer.data.split import Split
 from crossover_jax.trainer.data.streams import Ordered, Passes, Stream
-from crossover_jax.trainer.user_code import located
+from crossover_jax.trainer.user_code import locate_errors
 
 STEPS_PER_EPOCH = 1000  # of data without a length; `config.eval_every` counts epochs
 MAX_HELD_OUT = 2**18  # examples of a stream for evaluation, which is kept in memory
@@ -95,14 +95,14 @@ def _make_stream_openers(source: Any, name: str) -> Passes | None:
 
     def with_error_location(open_stream: Callable[[int], Iterable]) -> Callable[[int], Iterable]:
         def examples(number: int) -> Iterator[Any]:
-            with located(f"`{name}`"):
+            with locate_errors(f"`{name}`"):
                 yield from open_stream(number)
 
         return examples
 
     if isinstance(source, Pipeline):
         is_indexed = grain_pipelines.has_random_access(source)
-        return None if is_indexed else Passes(with_error_location(partial(grain_pipelines.examples_of, source)))
+        return None if is_indexed else Passes(with_error_location(partial(grain_pipelines.iterate_examples, source)))
     if _is_indexed(source):
         return None
     if isinstance(source, Iterator):

@@ -26,7 +26,7 @@ class Rules(NamedTuple):
     measures_deep_pixels: bool = True
 
 
-def rules_of(version: int) -> Rules:
+def get_reader_rules(version: int) -> Rules:
     """Return the rules of a version of the data readers. Raises `ValueError` for an unknown one."""
     if version not in RULES:
         raise ValueError(f"`config.dataset.reader_version` must be from 1 to {LATEST}, got {version}: leave it out.")

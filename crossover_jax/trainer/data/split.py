@@ -46,6 +46,6 @@ def is_column(node: Any) -> bool:
     return isinstance(node, list)
 
 
-def stacked(piece: PyTree) -> PyTree:
+def stack_columns(piece: PyTree) -> PyTree:
     """Stack the lists of examples in a result of `Split.read` into arrays."""
     return jax.tree.map(np.asarray, piece, is_leaf=is_column)

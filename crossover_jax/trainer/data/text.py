@@ -227,7 +227,7 @@ def files(data_dir: str | pathlib.Path, argument: str = "--data_dir") -> list[pa
     """
     url = run_path(argument, data_dir)
     if is_bucket(url):
-        return sorted(cache.download(url, cache.objects(url)))
+        return sorted(cache.download(url, cache.list_objects(url)))
     pattern = os.path.expanduser(data_dir)
     if os.path.isfile(pattern):
         return [pathlib.Path(pattern)]  # its name may have brackets

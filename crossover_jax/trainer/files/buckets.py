@@ -21,7 +21,7 @@ class BucketError(Exception):
     """A bucket refuses a request, or has not answered for a long time."""
 
 
-def patiently(path: RunPath, request: Callable[[], T], patience: float | None = None) -> T:
+def call_with_retries(path: RunPath, request: Callable[[], T], patience: float | None = None) -> T:
     """Call `request`, and retry it for `patience` seconds while the bucket of `path` does not answer.
 
     Raises `BucketError`. `FileNotFoundError` is an answer, and is passed on.
@@ -61,10 +61,10 @@ def _is_outage(error: Exception) -> bool:
     return is_retriable(error) or isinstance(error, ConnectionError | TimeoutError)
 
 
-def children(folder: RunPath) -> list[RunPath]:
+def list_folder(folder: RunPath) -> list[RunPath]:
     """List a folder of a bucket. A folder without objects does not exist there, and counts as empty."""
     try:
-        found = patiently(folder, lambda: list(folder.iterdir()))
+        found = call_with_retries(folder, lambda: list(folder.iterdir()))
     except FileNotFoundError:
         return []
     return [child for child in found if child.name and child != folder]  # an object may stand for the folder itself
@@ -75,20 +75,20 @@ def copy_folder(source: RunPath, target: RunPath) -> None:
     import fsspec
 
     filesystem = fsspec.filesystem("gcs")
-    patiently(source, lambda: filesystem.copy(f"{source}/", f"{target}/", recursive=True))
+    call_with_retries(source, lambda: filesystem.copy(f"{source}/", f"{target}/", recursive=True))
 
 
 def delete_folder(folder: RunPath, patience: float | None = None) -> None:
     """Delete all objects below a folder of a bucket."""
     assert isinstance(folder, epath.Path)
     with contextlib.suppress(FileNotFoundError):
-        patiently(folder, folder.rmtree, patience)
+        call_with_retries(folder, folder.rmtree, patience)
 
 
 def download(source: RunPath, target: pathlib.Path) -> None:
     """Copy a small object to this machine, if it exists."""
     try:
-        content = patiently(source, source.read_bytes)
+        content = call_with_retries(source, source.read_bytes)
     except FileNotFoundError:
         return
     target.parent.mkdir(parents=True, exist_ok=True)
@@ -106,7 +106,7 @@ def upload_large(source: pathlib.Path, target: RunPath) -> None:
 
     filesystem = fsspec.filesystem("gcs")
     try:
-        patiently(target, lambda: filesystem.put_file(str(source), str(target).removeprefix("gs://")))
+        call_with_retries(target, lambda: filesystem.put_file(str(source), str(target).removeprefix("gs://")))
     except FileNotFoundError:
         raise BucketError(f"{target} must be in a bucket that exists: create it, or name another.") from None
 
@@ -114,6 +114,6 @@ def upload_large(source: pathlib.Path, target: RunPath) -> None:
 def write(target: RunPath, content: bytes, patience: float | None = None) -> None:
     """Create or replace an object."""
     try:
-        patiently(target, lambda: target.write_bytes(content), patience)
+        call_with_retries(target, lambda: target.write_bytes(content), patience)
     except FileNotFoundError:
         raise BucketError(f"{target} must be in a bucket that exists: create it, or name another.") from None

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import tqdm
 
-from crossover_jax.trainer.files.buckets import BucketError, patiently
+from crossover_jax.trainer.files.buckets import BucketError, call_with_retries
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 from crossover_jax.trainer.quoting import one_line
 
@@ -53,20 +53,20 @@ def folder() -> pathlib.Path:
     return pathlib.Path(os.environ.get(VARIABLE) or default).expanduser().absolute()
 
 
-def place_of(url: RunPath) -> pathlib.Path:
+def cached_path(url: RunPath) -> pathlib.Path:
     """Return the local path at which `download` puts an object, or the objects of a folder."""
-    return folder() / "objects" / _name(url)
+    return folder() / "objects" / _strip_url_scheme(url)
 
 
-def objects(url: RunPath) -> list[Object]:
+def list_objects(url: RunPath) -> list[Object]:
     """List the objects that `url` names as a file, a folder or a glob. As on a disk, hidden ones are left out."""
-    name = _name(url)
+    name = _strip_url_scheme(url)
     fixed = name
-    found = _listed(url, partial(_filesystem().find, name, detail=True))
+    found = _run_listing(url, partial(_gcs_filesystem().find, name, detail=True))
     if not found and glob.has_magic(name):
         while glob.has_magic(fixed):
             fixed = fixed.rpartition("/")[0]
-        found = _listed(url, partial(_filesystem().glob, name, detail=True))
+        found = _run_listing(url, partial(_gcs_filesystem().glob, name, detail=True))
     wants_hidden = "/." in name.removeprefix(fixed)
     return [each for each in found if wants_hidden or "/." not in each.name.removeprefix(fixed)]
 
@@ -79,23 +79,23 @@ def download(url: RunPath, wanted: Sequence[Object]) -> list[pathlib.Path]:
     """
     root = folder()
     try:
-        if not all(map(_is_copied, wanted)):
-            with locked(root / "lock", f"copies data to {root}"):
-                _download_missing(url, [each for each in wanted if not _is_copied(each)], root / "incomplete")
+        if not all(map(_is_cached, wanted)):
+            with file_lock(root / "lock", f"copies data to {root}"):
+                _download_missing(url, [each for each in wanted if not _is_cached(each)], root / "incomplete")
     except OSError as error:
         raise DataMissing(
             f"{url} cannot be copied to {root} ({error.strerror}): set {VARIABLE} to a folder that can be written."
         ) from error
-    return [_copy_of(each) for each in wanted]
+    return [_cached_file(each) for each in wanted]
 
 
-def on_disk(argument: str, path: str | os.PathLike, names: Sequence[str]) -> pathlib.Path:
+def ensure_local(argument: str, path: str | os.PathLike, names: Sequence[str]) -> pathlib.Path:
     """Return `path` as a local folder. From a bucket, its files or folders `names` are first downloaded."""
     url = run_path(argument, path)
     if not is_bucket(url):
         return pathlib.Path(url)
-    download(url, [each for name in names for each in objects(url / name)])
-    return place_of(url)
+    download(url, [each for name in names for each in list_objects(url / name)])
+    return cached_path(url)
 
 
 def upload(paths: Sequence[pathlib.Path], url: RunPath) -> None:
@@ -105,12 +105,14 @@ def upload(paths: Sequence[pathlib.Path], url: RunPath) -> None:
         def send(path: pathlib.Path) -> None:
             target = url / path.name
             try:
-                patiently(target, partial(_filesystem().put_file, os.fspath(path), _name(target)))
+                call_with_retries(
+                    target, partial(_gcs_filesystem().put_file, os.fspath(path), _strip_url_scheme(target))
+                )
             except FileNotFoundError:
                 raise BucketError(f"{url} must be in a bucket that exists: create it, or name another.") from None
             advance(path.stat().st_size)
 
-        _on_threads(send, paths[:-1])
+        _run_in_threads(send, paths[:-1])
         send(paths[-1])
 
 
@@ -120,25 +122,25 @@ def staging(url: RunPath, name: str) -> Iterator[pathlib.Path]:
 
     It outlives an error, so that only the upload repeats.
     """
-    path = folder() / "staging" / _name(url) / name
+    path = folder() / "staging" / _strip_url_scheme(url) / name
     yield path
     shutil.rmtree(path, ignore_errors=True)
 
 
-def _filesystem() -> Any:
+def _gcs_filesystem() -> Any:
     import fsspec  # of the extra `gcs`, which `run_path` has looked for
 
     return fsspec.filesystem("gcs")
 
 
-def _name(url: RunPath) -> str:
+def _strip_url_scheme(url: RunPath) -> str:
     return str(url).removeprefix("gs://")
 
 
-def _listed(url: RunPath, request: Callable[[], dict[str, dict[str, Any]]]) -> list[Object]:
+def _run_listing(url: RunPath, request: Callable[[], dict[str, dict[str, Any]]]) -> list[Object]:
     """Run a listing request with retries, and return the files among its results."""
     try:
-        listing = patiently(url, request)
+        listing = call_with_retries(url, request)
     except FileNotFoundError:
         return []
     found = []
@@ -149,7 +151,7 @@ def _listed(url: RunPath, request: Callable[[], dict[str, dict[str, Any]]]) -> l
     return found
 
 
-def _copy_of(wanted: Object) -> pathlib.Path:
+def _cached_file(wanted: Object) -> pathlib.Path:
     """Return the path of an object's local copy."""
     return folder() / "objects" / wanted.name
 
@@ -159,16 +161,18 @@ def _version_file(wanted: Object) -> pathlib.Path:
     return folder() / "versions" / wanted.name
 
 
-def _is_copied(wanted: Object) -> bool:
+def _is_cached(wanted: Object) -> bool:
     """Whether the cache has a complete copy of this version of the object."""
     try:
-        return _version_file(wanted).read_text() == wanted.version and _copy_of(wanted).stat().st_size == wanted.size
+        return (
+            _version_file(wanted).read_text() == wanted.version and _cached_file(wanted).stat().st_size == wanted.size
+        )
     except OSError:
         return False
 
 
 @contextlib.contextmanager
-def locked(path: pathlib.Path, activity: str) -> Iterator[None]:
+def file_lock(path: pathlib.Path, activity: str) -> Iterator[None]:
     """Hold the lock at `path`. `activity` completes "waiting for another process that"."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with open(path, "w") as lock:
@@ -188,17 +192,17 @@ def _download_missing(url: RunPath, missing: Sequence[Object], scratch: pathlib.
     scratch.mkdir()
     for each in missing:  # outdated copies make room
         _version_file(each).unlink(missing_ok=True)
-        _copy_of(each).unlink(missing_ok=True)
+        _cached_file(each).unlink(missing_ok=True)
     needed = sum(each.size for each in missing)
     free = shutil.disk_usage(scratch).free
     if needed > free:
         raise DataMissing(
-            f"{url} needs {_readable(needed)} in {folder()}, which has {_readable(free)} free: make room, or set "
+            f"{url} needs {_format_size(needed)} in {folder()}, which has {_format_size(free)} free: make room, or set "
             f"{VARIABLE} to a folder on a larger disk."
         )
     stop = threading.Event()
     with progress(f"copying {url} to {folder()}", needed) as advance:
-        _on_threads(partial(_download_one, url, scratch, advance, stop), missing, on_end=stop.set)
+        _run_in_threads(partial(_download_one, url, scratch, advance, stop), missing, on_end=stop.set)
 
 
 def _download_one(
@@ -216,7 +220,7 @@ def _download_one(
                 return
             end = min(start + CHUNK, wanted.size)
             try:
-                chunk = patiently(url, partial(_filesystem().cat_file, wanted.name, start=start, end=end))
+                chunk = call_with_retries(url, partial(_gcs_filesystem().cat_file, wanted.name, start=start, end=end))
             except FileNotFoundError:
                 raise DataMissing(changed) from None
             file.write(chunk)
@@ -226,13 +230,15 @@ def _download_one(
         os.fsync(file.fileno())  # a machine that is preempted loses what its disk has not got
     if wanted.crc32c not in (None, base64.b64encode(checksum.digest()).decode()):
         raise DataMissing(changed)
-    _copy_of(wanted).parent.mkdir(parents=True, exist_ok=True)
-    os.replace(unfinished, _copy_of(wanted))
+    _cached_file(wanted).parent.mkdir(parents=True, exist_ok=True)
+    os.replace(unfinished, _cached_file(wanted))
     _version_file(wanted).parent.mkdir(parents=True, exist_ok=True)
     _version_file(wanted).write_text(wanted.version)
 
 
-def _on_threads(work: Callable[[Any], None], items: Sequence[Any], on_end: Callable[[], None] = lambda: None) -> None:
+def _run_in_threads(
+    work: Callable[[Any], None], items: Sequence[Any], on_end: Callable[[], None] = lambda: None
+) -> None:
     """Call `work` on each item in a thread pool.
 
     After an error or Ctrl-C, no further item is begun, and `on_end` can cut short those that have begun.
@@ -260,5 +266,5 @@ def progress(title: str, num_bytes: int) -> Iterator[Callable[[int], None]]:
         yield advance
 
 
-def _readable(num_bytes: int) -> str:
+def _format_size(num_bytes: int) -> str:
     return tqdm.tqdm.format_sizeof(num_bytes, "B")

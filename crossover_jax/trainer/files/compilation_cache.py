@@ -50,7 +50,7 @@ def use_compilation_cache() -> pathlib.Path | None:
     # Several processes need a shared folder: see `turn_off_unless_shared`.
     folder = _open_folder() if is_left_to_us and jax.process_count() == 1 else None
     if folder is not None:
-        for name, value in _our_options(folder).items():
+        for name, value in _cache_options(folder).items():
             changes.set_jax_option(name, value)
     reset_cache()
     return folder
@@ -83,14 +83,14 @@ def add_checksums(folder: pathlib.Path | None) -> None:
     """Write checksums for the cache's new entries, so that later runs can use them even if this one is killed."""
     if folder is None:
         return
-    with contextlib.suppress(OSError), _locked(folder):
+    with contextlib.suppress(OSError), _cache_lock(folder):
         for access_time in folder.glob("*-atime"):
             key = access_time.name.removesuffix("-atime")
             if not (folder / f"{key}-crc32").exists():
                 (folder / f"{key}-crc32").write_bytes(_checksum(folder / f"{key}-cache"))
 
 
-def _our_options(folder: pathlib.Path) -> dict[str, Any]:
+def _cache_options(folder: pathlib.Path) -> dict[str, Any]:
     """Return the JAX options for a cache in `folder`, without those that the user has set."""
     options: dict[str, Any] = {DIRECTORY: os.fspath(folder)}
     for name, (jax_default, ours) in DEFAULTS.items():
@@ -107,7 +107,7 @@ def _open_folder() -> pathlib.Path | None:
         folder = (cache.folder() / f"compiled-{_user_and_processor()}").resolve()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         _require_private(folder)
-        with _locked(folder):
+        with _cache_lock(folder):
             _delete_old(folder)
             _delete_damaged(folder)
     except (OSError, RuntimeError) as error:  # the latter without a home folder, or on a file system without locks
@@ -139,7 +139,7 @@ def _require_private(folder: pathlib.Path) -> None:
             raise PermissionError(f"other users can write to {parent}")
 
 
-def _locked(folder: pathlib.Path) -> filelock.BaseFileLock:
+def _cache_lock(folder: pathlib.Path) -> filelock.BaseFileLock:
     """Return the file lock that JAX holds while it reads or writes an entry."""
     return filelock.FileLock(folder / ".lockfile", timeout=LOCK_SECONDS)
 

@@ -40,17 +40,22 @@ class Lease:
         bucket, _, name = str(path).removeprefix("gs://").partition("/")
         self._path = path
         # No project is needed to use a bucket, and credentials of a user may have none.
-        self._bucket = buckets.patiently(path, lambda: storage.Client(project=None)).bucket(bucket)
+        self._bucket = buckets.call_with_retries(path, lambda: storage.Client(project=None)).bucket(bucket)
         self._name = name
-        self._about = {"token": secrets.token_hex(8), "host": socket.gethostname(), "pid": os.getpid(), "pids": _pids()}
+        self._about = {
+            "token": secrets.token_hex(8),
+            "host": socket.gethostname(),
+            "pid": os.getpid(),
+            "pids": _pid_namespace(),
+        }
         self._generation = ABSENT
         self._written_at = -math.inf
         self._writing = threading.Lock()
 
     def acquire(self) -> None:
         """Take the lock, from a killed run if need be. Raises `ValueError` if its holder is alive."""
-        while not buckets.patiently(self._path, self._write):
-            holder = buckets.patiently(self._path, self._read)
+        while not buckets.call_with_retries(self._path, self._write):
+            holder = buckets.call_with_retries(self._path, self._read)
             if holder is not None and not self._has_ended(holder):
                 raise ValueError(
                     f"`workdir` must be of one run at a time, got {self._path.parent} where another runs, on "
@@ -62,7 +67,7 @@ class Lease:
         """Rewrite the lock to show that its holder is alive. Raises `BucketError`, also if another run has taken it."""
         if time.monotonic() - self._written_at < LEASE / 30:  # a bucket takes one write per second to an object
             return
-        if not buckets.patiently(self._path, self._write, patience):
+        if not buckets.call_with_retries(self._path, self._write, patience):
             raise BucketError(
                 f"another run has taken over {self._path.parent}, whose lock this one did not renew for {LEASE:g} s: "
                 "this one ends, and writes nothing more."
@@ -73,19 +78,19 @@ class Lease:
         blob = self._bucket.blob(self._name)
         delete = partial(blob.delete, if_generation_match=self._generation, retry=None, timeout=TIMEOUT)
         with contextlib.suppress(Exception):
-            buckets.patiently(self._path, delete, patience)
+            buckets.call_with_retries(self._path, delete, patience)
 
     def _has_ended(self, holder: _Holder) -> bool:
         """Whether the holder has died or let go. Takes `LEASE` seconds if it has died on another host."""
         is_here = self._about["pids"] is not None and holder.about.get("pids") == self._about["pids"]
-        if is_here and not _exists(holder.about["pid"]):
+        if is_here and not _process_exists(holder.about["pid"]):
             return True
         processes.say(f"{self._path.parent} is locked: waiting up to {LEASE:g} s for a sign of life from its holder")
         unchanged = 0.0
         while unchanged < LEASE:  # counts pauses only: while the bucket is away, a living holder cannot write either
             time.sleep(LEASE / 30)
             unchanged += LEASE / 30
-            now = buckets.patiently(self._path, self._read)
+            now = buckets.call_with_retries(self._path, self._read)
             if now is None or now.generation != holder.generation:
                 return now is None
         return True
@@ -127,7 +132,7 @@ class Lease:
         return _Holder(int(blob.generation or ABSENT), about)
 
 
-def _pids() -> str | None:
+def _pid_namespace() -> str | None:
     """Identify the host, boot and container within which this process's id is valid."""
     try:
         boot = pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -136,7 +141,7 @@ def _pids() -> str | None:
         return None
 
 
-def _exists(pid: int) -> bool:
+def _process_exists(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

@@ -18,7 +18,7 @@ def check_vacant(out: RunPath) -> None:
     """Raise `ValueError` if `out` exists and is not an empty folder, or if it cannot be created."""
     try:
         if is_bucket(out):
-            is_empty = not buckets.children(out)
+            is_empty = not buckets.list_folder(out)
         else:
             is_empty = not (out.exists() and any(out.iterdir()))
             out.parent.mkdir(parents=True, exist_ok=True)

@@ -47,7 +47,7 @@ def run_path(name: str, path: str | os.PathLike) -> RunPath:
             f"`{name}` is in a bucket, {path}, which needs the extra `gcs`: install this package with it, as "
             "`pip install '.[trainer,gcs]'` does in a clone."
         )
-    _list_afresh()
+    _disable_listing_cache()
     return epath.Path(f"gs://{inside}")
 
 
@@ -60,7 +60,7 @@ def is_bucket(path: str | os.PathLike) -> bool:
     return str(path).startswith("gs:/")
 
 
-def _list_afresh() -> None:
+def _disable_listing_cache() -> None:
     """Turn off gcsfs's cache of listings, which would lack what other processes have written since."""
     import fsspec.config
 

@@ -172,7 +172,7 @@ class Bucket:
         path = self.local / name
         buckets.download(self.root / name, path)
         if path.exists():
-            self._uploaded[path] = _version(path)
+            self._uploaded[path] = _size_and_mtime(path)
 
     def _upload_regularly(self) -> None:
         while not self._closing.wait(lease.LEASE / 6):
@@ -190,12 +190,12 @@ class Bucket:
             if self._lease is not None:
                 self._lease.renew(patience)
             for path in paths:
-                version = _version(path)
+                version = _size_and_mtime(path)
                 if self._uploaded.get(path) != version:
                     buckets.upload(path, self.root / path.relative_to(self.local).as_posix(), patience)
                     self._uploaded[path] = version
 
 
-def _version(path: pathlib.Path) -> tuple[int, int]:
+def _size_and_mtime(path: pathlib.Path) -> tuple[int, int]:
     found = path.stat()
     return found.st_size, found.st_mtime_ns

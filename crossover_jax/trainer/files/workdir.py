@@ -20,11 +20,11 @@ PARTITION = "partition.json"
 STATUS = "status.json"
 FINISHED, DIVERGED = "finished", "diverged"  # the `outcome` in the status of a run that has one
 WANDB_ID = "wandb_id"  # a resumed run continues the same run of Weights & Biases
-OF_SEGMENT = "eval/consensus/"  # how the key of a segment's consensus distance begins
+SEGMENT_METRIC_PREFIX = "eval/consensus/"  # how the key of a segment's consensus distance begins
 
 
 @contextlib.contextmanager
-def readable(workdir: RunPath) -> Iterator[pathlib.Path]:
+def local_copy(workdir: RunPath) -> Iterator[pathlib.Path]:
     """Provide a local folder with the metrics, config and status of a run, or of the runs one level below it."""
     if not is_bucket(workdir):
         yield pathlib.Path(workdir)
@@ -32,7 +32,7 @@ def readable(workdir: RunPath) -> Iterator[pathlib.Path]:
     with tempfile.TemporaryDirectory() as scratch:
         copy = pathlib.Path(scratch) / workdir.name
         copy.mkdir()
-        children = buckets.children(workdir)
+        children = buckets.list_folder(workdir)
         is_run = any(child.name == METRICS for child in children)
         for run in [workdir] if is_run else children:
             for name in (METRICS, CONFIG, STATUS, PARTITION):
@@ -71,7 +71,7 @@ def append(path: pathlib.Path, text: str) -> None:
 
 
 @contextlib.contextmanager
-def saying(what: str) -> Iterator[None]:
+def warn_on_write_error(what: str) -> Iterator[None]:
     """Log a warning if a file cannot be written, and let the run continue."""
     try:
         yield
@@ -89,6 +89,6 @@ def rewrite(path: pathlib.Path, text: str) -> None:
 def record_outcome(workdir: pathlib.Path, outcome: str, best: str) -> None:
     """Write to status.json how the run has ended, and its `Task.best`. The next start of the run drops both."""
     if processes.is_first():
-        with saying(STATUS):
+        with warn_on_write_error(STATUS):
             status = json.loads((workdir / STATUS).read_text())
             rewrite(workdir / STATUS, json.dumps(status | {"outcome": outcome, "best": best}))

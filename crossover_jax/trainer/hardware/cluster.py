@@ -40,7 +40,7 @@ class Cluster(NamedTuple):
         return np.inf if self.pool_bytes is None else memory.USABLE * self.pool_bytes
 
 
-def cluster_of(devices: Sequence[jax.Device], pool_bytes: int | None, *, is_island: bool = False) -> Cluster:
+def summarize_devices(devices: Sequence[jax.Device], pool_bytes: int | None, *, is_island: bool = False) -> Cluster:
     """Summarize real or compile-only devices as a `Cluster`, counting each process as a host."""
     first = devices[0]
     num_hosts = len({device.process_index for device in devices})
@@ -56,7 +56,9 @@ def gpu_cluster(topology: GpuTopology, *, is_island: bool = False) -> Cluster:
     gpu = GPUS[topology.card]
     major, minor = gpu.compute_capability
     target = Target("gpu", major + minor / 10)
-    return Cluster(target, gpu.device_kind, topology.num_hosts, topology.gpus_per_host, memory.pool_of(gpu), is_island)
+    return Cluster(
+        target, gpu.device_kind, topology.num_hosts, topology.gpus_per_host, memory.compute_pool_bytes(gpu), is_island
+    )
 
 
 def survey(devices: Sequence[jax.Device], *, is_island: bool = False) -> Cluster:
@@ -64,7 +66,7 @@ def survey(devices: Sequence[jax.Device], *, is_island: bool = False) -> Cluster
     local_devices = [device for device in devices if device.process_index == jax.process_index()]
     pool_bytes = min(memory.memory_stats(device).get("bytes_limit", 0) for device in local_devices)
     reports = processes.fetch(np.array([[pool_bytes // MIB, *_host_identity()]], np.int32))
-    cluster = cluster_of(devices, int(reports[:, 0].min()) * MIB or None, is_island=is_island)
+    cluster = summarize_devices(devices, int(reports[:, 0].min()) * MIB or None, is_island=is_island)
     if cluster.target.platform == "cpu" and not was_launched():  # as under `launch`, where a process plays a host
         return cluster
     processes_by_host = collections.Counter(map(tuple, reports[:, 1:].tolist()))

@@ -64,6 +64,6 @@ def parse_topology(text: str) -> GpuTopology:
     return GpuTopology(card, int(match[1] or 1), int(match[2]))
 
 
-def card_of(device_kind: str) -> str | None:
+def find_card(device_kind: str) -> str | None:
     """Return the key in `GPUS` for a JAX device kind, or None if it is unknown."""
     return next((card for card, gpu in GPUS.items() if gpu.device_kind == device_kind), None)

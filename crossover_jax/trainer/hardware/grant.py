@@ -19,7 +19,7 @@ def require_granted_accelerators() -> None:
         return
     if platforms == f"{os.environ.get('JAX_PLATFORMS')},cpu":  # importing `islands` has added that, not the user
         platforms = platforms.removesuffix(",cpu")
-    grant = f"JAX_PLATFORMS is {platforms}" if platforms and "cpu" not in platforms else _grant()
+    grant = f"JAX_PLATFORMS is {platforms}" if platforms and "cpu" not in platforms else _describe_grant()
     if grant is None:
         return
     cause = ""
@@ -34,7 +34,7 @@ def require_granted_accelerators() -> None:
     )
 
 
-def _grant() -> str | None:
+def _describe_grant() -> str | None:
     """Describe which scheduler gave this job accelerators; None if none did, or if they are hidden on purpose."""
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return None

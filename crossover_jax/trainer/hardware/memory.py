@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from crossover_jax.trainer.hardware.gpus import GIB, GPUS, Gpu, card_of
+from crossover_jax.trainer.hardware.gpus import GIB, GPUS, Gpu, find_card
 from crossover_jax.trainer.processes import changes
 
 PyTree = Any
@@ -48,7 +48,7 @@ def pool_fraction() -> float:
     return POOL_FRACTION
 
 
-def pool_of(gpu: Gpu) -> int:
+def compute_pool_bytes(gpu: Gpu) -> int:
     """Return the bytes of memory that JAX would take on this GPU."""
     return int(pool_fraction() * gpu.memory_bytes)
 
@@ -67,8 +67,8 @@ def available_memory(device: jax.Device) -> int | None:
         return limit
     if device.platform == "tpu":
         return _tpu_memory(device)
-    card = card_of(device.device_kind)
-    return None if card is None else pool_of(GPUS[card])
+    card = find_card(device.device_kind)
+    return None if card is None else compute_pool_bytes(GPUS[card])
 
 
 def _tpu_memory(device: jax.Device) -> int | None:

@@ -136,7 +136,7 @@ def weight_files(folder: pathlib.Path) -> list[str]:
     if (folder / WEIGHTS).is_file() or not (folder / INDEX).is_file():
         return [WEIGHTS]
     files = read_json(folder / INDEX).get("weight_map")
-    if not isinstance(files, dict) or not files or not all(map(_is_plain_name, files.values())):
+    if not isinstance(files, dict) or not files or not all(map(_is_bare_filename, files.values())):
         raise ValueError(f"{folder / INDEX} must have a `weight_map` from tensors to files beside it: fetch it again.")
     return sorted(set(files.values()))
 
@@ -158,7 +158,7 @@ def write_json(path: pathlib.Path, fields: dict[str, Any]) -> None:
     path.write_text(json.dumps(fields, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
-def _is_plain_name(name: Any) -> bool:
+def _is_bare_filename(name: Any) -> bool:
     return isinstance(name, str) and pathlib.PurePath(name).name == name
 
 
@@ -177,9 +177,9 @@ def _fetch(name: str, patterns: Sequence[str]) -> pathlib.Path:
 
     repository_name, _, revision = name.partition("@")
     snapshot = repository.snapshot(repository_name, revision)
-    files = _matching(snapshot.files, patterns)
+    files = _filter_by_patterns(snapshot.files, patterns)
     with disable_progress_bars():
-        snapshot.download(_matching(files, SMALL_FILES))
+        snapshot.download(_filter_by_patterns(files, SMALL_FILES))
     snapshot.download(files)
     return snapshot.folder
 
@@ -187,16 +187,16 @@ def _fetch(name: str, patterns: Sequence[str]) -> pathlib.Path:
 def _copy_from_bucket(name: str, patterns: Sequence[str]) -> pathlib.Path:
     url = run_path("--model", name)
     prefix = f"{url}/".removeprefix("gs://")
-    objects = {each.name.removeprefix(prefix): each for each in cache.objects(url) if each.name.startswith(prefix)}
+    objects = {each.name.removeprefix(prefix): each for each in cache.list_objects(url) if each.name.startswith(prefix)}
     if not objects:
         raise ValueError(f"`--model` must be a folder with a model's files, got {name}, below which there is nothing.")
-    cache.download(url, [objects[file] for file in _matching(objects, patterns)])
-    folder = cache.place_of(url)
+    cache.download(url, [objects[file] for file in _filter_by_patterns(objects, patterns)])
+    folder = cache.cached_path(url)
     copies = [path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()]
     for file in set(copies) - set(objects):  # of a model that had this name before: readers would take them
         (folder / file).unlink(missing_ok=True)
     return folder
 
 
-def _matching(files: Iterable[str], patterns: Sequence[str]) -> list[str]:
+def _filter_by_patterns(files: Iterable[str], patterns: Sequence[str]) -> list[str]:
     return [file for file in files if any(fnmatch.fnmatchcase(file, pattern) for pattern in patterns)]

@@ -32,10 +32,10 @@ NAME_THE_BASE = "name a base that is not quantized by --config.model.base=MODEL,
 INITIALIZATIONS = (True, False, "gaussian", "eva", "orthogonal")
 
 
-def targets_of(names: str | Iterable[str], source: str) -> tuple[str, ...]:
+def parse_targets(names: str | Iterable[str], source: str) -> tuple[str, ...]:
     """Parse LoRA's target layers from "all-linear", names with commas, or a list.
 
-    >>> targets_of("v_proj, q_proj", "`config.lora.targets`")
+    >>> parse_targets("v_proj, q_proj", "`config.lora.targets`")
     ('q_proj', 'v_proj')
     """
     if names == ALL_LINEAR:
@@ -46,7 +46,7 @@ def targets_of(names: str | Iterable[str], source: str) -> tuple[str, ...]:
     return tuple(name for name in LINEAR if name in listed)
 
 
-def base_of(name: str, chosen: str | None = None) -> str | None:
+def find_base_model(name: str, chosen: str | None = None) -> str | None:
     """Return an adapter's base model: the `chosen` one, or that of its config. None if `name` is no adapter."""
     path = None if name.endswith(".json") else hub.model_file(name, hub.ADAPTER_CONFIG)
     if path is None:
@@ -61,12 +61,12 @@ def base_of(name: str, chosen: str | None = None) -> str | None:
     base = config.get("base_model_name_or_path")
     if not isinstance(base, str) or not base:
         config.refuse("base_model_name_or_path", "a folder or a name on the Hub", NAME_THE_BASE)
-    with explaining_base(name):
+    with explain_base_errors(name):
         return hub.at_revision(base, config.get("revision") or None) if hub.is_on_hub(base) else base
 
 
 @contextlib.contextmanager
-def explaining_base(adapter: str) -> Iterator[None]:
+def explain_base_errors(adapter: str) -> Iterator[None]:
     """Add advice to errors about an adapter's base model, which is often a 4-bit copy or its author's folder."""
     try:
         yield
@@ -101,10 +101,10 @@ def read_adapter(name: str) -> tuple[Lora, dict[str, tensors.Stored]]:
             f"{name} must have {hub.ADAPTER_WEIGHTS}, got none: convert other formats with peft's `save_pretrained`."
         )
     stored = tensors.read_file(file)
-    return Lora(rank, alpha, _adapted(stored, name)), stored
+    return Lora(rank, alpha, _find_adapted_layers(stored, name)), stored
 
 
-def in_all_layers(stored: Mapping[str, tensors.Lazy], num_layers: int) -> dict[str, tensors.Lazy]:
+def fill_missing_layers(stored: Mapping[str, tensors.Lazy], num_layers: int) -> dict[str, tensors.Lazy]:
     """Add zero LoRA factors for the layers without an adapter. Two zero factors get no gradient, and stay zero."""
     zeros = {}
     for name, tensor in stored.items():
@@ -113,7 +113,7 @@ def in_all_layers(stored: Mapping[str, tensors.Lazy], num_layers: int) -> dict[s
     return {**zeros, **stored}
 
 
-def _adapted(stored: Mapping[str, Any], adapter: str) -> tuple[str, ...]:
+def _find_adapted_layers(stored: Mapping[str, Any], adapter: str) -> tuple[str, ...]:
     """Return the projections that an adapter has tensors for, and check that each has both factors."""
     targets = []
     for name in stored:
@@ -124,7 +124,7 @@ def _adapted(stored: Mapping[str, Any], adapter: str) -> tuple[str, ...]:
             if (needed := re.sub("lora_[AB]", factor, name)) not in stored:
                 raise ValueError(f"{adapter} lacks the tensor {needed}: fetch the whole adapter again.")
         targets.append(match["target"])
-    return targets_of(targets, f"The layers that {adapter} has tensors for")
+    return parse_targets(targets, f"The layers that {adapter} has tensors for")
 
 
 def config_fields(lora: Lora, base: str, revision: str | None) -> dict[str, Any]:

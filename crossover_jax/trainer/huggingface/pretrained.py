@@ -65,7 +65,7 @@ class Pretrained:
         """Return the base model's lazy tensors by name, without a tied head."""
         assert self.stored is not None
         if self.architecture.tie_word_embeddings:
-            return weights.tied(self.stored, self.name)
+            return weights.drop_tied_head(self.stored, self.name)
         return dict(self.stored)
 
 
@@ -87,22 +87,24 @@ def open_model(
     hub.require_extra()
     if hub.is_local(name) and pathlib.Path(name).expanduser().is_file():
         from_scratch = True
-    base = None if from_scratch else lora.base_of(name, base)
+    base = None if from_scratch else lora.find_base_model(name, base)
     if base is None:
-        return _open_base(name, ignore, from_scratch, with_weights)
+        return _open_base_model(name, ignore, from_scratch, with_weights)
 
     folder = hub.model_folder(name, weights=False)
     settings, stored = lora.read_adapter(name)
     record = read_base_record(next(iter(stored.values())).path)
     ignore = [*ignore, *(record.ignore or "").split(",")]
-    with lora.explaining_base(name):
-        model = _open_base(hub.at_revision(base, base_revision), ignore, from_scratch=False, with_weights=with_weights)
+    with lora.explain_base_errors(name):
+        model = _open_base_model(
+            hub.at_revision(base, base_revision), ignore, from_scratch=False, with_weights=with_weights
+        )
     if with_weights and model.stored and record.digest not in (None, tensors.sample_digest(model.stored)):
         processes.say(
             f"WARNING: the adapter {name} was trained on other weights than {model.name} has now. Name the original by "
             "--config.model.base=MODEL, or for `generate` by --base=MODEL."
         )
-    adapter = Adapter(settings, lora.in_all_layers(stored, model.architecture.num_hidden_layers), name, record)
+    adapter = Adapter(settings, lora.fill_missing_layers(stored, model.architecture.num_hidden_layers), name, record)
     adapter_fields: dict[str, Any] = {"adapter": adapter}
     if (folder / "tokenizer.json").is_file():
         adapter_fields["tokenizer"] = tokenizer.load(folder, base_eos_ids=model.tokenizer.eos_ids)
@@ -111,7 +113,7 @@ def open_model(
     return dataclasses.replace(model, **adapter_fields)
 
 
-def of_fields(fields: Mapping[str, Any], name: str) -> Pretrained:
+def from_config_fields(fields: Mapping[str, Any], name: str) -> Pretrained:
     """Describe a model with a byte tokenizer and no weights, from the fields of a config.json."""
     hub.require_extra()
     return Pretrained(
@@ -125,7 +127,7 @@ def of_fields(fields: Mapping[str, Any], name: str) -> Pretrained:
     )
 
 
-def _open_base(name: str, ignore: Collection[str], from_scratch: bool, with_weights: bool) -> Pretrained:
+def _open_base_model(name: str, ignore: Collection[str], from_scratch: bool, with_weights: bool) -> Pretrained:
     folder = hub.model_folder(name, weights=False)
     is_local = hub.is_local(name)
     path = hub.model_file(name, hub.CONFIG) if is_local else folder / hub.CONFIG

@@ -32,7 +32,7 @@ class _ByRows(Lazy):
             return np.concatenate([result[:, columns] for result in threads.map(self.function, pieces)])
 
 
-def quantized(named: Mapping[str, Lazy], kind: str) -> dict[str, Lazy]:
+def quantize_projections(named: Mapping[str, Lazy], kind: str) -> dict[str, Lazy]:
     """Replace the `weight` of each projection in the layers by lazily quantized `codes` and `scales`."""
     result = {}
     for name, tensor in named.items():
@@ -41,18 +41,22 @@ def quantized(named: Mapping[str, Lazy], kind: str) -> dict[str, Lazy]:
             continue
         shapes = quantization.shapes(kind, *tensor.shape)
         module = name.removesuffix(".weight")
-        codes = _ByRows(partial(quantization.codes_of, kind), tensor, shapes["codes"].shape, shapes["codes"].dtype)
-        scales = _ByRows(partial(quantization.scales_of, kind), tensor, shapes["scales"].shape, shapes["scales"].dtype)
+        codes = _ByRows(partial(quantization.compute_codes, kind), tensor, shapes["codes"].shape, shapes["codes"].dtype)
+        scales = _ByRows(
+            partial(quantization.compute_scales, kind), tensor, shapes["scales"].shape, shapes["scales"].dtype
+        )
         result[f"{module}.codes"] = codes
         result[f"{module}.scales"] = scales.astype(quantization.scale_dtype(kind, tensor.dtype))
     return result
 
 
-def dequantized(named: Mapping[str, Lazy], kind: str) -> dict[str, Lazy]:
+def round_projections(named: Mapping[str, Lazy], kind: str) -> dict[str, Lazy]:
     """Lazily round each projection's weight to the values that the quantized model computes with."""
     result = dict(named)
     for name in filter(_is_projection, named):
-        result[name] = _ByRows(partial(quantization.rounded, kind), named[name], named[name].shape, np.dtype("float32"))
+        result[name] = _ByRows(
+            partial(quantization.fake_quantize, kind), named[name], named[name].shape, np.dtype("float32")
+        )
     return result
 
 

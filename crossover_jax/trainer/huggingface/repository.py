@@ -51,7 +51,9 @@ class Snapshot:
         for name in names:
             paths.append(self.folder / name)
             if not paths[-1].is_file():
-                _patiently(partial(fetch, self.repository, name), f"{name} of the {NOUNS[self.kind]} {self.repository}")
+                _call_with_retries(
+                    partial(fetch, self.repository, name), f"{name} of the {NOUNS[self.kind]} {self.repository}"
+                )
         return paths
 
 
@@ -89,22 +91,22 @@ def cached_folder(repository: str, revision: str | None = None, *, kind: Kind = 
 
 def _resolve(repository: str, revision: str, kind: Kind) -> Snapshot:
     """Resolve a revision to its commit and file list, and remember the result for this process."""
-    result = _listed(repository, revision, kind) if COMMIT.fullmatch(revision) else None
+    result = _read_cached_listing(repository, revision, kind) if COMMIT.fullmatch(revision) else None
     if result is None:
-        result = _asked_or_cached(repository, revision, kind)
+        result = _request_snapshot(repository, revision, kind)
     for name in (revision, result.commit):
         _resolved[_cache_folder(repository, kind), name] = result
     return result
 
 
-def _asked_or_cached(repository: str, revision: str, kind: Kind) -> Snapshot:
+def _request_snapshot(repository: str, revision: str, kind: Kind) -> Snapshot:
     """Ask the Hub for a revision's commit and file list, falling back to the cache.
 
     With a cached commit, it retries only once. Outages were tested only against a mock.
     """
     from huggingface_hub import HfApi, constants
 
-    cached = _cached(repository, revision, kind)
+    cached = _find_cached_snapshot(repository, revision, kind)
     if cached is not None and constants.HF_HUB_OFFLINE:
         return cached
     request = partial(
@@ -112,22 +114,24 @@ def _asked_or_cached(repository: str, revision: str, kind: Kind) -> Snapshot:
     )
     name = repository if revision == "main" else f"{repository}@{revision}"
     try:
-        info: Any = _patiently(request, f"the {NOUNS[kind]} {name}", retries=None if cached is None else 1)
+        info: Any = _call_with_retries(request, f"the {NOUNS[kind]} {name}", retries=None if cached is None else 1)
     except ValueError as error:  # also a refusal: a job may lack the token with which the cache was filled
         if cached is None:
             raise
-        cause = _cause(error.__cause__ or error)
+        cause = _summarize_error(error.__cause__ or error)
         _warn(f"the Hub does not serve {name} ({cause}): taking commit {cached.commit} from the cache")
         return cached
     files = tuple(sorted(sibling.rfilename for sibling in info.siblings or ()))
     result = Snapshot(repository, kind, str(info.sha), files)
-    _store(_listing_path(repository, result.commit, kind), json.dumps(files))
+    _try_write_atomically(_listing_path(repository, result.commit, kind), json.dumps(files))
     if revision != result.commit:
-        _store(_cache_folder(repository, kind) / "refs" / revision, result.commit)  # where the Hub's client looks too
+        _try_write_atomically(
+            _cache_folder(repository, kind) / "refs" / revision, result.commit
+        )  # where the Hub's client looks too
     return result
 
 
-def _cached(repository: str, revision: str, kind: Kind) -> Snapshot | None:
+def _find_cached_snapshot(repository: str, revision: str, kind: Kind) -> Snapshot | None:
     """Return a revision's snapshot from the cache, or None.
 
     If another program fetched the model, the snapshot has only the files that it took.
@@ -137,7 +141,7 @@ def _cached(repository: str, revision: str, kind: Kind) -> Snapshot | None:
     folder = cached_folder(repository, revision, kind=kind)
     if folder is None or not folder.is_dir():
         return None
-    listed = _listed(repository, folder.name, kind)
+    listed = _read_cached_listing(repository, folder.name, kind)
     if listed is not None or kind == "dataset":  # nobody would notice a missing file of a data set
         return listed
     if not constants.HF_HUB_OFFLINE and not any(folder.glob("*.safetensors")):
@@ -146,7 +150,7 @@ def _cached(repository: str, revision: str, kind: Kind) -> Snapshot | None:
     return Snapshot(repository, kind, folder.name, tuple(sorted(files)))
 
 
-def _listed(repository: str, commit: str, kind: Kind) -> Snapshot | None:
+def _read_cached_listing(repository: str, commit: str, kind: Kind) -> Snapshot | None:
     try:
         files = json.loads(_listing_path(repository, commit, kind).read_text())
     except (OSError, ValueError):
@@ -164,7 +168,7 @@ def _listing_path(repository: str, commit: str, kind: Kind) -> pathlib.Path:
     return _cache_folder(repository, kind) / ".crossover_jax" / f"{commit}.json"
 
 
-def _store(path: pathlib.Path, text: str) -> None:
+def _try_write_atomically(path: pathlib.Path, text: str) -> None:
     """Write a file atomically and ignore errors: hosts may share the cache, and it may be read-only."""
     with contextlib.suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -173,7 +177,7 @@ def _store(path: pathlib.Path, text: str) -> None:
         unfinished.replace(path)
 
 
-def _patiently(request: Callable[[], T], what: str, retries: int | None = None) -> T:
+def _call_with_retries(request: Callable[[], T], what: str, retries: int | None = None) -> T:
     """Call `request`, and retry transient failures with backoff. `what` names it in messages. Raises `ValueError`."""
     import httpx2  # comes with huggingface_hub
     from huggingface_hub import errors
@@ -186,21 +190,21 @@ def _patiently(request: Callable[[], T], what: str, retries: int | None = None) 
             error: BaseException = caught
         if isinstance(error, errors.LocalEntryNotFoundError):  # how a download reports any failed request
             error = error.__cause__ or error
-        status = _status(error)
+        status = _http_status(error)
         is_transient = isinstance(error, httpx2.TransportError) or status in (408, 429) or status >= 500
         pauses = (RATE_LIMIT_PAUSES if status == 429 else PAUSES)[:retries]
         if not is_transient or attempt >= len(pauses):
-            raise ValueError(_explanation(error, what)) from error
+            raise ValueError(_explain_hub_error(error, what)) from error
         if attempt == 0:
-            _warn(f"waiting for the Hub to serve {what}: {_cause(error)}")
+            _warn(f"waiting for the Hub to serve {what}: {_summarize_error(error)}")
         time.sleep(pauses[attempt] * random.SystemRandom().uniform(1, 1.25))  # or all hosts would ask again at once
         attempt += 1
 
 
-def _explanation(error: BaseException, what: str) -> str:
+def _explain_hub_error(error: BaseException, what: str) -> str:
     from huggingface_hub import errors
 
-    status = _status(error)
+    status = _http_status(error)
     if isinstance(error, errors.GatedRepoError):
         advice = "it is gated, so accept its terms there, then run `hf auth login` or set HF_TOKEN"
     elif isinstance(error, errors.RevisionNotFoundError):
@@ -215,17 +219,19 @@ def _explanation(error: BaseException, what: str) -> str:
         return f"{what} cannot be written to the Hub's cache ({error.strerror}): set HF_HOME to another folder."
     else:
         advice = "check the network, HF_ENDPOINT and HF_HUB_OFFLINE, or name a folder with its files"
-    return f"{what} is not in the cache, and the Hugging Face Hub does not serve it ({_cause(error)}): {advice}."
+    return (
+        f"{what} is not in the cache, and the Hugging Face Hub does not serve it ({_summarize_error(error)}): {advice}."
+    )
 
 
-def _status(error: Any) -> int:
+def _http_status(error: Any) -> int:
     """Return an error's HTTP status code, or 0 if there was no response."""
     return getattr(getattr(error, "response", None), "status_code", 0)
 
 
-def _cause(error: Any) -> str:
-    if _status(error):
-        return f"HTTP {_status(error)} {error.response.reason_phrase}".strip()
+def _summarize_error(error: Any) -> str:
+    if _http_status(error):
+        return f"HTTP {_http_status(error)} {error.response.reason_phrase}".strip()
     first_line = str(error).strip().partition("\n")[0]
     return f"{type(error).__name__}: {first_line[:200]}"
 

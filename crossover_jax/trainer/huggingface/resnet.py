@@ -65,28 +65,28 @@ class Architecture:
         )
 
 
-def is_of_timm(config: Mapping[str, Any]) -> bool:
+def is_timm_config(config: Mapping[str, Any]) -> bool:
     return "architecture" in config and config.get("model_type", "timm_wrapper") == "timm_wrapper"
 
 
-def architecture_of(name: str, config: Mapping[str, Any]) -> Architecture:
+def parse_architecture(name: str, config: Mapping[str, Any]) -> Architecture:
     """Parse a ResNet's architecture from its config.json. Raises `ValueError` for all that is not implemented."""
-    if is_of_timm(config):
-        return _architecture_of_timm(name, config)
+    if is_timm_config(config):
+        return _parse_timm_architecture(name, config)
     fields = {field.name: config[field.name] for field in dataclasses.fields(Architecture) if field.name in config}
     found = Architecture(**fields)
-    num_stages = len(found.depths) if _are_sizes(found.depths) else 0
+    num_stages = len(found.depths) if _are_positive_integers(found.depths) else 0
     multiple = 4 if found.layer_type == "bottleneck" else 1
     requirements = {
         "num_channels": (found.num_channels in (1, 3), "1 or 3"),
-        "embedding_size": (_are_sizes([found.embedding_size]), "a positive integer"),
+        "embedding_size": (_are_positive_integers([found.embedding_size]), "a positive integer"),
         "depths": (
             num_stages > 0 and sum(found.depths) <= MAX_LAYERS,
             f"a list of positive integers with a sum of at most {MAX_LAYERS:,}",
         ),
         "layer_type": (found.layer_type in ("basic", "bottleneck"), "'basic' or 'bottleneck'"),
         "hidden_sizes": (
-            _are_sizes(found.hidden_sizes, multiple) and len(found.hidden_sizes) == num_stages,
+            _are_positive_integers(found.hidden_sizes, multiple) and len(found.hidden_sizes) == num_stages,
             f"a positive multiple of {multiple} for each of the {num_stages} `depths`",
         ),
         "hidden_act": (found.hidden_act == "relu", "'relu'"),
@@ -105,7 +105,7 @@ def architecture_of(name: str, config: Mapping[str, Any]) -> Architecture:
     return found
 
 
-def classes_of(config: Mapping[str, Any]) -> list[str]:
+def read_class_names(config: Mapping[str, Any]) -> list[str]:
     """Return the names of the head's classes in their order; none if the config does not name them."""
     names = config.get("id2label") or config.get("label_names") or []
     if isinstance(names, dict):
@@ -126,7 +126,7 @@ def read_weights(folder: pathlib.Path, like: PyTree, *, of_timm: bool) -> PyTree
     def read(path: tuple, wanted: jax.ShapeDtypeStruct) -> tensors.Lazy:
         ours = jax.tree_util.keystr(path[1:], simple=True, separator="/")
         name = _name_in_timm(ours) if of_timm else _name_in_transformers(ours)
-        shape = tuple(wanted.shape[axis] for axis in _to_torch(wanted.ndim))
+        shape = tuple(wanted.shape[axis] for axis in _torch_axis_order(wanted.ndim))
         got = stored[name].shape if name in stored else "no such tensor"
         if got != shape:
             raise ValueError(
@@ -134,7 +134,7 @@ def read_weights(folder: pathlib.Path, like: PyTree, *, of_timm: bool) -> PyTree
                 "download the whole model again."
             )
         unread.discard(name)
-        return stored[name].transpose(*np.argsort(_to_torch(wanted.ndim)).tolist()).astype(np.float32)
+        return stored[name].transpose(*np.argsort(_torch_axis_order(wanted.ndim)).tolist()).astype(np.float32)
 
     weights = jax.tree.map_with_path(read, like)
     if unread:
@@ -150,7 +150,7 @@ def write(folder: pathlib.Path, architecture: Architecture, classes: Sequence[st
     named = {}
     for path, leaf in jax.tree.leaves_with_path(weights):
         name = _name_in_transformers(jax.tree_util.keystr(path[1:], simple=True, separator="/"))
-        named[name] = np.asarray(leaf).transpose(_to_torch(leaf.ndim))
+        named[name] = np.asarray(leaf).transpose(_torch_axis_order(leaf.ndim))
         if name.endswith("running_mean"):
             named[name.replace("running_mean", COUNTER)] = np.zeros((), np.int64)
     tensors.write_folder(folder, named)
@@ -165,13 +165,13 @@ def write(folder: pathlib.Path, architecture: Architecture, classes: Sequence[st
     hub.write_json(folder / hub.CONFIG, config | dataclasses.asdict(architecture))
 
 
-def _are_sizes(values: Any, multiple: int = 1) -> bool:
+def _are_positive_integers(values: Any, multiple: int = 1) -> bool:
     if not isinstance(values, list | tuple):
         return False
     return all(type(value) is int and value > 0 and value % multiple == 0 for value in values)
 
 
-def _architecture_of_timm(name: str, config: Mapping[str, Any]) -> Architecture:
+def _parse_timm_architecture(name: str, config: Mapping[str, Any]) -> Architecture:
     given = {key: config.get(key) for key in ("architecture", "model_args", "global_pool") if config.get(key)}
     if str(config["architecture"]) not in TIMM or "model_args" in given or given.get("global_pool", "avg") != "avg":
         raise ValueError(
@@ -184,7 +184,7 @@ def _architecture_of_timm(name: str, config: Mapping[str, Any]) -> Architecture:
     return Architecture(hidden_sizes=sizes, depths=depths, layer_type=layer_type)
 
 
-def _to_torch(ndim: int) -> tuple[int, ...]:
+def _torch_axis_order(ndim: int) -> tuple[int, ...]:
     """Return the permutation from our `[height, width, inputs, outputs]` or `[inputs, outputs]` to PyTorch's axes."""
     if ndim == 4:
         return 3, 2, 0, 1

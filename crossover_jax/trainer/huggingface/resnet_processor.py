@@ -60,7 +60,7 @@ def read(path: pathlib.Path, channels: int) -> Preprocessing:
         raise ValueError(f"{path} cannot be followed ({error}): correct it in a copy of the model's folder.") from None
 
 
-def of_timm(name: str, config: Mapping[str, Any]) -> Preprocessing:
+def read_timm_config(name: str, config: Mapping[str, Any]) -> Preprocessing:
     """Parse timm's evaluation transform, at the training resolution, into our `Preprocessing`.
 
     Raises `ValueError` for all that is not implemented.
@@ -74,8 +74,8 @@ def of_timm(name: str, config: Mapping[str, Any]) -> Preprocessing:
             height=size,
             width=size,
             shorter_side=_shorter_side(size, fields.get("crop_pct", 0.875)),
-            mean=_per_channel(fields["mean"], 3),
-            std=_per_channel(fields["std"], 3),
+            mean=_broadcast_to_channels(fields["mean"], 3),
+            std=_broadcast_to_channels(fields["std"], 3),
             resample=fields.get("interpolation", "bicubic"),
         )
     except (ValueError, TypeError, KeyError, ZeroDivisionError) as error:
@@ -128,9 +128,9 @@ def _geometry(kind: str, fields: Mapping[str, Any]) -> tuple[int, int, int | Non
             side = size["shortest_edge"]
             return side, side, _shorter_side(side, fields["crop_pct"]) if side < CONVNEXT_CROPS_BELOW else None
     elif is_by_side and crops:
-        return *_height_and_width(fields["crop_size"]), size["shortest_edge"]
+        return *_parse_height_and_width(fields["crop_size"]), size["shortest_edge"]
     elif not is_by_side and not crops:
-        return *_height_and_width(size), None
+        return *_parse_height_and_width(size), None
     raise ValueError(f"`size` {size} with `do_center_crop` {crops} is not implemented for the processor of {kind}")
 
 
@@ -141,7 +141,7 @@ def _shorter_side(size: int, crop_pct: float) -> int:
     return int(size / crop_pct)
 
 
-def _height_and_width(size: Any) -> tuple[int, int]:
+def _parse_height_and_width(size: Any) -> tuple[int, int]:
     if isinstance(size, int):
         return size, size
     if isinstance(size, dict):
@@ -155,12 +155,12 @@ def _normalization(fields: Mapping[str, Any], channels: int) -> tuple[tuple[floa
     white = 255 * fields.get("rescale_factor", 1 / 255) if fields.get("do_rescale", True) else 255
     if not fields.get("do_normalize", True):
         return (0.0,) * channels, (1 / white,) * channels
-    mean = tuple(value / white for value in _per_channel(fields["image_mean"], channels))
-    std = tuple(value / white for value in _per_channel(fields["image_std"], channels))
+    mean = tuple(value / white for value in _broadcast_to_channels(fields["image_mean"], channels))
+    std = tuple(value / white for value in _broadcast_to_channels(fields["image_std"], channels))
     return mean, std
 
 
-def _per_channel(values: Any, channels: int) -> tuple[float, ...]:
+def _broadcast_to_channels(values: Any, channels: int) -> tuple[float, ...]:
     if np.size(values) not in (1, channels):
         raise ValueError(f"mean and deviation must have one value for each of {channels} channels, got {values}")
     return tuple(np.broadcast_to(np.asarray(values, float), channels).tolist())

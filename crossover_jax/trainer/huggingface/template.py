@@ -89,7 +89,7 @@ class Template:
     def render(self, messages: Sequence[Message], add_generation_prompt: bool, options: Mapping[str, Any]) -> str:
         """Render a conversation as text. `options` are further variables of the template, such as `tools`."""
         variables = {**self._variables, **options}
-        variables["messages"] = [_as_templates_expect(message) for message in messages]
+        variables["messages"] = [_prepare_message(message) for message in messages]
         variables["add_generation_prompt"] = add_generation_prompt
         try:
             return self._sandbox.render(self._compiled, variables)
@@ -260,7 +260,7 @@ def _excerpts(messages: Sequence[Message], turns: Sequence[int]) -> Iterator[tup
         yield first, sorted(frame.union(around(turns[first - 1] if first else 0, last_turn)))
 
 
-def _as_templates_expect(message: Message) -> dict[str, Any]:
+def _prepare_message(message: Message) -> dict[str, Any]:
     """Drop a message's None fields, and copy its reasoning to each name that templates read."""
     fields = {name: value for name, value in message.items() if value is not None}
     for name in REASONING:

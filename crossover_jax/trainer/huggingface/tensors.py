@@ -75,7 +75,7 @@ class Stored(Lazy):
 
         # The file is mapped for each read alone: pages that stay mapped count as the process's memory.
         with safetensors.safe_open(self.path, framework="numpy") as file:
-            if _shape_of(index) == self.shape:
+            if _slice_shape(index) == self.shape:
                 return file.get_tensor(self.name)
             return file.get_slice(self.name)[index]
 
@@ -88,7 +88,7 @@ class Zeros(Lazy):
     dtype: np.dtype
 
     def read(self, index: Slices) -> np.ndarray:
-        return np.zeros(_shape_of(index), self.dtype)
+        return np.zeros(_slice_shape(index), self.dtype)
 
 
 @dataclasses.dataclass(eq=False)
@@ -127,7 +127,7 @@ class _Stacked(Lazy):
     dtype: np.dtype
 
     def read(self, index: Slices) -> np.ndarray:
-        stacked = np.empty(_shape_of(index), self.dtype)
+        stacked = np.empty(_slice_shape(index), self.dtype)
         for row, source in enumerate(self.sources[index[0]]):
             stacked[row] = source.read(index[1:])
         return stacked
@@ -237,11 +237,11 @@ def write_folder(folder: pathlib.Path, tensors: Mapping[str, Any], *, shard_byte
     shards: list[dict[str, Any]] = [{}]
     filled = 0
     for name, tensor in tensors.items():
-        if shards[-1] and filled + _bytes_of(tensor) > shard_bytes:
+        if shards[-1] and filled + _count_bytes(tensor) > shard_bytes:
             shards.append({})
             filled = 0
         shards[-1][name] = tensor
-        filled += _bytes_of(tensor)
+        filled += _count_bytes(tensor)
     if len(shards) == 1:
         write_file(folder / hub.WEIGHTS, tensors)
         return
@@ -250,13 +250,13 @@ def write_folder(folder: pathlib.Path, tensors: Mapping[str, Any], *, shard_byte
         filename = f"model-{number:05}-of-{len(shards):05}.safetensors"
         write_file(folder / filename, shard)
         files.update(dict.fromkeys(shard, filename))
-    total = sum(map(_bytes_of, tensors.values()))
+    total = sum(map(_count_bytes, tensors.values()))
     hub.write_json(folder / hub.INDEX, {"metadata": {"total_size": total}, "weight_map": files})
 
 
-def _shape_of(index: Slices) -> tuple[int, ...]:
+def _slice_shape(index: Slices) -> tuple[int, ...]:
     return tuple(max(part.stop - part.start, 0) for part in index)
 
 
-def _bytes_of(tensor: Any) -> int:
+def _count_bytes(tensor: Any) -> int:
     return int(np.prod(tensor.shape)) * tensor.dtype.itemsize

@@ -45,11 +45,11 @@ class Tokenizer:
         self._arguments = (self._files, dict(model_config), tuple(stop_ids))
         config = _tokenizer_config(files)
         name = tokenizer_classes.class_name(config, dict(model_config))
-        fields = tokenizer_classes.rebuilt(json.loads(files["tokenizer.json"]), name, config)
+        fields = tokenizer_classes.apply_class_rules(json.loads(files["tokenizer.json"]), name, config)
         self._class_name = name
         self._is_byte_level = tokenizer_classes.is_byte_level(fields)
         self._named = _named_tokens(tokenizer_classes.DEFAULT_TOKENS.get(name, {}) | config)
-        self._backend = _backend(fields, config, list(self._named.values()))
+        self._backend = _build_backend(fields, config, list(self._named.values()))
         self._sources = _template_sources(files, config)
         self._templates: dict[tuple[str, datetime.date | None], Template] = {}
 
@@ -163,7 +163,9 @@ class Tokenizer:
     def save(self, folder: pathlib.Path) -> None:
         """Write tokenizer and templates, so that tokenizer.json alone gives the ids of training to whoever reads it."""
         config = _tokenizer_config(self._files)
-        fields = tokenizer_classes.rebuilt(json.loads(self._files["tokenizer.json"]), self._class_name, config)
+        fields = tokenizer_classes.apply_class_rules(
+            json.loads(self._files["tokenizer.json"]), self._class_name, config
+        )
         fields["added_tokens"] = [
             {"id": number, "content": token.content, **{flag: getattr(token, flag) for flag in TOKEN_FLAGS}}
             for number, token in sorted(self._added_tokens.items())
@@ -183,7 +185,7 @@ class Tokenizer:
         """Tokenize texts on all cores, without adding special tokens."""
         # Version 1 of tokenizers computes no offsets; before, that takes another method.
         encode = getattr(self._backend, "encode_batch_fast", self._backend.encode_batch)
-        return [_array(encoding) for encoding in encode(list(texts), add_special_tokens=False)]
+        return [_ids_to_numpy(encoding) for encoding in encode(list(texts), add_special_tokens=False)]
 
     def encode_documents(self, texts: Sequence[str]) -> tuple[Ids, Int[np.ndarray, "texts"]]:
         """Tokenize texts into one array, each between BOS and EOS, and return it with their end offsets."""
@@ -299,8 +301,8 @@ def load(folder: str | pathlib.Path, *, base_eos_ids: Sequence[int] = ()) -> Tok
             f"{folder} must hold a tokenizer.json: copy the model's into it, or write one with transformers, by "
             "`AutoTokenizer.from_pretrained(folder).save_pretrained(folder)`."
         )
-    model_config = _optional_json(folder / hub.CONFIG)
-    generation_config = _optional_json(folder / "generation_config.json")
+    model_config = _read_optional_json(folder / hub.CONFIG)
+    generation_config = _read_optional_json(folder / "generation_config.json")
     stop_ids = generation_config.get("eos_token_id", model_config.get("eos_token_id", list(base_eos_ids)))
     if not isinstance(stop_ids, list):
         stop_ids = [stop_ids]
@@ -341,7 +343,7 @@ def _byte_characters() -> list[str]:
     return [chr(byte) if chr(byte).isprintable() and byte != 32 else next(spare) for byte in range(256)]
 
 
-def _optional_json(path: pathlib.Path) -> dict[str, Any]:
+def _read_optional_json(path: pathlib.Path) -> dict[str, Any]:
     return hub.read_json(path) if path.is_file() else {}
 
 
@@ -364,7 +366,7 @@ def _named_tokens(config: Mapping[str, Any]) -> dict[str, str]:
     return named
 
 
-def _backend(fields: Mapping[str, Any], config: Mapping[str, Any], named: Sequence[str]) -> Any:
+def _build_backend(fields: Mapping[str, Any], config: Mapping[str, Any], named: Sequence[str]) -> Any:
     """Build the `tokenizers.Tokenizer`, including the tokens that only the config adds."""
     import tokenizers  # of the extra `huggingface`
 
@@ -401,7 +403,7 @@ def _template_sources(files: Mapping[str, bytes], config: Mapping[str, Any]) -> 
     return dict(entry or {})
 
 
-def _array(encoding: Any) -> Ids:
+def _ids_to_numpy(encoding: Any) -> Ids:
     if hasattr(encoding, "ids_dlpack"):  # a list would take longer than the tokenizing did
         return np.from_dlpack(encoding.ids_dlpack)
     return np.array(encoding.ids, np.int64)

@@ -42,20 +42,20 @@ def is_byte_level(fields: Fields) -> bool:
     return '"ByteLevel"' in json.dumps([fields.get("pre_tokenizer"), fields.get("decoder")])
 
 
-def rebuilt(fields: Fields, name: str, config: Fields) -> Fields:
+def apply_class_rules(fields: Fields, name: str, config: Fields) -> Fields:
     """Rewrite the fields of tokenizer.json as the class `name` does, without truncation, padding or dropout."""
     fields = {**fields, "truncation": None, "padding": None}
     if fields["model"].get("type", "BPE") != "BPE":
         return fields
     fields["model"] = {**fields["model"], "dropout": None}
     if name == "GPT2Tokenizer":
-        return fields | _gpt2(fields["model"], config)
+        return fields | _make_gpt2_fields(fields["model"], config)
     if name == "Qwen2Tokenizer":
-        return fields | _qwen2(fields["model"], config)
+        return fields | _make_qwen2_fields(fields["model"], config)
     if name == "LlamaTokenizer" and not is_byte_level(fields):
-        return fields | _llama(fields["model"], config)
+        return fields | _make_llama_fields(fields["model"], config)
     if name == "GemmaTokenizer":
-        return fields | _gemma(fields["model"])
+        return fields | _make_gemma_fields(fields["model"])
     return fields
 
 
@@ -75,44 +75,44 @@ def portable_config(config: Fields, fields: Fields) -> Fields:
     return portable
 
 
-def _gpt2(model: Fields, config: Fields) -> Fields:
-    byte_level = _byte_level(config, use_regex=True)
+def _make_gpt2_fields(model: Fields, config: Fields) -> Fields:
+    byte_level = _make_byte_level_fields(config, use_regex=True)
     return {
-        "model": _bpe(model, byte_fallback=False),
+        "model": _make_bpe_fields(model, byte_fallback=False),
         "normalizer": None,
         "pre_tokenizer": byte_level,
         "decoder": byte_level,
     }
 
 
-def _qwen2(model: Fields, config: Fields) -> Fields:
-    byte_level = _byte_level(config, use_regex=False)
+def _make_qwen2_fields(model: Fields, config: Fields) -> Fields:
+    byte_level = _make_byte_level_fields(config, use_regex=False)
     split = {"type": "Split", "pattern": {"Regex": QWEN2_WORDS}, "behavior": "Isolated", "invert": False}
     return {
-        "model": _bpe(model, byte_fallback=False),
+        "model": _make_bpe_fields(model, byte_fallback=False),
         "normalizer": {"type": "NFC"},
         "pre_tokenizer": {"type": "Sequence", "pretokenizers": [split, byte_level]},
         "decoder": byte_level,
     }
 
 
-def _llama(model: Fields, config: Fields) -> Fields:
+def _make_llama_fields(model: Fields, config: Fields) -> Fields:
     decoders = list(SENTENCEPIECE_DECODERS)
     scheme = "never"
     if config.get("add_prefix_space") is not False:
         scheme = "always" if config.get("legacy") else "first"
         decoders.append({"type": "Strip", "content": " ", "start": 1, "stop": 0})
     return {
-        "model": _bpe(model, byte_fallback=True),
+        "model": _make_bpe_fields(model, byte_fallback=True),
         "normalizer": None,
         "pre_tokenizer": {"type": "Metaspace", "replacement": "▁", "prepend_scheme": scheme, "split": False},
         "decoder": {"type": "Sequence", "decoders": decoders},
     }
 
 
-def _gemma(model: Fields) -> Fields:
+def _make_gemma_fields(model: Fields) -> Fields:
     return {
-        "model": {**_bpe(model, byte_fallback=True), "unk_token": "<unk>", "fuse_unk": True},
+        "model": {**_make_bpe_fields(model, byte_fallback=True), "unk_token": "<unk>", "fuse_unk": True},
         "normalizer": {"type": "Replace", "pattern": {"String": " "}, "content": "▁"},
         "pre_tokenizer": {
             "type": "Split",
@@ -124,10 +124,10 @@ def _gemma(model: Fields) -> Fields:
     }
 
 
-def _bpe(model: Fields, *, byte_fallback: bool) -> Fields:
+def _make_bpe_fields(model: Fields, *, byte_fallback: bool) -> Fields:
     return {"type": "BPE", "vocab": model["vocab"], "merges": model["merges"], "byte_fallback": byte_fallback}
 
 
-def _byte_level(config: Fields, *, use_regex: bool) -> Fields:
+def _make_byte_level_fields(config: Fields, *, use_regex: bool) -> Fields:
     add_prefix_space = bool(config.get("add_prefix_space"))
     return {"type": "ByteLevel", "add_prefix_space": add_prefix_space, "trim_offsets": True, "use_regex": use_regex}

@@ -13,7 +13,7 @@ from crossover_jax.trainer.huggingface.tensors import Lazy
 PyTree = Any
 EMBEDDING = "model.embed_tokens.weight"
 HEAD = "lm_head.weight"
-OF_PEFT = "base_model.model."  # begins the names in an adapter's file
+PEFT_PREFIX = "base_model.model."  # begins the names in an adapter's file
 ROWS_AT_ONCE = 8192  # of two embeddings that are compared
 
 
@@ -30,7 +30,7 @@ def tensor_name(path: tuple[str, ...], layer: int | None = None) -> str:
         parts.insert(0, "model")
     if path[-1] not in ("weight", "bias", "codes", "scales"):
         parts.append("weight")
-    prefix = OF_PEFT if path[-1].startswith("lora_") else ""
+    prefix = PEFT_PREFIX if path[-1].startswith("lora_") else ""
     return prefix + ".".join(parts)
 
 
@@ -83,7 +83,7 @@ def as_named(tree: PyTree) -> dict[str, np.ndarray]:
     return named
 
 
-def tied(named: Mapping[str, Lazy], source: str) -> dict[str, Lazy]:
+def drop_tied_head(named: Mapping[str, Lazy], source: str) -> dict[str, Lazy]:
     """Remove the output head of a model with tied embeddings, whose files may hold that matrix twice."""
     rest = dict(named)
     head = rest.pop(HEAD, None)
@@ -122,11 +122,11 @@ class _Merged(Lazy):
         return self.weight.read(index).astype(np.float32) + np.float32(self.scale) * change
 
 
-def merged(base: Mapping[str, Lazy], adapters: Mapping[str, Any], scale: float) -> dict[str, Lazy]:
+def merge_adapters(base: Mapping[str, Lazy], adapters: Mapping[str, Any], scale: float) -> dict[str, Lazy]:
     """Lazily merge LoRA into the base's weights, as W + scale B A. All are float32: bfloat16 would round the change."""
     named = {}
     for name, weight in base.items():
-        a, b = (adapters.get(f"{OF_PEFT}{name.removesuffix('.weight')}.lora_{letter}.weight") for letter in "AB")
+        a, b = (adapters.get(f"{PEFT_PREFIX}{name.removesuffix('.weight')}.lora_{letter}.weight") for letter in "AB")
         if a is None:
             named[name] = weight.astype(np.float32)
         else:

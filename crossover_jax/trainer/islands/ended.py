@@ -45,7 +45,7 @@ def has_ended(roster: islands.Roster, total: int) -> bool:
     return False
 
 
-def say_ended(roster: islands.Roster, total: int) -> None:
+def mark_ended(roster: islands.Roster, total: int) -> None:
     """Mark the run as finished in the roster's folder, if there is one, for islands that start later."""
     if isinstance(roster, islands.directory) and processes.is_first():
         try:

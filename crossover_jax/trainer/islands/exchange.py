@@ -12,7 +12,7 @@ from crossover_jax.trainer.settings.diloco import BETWEEN_ISLANDS, island_refuse
 ALGORITHMS = ("crossover", "diloco")
 
 
-def exchange_of(config: ConfigDict) -> dict[str, Any]:
+def exchange_arguments(config: ConfigDict) -> dict[str, Any]:
     """Translate the config's gossip or DiLoCo settings into arguments of `islands.Island`.
 
     Raises `ValueError` for settings that islands do not support.

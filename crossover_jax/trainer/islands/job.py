@@ -14,7 +14,7 @@ from crossover_jax.islands.network.stream import OTHER, PURPOSES
 from crossover_jax.trainer import hooks, processes
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.trainer.files.workdir import Row, saying
+from crossover_jax.trainer.files.workdir import Row, warn_on_write_error
 from crossover_jax.trainer.hooks import Step
 from crossover_jax.trainer.islands import joining as island_joining
 from crossover_jax.trainer.islands.joining import say_above_bar
@@ -25,7 +25,7 @@ from crossover_jax.trainer.islands.settings import Settings
 from crossover_jax.trainer.islands.sites import Sites
 from crossover_jax.trainer.islands.statistics import statistics_gap
 from crossover_jax.trainer.loop import Position
-from crossover_jax.trainer.reporting.baseline import criteria_of
+from crossover_jax.trainer.reporting.baseline import make_criteria
 from crossover_jax.trainer.reporting.verdict import Criteria
 from crossover_jax.trainer.reporting.window import Metrics, Summary
 from crossover_jax.trainer.settings.checks import device_counts, versions
@@ -50,7 +50,7 @@ class IslandJob:
         self.leaves = made.program.leaves
         self.evaluator = made.evaluate
         self.mean_of: list[str] | None = None  # the islands that have ended with the same model as this one
-        self._criteria = criteria_of(made.config, self.task, made.program.shapes.model_state, is_island=True)
+        self._criteria = make_criteria(made.config, self.task, made.program.shapes.model_state, is_island=True)
         self._sent_before = record.get("sent_bytes", {})
         self._state_bytes = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(made.program.shapes))
         if "algorithm" in made.exchange:  # φ and its momentum
@@ -220,5 +220,5 @@ class IslandJob:
         loss = float(np.mean(processes.fetch(metrics["loss"])))  # a program of all hosts, so all of them run it
         if processes.is_first():
             whole, exchange = self._seconds[-1]
-            with saying("--step_log"), open(path, "a") as file:
+            with warn_on_write_error("--step_log"), open(path, "a") as file:
                 file.write(f"{time.time():.4f} {self.island.clock:.0f} {whole:.5f} {exchange:.5f} {loss:.5f}\n")

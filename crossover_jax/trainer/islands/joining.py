@@ -15,7 +15,7 @@ from crossover_jax.islands.network.stream import OtherVersion
 from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.files.paths import run_path
 from crossover_jax.trainer.islands.exchange import ALGORITHMS
-from crossover_jax.trainer.settings.checks import completed
+from crossover_jax.trainer.settings.checks import complete_recorded_values
 from crossover_jax.trainer.settings.sites import adopt_run_settings
 
 
@@ -44,8 +44,8 @@ def config_of_run(
 
     Raises `islands.NoState` if no peer answers in `seconds`, and `ValueError` if one is of another version.
     """
-    run_settings = record["config"]["given"] if record else _asked(roster, name, tls, seconds)
-    known = completed({})
+    run_settings = record["config"]["given"] if record else _fetch_peer_settings(roster, name, tls, seconds)
+    known = complete_recorded_values({})
     if not isinstance(run_settings, dict) or not all(
         key in known or key.startswith("model.options.") for key in run_settings
     ):
@@ -55,7 +55,7 @@ def config_of_run(
     return adopt_run_settings(own, run_settings)
 
 
-def _asked(roster: islands.Roster, name: str, tls: islands.Tls | None, seconds: float) -> Any:
+def _fetch_peer_settings(roster: islands.Roster, name: str, tls: islands.Tls | None, seconds: float) -> Any:
     """Fetch the run's settings from a peer, retrying for up to `seconds`.
 
     The peer may still be loading its model, and listens only afterwards.

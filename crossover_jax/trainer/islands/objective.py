@@ -47,7 +47,7 @@ class Pace(NamedTuple):
     pause: float  # seconds after a step
 
 
-def members_of(entries: Mapping[str, Entry]) -> dict[str, Member]:
+def parse_members(entries: Mapping[str, Entry]) -> dict[str, Member]:
     """Parse the statistics that islands report, skipping islands with missing or out-of-range values."""
     members = {}
     for name, entry in entries.items():
@@ -74,19 +74,19 @@ def pooled_examples(members: Collection[Member]) -> float:
     return sum(islands[0].examples for islands in by_site(members).values())
 
 
-def pace_of(member: Member, present: Collection[Member], weighting: str) -> Pace:
+def compute_pace(member: Member, present: Collection[Member], weighting: str) -> Pace:
     """Compute an island's averaging weight, its pause after a step, and the examples that a step counts as.
 
     The site that needs longest for an epoch runs at full speed. No other steps more often than it, unless its own epoch
     needs that. One with less data repeats them, and each repetition counts for less.
 
     >>> large, small = Member("x", 20_000, 1, 1, 50, step_seconds=1.0), Member("y", 200, 1, 1, 50, step_seconds=0.25)
-    >>> pace_of(large, [large, small], "data"), pace_of(small, [large, small], "data")
+    >>> compute_pace(large, [large, small], "data"), compute_pace(small, [large, small], "data")
     (Pace(delivered=50.0, weight=50.0, pause=0.0), Pace(delivered=0.5, weight=0.5, pause=0.75))
     """
     if weighting == "speed":
         return Pace(member.batch_size, member.weight * member.batch_size, 0.0)
-    usual = _usual_seconds(present)
+    usual = _default_step_seconds(present)
     sites = by_site(present)
     epoch_seconds = {
         site: islands[0].examples / sum(island.batch_size / (island.step_seconds or usual) for island in islands)
@@ -106,9 +106,9 @@ def sample_weight(member: Member, weighting: str) -> float:
     return member.weight * {"data": member.terms_per_example, "speed": 1.0}.get(weighting, 1e6 / member.examples)
 
 
-def share_of(member: Member, present: Collection[Member], weighting: str) -> float:
+def planned_share(member: Member, present: Collection[Member], weighting: str) -> float:
     """Return an island's fraction of the global loss among the islands that are `present`."""
-    usual = _usual_seconds(present)
+    usual = _default_step_seconds(present)
 
     def speed(island: Member) -> float:
         return island.batch_size / (island.step_seconds or usual)
@@ -138,6 +138,6 @@ def weight_limit(share: float, weight_per_share: float, steps_left: float) -> fl
     return share * weight_per_share * 2 ** min(max(steps_left - 1, 0), 100)
 
 
-def _usual_seconds(members: Collection[Member]) -> float:
+def _default_step_seconds(members: Collection[Member]) -> float:
     """Return the step time to assume for an island that is not timed yet: the slowest known."""
     return max(member.step_seconds for member in members) or 1.0

@@ -44,7 +44,7 @@ class Pauses:
             if site not in self._last_steps or self._last_steps[site][0] != trained or (site in began) > is_paused:
                 self._last_steps[site] = trained, clock
             # From its last step on: the news of a pause comes some steps later.
-            share = sum(objective.share_of(member, present, self._weighting) for member in alike)
+            share = sum(objective.planned_share(member, present, self._weighting) for member in alike)
             self._missed[site] = share * (clock - self._last_steps[site][1])
             if is_paused:
                 self._began[site] = began.get(site, now)

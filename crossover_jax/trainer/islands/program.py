@@ -13,21 +13,21 @@ from ml_collections import ConfigDict
 import crossover_jax as cj
 from crossover_jax.trainer import data, processes, tasks
 from crossover_jax.trainer.configs.keys import DEFAULTS
-from crossover_jax.trainer.core.algorithms import narrow_wire, sends_differences
+from crossover_jax.trainer.core.algorithms import quantized_wire, sends_differences
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_schedule, optimizer_at, optimizer_definition
 from crossover_jax.trainer.core.program import (
     Program,
     abstract_batch,
+    build_program,
+    count_steps,
     first_state,
-    program_of,
-    steps_of,
+    round_steps,
     train_batches,
-    whole_steps,
 )
 from crossover_jax.trainer.core.step import TrainState
-from crossover_jax.trainer.islands.exchange import exchange_of
-from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys, upgraded
+from crossover_jax.trainer.islands.exchange import exchange_arguments
+from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys, upgrade_config
 from crossover_jax.trainer.settings.length import fitted_epochs, fitted_warmup
 from crossover_jax.trainer.settings.sites import fitted_keys
 from crossover_jax.trainer.task import Task
@@ -81,13 +81,13 @@ class IslandProgram(NamedTuple):
         epochs = self.config.epochs
         if "epochs" in fitted_keys(self.config):  # not whole ones, with which a newcomer could shorten the run
             epochs = fitted_epochs(epochs, examples, batch_size)
-        steps = self.fixed_steps or whole_steps(epochs * (examples / batch_size), self.config.round_up_steps)
+        steps = self.fixed_steps or round_steps(epochs * (examples / batch_size), self.config.round_up_steps)
         return steps * batch_size
 
 
 def check_island_settings(config: ConfigDict) -> None:
     """Raise `ValueError` for a setting that a mesh may have, and islands may not."""
-    exchange_of(config)
+    exchange_arguments(config)
     if optimizer_definition(config).divisor is None:
         raise ValueError(f"`config.optimizer` must be one that an island can run alone, got {config.optimizer!r}.")
     for key, reader in unread_keys(config, is_island=True):
@@ -119,21 +119,23 @@ def make_island_program(
       ValueError: for settings that do not fit together.
       data.DataMissing: if the data cannot be found.
     """
-    config = upgraded(config)
+    config = upgrade_config(config)
     check_settings(config)
     check_island_settings(config)
     task = task or tasks.make_task(config)
     train_set = task.train_data
     given = config.copy_and_resolve_references()
     given.batch_size = batch_size = run_batch_size or config.batch_size
-    num_steps = steps_of(given, train_set)
+    num_steps = count_steps(given, train_set)
     schedule_for = functools.lru_cache(8)(lambda steps: jax.jit(_schedule(config, steps)))
-    alone = of_one_island(config)
+    alone = single_island_config(config)
 
     # The optimizer knows how many islands share the batch, which `gossip_adamw` reads. Its learning rate is an argument
     # of the step, because it follows the run's clock and not this island's own steps.
     def programmed(rate: jax.Array | float = 0.0, seed: jax.Array | None = None) -> Program:
-        return program_of(alone, task, workers, num_steps, seed=seed, optimizer=optimizer_at(config, rate, task.roles))
+        return build_program(
+            alone, task, workers, num_steps, seed=seed, optimizer=optimizer_at(config, rate, task.roles)
+        )
 
     program = programmed()
     frozen = program.place_frozen()
@@ -163,7 +165,7 @@ def make_island_program(
         return compiled(state, *placed, np.float32(rate), np.int32(seed_of(life)), frozen)
 
     def batches(life: str, examples: float, rows: Rows | None = None) -> grain.DatasetIterator:
-        if rows is None and (index := part_of(life.rpartition("@")[0], config.num_workers)) is not None:
+        if rows is None and (index := batch_slice_index(life.rpartition("@")[0], config.num_workers)) is not None:
             rows = Rows(index * alone.batch_size, config.num_workers * alone.batch_size)
         if rows is not None:  # like a worker of a mesh, so that islands do not share examples
             begin, end, _ = program.batch_part((1, alone.batch_size))[1].indices(alone.batch_size)
@@ -196,7 +198,7 @@ def make_island_program(
         examples=alone.batch_size,
         total=num_steps * batch_size,
         steps_per_epoch=len(train_set) / batch_size,
-        exchange=exchange_of(config),
+        exchange=exchange_arguments(config),
         record=as_json(alone) | {"given": as_json(given), "data": tasks.digests(task)},
         batch_size=batch_size,
         fixed_steps=config.steps if is_pooled_length else num_steps,
@@ -204,7 +206,7 @@ def make_island_program(
     )
 
 
-def warmup_of(config: ConfigDict, num_steps: int) -> float:
+def warmup_fraction(config: ConfigDict, num_steps: int) -> float:
     """Return the warmup fraction, adapted to `num_steps` if the trainer may choose it."""
     if "schedule.warmup" in fitted_keys(config):
         return fitted_warmup(config.schedule, num_steps)
@@ -214,11 +216,11 @@ def warmup_of(config: ConfigDict, num_steps: int) -> float:
 def _schedule(config: ConfigDict, num_steps: int) -> Callable:
     """Build the learning-rate schedule for a run of `num_steps`."""
     schedule = config.schedule.copy_and_resolve_references()
-    schedule.warmup = warmup_of(config, num_steps)
+    schedule.warmup = warmup_fraction(config, num_steps)
     return make_schedule(schedule, num_steps, schedule.learning_rate)
 
 
-def of_one_island(config: ConfigDict) -> ConfigDict:
+def single_island_config(config: ConfigDict) -> ConfigDict:
     """Derive the config of a single worker that trains on its share of the batch without communicating.
 
     Raises `ValueError` if that share is empty.
@@ -235,17 +237,17 @@ def of_one_island(config: ConfigDict) -> ConfigDict:
     return alone
 
 
-def label_of(made: IslandProgram) -> str:
+def site_label(made: IslandProgram) -> str:
     """Return a hash of the training data, which identifies islands that share a dataset."""
     return processes.digest(made.program.task.train_data.digest.encode())[:32]
 
 
-def reference_of(made: IslandProgram, first: TrainState) -> dict[str, jax.Array] | None:
+def initial_reference(made: IslandProgram, first: TrainState) -> dict[str, jax.Array] | None:
     """Return the initial weights from which deltas are computed, or None if no deltas are sent.
 
     Pretrained weights keep their own dtypes.
     """
-    if narrow_wire(made.config) is None or not sends_differences(made.config, made.program.task):
+    if quantized_wire(made.config) is None or not sends_differences(made.config, made.program.task):
         return None
     reference = by_name(first.params)
     for name, given in _pretrained(made).items():
@@ -264,19 +266,19 @@ def _pretrained(made: IslandProgram) -> dict[str, Any]:
     return {} if pretrained is None else by_name(pretrained.params)
 
 
-def in_order(names: Collection[str]) -> list[str]:
+def sort_island_names(names: Collection[str]) -> list[str]:
     """Sort islands' names into the order in which they take their slices of a shared batch.
 
-    >>> in_order(["island-10", "island-9"]), in_order(["us-east-1", "eu-west-1"])
+    >>> sort_island_names(["island-10", "island-9"]), sort_island_names(["us-east-1", "eu-west-1"])
     (['island-9', 'island-10'], ['eu-west-1', 'us-east-1'])
     """
     return sorted(names, key=lambda name: (len(name), name))
 
 
-def part_of(name: str, count: int) -> int | None:
+def batch_slice_index(name: str, count: int) -> int | None:
     """Derive the index of an island's slice of each batch from its name, or return None.
 
-    >>> [part_of(name, 8) for name in ("island-3", "c", "spot-12", "mars")]
+    >>> [batch_slice_index(name, 8) for name in ("island-3", "c", "spot-12", "mars")]
     [3, 2, None, None]
     """
     digits = re.search(r"[0-9]+$", name)

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from crossover_jax import islands
-from crossover_jax.islands.arguments import advertised
+from crossover_jax.islands.arguments import advertised_address
 from crossover_jax.islands.network.roster import check_name
 from crossover_jax.islands.network.transport import Transport
 from crossover_jax.islands.network.validity import check_keys
@@ -89,7 +89,7 @@ def check(settings: Settings) -> None:
     if settings.transport is None and settings.bind is not None:
         processes.require_address("--bind", settings.bind)
     if settings.advertise and settings.bind:
-        advertised(settings.advertise, settings.bind)
+        advertised_address(settings.advertise, settings.bind)
     elif settings.advertise:
         processes.say("WARNING: --advertise has no effect: without --bind this island only dials out.")
     if settings.step_log and processes.is_first():

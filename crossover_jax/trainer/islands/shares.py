@@ -25,13 +25,13 @@ class Share(NamedTuple):
         return "+".join(self.names)
 
 
-def shares_of(members: Mapping[str, Member], held: Held, weighting: str, since: Held | None = None) -> list[Share]:
+def compute_shares(members: Mapping[str, Member], held: Held, weighting: str, since: Held | None = None) -> list[Share]:
     """Compute each site's planned and actual share of the examples that the model has learned from.
 
     Only examples beyond the counts in `since` are included. The list is empty if there are none.
 
     >>> members = {"a": Member("x", 900, 1, 1, 32), "b": Member("y", 100, 1, 1, 32)}
-    >>> [(share.site, share.planned, share.actual) for share in shares_of(members, {"a": 50.0, "b": 50.0}, "data")]
+    >>> [(share.site, share.planned, share.actual) for share in compute_shares(members, {"a": 50.0, "b": 50.0}, "data")]
     [('a', 0.9, 0.5), ('b', 0.1, 0.5)]
     """
     work = {
@@ -42,7 +42,7 @@ def shares_of(members: Mapping[str, Member], held: Held, weighting: str, since: 
     shares = []
     for site, alike in objective.by_site(members.values()).items() if total else ():
         names = [name for name, member in members.items() if member.site == site]
-        planned = sum(objective.share_of(member, members.values(), weighting) for member in alike)
+        planned = sum(objective.planned_share(member, members.values(), weighting) for member in alike)
         shares.append(Share(names, planned, sum(work[name] for name in names) / total))
     return shares
 
@@ -73,7 +73,7 @@ class ShareWatch:
         self._marked_at = clock, tick
         # Late changes count later, so only a gap that outlasts two of the shortest stretches is one.
         earlier = [then for _, at, then in self._marks if at <= tick - 2 * self._shortest_ticks]
-        shares = shares_of(members, held, self._weighting, earlier[-1]) if earlier else []
+        shares = compute_shares(members, held, self._weighting, earlier[-1]) if earlier else []
         self._marks.append((clock, tick, held))
         short = [share for share in shares if share.actual < LASTING_GAP * share.planned]
         named, self._warned_sites = self._warned_sites, {share.site for share in short}
@@ -85,11 +85,11 @@ class ShareWatch:
 
         The last third weighs most in the final model.
         """
-        whole = shares_of(members, held, self._weighting)
+        whole = compute_shares(members, held, self._weighting)
         told = "; ".join(f"{share.site} {share.actual:.1%} (planned {share.planned:.1%})" for share in whole)
         lines = [f"shares of the model's work: {told}"] if whole else []
         earlier = [then for clock, _, then in self._marks if 0 < clock <= LATE * total]
-        late = shares_of(members, held, self._weighting, earlier[-1]) if earlier else []
+        late = compute_shares(members, held, self._weighting, earlier[-1]) if earlier else []
         warnings = {}
         for when, shares in (("in the last third of the run", late), ("in this run", whole)):
             short = [share for share in shares if share.actual < FINAL_GAP * share.planned]

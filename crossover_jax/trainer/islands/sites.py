@@ -21,8 +21,8 @@ from crossover_jax.trainer.islands import objective
 from crossover_jax.trainer.islands.normalization import Normalization
 from crossover_jax.trainer.islands.objective import Member, Pace
 from crossover_jax.trainer.islands.pauses import Pauses
-from crossover_jax.trainer.islands.program import IslandProgram, Rows, in_order, label_of, warmup_of
-from crossover_jax.trainer.islands.shares import ShareWatch, shares_of
+from crossover_jax.trainer.islands.program import IslandProgram, Rows, site_label, sort_island_names, warmup_fraction
+from crossover_jax.trainer.islands.shares import ShareWatch, compute_shares
 from crossover_jax.trainer.reporting.window import Metrics
 from crossover_jax.trainer.settings.length import warn_of_few_examples
 from crossover_jax.trainer.settings.sites import fitted_keys
@@ -101,7 +101,7 @@ class Sites:
         self._pauses = Pauses(made.config.weighting, wait, island.patience)
         self._paused_seconds = 0.0  # of this island, up to its last step
         self._member = Member(
-            label_of(made),
+            site_label(made),
             examples=len(task.train_data),
             terms_per_example=float(np.clip(task.mean_weight or 1.0, *objective.BOUNDS["terms_per_example"])),
             weight=weight,
@@ -205,7 +205,7 @@ class Sites:
         """Return this island's goodput and actual share of training as metrics. Only DiLoCo has them."""
         members, held, name = self._members(), status.get("work", {}), self._island.name
         own_sites = {each: member._replace(site=each) for each, member in members.items()}
-        shares = shares_of(own_sites, held, self._made.config.weighting)
+        shares = compute_shares(own_sites, held, self._made.config.weighting)
         actual_share = next((share.actual for share in shares if share.site == name), None)
         figures = {"actual_share": actual_share, "goodput": status.get("goodput")}
         return {key: round(value, 4) for key, value in figures.items() if value is not None}
@@ -229,7 +229,7 @@ class Sites:
             # All wait or none, also one that has restarted and seen fewer pauses. It would take the others' share.
             do_others_wait = any(member.waiting for member in planned if not member.absence)
             is_waiting |= is_too_long or (do_others_wait and any(member.paused for member in planned))
-        self.turn = _of_first_host(self._plan_turn(members, dropped, is_waiting))
+        self.turn = _broadcast_from_first_host(self._plan_turn(members, dropped, is_waiting))
         self._island.max_lag = max(LARGEST_LAG * self.turn.total, FEWEST_MISSED * self.turn.batch_size)
         self._set_weight()
         self._tell(members)
@@ -258,11 +258,11 @@ class Sites:
 
     def pace(self, member: Member, present: Collection[Member]) -> Pace:
         """Compute an island's averaging weight and pause per step under the config's weighting."""
-        return objective.pace_of(member, present, self._made.config.weighting)
+        return objective.compute_pace(member, present, self._made.config.weighting)
 
     def _members(self) -> dict[str, Member]:
         """Return the statistics of all known islands by name, estimating step times not yet reported."""
-        members = objective.members_of(self._island.census.entries()) | {self._island.name: self._member}
+        members = objective.parse_members(self._island.census.entries()) | {self._island.name: self._member}
         for name, since in self._untimed_since.items():
             if name in members and not members[name].step_seconds and self._member.step_seconds:
                 # It tells its speed after two steps, so these take at least as long as they have so far.
@@ -287,11 +287,11 @@ class Sites:
         """Compute the run length, averaging weight, pause and batch slice for the next step."""
         present = self._balanced_members(members)
         alike = [name for name, member in members.items() if member.site == self._member.site]
-        readers = in_order([name for name in alike if not members[name].absence])
+        readers = sort_island_names([name for name in alike if not members[name].absence])
         batch_sizes = [int(members[name].batch_size) for name in readers]
         is_one_site = len(alike) == len(members)
         pace = self.pace(self._member, present)
-        self.share = objective.share_of(self._member, present, self._made.config.weighting)
+        self.share = objective.planned_share(self._member, present, self._made.config.weighting)
         total = self._total_examples(members, dropped)
         return Turn(
             total=total,
@@ -420,7 +420,7 @@ class Sites:
             self._say_once(
                 "recipe",
                 f"recipe of all sites: epochs={self.turn.total / self.turn.epoch:.3g}, "
-                f"schedule.warmup={warmup_of(config, num_steps):g}: {self.turn.epoch:,.0f} examples make "
+                f"schedule.warmup={warmup_fraction(config, num_steps):g}: {self.turn.epoch:,.0f} examples make "
                 f"{num_steps:,} steps of {self.turn.batch_size:,.0f}",
             )
         if dropped and self.turn.total < self._total_examples(members, ()):
@@ -439,7 +439,7 @@ class Sites:
             self._say(line)
 
 
-def _of_first_host(turn: Turn) -> Turn:
+def _broadcast_from_first_host(turn: Turn) -> Turn:
     """Broadcast the first host's plan for the next step to all hosts of the island.
 
     Hosts hear of their peers at different steps, and must act alike.

@@ -8,10 +8,10 @@ from ml_collections import ConfigDict
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs.keys import keys_with
 from crossover_jax.trainer.settings.sites import fitted_keys
-from crossover_jax.trainer.task import Task, language_model_of
+from crossover_jax.trainer.task import Task, get_language_model
 
 
-def terms_of(config: ConfigDict, task: Task) -> dict[str, str]:
+def connection_terms(config: ConfigDict, task: Task) -> dict[str, str]:
     """Collect the settings and hashes that must be equal for two islands to connect.
 
     Their names appear in the error, so they are flags where possible.
@@ -22,13 +22,13 @@ def terms_of(config: ConfigDict, task: Task) -> dict[str, str]:
         terms["--config.fitted"] = config.fitted
     if config.lora.rank is not None:
         terms["--config.lora.alpha"] = f"{config.lora.alpha or 2 * config.lora.rank:g}"
-    if tasks.kind_of(config).has_named_data:  # MNIST and Fashion-MNIST have the same shapes
+    if tasks.get_task_kind(config).has_named_data:  # MNIST and Fashion-MNIST have the same shapes
         terms["--config.dataset.name"] = config.dataset.name
     if task.classes and "--config.dataset.classes" not in terms:
         terms["the classes"] = json.dumps(list(task.classes), ensure_ascii=False)
     if task.frozen is not None:
         terms["the frozen weights"] = str(task.frozen_digest)
-    if model := language_model_of(task):
+    if model := get_language_model(task):
         meaning = model.source.tokenizer.meaning
         terms |= {f"the tokenizer's {part}": str(digest) for part, digest in meaning.items()}
     return terms
@@ -36,4 +36,4 @@ def terms_of(config: ConfigDict, task: Task) -> dict[str, str]:
 
 def data_settings(config: ConfigDict, task: Task) -> dict[str, Any]:
     """Return the config values inferred from this island's data, which joining islands must use too."""
-    return tasks.kind_of(config).data_settings(task)
+    return tasks.get_task_kind(config).data_settings(task)

@@ -4,7 +4,7 @@ import glob
 import os
 
 from crossover_jax.trainer.launch.job import Job
-from crossover_jax.trainer.launch.shrinking import counted
+from crossover_jax.trainer.launch.shrinking import format_count
 
 # As in trainer/processes/join.py, which the launcher does not import, because that loads JAX.
 ACCELERATORS = ("/dev/accel*", "/dev/vfio/[0-9]*", "/dev/nvidia[0-9]*", "/dev/kfd", "/dev/dxg")
@@ -12,14 +12,14 @@ ACCELERATORS = ("/dev/accel*", "/dev/vfio/[0-9]*", "/dev/nvidia[0-9]*", "/dev/kf
 
 def announcement(job: Job, islands: int) -> list[str]:
     """Return the lines that tell how many processes and CPU devices the launcher is about to start."""
-    started = f"{counted(job.processes, 'process')} with {counted(job.devices, 'virtual CPU device')} each"
+    started = f"{format_count(job.processes, 'process')} with {format_count(job.devices, 'virtual CPU device')} each"
     if islands:
-        started = f"{counted(islands, 'island')} of {started}"
+        started = f"{format_count(islands, 'island')} of {started}"
     devices = max(1, islands) * job.processes * job.devices
     cores = os.cpu_count() or 1
     if hasattr(os, "sched_getaffinity"):
         cores = len(os.sched_getaffinity(0))
-    lines = [f"starting {started}: {counted(devices, 'device')} on {counted(cores, 'core')}"]
+    lines = [f"starting {started}: {format_count(devices, 'device')} on {format_count(cores, 'core')}"]
     if job.devices > 1 and devices > cores:
         lines.append(
             "devices that share a core add messages and no speed: with one worker for each process, pass "

@@ -9,14 +9,14 @@ from crossover_jax.trainer.launch.supervisor import exit_code
 PREEMPTED = 75  # as in trainer/processes/preemption.py, which the launcher need not import
 
 
-def to_blame(failed: Mapping[int, int]) -> dict[int, int]:
+def find_root_failures(failed: Mapping[int, int]) -> dict[int, int]:
     """Select, of processes that failed together, those whose failure was not caused by the others.
 
     A process that loses a peer ends with an error or aborts; JAX aborts when its coordinator is gone.
 
-    >>> to_blame({0: -6, 1: -9, 2: 1})
+    >>> find_root_failures({0: -6, 1: -9, 2: 1})
     {1: -9}
-    >>> to_blame({0: 1, 1: -6})
+    >>> find_root_failures({0: 1, 1: -6})
     {0: 1}
     """
     for likely in (was_killed, is_preempted, is_error):
@@ -25,7 +25,7 @@ def to_blame(failed: Mapping[int, int]) -> dict[int, int]:
     return dict(failed)
 
 
-def code_of(blamed: Mapping[int, int]) -> int:
+def job_return_code(blamed: Mapping[int, int]) -> int:
     """Return a job's return code: that of the first process that caused its failure, else 0."""
     return next(iter(blamed.values()), 0)
 
@@ -64,17 +64,17 @@ def how_it_ended(code: int) -> str:
     return f"ended with {code}"
 
 
-def described(blamed: Mapping[int, int]) -> str:
+def describe_failure(blamed: Mapping[int, int]) -> str:
     """Describe in a sentence which processes of a job failed, and how.
 
-    >>> described({1: -9, 2: -9})
+    >>> describe_failure({1: -9, 2: -9})
     'processes 1, 2 were killed by SIGKILL'
-    >>> described({0: 75, 1: 75})
+    >>> describe_failure({0: 75, 1: 75})
     'the job was preempted'
-    >>> described({1: 137})
+    >>> describe_failure({1: 137})
     'process 1 ended with 137'
     """
-    code = code_of(blamed)
+    code = job_return_code(blamed)
     if is_preempted(code):
         return "the job was preempted"
     who = ", ".join(map(str, blamed))

@@ -4,10 +4,10 @@ import pathlib
 from collections.abc import Iterator, Mapping, Sequence
 
 
-def name_of(word: str) -> str | None:
+def parse_flag_name(word: str) -> str | None:
     """Return the name of the flag in a command-line argument, or None if the argument is a value.
 
-    >>> name_of("--resume-workers=average"), name_of("-config.seed"), name_of("runs/a")
+    >>> parse_flag_name("--resume-workers=average"), parse_flag_name("-config.seed"), parse_flag_name("runs/a")
     ('resume_workers', 'config.seed', None)
     """
     if not word.startswith("-"):
@@ -15,16 +15,16 @@ def name_of(word: str) -> str | None:
     return word.partition("=")[0].lstrip("-").replace("-", "_")
 
 
-def value_of(flags: Sequence[str], name: str) -> str | None:
+def find_flag_value(flags: Sequence[str], name: str) -> str | None:
     """Return the last value of a flag, also from a `--flagfile`, or None if it is not set.
 
-    >>> value_of(["--workdir=runs/a", "--keys", "runs/keys"], "keys")
+    >>> find_flag_value(["--workdir=runs/a", "--keys", "runs/keys"], "keys")
     'runs/keys'
     """
     found = None
     words = _with_flagfiles(flags)
     for word in words:
-        if name_of(word) == name:
+        if parse_flag_name(word) == name:
             found = _value(word, words)
     return found
 
@@ -35,19 +35,19 @@ def is_island(flags: Sequence[str]) -> bool:
     >>> is_island(["--found", "--name=a"]), is_island(["--config=lm"])
     (True, False)
     """
-    return any(name_of(word) in ("roster", "join", "found") for word in _with_flagfiles(flags))
+    return any(parse_flag_name(word) in ("roster", "join", "found") for word in _with_flagfiles(flags))
 
 
-def replaced(flags: Sequence[str], new: Mapping[str, str]) -> list[str]:
+def replace_flags(flags: Sequence[str], new: Mapping[str, str]) -> list[str]:
     """Return the flags with the values in `new` replacing those of the same name.
 
-    >>> replaced(["--workdir=runs/a", "--config.num_workers", "8"], {"config.num_workers": "6"})
+    >>> replace_flags(["--workdir=runs/a", "--config.num_workers", "8"], {"config.num_workers": "6"})
     ['--workdir=runs/a', '--config.num_workers=6']
     """
     kept = []
     words = iter(flags)
     for word in words:
-        if name_of(word) in new:
+        if parse_flag_name(word) in new:
             _value(word, words)  # goes with its flag
         else:
             kept.append(word)
@@ -64,7 +64,7 @@ def _with_flagfiles(flags: Sequence[str], opened: Sequence[pathlib.Path] = ()) -
     """Yield the arguments, with each of absl's `--flagfile`s replaced by its lines."""
     words = iter(flags)
     for word in words:
-        if name_of(word) != "flagfile":
+        if parse_flag_name(word) != "flagfile":
             yield word
             continue
         path = pathlib.Path(_value(word, words) or "").expanduser()

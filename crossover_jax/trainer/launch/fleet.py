@@ -43,7 +43,7 @@ def keep_running(
         while alive:
             ended = [name for name, group in alive.items() if group.poll(grace=grace)]
             for name in ended:
-                code = failures.code_of(failures.to_blame(alive.pop(name).first_failures))
+                code = failures.job_return_code(failures.find_root_failures(alive.pop(name).first_failures))
                 if failures.is_transient(code) and restarted[name] < restarts and not terminations.received:
                     restarted[name] += 1
                     say(f"island {name} {failures.how_it_ended(code)}; restart {restarted[name]} of {restarts}")

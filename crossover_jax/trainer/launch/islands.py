@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from crossover_jax.trainer.files.paths import URL
 from crossover_jax.trainer.launch.failures import say
-from crossover_jax.trainer.launch.flags import replaced, value_of
+from crossover_jax.trainer.launch.flags import find_flag_value, replace_flags
 from crossover_jax.trainer.launch.fleet import island_names, keep_running  # noqa: F401  # for callers
 from crossover_jax.trainer.launch.job import Job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
@@ -15,7 +15,7 @@ from crossover_jax.trainer.launch.supervisor import ProcessGroup
 def run_islands(job: Job, islands: int, *, restarts: int, grace: float) -> int:
     """Run copies of `job` as islands until all end, and return the exit code of the first lasting failure."""
     workdir = _workdir(job.flags)
-    if URL.match(workdir) and value_of(job.flags, "roster") is None:
+    if URL.match(workdir) and find_flag_value(job.flags, "roster") is None:
         say(f"the islands find each other in {default_roster(workdir)}")
 
     def start(index: int, name: str, group: ProcessGroup) -> None:
@@ -33,13 +33,13 @@ def island_flags(flags: Sequence[str], name: str, islands: int) -> list[str]:
     """
     workdir = _workdir(flags)
     own = {"workdir": os.path.join(workdir, name), "name": name}  # pathlib would take a slash from "gs://"
-    if value_of(flags, "roster") is None:
+    if find_flag_value(flags, "roster") is None:
         own["roster"] = default_roster(workdir)
-    if value_of(flags, "num_workers") is None and value_of(flags, "config.num_workers") is None:
+    if find_flag_value(flags, "num_workers") is None and find_flag_value(flags, "config.num_workers") is None:
         own["config.num_workers"] = str(islands)
-    if value_of(flags, "keys") is None:
-        return [*replaced(flags, own), "--plain_text"]
-    return replaced(flags, own)
+    if find_flag_value(flags, "keys") is None:
+        return [*replace_flags(flags, own), "--plain_text"]
+    return replace_flags(flags, own)
 
 
 def default_roster(workdir: str) -> str:
@@ -61,6 +61,6 @@ def default_roster(workdir: str) -> str:
 
 def _workdir(flags: Sequence[str]) -> str:
     """Return the value of --workdir, with `~` expanded."""
-    workdir = value_of(flags, "workdir")
+    workdir = find_flag_value(flags, "workdir")
     assert workdir is not None
     return os.path.expanduser(workdir)

@@ -22,7 +22,7 @@ from crossover_jax.commands import parser, tools
 from crossover_jax.islands.hook.environment import PREFIX
 from crossover_jax.trainer.launch.announcement import announcement
 from crossover_jax.trainer.launch.failures import PREEMPTED, say  # noqa: F401  # for callers
-from crossover_jax.trainer.launch.flags import is_island, name_of, value_of
+from crossover_jax.trainer.launch.flags import find_flag_value, is_island, parse_flag_name
 from crossover_jax.trainer.launch.job import PROGRAM, Job, command, free_port  # noqa: F401  # for callers
 from crossover_jax.trainer.launch.members import check_command, run_members
 from crossover_jax.trainer.launch.restarts import run_with_restarts
@@ -39,7 +39,7 @@ def main(argv: Sequence[str], *, program: Sequence[str] = PROGRAM) -> int:
             roster = args.roster or os.environ.get(f"{PREFIX}ROSTER") or _new_roster()
             options = {"devices": args.devices_per_process, "restarts": args.restarts, "grace": args.grace}
             return run_members(args.train_flags, args.islands, roster, **options)
-        if not args.islands and any(name_of(word) == "dry_run" and "=" not in word for word in job.flags):
+        if not args.islands and any(parse_flag_name(word) == "dry_run" and "=" not in word for word in job.flags):
             return run_with_restarts(job, restarts=0, grace=args.grace)  # without a folder or an announcement
         shape = read_shape(job) if args.shrink else None
         with _with_workdir(job, args.islands) as job:
@@ -70,12 +70,14 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         return args
     if args.roster is not None:
         parser.refuse("error: --roster is for a command: the trainer's islands take theirs behind --.")
-    if args.islands and value_of(args.train_flags, "join") is not None:
+    if args.islands and find_flag_value(args.train_flags, "join") is not None:
         parser.refuse(
             "error: --join is for one island, with a name that the run does not have yet: leave out --islands, and "
             "pass --name behind --."
         )
-    has_no_roster = not args.islands and is_island(args.train_flags) and value_of(args.train_flags, "roster") is None
+    has_no_roster = (
+        not args.islands and is_island(args.train_flags) and find_flag_value(args.train_flags, "roster") is None
+    )
     if has_no_roster and (args.processes or 1) > 1:
         parser.refuse("error: an island of several processes needs --roster: pass one, or leave out --processes.")
     args.processes = args.processes or (1 if args.islands or has_no_roster else 2)
@@ -87,7 +89,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 def _with_workdir(job: Job, islands: int) -> Iterator[Job]:
     """Give the job a --workdir if it has none, so that a restart resumes it and does not begin a new run."""
     is_one_island = not islands and is_island(job.flags)  # which takes a folder by its name
-    if is_one_island or value_of(job.flags, "workdir") is not None:
+    if is_one_island or find_flag_value(job.flags, "workdir") is not None:
         yield job
         return
     try:

@@ -17,20 +17,20 @@ def run_with_restarts(job: Job, *, restarts: int, grace: float, shape: shrinking
     with Terminations() as terminations:
         while True:
             blamed = run(job, grace, terminations)
-            code = failures.code_of(blamed)
+            code = failures.job_return_code(blamed)
             if terminations.received or restart >= restarts or not failures.is_transient(code):
                 return exit_code(code)
             restart += 1
-            note = f"{failures.described(blamed)}; restart {restart} of {restarts}"
+            note = f"{failures.describe_failure(blamed)}; restart {restart} of {restarts}"
             if shape is not None and failures.was_killed(code):
                 shape = shrinking.with_batch_of_run(shape, job)
                 smaller = shrinking.shrunk(shape, dead=len(blamed))
                 if smaller is None:
-                    say(f"{failures.described(blamed)}; nothing is left that could train")
+                    say(f"{failures.describe_failure(blamed)}; nothing is left that could train")
                     return exit_code(code)
                 note += f" with {shrinking.difference(shape, smaller, dead=len(blamed))}"
                 shape = smaller
-                job = shrinking.resized(job, shape)
+                job = shrinking.resize_job(job, shape)
             say(note)
 
 
@@ -41,4 +41,4 @@ def run(job: Job, grace: float, terminations: Terminations) -> dict[int, int]:
         while not group.poll(grace=grace):
             terminations.pass_on([group])
             time.sleep(POLL)
-    return failures.to_blame(group.first_failures)
+    return failures.find_root_failures(group.first_failures)

@@ -3,7 +3,7 @@
 import json
 from typing import NamedTuple
 
-from crossover_jax.trainer.launch.flags import replaced, value_of
+from crossover_jax.trainer.launch.flags import find_flag_value, replace_flags
 from crossover_jax.trainer.launch.job import Job
 
 
@@ -22,10 +22,10 @@ class Shape(NamedTuple):
 def read_shape(job: Job) -> Shape:
     """Read a job's numbers of workers and batch sizes from its flags. Exits if the config cannot be loaded."""
     from crossover_jax.trainer.cli import flags  # takes seconds to import, and only shrinking needs it
-    from crossover_jax.trainer.settings.sizes import sized
+    from crossover_jax.trainer.settings.sizes import fill_sizes
 
     flags.parse_flags(["train", *job.flags])
-    config = sized(flags.CONFIG.value, num_hosts=job.processes, devices_per_host=job.devices)
+    config = fill_sizes(flags.CONFIG.value, num_hosts=job.processes, devices_per_host=job.devices)
     return Shape(
         processes=job.processes,
         workers=config.num_workers,
@@ -43,18 +43,18 @@ def with_batch_of_run(shape: Shape, job: Job) -> Shape:
     from crossover_jax.trainer.files.workdir import CONFIG
 
     try:
-        path = run_path("workdir", value_of(job.flags, "workdir") or "") / CONFIG
+        path = run_path("workdir", find_flag_value(job.flags, "workdir") or "") / CONFIG
         return shape._replace(batch_size=json.loads(path.read_text())["batch_size"])
     except (OSError, ValueError, KeyError):
         return shape
 
 
-def resized(job: Job, shape: Shape) -> Job:
+def resize_job(job: Job, shape: Shape) -> Job:
     """Return the job that resumes the same run with the processes and workers of `shape`."""
     new = {"config.num_workers": str(shape.workers), "resume_workers": "overlap"}
-    if value_of(job.flags, "num_workers") is not None:  # two spellings must agree
+    if find_flag_value(job.flags, "num_workers") is not None:  # two spellings must agree
         new["num_workers"] = str(shape.workers)
-    return job._replace(processes=shape.processes, flags=replaced(job.flags, new))
+    return job._replace(processes=shape.processes, flags=replace_flags(job.flags, new))
 
 
 def shrunk(shape: Shape, dead: int) -> Shape | None:
@@ -66,21 +66,21 @@ def shrunk(shape: Shape, dead: int) -> Shape | None:
     (2, 4)
     """
     for processes in range(shape.processes - dead, 0, -1):
-        if not misfit(shape, processes):
+        if not explain_misfit(shape, processes):
             return shape._replace(processes=processes, workers=shape.workers * processes // shape.processes)
     return None
 
 
-def misfit(shape: Shape, processes: int) -> str:
+def explain_misfit(shape: Shape, processes: int) -> str:
     """Explain why the job cannot train with this number of processes, or return "" if it can.
 
-    >>> misfit(Shape(4, 8, devices=2, batch_size=256, eval_batch_size=1024), 3)
+    >>> explain_misfit(Shape(4, 8, devices=2, batch_size=256, eval_batch_size=1024), 3)
     '3 processes would be 6 workers, which do not divide the batch of 256'
-    >>> misfit(Shape(4, 2, devices=2, batch_size=256, eval_batch_size=1024), 3)
+    >>> explain_misfit(Shape(4, 2, devices=2, batch_size=256, eval_batch_size=1024), 3)
     '3 processes would be 1.5 workers'
     """
     workers, part = divmod(shape.workers * processes, shape.processes)
-    reason = f"{counted(processes, 'process')} would be {shape.workers * processes / shape.processes:g} workers"
+    reason = f"{format_count(processes, 'process')} would be {shape.workers * processes / shape.processes:g} workers"
     if part:
         return reason
     if shape.batch_size % (workers * shape.micro_batches):
@@ -95,17 +95,17 @@ def misfit(shape: Shape, processes: int) -> str:
 
 def difference(before: Shape, after: Shape, dead: int) -> str:
     """Describe how many processes and workers a job has left after shrinking."""
-    reason = misfit(before, before.processes - dead)
+    reason = explain_misfit(before, before.processes - dead)
     return (
-        f"{after.processes} of {counted(before.processes, 'process')} and {after.workers} of "
-        f"{counted(before.workers, 'worker')}" + (f" ({reason})" if reason else "")
+        f"{after.processes} of {format_count(before.processes, 'process')} and {after.workers} of "
+        f"{format_count(before.workers, 'worker')}" + (f" ({reason})" if reason else "")
     )
 
 
-def counted(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     """Format a number with its noun, in the plural if needed.
 
-    >>> counted(1, "process"), counted(2, "process"), counted(2, "worker")
+    >>> format_count(1, "process"), format_count(2, "process"), format_count(2, "worker")
     ('1 process', '2 processes', '2 workers')
     """
     return f"{number} {noun}" if number == 1 else f"{number} {noun}{'es' if noun.endswith('s') else 's'}"

@@ -137,15 +137,15 @@ def recalibrate(
     # Starting from zero, a running statistic becomes (1 - momentum) times the batch's.
     momenta = jax.tree.broadcast(momentum, model_state)
     stacked = jax.tree.map(lambda m, *x: np.stack(x).astype(np.float64) / (1 - m), momenta, *seen)
-    return jax.tree.map(lambda new, old: new.astype(old.dtype), _together(stacked), model_state)
+    return jax.tree.map(lambda new, old: new.astype(old.dtype), _combine_statistics(stacked), model_state)
 
 
-def _together(batches: PyTree) -> PyTree:
+def _combine_statistics(batches: PyTree) -> PyTree:
     """Combine means and variances of equal batches, `[batches, features]`, into those of all examples.
 
-    >>> _together({"norm": {"mean": np.array([[0.0], [2.0]]), "var": np.array([[1.0], [3.0]])}})
+    >>> _combine_statistics({"norm": {"mean": np.array([[0.0], [2.0]]), "var": np.array([[1.0], [3.0]])}})
     {'norm': {'mean': array([1.]), 'var': array([3.])}}
     """
     if "var" in batches:
         return {"mean": batches["mean"].mean(0), "var": batches["var"].mean(0) + batches["mean"].var(0)}
-    return {name: _together(below) for name, below in batches.items()}
+    return {name: _combine_statistics(below) for name, below in batches.items()}

@@ -97,7 +97,7 @@ def layer(x: jax.Array, p: dict[str, jax.Array]) -> jax.Array:
     y = rms_norm(x, p["attention_norm"])
     by_heads = (batch, sequence, *p["query"].shape[1:])
     q, k, v = ((y @ p[name].reshape(width, -1)).reshape(by_heads) for name in ("query", "key", "value"))
-    y = jax.nn.dot_product_attention(rotated(q), rotated(k), v, is_causal=True)
+    y = jax.nn.dot_product_attention(apply_rope(q), apply_rope(k), v, is_causal=True)
     x = x + y.reshape(x.shape) @ p["out"].reshape(-1, width)
     y = rms_norm(x, p["mlp_norm"])
     x = x + (jax.nn.silu(y @ p["gate"]) * (y @ p["up"])) @ p["down"]
@@ -125,7 +125,7 @@ def rms_norm(x: jax.Array, scale: jax.Array) -> jax.Array:
     return (normal * scale.reshape((1,) * (x.ndim - 1) + scale.shape)).astype(x.dtype)
 
 
-def rotated(x: jax.Array) -> jax.Array:
+def apply_rope(x: jax.Array) -> jax.Array:
     """Apply rotary position embeddings, so that attention scores depend on distances alone.
 
     The pair (i, i + d/2) of a head's d features is rotated by position * 10000^(-2i/d).

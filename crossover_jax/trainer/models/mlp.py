@@ -35,11 +35,11 @@ class MLP(nnx.Module):
         for k, layer in enumerate(self.layers):
             x = jax.nn.relu(layer(x))
             if train and self.dropout:
-                x = _drop(x, self.dropout, key, k)
+                x = _apply_dropout(x, self.dropout, key, k)
         return self.fc(x).astype(jnp.float32)
 
 
-def _drop(x: jax.Array, rate: float, key: jax.Array | None, layer: int) -> jax.Array:
+def _apply_dropout(x: jax.Array, rate: float, key: jax.Array | None, layer: int) -> jax.Array:
     if key is None:
         raise ValueError(f"`key` must be given to train with `dropout` {rate}, got None.")
     keep = jax.random.bernoulli(jax.random.fold_in(key, layer), 1 - rate, x.shape)

@@ -43,8 +43,8 @@ class BatchNorm(nnx.Module):
         # One pass: if the batch is sharded, a single all-reduce carries both moments.
         mean, square = parts.mean(axes, keepdims=True), jnp.square(parts).mean(axes, keepdims=True)
         var = jnp.maximum(square - jnp.square(mean), 0.0)
-        _follow(self.mean, mean)
-        _follow(self.var, var)
+        _update_running_average(self.mean, mean)
+        _update_running_average(self.var, var)
         return self._normalize(parts, mean, var).reshape(x.shape).astype(x.dtype)
 
     def _part_size(self, batch: int) -> int:
@@ -74,7 +74,7 @@ def _expand(v: jax.Array, ndim: int) -> jax.Array:
     return v.reshape((1,) * (ndim - 1) + v.shape)
 
 
-def _follow(running: nnx.BatchStat, batch: jax.Array) -> None:
+def _update_running_average(running: nnx.BatchStat, batch: jax.Array) -> None:
     """Move a running statistic `[features]` towards the average of `batch`, `[groups, 1, ..., features]`."""
     average = batch.mean(tuple(range(batch.ndim - 1))).astype(running[...].dtype)
     running.set_value(MOMENTUM * running[...] + (1 - MOMENTUM) * average)

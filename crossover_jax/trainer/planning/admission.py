@@ -9,7 +9,7 @@ from etils import epy
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.core.program import place_workers, steps_of
+from crossover_jax.trainer.core.program import count_steps, place_workers
 from crossover_jax.trainer.data import host
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import as_size, total_bytes
@@ -34,7 +34,7 @@ def check_before_reading(config: ConfigDict, cluster: Cluster, devices: Sequence
             fields |= run_identity(config)
         if config.link is not None:
             parse_link(config.link)
-        place_workers(island_program.of_one_island(config) if cluster.is_island else config, devices)
+        place_workers(island_program.single_island_config(config) if cluster.is_island else config, devices)
 
 
 def check_state_fits(config: ConfigDict, task: Task, cluster: Cluster) -> None:
@@ -72,7 +72,7 @@ def check_step(step: jax.stages.Compiled, config: ConfigDict, task: Task, cluste
         size += footprint.island.device_bytes(footprint.held(config.inner.fsdp).parameters, is_offloaded=is_offloaded)
         with processes.agreement():
             _require_room_on_host(footprint, config, is_offloaded=is_offloaded)
-    _act_on(verdicts.judge({"step": {"total_bytes_per_chip": size}}, config, task, cluster), cluster)
+    _enforce_verdict(verdicts.judge({"step": {"total_bytes_per_chip": size}}, config, task, cluster), cluster)
 
 
 def must_offload(
@@ -88,28 +88,30 @@ def must_offload(
 
 def check_before_download(config: ConfigDict, cluster: Cluster, devices: Sequence[jax.Device]) -> None:
     """Raise `DoesNotFit` for a language model that is too large. Where the estimate leaves a doubt, compile the run."""
-    if cluster.pool_bytes is None and not (cluster.is_island and tasks.kind_of(config).is_language_model):
+    if cluster.pool_bytes is None and not (cluster.is_island and tasks.get_task_kind(config).is_language_model):
         return
     with processes.agreement():
         task = planned_language_task(config, cluster)
         if task is None:
             return
         footprint = Footprint(config, task, cluster)
-        if not tasks.kind_of(config).is_user_code:  # a user's task may hold less than the one that stands in for it
+        if not tasks.get_task_kind(
+            config
+        ).is_user_code:  # a user's task may hold less than the one that stands in for it
             _require_room_for_state(footprint, config, task, cluster)
         if footprint.is_roomy(config.inner.fsdp, config.micro_batches):
             return
         processes.say("memory may be short: compiling the run from shapes, before any weight is downloaded")
         with planning(cluster.target), contextlib.redirect_stdout(io.StringIO()):  # the real task says the same
             task = tasks.make_task(config)
-        num_steps = steps_of(config, task.train_data)
+        num_steps = count_steps(config, task.train_data)
         run = AbstractRun(config, task, devices, num_steps=num_steps, is_island=cluster.is_island)
         footprint = Footprint(config, task, cluster)
     try:
         figures = run.compile_phases(footprint.island)
     except DoesNotFit as error:
         raise DoesNotFit(f"this run {verdicts.refusal(str(error), config, task, cluster)}") from None
-    _act_on(verdicts.judge(figures, config, task, cluster), cluster)
+    _enforce_verdict(verdicts.judge(figures, config, task, cluster), cluster)
     if footprint.island:
         with processes.agreement():
             _require_room_on_host(footprint, config, is_offloaded=figures["is_offloaded"])
@@ -161,7 +163,7 @@ def _host_phases(footprint: Footprint, config: ConfigDict, *, is_offloaded: bool
     return footprint.island.host_phases(held_bytes, is_offloaded=is_offloaded, is_first=processes.is_first())
 
 
-def _act_on(verdict: verdicts.Verdict, cluster: Cluster) -> None:
+def _enforce_verdict(verdict: verdicts.Verdict, cluster: Cluster) -> None:
     """Print a verdict on memory, or raise `DoesNotFit` if the run exceeds the devices' pool."""
     assert cluster.pool_bytes is not None
     if verdict.fits:

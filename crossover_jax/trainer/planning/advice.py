@@ -9,7 +9,7 @@ from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs.config import Config, with_values
 from crossover_jax.trainer.hardware.cluster import Cluster, gpu_cluster
-from crossover_jax.trainer.hardware.gpus import GPUS, GpuTopology, card_of
+from crossover_jax.trainer.hardware.gpus import GPUS, GpuTopology, find_card
 from crossover_jax.trainer.hardware.memory import POOL_FRACTION, as_size, is_pool_chosen, pool_fraction
 from crossover_jax.trainer.planning.footprint import Footprint, data_devices, rows_per_device, workers_per_device
 from crossover_jax.trainer.settings.layout import best_layout, plain_sizes, planned_language_task
@@ -43,10 +43,10 @@ def alternatives(config: ConfigDict, task: Task, cluster: Cluster, needs: dict[s
     if workers_per_device(config, cluster) > 1:
         count = workers_per_device(config, cluster)
         changes.append(f"--num_workers={config.num_workers // count}: a device holds {count} workers")
-    if tasks.kind_of(config).is_language_model:
-        changes += _for_language_model(config, task, cluster, (needs or {}).get("step", 0))
+    if tasks.get_task_kind(config).is_language_model:
+        changes += _suggest_for_language_model(config, task, cluster, (needs or {}).get("step", 0))
     elif too_large != ["evaluation"] or not changes:
-        changes += _for_any_task(config, cluster)
+        changes += _suggest_for_any_task(config, cluster)
     if _has_small_pool(cluster):
         changes.append(f"a larger pool may do: XLA_CLIENT_MEM_FRACTION={POOL_FRACTION}, set before JAX starts")
     return changes or ["a smaller model, or devices with more memory"]
@@ -54,13 +54,13 @@ def alternatives(config: ConfigDict, task: Task, cluster: Cluster, needs: dict[s
 
 def _has_small_pool(cluster: Cluster) -> bool:
     """Whether the user has shrunk the pool of GPUs, or JAX was started with its own default."""
-    card = card_of(cluster.device_kind)
+    card = find_card(cluster.device_kind)
     if card is not None and cluster.pool_bytes is not None:
         return cluster.pool_bytes < 0.95 * POOL_FRACTION * GPUS[card].memory_bytes
     return cluster.target.platform == "gpu" and (not is_pool_chosen() or pool_fraction() < POOL_FRACTION)
 
 
-def _for_any_task(config: ConfigDict, cluster: Cluster) -> list[str]:
+def _suggest_for_any_task(config: ConfigDict, cluster: Cluster) -> list[str]:
     """Suggest general ways to save memory: more micro-batches, more sharding or more devices."""
     changes = []
     rows = rows_per_device(config, cluster) // config.micro_batches
@@ -73,7 +73,7 @@ def _for_any_task(config: ConfigDict, cluster: Cluster) -> list[str]:
     return [*changes, "more devices for each worker, or larger ones"]
 
 
-def _for_language_model(config: ConfigDict, task: Task, cluster: Cluster, step_bytes: int) -> list[str]:
+def _suggest_for_language_model(config: ConfigDict, task: Task, cluster: Cluster, step_bytes: int) -> list[str]:
     """Suggest changes with which a language model's estimated memory fits, preferring another layout."""
     # Where the compiler has shown the estimate to be too low, the others are probably too low as well.
     estimate = Footprint(config, task, cluster).estimate(config.inner.fsdp, config.micro_batches)
@@ -88,14 +88,14 @@ def _for_language_model(config: ConfigDict, task: Task, cluster: Cluster, step_b
                 return [f"{change} (about {as_size(size)})"]
         return []
 
-    base = _Variant("", _reopened(config, cluster), task, cluster)
+    base = _Variant("", _reopen_layout(config, cluster), task, cluster)
     if other_layout := first_that_fits([base]):
         return other_layout
     kinds = (_smaller_states, _shorter_rows, _larger_cards, _more_devices)
     return [change for kind in kinds for change in first_that_fits(kind(base))]
 
 
-def _reopened(config: ConfigDict, cluster: Cluster) -> ConfigDict:
+def _reopen_layout(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     """Return a copy of the config in which the trainer may choose workers, sharding and batch sizes again."""
     reopened = Config(config.to_dict())
     reopened.suggest("inner.fsdp", 1)
@@ -157,7 +157,7 @@ def _larger_cards(base: _Variant) -> Iterator[_Variant]:
 def _more_devices(base: _Variant) -> Iterator[_Variant]:
     """Yield variants of the run with the number of devices doubled each time."""
     cluster = base.cluster
-    card = card_of(cluster.device_kind)
+    card = find_card(cluster.device_kind)
     config = base.config
     if not cluster.is_island and config.link is None:  # the layout that needs least, without a search among the others
         config = with_values(config, {"num_workers": cluster.num_slices})

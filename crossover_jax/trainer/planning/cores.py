@@ -9,7 +9,7 @@ from crossover_jax._base.axes import DEVICE_AXIS
 from crossover_jax._jaxpr.guard import collectives
 from crossover_jax._jaxpr.reading import CONTROL_FLOW, bodies, equations
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.data.host import available_cores, memory_limit
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.planning.footprint import Footprint
@@ -37,7 +37,9 @@ def prepare_simulation(config: ConfigDict) -> None:
         request_spare_devices(min(available_cores(), config.num_workers))
 
 
-def on_cores(config: ConfigDict, task: Task, cluster: Cluster, workers: Workers, stored_cores: int | None) -> Workers:
+def spread_over_cores(
+    config: ConfigDict, task: Task, cluster: Cluster, workers: Workers, stored_cores: int | None
+) -> Workers:
     """Spread simulated workers over CPU cores, if the run is long enough to gain and memory allows.
 
     A stored run has `stored_cores`. It keeps them if it can, since another number rounds differently.
@@ -47,7 +49,7 @@ def on_cores(config: ConfigDict, task: Task, cluster: Cluster, workers: Workers,
     counts = [count for count in range(1 + len(spare_devices()), 1, -1) if workers % count == 0]
     if stored_cores is not None:
         counts = [count for count in counts if count <= stored_cores]
-    elif steps_of(config, task.train_data) * config.batch_size < MIN_EXAMPLES:
+    elif count_steps(config, task.train_data) * config.batch_size < MIN_EXAMPLES:
         return workers
     footprint = Footprint(config, task, cluster)
     peak, frozen = footprint.estimate(1, config.micro_batches), footprint.held(1).frozen

@@ -12,13 +12,13 @@ from ml_collections import ConfigDict
 import crossover_jax as cj
 from crossover_jax.algorithms.orthogonalization import temporary_bytes
 from crossover_jax.costs.plan import ALL_BYTES
-from crossover_jax.trainer.core.algorithms import own_keys
+from crossover_jax.trainer.core.algorithms import algorithm_keys
 from crossover_jax.trainer.core.optimizers import make_optimizer
-from crossover_jax.trainer.core.program import program_of, variable_specs
+from crossover_jax.trainer.core.program import build_program, variable_specs
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.models.language.target import Target
-from crossover_jax.trainer.task import Task, Variables, by_name, language_model_of
+from crossover_jax.trainer.task import Task, Variables, by_name, get_language_model
 
 with epy.lazy_imports():  # most runs need none of them
     from crossover_jax.trainer.islands import program as island_program
@@ -31,7 +31,7 @@ LOGITS_AT_A_TIME = 2**26
 SAFETY_FACTOR = 1.5  # on estimated temporaries
 
 
-class Held(NamedTuple):
+class ResidentBytes(NamedTuple):
     """The bytes that lie on a device between steps. They are exact."""
 
     parameters: int
@@ -76,15 +76,15 @@ class Footprint:
         self.island: island_sizes.IslandSizes | None = None
         if cluster.is_island:
             optimizer = make_optimizer(config, num_steps=1000, roles=task.roles)
-            self._program = program_of(
-                island_program.of_one_island(config), task, 1, num_steps=1000, optimizer=optimizer
+            self._program = build_program(
+                island_program.single_island_config(config), task, 1, num_steps=1000, optimizer=optimizer
             )
             self.island = island_sizes.IslandSizes(config, self._program, cluster)
         else:
-            self._program = program_of(config, task, config.num_workers, num_steps=1000)
-        self._held: dict[int, Held] = {}
+            self._program = build_program(config, task, config.num_workers, num_steps=1000)
+        self._held: dict[int, ResidentBytes] = {}
 
-    def held(self, fsdp: int) -> Held:
+    def held(self, fsdp: int) -> ResidentBytes:
         """Compute the bytes of weights and optimizer state that stay on a device between steps.
 
         Raises `ValueError` if the task cannot be sharded over `fsdp` devices.
@@ -96,7 +96,7 @@ class Footprint:
             specs = variable_specs(self._config, self._task, mesh, Variables(shapes.params, frozen=frozen))
             state_specs = cj.state_specs(shapes.algorithm, shapes.params, specs.params)
             copies = workers_per_device(self._config, self._cluster)
-            self._held[fsdp] = Held(
+            self._held[fsdp] = ResidentBytes(
                 parameters=copies * _sharded_bytes(shapes.params, specs.params, mesh),
                 state=copies * (_sharded_bytes(shapes.algorithm, state_specs, mesh) + num_bytes(shapes.model_state)),
                 frozen=_sharded_bytes(frozen, specs.frozen, mesh),
@@ -111,7 +111,7 @@ class Footprint:
         config = self._config
         held = self.held(fsdp)
         backward = held.parameters * (1 if micro_batches == 1 else 2)  # gradients, and their sum
-        if model := language_model_of(self._task):
+        if model := get_language_model(self._task):
             tokens = self._count_tokens(micro_batches)
             per_worker = _pass_bytes(
                 model, tokens, self._cluster.target, is_sharded=fsdp > 1, tensor=config.inner.tensor
@@ -139,7 +139,7 @@ class Footprint:
 
     def _saved_bytes(self, micro_batches: int) -> float:
         """Bound the bytes of matmul and attention results saved for the backward pass without `remat`."""
-        model = language_model_of(self._task)
+        model = get_language_model(self._task)
         if model is None or model.remat:
             return 0
         sizes = model.source.architecture
@@ -173,7 +173,7 @@ class Footprint:
         estimate = self.estimate(fsdp, micro_batches)
         known = self.held(fsdp).total + self._saved_bytes(micro_batches)
         most = known + SAFETY_FACTOR * (estimate - known)
-        if language_model_of(self._task) is None:  # half is left for the activations
+        if get_language_model(self._task) is None:  # half is left for the activations
             most = 2 * estimate
         if with_outer_state and self.island and self.island.is_offloaded(most):
             return False
@@ -185,7 +185,7 @@ def _models_in_flight(config: ConfigDict, cluster: Cluster) -> float:
 
     Messages that are sent ahead stay quantized, both outgoing and incoming.
     """
-    keys = own_keys(config)
+    keys = algorithm_keys(config)
     peers, num_workers = keys.get("peers", 1), config.num_workers
     messages = 1 + peers
     if keys.get("all_pairs") and cluster.target.platform == "gpu" and 2 < num_workers < cluster.num_devices:

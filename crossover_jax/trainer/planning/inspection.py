@@ -8,7 +8,7 @@ import jax
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer import tasks
-from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.hardware.cluster import survey
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.processes import changes, say
@@ -40,7 +40,7 @@ def inspect_data(config: ConfigDict, *, examples: int = 3, sheet: str | os.PathL
       ValueError: for data or settings that `train` would refuse.
     """
     config = with_arguments(config)
-    kind = tasks.kind_of(config)
+    kind = tasks.get_task_kind(config)
     if kind.inspect is None:
         raise ValueError("`inspect` needs your files, and no --task: pass --data=PATH and the --model to train.")
     if examples < 0:
@@ -52,7 +52,7 @@ def inspect_data(config: ConfigDict, *, examples: int = 3, sheet: str | os.PathL
     with planning(cluster.target):
         num_examples = kind.inspect(config, examples, sheet)
     config = fit_to_examples(config, num_examples, cluster)
-    num_steps = steps_of(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
+    num_steps = count_steps(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
     say(
         f"steps on this machine: {num_steps:,} at batch size {config.batch_size:,}, which is "
         f"{num_steps * config.batch_size / num_examples:,.2f} epochs (config.num_workers={config.num_workers})"

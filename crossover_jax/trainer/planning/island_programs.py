@@ -10,7 +10,7 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax._base.leaves import PyTree, travels
 from crossover_jax.islands.gossip import coding
 from crossover_jax.islands.gossip.payload import Payload
-from crossover_jax.islands.outer.programs import programs_of
+from crossover_jax.islands.outer.programs import cached_programs
 from crossover_jax.islands.transfer import boxes
 from crossover_jax.islands.transfer.parameters import named_sharding
 from crossover_jax.trainer.planning.island_sizes import IslandSizes
@@ -30,14 +30,14 @@ def island_programs(island: IslandSizes, params: PyTree, mesh: Mesh) -> Named:
     leaves = list(filter(travels, jax.tree.leaves(params)))
     if island.outer:
         shardings = tuple(leaf.sharding for leaf in leaves)
-        programs = programs_of(island.outer.segmentation, island.outer.settings, shardings)
+        programs = cached_programs(island.outer.segmentation, island.outer.settings, shardings)
         yield from programs.traced(leaves, donate=True).items()
     else:
-        yield from _of_gossip(Payload(params, island.exchange["cut"], island.exchange["wire"]), leaves, island)
-    yield from _of_joins(leaves)
+        yield from _trace_gossip(Payload(params, island.exchange["cut"], island.exchange["wire"]), leaves, island)
+    yield from _trace_joins(leaves)
 
 
-def _of_gossip(payload: Payload, leaves: Leaves, island: IslandSizes) -> Named:
+def _trace_gossip(payload: Payload, leaves: Leaves, island: IslandSizes) -> Named:
     """Trace the programs that encode gossip messages and add received ones to the parameters."""
     shardings = tuple(leaf.sharding for leaf in leaves)
     references = [leaf if island.has_reference else None for leaf in leaves]
@@ -51,14 +51,14 @@ def _of_gossip(payload: Payload, leaves: Leaves, island: IslandSizes) -> Named:
         yield "add", coding.adder(program, shardings, True).trace(leaves, bits, bits, fractions, shift)
 
 
-def _of_joins(leaves: Leaves) -> Named:
+def _trace_joins(leaves: Leaves) -> Named:
     """Trace the programs that copy large arrays piece by piece to a joining island.
 
     The optimizer's moments need no others, because they are sharded like their parameters.
     """
     for leaf in dict.fromkeys(leaves):
         if leaf.size > boxes.LARGEST_MESSAGE:
-            (box,), *_ = boxes.bounded([[0]], [leaf.shape])
+            (box,), *_ = boxes.split_into_messages([[0]], [leaf.shape])
             piece = jax.ShapeDtypeStruct(box.shape, leaf.dtype)
             yield "read_piece", boxes.reader.trace(leaf, box.start, box.shape, leaf.sharding)
             yield "write_piece", boxes.writer(leaf.sharding).trace(leaf, box.start, piece)

@@ -9,11 +9,11 @@ from crossover_jax._base.leaves import travels, widened
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.islands.island import BUFFER
 from crossover_jax.islands.outer.footprint import OuterFootprint
-from crossover_jax.trainer.core.algorithms import narrow_wire, sends_differences
+from crossover_jax.trainer.core.algorithms import quantized_wire, sends_differences
 from crossover_jax.trainer.core.program import Program
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import num_bytes
-from crossover_jax.trainer.islands.exchange import exchange_of
+from crossover_jax.trainer.islands.exchange import exchange_arguments
 from crossover_jax.trainer.tasks.variables import by_name
 
 SAMPLE = 1 << 20  # values whose encoding tells the bytes of any large number
@@ -43,7 +43,7 @@ class IslandSizes:
 
     def __init__(self, config: ConfigDict, program: Program, cluster: Cluster):
         self.cluster = cluster
-        self.exchange = exchange_of(config)
+        self.exchange = exchange_arguments(config)
         params = {name: leaf for name, leaf in by_name(program.shapes.params).items() if travels(leaf)}
         leaves = [jax.ShapeDtypeStruct((1, *leaf.shape), leaf.dtype) for leaf in params.values()]
         self.model_bytes = num_bytes(leaves)
@@ -57,7 +57,7 @@ class IslandSizes:
         else:
             self.encoded_bytes = _encoded_bytes(leaves, Wire(self.exchange["wire"]))
             self._reference_bytes = 0
-            if narrow_wire(config) is not None and sends_differences(config, program.task):
+            if quantized_wire(config) is not None and sends_differences(config, program.task):
                 given = {} if program.task.pretrained is None else by_name(program.task.pretrained.params)
                 dtypes = {name: jax.dtypes.canonicalize_dtype(x.dtype) for name, x in (params | given).items()}
                 self._reference_bytes = sum(x.size * dtypes[name].itemsize for name, x in params.items())

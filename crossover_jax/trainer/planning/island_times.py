@@ -13,13 +13,13 @@ from crossover_jax.trainer.planning.island_sizes import IslandSizes
 WINDOW_BYTES = 2.65e6  # that one connection carries per round trip, with Linux's default buffers
 
 
-def on_link(island: IslandSizes, num_islands: int, link: Link, step_time: float | None) -> dict[str, Any]:
+def predict_times(island: IslandSizes, num_islands: int, link: Link, step_time: float | None) -> dict[str, Any]:
     """Predict an island's synchronization period and its time to join on a network link.
 
     The link's `latency` is one way. Without `step_time`, steps count as very short.
     """
     found = {"bytes_per_second": link.rate, "round_trip_seconds": 2 * link.latency, "islands": num_islands}
-    period = _of_outer_steps if island.outer else _of_gossip
+    period = _predict_diloco_period if island.outer else _predict_gossip_period
     found |= period(island, num_islands, link, step_time)
     num_batches = math.ceil(island.state_bytes / (2 * island.buffer_bytes))
     found["join_seconds"] = _fetch_seconds(island.state_bytes, num_batches, link, step_time)
@@ -28,7 +28,9 @@ def on_link(island: IslandSizes, num_islands: int, link: Link, step_time: float 
     return found
 
 
-def _of_outer_steps(island: IslandSizes, num_islands: int, link: Link, step_time: float | None) -> dict[str, Any]:
+def _predict_diloco_period(
+    island: IslandSizes, num_islands: int, link: Link, step_time: float | None
+) -> dict[str, Any]:
     """Predict the time between two of DiLoCo's outer steps on a network link.
 
     Each island owns an n-th of a segment. Changes go to each owner on one connection, and its mean comes back.
@@ -37,7 +39,7 @@ def _of_outer_steps(island: IslandSizes, num_islands: int, link: Link, step_time
     every, under_way = island.outer.settings.every, island.outer.most_under_way
     part_bytes = island.outer.message_bytes / num_islands
     sending = 2 * (num_islands - 1) * part_bytes / link.rate
-    delay = 2 * link.latency + max(sending, 2 * part_bytes / _rate_of(1, link))
+    delay = 2 * link.latency + max(sending, 2 * part_bytes / _tcp_throughput(1, link))
     found = {"least_period_steps": every, "period_seconds": every * max(sending, delay / under_way)}
     if step_time is None:
         return found
@@ -45,7 +47,9 @@ def _of_outer_steps(island: IslandSizes, num_islands: int, link: Link, step_time
     return found | {"period_steps": steps, "period_seconds": steps * step_time}
 
 
-def _of_gossip(island: IslandSizes, num_islands: int, link: Link, step_time: float | None) -> dict[str, Any]:
+def _predict_gossip_period(
+    island: IslandSizes, num_islands: int, link: Link, step_time: float | None
+) -> dict[str, Any]:
     """Predict the time in which gossip exchanges the whole model, in all its rounds.
 
     Each host offers at most one buffer at a time.
@@ -63,9 +67,9 @@ def _of_gossip(island: IslandSizes, num_islands: int, link: Link, step_time: flo
 
 def _fetch_seconds(num_bytes: int, num_steps: int, link: Link, step_time: float | None) -> float:
     """Predict the time to download state from one peer, whose loop takes `num_steps` to copy it."""
-    return 2 * link.latency + max(num_bytes / _rate_of(CONNECTIONS, link), num_steps * (step_time or 0))
+    return 2 * link.latency + max(num_bytes / _tcp_throughput(CONNECTIONS, link), num_steps * (step_time or 0))
 
 
-def _rate_of(num_connections: int, link: Link) -> float:
+def _tcp_throughput(num_connections: int, link: Link) -> float:
     """Return the bytes per second of parallel TCP connections, limited by the link and their windows."""
     return min(link.rate, num_connections * WINDOW_BYTES / (2 * link.latency))

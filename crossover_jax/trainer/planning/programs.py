@@ -15,20 +15,20 @@ from jax.sharding import PartitionSpec as P
 from ml_collections import ConfigDict
 
 import crossover_jax as cj
-from crossover_jax._base.axes import holding
+from crossover_jax._base.axes import set_temporarily
 from crossover_jax._jaxpr.chunks import PLANNED_DEVICE, Device
 from crossover_jax.costs.compiled import collectives, in_flight, traffic
 from crossover_jax.costs.overlap import overlap
 from crossover_jax.costs.traced import operations
-from crossover_jax.trainer.core.algorithms import algorithm_definition, make_algorithm, own_keys
+from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, make_algorithm
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at
 from crossover_jax.trainer.core.program import (
     Program,
     abstract_batch,
+    build_program,
     place_workers,
     pretrained_shapes,
-    program_of,
     state_loader,
 )
 from crossover_jax.trainer.core.rounding import RoundingWatch
@@ -36,7 +36,7 @@ from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.hardware.compile_only import attention_options
 from crossover_jax.trainer.hardware.memory import available_memory, bytes_per_chip, total_bytes
 from crossover_jax.trainer.task import Task
-from crossover_jax.workers.mesh import Workers, mesh_of
+from crossover_jax.workers.mesh import Workers, get_mesh
 
 with epy.lazy_imports():  # a mesh run imports no islands
     from crossover_jax.trainer.islands import program as island_program
@@ -66,13 +66,13 @@ class AbstractRun:
         num_steps: int,
         is_island: bool,
     ):
-        self.config = island_program.of_one_island(config) if is_island else config
+        self.config = island_program.single_island_config(config) if is_island else config
         self.devices = list(devices)
         self.num_steps = num_steps
         self.workers = place_workers(self.config, devices)
-        self.mesh = mesh_of(self.workers) or cj.make_mesh(1, devices=devices[:1])
+        self.mesh = get_mesh(self.workers) or cj.make_mesh(1, devices=devices[:1])
         optimizer = optimizer_at(config, config.schedule.learning_rate, task.roles) if is_island else None
-        self.program = program_of(self.config, task, self.workers, num_steps, optimizer=optimizer)
+        self.program = build_program(self.config, task, self.workers, num_steps, optimizer=optimizer)
         self.state = self._place_on_target(
             cj.abstract_copies(self.program.shapes, self.workers, specs=self.program.specs)
         )
@@ -90,17 +90,17 @@ class AbstractRun:
     def compile_exchange(self) -> dict[str, Any]:
         """Compile one round of communication between workers, and return its memory and traffic."""
         one_round = exchange(self.config, self.program, self.workers)
-        return of_compiled(one_round, (self.state.params, self._step_number), self.mesh)
+        return analyze_program(one_round, (self.state.params, self._step_number), self.mesh)
 
     def compile_phases(self, island: "island_sizes.IslandSizes | None" = None) -> dict[str, Any]:
         """Compile loading, training step, evaluation and an island's programs; return their memory use.
 
         Each total has all that a device holds meanwhile.
         """
-        with holding(PLANNED_DEVICE, self.planned_device):
+        with set_temporarily(PLANNED_DEVICE, self.planned_device):
             phases = {
                 "loading": self._compile_loading(),
-                "step": of_compiled(self.program.step, self._step_arguments(), self.mesh, self.compiler_options),
+                "step": analyze_program(self.program.step, self._step_arguments(), self.mesh, self.compiler_options),
                 "evaluation": self._compile_evaluation(),
             }
         return phases if island is None else self._with_island(phases, island)
@@ -112,7 +112,7 @@ class AbstractRun:
         temporaries: dict[str, int] = {}
         added = 0
         for name, traced in island_programs.island_programs(island, self.state.params, self.mesh):
-            with _fitting():
+            with _translate_memory_errors():
                 memory = traced.lower().compile().memory_analysis()
             assert memory is not None
             temporaries[name] = max(temporaries.get(name, 0), memory.temp_size_in_bytes)
@@ -134,7 +134,7 @@ class AbstractRun:
         return phases | {"is_offloaded": is_offloaded}
 
     def trace_step(self) -> jax.stages.Traced:
-        with holding(PLANNED_DEVICE, self.planned_device):
+        with set_temporarily(PLANNED_DEVICE, self.planned_device):
             return self.program.step.trace(*self._step_arguments())
 
     def _step_arguments(self) -> tuple[PyTree, ...]:
@@ -142,8 +142,8 @@ class AbstractRun:
 
     def _compile_evaluation(self) -> dict[str, Any]:
         """Compile the evaluation and the check of quantization error after it; return their memory use."""
-        figures = of_evaluation(self.evaluator, self.state, self.compiler_options)
-        with _fitting():
+        figures = analyze_evaluation(self.evaluator, self.state, self.compiler_options)
+        with _translate_memory_errors():
             temporary = RoundingWatch(self.config, self.program.task).temporary_bytes(self.state.params)
         total = bytes_per_chip((self.state, self.frozen)) + temporary
         return figures | {"total_bytes_per_chip": max(figures["total_bytes_per_chip"], total)}
@@ -152,7 +152,7 @@ class AbstractRun:
         """Return the memory per device that loading the initial weights takes."""
         size = bytes_per_chip(self.state)
         if self.pretrained:
-            with _fitting():
+            with _translate_memory_errors():
                 compiled = state_loader(self.program, self.workers, self.state).lower(self.pretrained).compile()
             size = total_bytes(compiled.memory_analysis())
         return {"total_bytes_per_chip": size + bytes_per_chip(self.frozen)}
@@ -162,7 +162,7 @@ class AbstractRun:
 
         They would otherwise lie on this process's default device.
         """
-        if mesh_of(self.workers) is not None:
+        if get_mesh(self.workers) is not None:
             return shapes
         sharding = jax.sharding.make_single_device_sharding(self.mesh.devices.flat[0])
         return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), shapes)
@@ -174,7 +174,7 @@ def exchange(config: ConfigDict, program: Program, mesh: Workers) -> jax.stages.
     shapes = program.shapes.params
     definition = algorithm_definition(config)
     # The optimizer has a state only if that travels: otherwise it would just take memory.
-    sends_momentum = definition.sends_momentum(own_keys(config))
+    sends_momentum = definition.sends_momentum(algorithm_keys(config))
     optimizer = make_optimizer(config, num_steps=1, roles=program.task.roles) if sends_momentum else optax.identity()
     idle = optax.GradientTransformation(optimizer.init, lambda updates, state, params=None: (updates, state))
     algorithm = make_algorithm(config, idle, shapes, specs, program.task)
@@ -189,14 +189,14 @@ def exchange(config: ConfigDict, program: Program, mesh: Workers) -> jax.stages.
     return cj.per_worker(mix, mesh, replicated=(1,), out_specs=(specs, state_specs))
 
 
-def of_compiled(
+def analyze_program(
     run: jax.stages.Wrapped, args: tuple[PyTree, ...], mesh: Mesh, compiler_options: dict[str, Any] | None = None
 ) -> dict[str, Any]:
     """Compile a function and return its memory, FLOPs and collectives. Raises `DoesNotFit`."""
     began = time.perf_counter()
     lowered = run.lower(*args)
     traced = time.perf_counter()
-    with _fitting():
+    with _translate_memory_errors():
         compiled = lowered.compile(compiler_options)
     done = time.perf_counter()
     memory = compiled.memory_analysis()
@@ -222,7 +222,7 @@ def of_compiled(
     }
 
 
-def of_evaluation(
+def analyze_evaluation(
     evaluator: Evaluator, state: TrainState, compiler_options: dict[str, Any] | None = None
 ) -> dict[str, Any]:
     """Compile the evaluation and return its peak memory per device. Raises `DoesNotFit`.
@@ -230,14 +230,14 @@ def of_evaluation(
     The total also counts what lies on a chip meanwhile: the state of the run, and the models that are evaluated.
     """
     began = time.perf_counter()
-    with _fitting():
+    with _translate_memory_errors():
         temporary, total = evaluator.memory(state, compiler_options)
     seconds = time.perf_counter() - began
     return {"compile_seconds": seconds, "temporary_bytes_per_chip": temporary, "total_bytes_per_chip": total}
 
 
 @contextlib.contextmanager
-def _fitting() -> Iterator[None]:
+def _translate_memory_errors() -> Iterator[None]:
     """Convert the compiler's out-of-memory error into `DoesNotFit`."""
     try:
         yield

@@ -8,7 +8,7 @@ import jax
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer.checkpoints import costs, facts, omissions, replicas, single_replica
-from crossover_jax.trainer.core.algorithms import own_keys
+from crossover_jax.trainer.core.algorithms import algorithm_keys
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import bytes_per_chip, num_bytes
@@ -22,7 +22,7 @@ LARGE_CHECKPOINT = 10 * GIB  # from which a single replica is suggested
 SLOW, ERROR_FEEDBACK = "algorithm/slow/", "algorithm/outer/0/error/"  # in the state of outer steps
 
 
-def of_mesh(run: AbstractRun, cluster: Cluster) -> dict[str, Any]:
+def estimate_for_mesh(run: AbstractRun, cluster: Cluster) -> dict[str, Any]:
     """Estimate the host memory and checkpoint size of a run on a mesh, with one process per host.
 
     A host's peak is while it loads the largest leaf, or saves.
@@ -63,7 +63,7 @@ def first_host_bytes(leaves: list[jax.ShapeDtypeStruct], devices: list[jax.Devic
     return total
 
 
-def of_island(run: AbstractRun, island: IslandSizes, *, is_offloaded: bool) -> dict[str, Any]:
+def estimate_for_island(run: AbstractRun, island: IslandSizes, *, is_offloaded: bool) -> dict[str, Any]:
     """Estimate the host memory and checkpoint size of an island, whose first host needs most."""
     part = island.checkpoint_bytes // island.cluster.num_hosts
     writing = _writing_bytes(run, part)
@@ -91,27 +91,27 @@ def stored_leaves(run: AbstractRun) -> list[jax.ShapeDtypeStruct]:
         return jax.tree.leaves(single_replica.abstract_replica(run.state))
     if num_bytes(run.state) < omissions.LARGE:
         return jax.tree.leaves(run.state)
-    keys = own_keys(run.config)
+    keys = algorithm_keys(run.config)
     is_reference_fixed = not keys.get("renew_every") and keys.get("mix") != "average"
     omits_reference = is_reference_fixed and facts.starts_from_files(run.program.task)
     names = list(by_name(run.state))
     omitted = {name for name in names if omits_reference and name.startswith(omissions.REFERENCE)}
     stored_once = {name for name in names if _is_stored_once(name, run.config)}
-    return jax.tree.leaves(replicas.once(omissions.without(run.state, omitted), stored_once))
+    return jax.tree.leaves(replicas.deduplicate(omissions.drop_leaves(run.state, omitted), stored_once))
 
 
 def _is_stored_once(name: str, config: ConfigDict) -> bool:
     """Whether a leaf stays equal on all workers. In `outer`, each has its own momentum."""
     if config.algorithm == "allreduce":
-        return name.startswith(replicas.OF_ALLREDUCE)
+        return name.startswith(replicas.ALLREDUCE_PREFIXES)
     if config.algorithm == "diloco":
-        return name.startswith(replicas.OF_OUTER_STEPS) and not name.startswith(ERROR_FEEDBACK)
-    return name.startswith(SLOW) and own_keys(config).get("mix") == "average"
+        return name.startswith(replicas.OUTER_STEP_PREFIXES) and not name.startswith(ERROR_FEEDBACK)
+    return name.startswith(SLOW) and algorithm_keys(config).get("mix") == "average"
 
 
 def _writing_bytes(run: AbstractRun, part: int) -> int:
     """Return the bytes of a host's write buffers while it saves its part of a checkpoint."""
-    return min(part, costs.gigabytes_in_writing(run.state) * costs.GB)
+    return min(part, costs.concurrent_write_gigabytes(run.state) * costs.GB)
 
 
 def _loading_bytes(run: AbstractRun) -> int:

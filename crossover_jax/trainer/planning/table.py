@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from crossover_jax.trainer.core.sent_bytes import described
+from crossover_jax.trainer.core.sent_bytes import format_sent_bytes
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import as_size
 from crossover_jax.trainer.planning.verdicts import ISLAND_PHASES
@@ -20,7 +20,7 @@ def as_table(findings: dict[str, Any]) -> str:
         rows["loading: in all"] = f"{as_size(findings['loading']['total_bytes_per_chip'])} per chip"
     for name in ("step",) if findings["island"] else ("exchange", "step"):
         if name in findings:
-            program_rows = _rows(findings[name], findings["parameter_bytes_per_chip"], findings["platform"])
+            program_rows = _program_rows(findings[name], findings["parameter_bytes_per_chip"], findings["platform"])
             rows |= {f"{name}: {key}": value for key, value in program_rows.items()}
     if "evaluation" in findings:
         rows["evaluation: compiled in"] = f"{findings['evaluation']['compile_seconds']:.1f} s"
@@ -34,7 +34,7 @@ def as_table(findings: dict[str, Any]) -> str:
         rows |= _input_rows(findings["input"])
     if sent := findings.get("sent"):
         rows["sent per worker"] = f"{as_size(sent['per_step'])} a step, {as_size(sent['per_evaluation'])} an evaluation"
-        rows |= described(sent)
+        rows |= format_sent_bytes(sent)
     rows["a host's memory"] = f"about {as_size(findings['host_bytes'])}; a save takes {as_size(findings['save_bytes'])}"
     if by_phase := findings.get("host_bytes_by_phase"):
         sizes = [f"{phase.replace('_', ' ')} {size / GIB:.1f}" for phase, size in by_phase.items()]
@@ -50,7 +50,7 @@ def as_table(findings: dict[str, Any]) -> str:
         rows["a checkpoint"] += f"; while it is saved, {size} per chip beside the state"
     if findings.get("save_seconds"):
         rate = findings["checkpoint_bytes"] / findings["save_seconds"]
-        rows["time to save"] = f"{_as_time(findings['save_seconds'])}, if storage takes {rate / 1e6:,.0f} MB/s"
+        rows["time to save"] = f"{_format_duration(findings['save_seconds'])}, if storage takes {rate / 1e6:,.0f} MB/s"
     return report.table(rows)
 
 
@@ -74,14 +74,14 @@ def _link_rows(link: dict[str, Any]) -> dict[str, str]:
     """Format the table's rows on the network link, synchronization period and time to join."""
     seconds, least = link["period_seconds"], link["least_period_steps"]
     if "period_steps" in link:
-        period = f"{link['period_steps']:,.0f} steps or {_as_time(seconds)}"
+        period = f"{link['period_steps']:,.0f} steps or {_format_duration(seconds)}"
         if round(link["period_steps"]) > least:
             period += f"; a faster link would give {least} steps"
     else:
-        period = f"{_as_time(seconds)} or {least} steps, whichever is longer; see --step_time"
-    join = f"{_as_time(link['join_seconds'])} until the first step"
+        period = f"{_format_duration(seconds)} or {least} steps, whichever is longer; see --step_time"
+    join = f"{_format_duration(link['join_seconds'])} until the first step"
     if "outer_state_seconds" in link:
-        join += f", then {_as_time(link['outer_state_seconds'])} for φ and its momentum"
+        join += f", then {_format_duration(link['outer_state_seconds'])} for φ and its momentum"
     rate, round_trip = 8e-6 * link["bytes_per_second"], 1e3 * link["round_trip_seconds"]
     return {
         "link": f"{rate:g} Mbit/s, round trips of {round_trip:g} ms, {link['islands']} islands",
@@ -90,7 +90,7 @@ def _link_rows(link: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def _as_time(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     if seconds < 100:
         return f"{seconds:.3g} s"
     return f"{seconds / 60:.1f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
@@ -124,7 +124,7 @@ def _input_rows(rates: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def _rows(findings: dict[str, Any], part: int, platform: str) -> dict[str, str]:
+def _program_rows(findings: dict[str, Any], part: int, platform: str) -> dict[str, str]:
     """Format the table's rows on one compiled program's memory, FLOPs and collectives."""
     temporary = findings["temporary_bytes_per_chip"]
     rows = {

@@ -14,8 +14,8 @@ from crossover_jax.trainer.processes.agreement import (
     agreement,
     any_process,
     barrier,
-    differences,
-    failures,
+    describe_disagreement,
+    gather_errors,
 )
 from crossover_jax.trainer.processes.arrays import fetch, place
 from crossover_jax.trainer.processes.identity import code_version, digest

@@ -33,11 +33,11 @@ def agreement() -> Iterator[dict[str, Any]]:
     except Exception as error:
         _gather({"error": f"{type(error).__name__}: {error}"})
         raise
-    if jax.process_count() > 1 and (message := differences(_gather(fields))):
+    if jax.process_count() > 1 and (message := describe_disagreement(_gather(fields))):
         raise Disagreement(message)
 
 
-def failures(error: Exception | None) -> str:
+def gather_errors(error: Exception | None) -> str:
     """Gather the errors of all processes into one message, which is the same on all, and empty if there are none."""
     fields = {} if error is None else {"error": f"{type(error).__name__}: {error}"}
     reports = _gather(fields)
@@ -64,12 +64,12 @@ def barrier() -> None:
     any_process(False)
 
 
-def differences(reports: Sequence[dict[str, str]]) -> str:
+def describe_disagreement(reports: Sequence[dict[str, str]]) -> str:
     """Describe which processes failed to start, or which of their settings differ. Return "" if all is well.
 
-    >>> differences([{"seed": "0"}, {"seed": "0"}, {"seed": "1"}])
+    >>> describe_disagreement([{"seed": "0"}, {"seed": "0"}, {"seed": "1"}])
     'the processes must be started alike: seed is 0 on processes 0, 1 and 1 on process 2.'
-    >>> differences([{"seed": "0"}, {"error": "DataMissing: no fashion_mnist"}])
+    >>> describe_disagreement([{"seed": "0"}, {"error": "DataMissing: no fashion_mnist"}])
     'process 1 could not start: DataMissing: no fashion_mnist'
     """
     failed = [
@@ -82,11 +82,13 @@ def differences(reports: Sequence[dict[str, str]]) -> str:
         values = [report.get(name, "absent") for report in reports]
         if len(set(values)) > 1:
             holders = {value: [i for i, v in enumerate(values) if v == value] for value in dict.fromkeys(values)}
-            found.append(f"{name} is " + " and ".join(f"{v} on {_listed(i)}" for v, i in holders.items()))
+            found.append(
+                f"{name} is " + " and ".join(f"{v} on {_format_process_indices(i)}" for v, i in holders.items())
+            )
     return f"the processes must be started alike: {'; '.join(found)}." if found else ""
 
 
-def _listed(indices: list[int]) -> str:
+def _format_process_indices(indices: list[int]) -> str:
     return (
         f"process{'es' * (len(indices) > 1)} " + ", ".join(map(str, indices[:8])) + (", …" if len(indices) > 8 else "")
     )
@@ -96,22 +98,22 @@ def _gather(fields: dict[str, Any]) -> list[dict[str, str]]:
     """All-gather each process's fields, with digests in place of long values. They are sent only if any differ."""
     if jax.process_count() == 1:
         return [fields]
-    short = {name: _shortened(str(value), name) for name, value in fields.items()}
+    short = {name: _abbreviate(str(value), name) for name, value in fields.items()}
     encoded = json.dumps(short).encode()
     summary = (len(encoded).to_bytes(4) + hashlib.sha256(encoded).digest())[:SUMMARY_BYTES]
-    summaries = set(_from_all(summary))
+    summaries = set(_all_gather_bytes(summary))
     if len(summaries) == 1:
         return [short] * jax.process_count()
     longest = max(int.from_bytes(each[:4]) for each in summaries)
-    return [json.loads(report) for report in _from_all(encoded.ljust(longest))]
+    return [json.loads(report) for report in _all_gather_bytes(encoded.ljust(longest))]
 
 
-def _from_all(data: bytes) -> list[bytes]:
+def _all_gather_bytes(data: bytes) -> list[bytes]:
     """Gather a byte string from every process. All must send the same number of bytes."""
     return [bytes(row) for row in fetch(np.frombuffer(data, np.uint8)).reshape(-1, len(data))]
 
 
-def _shortened(value: str, name: str) -> str:
+def _abbreviate(value: str, name: str) -> str:
     """Truncate a long error, or replace a long value by its beginning and a hash."""
     if name == "error":
         return value[:4000]

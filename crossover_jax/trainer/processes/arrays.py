@@ -33,15 +33,15 @@ def fetch(tree: PyTree) -> PyTree:
         return jax.device_get(tree)
     leaves, structure = jax.tree.flatten(tree)
     fetched = {}
-    for places in _groups(leaves):
+    for places in _group_small_arrays(leaves):
         group = [leaves[place] for place in places]
         with jax.transfer_guard_device_to_host("allow"):  # this transfer is intended
-            whole = multihost_utils.process_allgather(_side_by_side(group) if group[1:] else group[0], tiled=True)
-        fetched |= zip(places, _apart(whole, group) if group[1:] else [whole], strict=True)
+            whole = multihost_utils.process_allgather(_pack_arrays(group) if group[1:] else group[0], tiled=True)
+        fetched |= zip(places, _unpack_arrays(whole, group) if group[1:] else [whole], strict=True)
     return structure.unflatten(fetched[place] for place in range(len(leaves)))
 
 
-def _groups(leaves: list[Any]) -> list[list[int]]:
+def _group_small_arrays(leaves: list[Any]) -> list[list[int]]:
     """Group the indices of small arrays that can share one all-gather, whose overhead exceeds their size."""
     groups = collections.defaultdict(list)
     for place, leaf in enumerate(leaves):
@@ -58,12 +58,12 @@ def _is_small_per_worker(leaf: Any) -> bool:
 
 
 @jax.jit
-def _side_by_side(arrays: list[jax.Array]) -> jax.Array:
+def _pack_arrays(arrays: list[jax.Array]) -> jax.Array:
     """Flatten and concatenate arrays into one of shape `[workers, values]`."""
     return jnp.concatenate([array.reshape(len(array), -1) for array in arrays], axis=1)
 
 
-def _apart(whole: np.ndarray, arrays: list[jax.Array]) -> list[np.ndarray]:
+def _unpack_arrays(whole: np.ndarray, arrays: list[jax.Array]) -> list[np.ndarray]:
     """Split a packed `[workers, values]` array back into the shapes of `arrays`."""
     ends = np.cumsum([math.prod(array.shape[1:]) for array in arrays])
     return [part.reshape(array.shape) for part, array in zip(np.split(whole, ends[:-1], axis=1), arrays, strict=True)]

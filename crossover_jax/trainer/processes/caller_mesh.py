@@ -11,9 +11,9 @@ _suspended: contextvars.ContextVar[Mesh | None] = contextvars.ContextVar("suspen
 
 
 @contextlib.contextmanager
-def suspended() -> Iterator[None]:
+def suspend() -> Iterator[None]:
     """Unset the caller's `jax.set_mesh` for the duration of a block."""
-    token = _suspended.set(_mesh())
+    token = _suspended.set(_get_caller_mesh())
     try:
         with jax.set_mesh(None):
             yield
@@ -21,11 +21,11 @@ def suspended() -> Iterator[None]:
         _suspended.reset(token)
 
 
-def restored() -> contextlib.AbstractContextManager:
+def restore() -> contextlib.AbstractContextManager:
     """Return a context that sets the caller's mesh again for a user's code. A mesh that it sets ends with it."""
-    return jax.set_mesh(_mesh())
+    return jax.set_mesh(_get_caller_mesh())
 
 
-def _mesh() -> Mesh | None:
+def _get_caller_mesh() -> Mesh | None:
     mesh = jax.sharding.get_mesh()
     return _suspended.get() if mesh.empty else mesh

@@ -26,7 +26,7 @@ def scope(*, undo: bool = True) -> Iterator[None]:
     with _lock:
         _open_scopes.append(token)
     try:
-        with caller_mesh.suspended():
+        with caller_mesh.suspend():
             yield
     finally:
         with _lock:
@@ -74,9 +74,9 @@ def ignore_warnings(message: str = "", category: type[Warning] = Warning, module
         before = list(warnings.filters)
         warnings.filterwarnings("ignore", message, category, module)
         if warnings.filters[0] not in before:
-            undo_later(_remove_filter, warnings.filters[0])
+            undo_later(_remove_warning_filter, warnings.filters[0])
 
 
-def _remove_filter(entry: tuple) -> None:
+def _remove_warning_filter(entry: tuple) -> None:
     with contextlib.suppress(ValueError):  # the filters have been reset meanwhile
         warnings.filters.remove(entry)  # pyrefly: ignore  # it is a list

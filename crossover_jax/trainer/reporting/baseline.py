@@ -11,7 +11,7 @@ from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.processes.log import log_traceback
-from crossover_jax.trainer.reporting.verdict import Criteria, History, figures_in
+from crossover_jax.trainer.reporting.verdict import Criteria, History, extract_metrics
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks import batch_norm, builtin
 from crossover_jax.trainer.tasks.checks import require_best_among
@@ -33,7 +33,7 @@ def with_baseline(start: Start, evaluator: Evaluator, task: Task) -> Start:
     except Diverged as error:
         processes.say(f"the starting model has no metrics: {error}", shown=False)
         return start
-    figures = figures_in(row, metric)
+    figures = extract_metrics(row, metric)
     if task.scores is not None and metric not in figures:
         try:
             scores = task.scores(figures)
@@ -42,12 +42,12 @@ def with_baseline(start: Start, evaluator: Evaluator, task: Task) -> Start:
             processes.say(f"the starting model has no {metric}", shown=False)
         else:
             require_best_among(task, [*(key.removeprefix("eval/mean/") for key in row), *scores])
-            figures = figures_in({name: float(score) for name, score in scores.items()} | row, metric)
+            figures = extract_metrics({name: float(score) for name, score in scores.items()} | row, metric)
     processes.say(f"before training, held out: {', '.join(f'{name} {x:.4f}' for name, x in figures.items())}")
     return start._replace(history=History(before=figures).as_json())
 
 
-def criteria_of(
+def make_criteria(
     config: ml_collections.ConfigDict, task: Task, model_state: PyTree, *, is_island: bool = False
 ) -> Criteria:
     """Collect the facts about a run on which warnings about its quality depend. `model_state` may be shapes."""
@@ -58,15 +58,15 @@ def criteria_of(
         exchange_advice=f"Exchange more often ({_exchange_flag(config)})",
         norm_advice=_norm_advice(config, task),
         chance_loss=_chance_loss(task),
-        has_state=bool(jax.tree.leaves(model_state)) and tasks.kind_of(config).is_user_code and not is_island,
+        has_state=bool(jax.tree.leaves(model_state)) and tasks.get_task_kind(config).is_user_code and not is_island,
         averages_gradients=config.algorithm == "allreduce",
-        has_batch_norm=has_batch_norm and tasks.kind_of(config).is_user_code and not is_island,
+        has_batch_norm=has_batch_norm and tasks.get_task_kind(config).is_user_code and not is_island,
     )
 
 
 def _norm_advice(config: ml_collections.ConfigDict, task: Task) -> str:
     """Return advice on how to replace or freeze this model's BatchNorm."""
-    if tasks.kind_of(config).is_user_code:
+    if tasks.get_task_kind(config).is_user_code:
         return "use GroupNorm or LayerNorm, or freeze pretrained statistics (in flax: use_running_average=True)"
     return f"pass --config.model.options.norm={'group' if task.pretrained is None else 'frozen'}"
 

@@ -5,11 +5,11 @@ import os
 import ml_collections
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.core.sent_bytes import described
+from crossover_jax.trainer.core.sent_bytes import format_sent_bytes
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.reporting import report
-from crossover_jax.trainer.reporting.verdict import History, figures_in
+from crossover_jax.trainer.reporting.verdict import History, extract_metrics
 
 
 def results(
@@ -32,7 +32,7 @@ def results(
         lines["sent per worker and step"] = f"{row['wire_bytes_per_step'] / 1e6:.3f} MB"
         if (busiest := row.get("busiest_wire_bytes_per_step", 0)) > 1.001 * row["wire_bytes_per_step"]:
             lines["sent per worker and step"] += f" on average, {busiest / 1e6:.3f} MB by the busiest"
-        lines |= described(row)
+        lines |= format_sent_bytes(row)
     if "wire_bytes_per_token" in row:
         if has_peers:
             lines["sent per worker and token"] = f"{row['wire_bytes_per_token']:.1f} bytes"
@@ -45,7 +45,7 @@ def results(
 
 def held_out_lines(row: Row, history: History, *, has_peers: bool) -> dict[str, str]:
     """Format each held-out metric before and after training, as lines of the final table."""
-    figures = figures_in(row, "bits_per_byte")
+    figures = extract_metrics(row, "bits_per_byte")
     if history.last is not None and history.last.step == row["step"]:
         figures |= history.last.figures
     lines = {}

@@ -9,7 +9,7 @@ from crossover_jax.trainer.reporting.report import evaluated
 
 MEGABYTES = "megabytes_sent"  # by a worker, in all
 EXCHANGED = "megabytes_exchanged"  # the algorithm's share of these, which does not depend on how often a run evaluates
-OF_TRAFFIC = ("wire_bytes_per_step", "busiest_wire_bytes_per_step")
+TRAFFIC_METRICS = ("wire_bytes_per_step", "busiest_wire_bytes_per_step")
 
 
 def evaluations(rows: Sequence[Row], best: str) -> list[Row]:
@@ -25,7 +25,7 @@ def evaluations(rows: Sequence[Row], best: str) -> list[Row]:
             values |= {name: row[f"eval/mean/{name}"] for name in names}
             values |= {f"workers_{name}": row.get(f"eval/workers/{name}") for name in names}
             values |= {"consensus_distance": row.get("consensus_distance"), MEGABYTES: sent, EXCHANGED: exchanged}
-            values |= {name: row.get(name) for name in OF_TRAFFIC}
+            values |= {name: row.get(name) for name in TRAFFIC_METRICS}
             evaluated_rows.append({name: value for name, value in values.items() if value is not None})
     return evaluated_rows
 

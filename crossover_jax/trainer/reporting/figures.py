@@ -13,15 +13,15 @@ from tqdm import tqdm
 
 from crossover_jax.trainer import data
 from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
+from crossover_jax.trainer.core.metric_sums import reduce_sums, sum_metrics
 from crossover_jax.trainer.core.step import Diverged
-from crossover_jax.trainer.core.totals import reduced, totals
 from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE
-from crossover_jax.trainer.data.batches import spans_of, whole_batches
+from crossover_jax.trainer.data.batches import split_off_last_batch, whole_batches
 from crossover_jax.trainer.files.paths import RunPath
-from crossover_jax.trainer.files.workdir import METRICS, Row, read_rows, readable
+from crossover_jax.trainer.files.workdir import METRICS, Row, local_copy, read_rows
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.reporting.summary import Figures
-from crossover_jax.trainer.task import Task, Variables, language_model_of
+from crossover_jax.trainer.task import Task, Variables, get_language_model
 from crossover_jax.trainer.tasks import variables
 
 PyTree = Any
@@ -34,14 +34,14 @@ class HeldOut:
     """Evaluates single models on a task's held-out data. `shapes` are those of its parameters."""
 
     def __init__(self, config: ml_collections.ConfigDict, task: Task, shapes: PyTree):
-        fitting = EXAMPLES if language_model_of(task) is None else max(1, TOKENS // config.dataset.sequence)
+        fitting = EXAMPLES if get_language_model(task) is None else max(1, TOKENS // config.dataset.sequence)
         self._batch_size = config.eval_batch_size if task.couples_examples else min(fitting, config.eval_batch_size)
         self._task = task
         self._num_threads = config.dataset.num_threads
-        self._frozen = jax.tree.map(lambda leaf: variables.place(leaf, variables.shape_of(leaf)), task.frozen)
+        self._frozen = jax.tree.map(lambda leaf: variables.place(leaf, variables.to_shape_dtype(leaf)), task.frozen)
 
         def batch_totals(model: Variables, *batch: PyTree) -> PyTree:
-            return totals(task.loss, model._replace(params=in_dtypes(model.params, shapes)), *batch)
+            return sum_metrics(task.loss, model._replace(params=cast_like(model.params, shapes)), *batch)
 
         self._totals = jax.jit(batch_totals)
 
@@ -54,7 +54,7 @@ class HeldOut:
             parts = [jax.device_get(self._totals(placed, *batch)) for batch in shown]
         for leaf in jax.tree.leaves(placed.params):  # JAX would let go of their memory only at its next call
             leaf.delete()
-        means = reduced(jax.tree.map(lambda *terms: np.array(terms, np.float64), *parts)).means()
+        means = reduce_sums(jax.tree.map(lambda *terms: np.array(terms, np.float64), *parts)).means()
         if not math.isfinite(means["loss"]):
             raise Diverged(f"the model's evaluation loss is {means['loss']}: name another --step, or one of --workers.")
         return means
@@ -67,14 +67,16 @@ class HeldOut:
         """Yield the batches of the held-out data."""
         examples = self._task.eval_data
         is_whole = self._task.couples_examples
-        for span, size in spans_of(len(examples), self._batch_size) if is_whole else [(None, self._batch_size)]:
+        for span, size in (
+            split_off_last_batch(len(examples), self._batch_size) if is_whole else [(None, self._batch_size)]
+        ):
             read = data.masked_batches if span is None else partial(whole_batches, span=span)
             batches = read(examples, batch_size=size, rows=np.arange(size), num_threads=self._num_threads)
             with contextlib.closing(batches):
                 yield from batches
 
 
-def in_dtypes(params: PyTree, shapes: PyTree) -> PyTree:
+def cast_like(params: PyTree, shapes: PyTree) -> PyTree:
     """Cast parameters to the dtypes of `shapes`, in which the task computes."""
     return jax.tree.map(lambda leaf, like: leaf.astype(like.dtype), params, shapes)
 
@@ -92,7 +94,7 @@ def workers_row(metrics: list[Row]) -> Row:
 
 def row_at(workdir: RunPath, step: int) -> Row:
     """Read the metrics that a run logged at `step`, or return {} if there are none."""
-    with readable(workdir) as folder:
+    with local_copy(workdir) as folder:
         rows = read_rows(folder, step) if (folder / METRICS).is_file() else []
     return rows[-1] if rows and rows[-1]["step"] == step else {}
 

@@ -24,10 +24,10 @@ LATEX_CHARACTERS = {
 }
 
 
-def format_of(out: str) -> str:
+def choose_format(out: str) -> str:
     """Return the report format that a file name's suffix selects. Raises `ValueError`.
 
-    >>> format_of("fig.PDF"), format_of("page.htm"), format_of("page")
+    >>> choose_format("fig.PDF"), choose_format("page.htm"), choose_format("page")
     ('.pdf', '.html', '.html')
     """
     suffix = os.path.splitext(out)[1].lower()
@@ -42,11 +42,11 @@ def figure_files(name: str, figures: Sequence[Figure]) -> dict[str, bytes]:
         raise ValueError(
             f"{name} needs an evaluation to draw, but there is none yet: --out=report.html shows the state."
         )
-    if format_of(name) == PDF:
+    if choose_format(name) == PDF:
         return {name: comparison.as_pdf(figures)}
     stem, suffix = os.path.splitext(name)
     names = [name, *(f"{stem}-{number}{suffix}" for number in range(2, len(figures) + 1))]
-    return {each: comparison.as_image(figure, format_of(name)) for each, figure in zip(names, figures, strict=True)}
+    return {each: comparison.as_image(figure, choose_format(name)) for each, figure in zip(names, figures, strict=True)}
 
 
 def as_csv(rows: Sequence[Sequence[object]]) -> str:

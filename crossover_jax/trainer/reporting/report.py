@@ -12,7 +12,7 @@ import time
 from etils import epy
 
 from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE
-from crossover_jax.trainer.files.workdir import METRICS, STATUS, Row, append, read_rows, rewrite, saying
+from crossover_jax.trainer.files.workdir import METRICS, STATUS, Row, append, read_rows, rewrite, warn_on_write_error
 from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.reporting.progress import Progress
 from crossover_jax.trainer.reporting.tracking import Wandb
@@ -134,15 +134,17 @@ class Log:
         if "eval/mean/loss" in row:
             self._progress.write(_format_evaluation(row, self._has_peers))
         numbers = {TAGS.get(name, name): value for name, value in row.items() if isinstance(value, int | float)}
-        with saying(EVENTS):  # first, so that a process that dies in between leaves no row that TensorBoard lacks
+        with warn_on_write_error(
+            EVENTS
+        ):  # first, so that a process that dies in between leaves no row that TensorBoard lacks
             self._events.add(numbers)
         if self._wandb is not None:
             self._wandb.add(numbers)
         self._unwritten += json.dumps(row) + "\n"
-        with saying(METRICS):
+        with warn_on_write_error(METRICS):
             self.retry()  # if the disk is full, the next row or checkpoint does
         self._status["step"] = row["step"]
-        with saying(STATUS):
+        with warn_on_write_error(STATUS):
             rewrite(self._workdir / STATUS, json.dumps(self._status))
 
     def retry(self) -> None:
@@ -165,7 +167,7 @@ class Log:
             return
         if self._wandb is not None:
             self._wandb.close()
-        with saying(EVENTS):
+        with warn_on_write_error(EVENTS):
             self._events.close()
 
 

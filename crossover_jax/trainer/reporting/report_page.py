@@ -22,7 +22,7 @@ import numpy as np
 if not __package__:  # as a script
     sys.path[0] = str(pathlib.Path(__file__).resolve().parents[3])
 
-from crossover_jax.commands.outputs import writable
+from crossover_jax.commands.outputs import prepare_output_file
 from crossover_jax.commands.parser import parse
 from crossover_jax.commands.tools import REPORT
 from crossover_jax.deprecated.checkpoints import migrated_rows
@@ -34,13 +34,13 @@ from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 from crossover_jax.trainer.files.workdir import (
     CONFIG,
     METRICS,
-    OF_SEGMENT,
     PARTITION,
+    SEGMENT_METRIC_PREFIX,
     STATUS,
     Row,
     all_rows,
+    local_copy,
     read_rows,
-    readable,
 )
 from crossover_jax.trainer.reporting import comparison, formats, report, svg
 from crossover_jax.trainer.reporting.colours import COLOURS, assign_colours
@@ -97,7 +97,7 @@ def read_runs(folders: Sequence[RunPath]) -> list[Run]:
         workdirs = []
         copies = []
         for folder in folders:
-            copy = stack.enter_context(readable(folder))
+            copy = stack.enter_context(local_copy(folder))
             for found in workdirs_in(copy):
                 workdirs.append(folder.joinpath(*found.relative_to(copy).parts))
                 copies.append(found)
@@ -129,7 +129,7 @@ def recorded_config(workdir: RunPath, files: pathlib.Path) -> dict[str, Any]:
     """Read a run's config from its config.json, or for older runs from a checkpoint."""
     if (files / CONFIG).is_file():
         return json.loads((files / CONFIG).read_text())
-    record, _ = checkpoints.newest_whole(workdir, functools.partial(checkpoints.read_record, workdir))
+    record, _ = checkpoints.try_newest_first(workdir, functools.partial(checkpoints.read_record, workdir))
     return {k: v for k, v in record["config"].items() if k != "data"} if record else {}
 
 
@@ -368,9 +368,11 @@ def classes(partitions: Mapping[str, dict[str, Any] | None]) -> str:
 def segments(runs: Sequence[Run]) -> str:
     """Render a chart of the consensus distance for each segment of the model."""
     drawn = []
-    for key in dict.fromkeys(key for run in runs for row in run.rows for key in row if key.startswith(OF_SEGMENT)):
+    for key in dict.fromkeys(
+        key for run in runs for row in run.rows for key in row if key.startswith(SEGMENT_METRIC_PREFIX)
+    ):
         lines = [line(colour, run, key, "step") for colour, run in with_colours(runs)]
-        drawn.append(figure(key.removeprefix(OF_SEGMENT), "", lines, "step", from_zero=True))
+        drawn.append(figure(key.removeprefix(SEGMENT_METRIC_PREFIX), "", lines, "step", from_zero=True))
     about = "One plot per block of the model. The blocks' squared distances add up to that of the whole model."
     head = f'<h2>Consensus distance by segment</h2><p class="quiet">{about}</p>'
     return f'{head}<div class="charts">{"".join(drawn)}</div>' if drawn else ""
@@ -531,7 +533,7 @@ def details(run: Run) -> str:
 
 def files_of(runs: Sequence[Run], name: str) -> dict[str, bytes]:
     """Render the report to bytes by file name: a page, a table or figures, as the suffix of `name` asks."""
-    suffix = formats.format_of(name)
+    suffix = formats.choose_format(name)
     if suffix == formats.HTML:
         return {name: page(runs).encode()}
     if any("clock" in run.rows[-1] for run in runs):
@@ -560,7 +562,7 @@ def run(args: argparse.Namespace) -> str:
             if is_bucket(path):
                 buckets.write(path, content)
             else:
-                writable("--out", str(path)).write_bytes(content)
+                prepare_output_file("--out", str(path)).write_bytes(content)
     except buckets.BucketError as error:
         raise ValueError(str(error)) from error
     return "\n".join(map(str, files))

@@ -67,7 +67,7 @@ class Figures(NamedTuple):
     metrics: Row  # the loss and all metrics, by name
 
 
-def summary_of(record: Record, what: str, figures: Figures, statistics: str) -> str:
+def format_summary(record: Record, what: str, figures: Figures, statistics: str) -> str:
     """Write the Markdown section of a model card about the training and the metrics.
 
     `what` says whose model it is, and `statistics` where its state comes from.

@@ -9,9 +9,9 @@ from crossover_jax._base.memory_stats import peak_bytes
 from crossover_jax.costs.traced import operations
 from crossover_jax.trainer.hardware import memory
 from crossover_jax.trainer.hardware.gpus import GPUS
-from crossover_jax.trainer.task import Task, language_model_of
+from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.loss import training_loss
-from crossover_jax.trainer.tasks.variables import first_variables, shape_of
+from crossover_jax.trainer.tasks.variables import first_variables, to_shape_dtype
 
 PyTree = Any
 # Of dense 16-bit products, by the kind of device.
@@ -59,7 +59,7 @@ class Utilization:
 def model_flops(task: Task, examples: int) -> float:
     """Count the matmul FLOPs of a forward and backward pass without rematerialization; 0 if unknown."""
     batch = task.train_data.shapes(examples)
-    if model := language_model_of(task):  # its loops skip what is masked, which no trace shows
+    if model := get_language_model(task):  # its loops skip what is masked, which no trace shows
         if task.unit != "token" or "tokens" not in batch:  # a user's loss may call the model any number of times
             return 0.0
         sequence = batch["tokens"].shape[1]
@@ -68,7 +68,7 @@ def model_flops(task: Task, examples: int) -> float:
         per_token = flops_per_token(model.source.architecture, sequence, frozen=task.frozen is not None)
         return examples * sequence * per_token
     params, state, _ = jax.eval_shape(partial(first_variables, task, 0))
-    frozen = jax.tree.map(shape_of, task.frozen)
+    frozen = jax.tree.map(to_shape_dtype, task.frozen)
     key = jax.eval_shape(jax.random.key, 0)
     forward = operations(partial(training_loss, task), params, state, batch, key, frozen, axes={"worker": 1})
     # Each product has one more for the gradient of its input, and unless they are frozen one for that of its weights.

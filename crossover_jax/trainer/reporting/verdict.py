@@ -143,10 +143,10 @@ class History:
         return self.warnings
 
 
-def figures_in(row: Mapping[str, Any], metric: str) -> dict[str, float]:
+def extract_metrics(row: Mapping[str, Any], metric: str) -> dict[str, float]:
     """Extract the averaged model's finite held-out metrics, and the score `metric`, from a logged record.
 
-    >>> figures_in({"eval/mean/loss": 2.0, "eval/workers/loss": 3.0, "f1": 0.5}, "f1")
+    >>> extract_metrics({"eval/mean/loss": 2.0, "eval/workers/loss": 3.0, "f1": 0.5}, "f1")
     {'loss': 2.0, 'f1': 0.5}
     """
     names = {key.removeprefix("eval/mean/"): key for key in row if key.startswith("eval/mean/") or key == metric}

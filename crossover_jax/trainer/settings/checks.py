@@ -12,7 +12,7 @@ import jax
 import numpy as np
 from ml_collections import ConfigDict
 
-from crossover_jax._jaxpr.reading import jaxpr_of
+from crossover_jax._jaxpr.reading import open_jaxpr
 from crossover_jax.deprecated import configs as old_configs
 from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
@@ -32,7 +32,7 @@ from crossover_jax.trainer.configs.hints import require_known
 from crossover_jax.trainer.configs.keys import DECAYS, DEFAULTS, KEYS, key_in_effect, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, check_user_algorithm
 from crossover_jax.trainer.core.definitions import optax_optimizers
-from crossover_jax.trainer.core.exchange_bytes import traced_update
+from crossover_jax.trainer.core.exchange_bytes import trace_update
 from crossover_jax.trainer.core.graph_gossip import check_topology
 from crossover_jax.trainer.core.optimizer_use import check_named_optimizer
 from crossover_jax.trainer.core.optimizers import (
@@ -73,10 +73,10 @@ def as_json(config: ConfigDict) -> dict[str, Any]:
     return json.loads(json.dumps(flat_settings(config)))
 
 
-def completed(recorded: dict[str, Any]) -> dict[str, Any]:
+def complete_recorded_values(recorded: dict[str, Any]) -> dict[str, Any]:
     """Return a checkpoint's config values, with defaults for the keys that were added later.
 
-    >>> completed({"seed": 3})["seed"], completed({"seed": 3})["period"]
+    >>> complete_recorded_values({"seed": 3})["seed"], complete_recorded_values({"seed": 3})["period"]
     (3, 1)
     """
     return {**DEFAULTS, **UNRECORDED, **recorded}
@@ -90,20 +90,20 @@ def config_of(recorded: dict[str, Any]) -> ConfigDict:
     (3, [32], 8)
     """
     nested: dict[str, Any] = {"model": {"options": {}}, "algorithm_options": {}, "optimizer_options": {}}  # if empty
-    for name, value in completed(recorded).items():
+    for name, value in complete_recorded_values(recorded).items():
         *folders, key = name.split(".")
         reduce(lambda folder, name: folder.setdefault(name, {}), folders, nested)[key] = value
     return ConfigDict(nested)
 
 
-def upgraded(config: ConfigDict) -> ConfigDict:
+def upgrade_config(config: ConfigDict) -> ConfigDict:
     """Translate a config of an earlier version into today's keys. A current one is returned as it is.
 
     >>> config = default.get_config()
-    >>> upgraded(config) is config
+    >>> upgrade_config(config) is config
     True
     >>> config.steps = 0
-    >>> upgraded(config).steps is None
+    >>> upgrade_config(config).steps is None
     True
     """
     values = flat_settings(config)
@@ -259,7 +259,7 @@ def _joint_requirements(config: ConfigDict) -> dict[str, tuple[bool, str]]:
     }
 
 
-def options_of(model: str) -> list[str]:
+def list_model_options(model: str) -> list[str]:
     """Return the names of the options that a built-in model takes."""
     taken = inspect.signature(models.MODELS[model]).parameters
     return [name for name in taken if name not in ("depth", "num_classes", "image_shape", "rngs")]
@@ -267,7 +267,7 @@ def options_of(model: str) -> list[str]:
 
 def _check_options(config: ConfigDict) -> None:
     """Raise `ValueError` for options that the built-in model does not take."""
-    options = options_of(config.model.name)
+    options = list_model_options(config.model.name)
     if unknown := [name for name in config.model.options if name not in options]:
         raise ValueError(
             f"`config.model.options` must be among {', '.join(options)} for {config.model.name}, got "
@@ -320,6 +320,6 @@ def fingerprint(config: ConfigDict, program: Any, *datasets: data.Split) -> dict
 
 def exchange_digests(program: Any, num_workers: int) -> tuple[str, str]:
     """Return digests of the exchange's jaxpr and of its constant arrays."""
-    traced = traced_update(program.algorithm, program.shapes.params, num_workers)
-    text = re.sub(r"0x[0-9a-f]+", "", str(jaxpr_of(traced)))  # addresses of functions
+    traced = trace_update(program.algorithm, program.shapes.params, num_workers)
+    text = re.sub(r"0x[0-9a-f]+", "", str(open_jaxpr(traced)))  # addresses of functions
     return processes.digest(text.encode()), processes.digest(*(np.asarray(x) for x in traced.consts))

@@ -15,11 +15,11 @@ from crossover_jax.trainer.configs.config import basis, choose, is_given, is_ope
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS
 from crossover_jax.trainer.data import DATASETS, DataMissing, search
-from crossover_jax.trainer.data.rules import rules_of
+from crossover_jax.trainer.data.rules import get_reader_rules
 from crossover_jax.trainer.files.buckets import BucketError
-from crossover_jax.trainer.settings.checks import flat_settings, options_of
+from crossover_jax.trainer.settings.checks import flat_settings, list_model_options
 from crossover_jax.trainer.settings.old_runs import has_ignored_epochs
-from crossover_jax.trainer.settings.stored import Recorded, has_same_causes
+from crossover_jax.trainer.settings.stored import StoredSettings, has_same_causes
 
 PRESET_RECIPES = {"cifar10_resnet": "cifar10", "imagenet": "imagenet2012"}
 
@@ -32,7 +32,7 @@ def keep_pins_of_repeated_run(config: ConfigDict) -> None:
             choose(config, key, values[key], "stored")
 
 
-def prefer_given_epochs(config: ConfigDict, recorded: Recorded) -> None:
+def prefer_given_epochs(config: ConfigDict, recorded: StoredSettings) -> None:
     """Unset a preset's number of steps if the user has set the epochs."""
     has_preset_steps = setting(config, "steps").origin == "preset"
     if is_given(config, "epochs") and has_preset_steps and not has_ignored_epochs(config, recorded):
@@ -80,7 +80,7 @@ def prefer_given_test_split(config: ConfigDict) -> None:
         choose(config, "dataset.prefer_test", True)
 
 
-def drop_options_of_other_model(config: ConfigDict, recorded: Recorded) -> None:
+def drop_options_of_other_model(config: ConfigDict, recorded: StoredSettings) -> None:
     """Drop the options that a preset or a file has for another model, unless this one takes them all."""
     name = setting(config, "model.name")
     options = {key: option for key, option in settings(config.model.options).items() if option.origin != "stored"}
@@ -102,10 +102,10 @@ def _takes_options(config: ConfigDict, options: set[str]) -> bool:
     name = config.model.name
     if name in models.MODELS:
         of_files = ("image_size", "attention") if config.dataset.name == tasks.FILES else ()
-        return options <= {*options_of(name), *of_files}
+        return options <= {*list_model_options(name), *of_files}
     if config.task is not None and "/" not in name and not os.path.isdir(name):  # a model that only the task knows
         return True
-    of_our_models = set(itertools.chain(*map(options_of, models.MODELS))) - {"dtype", "remat"}
+    of_our_models = set(itertools.chain(*map(list_model_options, models.MODELS))) - {"dtype", "remat"}
     return not options & of_our_models
 
 
@@ -142,6 +142,6 @@ def choose_peers(config: ConfigDict) -> None:
 def pin_date(config: ConfigDict) -> None:
     """Fix the date that chat templates print, so that all hosts and later resumes use the same."""
     dataset = config.dataset
-    if dataset.name == tasks.FILES and dataset.date is None and rules_of(dataset.reader_version).records_date:
+    if dataset.name == tasks.FILES and dataset.date is None and get_reader_rules(dataset.reader_version).records_date:
         days = processes.fetch(np.array([datetime.date.today().toordinal()], np.int32))
         choose(config, "dataset.date", datetime.date.fromordinal(int(days[0])).isoformat())

@@ -9,12 +9,14 @@ from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import choose, is_open, setting, with_values
-from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded
+from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings
 
 SIZES = ("num_workers", "batch_size", "eval_batch_size")
 
 
-def usable_devices(config: ConfigDict, devices: Sequence[jax.Device], recorded: Recorded = NEW_RUN) -> list[jax.Device]:
+def usable_devices(
+    config: ConfigDict, devices: Sequence[jax.Device], recorded: StoredSettings = NEW_RUN
+) -> list[jax.Device]:
     """Return the most devices over which workers and batches divide evenly, equally many of each process.
 
     If they fit none, it returns all, and placing the workers names the cause.
@@ -46,7 +48,7 @@ def usable_devices(config: ConfigDict, devices: Sequence[jax.Device], recorded: 
     return [device for of_process in by_process.values() for device in of_process[:per_process]]
 
 
-def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: Recorded = NEW_RUN) -> ConfigDict:
+def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSettings = NEW_RUN) -> ConfigDict:
     """Return the config with a preset's workers and batch sizes rounded to what the devices can share.
 
     A stored run keeps the sizes that it began with, and only its evaluation follows the devices.
@@ -76,7 +78,7 @@ def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: Recorded =
     return config
 
 
-def _has_chosen(recorded: Recorded, key: str) -> bool:
+def _has_chosen(recorded: StoredSettings, key: str) -> bool:
     """Return whether the stored run's user left `key` to the trainer. Before version 0.5, that is not known."""
     return recorded.given is not None and key not in recorded.given and key in recorded.values
 

@@ -2,10 +2,10 @@
 
 from ml_collections import ConfigDict
 
-from crossover_jax.algorithms.diloco import LEAST_DELAYS, unstable_feedback
+from crossover_jax.algorithms.diloco import LEAST_DELAYS, describe_unstable_feedback
 from crossover_jax.backends import cpu_hosts
 from crossover_jax.trainer.configs.config import choose, given_values, is_open, with_values
-from crossover_jax.trainer.settings.stored import Recorded
+from crossover_jax.trainer.settings.stored import StoredSettings
 
 # What outer steps between islands always do.
 BETWEEN_ISLANDS = {"diloco.stream": True, "diloco.isotropic": False, "diloco.keep_zeros": True}
@@ -22,10 +22,10 @@ def choose_streaming(config: ConfigDict) -> None:
         choose(config, "diloco.stream", can_stream(config, config.diloco.every) and not cpu_hosts.are_in_use())
 
 
-def check_error_decay(config: ConfigDict, recorded: Recorded) -> None:
+def check_error_decay(config: ConfigDict, recorded: StoredSettings) -> None:
     """Raise `ValueError` for error feedback with which training diverges."""
     is_stored = all(recorded.values.get(key) == config[key] for key in ("diloco.wire", "diloco.error_decay"))
-    problem = unstable_feedback("config.diloco.error_decay", config.diloco.error_decay, config.diloco.wire)
+    problem = describe_unstable_feedback("config.diloco.error_decay", config.diloco.error_decay, config.diloco.wire)
     if config.algorithm == "diloco" and problem and not is_stored:
         raise ValueError(problem)
 

@@ -19,10 +19,10 @@ from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.processes.spare_devices import own_devices
 from crossover_jax.trainer.settings.checks import as_json, is_left_to_task
-from crossover_jax.trainer.settings.effects import facts_of, warn_without_effect
+from crossover_jax.trainer.settings.effects import collect_run_facts, warn_without_effect
 from crossover_jax.trainer.settings.loading import load_config, with_arguments
 from crossover_jax.trainer.settings.resolve import Devices, choose_devices, settle
-from crossover_jax.trainer.settings.stored import kept_settings
+from crossover_jax.trainer.settings.stored import read_stored_settings
 from crossover_jax.trainer.tasks.variables import first_variables
 
 ORIGINS = {"user": "yours", "chosen": "chosen automatically", "stored": "of the stored run"}
@@ -49,11 +49,13 @@ def describe_settings(
         with processes.agreement():
             if workdir is not None:
                 root = run_path("workdir", workdir)
-                record, _ = checkpoints.newest_whole(root, partial(checkpoints.read_record, root))
-        recorded = kept_settings(record, may_change=may_change, resizes=resizes)
+                record, _ = checkpoints.try_newest_first(root, partial(checkpoints.read_record, root))
+        recorded = read_stored_settings(record, may_change=may_change, resizes=resizes)
         cluster, devices = choose_devices(config, devices or own_devices(), recorded)
         config, task, _ = settle(config, cluster, devices, recorded)
-        facts = facts_of(config, task, jax.eval_shape(partial(first_variables, task, 0)).params, is_island=False)
+        facts = collect_run_facts(
+            config, task, jax.eval_shape(partial(first_variables, task, 0)).params, is_island=False
+        )
         warn_without_effect(config, facts)
     return _format_yaml(config, facts)
 

@@ -19,10 +19,10 @@ from crossover_jax.trainer.configs.keys import (
     KEYS,
     OPTIMIZERS,
     OPTION_GROUPS,
-    forms_of,
     key_in_effect,
+    optimizer_family,
 )
-from crossover_jax.trainer.core.algorithms import algorithm_definition, own_keys, sends_differences
+from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, sends_differences
 from crossover_jax.trainer.core.graph_gossip import describe_graph
 from crossover_jax.trainer.core.optimizers import decayed_leaves, optimizer_definition
 from crossover_jax.trainer.data import DATASETS
@@ -72,11 +72,11 @@ def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps
       num_steps: of the run; None if that is not known yet.
       is_island: whether the run is one.
     """
-    if tasks.kind_of(config).is_user_code:
+    if tasks.get_task_kind(config).is_user_code:
         report_task(config, task, params)
-    for line in _choices(config):
+    for line in _describe_choices(config):
         processes.say(line)
-    warn_without_effect(config, facts_of(config, task, params, is_island=is_island))
+    warn_without_effect(config, collect_run_facts(config, task, params, is_island=is_island))
     for line in _describe_partial_effects(config, task, params, num_steps):
         processes.say(line)
     if not is_island:
@@ -84,11 +84,11 @@ def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps
             processes.say(line)
 
 
-def facts_of(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool) -> dict[str, bool]:
+def collect_run_facts(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool) -> dict[str, bool]:
     """Return the properties of a run, such as `has_text`, that decide which config keys it reads."""
     model = task.language_model
     has_text = model is not None or config.dataset.name == "text"
-    is_own = tasks.kind_of(config).is_user_code
+    is_own = tasks.get_task_kind(config).is_user_code
     return {
         "is_island": is_island,
         "has_peers": config.num_workers > 1 or is_island or algorithm_definition(config).acts_alone,
@@ -99,18 +99,18 @@ def facts_of(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool)
         "has_hub_model": config.model.name not in models.MODELS and (is_island or hub.is_on_hub(config.model.name)),
         "has_adapter": model is not None and model.source.adapter is not None,
         "has_pretrained_reference": task.pretrained is not None and sends_differences(config, task),
-        "can_send_differences": not is_island or own_keys(config).get("wire") not in (None, "float32"),
+        "can_send_differences": not is_island or algorithm_keys(config).get("wire") not in (None, "float32"),
         "has_matrices": any(jax.tree.leaves(decayed_leaves(task.roles)(params))),
     }
 
 
 def warn_without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> None:
     """Print a warning for each setting of the user that the run ignores."""
-    for key, reason in without_effect(config, facts).items():
+    for key, reason in find_ignored_settings(config, facts).items():
         processes.say(f"WARNING: {format_flag(key)}={given_values(config)[key]} has no effect: {reason}.")
 
 
-def without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> dict[str, str]:
+def find_ignored_settings(config: ConfigDict, facts: Mapping[str, bool]) -> dict[str, str]:
     """Return the user's keys that the run ignores, each with the reason."""
     run = flat_settings(config) | dict(facts)
     present = settings(config)
@@ -143,7 +143,7 @@ def warn_of_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -
             processes.say(f"WARNING: {format_flag(key)}={value} has no effect: the task {config.task} has not read it.")
 
 
-def _choices(config: ConfigDict) -> Iterator[str]:
+def _describe_choices(config: ConfigDict) -> Iterator[str]:
     """Yield messages on the values that rules have kept, dropped or changed."""
     kept, dropped, anew = [], [], []
     values = as_json(config)
@@ -195,7 +195,7 @@ def _choices(config: ConfigDict) -> Iterator[str]:
         tuned = (
             importlib.import_module(f"{configs.__name__}.{basis(config).preset or 'default'}").get_config().optimizer
         )
-        if config.optimizer not in (tuned, *forms_of(tuned), "muon"):  # which has a rule for its rate
+        if config.optimizer not in (tuned, *optimizer_family(tuned), "muon"):  # which has a rule for its rate
             yield f"note: the learning rate {config[rate]:g} is meant for {tuned}; --lr sets another"
     plain = optimizer_definition(config).with_allreduce
     if plain is not None and setting(config, "optimizer").origin == "chosen" and config.link is None:
@@ -224,16 +224,16 @@ def _describe_partial_effects(config: ConfigDict, task: Task, params: PyTree, nu
         if is_given(config, key) and (config[key] or config.period) < config.period:
             yield f"note: {key} is {config[key]}, but acts only after each period of {config.period} steps"
     cycle = algorithm_definition(config).cycle
-    if cycle is not None and num_steps is not None and (every := cycle(own_keys(config))[0]) > num_steps:
+    if cycle is not None and num_steps is not None and (every := cycle(algorithm_keys(config))[0]) > num_steps:
         yield f"WARNING: {config.algorithm} exchanges every {every} steps, so never in this run of {num_steps}."
 
 
 def _describe_averaging(config: ConfigDict, num_steps: int | None) -> Iterator[str]:
     """Yield notes on when the workers' weights are averaged for evaluations."""
-    every = algorithm_definition(config).agrees_every(own_keys(config))
+    every = algorithm_definition(config).agrees_every(algorithm_keys(config))
     if every and num_steps and num_steps % every and config.num_workers > 1:
         yield f"note: {num_steps} steps are no multiple of {every}, so the run ends with one mean in float32"
-    if algorithm_definition(config).streams(own_keys(config)) and config.num_workers > 1:
+    if algorithm_definition(config).streams(algorithm_keys(config)) and config.num_workers > 1:
         yield (
             "note: outer steps stream, so evaluations take the weights that all workers share, for no bytes; the last "
             "takes the workers' mean, in float32"
@@ -253,6 +253,6 @@ def _advise_many_workers(config: ConfigDict) -> Iterator[str]:
 
 def _gossips_once(config: ConfigDict) -> bool:
     """Return whether each step sends the whole model once, to one peer, and --link has not chosen that."""
-    keys = own_keys(config)
+    keys = algorithm_keys(config)
     is_plain = keys.get("rounds", 1) == keys.get("stream", 1) == 1 and not keys.get("momentum_rounds")
     return is_plain and keys.get("peers", 1) == 1 and config.link is None and algorithm_definition(config).gossips(keys)

@@ -14,7 +14,7 @@ from ml_collections import ConfigDict
 from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.configs.config import basis, choose, is_open, setting, undo, with_values
 from crossover_jax.trainer.configs.keys import RUN_RECIPE, keys_with
-from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.data import documents
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.planning.footprint import data_devices, is_simulated, workers_per_device
@@ -51,7 +51,7 @@ def fit_to_sites(config: ConfigDict, cluster: Cluster) -> ConfigDict:
 
 def fit_to_text(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     """Fit a language model's sequence length, batch size, epochs and warm-up to its text, without weights."""
-    if not _has_choices(config, cluster) or not tasks.kind_of(config).is_language_model:
+    if not _has_choices(config, cluster) or not tasks.get_task_kind(config).is_language_model:
         return config
     with silence():  # the run's own task gives the account of the data, and any error
         task = planned_language_task(config, cluster)
@@ -69,11 +69,11 @@ def fit_to_examples(config: ConfigDict, num_examples: int, cluster: Cluster, fix
 
     `fixed` are the keys that the task has read, and may rely on.
     """
-    if _has_choices(config, cluster) and not tasks.kind_of(config).is_language_model:
+    if _has_choices(config, cluster) and not tasks.get_task_kind(config).is_language_model:
         task = None if cluster.pool_bytes is None else planned_language_task(config, cluster)
         config = _fit_batch_and_length(config, num_examples, task, cluster, fixed)
     if config.min_evaluations is not None:
-        epochs = steps_of(config, range(num_examples)) * config.batch_size / num_examples
+        epochs = count_steps(config, range(num_examples)) * config.batch_size / num_examples
         config = with_values(config, {"eval_every": min(config.eval_every, epochs / config.min_evaluations)})
     return config if config.early_stopping is None else _with_enough_evaluations(config, num_examples, cluster)
 
@@ -105,7 +105,7 @@ def _has_choices(config: ConfigDict, cluster: Cluster) -> bool:
 
 def _has_recipe(config: ConfigDict) -> bool:
     """Return whether the run has the user's own data, and a preset that adapts to them."""
-    return basis(config).preset in GOALS and not tasks.kind_of(config).has_named_data
+    return basis(config).preset in GOALS and not tasks.get_task_kind(config).has_named_data
 
 
 def _may_fit(config: ConfigDict, key: str, cluster: Cluster) -> bool:
@@ -130,8 +130,8 @@ def _fit_batch_and_length(
         sites.stop_fitting(config, [key for key in RUN_RECIPE if key in fixed and is_open(config, key)])
         if chosen := _format_fitted_keys(config):
             processes.say(
-                f"recipe: {chosen} for this site's {num_examples:,} {tasks.kind_of(config).example_unit}; this island "
-                f"takes {config.batch_size // config.num_workers} per step"
+                f"recipe: {chosen} for this site's {num_examples:,} {tasks.get_task_kind(config).example_unit}; "
+                f"this island takes {config.batch_size // config.num_workers} per step"
             )
         return config
     if is_free("epochs"):
@@ -140,12 +140,12 @@ def _fit_batch_and_length(
         if is_free("eval_every") and basis(config).preset == "finetune":  # else short epochs evaluate at every step
             choose(config, "eval_every", config.eval_every * epochs / config.epochs)
         choose(config, "epochs", epochs)
-    num_steps = steps_of(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
+    num_steps = count_steps(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
     if is_free("schedule.warmup"):
         choose(config, "schedule.warmup", fitted_warmup(config.schedule, num_steps))
     if chosen := _format_fitted_keys(config):
         processes.say(
-            f"recipe: {chosen}: {num_examples:,} {tasks.kind_of(config).example_unit} make {num_steps:,} "
+            f"recipe: {chosen}: {num_examples:,} {tasks.get_task_kind(config).example_unit} make {num_steps:,} "
             f"steps; the aim is {MIN_STEPS} or more, and then a full batch on each device"
         )
     return config
@@ -244,5 +244,5 @@ def check_enough_examples(config: ConfigDict, num_examples: int, cluster: Cluste
         num_parts, part = config.num_workers, "worker"
     else:
         num_parts, part = cluster.num_devices, "device"
-    unit = tasks.kind_of(config).example_unit
+    unit = tasks.get_task_kind(config).example_unit
     warn_of_few_examples(config.epochs, num_examples, config.batch_size, unit=unit, num_parts=num_parts, part=part)

@@ -9,7 +9,7 @@ from typing import Any
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS
 from crossover_jax.trainer import user_code
 from crossover_jax.trainer.configs.keys import DEFAULTS, RECIPES, SHORT, key_in_effect
-from crossover_jax.trainer.configs.values import spelled_out, typed
+from crossover_jax.trainer.configs.values import expand_shorthand, typed
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
 from crossover_jax.trainer.files.paths import run_path
 from crossover_jax.trainer.files.workdir import ORIGINS
@@ -22,7 +22,7 @@ GROUP_FLAGS = [name for name, flag in PLAIN_FLAGS.items() if flag.group]
 LATE_FLAGS = ["--dataset", *GROUP_FLAGS]  # what they mean depends on the other settings
 
 
-def load_flags(source: str | None, overrides: Overrides, workdir: str | None = None) -> loading.Loaded:
+def load_flags(source: str | None, overrides: Overrides, workdir: str | None = None) -> loading.LoadedConfig:
     """Load the config of `--config=SOURCE`, plain flags and keys. Raises `ValueError`."""
     source = source or choose_preset(dict(overrides), workdir)
     values = {}
@@ -78,7 +78,7 @@ def _translate_flag(name: str, value: Any, values: Mapping[str, Any] | None) -> 
     if name not in PLAIN_FLAGS or (values is None and name in LATE_FLAGS):
         return [(name, value)]
     if name[2:] in SHORT:
-        return spelled_out(name[2:], value)
+        return expand_shorthand(name[2:], value)
     values = values or {}
     key = find_key(name, values)
     if key is None:

@@ -21,8 +21,8 @@ from crossover_jax.trainer.planning.footprint import (
 from crossover_jax.trainer.settings.checks import check_settings
 from crossover_jax.trainer.settings.devices import with_preset_sizes
 from crossover_jax.trainer.settings.sites import pin_batch_size
-from crossover_jax.trainer.settings.sizes import TOKENS_AT_A_TIME, rows_at_a_time, sized, sized_for_islands
-from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded
+from crossover_jax.trainer.settings.sizes import TOKENS_AT_A_TIME, fill_island_sizes, fill_sizes, rows_at_a_time
+from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings
 from crossover_jax.trainer.task import Task
 
 KEYS = ("num_workers", "inner.fsdp", "inner.tensor", "batch_size", "micro_batches", "eval_batch_size")
@@ -37,7 +37,7 @@ class Layout(NamedTuple):
 
 
 def choose_sizes(
-    config: ConfigDict, cluster: Cluster, recorded: Recorded = NEW_RUN, local_batch_size: int | None = None
+    config: ConfigDict, cluster: Cluster, recorded: StoredSettings = NEW_RUN, local_batch_size: int | None = None
 ) -> ConfigDict:
     """Choose the number of workers, batch sizes and sharding where they are unset. All processes must call this.
 
@@ -63,14 +63,14 @@ def choose_sharding(config: ConfigDict, task: Task, cluster: Cluster) -> ConfigD
     return best_layout(config, task, cluster).config
 
 
-def choose_remat(config: ConfigDict, cluster: Cluster, recorded: Recorded = NEW_RUN) -> ConfigDict:
+def choose_remat(config: ConfigDict, cluster: Cluster, recorded: StoredSettings = NEW_RUN) -> ConfigDict:
     """Turn off a language model's activation checkpointing if memory allows, with more micro-batches if it needs them.
 
     Workers and sharding stay. A stored run keeps its choice, unless its activations no longer fit.
     """
     has_choice = cluster.target.platform != "cpu" and cluster.pool_bytes and "remat" not in config.model.options
     began_with_remat = recorded.values and recorded.values.get(REMAT) is None
-    if not has_choice or began_with_remat or not tasks.kind_of(config).is_language_model:
+    if not has_choice or began_with_remat or not tasks.get_task_kind(config).is_language_model:
         return config
 
     def with_remat(remat: bool) -> ConfigDict:
@@ -105,7 +105,7 @@ def planned_language_task(config: ConfigDict, cluster: Cluster) -> Task | None:
     It also stands in for a user's task around that model, whose function may be slow to call.
     """
     with planning(cluster.target):
-        return tasks.kind_of(config).planned(config)
+        return tasks.get_task_kind(config).planned(config)
 
 
 def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
@@ -151,10 +151,10 @@ def describe_layout(config: ConfigDict, cluster: Cluster) -> str:
 def plain_sizes(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     """Choose workers and batch sizes from the number of devices alone, ignoring their memory."""
     if cluster.is_island:
-        return sized_for_islands(config, num_devices=cluster.num_devices)
+        return fill_island_sizes(config, num_devices=cluster.num_devices)
     if config.num_workers is None and _has_slices_as_workers(config, cluster):
         config = with_values(config, {"num_workers": cluster.num_slices})
-    return sized(config, num_hosts=cluster.num_hosts, devices_per_host=cluster.devices_per_host)
+    return fill_sizes(config, num_hosts=cluster.num_hosts, devices_per_host=cluster.devices_per_host)
 
 
 def _has_slices_as_workers(config: ConfigDict, cluster: Cluster) -> bool:
@@ -197,7 +197,7 @@ def _micro_batch_choices(given: ConfigDict, candidate: ConfigDict, cluster: Clus
     if given.micro_batches is not None:
         return [given.micro_batches]
     # A user's loss may need far more for a token than ours.
-    most_tokens = TOKENS_AT_A_TIME if tasks.kind_of(given).is_user_code else MOST_TOKENS_AT_A_TIME
+    most_tokens = TOKENS_AT_A_TIME if tasks.get_task_kind(given).is_user_code else MOST_TOKENS_AT_A_TIME
     most_rows = max(1, most_tokens // given.dataset.sequence)
     rows = rows_per_device(candidate, cluster)
     return [parts for parts in _divisors(rows) if rows // parts <= most_rows]

@@ -20,7 +20,7 @@ from crossover_jax.trainer.configs.config import choose, given_values, is_given,
 from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.optimizers import optimizer_definition
-from crossover_jax.trainer.core.program import first_state, program_of, steps_of, train_batches
+from crossover_jax.trainer.core.program import build_program, count_steps, first_state, train_batches
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
@@ -28,7 +28,7 @@ from crossover_jax.trainer.settings.defaults import take_new_defaults
 from crossover_jax.trainer.settings.diloco import can_stream
 from crossover_jax.trainer.settings.muon import with_muon_defaults
 from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step
-from crossover_jax.trainer.settings.stored import Recorded, has_same_link
+from crossover_jax.trainer.settings.stored import StoredSettings, has_same_link
 from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers
 
@@ -62,7 +62,7 @@ def choose_exchange(
     config: ConfigDict,
     task: Task,
     workers: Workers,
-    recorded: Recorded,
+    recorded: StoredSettings,
     fits: Callable[[ConfigDict], bool] = lambda config: True,
 ) -> tuple[ConfigDict, SlowStepWatch | None]:
     """Choose the algorithm for the bandwidth in --link; return the config, and a check of its step time.
@@ -97,24 +97,24 @@ def choose_exchange(
     overlap = platform != "cpu" and _allows_overlap(config)  # XLA:CPU runs no message beside a matmul
     advice = _get_advice(config, workload, workers, overlap=overlap, from_scratch=from_scratch)
     if advice.overlaps and advice.gossiping > 1 and not advice.is_diloco and not is_given(config, "crossover.during"):
-        overlapped = _with_keys(config, keys_of(advice, config) | {"link": None})
+        overlapped = _with_keys(config, advice_to_keys(advice, config) | {"link": None})
         _adapt_optimizer(overlapped, recorded)
         if not fits(overlapped):
             processes.say("note: an overlapped exchange may not fit in memory; --config.crossover.during=True tries it")
             overlap = False
             advice = _get_advice(config, workload, workers, overlap=False, from_scratch=from_scratch)
-    keys = keys_of(advice, config)
+    keys = advice_to_keys(advice, config)
     reason, shortened = advice.reason, ""
     every = f"{keys.get('algorithm', config.algorithm)}.every"
     if every in keys:
-        num_steps = steps_of(config, task.train_data)
+        num_steps = count_steps(config, task.train_data)
         must_stream = is_given(config, "diloco.stream") and config.diloco.stream
         if keys[every] > (longest := max(1 + must_stream * config.diloco.delay, num_steps // MIN_EXCHANGES)):
             keys[every] = longest
             shortened = f" A run of {num_steps} steps needs an exchange every {longest}, and may wait for the link."
     if advice.is_diloco:
         advice = _plan_diloco(config, workload, platform, keys.get(every, config.diloco.every))
-        keys, reason = keys_of(advice, config), advice.reason
+        keys, reason = advice_to_keys(advice, config), advice.reason
     chosen = _with_keys(config, keys)
     _adapt_optimizer(chosen, recorded)
     if advice.is_diloco and from_scratch and not recorded.values:
@@ -141,7 +141,7 @@ def choose_exchange(
     return chosen, SlowStepWatch(chosen, seconds, link, overlaps=overlaps)
 
 
-def name_flag(config: ConfigDict, task: Task, num_hosts: int) -> None:
+def suggest_link_flag(config: ConfigDict, task: Task, num_hosts: int) -> None:
     """Tell a run on several hosts that has no `--link` what that flag would do."""
     if num_hosts == 1 or config.num_workers == 1 or config.link is not None:
         return
@@ -156,7 +156,7 @@ def is_pretraining(config: ConfigDict, task: Task) -> bool:
     return config.optimizer in (*ADAMS, "muon") and task.pretrained is None and task.frozen is None
 
 
-def keys_of(advice: plan.Advice, config: ConfigDict) -> dict[str, Any]:
+def advice_to_keys(advice: plan.Advice, config: ConfigDict) -> dict[str, Any]:
     """Translate the planner's advice into config values, leaving out the keys that the user has set."""
     algorithm = _choose_algorithm(advice, config)
     keys = {key: DEFAULTS[key] for key in keys_with(is_exchange=True)}
@@ -197,7 +197,7 @@ def measure(config: ConfigDict, task: Task, workers: Workers) -> tuple[int, floa
     """Return the number of trained parameters, and the measured seconds of a step without communication."""
     alone = _with_keys(config, {"algorithm": "alone", "differences": None, "period": 1})
     with processes.agreement():
-        program = program_of(alone, task, workers, 1 + TIMED_STEPS)
+        program = build_program(alone, task, workers, 1 + TIMED_STEPS)
         with contextlib.closing(train_batches(alone, task.train_data, program.batch_part)) as batches:
             batch = program.place_batch([next(batches)])
     state = first_state(program, workers)
@@ -272,7 +272,7 @@ def _describe_cost_of_outer_steps(config: ConfigDict, least_gossip: plan.Advice)
     )
 
 
-def _adapt_optimizer(config: ConfigDict, recorded: Recorded) -> None:
+def _adapt_optimizer(config: ConfigDict, recorded: StoredSettings) -> None:
     """Choose `gossip_adamw` for gossip. If plain AdamW must stay, raise an automatic learning rate instead."""
     choose_optimizer(config, config.num_workers, recorded)
     is_too_slow = optimizer_definition(config).with_gossip and gossips_at_every_step(config, config.num_workers)

@@ -32,10 +32,10 @@ from crossover_jax.trainer.configs.config import (
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.hints import key_advice
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
-from crossover_jax.trainer.configs.values import spelled_out, typed
+from crossover_jax.trainer.configs.values import expand_shorthand, typed
 from crossover_jax.trainer.files.workdir import CONFIG, ORIGINS
 from crossover_jax.trainer.settings import files as config_files
-from crossover_jax.trainer.settings.checks import disown_defaults, flat_settings, upgraded, with_all_keys
+from crossover_jax.trainer.settings.checks import disown_defaults, flat_settings, upgrade_config, with_all_keys
 from crossover_jax.trainer.settings.origins import read_origins
 from crossover_jax.trainer.settings.resolve import apply_config_rules
 from crossover_jax.trainer.task import Task
@@ -51,7 +51,7 @@ MAY_BE_NONE = [name for name in DEFAULTS if KEYS[name].is_optional]
 Overrides = Sequence[tuple[str, Any]]  # dotted keys with their values, in the order in which they are set
 
 
-class Loaded(NamedTuple):
+class LoadedConfig(NamedTuple):
     config: ConfigDict
     is_old: bool  # whether it was written for version 0.1
     source: str  # the name or file that it comes from
@@ -100,7 +100,7 @@ def load_config(
     return load(None if config is None else os.fspath(config), overrides).config
 
 
-def load(source: str | None, overrides: Overrides) -> Loaded:
+def load(source: str | None, overrides: Overrides) -> LoadedConfig:
     """Load the config of `--config=SOURCE`, apply the overrides, and lock it. Raises `ValueError`."""
     was_old = False
     if source is None:
@@ -113,18 +113,18 @@ def load(source: str | None, overrides: Overrides) -> Loaded:
         config = _load_python(source)
     config, is_old = _apply_overrides(config, overrides)
     apply_config_rules(config)  # not on a copy, which would cut the references between a user's keys
-    return Loaded(config.lock(), was_old or is_old, source)
+    return LoadedConfig(config.lock(), was_old or is_old, source)
 
 
 def with_arguments(config: ConfigDict, **arguments: Any) -> ConfigDict:
     """Copy a caller's config, translate keys of earlier versions, and set the arguments that are not None."""
     overrides = [(key, value) for key, value in arguments.items() if value is not None]
-    config = as_given(upgraded(config))
+    config = as_given(upgrade_config(config))
     return _apply_overrides(config, overrides)[0] if overrides else config
 
 
 def _expand_short_names(values: Mapping[str, Any]) -> Overrides:
-    return [override for name, value in values.items() for override in spelled_out(name, value)]
+    return [override for name, value in values.items() for override in expand_shorthand(name, value)]
 
 
 def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict, bool]:
@@ -249,7 +249,7 @@ def _load_python(source: str) -> ConfigDict:
         raise ValueError(f"--config must be a Python, YAML, TOML or JSON file or {_suggest_shipped(source)}")
     if not callable(getattr(module, "get_config", None)):
         raise ValueError(f"--config must be a file that defines `get_config()`, got {path}, which does not.")
-    with user_code.located(f"--config={source}"):
+    with user_code.locate_errors(f"--config={source}"):
         config = module.get_config(argument) if colon else module.get_config()
     if not isinstance(config, ConfigDict):
         raise ValueError(f"`get_config()` of {path} must return a `ConfigDict`, got {type(config).__name__}.")
@@ -269,7 +269,7 @@ def _apply_overrides(config: Any, overrides: Overrides) -> tuple[ConfigDict, boo
     without_old = flat_settings(config)
     old_flags.set_old_keys(config, old)
     is_old = old_configs.is_old(config)
-    config = upgraded(config)
+    config = upgrade_config(config)
     if old:
         old_flags.tell_todays_flags(without_old, config)
     return config, is_old

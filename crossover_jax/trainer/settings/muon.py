@@ -11,7 +11,7 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import as_given, basis, choose, given_values, is_given, setting
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.muon import roles_for_muon
-from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import config_of
 from crossover_jax.trainer.settings.optimizer import gossips_at_every_step
@@ -42,7 +42,7 @@ def with_muon_defaults(
     elif task.roles is not None and keys:
         # Sites have different data, so only `steps` gives them all the same length.
         has_length = config.steps is not None or not (is_island or task.train_data is None)
-        num_steps = steps_of(config, task.train_data) if has_length else None
+        num_steps = count_steps(config, task.train_data) if has_length else None
         defaults = _compute_defaults(
             config, task, RATE in keys, num_steps, 1 if is_island else _count_gossip_workers(config)
         )
@@ -78,7 +78,7 @@ def _adapt_to_algorithm(config: ConfigDict, task: Task) -> None:
     new_workers = _count_gossip_workers(config)
     if task.roles is None or (old_workers > 1) == (new_workers > 1) or config[RATE] != stored[RATE]:
         return
-    num_steps = steps_of(config, task.train_data)
+    num_steps = count_steps(config, task.train_data)
     old = _compute_defaults(config, task, True, num_steps, old_workers)
     new = _compute_defaults(config, task, True, num_steps, new_workers)
     if old[RATE] == new[RATE]:

@@ -6,20 +6,20 @@ It would belong in `deprecated/`, which may not import the trainer.
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer.configs.config import is_given, is_open, setting, settings
-from crossover_jax.trainer.configs.keys import DEFAULTS, forms_of, key_in_effect
-from crossover_jax.trainer.settings.stored import Recorded, is_repeated
+from crossover_jax.trainer.configs.keys import DEFAULTS, key_in_effect, optimizer_family
+from crossover_jax.trainer.settings.stored import StoredSettings, is_repeated
 
 
-def has_ignored_epochs(config: ConfigDict, recorded: Recorded) -> bool:
+def has_ignored_epochs(config: ConfigDict, recorded: StoredSettings) -> bool:
     """Return whether the stored run took its preset's steps despite the user's epochs, as version 0.4 did."""
     is_same = is_repeated(config, "epochs", recorded) and recorded.values["epochs"] == config.epochs
     return is_same and recorded.values["steps"] == config.steps
 
 
-def keeps_hyperparameter(config: ConfigDict, source: str, target: str, recorded: Recorded) -> bool:
+def keeps_hyperparameter(config: ConfigDict, source: str, target: str, recorded: StoredSettings) -> bool:
     """Return whether a resumed run keeps its stored optimizer hyperparameter instead of that in `source`."""
     stored_key = key_in_effect(target, recorded.values.get("optimizer", ""))
-    forms = forms_of(config["optimizer"])
+    forms = optimizer_family(config["optimizer"])
     if recorded.values.get("optimizer") not in forms or not recorded.has(stored_key) or not recorded.has(source):
         return False
     if is_open(config, source) or setting(config, source).was_merged:

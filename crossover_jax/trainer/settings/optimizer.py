@@ -9,14 +9,14 @@ from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import basis, choose, is_open, setting, undo, with_values
-from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, OPTIMIZERS, forms_of
-from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, own_keys
+from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, OPTIMIZERS, optimizer_family
+from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, algorithm_keys
 from crossover_jax.trainer.core.optimizer_use import check_optimizer_use
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
 from crossover_jax.trainer.settings.defaults import take_new_defaults
 from crossover_jax.trainer.settings.old_runs import keeps_hyperparameter
-from crossover_jax.trainer.settings.stored import Recorded, has_muon_of_link, has_other_algorithm
+from crossover_jax.trainer.settings.stored import StoredSettings, has_muon_of_link, has_other_algorithm
 from crossover_jax.trainer.task import Task
 
 SKETCH = "gossip_adamw.sketch"
@@ -24,11 +24,15 @@ SKETCH = "gossip_adamw.sketch"
 
 def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
     """Return whether workers step with their own gradients and gossip in every step."""
-    return num_workers > 1 and config.algorithm in ALGORITHMS and algorithm_definition(config).gossips(own_keys(config))
+    return (
+        num_workers > 1
+        and config.algorithm in ALGORITHMS
+        and algorithm_definition(config).gossips(algorithm_keys(config))
+    )
 
 
 def choose_optimizer_and_sizes(
-    config: ConfigDict, choose_sizes: Callable[[ConfigDict], ConfigDict], recorded: Recorded
+    config: ConfigDict, choose_sizes: Callable[[ConfigDict], ConfigDict], recorded: StoredSettings
 ) -> ConfigDict:
     """Choose optimizer and sizes together, since several workers may take an optimizer whose state is larger."""
     choose_optimizer(config, 1, recorded)
@@ -40,7 +44,7 @@ def choose_optimizer_and_sizes(
     return sized
 
 
-def choose_optimizer(config: ConfigDict, num_workers: int, recorded: Recorded) -> None:
+def choose_optimizer(config: ConfigDict, num_workers: int, recorded: StoredSettings) -> None:
     """Choose the variant of the optimizer that suits the algorithm, such as `gossip_adamw` for gossip."""
     shared_keys = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
     undo(config, ["optimizer", *shared_keys])
@@ -73,10 +77,10 @@ def _is_preset_adam_unsuited(config: ConfigDict) -> bool:
     return config.algorithm in ("crossover_overlap", "multi_gossip")
 
 
-def share_hyperparameters(config: ConfigDict, recorded: Recorded) -> None:
+def share_hyperparameters(config: ConfigDict, recorded: StoredSettings) -> None:
     """Carry hyperparameters such as `adamw.b2` over to the variant of the optimizer that runs."""
     name = config["optimizer"]
-    forms = forms_of(name)
+    forms = optimizer_family(name)
     for key in FAMILIES.get(forms, ()):
         target = f"{name}.{key}"
         others = [f"{other}.{key}" for other in forms if other != name]

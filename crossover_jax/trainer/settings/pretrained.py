@@ -17,7 +17,7 @@ RECIPE = {"schedule.learning_rate": 1e-4, "step_factor": 10.0}
 
 def protect_pretrained_layers(config: ConfigDict) -> None:
     """Choose small relative steps and frozen BatchNorm for fine-tuning a pretrained image classifier."""
-    kind = tasks.kind_of(config)
+    kind = tasks.get_task_kind(config)
     if not kind.has_head or config.model.name in models.MODELS:
         return
     if is_open(config, "relative_steps") and config.optimizer in ADAMS:

@@ -24,14 +24,14 @@ from crossover_jax.trainer.settings import checks, defaults, diloco, effects, fi
 from crossover_jax.trainer.settings.devices import usable_devices
 from crossover_jax.trainer.settings.pretrained import protect_pretrained_layers
 from crossover_jax.trainer.settings.revisions import pin_revisions
-from crossover_jax.trainer.settings.stored import NEW_RUN, Recorded, keep_recorded
+from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings, restore_stored_settings
 from crossover_jax.trainer.task import Task
 
 Devices = Sequence[jax.Device]
 ChooseSizes = Callable[[ConfigDict], ConfigDict]  # returns the config with workers, batches and sharding
 
 
-class Settled(NamedTuple):
+class FinalSettings(NamedTuple):
     """A config in which nothing is left to choose, and what was made on the way to it."""
 
     config: ConfigDict
@@ -43,10 +43,10 @@ def settle(
     config: ConfigDict,
     cluster: Cluster,
     devices: Devices | None,
-    recorded: Recorded = NEW_RUN,
+    recorded: StoredSettings = NEW_RUN,
     *,
     local_batch_size: int | None = None,
-) -> Settled:
+) -> FinalSettings:
     """Choose every setting that the user has left open, on a copy of `config`.
 
     From lowest to highest precedence, a value comes from its key's default, the preset, a rule, the `recorded` run
@@ -64,11 +64,11 @@ def settle(
         return apply_task_rules(config, cluster, devices, recorded)
 
 
-def apply_config_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> None:
+def apply_config_rules(config: ConfigDict, recorded: StoredSettings = NEW_RUN) -> None:
     """Apply stage 1 in place: the rules that need neither devices nor a task. `load_config` shows their results."""
     for key, value in checks.flat_settings(config).items():
         require_json(key, value)
-    keep_recorded(config, recorded)  # first, since the other rules leave stored values alone
+    restore_stored_settings(config, recorded)  # first, since the other rules leave stored values alone
     defaults.take_new_defaults(config)
     defaults.keep_pins_of_repeated_run(config)
     defaults.prefer_given_epochs(config, recorded)
@@ -83,7 +83,7 @@ def apply_config_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> None
     defaults.choose_lora_learning_rate(config)
 
 
-def apply_device_rules(config: ConfigDict, choose_sizes: ChooseSizes, recorded: Recorded) -> ConfigDict:
+def apply_device_rules(config: ConfigDict, choose_sizes: ChooseSizes, recorded: StoredSettings) -> ConfigDict:
     """Apply stage 2: the rules that need the devices, the other processes or the Hub."""
     checks.check_values(config)
     effects.warn_of_unknown_changes(config, recorded.may_change)
@@ -100,8 +100,8 @@ def apply_device_rules(config: ConfigDict, choose_sizes: ChooseSizes, recorded: 
 
 
 def apply_task_rules(
-    config: ConfigDict, cluster: Cluster, devices: Devices | None, recorded: Recorded = NEW_RUN
-) -> Settled:
+    config: ConfigDict, cluster: Cluster, devices: Devices | None, recorded: StoredSettings = NEW_RUN
+) -> FinalSettings:
     """Apply stage 3: the rules that need the data or the model."""
     with processes.busy_with("reading the data"), processes.agreement():
         if cluster.is_island:
@@ -112,7 +112,7 @@ def apply_task_rules(
     if devices is not None:
         admission.check_before_download(config, cluster, devices)
     with processes.busy_with("reading the data and the model"), processes.agreement() as fields:
-        with_data = devices is not None or not tasks.kind_of(config).has_named_data
+        with_data = devices is not None or not tasks.get_task_kind(config).has_named_data
         with recording_reads() as read_keys:
             task = tasks.make_task(config, with_data=with_data)
         effects.warn_of_unread(config, task, read_keys)
@@ -122,33 +122,33 @@ def apply_task_rules(
         config = layout.choose_sharding(config, task, cluster)
         config = optimizer.drop_unused_optimizer(config, task)
         if devices is None:
-            return Settled(config, task)
+            return FinalSettings(config, task)
         admission.check_state_fits(config, task, cluster)
         fields |= tasks.device_choices(task)
     processes.say(f"layout: {layout.describe_layout(config, cluster)}")
     if config.link is None:
-        return Settled(config, task)
+        return FinalSettings(config, task)
     with processes.busy_with("choosing the exchange for the link"):
         fits = partial(admission.has_room, task=task, cluster=cluster)
         config, slow_steps = link.choose_exchange(config, task, place_workers(config, devices), recorded, fits)
-    return Settled(config, task, slow_steps)
+    return FinalSettings(config, task, slow_steps)
 
 
-def with_plain_rules(config: ConfigDict, recorded: Recorded = NEW_RUN) -> ConfigDict:
+def with_config_rules(config: ConfigDict, recorded: StoredSettings = NEW_RUN) -> ConfigDict:
     """Return a copy of `config` after the rules that need neither devices nor a task."""
     config = as_given(config)
     apply_config_rules(config, recorded)
     return config
 
 
-def resolve(config: ConfigDict, *, choose_sizes: ChooseSizes, recorded: Recorded = NEW_RUN) -> ConfigDict:
+def resolve(config: ConfigDict, *, choose_sizes: ChooseSizes, recorded: StoredSettings = NEW_RUN) -> ConfigDict:
     """Return a copy of `config` after all rules that need no task."""
-    return apply_device_rules(with_plain_rules(config, recorded), choose_sizes, recorded)
+    return apply_device_rules(with_config_rules(config, recorded), choose_sizes, recorded)
 
 
-def choose_devices(config: ConfigDict, devices: Devices, recorded: Recorded) -> tuple[Cluster, Devices]:
+def choose_devices(config: ConfigDict, devices: Devices, recorded: StoredSettings) -> tuple[Cluster, Devices]:
     """Return the cluster and the devices that the workers of a mesh can use."""
     with processes.agreement() as fields:
-        devices = usable_devices(with_plain_rules(config, recorded), devices, recorded)
+        devices = usable_devices(with_config_rules(config, recorded), devices, recorded)
         fields["devices that the workers fit"] = len(devices)
     return survey(devices), devices

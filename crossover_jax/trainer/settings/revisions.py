@@ -36,11 +36,11 @@ def _pin_model(config: ConfigDict) -> None:
     model = config.model
     _pin_if_on_hub(config, "model.revision", model.name)
     with processes.agreement():
-        base = lora.base_of(hub.at_revision(model.name, model.revision), model.base)
+        base = lora.find_base_model(hub.at_revision(model.name, model.revision), model.base)
     if base is not None:
         if model.base is None and model.base_revision is not None:  # which outranks one in the adapter's own file
             base = hub.at_revision(base, model.base_revision)
-        with lora.explaining_base(model.name):
+        with lora.explain_base_errors(model.name):
             _pin_if_on_hub(config, "model.base_revision", base)
 
 

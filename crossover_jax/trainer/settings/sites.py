@@ -26,7 +26,7 @@ from crossover_jax.trainer.configs.config import (
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import ADAMS, KEYS, NORM, NOTHING_FITTED, RUN_RECIPE, SITE_RECIPE, key_in_effect
 from crossover_jax.trainer.models.resnet import small_resnet
-from crossover_jax.trainer.settings.checks import as_json, completed, drop_unread
+from crossover_jax.trainer.settings.checks import as_json, complete_recorded_values, drop_unread
 
 SGD_RATE = 0.03
 
@@ -39,7 +39,7 @@ def fitted_keys(config: ConfigDict) -> list[str]:
 def with_fitted_keys(config: ConfigDict) -> ConfigDict:
     """Choose which keys islands fit to their data, and the normalization and optimizer for non-IID sites."""
     config = config.copy_and_resolve_references()
-    norm = tasks.kind_of(config).fixed_norm(config)
+    norm = tasks.get_task_kind(config).fixed_norm(config)
     if is_open(config, "fitted"):
         given = as_given(config)
         keys = [key for key in (*SITE_RECIPE, *RUN_RECIPE) if is_open(given, key) and config.steps is None]
@@ -82,7 +82,7 @@ def stop_fitting(config: ConfigDict, keys: Collection[str]) -> None:
 def adopt_run_settings(own: ConfigDict, run_values: dict[str, Any]) -> ConfigDict:
     """Return an island's own config with the settings of the run that it joins by --join."""
     mine = as_json(own)
-    run_values = completed(run_values)
+    run_values = complete_recorded_values(run_values)
     site_keys = set(SITE_RECIPE).intersection(str(run_values["fitted"]).split(","))  # fitted to the peer's data
     taken = {key: value for key, value in run_values.items() if not _is_site_key(key, own) and key not in site_keys}
     if run_values.get("model.name") != own.model.name:  # such as a local copy, which has no commits

@@ -10,7 +10,7 @@ ROWS_PER_WORKER = 8
 TOKENS_AT_A_TIME = 2048  # on one device
 
 
-def sized(config: ConfigDict, *, num_hosts: int, devices_per_host: int) -> ConfigDict:
+def fill_sizes(config: ConfigDict, *, num_hosts: int, devices_per_host: int) -> ConfigDict:
     """Return the config with numbers of workers, batch sizes and micro-batches where they are unset.
 
     There is one worker for each host. It takes eight examples per step, or one for each of its devices, in as many
@@ -19,7 +19,7 @@ def sized(config: ConfigDict, *, num_hosts: int, devices_per_host: int) -> Confi
 
     >>> config = ConfigDict({"simulate": "auto", "inner": {"tensor": 1}, "dataset": {"sequence": 1024}})
     >>> config.update(dict.fromkeys(("num_workers", "batch_size", "micro_batches", "eval_batch_size")))
-    >>> config = sized(config, num_hosts=4, devices_per_host=2)
+    >>> config = fill_sizes(config, num_hosts=4, devices_per_host=2)
     >>> config.num_workers, config.batch_size, config.micro_batches, config.eval_batch_size
     (4, 32, 2, 16)
     """
@@ -58,10 +58,10 @@ def rows_at_a_time(config: ConfigDict) -> int:
     return max(1, TOKENS_AT_A_TIME // max(1, config.dataset.sequence))
 
 
-def sized_for_islands(config: ConfigDict, *, num_devices: int) -> ConfigDict:
+def fill_island_sizes(config: ConfigDict, *, num_devices: int) -> ConfigDict:
     """Choose the unset sizes of an island, assuming two equal islands unless the config has their number."""
     num_islands = config.num_workers or 2
-    result = sized(config, num_hosts=num_islands, devices_per_host=num_devices)
+    result = fill_sizes(config, num_hosts=num_islands, devices_per_host=num_devices)
     if is_open(config, "eval_batch_size"):
-        choose(result, "eval_batch_size", sized(config, num_hosts=1, devices_per_host=num_devices).eval_batch_size)
+        choose(result, "eval_batch_size", fill_sizes(config, num_hosts=1, devices_per_host=num_devices).eval_batch_size)
     return result

@@ -15,12 +15,12 @@ from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
-from crossover_jax.trainer.settings.checks import completed, device_counts
+from crossover_jax.trainer.settings.checks import complete_recorded_values, device_counts
 from crossover_jax.trainer.tasks.roles import stored_roles
 from crossover_jax.trainer.user_code import ObjectName, without_arguments
 
 
-class Recorded(NamedTuple):
+class StoredSettings(NamedTuple):
     """The settings of a stored run, by dotted keys."""
 
     values: Mapping[str, Any] = {}  # empty for a new run
@@ -34,12 +34,12 @@ class Recorded(NamedTuple):
         return key in self.values and key not in self.may_change
 
 
-NEW_RUN = Recorded()
+NEW_RUN = StoredSettings()
 
 
-def kept_settings(
+def read_stored_settings(
     record: Mapping[str, Any] | None, *, may_change: Iterable[str] = (), resizes: bool = False
-) -> Recorded:
+) -> StoredSettings:
     """Read from a checkpoint's record the settings that the resumed run keeps unless the user sets them.
 
     Args:
@@ -52,13 +52,13 @@ def kept_settings(
     chosen_anew = set(todays_keys(may_change))
     if resizes or record["provenance"].get("devices of each process", device_counts()) != device_counts():
         chosen_anew.update(keys_with(is_layout=True))
-    values = completed(record["config"].get("given", record["config"]))
+    values = complete_recorded_values(record["config"].get("given", record["config"]))
     if values["optimizer"] == NO_OPTIMIZER:  # which only tracing the algorithm can confirm
         chosen_anew.add("optimizer")
     roles = stored_roles(record)
     if roles and "roles" in chosen_anew:
         roles = {}
-    return Recorded(values, record.get("given_values"), chosen_anew, roles, is_island="clock" in record)
+    return StoredSettings(values, record.get("given_values"), chosen_anew, roles, is_island="clock" in record)
 
 
 def open_layout(config: ConfigDict) -> list[str]:
@@ -71,24 +71,24 @@ def has_same_causes(config: ConfigDict, key: str, values: Mapping[str, Any]) -> 
     return all(values.get(cause) == config[cause] for cause in KEYS[key].follows)
 
 
-def has_same_link(config: ConfigDict, recorded: Recorded) -> bool:
+def has_same_link(config: ConfigDict, recorded: StoredSettings) -> bool:
     """Return whether the stored run had the same --link. It keeps its exchange, since timings vary."""
     return config.link is not None and recorded.values.get("link") == config.link
 
 
-def has_muon_of_link(config: ConfigDict, recorded: Recorded) -> bool:
+def has_muon_of_link(config: ConfigDict, recorded: StoredSettings) -> bool:
     """Return whether the stored run uses Muon because --link chose it."""
     is_muon = recorded.values.get("optimizer") == "muon" and recorded.values.get("algorithm") == "diloco"
     return is_muon and has_same_link(config, recorded) and not is_given(config, "optimizer")
 
 
-def has_other_algorithm(config: ConfigDict, recorded: Recorded) -> bool:
+def has_other_algorithm(config: ConfigDict, recorded: StoredSettings) -> bool:
     """Return whether a run on a mesh resumes with another built-in algorithm than it began with."""
     was = recorded.values.get("algorithm")
     return was != config.algorithm and was in ALGORITHMS and config.algorithm in ALGORITHMS and not recorded.is_island
 
 
-def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
+def restore_stored_settings(config: ConfigDict, recorded: StoredSettings) -> None:
     """Restore the stored run's values for the keys that the user leaves to the trainer."""
     given_before = recorded.given or {}
     set_basis(config, stored=recorded.values, roles=recorded.roles)
@@ -116,7 +116,7 @@ def keep_recorded(config: ConfigDict, recorded: Recorded) -> None:
                 choose(config, key, ObjectName(config[key].target, value), "stored")  # as version 0.4 named it
 
 
-def is_repeated(config: ConfigDict, key: str, recorded: Recorded) -> bool:
+def is_repeated(config: ConfigDict, key: str, recorded: StoredSettings) -> bool:
     """Return whether the user sets `key` as they did for the stored run, or may have if that is not recorded."""
     if not is_given(config, key) or not recorded.has(key):
         return False

@@ -11,7 +11,7 @@ from crossover_jax.trainer.core.program import variable_specs
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks.nnx import ModuleTask
 from crossover_jax.trainer.tasks.sharding import axis_names, unknown_axes
-from crossover_jax.trainer.tasks.variables import by_name, count_parameters, shape_of
+from crossover_jax.trainer.tasks.variables import by_name, count_parameters, to_shape_dtype
 
 PyTree = Any
 
@@ -20,7 +20,7 @@ def report_task(config: ConfigDict, task: Task, params: PyTree) -> None:
     """Print the numbers of parameters and the shapes of a batch. `params` are the shapes of the trained ones."""
     axis_sizes = {axis: config.inner[axis] for axis in ("fsdp", "tensor") if config.inner[axis] > 1}
     mesh: Any = AbstractMesh(tuple(axis_sizes.values()), tuple(axis_sizes))
-    shapes = Variables(params, frozen=jax.tree.map(shape_of, task.frozen))
+    shapes = Variables(params, frozen=jax.tree.map(to_shape_dtype, task.frozen))
     specs = variable_specs(config, task, mesh, shapes)
     sharded = jax.tree.map(lambda leaf, spec: leaf if axis_names(spec) else None, shapes, specs)
     num_trained, num_frozen, num_sharded = map(count_parameters, (params, shapes.frozen, sharded))

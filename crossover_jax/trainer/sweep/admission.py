@@ -17,13 +17,13 @@ from crossover_jax.trainer import user_code
 from crossover_jax.trainer.configs.config import is_given
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer
-from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.processes.log import silence
 from crossover_jax.trainer.settings.checks import as_json, check_settings
 from crossover_jax.trainer.settings.link import parse_link
 from crossover_jax.trainer.settings.optimizer import choose_optimizer
-from crossover_jax.trainer.settings.resolve import with_plain_rules
-from crossover_jax.trainer.settings.sizes import sized
+from crossover_jax.trainer.settings.resolve import with_config_rules
+from crossover_jax.trainer.settings.sizes import fill_sizes
 from crossover_jax.trainer.settings.stored import NEW_RUN
 from crossover_jax.trainer.sweep.inputs import data_paths
 
@@ -35,7 +35,7 @@ def check_arm(config: ConfigDict) -> None:
     """Check a sweep's config without training, and raise the `ValueError` with which its runs would fail."""
     # The cells give the warnings, and the standard output may be a list of commands.
     with silence(), warnings.catch_warnings(action="ignore"), contextlib.redirect_stdout(sys.stderr):
-        config = sized(with_plain_rules(config), num_hosts=1, devices_per_host=1)
+        config = fill_sizes(with_config_rules(config), num_hosts=1, devices_per_host=1)
         choose_optimizer(config, config.num_workers, NEW_RUN)
         check_settings(config)
         _check_sizes(config)
@@ -59,7 +59,7 @@ def _check_algorithm(config: ConfigDict) -> None:
 
 def _check_sizes(config: ConfigDict) -> None:
     """Check that the period divides the steps, and that workers and micro-batches divide the batch."""
-    steps_of(config, range(1))  # refuses steps that are no multiple of the period
+    count_steps(config, range(1))  # refuses steps that are no multiple of the period
     are_workers_fixed = config.simulate == "yes" or is_given(config, "num_workers")
     parts = config.num_workers * config.micro_batches
     if is_given(config, "batch_size") and are_workers_fixed and config.batch_size % parts:
@@ -90,7 +90,7 @@ def _check_task(name: str) -> None:
         raise ValueError(f"`--task` must name a Python file or a module, got {source}, which does not exist.")
     if is_module:
         return
-    with user_code.located(f"importing --task={source}"):
+    with user_code.locate_errors(f"importing --task={source}"):
         compile(path.read_bytes(), source, "exec")
     if not re.search(rf"\b{function}\b|import \*", path.read_text(errors="replace")):
         raise ValueError(

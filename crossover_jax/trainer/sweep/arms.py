@@ -20,8 +20,8 @@ from crossover_jax.trainer.settings import loading
 from crossover_jax.trainer.settings.checks import as_json, check_values
 from crossover_jax.trainer.settings.flags import GROUP_FLAGS, choose_preset, find_key, translate_flags
 from crossover_jax.trainer.sweep.admission import check_arm
-from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, Settings, make_settings, settings_of
-from crossover_jax.trainer.sweep.plan import Arm, Plan, folder_of
+from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, Settings, make_settings, parse_settings
+from crossover_jax.trainer.sweep.plan import Arm, Plan, arm_folder_name
 
 NUM_SEEDS = 3
 FIRST_TUNING_SEED = 1000
@@ -77,17 +77,17 @@ def make_plan(grid: Grid) -> Plan:
     return Plan(list(arms.values()), seeds, grid.rates, tuning_seeds)
 
 
-def grid_of(plan: Plan) -> Grid:
+def reconstruct_grid(plan: Plan) -> Grid:
     """Reconstruct a grid from which `make_plan` gives this plan again."""
     grid = Grid(rates=plan.rates, num_tuning_seeds=len(plan.tuning_seeds))
     for arm in plan.arms:
-        grid.base, grid.arms[arm.name] = settings_of(arm.flags)
+        grid.base, grid.arms[arm.name] = parse_settings(arm.flags)
         grid.bases[arm.name] = grid.base
         grid.baselines[arm.name] = arm.baseline
     grid.axes["seed"] = [{"seed": str(seed)} for seed in plan.seeds]
     validations = {tuple(arm.validation_flags) for arm in plan.arms if arm.is_tuned}
     if len(validations) == 1:  # else each arm has its `validation_settings`
-        _, grid.validation = settings_of(*validations)
+        _, grid.validation = parse_settings(*validations)
     return grid
 
 
@@ -150,7 +150,7 @@ def _make_arm(grid: Grid, base: str | None, name: str, settings: Settings, basel
         name=name,
         flags=flags,
         digest=digest,
-        folder=folder_of(name, digest),
+        folder=arm_folder_name(name, digest),
         baseline=baseline,
         is_tuned=is_tuned,
         validation_flags=_flags(validation),

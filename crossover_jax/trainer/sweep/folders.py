@@ -9,7 +9,7 @@ from crossover_jax.trainer.configs.keys import DEFAULTS
 from crossover_jax.trainer.files.workdir import STATUS
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.sweep.arms import CURVE_FLAG, load_settings
-from crossover_jax.trainer.sweep.grid import LEARNING_RATE, settings_of
+from crossover_jax.trainer.sweep.grid import LEARNING_RATE, parse_settings
 from crossover_jax.trainer.sweep.inputs import InputRecord, named_inputs
 from crossover_jax.trainer.sweep.plan import Arm, Plan, Sweep
 from crossover_jax.trainer.sweep.staleness import differing_keys
@@ -28,7 +28,7 @@ def default_workdir(plan: Plan) -> pathlib.Path:
     return max(unnamed, key=counts.__getitem__, default=new)
 
 
-def placed(plan: Plan, workdir: pathlib.Path) -> Sweep:
+def assign_folders(plan: Plan, workdir: pathlib.Path) -> Sweep:
     """Assign a folder to each arm of a plan, and record the arm's input files there."""
     return Sweep(plan._replace(arms=[_assign_folder(arm, workdir) for arm in plan.arms]), workdir)
 
@@ -40,7 +40,7 @@ def _assign_folder(arm: Arm, workdir: pathlib.Path) -> Arm:
     record = InputRecord(folder)
     if not record.header:
         record.append(digest=arm.digest, directory=os.getcwd(), unwatched=[cell.name for cell in _cells_in(folder)])
-    base, settings = settings_of(arm.flags)
+    base, settings = parse_settings(arm.flags)
     for source in named_inputs(base, as_json(load_settings(base, settings))):
         record.add(source)
     return arm
@@ -52,7 +52,7 @@ def _in_stored_folder(arm: Arm, workdir: pathlib.Path) -> Arm | None:
         if not InputRecord(folder).changed_paths():
             return arm._replace(folder=folder.name)
     old_flags = [flag for flag in arm.flags if flag != CURVE_FLAG]  # with which version 0.6 began its cells
-    cell_keys = {"seed", *settings_of(arm.validation_flags)[1], *([LEARNING_RATE] if arm.is_tuned else [])}
+    cell_keys = {"seed", *parse_settings(arm.validation_flags)[1], *([LEARNING_RATE] if arm.is_tuned else [])}
     for folder in _list_folders(workdir, _digest_of_format_1(arm)):
         record = InputRecord(folder)
         is_of_arm = not any(set(differing_keys(cell, old_flags)) - cell_keys for cell in _cells_in(folder))
@@ -82,7 +82,7 @@ def _cells_in(folder: pathlib.Path) -> list[pathlib.Path]:
 
 def _digest_of_format_1(arm: Arm) -> str:
     """Compute the hash by which version 0.6 named an arm's folder, from its values and their files."""
-    values = as_json(load_settings(*settings_of([flag for flag in arm.flags if flag != CURVE_FLAG])))
+    values = as_json(load_settings(*parse_settings([flag for flag in arm.flags if flag != CURVE_FLAG])))
     settings = {key: value for key, value in values.items() if key != "seed" and value != DEFAULTS.get(key, ...)}
     names = [value for key, value in sorted(settings.items()) if isinstance(value, str) and "dataset." not in key]
     paths = [path for name in names if os.path.isfile(path := name.rpartition(":")[0] or name)]

@@ -93,10 +93,10 @@ def add_flags(grid: Grid, args: argparse.Namespace, base: str | None, overrides:
         raise ValueError("a sweep needs arms, a grid, seeds or rates to tune, as in --grid algorithm=allreduce,sgp.")
 
 
-def settings_of(flags: Sequence[str]) -> tuple[str | None, Settings]:
+def parse_settings(flags: Sequence[str]) -> tuple[str | None, Settings]:
     """Parse the flags of a sweep's run into the value of --config and a dict of config keys.
 
-    >>> settings_of(["--config=lm", "--config.steps=4"])
+    >>> parse_settings(["--config=lm", "--config.steps=4"])
     ('lm', {'steps': '4'})
     """
     texts = {name: text for name, _, text in (flag.partition("=") for flag in flags)}

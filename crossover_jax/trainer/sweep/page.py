@@ -11,7 +11,7 @@ from crossover_jax._base.text_tables import as_table
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.reporting import comparison, formats, report_page
 from crossover_jax.trainer.reporting.comparison import Series
-from crossover_jax.trainer.reporting.evaluations import EXCHANGED, MEGABYTES, OF_TRAFFIC, label
+from crossover_jax.trainer.reporting.evaluations import EXCHANGED, MEGABYTES, TRAFFIC_METRICS, label
 from crossover_jax.trainer.reporting.intervals import interval
 from crossover_jax.trainer.sweep import results as numbers
 from crossover_jax.trainer.sweep.cells import Cell
@@ -32,10 +32,10 @@ REPEATING = (
 
 def write_report(sweep: Sweep, out: pathlib.Path) -> str:
     """Write a sweep's report in the format of `out`'s suffix, and return its main table and notes as text."""
-    suffix = formats.format_of(out.name)
-    results = numbers.results_of(sweep)
+    suffix = formats.choose_format(out.name)
+    results = numbers.collect_results(sweep)
     notes = numbers.notes(sweep, results)
-    metric = [*numbers.metrics_of(results), "loss"][0]
+    metric = [*numbers.list_metrics(results), "loss"][0]
     head, *rows = numbers.table(results, metric)
     if suffix == formats.CSV:
         files = {out.name: numbers.arms_csv(results).encode()}
@@ -64,7 +64,7 @@ def _page(
     file_names: Sequence[str],
 ) -> str:
     """Render the HTML page of a sweep."""
-    metrics = [metric for metric in numbers.metrics_of(results) if metric not in (MEGABYTES, EXCHANGED)]
+    metrics = [metric for metric in numbers.list_metrics(results) if metric not in (MEGABYTES, EXCHANGED)]
     first, *others = metrics or ["loss"]
     links = ", ".join(f'<a href="./{html.escape(name)}">{html.escape(name)}</a>' for name in file_names)
     body = [f"<p><b>Note:</b> {html.escape(note)}</p>" for note in notes]
@@ -73,7 +73,7 @@ def _page(
     body += [_details(label(metric), _table(numbers.table(results, metric))) for metric in others]
     if figures:
         body += ["<h2>Curves</h2>", _as_html(figures, "curves")]
-    if figures and (further := [metric for metric in others if metric not in ("loss", *OF_TRAFFIC)]):
+    if figures and (further := [metric for metric in others if metric not in ("loss", *TRAFFIC_METRICS)]):
         body.append(_details("other metrics", _as_html(_figures(results, further), "other metrics")))
     # A partition depends on the seed, so the first one stands for all.
     first_cells = [result.cells[sweep.plan.seeds[0]] for result in results.values() if result.cells]
@@ -112,10 +112,10 @@ def _tuning(sweep: Sweep, results: Mapping[str, Result]) -> str:
     def score(cells: Sequence[Cell]) -> str:
         """Format the mean score of the tuning runs at one learning rate."""
         if unfinished := [cell for cell in cells if not cell.is_finished()]:
-            return numbers.state_of(unfinished[0])
+            return numbers.read_state(unfinished[0])
         name = cells[0].status()["best"].removeprefix("-")
-        rows = [numbers.figures_at(numbers.figures(cell), sweep.tuning_row(cell)["step"]) for cell in cells]
-        return numbers.shown(interval([row.get(name, math.nan) for row in rows]), name)
+        rows = [numbers.metrics_at(numbers.figures(cell), sweep.tuning_row(cell)["step"]) for cell in cells]
+        return numbers.format_interval(interval([row.get(name, math.nan) for row in rows]), name)
 
     rows = [
         [name, *map(score, sweep.tuning_cells(result.arm).values()), "" if result.rate is None else f"{result.rate:g}"]
@@ -135,7 +135,7 @@ def _cells(sweep: Sweep, results: Mapping[str, Result]) -> str:
     for name, result in results.items():
         items = []
         for cell in sweep.cells(result.arm):
-            state = numbers.state_of(cell)
+            state = numbers.read_state(cell)
             warnings = (cell.status().get("history") or {}).get("warnings", [])
             remarks = " ".join([f"{state}, in {cell.workdir}.", *([cell.error()] if state != "finished" else warnings)])
             command = f"<br><code>{html.escape(cell.command())}</code>"

@@ -121,7 +121,7 @@ class Sweep(NamedTuple):
         return Cell(f"{arm.name}, {name}", (*arm.flags, *flags), self.workdir / arm.folder / folder_name(folder))
 
 
-def folder_of(name: str, digest: str) -> str:
+def arm_folder_name(name: str, digest: str) -> str:
     """Return the folder name for an arm with this name and digest."""
     return f"{folder_name(name) or 'arm'}-{folder_name(digest)}"
 
@@ -142,7 +142,7 @@ def _read(path: pathlib.Path) -> Sweep:
     try:
         content = json.loads(path.read_text())
         if content["format"] in (1, FORMAT):
-            arms = [Arm(**{"folder": folder_of(arm["name"], arm["digest"])} | arm) for arm in content["arms"]]
+            arms = [Arm(**{"folder": arm_folder_name(arm["name"], arm["digest"])} | arm) for arm in content["arms"]]
             by_last_score = content.get("tunes_by_last_score", True)
             plan = Plan(arms, content["seeds"], content["rates"], content["tuning_seeds"], by_last_score)
             return Sweep(plan, path.parent)

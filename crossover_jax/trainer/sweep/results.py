@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from crossover_jax.trainer.files.workdir import FINISHED, Row
-from crossover_jax.trainer.reporting.evaluations import EXCHANGED, MEGABYTES, OF_TRAFFIC, evaluations, label, scale
+from crossover_jax.trainer.reporting.evaluations import EXCHANGED, MEGABYTES, TRAFFIC_METRICS, evaluations, label, scale
 from crossover_jax.trainer.reporting.formats import as_csv
 from crossover_jax.trainer.reporting.intervals import Interval, interval, paired
 from crossover_jax.trainer.sweep.cells import Cell
@@ -29,19 +29,19 @@ class Result(NamedTuple):
         return {seed: row[metric] for seed, row in self.kept.items() if metric in row}
 
 
-def results_of(sweep: Sweep) -> dict[str, Result]:
+def collect_results(sweep: Sweep) -> dict[str, Result]:
     """Collect the results of all arms of a sweep, by their names."""
     results = {}
     for arm in sweep.plan.arms:
         cells = sweep.final_cells(arm)
-        states = {seed: state_of(cells[seed]) if cells else "missing" for seed in sweep.plan.seeds}
+        states = {seed: read_state(cells[seed]) if cells else "missing" for seed in sweep.plan.seeds}
         curves = {seed: figures(cells[seed]) for seed, state in states.items() if state == FINISHED}
-        kept = {seed: figures_at(curve, cells[seed].kept_row()["step"]) for seed, curve in curves.items()}
+        kept = {seed: metrics_at(curve, cells[seed].kept_row()["step"]) for seed, curve in curves.items()}
         results[arm.name] = Result(arm, sweep.chosen_rate(arm), cells, states, curves, kept)
     return results
 
 
-def state_of(cell: Cell) -> str:
+def read_state(cell: Cell) -> str:
     """Return whether a run is "finished", "diverged", "failed" or "missing"."""
     return cell.status().get("outcome") or ("failed" if cell.error() else "missing")
 
@@ -51,13 +51,13 @@ def figures(cell: Cell) -> list[Row]:
     return evaluations(cell.rows(), cell.status()["best"])
 
 
-def figures_at(curve: Sequence[Row], step: int) -> Row:
+def metrics_at(curve: Sequence[Row], step: int) -> Row:
     """Return the metrics at `step`, with the bytes sent in the whole run, which were needed to choose it."""
     row = next((row for row in curve if row["step"] == step), curve[-1])
     return row | {name: curve[-1][name] for name in (MEGABYTES, EXCHANGED)}
 
 
-def metrics_of(results: Mapping[str, Result]) -> list[str]:
+def list_metrics(results: Mapping[str, Result]) -> list[str]:
     """List the metrics of the finished runs, first the one by which the task chooses its best model."""
     finished = [(result.cells[seed], curve) for result in results.values() for seed, curve in result.curves.items()]
     names = dict.fromkeys(name for _, curve in finished for name in curve[-1] if name != "step")
@@ -86,24 +86,30 @@ def table(results: Mapping[str, Result], metric: str) -> list[list[str]]:
         seeds = ", ".join([str(counts.pop(FINISHED, 0)), *(f"{count} {state}" for state, count in counts.items())])
         gap, sent = difference(results, result, metric), mean(result, EXCHANGED)
         rate = "" if result.rate is None else f"{result.rate:g}"
-        scores = [shown(mean(result, metric), metric), shown(gap, metric, sign="+"), result.arm.baseline if gap else ""]
+        scores = [
+            format_interval(mean(result, metric), metric),
+            format_interval(gap, metric, sign="+"),
+            result.arm.baseline if gap else "",
+        ]
         rows.append([name, rate, seeds, *scores, f"{sent.mean:.4g}" if sent else ""])
     filled = [index for index in range(len(rows[0])) if any(row[index] for row in rows[1:])]
     return [[row[index] for index in filled] for row in rows]
 
 
-def shown(value: Interval | None, metric: str, sign: str = "") -> str:
+def format_interval(value: Interval | None, metric: str, sign: str = "") -> str:
     """Format a metric as "mean ± interval". A single seed has no interval.
 
-    >>> shown(Interval(0.9123, 0.004), "accuracy"), shown(Interval(0.25, math.inf), "loss", sign="+")
-    ('91.23 ± 0.40', '+0.2500')
-    >>> shown(Interval(0.0009, 0.02), "loss"), shown(Interval(0.0009, 0.0002), "loss")
+    >>> format_interval(Interval(0.9123, 0.004), "accuracy")
+    '91.23 ± 0.40'
+    >>> format_interval(Interval(0.25, math.inf), "loss", sign="+")
+    '+0.2500'
+    >>> format_interval(Interval(0.0009, 0.02), "loss"), format_interval(Interval(0.0009, 0.0002), "loss")
     ('0.0009 ± 0.0200', '9.00e-04 ± 2.00e-04')
     """
     if value is None:
         return ""
     factor = scale(metric)
-    if metric in OF_TRAFFIC:
+    if metric in TRAFFIC_METRICS:
         spec = ",.0f"
     elif factor == 100:
         spec = ".2f"
@@ -145,7 +151,7 @@ def notes(sweep: Sweep, results: Mapping[str, Result]) -> list[str]:
 def arms_csv(results: Mapping[str, Result]) -> str:
     """Format a CSV with a row for each arm. Columns `*_ci95` hold half the width of the 95 % interval."""
     rows = []
-    metrics = metrics_of(results)
+    metrics = list_metrics(results)
     for name, result in results.items():
         states = list(result.states.values())
         row: dict[str, Any] = {"arm": name, "baseline": result.arm.baseline, "tuned_learning_rate": result.rate}

@@ -13,10 +13,10 @@ from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
 from crossover_jax.trainer.configs.values import Word, typed
 from crossover_jax.trainer.files.workdir import ORIGINS
 from crossover_jax.trainer.quoting import some_of
-from crossover_jax.trainer.settings.checks import completed
+from crossover_jax.trainer.settings.checks import complete_recorded_values
 from crossover_jax.trainer.settings.loading import SHIPPED
 from crossover_jax.trainer.sweep.cells import Cell, read_json
-from crossover_jax.trainer.sweep.grid import settings_of
+from crossover_jax.trainer.sweep.grid import parse_settings
 from crossover_jax.trainer.sweep.inputs import CODE_KEYS, LIBRARY_FOLDERS, InputRecord, named_inputs
 from crossover_jax.trainer.sweep.plan import Sweep
 
@@ -59,7 +59,7 @@ def stale_notes(sweep: Sweep) -> list[str]:
 
 def differing_keys(workdir: pathlib.Path, flags: Sequence[str]) -> list[str]:
     """List the config keys in which these flags differ from those with which a stored run began."""
-    _, settings = settings_of(flags)
+    _, settings = parse_settings(flags)
     origins = read_json(workdir / ORIGINS).get("keys")
     if origins is None or any(map(is_old_key, settings)):  # an old key is recorded under other names
         return []
@@ -77,7 +77,7 @@ def differing_keys(workdir: pathlib.Path, flags: Sequence[str]) -> list[str]:
 def _outdated_keys(cell: Cell) -> list[str]:
     """List the config keys of a run whose default has changed in a later release."""
     stored = cell.config()
-    values = completed(stored)
+    values = complete_recorded_values(stored)
     origins = read_json(cell.workdir / ORIGINS).get("keys", {})
     keys = [key for key in KEYS.values() if stored and key.for_new_runs is not ABSENT and not key.unmet_readers(values)]
     names = [key.name for key in keys if values[key.name] < key.for_new_runs]
@@ -89,8 +89,8 @@ def _outdated_keys(cell: Cell) -> list[str]:
 
 def _reads_users_files(cell: Cell) -> bool:
     """Return whether a run depends on the user's own config file, code or data."""
-    base, _ = settings_of(cell.flags)
-    values = completed(cell.config())
+    base, _ = parse_settings(cell.flags)
+    values = complete_recorded_values(cell.config())
     has_own_config = base is not None and base.partition(":")[0] not in SHIPPED
     has_code = any(user_code.needs_import(values[key]) for key in CODE_KEYS)
     paths = [source.path for source in named_inputs(None, values)]

@@ -7,8 +7,8 @@ from typing import Any
 
 import ml_collections
 
-from crossover_jax.trainer.task import Task, language_model_of
-from crossover_jax.trainer.tasks.kinds import FILES, Kind, kind_of, kind_of_model  # noqa: F401  # for callers
+from crossover_jax.trainer.task import Task, get_language_model
+from crossover_jax.trainer.tasks.kinds import FILES, Kind, get_task_kind, kind_of_model  # noqa: F401  # for callers
 from crossover_jax.trainer.tasks.roles import with_roles
 
 
@@ -19,7 +19,7 @@ def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> T
 
     Without data, none are read where the model does not depend on them.
     """
-    return with_roles(kind_of(config).make(config, with_data=with_data), config)
+    return with_roles(get_task_kind(config).make(config, with_data=with_data), config)
 
 
 def looks_like_images(path: str) -> bool:
@@ -35,7 +35,7 @@ def digests(task: Task) -> str:
 
 def device_choices(task: Task) -> dict[str, str]:
     """Return the attention kernel that this process chose by a trial, on which all processes must agree."""
-    model = language_model_of(task)
+    model = get_language_model(task)
     return {} if model is None else {"config.model.options.attention": model.kernel}
 
 

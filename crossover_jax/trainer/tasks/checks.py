@@ -12,25 +12,25 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from crossover_jax._jaxpr.batch_coupling import Coupling, detect_coupling
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.reading import Program, equations
 from crossover_jax._jaxpr.rewriting import without_dead_code
-from crossover_jax._jaxpr.rows import Coupling, coupling
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.data.batches import spans_of
+from crossover_jax.trainer.data.batches import split_off_last_batch
 from crossover_jax.trainer.data.examples import as_split
-from crossover_jax.trainer.data.split import stacked
+from crossover_jax.trainer.data.split import stack_columns
 from crossover_jax.trainer.task import Loss, Task, Variables, by_name
 from crossover_jax.trainer.tasks.loss import loss_terms
-from crossover_jax.trainer.tasks.variables import digest_of, first_variables, on_host, shape_of
+from crossover_jax.trainer.tasks.variables import first_variables, hash_tree, on_host, to_shape_dtype
 from crossover_jax.trainer.tasks.writes import with_writes, written_names
 
 PyTree = Any
 SAMPLE = 1024  # examples from which the mean weight is estimated
-SINCE = ", as in all of this run so far. A run in another `workdir` does it right."
+OLD_RUN_NOTICE = ", as in all of this run so far. A run in another `workdir` does it right."
 
 
-def completed(task: Task, rows: int, seed: int = 0, version: int = 3) -> Task:
+def complete_task(task: Task, rows: int, seed: int = 0, version: int = 3) -> Task:
     """Validate a task, convert its data to `Split`s, and fill in its mean loss weight and frozen digest.
 
     Raises `ValueError` for a mistake.
@@ -42,24 +42,24 @@ def completed(task: Task, rows: int, seed: int = 0, version: int = 3) -> Task:
     _check_variables(variables)
     _check_pretrained(task.pretrained, variables)
     if task.frozen is not None and task.frozen_digest is None:
-        task = dataclasses.replace(task, frozen_digest=digest_of(task.frozen))
+        task = dataclasses.replace(task, frozen_digest=hash_tree(task.frozen))
     if task.train_data is None and task.eval_data is None:
         return task
     train_data = as_split(task.train_data, "train_data", task.preprocess)
     eval_data = as_split(task.eval_data, "eval_data", task.preprocess)
     task = dataclasses.replace(task, train_data=train_data, eval_data=eval_data, preprocess=None)
 
-    variables = variables._replace(frozen=jax.tree.map(shape_of, task.frozen))
-    trace, terms = _traced(task, variables, train_data.shapes(rows), train=True)
+    variables = variables._replace(frozen=jax.tree.map(to_shape_dtype, task.frozen))
+    trace, terms = _trace_loss(task, variables, train_data.shapes(rows), train=True)
     _warn_of_fixed_noise(trace)
     new = terms.state if isinstance(terms.state, Variables) else Variables(None, terms.state)
     _check_state(variables, new)
     if any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(variables.params)) and version < 3:
-        processes.say(f"WARNING: complex parameters follow the conjugate of their gradient{SINCE}")
+        processes.say(f"WARNING: complex parameters follow the conjugate of their gradient{OLD_RUN_NOTICE}")
     if task.mean_weight is None:
         mean_weight = terms.value.size / rows
         if terms.weight is not None:
-            mean_weight = _estimated_weight(task, variables, rows, seed, version)
+            mean_weight = _estimate_mean_weight(task, variables, rows, seed, version)
         task = dataclasses.replace(task, mean_weight=mean_weight)
     assert task.mean_weight is not None
     if not 0 < task.mean_weight < np.inf:
@@ -73,7 +73,7 @@ def completed(task: Task, rows: int, seed: int = 0, version: int = 3) -> Task:
         return task
     written = written_names(trace, variables, new)
     if written and version < 3:
-        processes.say(f"WARNING: what the loss writes to {written[0].partition('/')[2]} is dropped{SINCE}")
+        processes.say(f"WARNING: what the loss writes to {written[0].partition('/')[2]} is dropped{OLD_RUN_NOTICE}")
     return with_writes(task, written if version > 2 else [])
 
 
@@ -81,27 +81,29 @@ def with_coupling(task: Task, batch_size: int, *, num_workers: int, version: int
     """Set `couples_examples` if the traced evaluation loss of an example may depend on others in its batch."""
     if task.couples_examples is not None:
         return task
-    variables = jax.eval_shape(partial(first_variables, task, 0))._replace(frozen=jax.tree.map(shape_of, task.frozen))
+    variables = jax.eval_shape(partial(first_variables, task, 0))._replace(
+        frozen=jax.tree.map(to_shape_dtype, task.frozen)
+    )
 
     @functools.cache
     def traced(rows: int) -> tuple[Program, list[bool]]:
-        return without_dead_code(_traced(task, variables, task.eval_data.shapes(rows), train=False)[0])
+        return without_dead_code(_trace_loss(task, variables, task.eval_data.shapes(rows), train=False)[0])
 
     degree = Coupling.POSSIBLE
     sizes = max(batch_size, 2), max(batch_size, 2) + 1
     with contextlib.suppress(ValueError):  # from a loss that takes only some sizes
         (first, is_used), (second, _) = map(traced, sizes)
         # A loss that uses its key, the last input, may draw noise that depends on an example's place in the batch.
-        degree = max(coupling(first, second, sizes), Coupling.POSSIBLE if is_used[-1] else Coupling.NONE)
+        degree = max(detect_coupling(first, second, sizes), Coupling.POSSIBLE if is_used[-1] else Coupling.NONE)
     if version < 3 and degree == Coupling.CERTAIN and (num_workers > 1 or len(task.eval_data) % batch_size):
-        processes.say(f"WARNING: the loss couples examples, but evaluation pads and splits its batches{SINCE}")
+        processes.say(f"WARNING: the loss couples examples, but evaluation pads and splits its batches{OLD_RUN_NOTICE}")
     if version < 3 or degree == Coupling.NONE:
         return task
     if degree == Coupling.CERTAIN and num_workers > 1:
         processes.say(
             'note: the loss couples examples; in training, those of one worker, unless it gathers over "worker"'
         )
-    for _, size in spans_of(len(task.eval_data), batch_size):
+    for _, size in split_off_last_batch(len(task.eval_data), batch_size):
         try:
             traced(size)
         except ValueError as error:
@@ -121,7 +123,7 @@ def require_best_among(task: Task, names: Sequence[str]) -> None:
         )
 
 
-def _traced(task: Task, variables: Variables, batch: PyTree, *, train: bool) -> tuple[Program, Loss]:
+def _trace_loss(task: Task, variables: Variables, batch: PyTree, *, train: bool) -> tuple[Program, Loss]:
     """Return the loss's jaxpr, with the random key as its last argument, and the shapes of its result."""
 
     def terms(variables: Variables, batch: PyTree, key: jax.Array) -> Loss:
@@ -199,7 +201,7 @@ def _check_state(before: Variables, after: Variables) -> None:
             )
 
 
-def _estimated_weight(task: Task, variables: Variables, rows: int, seed: int, version: int) -> float:
+def _estimate_mean_weight(task: Task, variables: Variables, rows: int, seed: int, version: int) -> float:
     """Estimate an example's mean loss weight under the initial variables, from the same sample on all processes."""
 
     def weights(variables: Variables, batch: PyTree, key: jax.Array) -> jax.Array:
@@ -211,7 +213,9 @@ def _estimated_weight(task: Task, variables: Variables, rows: int, seed: int, ve
     program, is_used = without_dead_code(trace)  # which drops the model, so that its weights need not be read
     needed = {name: leaf for name, leaf in itertools.compress(by_name(variables).items(), is_used)}
     if needed and version < 3:
-        processes.say(f"WARNING: the mean of `Loss.weight` is estimated with zeros for {next(iter(needed))}{SINCE}")
+        processes.say(
+            f"WARNING: the mean of `Loss.weight` is estimated with zeros for {next(iter(needed))}{OLD_RUN_NOTICE}"
+        )
         values = [np.zeros(leaf.shape, leaf.dtype) for leaf in needed.values()]
     else:
         given = by_name((task.pretrained or Variables(None))._replace(frozen=task.frozen))
@@ -223,6 +227,8 @@ def _estimated_weight(task: Task, variables: Variables, rows: int, seed: int, ve
     sample = np.random.default_rng(0).choice(len(task.train_data), min(SAMPLE, len(task.train_data)), replace=False)
     sums = []
     for number, places in enumerate(np.resize(sample, (-(-len(sample) // rows), rows))):
-        others = jax.tree.leaves((stacked(task.train_data.read(places, None)), jax.random.key(number * (version > 2))))
+        others = jax.tree.leaves(
+            (stack_columns(task.train_data.read(places, None)), jax.random.key(number * (version > 2)))
+        )
         sums += run(*values, *itertools.compress(others, is_used[-len(others) :]))
     return float(np.concatenate(sums)[: len(sample)].mean(dtype=np.float64))

@@ -16,11 +16,11 @@ import jax
 import numpy as np
 
 from crossover_jax.trainer.data.examples import Examples
-from crossover_jax.trainer.data.split import Draw, stacked
+from crossover_jax.trainer.data.split import Draw, stack_columns
 from crossover_jax.trainer.processes.identity import digest
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.loss import loss_terms
-from crossover_jax.trainer.tasks.variables import first_variables, shape_of
+from crossover_jax.trainer.tasks.variables import first_variables, to_shape_dtype
 
 PyTree = Any
 Fingerprint = Mapping[str, Any]
@@ -28,29 +28,29 @@ AUGMENTED = 8  # examples that show what augmentation does
 MOST_BYTES = 2**26  # that are read of one array; of a larger one, evenly spaced rows
 
 
-def fingerprint_of(task: Task, rows: int, *, augments: bool) -> Fingerprint:
+def compute_fingerprint(task: Task, rows: int, *, augments: bool) -> Fingerprint:
     """Hash each field of a validated task, as JSON. Its loss is traced for `rows` examples."""
     # A jaxpr's text has the names of jitted functions, so renaming this one would change stored fingerprints.
     init = jax.jit(partial(first_variables, task, 0))
-    variables = jax.eval_shape(init)._replace(frozen=jax.tree.map(shape_of, task.frozen))
+    variables = jax.eval_shape(init)._replace(frozen=jax.tree.map(to_shape_dtype, task.frozen))
 
     def terms(variables: PyTree, batch: PyTree) -> PyTree:
         return loss_terms(task.loss, variables, batch, key=jax.random.key(0), train=True)
 
     fields = {
-        "init": digest_of_function(init),
-        "loss": digest_of_function(terms, variables, task.train_data.shapes(rows)),
-        "pretrained": _of_arrays(task.pretrained),
+        "init": hash_function(init),
+        "loss": hash_function(terms, variables, task.train_data.shapes(rows)),
+        "pretrained": _hash_arrays(task.pretrained),
         "best": task.best,
         "classes": digest(repr(list(task.classes)).encode()),
     }
     for name, split in {"train_data": task.train_data, "eval_data": task.eval_data}.items():
         if isinstance(split, Examples):  # its own digest has only a sample, and misses a few corrected labels
-            fields[name] = _of_arrays(split.columns)
+            fields[name] = _hash_arrays(split.columns)
     train_data = task.train_data
     if augments and isinstance(train_data, Examples) and train_data.has_preprocess and not train_data.is_random:
         draw = Draw(seed=0, step=0, rows=np.arange(AUGMENTED), batch_size=AUGMENTED)
-        fields["preprocess"] = _of_arrays(stacked(train_data.read(np.zeros(AUGMENTED, np.int64), draw)))
+        fields["preprocess"] = _hash_arrays(stack_columns(train_data.read(np.zeros(AUGMENTED, np.int64), draw)))
     tracer = f"JAX {jax.__version__} and flax {importlib.metadata.version('flax')} on a {jax.default_backend()}"
     return {"rows": rows, "tracer": tracer, "fields": fields}
 
@@ -68,12 +68,12 @@ def describe_change(name: str, fields: list[str], before: Fingerprint, now: Fing
     return sentence
 
 
-def digest_of_function(function: Callable, *arguments: PyTree) -> str:
+def hash_function(function: Callable, *arguments: PyTree) -> str:
     """Hash a function's jaxpr and the constants that it closes over."""
     traced = jax.make_jaxpr(function)(*arguments)
     # Addresses and places in the source differ between two starts of one program.
     text = re.sub(r"0x[0-9a-f]+| at \S+:\d+", "", str(traced))
-    return digest(text.encode(), _of_arrays(list(_constants(traced))).encode())
+    return digest(text.encode(), _hash_arrays(list(_constants(traced))).encode())
 
 
 def _constants(traced: Any) -> Iterator[Any]:
@@ -87,7 +87,7 @@ def _constants(traced: Any) -> Iterator[Any]:
                 yield from _constants(inner)
 
 
-def _of_arrays(tree: PyTree) -> str:
+def _hash_arrays(tree: PyTree) -> str:
     """Hash the numeric leaves that are in this process's memory. Lazy leaves and memory maps are not read."""
     digests = []
     for leaf in jax.tree.leaves(tree):

@@ -8,8 +8,13 @@ from typing import Any
 
 import jax
 
-from crossover_jax._base.axes import holding
-from crossover_jax._jaxpr.axis_names import under_axes, users_of, with_aliases, with_axis_of_one
+from crossover_jax._base.axes import set_temporarily
+from crossover_jax._jaxpr.axis_names import (
+    call_under_axes,
+    call_with_axis_aliases,
+    call_with_unit_axis,
+    find_axis_users,
+)
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.task import Loss, LossFunction, Variables
 
@@ -36,7 +41,9 @@ ADVICE = {
 }
 
 
-def adapted(loss: LossFunction, axes: Mapping[str, str | None], *, num_workers: int, version: int) -> LossFunction:
+def bind_loss_axes(
+    loss: LossFunction, axes: Mapping[str, str | None], *, num_workers: int, version: int
+) -> LossFunction:
     """Wrap a loss so that the axis names of its collectives are bound.
 
     Raises `ValueError` for a name whose meaning the user must give in `axes`.
@@ -48,19 +55,19 @@ def adapted(loss: LossFunction, axes: Mapping[str, str | None], *, num_workers: 
     known_names = set(axes)
 
     def adapted_loss(variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
-        call = partial(with_aliases, partial(loss, variables, batch, key=key, train=train), aliases, "worker")
+        call = partial(call_with_axis_aliases, partial(loss, variables, batch, key=key, train=train), aliases, "worker")
         local_names: list[str] = []
-        with holding(VERSION, version):
+        with set_temporarily(VERSION, version):
             while True:
                 try:
-                    result = under_axes(call, local_names)
+                    result = call_under_axes(call, local_names)
                     break
                 except NameError as error:
                     unbound = re.search(r"unbound axis name: ([\w-]+)", str(error))
                     if unbound is None or unbound[1] in local_names:
                         raise
-                    if unbound[1] == "worker" and call.func is not with_axis_of_one:
-                        call = partial(with_axis_of_one, call, "worker")
+                    if unbound[1] == "worker" and call.func is not call_with_unit_axis:
+                        call = partial(call_with_unit_axis, call, "worker")
                     else:
                         local_names.append(unbound[1])
                 except (ValueError, TypeError, RuntimeError) as error:
@@ -79,7 +86,7 @@ def adapted(loss: LossFunction, axes: Mapping[str, str | None], *, num_workers: 
 
 def _check_local_axis(call: Callable[[], Any], name: str, names: list[str], version: int) -> None:
     """Refuse or report a collective over an undeclared axis, which would not reach the other workers."""
-    users = users_of(jax.make_jaxpr(call, axis_env=[(each, 1) for each in names])(), name)
+    users = find_axis_users(jax.make_jaxpr(call, axis_env=[(each, 1) for each in names])(), name)
     places = [f" at {line}" for calls, line in users.items() if "BatchNorm" not in calls] if users else [""]
     mapping = f'`axes={{"{name}": "worker"}}`'
     if not places:

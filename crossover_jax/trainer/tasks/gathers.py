@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax._jaxpr.evaluation import bind
 from crossover_jax._jaxpr.reading import Equation, Program
-from crossover_jax._jaxpr.rewriting import replace, transformed
+from crossover_jax._jaxpr.rewriting import replace, rewrite_function
 from crossover_jax.trainer.task import Loss, LossFunction, Variables
 
 PyTree = Any
@@ -26,7 +26,7 @@ def with_local_gathers(loss: LossFunction) -> LossFunction:
         axes = jax.sharding.get_abstract_mesh().auto_axes
         if "tensor" not in axes or len(axes) == 1:
             return loss(variables, batch, key=key, train=train)
-        function = transformed(lambda args, key: loss(*args, key=key, train=train), _local_gathers)
+        function = rewrite_function(lambda args, key: loss(*args, key=key, train=train), _local_gathers)
         return function((variables, batch), key)
 
     return rewritten

@@ -16,7 +16,7 @@ from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks import builtin, own
-from crossover_jax.trainer.tasks.checks import completed, with_coupling
+from crossover_jax.trainer.tasks.checks import complete_task, with_coupling
 from crossover_jax.trainer.tasks.master_weights import with_master_weights
 from crossover_jax.trainer.tasks.roles import with_roles
 
@@ -57,7 +57,7 @@ class Kind(NamedTuple):
     is_language_model: bool = False
 
 
-def kind_of(config: ConfigDict) -> Kind:
+def get_task_kind(config: ConfigDict) -> Kind:
     """Return a config's kind of task: built-in, the user's own, images or language.
 
     For --data without --task, this reads the model's config.json, and raises `ValueError` if there is no model.
@@ -90,15 +90,15 @@ def without_user_task(config: ConfigDict) -> ConfigDict:
     return config
 
 
-def _checked(task: Task, config: ConfigDict) -> Task:
+def _complete_for_config(task: Task, config: ConfigDict) -> Task:
     """Validate and complete a task for the config's micro-batch size."""
     with recording_reads():  # so that these reads of the config do not count as the task's
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
         seed, version = config.seed, config.task_version
-    return completed(task, rows=rows, seed=seed, version=version)
+    return complete_task(task, rows=rows, seed=seed, version=version)
 
 
-def _make_named(config: ConfigDict, *, with_data: bool) -> Task:
+def _make_builtin_task(config: ConfigDict, *, with_data: bool) -> Task:
     task = builtin.make_task(config, with_data=with_data)
     if config.dataset.name in data.DATASETS:
         return task
@@ -110,9 +110,9 @@ def _make_named(config: ConfigDict, *, with_data: bool) -> Task:
 # A user's task
 
 
-def _make_own(config: ConfigDict, *, with_data: bool) -> Task:
+def _make_user_task(config: ConfigDict, *, with_data: bool) -> Task:
     del with_data  # the user's function decides what it reads
-    task = _checked(own.make_task(config), config)
+    task = _complete_for_config(own.make_task(config), config)
     with recording_reads():
         task = with_coupling(task, config.eval_batch_size, num_workers=config.num_workers, version=config.task_version)
     widened = with_master_weights(task) if config.master_weights else task
@@ -121,19 +121,19 @@ def _make_own(config: ConfigDict, *, with_data: bool) -> Task:
     return widened
 
 
-def _plan_own(config: ConfigDict) -> Task | None:
+def _plan_user_task(config: ConfigDict) -> Task | None:
     """Return the language model's task to plan the sharding of a user's task, which may be slow to build, or None."""
     if "/" in config.model.name or os.path.isdir(config.model.name):
         model_config = without_user_task(config)
         with contextlib.suppress(ValueError):  # a user's task may mean anything by --model
-            return kind_of(model_config).planned(model_config)
+            return get_task_kind(model_config).planned(model_config)
     return None
 
 
 # Images
 
 
-def _make_images(config: ConfigDict, *, with_data: bool) -> Task:
+def _make_image_task(config: ConfigDict, *, with_data: bool) -> Task:
     from crossover_jax.trainer.tasks.images.training import make_task
 
     del with_data  # the classes come from the data
@@ -141,7 +141,7 @@ def _make_images(config: ConfigDict, *, with_data: bool) -> Task:
         raise ValueError(
             f"`--lora` must be left out for {config.model.name}, a model of images, got {config.lora.rank}."
         )
-    return _checked(make_task(config), config)
+    return _complete_for_config(make_task(config), config)
 
 
 def _inspect_images(config: ConfigDict, _examples: int, sheet: str | os.PathLike) -> int:
@@ -167,16 +167,16 @@ def _image_fixed_norm(config: ConfigDict) -> str | None:
 # Language models
 
 
-def _make_language(config: ConfigDict, *, with_data: bool) -> Task:
+def _make_language_task(config: ConfigDict, *, with_data: bool) -> Task:
     hub.require_extra()
     from crossover_jax.trainer.tasks.language import make_task
 
-    return _checked(make_task(config, with_data=with_data), config)
+    return _complete_for_config(make_task(config, with_data=with_data), config)
 
 
 def _plan_language(config: ConfigDict) -> Task:
     """Build the language task without data, to plan its sharding."""
-    return with_roles(_make_language(config, with_data=False), config)
+    return with_roles(_make_language_task(config, with_data=False), config)
 
 
 def _inspect_text(config: ConfigDict, examples: int, _sheet: str | os.PathLike) -> int:
@@ -194,12 +194,12 @@ def _inspect_text(config: ConfigDict, examples: int, _sheet: str | os.PathLike) 
     return len(train)
 
 
-BUILTIN = Kind("builtin", "fashion_mnist", _make_named, has_named_data=True)
-OWN = Kind("own", "task", _make_own, planned=_plan_own, is_user_code=True)
+BUILTIN = Kind("builtin", "fashion_mnist", _make_builtin_task, has_named_data=True)
+OWN = Kind("own", "task", _make_user_task, planned=_plan_user_task, is_user_code=True)
 IMAGES = Kind(
     "images",
     "images",
-    _make_images,
+    _make_image_task,
     inspect=_inspect_images,
     example_unit="images",
     data_settings=_image_settings,
@@ -210,7 +210,7 @@ IMAGES = Kind(
 LANGUAGE = Kind(
     "language",
     "finetune",
-    _make_language,
+    _make_language_task,
     planned=_plan_language,
     inspect=_inspect_text,
     example_unit="sequences",

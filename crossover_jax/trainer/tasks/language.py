@@ -214,7 +214,7 @@ def export_files(model: LanguageModel, trained: Trained, *, has_chats: bool) -> 
     if model.lora is None:
         saving.write_model(trained.folder, source, named, trained.summary, has_chats=has_chats, dtype=trained.dtype)
     elif trained.merge:
-        whole = weights.merged(model.base_tensors(), named, model.lora.scale)
+        whole = weights.merge_adapters(model.base_tensors(), named, model.lora.scale)
         saving.write_model(trained.folder, source, whole, trained.summary, has_chats=has_chats, dtype=trained.dtype)
     else:
         summary = trained.summary
@@ -247,8 +247,10 @@ def _describe(model: LanguageModel, choice: kernel_choice.Choice, sequence: int)
     trained = "all are trained"
     if model.lora is not None:
         frozen = "frozen" if model.quantize is None else f"frozen in {model.quantize}"
-        trained = f"{frozen}; LoRA of rank {model.lora.rank} trains {_count(adapter_shapes):,}"
-    processes.say(f"model: {source.name}, {start}, in {model.dtype}; {_count(weight_shapes):,} weights, {trained}")
+        trained = f"{frozen}; LoRA of rank {model.lora.rank} trains {_count_parameters(adapter_shapes):,}"
+    processes.say(
+        f"model: {source.name}, {start}, in {model.dtype}; {_count_parameters(weight_shapes):,} weights, {trained}"
+    )
     if model.lora is not None and source.adapted_format not in (None, model.quantize):
         processes.say(
             f"WARNING: the adapter was trained on a base in {source.adapted_format}, and begins with another loss on "
@@ -273,5 +275,5 @@ def _describe(model: LanguageModel, choice: kernel_choice.Choice, sequence: int)
         processes.say(f"note: `config.dataset.sequence` is {sequence}, but the model is made for {positions} positions")
 
 
-def _count(tree: PyTree) -> int:
+def _count_parameters(tree: PyTree) -> int:
     return sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(tree))

@@ -100,7 +100,7 @@ class LanguageModel:
     def base_tensors(self) -> dict[str, Lazy]:
         """Return the base model's tensors by name, rounded as in training if it is quantized."""
         named = self.source.named_weights()
-        return named if self.quantize is None else quantized.dequantized(named, self.quantize)
+        return named if self.quantize is None else quantized.round_projections(named, self.quantize)
 
     def _lazy_leaves(self) -> tuple[PyTree, PyTree]:
         """Return the base weights and the adapters as lazy trees, quantized or merged as configured."""
@@ -111,14 +111,14 @@ class LanguageModel:
         base = weights.as_tree(named, weight_shapes, source.name)
         if self.quantize is not None:
             _, quantized_shapes, _ = self.abstract()
-            base = weights.as_tree(quantized.quantized(named, self.quantize), quantized_shapes, source.name)
+            base = weights.as_tree(quantized.quantize_projections(named, self.quantize), quantized_shapes, source.name)
         if source.adapter is None:
             return base, None
         adapters = weights.as_tree(source.adapter.tensors, adapter_shapes, source.adapter.name)
         if self.lora is None:
             if self.merged_format is not None:
-                named = quantized.dequantized(named, self.merged_format)
-            named = weights.merged(named, source.adapter.tensors, source.adapter.lora.scale)
+                named = quantized.round_projections(named, self.merged_format)
+            named = weights.merge_adapters(named, source.adapter.tensors, source.adapter.lora.scale)
             base = weights.as_tree(named, weight_shapes, source.name)
         return base, adapters
 
@@ -148,30 +148,30 @@ def model_of(config: ml_collections.ConfigDict) -> LanguageModel:
     name = config.model.name
     options = config.model.options.to_dict()
     further_options = DECODER if name == "decoder" else ("quantize", "from_scratch", "ignore")
-    _check_names(options, ["dtype", "remat", "attention", *further_options], name)
-    dtype = _choice(options, "dtype", DTYPES) or default_dtype()
-    attention = _choice(options, "attention", kernel_choice.OPTIONS) or "auto"
+    _check_option_names(options, ["dtype", "remat", "attention", *further_options], name)
+    dtype = _read_choice_option(options, "dtype", DTYPES) or default_dtype()
+    attention = _read_choice_option(options, "attention", kernel_choice.OPTIONS) or "auto"
     # Accelerators run out of memory before they run out of time.
-    remat = _switch(options, "remat", target.current().platform != "cpu")
-    quantize = _choice(options, "quantize", quantization.FORMATS)
+    remat = _read_bool_option(options, "remat", target.current().platform != "cpu")
+    quantize = _read_choice_option(options, "quantize", quantization.FORMATS)
     if quantize is not None and config.lora.rank is None:
         raise ValueError(
             f"`config.model.options.quantize` needs a frozen base, got {quantize} for weights that are all trained: "
             "add --lora=16."
         )
     if name == "decoder":
-        source = _decoder(DECODER | options, config.dataset.sequence)
+        source = _describe_decoder(DECODER | options, config.dataset.sequence)
     else:
         source = pretrained.open_model(
             hub.at_revision(name, config.model.revision),
             base=config.model.base,
             base_revision=config.model.base_revision,
-            ignore=_names(options.get("ignore", ())),
-            from_scratch=_switch(options, "from_scratch", False),
+            ignore=_parse_name_list(options.get("ignore", ())),
+            from_scratch=_read_bool_option(options, "from_scratch", False),
             with_weights=not target.is_planning(),
         )
     base_format = quantize if "quantize" in options else source.adapted_format
-    adapters = _lora(config.lora, source)
+    adapters = _resolve_lora(config.lora, source)
     if adapters is None:
         return LanguageModel(source, None, dtype, remat, attention=attention, merged_format=base_format)
     return LanguageModel(source, adapters, dtype, remat, base_format, attention)
@@ -190,7 +190,7 @@ def as_dtype(tree: PyTree, dtype: Any) -> PyTree:
     return jax.tree.map(converted, tree)
 
 
-def _decoder(options: Mapping[str, Any], sequence: int) -> Pretrained:
+def _describe_decoder(options: Mapping[str, Any], sequence: int) -> Pretrained:
     """Describe the built-in "decoder", a small Llama on bytes, from its options."""
     for name in DECODER:
         if type(options[name]) is not int or options[name] < 1:
@@ -214,10 +214,10 @@ def _decoder(options: Mapping[str, Any], sequence: int) -> Pretrained:
         "rope_theta": 10_000.0,
         "tie_word_embeddings": False,
     }
-    return pretrained.of_fields(fields, "decoder")
+    return pretrained.from_config_fields(fields, "decoder")
 
 
-def _lora(settings: ml_collections.ConfigDict, source: Pretrained) -> Lora | None:
+def _resolve_lora(settings: ml_collections.ConfigDict, source: Pretrained) -> Lora | None:
     """Validate `config.lora` against the model, and return the LoRA settings, or None for full fine-tuning."""
     if settings.rank is None:
         if settings.alpha is not None or settings.targets != lora.ALL_LINEAR:
@@ -231,7 +231,7 @@ def _lora(settings: ml_collections.ConfigDict, source: Pretrained) -> Lora | Non
         raise ValueError(f"`config.lora.alpha` must be positive, got {settings.alpha}.")
     if source.stored is None:
         raise ValueError(f"`--lora` needs pretrained weights, and {source.name} starts from random ones: leave it out.")
-    targets = lora.targets_of(settings.targets, "`config.lora.targets`")
+    targets = lora.parse_targets(settings.targets, "`config.lora.targets`")
     if source.adapter is None:
         return Lora(settings.rank, float(settings.alpha or 2 * settings.rank), targets)
     given = source.adapter.lora
@@ -247,7 +247,7 @@ def _lora(settings: ml_collections.ConfigDict, source: Pretrained) -> Lora | Non
     return given
 
 
-def _check_names(options: Mapping[str, Any], known: list[str], model: str) -> None:
+def _check_option_names(options: Mapping[str, Any], known: list[str], model: str) -> None:
     for name in options:
         if name not in known:
             near = difflib.get_close_matches(name, known, n=1)
@@ -255,21 +255,21 @@ def _check_names(options: Mapping[str, Any], known: list[str], model: str) -> No
             raise ValueError(f"`config.model.options.{name}` is no option of {model}: {advice}")
 
 
-def _choice(options: Mapping[str, Any], name: str, choices: Sequence[str]) -> str | None:
+def _read_choice_option(options: Mapping[str, Any], name: str, choices: Sequence[str]) -> str | None:
     value = options.get(name)
     if value is not None and value not in choices:
         raise ValueError(f"`config.model.options.{name}` must be {' or '.join(choices)}, got {value!r}.")
     return value
 
 
-def _switch(options: Mapping[str, Any], name: str, default: bool) -> bool:
+def _read_bool_option(options: Mapping[str, Any], name: str, default: bool) -> bool:
     value = options.get(name, default)
     if not isinstance(value, bool):
         raise ValueError(f"`config.model.options.{name}` must be True or False, got {value!r}.")
     return value
 
 
-def _names(value: Any) -> list[str]:
+def _parse_name_list(value: Any) -> list[str]:
     if isinstance(value, list | tuple):
         return [str(name) for name in value]
     return str(value).split(",")

@@ -37,10 +37,10 @@ def loss_terms(loss: LossFunction, variables: Variables, batch: PyTree, *, key: 
     for name, values in (result.metrics or {}).items():
         if name in RESERVED:
             raise ValueError(f"a metric's name must be none of {', '.join(RESERVED)}, got {name!r}: rename it.")
-        metrics[name] = in_shape(values, shape, f"the metric {name!r}")
+        metrics[name] = broadcast_to_terms(values, shape, f"the metric {name!r}")
     weight = None
     if result.weight is not None:
-        weight = in_shape(result.weight, shape, "`Loss.weight`")
+        weight = broadcast_to_terms(result.weight, shape, "`Loss.weight`")
     state = variables.state if result.state is None else result.state
     return Loss(result.value, weight, metrics, state)
 
@@ -74,7 +74,7 @@ def weighted_sum(values: jax.Array, weight: jax.Array) -> jax.Array:
     return jnp.where(weight != 0, values, 0).sum()
 
 
-def in_shape(values: Any, shape: tuple[int, ...], what: str) -> jax.Array:
+def broadcast_to_terms(values: Any, shape: tuple[int, ...], what: str) -> jax.Array:
     """Broadcast per-example values along the trailing axes of the loss, such as its tokens."""
     values = jnp.asarray(values)
     if not values.ndim or values.shape != shape[: values.ndim]:

@@ -28,20 +28,20 @@ class _NarrowLoss(NamedTuple):
         if not isinstance(terms, Loss) or not isinstance(terms.state, Variables):
             return terms
         masters = by_name(variables.params)  # a value that the loss writes back unchanged keeps its low bits
-        written = {name: _unless_equal(leaf, masters[name]) for name, leaf in terms.state.params.items()}
+        written = {name: _update_master(leaf, masters[name]) for name, leaf in terms.state.params.items()}
         return terms._replace(state=terms.state._replace(params=written))
 
 
 def with_master_weights(task: Task) -> Task:
     """Give a task float32 master weights. A task without narrower parameters is returned unchanged."""
     shapes = jax.eval_shape(partial(first_variables, task, 0)).params
-    if not any(map(_is_narrow, jax.tree.leaves(shapes))):
+    if not any(map(_is_below_32_bits, jax.tree.leaves(shapes))):
         return task
 
     def init(key: jax.Array) -> Variables:
         made = task.init(key)
         variables = made if isinstance(made, Variables) else Variables(made)
-        return variables._replace(params=jax.tree.map(_widened, variables.params))
+        return variables._replace(params=jax.tree.map(_widen_to_float32, variables.params))
 
     return dataclasses.replace(task, init=init, loss=_NarrowLoss(task.loss, shapes))
 
@@ -51,14 +51,14 @@ def in_task_dtypes(task: Task, params: PyTree) -> PyTree:
     return task.loss.narrowed(params) if isinstance(task.loss, _NarrowLoss) else params
 
 
-def _unless_equal(written: jax.Array, master: jax.Array) -> jax.Array:
+def _update_master(written: jax.Array, master: jax.Array) -> jax.Array:
     """Take the values that the loss wrote, but keep the master weight's precision where they are unchanged."""
     return jnp.where(written == master.astype(written.dtype), master, written.astype(master.dtype))
 
 
-def _is_narrow(leaf: Any) -> bool:
+def _is_below_32_bits(leaf: Any) -> bool:
     return jnp.result_type(leaf).itemsize < 4
 
 
-def _widened(leaf: Any) -> Any:
-    return leaf.astype(jnp.float32) if _is_narrow(leaf) else leaf
+def _widen_to_float32(leaf: Any) -> Any:
+    return leaf.astype(jnp.float32) if _is_below_32_bits(leaf) else leaf

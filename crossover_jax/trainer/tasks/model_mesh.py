@@ -14,7 +14,7 @@ import jax
 import numpy as np
 from jax.sharding import AbstractMesh, NamedSharding
 
-from crossover_jax._jaxpr.axis_names import under_axes
+from crossover_jax._jaxpr.axis_names import call_under_axes
 from crossover_jax._jaxpr.evaluation import bind, evaluate
 from crossover_jax._jaxpr.reading import (
     CALLS,
@@ -22,12 +22,12 @@ from crossover_jax._jaxpr.reading import (
     Equation,
     Program,
     bodies,
-    expanded,
+    expand_high_level,
     is_high_level,
-    is_program,
-    jaxpr_of,
+    is_jaxpr,
+    open_jaxpr,
 )
-from crossover_jax._jaxpr.rewriting import traced_body
+from crossover_jax._jaxpr.rewriting import trace_body
 
 PyTree = Any
 NO_MESH = AbstractMesh((), ())
@@ -35,7 +35,7 @@ IDENTITIES = ("sharding_constraint", "reshard", "pvary", "psum_invariant")
 WITH_OWN_DERIVATIVE = (*WITH_CUSTOM_DERIVATIVE, "shard_map")
 
 
-def mesh_of(arrays: PyTree) -> AbstractMesh:
+def find_model_mesh(arrays: PyTree) -> AbstractMesh:
     """Return the current mesh, or else one that the arrays lie on, with axes of size 1. Empty if there is none."""
     meshes = [jax.sharding.get_abstract_mesh()]
     meshes += [jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(arrays) if isinstance(leaf, jax.Array)]
@@ -51,8 +51,8 @@ def without_mesh(function: Callable, mesh: AbstractMesh, *, is_differentiable: b
         return function
 
     def replayed(*args: PyTree) -> PyTree:
-        shapes = jax.tree.map(lambda leaf: _unsharded(jax.typeof(leaf)), args)
-        with _using(mesh):
+        shapes = jax.tree.map(lambda leaf: _drop_sharding(jax.typeof(leaf)), args)
+        with _use_abstract_mesh(mesh):
             trace, result = jax.make_jaxpr(function, return_shape=True)(*shapes)
         outputs = _replay(trace, mesh if is_differentiable else None, *jax.tree.leaves(args))
         return jax.tree.unflatten(jax.tree.structure(result), outputs)
@@ -61,7 +61,7 @@ def without_mesh(function: Callable, mesh: AbstractMesh, *, is_differentiable: b
 
 
 @contextlib.contextmanager
-def _using(mesh: AbstractMesh) -> Iterator[None]:
+def _use_abstract_mesh(mesh: AbstractMesh) -> Iterator[None]:
     with (
         jax.sharding.use_abstract_mesh(NO_MESH),  # JAX refuses to go straight to a mesh of another size
         jax.sharding.use_abstract_mesh(mesh),
@@ -70,7 +70,7 @@ def _using(mesh: AbstractMesh) -> Iterator[None]:
         yield
 
 
-def _unsharded(aval: Any) -> jax.ShapeDtypeStruct:
+def _drop_sharding(aval: Any) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
 
 
@@ -94,11 +94,11 @@ def _apply(equation: Equation, mesh: AbstractMesh | None, *operands: Any) -> lis
     if (primitive.name in WITH_OWN_DERIVATIVE or is_high_level(equation)) and mesh is not None:
         return _with_derivative(equation, mesh)(*operands)
     if is_high_level(equation):
-        return _replay(expanded(equation), mesh, *operands)
+        return _replay(expand_high_level(equation), mesh, *operands)
     if primitive.name in CALLS + WITH_OWN_DERIVATIVE:
         (body,) = bodies(equation)
         axes = equation.params["mesh"].axis_names if primitive.name == "shard_map" else ()
-        return under_axes(partial(_replay, body, mesh, *operands), axes)
+        return call_under_axes(partial(_replay, body, mesh, *operands), axes)
     if primitive.name == "pallas_call":
         raise ValueError(
             "a Pallas kernel cannot be moved from the model's mesh to a worker's: choose the model's plain JAX "
@@ -116,9 +116,9 @@ def _parameter(value: Any, equation: Equation, mesh: AbstractMesh | None) -> Any
         return tuple(_parameter(item, equation, mesh) for item in value)
     if isinstance(value, tuple) and hasattr(value, "_fields"):
         return type(value)(*_parameter(tuple(value), equation, mesh))
-    if is_program(value):
-        shapes = [_unsharded(operand.aval) for operand in jaxpr_of(value).invars]
-        return traced_body(equation, partial(_replay, value, mesh), shapes)
+    if is_jaxpr(value):
+        shapes = [_drop_sharding(operand.aval) for operand in open_jaxpr(value).invars]
+        return trace_body(equation, partial(_replay, value, mesh), shapes)
     return value
 
 

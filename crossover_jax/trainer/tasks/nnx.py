@@ -14,11 +14,11 @@ from jax.experimental import multihost_utils
 from jax.sharding import AbstractMesh
 
 from crossover_jax.trainer.task import Loss, Task, Variables
-from crossover_jax.trainer.tasks.fingerprint import digest_of_function
+from crossover_jax.trainer.tasks.fingerprint import hash_function
 from crossover_jax.trainer.tasks.foreign_loss import VERSION
-from crossover_jax.trainer.tasks.model_mesh import mesh_of, without_mesh
+from crossover_jax.trainer.tasks.model_mesh import find_model_mesh, without_mesh
 from crossover_jax.trainer.tasks.sharding import AnnotatedTask, axis_roles
-from crossover_jax.trainer.tasks.variables import by_name, digest_of, shape_of
+from crossover_jax.trainer.tasks.variables import by_name, hash_tree, to_shape_dtype
 
 PyTree = Any
 # What a module changes by itself and keeps. Its random streams are drawn anew for each step instead.
@@ -73,14 +73,14 @@ def nnx_task(
     """
     trained = nnx.Param if wrt is None else wrt
     if not isinstance(make_model, nnx.Module) and trained is not nnx.Param:
-        make_model = _build(make_model, jax.random.key(0))
+        make_model = _build_module(make_model, jax.random.key(0))
     if isinstance(make_model, nnx.Module):
         parts = _split(make_model, trained)
-        mesh = mesh_of(parts)
-        model_fields = _fields_of_weights(parts.variables())
+        mesh = find_model_mesh(parts)
+        model_fields = _make_weight_fields(parts.variables())
     else:
-        mesh = mesh_of(None)
-        parts, model_fields = _traced(make_model, mesh)
+        mesh = find_model_mesh(None)
+        parts, model_fields = _trace_module(make_model, mesh)
     if wrt is not None and not parts.params:
         raise ValueError(f"`wrt` must select at least one variable of the module, got {wrt!r}, which selects none.")
     for name in model_fields:
@@ -90,16 +90,16 @@ def nnx_task(
                 "`nnx.update`, and freeze them with `wrt`."
             )
     if frozen := model_fields.get("frozen"):
-        model_fields["frozen_digest"] = fields.get("frozen_digest") or digest_of(frozen)
-        model_fields["frozen"] = jax.tree.map(_in_usable_dtype, frozen)
+        model_fields["frozen_digest"] = fields.get("frozen_digest") or hash_tree(frozen)
+        model_fields["frozen"] = jax.tree.map(_widen_sub_byte_dtype, frozen)
     adapters, base = nnx.split_state(parts.params, nnx.LoRAParam, ...)
     annotated = parts._replace(params=nnx.get_partition_spec(parts.params), frozen=nnx.get_partition_spec(parts.frozen))
     axis_roles(axes)  # refuses a mistake in the caller's own line
-    modes = _attributes(nnx.merge(*parts)).items()
+    modes = _get_attributes(nnx.merge(*parts)).items()
     return ModuleTask(
-        loss=_loss_of_variables(loss, parts, trained, mesh),
+        loss=_make_functional_loss(loss, parts, trained, mesh),
         annotations=annotated.variables()._replace(state=None),
-        shapes=jax.tree.map(shape_of, parts.variables()._replace(state=None)),
+        shapes=jax.tree.map(to_shape_dtype, parts.variables()._replace(state=None)),
         axes=axes,
         trains_lora_base=wrt is None and bool(adapters) and bool(base),
         layers_in_eval_mode=tuple(dict.fromkeys(path for (path, name), value in modes if name in MODES and value)),
@@ -107,11 +107,11 @@ def nnx_task(
     )
 
 
-def _build(make_model: Callable[..., nnx.Module], key: jax.Array) -> nnx.Module:
+def _build_module(make_model: Callable[..., nnx.Module], key: jax.Array) -> nnx.Module:
     rngs = nnx.Rngs(key)
     with nnx.use_eager_sharding(False):  # the trainer places the variables
         for args, kwargs in [((rngs,), {}), ((), {"rngs": rngs}), ((), {})]:
-            if _accepts(make_model, *args, **kwargs):
+            if _accepts_arguments(make_model, *args, **kwargs):
                 return make_model(*args, **kwargs)
     raise ValueError(
         f"`make_model` must be an `nnx.Module`, or build one from `rngs` alone, got {make_model!r}: write "
@@ -119,11 +119,11 @@ def _build(make_model: Callable[..., nnx.Module], key: jax.Array) -> nnx.Module:
     )
 
 
-def _accepts(function: Callable, *args: Any, **kwargs: Any) -> bool:
+def _accepts_arguments(function: Callable, *args: Any, **kwargs: Any) -> bool:
     if isinstance(function, functools.partial):
-        return _accepts(function.func, *function.args, *args, **function.keywords | kwargs)
+        return _accepts_arguments(function.func, *function.args, *args, **function.keywords | kwargs)
     if inspect.isclass(function):  # the metaclass of modules hides the signature
-        return _accepts(function.__init__, "self", *args, **kwargs)
+        return _accepts_arguments(function.__init__, "self", *args, **kwargs)
     try:
         inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
     except TypeError:
@@ -131,7 +131,7 @@ def _accepts(function: Callable, *args: Any, **kwargs: Any) -> bool:
     return True
 
 
-def _required(function: Callable) -> list[str]:
+def _list_required_arguments(function: Callable) -> list[str]:
     """Return the names of the arguments without a default."""
     return [
         name
@@ -149,7 +149,7 @@ def _split(model: nnx.Module, trained: Any) -> _Parts:
     return _Parts(*nnx.split(model, trained, nnx.Param, STATE, nnx.RngState))
 
 
-def _attributes(model: nnx.Module) -> dict[tuple[str, str], Any]:
+def _get_attributes(model: nnx.Module) -> dict[tuple[str, str], Any]:
     """Return the Python numbers and flags of all layers, by the layer's path and their name."""
     layers = ((".".join(["model", *map(str, path)]), layer) for path, layer in nnx.iter_modules(model))
     return {(path, name): x for path, layer in layers for name, x in vars(layer).items() if isinstance(x, int | float)}
@@ -161,9 +161,9 @@ def _set_attributes(model: nnx.Module, attributes: Mapping[tuple[str, str], Any]
         setattr(layers[path], name, value)
 
 
-def _traced(make_model: Callable[..., nnx.Module], mesh: AbstractMesh) -> tuple[_Parts, dict[str, Any]]:
+def _trace_module(make_model: Callable[..., nnx.Module], mesh: AbstractMesh) -> tuple[_Parts, dict[str, Any]]:
     """Trace a module's constructor, and return the module's shapes and the task's `init`."""
-    make_parts = without_mesh(lambda key: _split(_build(make_model, key), nnx.Param), mesh)
+    make_parts = without_mesh(lambda key: _split(_build_module(make_model, key), nnx.Param), mesh)
 
     def init(key: jax.Array) -> Variables:
         return make_parts(key).variables()._replace(frozen=None)
@@ -171,7 +171,7 @@ def _traced(make_model: Callable[..., nnx.Module], mesh: AbstractMesh) -> tuple[
     return jax.eval_shape(lambda: make_parts(jax.random.key(0))), {"init": init}
 
 
-def _fields_of_weights(variables: Variables) -> dict[str, Any]:
+def _make_weight_fields(variables: Variables) -> dict[str, Any]:
     """Turn a built module's weights into the task's `init`, `pretrained` and `frozen`.
 
     As constants of `init`, they would be compiled into the program.
@@ -182,23 +182,23 @@ def _fields_of_weights(variables: Variables) -> dict[str, Any]:
                 f"the module must have weights, got only a shape for {name}: load them, or pass the function that "
                 "builds the module."
             )
-    params, state, frozen = jax.tree.map(_on_host, variables)
+    params, state, frozen = jax.tree.map(_gather_to_host, variables)
     initial = Variables(params, state)
 
     def init(key: jax.Array) -> Variables:
         del key
-        return jax.tree.map(lambda leaf: jnp.zeros_like(shape_of(leaf)), initial)
+        return jax.tree.map(lambda leaf: jnp.zeros_like(to_shape_dtype(leaf)), initial)
 
     return {"init": init, "pretrained": initial} | ({"frozen": frozen} if frozen else {})
 
 
-def _on_host(leaf: Any) -> np.ndarray:
+def _gather_to_host(leaf: Any) -> np.ndarray:
     if isinstance(leaf, jax.Array) and not leaf.is_fully_addressable:
         return multihost_utils.process_allgather(leaf, tiled=True)
     return np.asarray(leaf)
 
 
-def _in_usable_dtype(leaf: np.ndarray) -> np.ndarray:
+def _widen_sub_byte_dtype(leaf: np.ndarray) -> np.ndarray:
     """Widen an array of fewer than 8 bits where JAX cannot use it.
 
     On CPUs, JAX 0.10 reports a wrong layout for 4-bit arrays, and its own compiled programs then refuse them.
@@ -209,7 +209,7 @@ def _in_usable_dtype(leaf: np.ndarray) -> np.ndarray:
     return leaf.astype(np.int8 if jnp.issubdtype(leaf.dtype, jnp.integer) else np.float16)
 
 
-def _loss_of_variables(loss: Callable, parts: _Parts, trained: Any, mesh: AbstractMesh) -> Callable:
+def _make_functional_loss(loss: Callable, parts: _Parts, trained: Any, mesh: AbstractMesh) -> Callable:
     """Convert `loss(model, batch)` on an NNX module to a pure function of its variables."""
     graphdef = parts.graphdef
     frozen_dtypes = jax.tree.map(jnp.result_type, nnx.to_pure_dict(parts.frozen))
@@ -228,18 +228,18 @@ def _loss_of_variables(loss: Callable, parts: _Parts, trained: Any, mesh: Abstra
             arguments["rngs"] = nnx.Rngs(loss_key)
         frozen = jax.tree.map(jnp.asarray, variables.frozen, frozen_dtypes) if frozen_dtypes else {}
         # Copy, because flax does not allow changing variables at another trace level than the one that created them.
-        model = nnx.merge(graphdef, variables.params, frozen, variables.state, _reseeded(streams, key), copy=True)
-        given_modes = {place: True for place, value in _attributes(model).items() if place[1] in MODES and value}
+        model = nnx.merge(graphdef, variables.params, frozen, variables.state, _reseed(streams, key), copy=True)
+        given_modes = {place: True for place, value in _get_attributes(model).items() if place[1] in MODES and value}
         _set_attributes(model, attributes)
         if train:
             model.train()
         else:
             model.eval()
         _set_attributes(model, given_modes if VERSION.get() > 2 else {})
-        old_attributes = _attributes(model)
+        old_attributes = _get_attributes(model)
         old_params = by_name(nnx.state(model, nnx.Any(trained, nnx.Param)))
         result = loss(model, batch, **arguments)
-        changes.update({place: x for place, x in _attributes(model).items() if old_attributes.get(place, x) != x})
+        changes.update({place: x for place, x in _get_attributes(model).items() if old_attributes.get(place, x) != x})
         if not isinstance(result, Loss | jax.Array):
             return result  # the trainer says what is wrong with it
 
@@ -262,7 +262,7 @@ def _loss_of_variables(loss: Callable, parts: _Parts, trained: Any, mesh: Abstra
             result = step({}, first_changes)(variables, batch, key)
             if train and first_changes and VERSION.get() > 2:  # in a plain loop, the next step would see them
                 steps = step({}, {}), step(first_changes, second_changes)
-                first, second = (digest_of_function(each, variables, batch, key) for each in steps)
+                first, second = (hash_function(each, variables, batch, key) for each in steps)
                 if first != second or not second_changes.items() <= first_changes.items():
                     name = ".".join(next(iter(second_changes or first_changes)))
                     raise ValueError(f"a step must not change a Python value, got {name}: make it an `nnx.Variable`")
@@ -273,8 +273,8 @@ def _loss_of_variables(loss: Callable, parts: _Parts, trained: Any, mesh: Abstra
 
 def _extra_arguments(loss: Callable) -> list[str]:
     """Return the arguments that a loss requires after the model and the batch: `rngs`, `train` or both."""
-    names = _required(loss)[2:]
-    if set(names) - {"rngs", "train"} and not _accepts(loss, "model", "batch"):
+    names = _list_required_arguments(loss)[2:]
+    if set(names) - {"rngs", "train"} and not _accepts_arguments(loss, "model", "batch"):
         raise ValueError(
             f"after the model and the batch, `loss` may require only `rngs` and `train`, got {', '.join(names)}: "
             "rename them, or bind them with `functools.partial`."
@@ -282,7 +282,7 @@ def _extra_arguments(loss: Callable) -> list[str]:
     return names
 
 
-def _reseeded(streams: PyTree, key: jax.Array) -> PyTree:
+def _reseed(streams: PyTree, key: jax.Array) -> PyTree:
     """Give each random stream a new key derived from `key`, and a count of zero."""
     leaves, treedef = jax.tree.flatten(streams)
 

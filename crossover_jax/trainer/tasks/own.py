@@ -13,12 +13,12 @@ from crossover_jax.trainer.data.grain_pipelines import as_in_version_2
 from crossover_jax.trainer.data.pipelines import evaluation_split, training_split
 from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.processes import caller_mesh
-from crossover_jax.trainer.task import Task, language_model_of
-from crossover_jax.trainer.tasks.foreign_loss import adapted
+from crossover_jax.trainer.task import Task, get_language_model
+from crossover_jax.trainer.tasks.foreign_loss import bind_loss_axes
 from crossover_jax.trainer.tasks.gathers import with_local_gathers
 from crossover_jax.trainer.tasks.nnx import ModuleTask
 from crossover_jax.trainer.tasks.sharding import with_worker_axes
-from crossover_jax.trainer.user_code import located, split
+from crossover_jax.trainer.user_code import locate_errors, split
 
 
 def make_task(config: ml_collections.ConfigDict) -> Task:
@@ -26,10 +26,10 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
 
     A function is given the config if it takes an argument.
     """
-    with caller_mesh.restored():
+    with caller_mesh.restore():
         task = _load(config)
     with recording_reads():  # so that these reads of the config do not count as the task's
-        task = _located(with_worker_axes(_adapted(task, config), config.task_version))
+        task = _with_error_locations(with_worker_axes(_adapt_loss(task, config), config.task_version))
         return _with_splits(task, config) if config.task_version > 1 else task
 
 
@@ -63,13 +63,13 @@ def _load(config: ml_collections.ConfigDict) -> Task:
                     f"`{flag}` must be left out for a task that does not read the config, got it with {name}(): give "
                     f"{name} an argument `config`."
                 )
-        with located(f"{name}()"):
+        with locate_errors(f"{name}()"):
             task = task(*arguments)
         if not isinstance(task, Task):
             raise ValueError(f"{origin} must return a `crossover_jax.trainer.task.Task`, got {type(task).__name__}.")
     elif not isinstance(task, Task):
         raise ValueError(f"`task` must be a `Task`, a function that returns one, or FILE:FUNCTION, got {task!r}.")
-    elif language_model_of(task) is None and (flags := _flags_for_the_task(config)):
+    elif get_language_model(task) is None and (flags := _flags_for_the_task(config)):
         # No mistake if the task was made from this config, as that of a language model always is.
         processes.say(f"note: the task is given as an object, so the trainer itself does not read {', '.join(flags)}")
     if task.train_data is None or task.eval_data is None:
@@ -77,7 +77,7 @@ def _load(config: ml_collections.ConfigDict) -> Task:
     return task
 
 
-def _adapted(task: Task, config: ml_collections.ConfigDict) -> Task:
+def _adapt_loss(task: Task, config: ml_collections.ConfigDict) -> Task:
     """Adapt the task's loss to a worker's axes, and report layers that were built in evaluation mode."""
     if isinstance(task, ModuleTask) and (layers := task.layers_in_eval_mode):
         names = layers[0] + (f" and {len(layers) - 1} more" if len(layers) > 1 else "")
@@ -85,17 +85,17 @@ def _adapted(task: Task, config: ml_collections.ConfigDict) -> Task:
             processes.say(f"note: in evaluation mode, as built, also in training: {names}; `model.train()` ends that")
         else:
             processes.say(f"WARNING: built in evaluation mode, but in training mode since this run began: {names}.")
-    loss = adapted(task.loss, task.axes or {}, num_workers=config.num_workers, version=config.task_version)
-    is_for_workers = language_model_of(task) is not None
+    loss = bind_loss_axes(task.loss, task.axes or {}, num_workers=config.num_workers, version=config.task_version)
+    is_for_workers = get_language_model(task) is not None
     return dataclasses.replace(task, loss=loss if is_for_workers else with_local_gathers(loss))
 
 
-def _located(task: Task) -> Task:
+def _with_error_locations(task: Task) -> Task:
     """Wrap the task's functions so that their errors name the line in the user's code."""
     locating: dict[str, Any] = {}
     for field in ("init", "loss", "preprocess", "scores", "export"):
         if getattr(task, field) is not None:
-            locating[field] = user_code.locating(f"the task's `{field}`", getattr(task, field))
+            locating[field] = user_code.with_error_location(f"the task's `{field}`", getattr(task, field))
     return dataclasses.replace(task, **locating)
 
 

@@ -10,9 +10,9 @@ from etils import epy
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.data.datasets import Dataset
 from crossover_jax.trainer.data.partition import Partition
-from crossover_jax.trainer.data.split import stacked
+from crossover_jax.trainer.data.split import stack_columns
 from crossover_jax.trainer.data.streams import Ordered
-from crossover_jax.trainer.files.workdir import PARTITION, rewrite, saying
+from crossover_jax.trainer.files.workdir import PARTITION, rewrite, warn_on_write_error
 from crossover_jax.trainer.task import Task, by_name
 
 with epy.lazy_imports():  # only --data needs the readers of images
@@ -23,7 +23,7 @@ CHUNK = 256  # examples that are read at once for their labels
 MAX_COUNTS = 2**24  # workers times classes
 
 
-def partition_of(config: ml_collections.ConfigDict, task: Task) -> Partition | None:
+def make_partition(config: ml_collections.ConfigDict, task: Task) -> Partition | None:
     """Assign training examples to workers by label, as the config says; None for IID data.
 
     Raises `ValueError` for data without one class per example, and for streams.
@@ -35,7 +35,7 @@ def partition_of(config: ml_collections.ConfigDict, task: Task) -> Partition | N
     if isinstance(task.train_data, Ordered):
         raise ValueError(f"{refusal} data with `len` and indexing, but `train_data` is read in its own order.")
     with processes.busy_with("reading the labels"):
-        labels = _labels(task, refusal)
+        labels = _read_labels(task, refusal)
     if labels.dtype.kind == "f" and (fractions := labels[labels != np.round(labels)]).size:
         raise ValueError(f"{refusal} classes, but {task.label!r} holds {fractions[0]:g}: add a column of its bins.")
     if (num_classes := len(np.unique(labels))) < 2 or num_classes * config.num_workers > MAX_COUNTS:
@@ -57,11 +57,11 @@ def write_partition(workdir: pathlib.Path, partition: Partition, task: Task) -> 
     name_of = dict(enumerate(task.classes))
     names = [str(name_of.get(label, label)) for label in partition.classes.tolist()]
     if processes.is_first():
-        with saying(PARTITION):
+        with warn_on_write_error(PARTITION):
             rewrite(workdir / PARTITION, json.dumps({"classes": names, "counts": partition.counts.tolist()}))
 
 
-def _labels(task: Task, refusal: str) -> np.ndarray:
+def _read_labels(task: Task, refusal: str) -> np.ndarray:
     examples, name = task.train_data, str(task.label)
     shapes = by_name(examples.shapes(1))
     if name not in shapes or shapes[name].size != 1:
@@ -72,4 +72,4 @@ def _labels(task: Task, refusal: str) -> np.ndarray:
     if name == "label" and isinstance(examples, Dataset | image_split.Images):  # these need not decode their images
         return examples.labels()
     chunks = np.split(np.arange(len(examples)), range(CHUNK, len(examples), CHUNK))
-    return np.concatenate([by_name(stacked(examples.read(places, None)))[name].ravel() for places in chunks])
+    return np.concatenate([by_name(stack_columns(examples.read(places, None)))[name].ravel() for places in chunks])

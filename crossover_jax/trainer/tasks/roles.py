@@ -10,8 +10,8 @@ import jax
 from ml_collections import ConfigDict
 
 import crossover_jax as cj
-from crossover_jax._jaxpr.roles import roles_of_arguments
-from crossover_jax.algorithms.roles import overridden, role_of, traced_loss
+from crossover_jax._jaxpr.roles import classify_weights
+from crossover_jax.algorithms.roles import get_role, override_roles, trace_loss
 from crossover_jax.deprecated import first_roles_by_use
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import basis, recording_reads
@@ -19,7 +19,7 @@ from crossover_jax.trainer.data.documents.batch_shapes import batch_shapes
 from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.task import Task, Variables, by_name
 from crossover_jax.trainer.tasks.loss import loss_terms
-from crossover_jax.trainer.tasks.variables import first_variables, shape_of
+from crossover_jax.trainer.tasks.variables import first_variables, to_shape_dtype
 
 PyTree = Any
 OVERRIDE = re.compile(
@@ -43,20 +43,22 @@ def with_roles(task: Task, config: ConfigDict) -> Task:
     def loss(variables: Variables, batch: PyTree, key: jax.Array) -> jax.Array:
         return loss_terms(task.loss, variables, batch, key=key, train=True).value
 
-    variables = jax.eval_shape(partial(first_variables, task, 0))._replace(frozen=jax.tree.map(shape_of, task.frozen))
-    program, positions = traced_loss(loss, variables, (batch, jax.eval_shape(jax.random.key, 0)))
+    variables = jax.eval_shape(partial(first_variables, task, 0))._replace(
+        frozen=jax.tree.map(to_shape_dtype, task.frozen)
+    )
+    program, positions = trace_loss(loss, variables, (batch, jax.eval_shape(jax.random.key, 0)))
     stored = basis(config).roles
     if stored is None:
         found = dict(enumerate(first_roles_by_use.roles_of_arguments(program, len(positions))))
     else:
         weights = by_name(variables._replace(state=None))
-        found = roles_of_arguments(program, [positions[name] for name in weights]).roles
+        found = classify_weights(program, [positions[name] for name in weights]).roles
     names = zip(by_name(variables.params), by_name(Variables(variables.params)), strict=True)
     roles = {name: found[positions[in_variables]] for name, in_variables in names}
-    roles = overridden(roles, variables.params, task.roles or {}, "Task.roles")
-    roles = overridden(roles, variables.params, overrides, "config.roles")
-    roles = {name: role_of(name, leaf, roles) for name, leaf in by_name(variables.params).items()}
-    return dataclasses.replace(task, roles=_as_stored(roles, stored or {}))
+    roles = override_roles(roles, variables.params, task.roles or {}, "Task.roles")
+    roles = override_roles(roles, variables.params, overrides, "config.roles")
+    roles = {name: get_role(name, leaf, roles) for name, leaf in by_name(variables.params).items()}
+    return dataclasses.replace(task, roles=_keep_stored_roles(roles, stored or {}))
 
 
 def stored_roles(record: Mapping[str, Any]) -> Mapping[str, Any] | None:
@@ -71,7 +73,7 @@ def stored_roles(record: Mapping[str, Any]) -> Mapping[str, Any] | None:
     return roles
 
 
-def _as_stored(roles: Mapping[str, cj.Role], stored: Mapping[str, Sequence[Any]]) -> dict[str, cj.Role]:
+def _keep_stored_roles(roles: Mapping[str, cj.Role], stored: Mapping[str, Sequence[Any]]) -> dict[str, cj.Role]:
     """Replace parameter roles by those that the run began with, and report differences.
 
     The optimizer's state and its decay follow the roles, so another loss or a later release must not change them.

@@ -29,7 +29,7 @@ class AnnotatedTask(Task):
         """Return the PartitionSpecs for these axis sizes: the task's own, or else from the model's annotations."""
         if self.specs is not None or not axis_names(self.annotations):
             return self.specs
-        annotations = renamed(self.annotations, axis_roles(self.axes))
+        annotations = rename_axes(self.annotations, axis_roles(self.axes))
         if tensor > 1 and "tensor" not in axis_names(annotations):
             raise ValueError(
                 f"`config.inner.tensor` must be 1 unless the model's sharding annotations name that axis, got {tensor} "
@@ -40,7 +40,7 @@ class AnnotatedTask(Task):
         has_fsdp = "fsdp" in axis_names(annotations)
 
         def spec_of(annotation: P, leaf: jax.ShapeDtypeStruct) -> P:
-            spec = _where_divisible(annotation, leaf.shape, mesh)
+            spec = _drop_indivisible_axes(annotation, leaf.shape, mesh)
             return spec if has_fsdp and len(annotation) else _with_fsdp(spec, leaf, mesh)
 
         specs = jax.tree.map(spec_of, annotations, self.shapes)
@@ -63,16 +63,16 @@ def with_worker_axes(task: Task, version: int) -> Task:
     if specs is not None and not isinstance(specs, Variables):  # those of a whole model
         specs = Variables(specs, frozen=specs if isinstance(task, AnnotatedTask) else None)
     if version > 1:
-        specs = renamed(specs, axis_roles(task.axes))
+        specs = rename_axes(specs, axis_roles(task.axes))
     elif isinstance(task, AnnotatedTask):
         task = dataclasses.replace(task, annotations=None)
     return dataclasses.replace(task, specs=specs)
 
 
-def renamed(specs: PyTree, roles: Roles) -> PyTree:
+def rename_axes(specs: PyTree, roles: Roles) -> PyTree:
     """Rename the axes in PartitionSpecs by `roles`, dropping repeats: an axis can shard only one dimension.
 
-    >>> renamed(P(("data", "fsdp"), "tp", "other"), ROLES) == P("fsdp", "tensor", "other")
+    >>> rename_axes(P(("data", "fsdp"), "tp", "other"), ROLES) == P("fsdp", "tensor", "other")
     True
     """
 
@@ -94,11 +94,11 @@ def unknown_axes(task: Task) -> list[str]:
     """Return the axis names in a task's specs or annotations that map to neither "fsdp" nor "tensor"."""
     specs = task.specs
     if specs is None and isinstance(task, AnnotatedTask):
-        specs = renamed(task.annotations, axis_roles(task.axes))
+        specs = rename_axes(task.annotations, axis_roles(task.axes))
     return [name for name in axis_names(specs) if name not in ("fsdp", "tensor")]
 
 
-def _where_divisible(annotation: P, shape: tuple[int, ...], mesh: AbstractMesh) -> P:
+def _drop_indivisible_axes(annotation: P, shape: tuple[int, ...], mesh: AbstractMesh) -> P:
     """Keep only the entries of a spec that divide their dimension. Annotations are written for all model sizes."""
     entries: list[tuple[str, ...]] = [()] * len(shape)
     for dimension, (entry, size) in enumerate(zip(annotation, shape, strict=False)):

@@ -10,7 +10,7 @@ import numpy as np
 from jax.sharding import Sharding
 
 from crossover_jax.trainer import models
-from crossover_jax.trainer.task import Task, Variables, by_name, replaced
+from crossover_jax.trainer.task import Task, Variables, by_name, replace_leaves
 
 PyTree = Any
 
@@ -25,14 +25,14 @@ def first_variables(task: Task, seed: int | jax.Array, given: Mapping[str, jax.A
         made = Variables(made)
     if made.frozen is not None:
         raise ValueError("the task's `init` must make no frozen variables, got some: pass them as `Task.frozen`.")
-    return replaced(Variables(made.params, {} if made.state is None else made.state), given or {})
+    return replace_leaves(Variables(made.params, {} if made.state is None else made.state), given or {})
 
 
 def count_parameters(shapes: PyTree) -> int:
     return sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(shapes))
 
 
-def shape_of(leaf: Any, sharding: Sharding | None = None) -> jax.ShapeDtypeStruct:
+def to_shape_dtype(leaf: Any, sharding: Sharding | None = None) -> jax.ShapeDtypeStruct:
     """Return the shape and dtype that a leaf has on the devices, where 64 bits become 32."""
     return jax.ShapeDtypeStruct(leaf.shape, jax.dtypes.canonicalize_dtype(leaf.dtype), sharding=sharding)
 
@@ -46,10 +46,10 @@ def place(leaf: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
 
 def on_host(leaf: Any) -> np.ndarray:
     """Read all of a possibly lazy leaf into a numpy array."""
-    return np.asarray(leaf[(slice(None),) * len(leaf.shape)], shape_of(leaf).dtype)
+    return np.asarray(leaf[(slice(None),) * len(leaf.shape)], to_shape_dtype(leaf).dtype)
 
 
-def digest_of(tree: PyTree) -> str:
+def hash_tree(tree: PyTree) -> str:
     """Hash the names, dtypes, shapes and bytes of all leaves."""
     hasher = hashlib.sha256()
     for name, leaf in by_name(tree).items():

@@ -8,8 +8,8 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 
 from crossover_jax._jaxpr.dataflow import copied_arguments
 from crossover_jax._jaxpr.reading import Program
-from crossover_jax.trainer.task import Loss, Task, Variables, by_name, replaced
-from crossover_jax.trainer.tasks.variables import shape_of
+from crossover_jax.trainer.task import Loss, Task, Variables, by_name, replace_leaves
+from crossover_jax.trainer.tasks.variables import to_shape_dtype
 
 PyTree = Any
 
@@ -37,12 +37,12 @@ def with_writes(task: Task, written: list[str]) -> Task:
         given = variables
         if moved:
             state, frozen = _partition(variables.state, moved)
-            given = Variables(variables.params, state, _union(variables.frozen, frozen))
+            given = Variables(variables.params, state, _merge_nested_dicts(variables.frozen, frozen))
         terms = task.loss(given, batch, key=key, train=train)
         if not isinstance(terms, Loss):
             return terms
         new = terms.state if isinstance(terms.state, Variables) else Variables(None, terms.state)
-        state = replaced(variables.state, by_name(new.state) | by_name(new.frozen)) if moved else new.state
+        state = replace_leaves(variables.state, by_name(new.state) | by_name(new.frozen)) if moved else new.state
         params = {name: leaf for name, leaf in by_name(new.params).items() if f"params/{name}".strip("/") in written}
         state = variables.state if state is None else state
         return terms._replace(state=Variables(params, state) if params else state)
@@ -54,10 +54,12 @@ def with_writes(task: Task, written: list[str]) -> Task:
     def init(key: jax.Array) -> Variables:
         made = task.init(key)
         params, state, _ = made if isinstance(made, Variables) else Variables(made)
-        return Variables(params, _union(state, jax.tree.map(lambda x: jax.numpy.zeros_like(shape_of(x)), initial)))
+        return Variables(
+            params, _merge_nested_dicts(state, jax.tree.map(lambda x: jax.numpy.zeros_like(to_shape_dtype(x)), initial))
+        )
 
     params, state, _ = task.pretrained or Variables(None)
-    pretrained = Variables(params, _union(state, initial))
+    pretrained = Variables(params, _merge_nested_dicts(state, initial))
     return dataclasses.replace(task, init=init, loss=loss, pretrained=pretrained, frozen=frozen or None)
 
 
@@ -68,5 +70,5 @@ def _partition(tree: PyTree, paths: set[tuple]) -> tuple[PyTree, PyTree]:
     return unflatten_dict(others), unflatten_dict({path: leaves[path] for path in paths})
 
 
-def _union(first: PyTree | None, second: PyTree) -> PyTree:
+def _merge_nested_dicts(first: PyTree | None, second: PyTree) -> PyTree:
     return unflatten_dict(flatten_dict(first or {}) | flatten_dict(second))

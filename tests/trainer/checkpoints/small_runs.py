@@ -12,12 +12,12 @@ from crossover_jax.trainer import Resume, Task, checkpoints, load_config, tasks
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.resume import first_or_restored
 from crossover_jax.trainer.configs.config import given_values
-from crossover_jax.trainer.core.program import place_workers, program_of
+from crossover_jax.trainer.core.program import build_program, place_workers
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.muon import automatic_muon_keys, with_muon_defaults
-from crossover_jax.trainer.settings.stored import kept_settings
+from crossover_jax.trainer.settings.stored import read_stored_settings
 from crossover_jax.trainer.tasks.variables import by_name
-from tests.trainer.settings.resolving import resolved
+from tests.trainer.settings.resolving import resolve_for_hosts
 
 STEP = 7
 WIDTH = 16
@@ -46,7 +46,7 @@ def make_config(keys):
 
 @functools.cache
 def prepare_task():
-    return tasks.make_task(resolved(make_config({})))
+    return tasks.make_task(resolve_for_hosts(make_config({})))
 
 
 class MadeUpRun(NamedTuple):
@@ -58,10 +58,12 @@ class MadeUpRun(NamedTuple):
 
 def set_up(keys, record=None, allow=()):
     config = make_config(keys)
-    config = resolved(config, hosts=config.num_workers, recorded=kept_settings(record, may_change=allow))
+    config = resolve_for_hosts(
+        config, hosts=config.num_workers, recorded=read_stored_settings(record, may_change=allow)
+    )
     config = with_muon_defaults(config, prepare_task())
     workers = place_workers(config, jax.devices()[: config.num_workers * config.inner.fsdp])
-    return MadeUpRun(config, program_of(config, prepare_task(), workers, config.steps), workers)
+    return MadeUpRun(config, build_program(config, prepare_task(), workers, config.steps), workers)
 
 
 def store(workdir, keys):

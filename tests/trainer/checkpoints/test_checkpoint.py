@@ -33,9 +33,9 @@ from crossover_jax.trainer.files import workdir as workdir_module
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.settings import checks as settings
 from crossover_jax.trainer.settings.defaults import take_new_defaults
-from tests.trainer.helpers import assert_same_bits, lasting, sigterm_at
+from tests.trainer.helpers import assert_same_bits, drop_timings, sigterm_at
 from tests.trainer.made_up import NUM_TRAIN
-from tests.trainer.run.set_ups import sharing_set_ups
+from tests.trainer.run.set_ups import share_set_ups
 
 ROOT = pathlib.Path(__file__).parents[3]
 N, STEPS = 8, 6
@@ -65,7 +65,7 @@ def changed(config, **changes):
 def undisturbed(config, jobs, tmp_path_factory):
     """`(workdir, state, rows)` of the whole run."""
     workdir = tmp_path_factory.mktemp("undisturbed")
-    with sharing_set_ups(jobs):
+    with share_set_ups(jobs):
         return workdir, *train.train(changed(config), workdir)
 
 
@@ -117,7 +117,7 @@ def test_a_run_resumed_is_the_run_that_was_never_stopped(name, config, tmp_path)
     assert (status["start"], status["step"], status["num_steps"]) == (4, 6, 6)
     assert_same_bits(state, again)
     assert [row["step"] for row in rows] == [3, 6]
-    assert lasting(rows) == lasting(resumed_rows) == lasting(read_rows(workdir))
+    assert drop_timings(rows) == drop_timings(resumed_rows) == drop_timings(read_rows(workdir))
 
 
 @pytest.mark.usefixtures("shared_set_ups")
@@ -138,7 +138,7 @@ def test_metrics_behind_the_checkpoint_and_half_a_line_are_dropped(undisturbed, 
     with open(workdir / "metrics.jsonl", "a") as file:
         file.write('{"step": 9, "epo')
     train.train(changed(config), workdir)
-    assert lasting(read_rows(workdir)) == lasting(rows)
+    assert drop_timings(read_rows(workdir)) == drop_timings(rows)
 
 
 def with_accuracies(monkeypatch, accuracy):
@@ -282,7 +282,7 @@ def test_the_best_so_far_is_forgotten_if_and_only_if_it_was_evaluated_on_other_d
 def test_a_run_may_end_at_a_checkpoint_that_was_not_evaluated(undisturbed, config, tmp_path):
     workdir = stopped_at(4, undisturbed[0], tmp_path / "run")
     _, rows = train.train(changed(config, steps=4), workdir, resume=Resume(allow=["steps"]))
-    assert lasting(rows) == lasting(undisturbed[2][:1])  # of step 3
+    assert drop_timings(rows) == drop_timings(undisturbed[2][:1])  # of step 3
 
 
 # ---- other workers ----
@@ -334,7 +334,7 @@ def test_a_state_of_other_workers_has_the_shapes_of_their_own_program(name, conf
         return program.make_program(own, dataset, workers, STEPS)
 
     dataset = data.load("fashion_mnist", "test", data_dir=config.dataset.data_dir)
-    found = resume._like(1, N, program_of(N), N)
+    found = resume._abstract_state(1, N, program_of(N), N)
     expected = cj.abstract_copies(program_of(1).shapes, 1)
     assert jax.tree.map(lambda x: (x.shape, x.dtype), found) == jax.tree.map(lambda x: (x.shape, x.dtype), expected)
 
@@ -551,7 +551,7 @@ def test_a_damaged_one_does_not_stand_in_the_way_of_the_next(undisturbed, config
         truncate(largest(workdir / "checkpoints/6"))
         state, rows = train.train(changed(config), workdir)
         assert_same_bits(state, undisturbed[1])
-        assert lasting(rows) == lasting(undisturbed[2])
+        assert drop_timings(rows) == drop_timings(undisturbed[2])
         assert (workdir / f"damaged/6{name}").is_dir()
 
 
@@ -651,7 +651,7 @@ def test_sigterm_ends_at_a_step_that_is_saved_and_the_run_goes_on(undisturbed, c
     assert checkpoints.steps(tmp_path) == [2, 3]
     state, rows = train.train(changed(config), tmp_path)
     assert_same_bits(state, undisturbed[1])
-    assert lasting(rows) == lasting(undisturbed[2])
+    assert drop_timings(rows) == drop_timings(undisturbed[2])
 
 
 def test_sigterm_ends_a_set_up_at_once(config, tmp_path, monkeypatch):
@@ -706,7 +706,7 @@ def test_sigterm_ends_an_evaluation_and_the_next_start_makes_up_for_it(step, con
     assert step not in [row["step"] for row in read_rows(tmp_path / "cut")]
     again, _ = train.train(config, tmp_path / "cut")
     assert_same_bits(state, again)
-    assert lasting(read_rows(tmp_path / "cut")) == lasting(rows)
+    assert drop_timings(read_rows(tmp_path / "cut")) == drop_timings(rows)
     assert checkpoints.steps(tmp_path / "cut") == checkpoints.steps(tmp_path / "whole")
     cut, whole = (checkpoints.read_record(tmp_path / name, STEPS) for name in ("cut", "whole"))
     assert (cut["best"], cut["evaluation_due"]) == (whole["best"], False)
@@ -909,7 +909,7 @@ def test_what_cannot_be_written_is_said_and_the_run_goes_on(config, undisturbed,
     assert "error: the run is complete, but its last state could not be saved: make room, and the same " in done.stderr
     assert "Traceback" not in done.stderr
     assert checkpoints.steps(workdir) == [4]
-    assert lasting(read_rows(workdir)) == lasting(undisturbed[2])
+    assert drop_timings(read_rows(workdir)) == drop_timings(undisturbed[2])
 
 
 def fill_the_disk(monkeypatch, refused=range(STEPS + 1)):

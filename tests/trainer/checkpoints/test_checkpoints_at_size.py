@@ -130,7 +130,7 @@ def test_what_this_machine_lacks_is_no_damage(reader, error, workdir, monkeypatc
     with monkeypatch.context() as patch:
         patch.setattr(*reader, fail)
         with pytest.raises(checkpoints.Unreadable, match=r"checkpoints/2 cannot be read here .* left as it is"):
-            resume.island_start(workdir, DESCRIBED, LIKE, resume.SAME)
+            resume.restore_island(workdir, DESCRIBED, LIKE, resume.SAME)
     assert checkpoints.steps(workdir) == [1, 2]
 
 
@@ -139,15 +139,18 @@ def test_a_file_that_seems_missing_in_a_closed_folder_is_no_damage(workdir, monk
         raise PermissionError(errno.EACCES, "Permission denied", os.fspath(path))
 
     monkeypatch.setattr(errors, "open", refuse, raising=False)  # root, who may run this, is refused nothing
-    with pytest.raises(checkpoints.Unreadable, match="Permission denied"), errors.reading(workdir / "checkpoints/2"):
+    with (
+        pytest.raises(checkpoints.Unreadable, match="Permission denied"),
+        errors.classify_read_errors(workdir / "checkpoints/2"),
+    ):
         raise FileNotFoundError("No structure could be identified for the checkpoint")
 
 
 def test_an_island_restores_onto_shapes_and_sets_nothing_aside_until_it_has_a_state(workdir):
     shutil.rmtree(workdir / "checkpoints/2/state")
-    assert_same_bits(resume.island_start(workdir, DESCRIBED, LIKE, resume.SAME).state, STATE)
+    assert_same_bits(resume.restore_island(workdir, DESCRIBED, LIKE, resume.SAME).state, STATE)
     shutil.rmtree(workdir / "checkpoints/1/state")
-    assert resume.island_start(workdir, DESCRIBED, LIKE, resume.SAME).damaged == [1] == checkpoints.steps(workdir)
+    assert resume.restore_island(workdir, DESCRIBED, LIKE, resume.SAME).damaged == [1] == checkpoints.steps(workdir)
 
 
 def test_a_save_has_time_for_its_bytes_and_warns_if_it_outlasts_the_notice(tmp_path, monkeypatch, capsys):

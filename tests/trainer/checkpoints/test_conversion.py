@@ -19,7 +19,7 @@ from tests.released import make
 from tests.released.archives import unpack_archive
 from tests.trainer.checkpoints.small_runs import assert_begins_from_mean, make_config, resume, set_up, store
 from tests.trainer.helpers import assert_same_bits, read_rows, sigterm_at
-from tests.trainer.settings.resolving import parsed
+from tests.trainer.settings.resolving import parse_command
 
 ADVISED = {
     "allreduce": {"algorithm": "allreduce"},
@@ -131,7 +131,7 @@ def test_an_overlapped_run_of_version_0_9_goes_on_with_the_flags_for_a_hang(tmp_
     unpack_archive(make.HERE / "0.9-overlap.tar.xz", tmp_path)
     monkeypatch.chdir(tmp_path)
     expected = read_rows(tmp_path / "run")
-    config = parsed(*make.ON_FILES["0.9-overlap"].split()[3:], "--algorithm=multi_gossip")
+    config = parse_command(*make.ON_FILES["0.9-overlap"].split()[3:], "--algorithm=multi_gossip")
     _, rows = trainer.train(config, "run", devices=jax.devices()[:4], resume=trainer.Resume(allow=["algorithm"]))
     assert checkpoints.read_record(tmp_path / "run", 6)["config"]["algorithm"] == "multi_gossip"
     for key in ("learning_rate", "train/loss"):

@@ -17,7 +17,7 @@ def test_it_is_restored_bit_for_bit(size, tmp_path):
     state = TrainState({"w": jnp.ones((1, size), jnp.bfloat16), "ids": jnp.zeros((1, 2), int)}, {}, jnp.zeros(1))
     slow, momentum = ({"w": rng.standard_normal((1, size), np.float32), "ids": None} for _ in range(2))
     saved = OuterState(slow, momentum, {"tick": 7})
-    stored, record = outer_state.joined(state, saved)
+    stored, record = outer_state.attach_outer_state(state, saved)
     writer = checkpoints.Checkpoints(tmp_path, keep=1)
     writer.save(3, stored, record | {"clock": {}})
     writer.end()

@@ -26,26 +26,28 @@ PLACES = {
 }
 
 
-def drawn(seed, num_different):
+def make_random_replicas(seed, num_different):
     values = np.random.default_rng(seed).integers(0, 1 << 30, (num_different, *SHAPE), np.uint32)  # nothing to compress
     return np.broadcast_to(values.view(np.float32), (N, *SHAPE)).copy()
 
 
-ALMOST = drawn(3, 1)
+ALMOST = make_random_replicas(3, 1)
 ALMOST[2, 5, 7] *= -1
 STATE = TrainState(
-    {"w": drawn(0, N)}, {}, OuterState(None, {"w": drawn(1, 1)}, {"trace": drawn(2, 1), "error": ALMOST})
+    {"w": make_random_replicas(0, N)},
+    {},
+    OuterState(None, {"w": make_random_replicas(1, 1)}, {"trace": make_random_replicas(2, 1), "error": ALMOST}),
 )
 
 
-def like(place):
+def make_abstract_state(place):
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), STATE)
     specs = jax.tree.map(lambda _: P("fsdp"), shapes) if place == "fsdp" else None
     return cj.abstract_copies(shapes, PLACES[place](), specs=specs)
 
 
 def saved(workdir, place):
-    state = jax.tree.map(lambda x, own: jax.device_put(x, own.sharding), STATE, like(place))
+    state = jax.tree.map(lambda x, own: jax.device_put(x, own.sharding), STATE, make_abstract_state(place))
     with contextlib.closing(checkpoints.Checkpoints(workdir, keep=1)) as saves:
         saves.save(1, state, {})
         saves.end()
@@ -62,7 +64,11 @@ def test_equal_leaves_take_one_workers_room_and_come_back_in_any_layout(place, t
     assert record["stored_once"] == ["algorithm/slow/w", "algorithm/outer/trace"]
     assert num_models < 2 * N + 2.5  # less where the nearly equal workers share a chunk, which is compressed
     unplaced = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), STATE)
-    for target in *map(like, PLACES), unplaced, checkpoints.spread(like("simulated"), PLACES["fsdp"]()):
+    for target in (
+        *map(make_abstract_state, PLACES),
+        unplaced,
+        checkpoints.shard_for_resize(make_abstract_state("simulated"), PLACES["fsdp"]()),
+    ):
         state = checkpoints.restore(tmp_path, record, target)
         checkpoints.verify(record, state)
         assert_same_bits(state, STATE)
@@ -78,20 +84,21 @@ def test_a_small_state_is_stored_whole_and_format_4_still_opens(tmp_path, monkey
     monkeypatch.setattr(saving, "FORMAT", 4)
     record, _ = saved(tmp_path, "simulated")
     assert (record["format"], record.pop("stored_once")) == (4, [])
-    assert_same_bits(reading.restore(tmp_path, record, like("fsdp")), STATE)
+    assert_same_bits(reading.restore(tmp_path, record, make_abstract_state("fsdp")), STATE)
 
 
 TWO_PROCESSES = """
 import contextlib, pathlib, sys, jax, numpy as np
 jax.distributed.initialize(f"127.0.0.1:{sys.argv[1]}", 2, int(sys.argv[2]), cluster_detection_method="deactivate")
-from tests.trainer.checkpoints.test_replicas import STATE, checkpoints, like, omissions
+from tests.trainer.checkpoints.test_replicas import STATE, checkpoints, make_abstract_state, omissions
 omissions.LARGE, workdir = 0, pathlib.Path(sys.argv[3])
-state = jax.tree.map(lambda x, y: jax.make_array_from_callback(x.shape, y.sharding, x.__getitem__), STATE, like("fsdp"))
+shapes = make_abstract_state("fsdp")
+state = jax.tree.map(lambda x, y: jax.make_array_from_callback(x.shape, y.sharding, x.__getitem__), STATE, shapes)
 with contextlib.closing(checkpoints.Checkpoints(workdir, keep=1)) as saves:
     saves.save(1, state, {})
     saves.end()
 record = checkpoints.read_record(workdir, 1)
-checkpoints.verify(record, checkpoints.restore(workdir, record, like("fsdp")))
+checkpoints.verify(record, checkpoints.restore(workdir, record, make_abstract_state("fsdp")))
 """
 
 
@@ -106,4 +113,4 @@ def test_two_processes_store_one_copy_together(tmp_path):
     assert group.first_failures == {}
     record = checkpoints.read_record(tmp_path, 1)
     assert len(record["stored_once"]) == 2
-    assert_same_bits(checkpoints.restore(tmp_path, record, like("simulated")), STATE)
+    assert_same_bits(checkpoints.restore(tmp_path, record, make_abstract_state("simulated")), STATE)

@@ -8,7 +8,7 @@ from PIL import Image
 from crossover_jax.trainer import train
 from crossover_jax.trainer.cli import flags, parsing
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.sizes import sized, sized_for_islands
+from crossover_jax.trainer.settings.sizes import fill_island_sizes, fill_sizes
 
 pytestmark = pytest.mark.filterwarnings("ignore:the load_module")  # ml_collections reads configs by it
 
@@ -138,12 +138,12 @@ def test_a_model_and_data_choose_the_config_that_suits_them(words, name, rate, t
     ],
 )
 def test_sizes_that_are_left_open_fit_the_devices(words, hosts, devices, expected):
-    config = sized(parsed("--config=finetune", *words), num_hosts=hosts, devices_per_host=devices)
+    config = fill_sizes(parsed("--config=finetune", *words), num_hosts=hosts, devices_per_host=devices)
     assert (config.num_workers, config.batch_size, config.micro_batches, config.eval_batch_size) == expected
 
 
 def test_an_island_evaluates_on_its_own_devices():
-    config = sized_for_islands(parsed("--config=finetune"), num_devices=4)
+    config = fill_island_sizes(parsed("--config=finetune"), num_devices=4)
     assert (config.num_workers, config.batch_size, config.eval_batch_size) == (2, 16, 8)
 
 

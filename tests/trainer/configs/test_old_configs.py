@@ -11,7 +11,7 @@ from crossover_jax.trainer import data
 from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.configs import default, fashion_mnist, imagenet
 from crossover_jax.trainer.core.algorithms import make_algorithm
-from crossover_jax.trainer.settings.checks import check_settings, flat_settings, upgraded
+from crossover_jax.trainer.settings.checks import check_settings, flat_settings, upgrade_config
 
 pytestmark = pytest.mark.filterwarnings("ignore:the load_module")  # ml_collections reads configs by it
 OLD_KEY = "is a key of version 0.1"
@@ -127,18 +127,18 @@ def test_on_the_command_line(old, expected):
 def test_in_a_config_written_from_scratch(old, expected):
     config = assign(from_scratch(), old).lock()
     before = config.to_dict()
-    assert differences(upgraded(config)) == expected
+    assert differences(upgrade_config(config)) == expected
     assert config.to_dict() == before
 
 
 @cases
 @pytest.mark.filterwarnings(f"ignore:.*{OLD_KEY}")
 def test_in_a_changed_shipped_config(old, expected):
-    assert differences(upgraded(assign(fashion_mnist.get_config(), old))) == expected
+    assert differences(upgrade_config(assign(fashion_mnist.get_config(), old))) == expected
     config = fashion_mnist.get_config().lock()
     config.update_from_flattened_dict(old)  # as an arm of a study does it
     for again in (copy.deepcopy(config), config.copy_and_resolve_references(), pickle.loads(pickle.dumps(config))):
-        assert differences(upgraded(again)) == expected
+        assert differences(upgrade_config(again)) == expected
 
 
 def test_an_old_key_warns_can_be_read_and_leaves_plain_values():
@@ -185,7 +185,7 @@ def test_an_old_key_of_an_algorithm_that_came_later_is_refused():
 def test_the_training_text_is_nine_tenths(split, windows, tmp_path):
     text = bytes(range(1, 251)) * 4
     (tmp_path / "text").write_bytes(text)
-    config = upgraded(assign(from_scratch(), {"dataset.name": "text", "dataset.train_split": split}))
+    config = upgrade_config(assign(from_scratch(), {"dataset.name": "text", "dataset.train_split": split}))
     found = data.load("text", config.dataset.train_split, data_dir=tmp_path / "text", sequence=8).source[0]
     assert [row.tobytes() for row in found] == [text[8 * i : 8 * i + 8] for i in windows]
 
@@ -203,14 +203,14 @@ def test_a_config_gets_the_keys_that_came_after_it():
     config = ml_collections.ConfigDict(fashion_mnist.get_config().to_dict())
     del config.des_loc
     del config.crossover.stream
-    assert differences(upgraded(config)) == {}
+    assert differences(upgrade_config(config)) == {}
 
 
 def test_a_config_of_today_is_left_alone():
     config = default.get_config()
     config.dataset.name = "text"
     config.crossover.segments = 12
-    assert upgraded(config) is config
+    assert upgrade_config(config) is config
     assert (config.dataset.train_split, config.crossover.pool_size) == ("train", None)
 
 

@@ -16,8 +16,8 @@ from crossover_jax.trainer.configs import default, lm
 from crossover_jax.trainer.configs.config import begin_layer
 from crossover_jax.trainer.settings import checks as settings
 from crossover_jax.trainer.settings.checks import check_settings
-from crossover_jax.trainer.settings.resolve import with_plain_rules
-from tests.trainer.helpers import changed, read_rows, small_config
+from crossover_jax.trainer.settings.resolve import with_config_rules
+from tests.trainer.helpers import override_config, read_rows, small_config
 
 ROOT = pathlib.Path(__file__).parents[3]
 
@@ -36,7 +36,7 @@ def test_a_key_of_what_was_not_chosen_is_an_error(config, tmp_path):
         match=r"^`config\.crossover\.wire` must stay None where `config\.algorithm` is 'sgp', which does not read it, "
         r"got 'int8': leave it out, or pass --config\.algorithm=crossover\.$",
     ):
-        train.train(changed(config, algorithm="sgp", crossover__wire="int8"), tmp_path)
+        train.train(override_config(config, algorithm="sgp", crossover__wire="int8"), tmp_path)
     assert read_rows(tmp_path) == []
 
 
@@ -67,10 +67,10 @@ def test_a_key_may_change_where_its_group_is_chosen_and_nowhere_else(key, config
     assert other != KEYS[key]
     choice = GROUPS[group]
     needs_overlap = key in ("crossover.ahead", "crossover.all_pairs")
-    check_settings(changed(config, **{choice: group, "crossover.during": needs_overlap, key: other}))
+    check_settings(override_config(config, **{choice: group, "crossover.during": needs_overlap, key: other}))
     name = random.Random(key).choice([name for name in settings.CHOICES[choice] if name != group])
     with pytest.raises(ValueError, match=rf"^`config\.{key}` must stay .* where `config\.{choice}` is '{name}'"):
-        check_settings(changed(config, **{choice: name, key: other}))
+        check_settings(override_config(config, **{choice: name, key: other}))
 
 
 @pytest.mark.parametrize(
@@ -79,14 +79,14 @@ def test_a_key_may_change_where_its_group_is_chosen_and_nowhere_else(key, config
 )
 def test_a_key_that_nothing_reads_is_an_error(key, value, config):
     with pytest.raises(ValueError, match=rf"^`config\.{key}` must stay .* here, got {value}: only .* would read it\.$"):
-        check_settings(changed(config, **{key: value}))
+        check_settings(override_config(config, **{key: value}))
 
 
 def test_an_optimizer_for_one_worker_s_gradients_is_refused_where_it_would_see_their_average(config):
     message = r"^`config\.optimizer` must be another, such as 'adamw', with --config\.algorithm=allreduce, .*got 'goss"
     with pytest.raises(ValueError, match=message):
-        check_settings(changed(config, algorithm="allreduce", optimizer="gossip_adamw"))
-    check_settings(changed(config, algorithm="local_sgd", optimizer="gossip_adamw"))
+        check_settings(override_config(config, algorithm="allreduce", optimizer="gossip_adamw"))
+    check_settings(override_config(config, algorithm="local_sgd", optimizer="gossip_adamw"))
 
 
 # ---- the command line ----
@@ -179,7 +179,7 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
     before = settings.flat_settings(config)
     begin_layer(config)
     config.update_from_flattened_dict(given)
-    config = with_plain_rules(config)
+    config = with_config_rules(config)
     check_settings(config)
     now = settings.flat_settings(config)
     assert {key: now[key] for key in left} == left

@@ -11,7 +11,7 @@ from crossover_jax.trainer import tasks, train
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.algorithms import sends_differences
-from crossover_jax.trainer.islands.program import make_island_program, reference_of
+from crossover_jax.trainer.islands.program import initial_reference, make_island_program
 from crossover_jax.trainer.task import Task, Variables
 
 SIZE, WARNING = 768, "more than training, keeps the workers apart"
@@ -102,7 +102,7 @@ def test_islands_send_differences_where_a_mesh_does(keys, given, dtype, monkeypa
     task = dataclasses.replace(make_task(config), pretrained=None, init=lambda key: {"w": jnp.float32(FIRST)})
     monkeypatch.setattr(tasks.own, "make_task", lambda *_: dataclasses.replace(task, **given))
     made = make_island_program(config)
-    reference = reference_of(made, made.init())
+    reference = initial_reference(made, made.init())
     assert (reference is not None) == sends_differences(config, made.program.task) == (dtype is not None)
     if reference is not None:
         np.testing.assert_array_equal(reference["w"], FIRST.astype(dtype)[None], strict=True)

@@ -16,7 +16,7 @@ from crossover_jax import topology
 from crossover_jax.costs.compiled import collectives, traffic
 from crossover_jax.trainer import models
 from crossover_jax.trainer.core.step import init_state, make_train_step
-from tests.oracles import mixed_by_matrices
+from tests.oracles import mix_by_matrices
 
 WORKERS, BATCH, IMAGE, CLASSES, STEPS = 4, 8, (8, 8, 3), 5, 3
 RATE, MOMENTUM = 0.1, 0.9
@@ -122,7 +122,7 @@ def test_bn_groups_is_the_loss_on_each_part_alone_with_gradients_and_running_sta
             (loss, (model_state, _)), grads = found
             velocity = jax.tree.map(lambda v, g: MOMENTUM * v + g, velocity, grads)
             params = jax.tree.map(lambda x, v: x - RATE * v, params, velocity)
-            params = mixed_by_matrices(params, t, *mixing)
+            params = mix_by_matrices(params, t, *mixing)
             np.testing.assert_allclose(metrics["loss"][t], loss, rtol=1e-9)
         assert_close((state.params, state.model_state), (params, model_state))
 

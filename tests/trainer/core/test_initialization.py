@@ -20,20 +20,20 @@ def init(num_layers=6):
 @pytest.mark.parametrize("many_leaves", [2, 100], ids=["operation by operation", "unoptimized"])
 def test_the_variables_are_those_of_jit(many_leaves, monkeypatch):
     monkeypatch.setattr(initialization, "MANY_LEAVES", many_leaves)
-    drawn = initialization.drawn_on_host(init, jax.eval_shape(init))
+    drawn = initialization.initialize_if_small(init, jax.eval_shape(init))
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x[()], y, rtol=1e-6, strict=True), drawn, jax.jit(init)())
 
 
 @pytest.mark.parametrize("num_leaves", [1, 1000])
 def test_a_large_model_is_never_on_one_device(num_leaves):
     shapes = Variables([jax.ShapeDtypeStruct((10**8 // num_leaves,), np.float32)] * num_leaves)
-    assert initialization.drawn_on_host(pytest.fail, shapes) is None
+    assert initialization.initialize_if_small(pytest.fail, shapes) is None
 
 
 def test_leaves_of_one_shape_share_the_programs_that_draw_and_check_them(caplog):
     deep = partial(init, num_layers=200)
     with jax.log_compiles():
-        drawn = initialization.drawn_on_host(deep, jax.eval_shape(deep))
+        drawn = initialization.initialize_if_small(deep, jax.eval_shape(deep))
         checksums.inspect(drawn.params["layers"])
     compilations = [message for message in caplog.messages if message.startswith("Compiling")]
     assert 0 < len(compilations) < 30

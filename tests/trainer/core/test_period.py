@@ -9,7 +9,7 @@ from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import wire_bytes_per_step
 from crossover_jax.trainer.settings.checks import check_settings
-from tests.trainer.helpers import changed, small_config
+from tests.trainer.helpers import override_config, small_config
 
 PERIOD = 2
 OUTER = {"algorithm": "outer", "outer__every": PERIOD, "steps": 4 * PERIOD}
@@ -17,7 +17,7 @@ OUTER = {"algorithm": "outer", "outer__every": PERIOD, "steps": 4 * PERIOD}
 
 @pytest.fixture
 def config(data_dir):
-    return changed(small_config(data_dir), **OUTER)
+    return override_config(small_config(data_dir), **OUTER)
 
 
 def values(rows):
@@ -27,10 +27,11 @@ def values(rows):
 
 def test_a_run_by_periods_is_the_run_by_single_steps(config, tmp_path):
     """Rows at the ends of periods are equal, and so is the state: schedule, data and outer steps agree."""
-    config = changed(config, outer__overlap=True, simulate="no", log_every=PERIOD)
+    config = override_config(config, outer__overlap=True, simulate="no", log_every=PERIOD)
     devices = jax.devices()[:8]
     singly, by_periods = (
-        train.train(changed(config, period=period), tmp_path / str(period), devices=devices) for period in (1, PERIOD)
+        train.train(override_config(config, period=period), tmp_path / str(period), devices=devices)
+        for period in (1, PERIOD)
     )
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-5), singly[0], by_periods[0])
     for a, b in zip(values(singly[1]), values(by_periods[1]), strict=True):
@@ -40,7 +41,7 @@ def test_a_run_by_periods_is_the_run_by_single_steps(config, tmp_path):
 
 @pytest.mark.slow
 def test_a_run_by_periods_goes_on_where_it_was_killed(config, tmp_path):
-    config = changed(config, period=PERIOD, log_every=PERIOD, checkpoint__every=PERIOD)
+    config = override_config(config, period=PERIOD, log_every=PERIOD, checkpoint__every=PERIOD)
     whole, rows = train.train(config, tmp_path / "whole")
 
     def kill_in_the_third(step):
@@ -50,7 +51,7 @@ def test_a_run_by_periods_goes_on_where_it_was_killed(config, tmp_path):
     with pytest.raises(KeyboardInterrupt):
         train.train(config, tmp_path / "parts", on_step=kill_in_the_third)
     with pytest.raises(ValueError, match=r"`config\.period` must divide the 4 steps that the run in `workdir` has"):
-        train.train(changed(config, period=8), tmp_path / "parts", resume=train.Resume(allow=["period"]))
+        train.train(override_config(config, period=8), tmp_path / "parts", resume=train.Resume(allow=["period"]))
     resumed, resumed_rows = train.train(config, tmp_path / "parts")
     jax.tree.map(np.testing.assert_array_equal, resumed, whole)
     assert values(resumed_rows) == values(rows)
@@ -67,7 +68,7 @@ def test_a_run_by_periods_goes_on_where_it_was_killed(config, tmp_path):
     ],
 )
 def test_what_an_outer_algorithm_sends_per_step(config, keys, models):
-    config = changed(config, outer__every=4, **{key.replace(".", "__"): value for key, value in keys.items()})
+    config = override_config(config, outer__every=4, **{key.replace(".", "__"): value for key, value in keys.items()})
     check_settings(config)
     params = {"kernel": jax.ShapeDtypeStruct((512, 1024), np.float32)}
     algorithm = make_algorithm(config, make_optimizer(config, 8), params)
@@ -79,7 +80,7 @@ def test_what_an_outer_algorithm_sends_per_step(config, keys, models):
 def test_a_renewal_between_two_exchanges_is_counted(config):
     """The renewal comes after step 50, the exchanges after every fourth step."""
     keys = {"crossover__local_steps": 4, "crossover__renew_every": 50, "outer__every": 16}
-    config = changed(config, algorithm="crossover", **keys)
+    config = override_config(config, algorithm="crossover", **keys)
     params = {"kernel": jax.ShapeDtypeStruct((512, 1024), np.float32)}
     algorithm = make_algorithm(config, make_optimizer(config, 8), params)
     model = 4 * 512 * 1024
@@ -88,7 +89,7 @@ def test_a_renewal_between_two_exchanges_is_counted(config):
 
 
 def test_renewals_are_counted_over_whole_periods_of_theirs(config):
-    config = changed(config, algorithm="crossover", crossover__renew_every=5, outer__every=16)
+    config = override_config(config, algorithm="crossover", crossover__renew_every=5, outer__every=16)
     params = {"kernel": jax.ShapeDtypeStruct((512, 1024), np.float32)}
     algorithm = make_algorithm(config, make_optimizer(config, 8), params)
     expected = (1 + 2 * 7 / 8 / 5) * 4 * 512 * 1024
@@ -110,4 +111,4 @@ MISTAKES = {
 @pytest.mark.parametrize("message", MISTAKES)
 def test_what_does_not_fit_is_one_sentence(config, tmp_path, message):
     with pytest.raises(ValueError, match=message):
-        train.train(changed(config, **MISTAKES[message]), tmp_path)
+        train.train(override_config(config, **MISTAKES[message]), tmp_path)

@@ -12,9 +12,9 @@ from flax import nnx
 from crossover_jax.deprecated.roles_by_name import hidden_matrices, matrices_of_layers
 from crossover_jax.trainer import models, tasks
 from crossover_jax.trainer.core.optimizers import make_optimizer
-from crossover_jax.trainer.settings.checks import completed
+from crossover_jax.trainer.settings.checks import complete_recorded_values
 from crossover_jax.trainer.tasks.variables import by_name, first_variables
-from tests.trainer.core.test_others import orthogonalised
+from tests.trainer.core.test_baselines import orthogonalised
 from tests.trainer.language import tiny
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved
 
@@ -140,5 +140,5 @@ def test_a_step_orthogonalises_filters_in_a_run_of_0_6_and_not_in_one_of_0_5():
         expected = -0.2 * np.sqrt(rows) * orthogonalised(grads[name].reshape(rows, -1))
         np.testing.assert_allclose(new[name].reshape(rows, -1), expected, atol=1e-3)
     np.testing.assert_allclose(new["dense_2"], -first_adam * np.sign(grads["dense_2"]), rtol=1e-3)
-    stored = first_step(resolved(ONE_DEVICE, completed({"optimizer": "muon"}), **keys))
+    stored = first_step(resolved(ONE_DEVICE, complete_recorded_values({"optimizer": "muon"}), **keys))
     np.testing.assert_allclose(stored["conv"], -first_adam * np.sign(grads["conv"]), rtol=1e-3)

@@ -15,11 +15,11 @@ from flax import nnx
 import crossover_jax as cj
 from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints, tasks
-from crossover_jax.trainer.checkpoints.model import stored_models
-from crossover_jax.trainer.checkpoints.stored_run import config_from
+from crossover_jax.trainer.checkpoints.model import open_stored_models
+from crossover_jax.trainer.checkpoints.stored_run import rebuild_config
 from crossover_jax.trainer.core.evaluate import make_evaluator
-from crossover_jax.trainer.core.program import place_workers, program_of
-from crossover_jax.trainer.core.sent_bytes import traffic_of
+from crossover_jax.trainer.core.program import build_program, place_workers
+from crossover_jax.trainer.core.sent_bytes import count_traffic
 from crossover_jax.trainer.task import Loss
 from crossover_jax.trainer.tasks.nnx import nnx_task
 from crossover_jax.workers import consensus
@@ -60,7 +60,7 @@ def configured(keys):
 
 def evaluator_of(config, devices):
     workers = place_workers(config, devices)
-    program = program_of(config, tasks.make_task(config), workers, 100)
+    program = build_program(config, tasks.make_task(config), workers, 100)
     return make_evaluator(config, program, workers, program.task.eval_data), program, workers
 
 
@@ -77,7 +77,7 @@ def test_rows_add_up_to_what_is_known_before_the_run(run):
     assert last["checkpoint_bytes"] == pytest.approx(4 * SMALL_BYTES, rel=0.01)
     config = configured(QUARTER)
     evaluator, program, _ = evaluator_of(config, jax.devices())
-    assert traffic_of(config, program, evaluator, 100).of_run(config, 100).items() <= last.items()
+    assert count_traffic(config, program, evaluator, 100).of_run(config, 100).items() <= last.items()
 
 
 @pytest.mark.parametrize("simulate", ["yes", "no"])
@@ -114,7 +114,7 @@ def test_diloco_evaluates_where_workers_agree_and_sends_a_mean_only_if_it_ends_e
     last = rows[-1]
     assert (last["sent_bytes/evaluation"], last["sent_bytes/end"]) == (0, 1.5 * SMALL_BYTES * (steps == 64))
     evaluator, program, _ = evaluator_of(config, jax.devices()[:4])
-    assert traffic_of(config, program, evaluator, steps).of_run(config, 100).items() <= last.items()
+    assert count_traffic(config, program, evaluator, steps).of_run(config, 100).items() <= last.items()
     by_mean = evaluator(1, state)  # a step at which workers need not agree
     assert last["eval/mean/loss"] == pytest.approx(by_mean["eval/mean/loss"], rel=1e-6)
 
@@ -166,8 +166,8 @@ def test_the_kernel_counts_what_a_mesh_reports(keys, tmp_path):
     if keys is DILOCO:
         assert row["sent_bytes/evaluation"] == row["sent_bytes/end"] == 0
         record = checkpoints.read_record(tmp_path / "run", 400)
-        config = config_from(record)
-        models = stored_models(tmp_path / "run", record, config, tasks.make_task(config))
+        config = rebuild_config(record)
+        models = open_stored_models(tmp_path / "run", record, config, tasks.make_task(config))
         assert models.read().consensus_distance == 0  # each process has written its own worker
     if keys is QUARTER:
         assert counted <= 2 * 4 * row["sent_bytes/exchange"]

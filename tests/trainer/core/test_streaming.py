@@ -10,11 +10,11 @@ from crossover_jax import trainer
 from crossover_jax.backends import cpu_hosts
 from crossover_jax.trainer import loop
 from crossover_jax.trainer.checkpoints.model import read_model, restore
-from crossover_jax.trainer.settings.checks import completed
+from crossover_jax.trainer.settings.checks import complete_recorded_values
 from crossover_jax.trainer.settings.resolve import resolve
-from crossover_jax.trainer.settings.stored import Recorded
+from crossover_jax.trainer.settings.stored import StoredSettings
 from tests.trainer.core.test_sent_bytes import INPUTS, LABELS, SMALL_BYTES, configured
-from tests.trainer.run.set_ups import sharing_set_ups
+from tests.trainer.run.set_ups import share_set_ups
 
 RUN = {"algorithm": "diloco", "diloco.every": 8, "steps": 50, "log_every": 25}
 
@@ -48,7 +48,7 @@ def test_error_feedback_that_diverges_is_refused_unless_the_run_has_begun_with_i
     config = configured(RUN | {"diloco.error_decay": 1.0})
     with pytest.raises(ValueError, match=r"`config.diloco.error_decay` must be at most 0.95 with the wire int2, got 1"):
         resolve(config, choose_sizes=lambda config: config)
-    stored = Recorded(completed({"algorithm": "diloco", "diloco.error_decay": 1.0}))
+    stored = StoredSettings(complete_recorded_values({"algorithm": "diloco", "diloco.error_decay": 1.0}))
     keys = resolve(config, choose_sizes=lambda config: config, recorded=stored).diloco
     assert (keys.stream, keys.keep_zeros, keys.refuse_outliers) == (False, False, False)
 
@@ -66,7 +66,7 @@ def test_evaluations_and_exports_take_phi_until_the_end_and_a_killed_run_resumes
         if step.number == 30:
             raise Killed
 
-    with sharing_set_ups():
+    with share_set_ups():
         whole, rows = trainer.train(config, tmp_path / "whole", devices=devices)
         with pytest.raises(Killed):
             trainer.train(config, tmp_path / "run", devices=devices, on_step=kill)

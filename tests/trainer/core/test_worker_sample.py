@@ -3,8 +3,8 @@ import numpy as np
 import pytest
 
 from crossover_jax import trainer
-from crossover_jax.trainer.core.totals import reduced, totals
-from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE, estimated_totals, sample_for_workers
+from crossover_jax.trainer.core.metric_sums import reduce_sums, sum_metrics
+from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE, extrapolate_sums, sample_for_workers
 
 
 @pytest.mark.parametrize(
@@ -29,10 +29,12 @@ def test_an_estimate_is_a_value_that_its_metric_can_have(dtype, top):
 
     def of_models(num_correct, size):
         batches = np.arange(size)[None] < np.array(num_correct)[:, None]
-        each = jax.vmap(lambda batch: totals(loss, trainer.Variables(None), batch, np.ones(size, bool)))(batches)
+        each = jax.vmap(lambda batch: sum_metrics(loss, trainer.Variables(None), batch, np.ones(size, bool)))(batches)
         return jax.device_get(each)
 
-    estimate = estimated_totals(of_models([8, 9, 10], 10), reduced(of_models([9], 10)), reduced(of_models([95], 100)))
+    estimate = extrapolate_sums(
+        of_models([8, 9, 10], 10), reduce_sums(of_models([9], 10)), reduce_sums(of_models([95], 100))
+    )
     assert estimate.sums["accuracy"].tolist() == [85 * top, 95 * top, 100 * top]
     assert estimate.sums["loss"].tolist() == [15, 5, 0]
 

@@ -38,7 +38,7 @@ def _cap(megabytes, environment):
 
 
 def texts(path, model=None):
-    return reading.texts(reading.whole(path, using=tokenizer.load(model) if model else reading.BYTES))
+    return reading.texts(reading.load_whole_file(path, using=tokenizer.load(model) if model else reading.BYTES))
 
 
 def cell_sizes(path):

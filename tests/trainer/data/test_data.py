@@ -335,7 +335,7 @@ def test_imagenet_batches_do_not_depend_on_workers_processes_or_threads(imagenet
 
 
 def test_central_crop_is_resize_256_then_crop_224():
-    content = stand_ins.encoded(512, 640)
+    content = stand_ins.encode_test_image(512, 640)
     image = Image.open(io.BytesIO(content)).resize((320, 256), Image.Resampling.BILINEAR).crop((48, 16, 272, 240))
     ours = augment.central_crop(content, size=(224, 224))
     # Without the border: there, the crop of the resized image has also used pixels from outside.
@@ -423,7 +423,7 @@ def test_a_process_decodes_only_its_rows_of_the_validation_set(imagenet, monkeyp
 def test_the_order_of_an_epoch_is_numpy_s_permutation():
     for size in (200, 70_000):
         expected = np.random.default_rng((3, augment.SHUFFLE, 1)).permutation(size)
-        np.testing.assert_array_equal(batches.shuffled(size + np.arange(size), size, 3), expected)
+        np.testing.assert_array_equal(batches.shuffle_indices(size + np.arange(size), size, 3), expected)
 
 
 def test_pieces_are_read_at_once_and_only_a_bounded_number_ahead_of_a_large_batch():
@@ -475,9 +475,11 @@ def test_a_process_takes_its_share_of_64_cores(affinity, variables, files, cores
 
 def test_more_shards_than_the_soft_limit_are_read_and_a_low_hard_limit_is_refused(tmp_path, monkeypatch):
     shards = 100
-    jpegs = {f"n01440764_{i}.JPEG": stand_ins.encoded(8, 8) for i in range(shards)}
-    (tmp_path / "ILSVRC2012_img_train.tar").write_bytes(stand_ins.tar_of({"n01440764.tar": stand_ins.tar_of(jpegs)}))
-    (tmp_path / "ILSVRC2012_img_val.tar").write_bytes(stand_ins.tar_of(jpegs))
+    jpegs = {f"n01440764_{i}.JPEG": stand_ins.encode_test_image(8, 8) for i in range(shards)}
+    (tmp_path / "ILSVRC2012_img_train.tar").write_bytes(
+        stand_ins.make_tar({"n01440764.tar": stand_ins.make_tar(jpegs)})
+    )
+    (tmp_path / "ILSVRC2012_img_val.tar").write_bytes(stand_ins.make_tar(jpegs))
     monkeypatch.setattr(raw, "imagenet_validation_labels", lambda: ["n01440764"] * shards)
     builders.prepare("imagenet2012", data_dir=tmp_path, manual_dir=tmp_path, num_shards=shards)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -89,11 +89,11 @@ def test_an_interrupted_copy_goes_on_with_what_is_missing(bucket, texts, copied,
 
 
 def test_an_object_that_changes_while_it_is_copied_is_not_kept(bucket, texts):
-    listed = cache.objects(bucket / "a.txt")
+    listed = cache.list_objects(bucket / "a.txt")
     (bucket / "a.txt").write_bytes(TEXTS["a.txt"].upper())
     with pytest.raises(data.DataMissing, match=r"a\.txt was changed or damaged while it was copied: start again"):
         cache.download(bucket, listed)
-    assert not cache.place_of(bucket / "a.txt").exists()
+    assert not cache.cached_path(bucket / "a.txt").exists()
 
 
 def test_a_disk_that_is_too_small_or_cannot_be_written_is_a_sentence(bucket, texts, copied, cache_folder, monkeypatch):

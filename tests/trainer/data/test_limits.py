@@ -21,7 +21,7 @@ from crossover_jax.trainer.models.language import architecture
 from crossover_jax.trainer.settings import files
 from tests.trainer.data import capped
 from tests.trainer.documents import tokenizer_cases
-from tests.trainer.documents.reading import jsonl, saved
+from tests.trainer.documents.reading import jsonl, write_data_file
 from tests.trainer.images import photos
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux caps a process's memory")
@@ -251,8 +251,8 @@ FORKS = "{% macro f(n) %}{% if n %}{{ f(n - 1) }}{{ f(n - 1) }}{% endif %}{% end
 )
 def test_a_template_has_a_budget(template, limit, tmp_path):
     model = tokenizer_cases.write("smol", tmp_path / "model")
-    saved(model / "chat_template.jinja", template)
-    path = saved(tmp_path / "a.jsonl", jsonl([{"messages": tokenizer_cases.CHATS[1]}]))
+    write_data_file(model / "chat_template.jinja", template)
+    path = write_data_file(tmp_path / "a.jsonl", jsonl([{"messages": tokenizer_cases.CHATS[1]}]))
     with pytest.raises(ValueError, match=f"line 1: .*chat_template.jinja must render a chat within {limit}"):
         capped.run(capped.texts, path, model)
 
@@ -295,4 +295,4 @@ ALIASES = "k0: &k0 {a: 1}\n" + "".join(f"k{n + 1}: &k{n + 1} {{a: *k{n}, b: *k{n
 )
 def test_a_config_file_has_limits(name, content, cause, tmp_path):
     with pytest.raises(ValueError, match=f"{name}.*{cause}"):
-        capped.run(files.read, saved(tmp_path / name, content))
+        capped.run(files.read, write_data_file(tmp_path / name, content))

@@ -12,7 +12,7 @@ from crossover_jax.trainer.data import images
 from crossover_jax.trainer.reporting import summary
 from crossover_jax.trainer.tasks.images import card
 from crossover_jax.trainer.tasks.images.training import classifier_and_data
-from tests.trainer.documents.reading import jsonl, saved, table, texts, whole
+from tests.trainer.documents.reading import jsonl, load_whole_file, table, texts, write_data_file
 from tests.trainer.images import photos
 
 NAMES = ["notes_$5_and_$10", "\x1b[2Jred", "a\n```\n# A heading", "it's a, b; c", "<b>|*x*"]
@@ -37,19 +37,21 @@ def tags(markdown):
     ],
 )
 def test_an_unknown_layout_is_read_by_the_flag_that_its_error_prints(row, tmp_path):
-    path = saved(tmp_path / "a.jsonl", jsonl([row]))
+    path = write_data_file(tmp_path / "a.jsonl", jsonl([row]))
     with pytest.raises(ValueError, match="columns=") as caught:
-        whole(path)
+        load_whole_file(path)
     setting = re.search(r"columns=(.*?)( or --|\.$)", str(caught.value))[1]
-    assert re.search("(?s)first.*second", texts(whole(path, columns=by_a_shell(setting)))[0])
+    assert re.search("(?s)first.*second", texts(load_whole_file(path, columns=by_a_shell(setting)))[0])
 
 
 def test_labels_and_columns_act_on_neither_the_terminal_nor_the_card(tmp_path, capsys):
     root = photos.write(tmp_path / NAMES[1], {"all": 10})
-    saved(root / "labels.csv", table([{"file": f"{n}.png", "label": NAMES[n % 5], NAMES[1]: 1} for n in range(10)]))
+    write_data_file(
+        root / "labels.csv", table([{"file": f"{n}.png", "label": NAMES[n % 5], NAMES[1]: 1} for n in range(10)])
+    )
     config = trainer.load_config(model="mlp", data=str(root), num_workers=1, batch_size=2)
     trainer.inspect_data(config, sheet=tmp_path / "sheet.png")
-    whole(saved(root / f"{NAMES[2]}.jsonl", jsonl([{"text": "a", NAMES[1]: 1}])))
+    load_whole_file(write_data_file(root / f"{NAMES[2]}.jsonl", jsonl([{"text": "a", NAMES[1]: 1}])))
     said = "".join(capsys.readouterr())
     assert r"\x1b[2Jred" in said
     assert not re.search("\x1b|\n# A heading", said)
@@ -61,7 +63,9 @@ def test_a_metric_s_name_is_one_cell_of_the_card():
     def text(name):
         config = {"algorithm": name, "num_workers": 2, "data": ""}
         record = {"config": config, "num_workers": 2, "step": 1, "examples": 1, "provenance": {}}
-        return summary.summary_of(record, "", summary.Figures(1, 1, 1, {"consensus_distance": 0}, "", {name: 1}), "")
+        return summary.format_summary(
+            record, "", summary.Figures(1, 1, 1, {"consensus_distance": 0}, "", {name: 1}), ""
+        )
 
     assert tags(text(" ".join(NAMES))) == tags(text("plain"))
 
@@ -74,6 +78,6 @@ def test_titles_of_plots_are_plain_text(draw_curves, tmp_path):
 
 
 def test_the_error_of_a_table_of_labels_comes_first(tmp_path):
-    saved(photos.write(tmp_path, {"images": 3}) / "labels.csv", "file,label\n0.png,a\n1.png\n2.png,b\n")
+    write_data_file(photos.write(tmp_path, {"images": 3}) / "labels.csv", "file,label\n0.png,a\n1.png\n2.png,b\n")
     with pytest.raises(ValueError, match=r"^\S+labels.csv, line 3: the row must have 2 cells"):
         images.load(tmp_path, held_out=0.1)

@@ -15,8 +15,8 @@ from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.data.grain_pipelines import Epochs
 from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.islands.program import check_island_settings
-from crossover_jax.trainer.tasks.partitioning import partition_of
-from tests.trainer.helpers import assert_same_bits, changed, small_config
+from crossover_jax.trainer.tasks.partitioning import make_partition
+from tests.trainer.helpers import assert_same_bits, override_config, small_config
 
 LABELS = np.random.default_rng(0).choice([2, 5, 6, 9], 203, p=[0.5, 0.3, 0.15, 0.05])
 
@@ -100,9 +100,9 @@ def test_a_run_trains_the_recorded_shares_on_any_layout_and_resumes_exactly(tmp_
 
 
 def test_a_named_data_set_is_split_by_its_labels(data_dir):
-    config = changed(small_config(data_dir), dataset__partition="by_label")
+    config = override_config(small_config(data_dir), dataset__partition="by_label")
     task = trainer.tasks.make_task(config)
-    shares = partition_of(config, task).shares
+    shares = make_partition(config, task).shares
     assert task.train_data.read(np.concatenate(shares), None)["label"].tolist() == sorted(task.train_data.source.label)
 
 

@@ -18,10 +18,10 @@ from crossover_jax import trainer
 from crossover_jax.trainer import data, tasks
 from crossover_jax.trainer.configs import task as task_config
 from crossover_jax.trainer.data import pipelines
-from crossover_jax.trainer.data.batches import shuffled
+from crossover_jax.trainer.data.batches import shuffle_indices
 from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.settings.loading import with_arguments
-from tests.trainer.helpers import assert_same_bits, changed, sigterm_at
+from tests.trainer.helpers import assert_same_bits, override_config, sigterm_at
 
 BATCH = 8
 X = np.arange(48, dtype=np.float32).reshape(24, 2)
@@ -41,7 +41,7 @@ def task_on(train_data, eval_data=Y, **fields):
 
 
 def config_of(**changes):
-    return changed(task_config.get_config(), **{"num_workers": 2, "batch_size": BATCH, "steps": 9} | changes)
+    return override_config(task_config.get_config(), **{"num_workers": 2, "batch_size": BATCH, "steps": 9} | changes)
 
 
 def checked(train_data, eval_data=Y, preprocess=None, **changes):
@@ -60,7 +60,7 @@ def first(examples, number=72):
 
 
 def assert_rows(x, y):
-    order = shuffled(np.arange(72), 24, seed=0)
+    order = shuffle_indices(np.arange(72), 24, seed=0)
     np.testing.assert_array_equal(x, X[order], strict=True)
     np.testing.assert_array_equal(y, Y[order], strict=True)
 
@@ -72,7 +72,9 @@ def test_each_epoch_of_grain_has_its_own_augmentation(pipeline):
 
 
 def test_a_run_of_version_0_4_keeps_its_reading_of_grain():
-    np.testing.assert_array_equal(read(checked(NOISY, task_version=1)), first(NOISY)[shuffled(np.arange(72), 24, 0)])
+    np.testing.assert_array_equal(
+        read(checked(NOISY, task_version=1)), first(NOISY)[shuffle_indices(np.arange(72), 24, 0)]
+    )
 
 
 def reusing_its_array():

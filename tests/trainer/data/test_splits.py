@@ -8,12 +8,12 @@ import pytest
 from crossover_jax import trainer
 from crossover_jax.trainer.data import images
 from crossover_jax.trainer.data.documents import listing
-from crossover_jax.trainer.settings.resolve import with_plain_rules
+from crossover_jax.trainer.settings.resolve import with_config_rules
 from crossover_jax.trainer.settings.revisions import pin_revisions
-from crossover_jax.trainer.settings.stored import Recorded
+from crossover_jax.trainer.settings.stored import StoredSettings
 from tests.trainer.data.hub_layouts import write
 from tests.trainer.documents import stored
-from tests.trainer.documents.reading import jsonl, load, saved, texts, whole
+from tests.trainer.documents.reading import jsonl, load, load_whole_file, texts, write_data_file
 from tests.trainer.hub_server import hub  # noqa: F401  # pytest finds fixtures by name
 from tests.trainer.images import photos
 
@@ -37,7 +37,7 @@ def test_text_is_held_out_by_its_name_but_not_in_a_stored_run(pair, tmp_path, ca
     write(tmp_path, [train, held_out])
     assert list(map(texts, load(tmp_path))) == [[train], [held_out]]
     assert "warning" not in capsys.readouterr().out
-    other = saved(tmp_path / ".other.txt", "other")
+    other = write_data_file(tmp_path / ".other.txt", "other")
     assert texts(load(tmp_path, other, reader_version=2)[0]) == sorted([train, held_out])
     assert "warning: 1 file trained on despite the name" in capsys.readouterr().out
 
@@ -45,7 +45,7 @@ def test_text_is_held_out_by_its_name_but_not_in_a_stored_run(pair, tmp_path, ca
 def tables(root, names):
     photos.write(root, {"all": 4 * len(names)})
     for number, name in enumerate(names):
-        saved(
+        write_data_file(
             root / f"{name}.csv", "file,label\n" + "".join(f"{4 * number + row}.png,c{row % 2}\n" for row in range(4))
         )
     return root
@@ -58,19 +58,19 @@ def test_images_and_sheets_have_the_same_words(train, held_out, tmp_path):
         data = images.load(root, held_out=0.1)
         assert (len(data.train), len(data.evaluation)) == (4, 4)
     book = stored.workbook(**{name: [["text"], [name]] for name in (train, held_out)})
-    assert texts(whole(saved(tmp_path / "a.xlsx", book))) == [train]
+    assert texts(load_whole_file(write_data_file(tmp_path / "a.xlsx", book))) == [train]
 
 
 def test_a_stored_run_keeps_its_images_and_sheets(tmp_path):
     assert len(images.load(tables(tmp_path, ["train", "tests"]), held_out=0.1, reader_version=2).train) == 6
     book = stored.workbook(trn=[["text"], ["a"]], tst=[["text"], ["b"]])
-    assert texts(whole(saved(tmp_path / "a.xlsx", book), reader_version=2)) == ["a", "b"]
+    assert texts(load_whole_file(write_data_file(tmp_path / "a.xlsx", book), reader_version=2)) == ["a", "b"]
 
 
 def test_only_a_new_run_takes_the_latest_rules(tmp_path):
     config = trainer.load_config(model="decoder", data=str(write(tmp_path, ["a.txt"])))
-    assert with_plain_rules(config).dataset.reader_version == 3
-    assert with_plain_rules(config, Recorded({"dataset.reader_version": 2})).dataset.reader_version == 2
+    assert with_config_rules(config).dataset.reader_version == 3
+    assert with_config_rules(config, StoredSettings({"dataset.reader_version": 2})).dataset.reader_version == 2
 
 
 def test_what_may_be_held_out_under_another_name_is_a_warning(tmp_path, capsys):
@@ -79,7 +79,7 @@ def test_what_may_be_held_out_under_another_name_is_a_warning(tmp_path, capsys):
     images.load(tables(tmp_path / "b", ["train", "unseen"]), held_out=0.1)
     assert "warning: 1 table of no split" in capsys.readouterr().out
     for row in ({"text": "a"}, {"question": "q", "answer": "a"}):
-        whole(saved(tmp_path / "c.jsonl", jsonl(row | {"use": use} for use in ("train", "Test"))))
+        load_whole_file(write_data_file(tmp_path / "c.jsonl", jsonl(row | {"use": use} for use in ("train", "Test"))))
         assert "warning: 2 of 2 rows with the column `use`" in capsys.readouterr().out
 
 
@@ -102,7 +102,7 @@ def test_a_repository_has_the_splits_that_datasets_gives_it(theirs, hub, tmp_pat
 def test_a_stored_run_keeps_its_files_of_the_hub(hub, tmp_path):  # noqa: F811  # a fixture
     names = ["data/train-00000-of-00001.jsonl", "raw/dump.jsonl", "requirements.txt"]
     hub.publish("me/set", write(tmp_path, names), kind="dataset")
-    assert texts(whole(URL, reader_version=2)) == names
+    assert texts(load_whole_file(URL, reader_version=2)) == names
 
 
 @pytest.mark.parametrize("revision", ["refs%2Fconvert%2Fparquet", "refs/convert/parquet"])
@@ -111,4 +111,4 @@ def test_a_branch_may_have_slashes(revision, hub, tmp_path):  # noqa: F811  # a 
     config = trainer.load_config(model="decoder", data=f"{URL}@{revision}/en")
     pin_revisions(config)
     assert config.dataset.revision == commit
-    assert texts(whole(config.dataset.data_dir)) == ["en/a.txt"]
+    assert texts(load_whole_file(config.dataset.data_dir)) == ["en/a.txt"]

@@ -23,7 +23,7 @@ from crossover_jax.trainer.core.program import make_program, wire_bytes_per_step
 from crossover_jax.trainer.data import corpora, prepare, sources
 from crossover_jax.trainer.reporting import curves
 from crossover_jax.trainer.settings.checks import check_settings
-from tests.trainer.helpers import changed, read_rows, scalars
+from tests.trainer.helpers import override_config, read_rows, read_scalars
 
 ROOT = pathlib.Path(__file__).parents[3]
 ENTRIES = b"Lark \\Lark\\, v. i.\n   To sport; to frolic.\n   [1913 Webster]\n\n" * 40
@@ -109,7 +109,7 @@ GRADIENTS = {"a": np.array([[3.0, 0.0], [0.1, -0.3]], np.float32), "b": np.array
 
 def first_update(algorithm, clip_norm):
     """The first update of two workers with `GRADIENTS`, by SGD with learning rate 1 and nothing else."""
-    config = changed(lm.get_config(), optimizer="sgd", algorithm=algorithm, num_workers=2, clip_norm=clip_norm)
+    config = override_config(lm.get_config(), optimizer="sgd", algorithm=algorithm, num_workers=2, clip_norm=clip_norm)
     config.update_from_flattened_dict({"sgd.momentum": 0.0, "sgd.weight_decay": 0.0})
     config.update_from_flattened_dict({"schedule.warmup": 0.0, "schedule.learning_rate": 1.0})
     params = jax.tree.map(lambda g: np.zeros_like(g[0]), GRADIENTS)
@@ -166,7 +166,9 @@ def run(tmp_path_factory):
     """Config, folder, last state and rows of a run that is evaluated after its second and its last step."""
     folder = tmp_path_factory.mktemp("run")
     (folder / "fox.txt").write_text("the quick brown fox jumps over the lazy dog. " * 40)
-    config = changed(lm.get_config(), num_workers=WORKERS, batch_size=BATCH, steps=STEPS, simulate="yes", log_every=1)
+    config = override_config(
+        lm.get_config(), num_workers=WORKERS, batch_size=BATCH, steps=STEPS, simulate="yes", log_every=1
+    )
     config.update_from_flattened_dict({"dataset.data_dir": os.fspath(folder / "fox.txt"), "dataset.sequence": SEQUENCE})
     config.update_from_flattened_dict({"checkpoint.every": None, "eval_batch_size": 4, "algorithm": "allreduce"})
     config.update_from_flattened_dict({"crossover.rounds": 1, "crossover.wire": None})
@@ -192,7 +194,7 @@ def test_bits_per_byte_are_the_averaged_model_s_log2_of_what_it_gave_the_bytes(r
     assert rows[-1]["bits_per_byte"] == pytest.approx(expected, rel=1e-5)
     assert [row["step"] for row in rows if "bits_per_byte" in row] == [2, 4]
     assert read_rows(folder) == rows
-    assert scalars(folder)["bits_per_byte", STEPS] == pytest.approx(expected, rel=1e-5)
+    assert read_scalars(folder)["bits_per_byte", STEPS] == pytest.approx(expected, rel=1e-5)
 
 
 def test_the_best_model_of_text_is_that_of_fewest_bits_per_byte_whatever_its_accuracy(run, tmp_path, monkeypatch):
@@ -202,7 +204,7 @@ def test_the_best_model_of_text_is_that_of_fewest_bits_per_byte_whatever_its_acc
         return call(self, step, *args) | {"eval/mean/accuracy": step / 10, "bits_per_byte": losses[step] / math.log(2)}
 
     monkeypatch.setattr(Evaluator, "__call__", better_at_guessing)
-    config = changed(run[0], eval_every=1e-4, checkpoint__every=STEPS, checkpoint__keep=1)
+    config = override_config(run[0], eval_every=1e-4, checkpoint__every=STEPS, checkpoint__keep=1)
     train.train(config, tmp_path)
     assert checkpoints.steps(tmp_path) == [2, 4]
     step, best = checkpoints.read_record(tmp_path, 4)["best"]

@@ -26,7 +26,7 @@ def table(rows, **dialect):
     return text.getvalue()
 
 
-def saved(path, content):
+def write_data_file(path, content):
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content.encode() if isinstance(content, str) else content)
     return path
@@ -36,12 +36,12 @@ def load(data, eval_data=None, *, using=BYTES, sequence=256, held_out=0.1, **opt
     return documents.load(data, eval_data, using, sequence=sequence, held_out=held_out, **options)
 
 
-def whole(path, **options):
+def load_whole_file(path, **options):
     """Load all of a file as training data, with nothing held out."""
     return load(path, path, **options)[0]
 
 
-def pieces(split):
+def iterate_documents(split):
     """Yield the token ids and the loss mask of each document in a split."""
     batch = split.read(np.arange(len(split)), None)
     for tokens, segments, trained in zip(batch["tokens"], batch["segments"], batch["trained"], strict=True):
@@ -51,13 +51,13 @@ def pieces(split):
 
 def texts(split):
     """Decode a split's documents, in sorted order."""
-    return sorted(BYTES.decode(ids).removesuffix(EOS) for ids, _ in pieces(split))
+    return sorted(BYTES.decode(ids).removesuffix(EOS) for ids, _ in iterate_documents(split))
 
 
-def marked(split, using=BYTES):
+def mark_trained_text(split, using=BYTES):
     """Decode a split's documents, with the trained tokens marked «like this»."""
     found = []
-    for ids, trained in pieces(split):
+    for ids, trained in iterate_documents(split):
         text = ""
         stop = 0
         for is_trained, run in itertools.groupby(trained):

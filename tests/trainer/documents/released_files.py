@@ -11,22 +11,22 @@ import tempfile
 
 from crossover_jax.trainer.huggingface import tokenizer
 from tests.trainer.documents import stored, tokenizer_cases
-from tests.trainer.documents.reading import jsonl, load, saved, table
+from tests.trainer.documents.reading import jsonl, load, table, write_data_file
 
 
-def many(*rows):
+def repeat_rows(*rows):
     """Repeat rows twelve times, with the repetition's number in place of each `#`."""
     return [json.loads(json.dumps(row).replace("#", str(number))) for number in range(12) for row in rows]
 
 
-def calling(arguments):
+def make_tool_call_chat(arguments):
     call = {"type": "function", "function": {"name": "f", "arguments": arguments}}
     return {"messages": [CHAT[0], {"role": "assistant", "content": None, "tool_calls": [call]}]}
 
 
 CHAT = tokenizer_cases.conversation(("user", "the # ?"), ("assistant", "then #"))
-TEXTS = jsonl(many({"text": "the #"}))
-MIXED = many(
+TEXTS = jsonl(repeat_rows({"text": "the #"}))
+MIXED = repeat_rows(
     {"text": "the #", "label": 0},
     {"text": "long # " * 99, "source": "a", "target": "b"},
     {"messages": CHAT, "prompt": "the # ?", "system": "S"},
@@ -38,23 +38,29 @@ MIXED = many(
     {"instruction": "", "input": "#", "output": "o"},
     {"question": "#", "answer": ""},
     {"messages": tokenizer_cases.CALLS, "tools": [{"name": "add"}]},
-    calling({"x": "#"}),
+    make_tool_call_chat({"x": "#"}),
 )
 READ_RIGHTLY = {
     "mixed": {"a.jsonl": jsonl(MIXED), "b.txt": "the text " * 99, "c.json": json.dumps({"data": MIXED[:9]})},
     "tables": {
-        "train.csv": "Title\n" + table(many({"id": "#", "Question": "q#", "Answer": "a"})),
-        "test.parquet": stored.parquet(stored.structs(many(calling({"x": 1}), calling({"y": "#"})))),
+        "train.csv": "Title\n" + table(repeat_rows({"id": "#", "Question": "q#", "Answer": "a"})),
+        "test.parquet": stored.parquet(
+            stored.to_struct_table(repeat_rows(make_tool_call_chat({"x": 1}), make_tool_call_chat({"y": "#"})))
+        ),
     },
-    "classes": {"a.jsonl": jsonl(many({"question": "q#", "answer": "a", "label": "#"}))},
+    "classes": {"a.jsonl": jsonl(repeat_rows({"question": "q#", "answer": "a", "label": "#"}))},
     "stray workbook": {"a.jsonl": TEXTS, "costs.xlsx": stored.workbook(costs=[["item", "price"], ["ink", 3]])},
 }
 MISREAD = {
-    "answer": {"a.jsonl": jsonl(many({"text": "t#", "question": "q", "answer": "a"}))},
-    "history": {"a.jsonl": jsonl(many({"instruction": "#", "output": "o", "history": [["a", "b"]]}))},
-    "label": {"a.jsonl": jsonl(many({"messages": CHAT, "label": False}, {"messages": CHAT, "label": True}))},
-    "arguments": {"a.jsonl": jsonl(many(calling('{"x": #}')))},
-    "nulls": {"a.parquet": stored.parquet(stored.structs(many(calling({"x": 1}), calling({"content": "#"}))))},
+    "answer": {"a.jsonl": jsonl(repeat_rows({"text": "t#", "question": "q", "answer": "a"}))},
+    "history": {"a.jsonl": jsonl(repeat_rows({"instruction": "#", "output": "o", "history": [["a", "b"]]}))},
+    "label": {"a.jsonl": jsonl(repeat_rows({"messages": CHAT, "label": False}, {"messages": CHAT, "label": True}))},
+    "arguments": {"a.jsonl": jsonl(repeat_rows(make_tool_call_chat('{"x": #}')))},
+    "nulls": {
+        "a.parquet": stored.parquet(
+            stored.to_struct_table(repeat_rows(make_tool_call_chat({"x": 1}), make_tool_call_chat({"content": "#"})))
+        )
+    },
     "splits": {"train.jsonl": TEXTS, "test_data.jsonl": TEXTS.upper()},
     "workbook": {"a.jsonl": TEXTS, "b.xlsx": stored.workbook(rows=[["text"], ["more"]])},
     "table as text": {"a.txt": "query\tresponse\n" + "".join(f"q{number}\tr\n" for number in range(200))},
@@ -63,7 +69,7 @@ MISREAD = {
 
 def digests(files, folder, using, **options):
     for name, content in files.items():
-        saved(folder / name, content)
+        write_data_file(folder / name, content)
     return [split.digest for split in load(folder, using=using, **options)]
 
 

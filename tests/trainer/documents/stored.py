@@ -11,7 +11,7 @@ import pyarrow.parquet
 from tests.trainer.documents.reading import jsonl, table
 
 
-def filled(rows):
+def fill_missing_columns(rows):
     """Give every row every column, as a table does."""
     names = dict.fromkeys(name for row in rows for name in row)
     return [names | row for row in rows]
@@ -21,7 +21,7 @@ def flat(rows):
     def cell(value):
         return json.dumps(value) if isinstance(value, list | dict) else value
 
-    return [{name: cell(value) for name, value in row.items()} for row in filled(rows)]
+    return [{name: cell(value) for name, value in row.items()} for row in fill_missing_columns(rows)]
 
 
 def workbook(**sheets):
@@ -37,14 +37,14 @@ def workbook(**sheets):
     return file.getvalue()
 
 
-def structs(rows):
-    return pyarrow.Table.from_pylist(filled(rows))
+def to_struct_table(rows):
+    return pyarrow.Table.from_pylist(fill_missing_columns(rows))
 
 
-def json_typed(rows):
+def to_json_typed_table(rows):
     """Build an Arrow table with objects in its JSON type, as `datasets` stores lists of uneven objects."""
     columns = {}
-    for name in filled(rows)[0]:
+    for name in fill_missing_columns(rows)[0]:
         values = [row.get(name) for row in rows]
         if any(isinstance(value, list) for value in values):
             strings = [value and list(map(json.dumps, value)) for value in values]
@@ -68,14 +68,14 @@ def arrow(arrow_table, new=pyarrow.ipc.new_stream):
 
 WAYS = {
     "lines.jsonl": jsonl,
-    "nulls.jsonl": lambda rows: jsonl(filled(rows)),
+    "nulls.jsonl": lambda rows: jsonl(fill_missing_columns(rows)),
     "holder.json": lambda rows: json.dumps({"data": rows}, indent=1),
     "json.csv": lambda rows: table(flat(rows)),
-    "pandas.csv": lambda rows: table(filled(rows)),
+    "pandas.csv": lambda rows: table(fill_missing_columns(rows)),
     "book.xlsx": lambda rows: workbook(rows=[flat(rows)[0], *(row.values() for row in flat(rows))]),
-    "strings.parquet": lambda rows: parquet(structs(flat(rows))),
-    "structs.parquet": lambda rows: parquet(structs(rows)),
-    "json.parquet": lambda rows: parquet(json_typed(rows)),
-    "json.arrow": lambda rows: arrow(json_typed(rows)),
-    "structs.feather": lambda rows: arrow(structs(rows), pyarrow.ipc.new_file),
+    "strings.parquet": lambda rows: parquet(to_struct_table(flat(rows))),
+    "structs.parquet": lambda rows: parquet(to_struct_table(rows)),
+    "json.parquet": lambda rows: parquet(to_json_typed_table(rows)),
+    "json.arrow": lambda rows: arrow(to_json_typed_table(rows)),
+    "structs.feather": lambda rows: arrow(to_struct_table(rows), pyarrow.ipc.new_file),
 }

@@ -4,7 +4,7 @@ import pytest
 
 from tests.trainer.documents import stored
 from tests.trainer.documents.chats import encode
-from tests.trainer.documents.reading import jsonl, saved, texts, whole
+from tests.trainer.documents.reading import jsonl, load_whole_file, texts, write_data_file
 
 ROW = {"question": "Q", "choices": ["stone", "apple"], "answer": 1}
 
@@ -31,12 +31,12 @@ def test_choices_are_labelled_like_the_answer(choices, answer, shown, warns):
 
 @pytest.mark.parametrize("name", ["lines.jsonl", "pandas.csv", "structs.parquet"])
 def test_they_are_in_every_format_but_not_in_a_stored_run(name, tmp_path):
-    path = saved(tmp_path / name, stored.WAYS[name]([ROW]))
-    assert "Q\n\n0. stone\n1. apple" in texts(whole(path))[0]
-    assert "Q\n\nstone\napple" in texts(whole(path, reader_version=2))[0]
+    path = write_data_file(tmp_path / name, stored.WAYS[name]([ROW]))
+    assert "Q\n\n0. stone\n1. apple" in texts(load_whole_file(path))[0]
+    assert "Q\n\nstone\napple" in texts(load_whole_file(path, reader_version=2))[0]
 
 
 @pytest.mark.parametrize("answer", [2, -1, "C"])
 def test_an_answer_that_names_no_choice_is_refused(answer, tmp_path):
     with pytest.raises(ValueError, match="line 2: the answer must be one of the 2 `choices`"):
-        whole(saved(tmp_path / "a.jsonl", jsonl([ROW, ROW | {"answer": answer}])))
+        load_whole_file(write_data_file(tmp_path / "a.jsonl", jsonl([ROW, ROW | {"answer": answer}])))

@@ -15,7 +15,7 @@ from crossover_jax.trainer.huggingface import tokenizer
 from crossover_jax.trainer.planning.inspection import inspect_data
 from tests.trainer.documents import released_files, stored, tokenizer_cases
 from tests.trainer.documents.chats import assistant, user, with_template
-from tests.trainer.documents.reading import EOS, jsonl, load, marked, saved, texts, whole
+from tests.trainer.documents.reading import EOS, jsonl, load, load_whole_file, mark_trained_text, texts, write_data_file
 from tests.trainer.hub_server import hub as hub
 
 RELEASED = json.loads(pathlib.Path(__file__).with_name("released.json").read_text())
@@ -34,23 +34,25 @@ SENTENCES = {
 def test_a_table_that_excel_saved_in_western_europe_is_read_with_a_word_to_check(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(sources, "BLOCK", 8)
     rows = ["plain", "Größe: 5 m³ für 3 €", "¿Mañana? Não, você", "« Créée » à Noël… “così”"]
-    assert texts(whole(saved(tmp_path / "a.csv", "\r\n".join(["text", *rows]).encode("cp1252")))) == sorted(rows)
+    assert texts(
+        load_whole_file(write_data_file(tmp_path / "a.csv", "\r\n".join(["text", *rows]).encode("cp1252")))
+    ) == sorted(rows)
     assert re.search("warning: 1 file .* cp1252: .*line 3: if 'Größe' is not", capsys.readouterr().out)
 
 
 @pytest.mark.parametrize(("encoding", "text"), [(name, text) for name in SENTENCES for text in SENTENCES[name]])
 def test_another_code_page_is_refused_until_it_is_named(encoding, text, tmp_path):
-    saved(tmp_path / "a.csv", f"text\n{text}".encode(encoding))
-    saved(tmp_path / "b.csv", f"text\n{text}")
+    write_data_file(tmp_path / "a.csv", f"text\n{text}".encode(encoding))
+    write_data_file(tmp_path / "b.csv", f"text\n{text}")
     with pytest.raises(ValueError, match=r"a\.csv, line 2: .*--config\.dataset\.encoding"):
-        whole(tmp_path)
-    assert texts(whole(tmp_path, encoding=encoding)) == [text, text]
+        load_whole_file(tmp_path)
+    assert texts(load_whole_file(tmp_path, encoding=encoding)) == [text, text]
 
 
 @pytest.mark.parametrize("content", [b"caf\xc3\xa9 \xff", b"\xe9 caf\xc3\xa9", b"caf\xc3"])
 def test_damaged_utf8_is_not_taken_for_a_code_page(content, tmp_path):
     with pytest.raises(ValueError, match="must be Unicode"):
-        whole(saved(tmp_path / "a.txt", content))
+        load_whole_file(write_data_file(tmp_path / "a.txt", content))
 
 
 def test_a_workbook_gives_the_rows_of_its_sheets_and_names_the_rest(tmp_path, capsys):
@@ -61,19 +63,19 @@ def test_a_workbook_gives_the_rows_of_its_sheets_and_names_the_rest(tmp_path, ca
         hidden=[["text"], ["old"]],
         Test=[["text"], ["unseen"]],
     )
-    assert texts(whole(saved(tmp_path / "a.xlsx", book))) == ["0.3", "1984", "2020-01-31", "a\nb"]
+    assert texts(load_whole_file(write_data_file(tmp_path / "a.xlsx", book))) == ["0.3", "1984", "2020-01-31", "a\nb"]
     said = capsys.readouterr().out
     for part in ("1 line above the header", "`#3`", "`notes`", "`hidden`", "`Test`", "2 of 4 rows with a date"):
         assert part in said
 
 
 def test_a_folder_of_save_to_disk_is_read_by_its_splits(tmp_path):
-    saved(tmp_path / "dataset_dict.json", '{"splits": ["train", "test"]}')
+    write_data_file(tmp_path / "dataset_dict.json", '{"splits": ["train", "test"]}')
     for split in ("train", "test"):
         for name in ("data-00000-of-00001.arrow", "cache-0123456789abcdef.arrow"):
-            saved(tmp_path / split / name, stored.arrow(stored.structs([{"text": split}])))
-        saved(tmp_path / split / "state.json", '{"_data_files": []}')
-        saved(tmp_path / split / "dataset_info.json", '{"features": {}}')
+            write_data_file(tmp_path / split / name, stored.arrow(stored.to_struct_table([{"text": split}])))
+        write_data_file(tmp_path / split / "state.json", '{"_data_files": []}')
+        write_data_file(tmp_path / split / "dataset_info.json", '{"features": {}}')
     assert list(map(texts, load(tmp_path))) == [["train"], ["test"]]
 
 
@@ -82,7 +84,7 @@ def test_a_folder_of_save_to_disk_is_read_by_its_splits(tmp_path):
     [
         ("b.json", '{"system": "S", "data": [{"text": "a"}]}', "warning: 1 object with `system` beside the rows"),
         ("b.csv", "text,x,x\na,,1\n", "1 of 2 rows with the column `x#3`"),
-        ("b.pq", stored.parquet(stored.structs([{"text": "a", "vector": [0.5]}])), "with the column `vector`"),
+        ("b.pq", stored.parquet(stored.to_struct_table([{"text": "a", "vector": [0.5]}])), "with the column `vector`"),
         ("b.pdf", "%PDF-", r"warning: 1 file not read \(suffix .pdf\): .*b.pdf"),
         ("train.xlsx", "", r"1 file not read \(also in another format\)"),
         ("my test.txt", "a", "warning: 1 file trained on despite the name"),
@@ -91,21 +93,21 @@ def test_a_folder_of_save_to_disk_is_read_by_its_splits(tmp_path):
     ids=lambda value: value if len(value) < 12 else "",
 )
 def test_what_belongs_to_no_document_is_named(name, content, line, tmp_path, capsys):
-    saved(tmp_path / "train.csv", "text\na")
-    saved(tmp_path / name, content)
-    whole(tmp_path)
+    write_data_file(tmp_path / "train.csv", "text\na")
+    write_data_file(tmp_path / name, content)
+    load_whole_file(tmp_path)
     assert re.search(line, capsys.readouterr().out)
 
 
 def test_segments_are_not_taken_for_rows(tmp_path):
     with pytest.raises(ValueError, match="in segments"):
-        whole(saved(tmp_path / "a.jsonl", '{"segments": [{"label": false, "text": "a"}]}'))
+        load_whole_file(write_data_file(tmp_path / "a.jsonl", '{"segments": [{"label": false, "text": "a"}]}'))
 
 
 @pytest.mark.parametrize("name", stored.WAYS)
 def test_a_mapping_holds_in_every_format(name, tmp_path):
-    path = saved(tmp_path / name, stored.WAYS[name]([{"Frage": "Q", "n": [{"x": 7}]}]))
-    assert marked(whole(path, columns="frage=prompt,n.0.x=completion")) == [f"Q«7{EOS}»"]
+    path = write_data_file(tmp_path / name, stored.WAYS[name]([{"Frage": "Q", "n": [{"x": 7}]}]))
+    assert mark_trained_text(load_whole_file(path, columns="frage=prompt,n.0.x=completion")) == [f"Q«7{EOS}»"]
 
 
 @pytest.mark.parametrize(
@@ -120,21 +122,21 @@ def test_a_mapping_holds_in_every_format(name, tmp_path):
 )
 def test_a_wrong_setting_is_named(setting, cause, tmp_path):
     with pytest.raises(ValueError, match=cause):
-        load(saved(tmp_path / "a.jsonl", jsonl(CHATS)), **setting)
+        load(write_data_file(tmp_path / "a.jsonl", jsonl(CHATS)), **setting)
 
 
 @pytest.mark.parametrize("row", [{"text": "a<new>"}, {"question": "<new>", "answer": "a"}])
 def test_a_token_that_the_model_lacks_is_named_with_its_row(row, tiny, tmp_path):
-    path = saved(tmp_path / "a.jsonl", jsonl([{"text": "a"}, row, {"text": "b"}]))
+    path = write_data_file(tmp_path / "a.jsonl", jsonl([{"text": "a"}, row, {"text": "b"}]))
     with pytest.raises(ValueError, match=r"line 2: .* 267 tokens, got '<new>'"):
-        whole(path, using=tiny["qwen"], vocab_size=267)
+        load_whole_file(path, using=tiny["qwen"], vocab_size=267)
 
 
 @pytest.mark.parametrize(("name", "warns"), [("sentencepiece", True), ("qwen", False)])
 def test_a_template_whose_end_of_turn_is_no_token_is_a_warning(name, warns, tmp_path, capsys):
     folder = tokenizer_cases.write(name, tmp_path / "model")
-    saved(folder / "chat_template.jinja", tokenizer_cases.CHATML)
-    load(saved(tmp_path / "a.jsonl", jsonl(CHATS)), using=tokenizer.load(folder))
+    write_data_file(folder / "chat_template.jinja", tokenizer_cases.CHATML)
+    load(write_data_file(tmp_path / "a.jsonl", jsonl(CHATS)), using=tokenizer.load(folder))
     assert bool(re.search("warning: 40 of 40 rows .* no stop token.* eos_token", capsys.readouterr().out)) == warns
 
 
@@ -150,13 +152,13 @@ def test_a_stored_run_keeps_its_tokens_and_so_do_files_that_were_read_rightly(na
 
 
 def test_a_template_prints_the_day_of_the_run_which_an_old_cache_still_tells(tmp_path, cache_folder):
-    path = saved(tmp_path / "a.jsonl", jsonl(CHATS))
-    then = whole(path, using=with_template("dated"), date="2025-01-31")
+    path = write_data_file(tmp_path / "a.jsonl", jsonl(CHATS))
+    then = load_whole_file(path, using=with_template("dated"), date="2025-01-31")
     assert texts(then)[0].startswith("31 Jan 2025")
     summary = json.dumps({"counts": {"rows": 40, "noted": {}}, "parts": [then.part]})
     noon = datetime.datetime(2025, 1, 31, 12).timestamp()
-    os.utime(saved(cache_folder / "tokens" / "old" / "summary.json", summary), (noon, noon))
-    assert whole(path, using=with_template("dated"), reader_version=1).digest == then.digest
+    os.utime(write_data_file(cache_folder / "tokens" / "old" / "summary.json", summary), (noon, noon))
+    assert load_whole_file(path, using=with_template("dated"), reader_version=1).digest == then.digest
 
 
 # The Hub
@@ -177,8 +179,8 @@ URL = "hf://datasets/me/quays"
 def publish(hub, folder, names, card=None):
     """Each file holds its own name."""
     for name in names:
-        saved(folder / name, name)
-    saved(folder / "README.md", card or "# Quays")
+        write_data_file(folder / name, name)
+    write_data_file(folder / "README.md", card or "# Quays")
     return hub.publish("me/quays", folder, kind="dataset")
 
 
@@ -207,10 +209,10 @@ def test_the_card_of_a_data_set_says_what_its_subsets_and_splits_are(hub, tmp_pa
 def test_inspect_tells_of_a_run_and_downloads_no_weights(hub, tmp_path, capsys):
     model = tokenizer_cases.write("smol", tmp_path / "model")
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
-    saved(model / "config.json", json.dumps({"model_type": "llama", "vocab_size": 300, **sizes}))
-    saved(model / "model.safetensors", "weights")
+    write_data_file(model / "config.json", json.dumps({"model_type": "llama", "vocab_size": 300, **sizes}))
+    write_data_file(model / "model.safetensors", "weights")
     hub.publish("me/model", model)
-    saved(tmp_path / "data" / "train.jsonl", jsonl(CHATS))
+    write_data_file(tmp_path / "data" / "train.jsonl", jsonl(CHATS))
     publish(hub, tmp_path / "data", ["test.txt"])
     config = trainer.load_config(model="me/model", data=URL)
     config.update_from_flattened_dict({"dataset.sequence": 64, "batch_size": 8, "epochs": 2})
@@ -228,7 +230,7 @@ def test_inspect_tells_of_a_run_and_downloads_no_weights(hub, tmp_path, capsys):
 @pytest.mark.slow
 def test_processes_give_the_tokens_account_and_errors_of_one_even_if_one_is_killed(tmp_path, monkeypatch, capsys):
     rows = [row for chat in CHATS for row in (chat, {"text": str(chat["id"])})]
-    path = saved(tmp_path / "a.jsonl", jsonl(rows))
+    path = write_data_file(tmp_path / "a.jsonl", jsonl(rows))
     expected = [split.digest for split in load(path)], capsys.readouterr().out
     results = []
     receive = parallel._Process.receive
@@ -249,4 +251,4 @@ def test_processes_give_the_tokens_account_and_errors_of_one_even_if_one_is_kill
     assert all(results[:6])
     assert None in results
     with pytest.raises(ValueError, match="line 81: a row must have"):
-        load(saved(path, jsonl([*rows, {"body": "a"}, *rows])))
+        load(write_data_file(path, jsonl([*rows, {"body": "a"}, *rows])))

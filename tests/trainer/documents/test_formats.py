@@ -13,7 +13,16 @@ import pytest
 
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import cells, json_rows, layouts, sources, tables
-from tests.trainer.documents.reading import EOS, jsonl, load, marked, saved, table, texts, whole
+from tests.trainer.documents.reading import (
+    EOS,
+    jsonl,
+    load,
+    load_whole_file,
+    mark_trained_text,
+    table,
+    texts,
+    write_data_file,
+)
 
 TEXTS = [
     "Café; 字, 🙂",
@@ -76,25 +85,26 @@ MISNAMED = {"lines.txt": LINES, "unicode.txt": table(ROWS, delimiter="\t").encod
 
 @pytest.mark.parametrize("name", SAME | MISNAMED)
 def test_the_same_rows_give_the_same_tokens_and_the_same_held_out_part(name, tmp_path, monkeypatch):
-    expected = load(saved(tmp_path / "plain.jsonl", LINES))
+    expected = load(write_data_file(tmp_path / "plain.jsonl", LINES))
     if name in SAME:
         monkeypatch.setattr(sources, "BLOCK", 7)  # so that blocks end inside characters, strings and line breaks
         monkeypatch.setattr(json_rows, "SMALL", 40)
-    train, held_out = load(saved(tmp_path / name, (SAME | MISNAMED)[name]))
+    train, held_out = load(write_data_file(tmp_path / name, (SAME | MISNAMED)[name]))
     assert sorted(texts(train) + texts(held_out)) == sorted(TEXTS)
     assert [train.digest, held_out.digest] == [split.digest for split in expected]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
 def test_a_text_file_is_one_document(encoding, tmp_path):
-    path = saved(tmp_path / "a.md", "# Café\r\n\r\ntext, more\r\n".encode(encoding))
-    assert texts(whole(path)) == ["# Café\n\ntext, more\n"]
+    path = write_data_file(tmp_path / "a.md", "# Café\r\n\r\ntext, more\r\n".encode(encoding))
+    assert texts(load_whole_file(path)) == ["# Café\n\ntext, more\n"]
 
 
 def test_a_cell_may_be_larger_than_the_limit_of_the_csv_module(tmp_path):
     rows = [{"text": 'a "b"\n' * 50_000}]
     assert (
-        whole(saved(tmp_path / "a.csv", table(rows))).digest == whole(saved(tmp_path / "a.txt", rows[0]["text"])).digest
+        load_whole_file(write_data_file(tmp_path / "a.csv", table(rows))).digest
+        == load_whole_file(write_data_file(tmp_path / "a.txt", rows[0]["text"])).digest
     )
 
 
@@ -119,7 +129,7 @@ def test_a_cell_may_be_larger_than_the_limit_of_the_csv_module(tmp_path):
     ids=lambda value: value if str(value).startswith("a.") else "",
 )
 def test_the_same_chat_gives_the_same_tokens_and_mask(name, content, tmp_path):
-    assert marked(whole(saved(tmp_path / name, content))) == [CHAT]
+    assert mark_trained_text(load_whole_file(write_data_file(tmp_path / name, content))) == [CHAT]
 
 
 def test_turns_in_a_prompt_and_turns_of_weight_zero_are_context(tmp_path):
@@ -128,26 +138,30 @@ def test_turns_in_a_prompt_and_turns_of_weight_zero_are_context(tmp_path):
         {"messages": [USER, {**ANSWER, "weight": 0}, USER, ANSWER]},
     ]
     context = CHAT.replace("«", "").replace("»", "")
-    assert marked(whole(saved(tmp_path / "a.jsonl", jsonl(rows)))) == [context + CHAT] * 2
+    assert (
+        mark_trained_text(load_whole_file(write_data_file(tmp_path / "a.jsonl", jsonl(rows)))) == [context + CHAT] * 2
+    )
 
 
 def test_alpaca_rows_keep_their_input_and_system_message(tmp_path):
     row = {"system": "S", "instruction": "Add", "input": "1 1", "output": 2}
     expected = f"system:\nS{EOS}user:\nAdd\n\n1 1{EOS}assistant:\n«2{EOS}»"
-    assert marked(whole(saved(tmp_path / "a.jsonl", jsonl([row])))) == [expected]
+    assert mark_trained_text(load_whole_file(write_data_file(tmp_path / "a.jsonl", jsonl([row])))) == [expected]
 
 
 @pytest.mark.parametrize("answer", ['[{"from": "Oslo", "to": "Rome"}]', '[{"role": "CEO"}]', '[{"value": 3}] or so'])
 def test_an_answer_in_json_is_not_taken_for_messages(answer, tmp_path):
     rows = jsonl([{"prompt": "Extract: ", "completion": answer}])
-    assert marked(whole(saved(tmp_path / "a.jsonl", rows))) == [f"Extract: «{answer}{EOS}»"]
+    assert mark_trained_text(load_whole_file(write_data_file(tmp_path / "a.jsonl", rows))) == [
+        f"Extract: «{answer}{EOS}»"
+    ]
 
 
 def test_parquet_adds_no_keys_to_the_calls_of_tools(tiny, tmp_path):
     calls = [{"function": {"a": 1}}, {"function": {"b": 2}}]
     rows = [{"messages": [USER, {"role": "assistant", "content": None, "tool_calls": [call]}]} for call in calls]
-    files = [saved(tmp_path / "a.jsonl", jsonl(rows)), saved(tmp_path / "a.parquet", parquet(rows))]
-    assert len({whole(path, using=tiny["qwen"]).digest for path in files}) == 1
+    files = [write_data_file(tmp_path / "a.jsonl", jsonl(rows)), write_data_file(tmp_path / "a.parquet", parquet(rows))]
+    assert len({load_whole_file(path, using=tiny["qwen"]).digest for path in files}) == 1
 
 
 GOOD = '{"text": "a"}\n'
@@ -196,7 +210,7 @@ BAD = [
 @pytest.mark.parametrize(("name", "content", "sentence"), BAD, ids=[f"{name} {cause[:50]}" for name, _, cause in BAD])
 def test_bad_input_gets_one_sentence_and_leaves_no_entry(name, content, sentence, tmp_path, cache_folder):
     with pytest.raises(ValueError, match=f"^{tmp_path / name}[,:] {sentence}") as error:
-        load(saved(tmp_path / name, content))
+        load(write_data_file(tmp_path / name, content))
     assert "\n" not in str(error.value)
     assert [path.suffix for path in (cache_folder / "tokens").iterdir()] == [".lock"]
 
@@ -219,4 +233,4 @@ def test_an_endless_row_is_refused_once_it_passes_the_limit(read, beginning):
 def test_the_limit_holds_for_parquet(tmp_path, monkeypatch):
     monkeypatch.setattr(cells, "MAX_ROW", 20)
     with pytest.raises(ValueError, match="row 2: a row must have at most"):
-        load(saved(tmp_path / "a.parquet", parquet(ROWS)))
+        load(write_data_file(tmp_path / "a.parquet", parquet(ROWS)))

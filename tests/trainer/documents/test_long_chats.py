@@ -7,7 +7,7 @@ import pytest
 from crossover_jax.trainer.huggingface import template, tokenizer
 from tests.trainer.documents import tokenizer_cases as cases
 from tests.trainer.documents.chats import assistant, turns, user
-from tests.trainer.documents.reading import jsonl, marked, saved, whole
+from tests.trainer.documents.reading import jsonl, load_whole_file, mark_trained_text, write_data_file
 
 
 def chat(num_answers, *, with_tools):
@@ -25,10 +25,12 @@ def chat(num_answers, *, with_tools):
 
 @pytest.mark.parametrize("name", cases.FOLDERS)
 def test_masks_are_those_of_the_whole_chat(name, tiny, tmp_path, monkeypatch):
-    path = saved(tmp_path / "a.jsonl", chat(30, with_tools=name == "qwen"))
-    (ours,) = marked(whole(path, using=tiny[name], sequence=4096), tiny[name])
+    path = write_data_file(tmp_path / "a.jsonl", chat(30, with_tools=name == "qwen"))
+    (ours,) = mark_trained_text(load_whole_file(path, using=tiny[name], sequence=4096), tiny[name])
     monkeypatch.setattr(tokenizer, "FEW_PLACES", 999)
-    assert [ours] == marked(whole(path, using=tiny[name], sequence=4096, reader_version=2), tiny[name])
+    assert [ours] == mark_trained_text(
+        load_whole_file(path, using=tiny[name], sequence=4096, reader_version=2), tiny[name]
+    )
     assert ours.count("«") == 26
 
 
@@ -45,7 +47,11 @@ def test_ten_times_the_turns_take_ten_times_the_rendering_and_tokenizing(name, t
     monkeypatch.setattr(tokenizer.Tokenizer, "encode", lambda self, text, **more: encode(self, counted(text), **more))
     for count in (20, 200):
         characters.append(0)
-        whole(saved(tmp_path / "a.jsonl", chat(count, with_tools=name == "qwen")), using=tiny[name], sequence=2**15)
+        load_whole_file(
+            write_data_file(tmp_path / "a.jsonl", chat(count, with_tools=name == "qwen")),
+            using=tiny[name],
+            sequence=2**15,
+        )
     assert characters[1] < 15 * characters[0]
 
 

@@ -18,7 +18,7 @@ from crossover_jax.trainer.data.documents.encoder import BadRow, Batch, Encoder
 from crossover_jax.trainer.data.documents.reading import Reading
 from tests.trainer.documents import stored
 from tests.trainer.documents.chats import TEMPLATES, assistant, encode, user
-from tests.trainer.documents.reading import BYTES, saved
+from tests.trainer.documents.reading import BYTES, write_data_file
 from tests.trainer.documents.test_layouts import CALLS, READ
 
 SCHEMA = layouts.schema({})
@@ -121,7 +121,7 @@ def test_the_same_chats_give_the_same_tokens_and_account_in_every_format(tmp_pat
     expected = [encode(chat) for chat in chats]
     folder = tmp_path_factory.mktemp("formats")
     for name, write in stored.WAYS.items():
-        source = sources.Source(saved(folder / name, write(chats)), name)
+        source = sources.Source(write_data_file(folder / name, write(chats)), name)
         assert [encode(row) for _, row in formats.read(source, int, SCHEMA, Account())] == expected, name
 
 

@@ -18,7 +18,7 @@ from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.split import Split
 from crossover_jax.trainer.huggingface import tokenizer
 from tests.trainer.documents import reading, tokenizer_cases
-from tests.trainer.documents.reading import jsonl, load, saved, texts, whole
+from tests.trainer.documents.reading import jsonl, load, load_whole_file, texts, write_data_file
 
 
 def prose(num_words, seed=0):
@@ -32,7 +32,7 @@ def rows_of(documents):
 def folder_of(root, names):
     """Each file holds its own name."""
     for name in names:
-        saved(root / name, rows_of([name]) if ".json" in name else name)
+        write_data_file(root / name, rows_of([name]) if ".json" in name else name)
     return root
 
 
@@ -43,7 +43,7 @@ def test_a_folder_gives_separate_documents_without_stray_and_hidden_files(tmp_pa
     wanted = ["a.txt", "deep/er/b.MD", "deep/c.jsonl", "driving test.txt", "train ride.txt"]
     stray = ["README.md", "dataset_info.json", "photo.jpg", "__MACOSX/a.txt", "~$a.csv", ".a.txt", ".git/b.txt"]
     root = folder_of(tmp_path / "texts [1]", wanted + stray)
-    saved(root / "empty.txt", "")
+    write_data_file(root / "empty.txt", "")
     before = sorted(root.rglob("*"))
     train, held_out = load(root)
     assert sorted(texts(train) + texts(held_out)) == sorted(wanted)
@@ -55,7 +55,7 @@ def test_a_folder_gives_separate_documents_without_stray_and_hidden_files(tmp_pa
 
 def test_a_pattern_may_name_any_suffix(tmp_path):
     root = folder_of(tmp_path, ["a.tex", "b/c.tex", "d.txt"])
-    assert texts(whole(f"{root}/**/*.tex")) == ["a.tex", "b/c.tex"]
+    assert texts(load_whole_file(f"{root}/**/*.tex")) == ["a.tex", "b/c.tex"]
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_eval_data_is_never_trained_on(tmp_path):
 
 def test_a_place_without_text_is_named(tmp_path):
     with pytest.raises(ValueError, match=f"`--eval_data` must be a file, .* got {tmp_path}/no, where there is no file"):
-        load(saved(tmp_path / "a.tex", "a"), tmp_path / "no")
+        load(write_data_file(tmp_path / "a.tex", "a"), tmp_path / "no")
     with pytest.raises(ValueError, match=rf"`--data` must hold files that end in \.txt, .* got only {tmp_path}/a.tex"):
         load(tmp_path)
 
@@ -103,26 +103,26 @@ def test_a_bucket_is_read_like_a_folder(bucket):
 
 def test_an_empty_file_is_named_with_its_size_and_the_size_needed(tmp_path):
     with pytest.raises(ValueError, match=r"a\.jsonl \(0 bytes\) has nothing to train on .* \(about 1,200 bytes\)"):
-        load(saved(tmp_path / "a.jsonl", ""))
+        load(write_data_file(tmp_path / "a.jsonl", ""))
 
 
 def test_a_short_text_is_named_with_a_size_that_is_enough(tmp_path):
-    path = saved(tmp_path / "a.txt", "a" * 2000)
+    path = write_data_file(tmp_path / "a.txt", "a" * 2000)
     with pytest.raises(ValueError, match=r"a\.txt \(2,000 bytes\) has too little text") as error:
         load(path, sequence=4096)
     needed = int(re.search(r"about ([\d,]+) bytes", str(error.value))[1].replace(",", ""))
     assert needed < 5000
-    assert list(map(len, load(saved(path, "a" * needed), sequence=4096))) == [1, 1]
+    assert list(map(len, load(write_data_file(path, "a" * needed), sequence=4096))) == [1, 1]
 
 
 @pytest.mark.parametrize("size", [0, 2000])
 def test_too_few_bytes_for_the_data_set_text_are_named_with_a_size_that_is_enough(size, tmp_path):
     splits = ["train", "validation[0%:1%]+validation[10%:11%]"]
     with pytest.raises(ValueError, match=rf"a\.txt has {size:,} bytes of text, and needs") as error:
-        text.require_enough(saved(tmp_path / "a.txt", "a" * size), 64, splits)
+        text.require_enough(write_data_file(tmp_path / "a.txt", "a" * size), 64, splits)
     needed = int(re.search(r"needs ([\d,]+)", str(error.value))[1].replace(",", ""))
     assert needed < 70_000
-    enough = saved(tmp_path / "b.txt", "a" * needed)
+    enough = write_data_file(tmp_path / "b.txt", "a" * needed)
     assert all(len(data.load("text", split, data_dir=enough, sequence=64)) for split in splits)
 
 
@@ -136,7 +136,7 @@ def test_too_few_bytes_for_the_data_set_text_are_named_with_a_size_that_is_enoug
     ],
 )
 def test_the_data_set_text_reads_bytes_and_warns_if_they_look_structured(name, content, warns, tmp_path, capsys):
-    dataset = data.load("text", "train", data_dir=saved(tmp_path / name, content * 99), sequence=8)
+    dataset = data.load("text", "train", data_dir=write_data_file(tmp_path / name, content * 99), sequence=8)
     assert dataset.source.image.tobytes() == (content * 99).encode()[: 8 * len(dataset)]
     assert (f"{name} looks like JSON, a table" in capsys.readouterr().out) == warns
 
@@ -150,16 +150,16 @@ def test_whole_documents_are_held_out_with_their_copies_in_any_order(tmp_path):
     def numbers(split):
         return {piece[:3] for piece in texts(split)}
 
-    train, held_out = load(saved(tmp_path / "a.jsonl", rows_of(documents)), sequence=24)
+    train, held_out = load(write_data_file(tmp_path / "a.jsonl", rows_of(documents)), sequence=24)
     assert len(numbers(held_out)) == 20
     assert len(numbers(train)) == 180
-    _, again = load(saved(tmp_path / "b.jsonl", rows_of(documents[::-1] * 2)), sequence=48)
+    _, again = load(write_data_file(tmp_path / "b.jsonl", rows_of(documents[::-1] * 2)), sequence=48)
     assert numbers(again) == numbers(held_out)
 
 
 @pytest.mark.parametrize("content", [prose(9000), rows_of(["the same"] * 200)], ids=["one text", "copies"])
 def test_pieces_are_held_out_if_documents_cannot_be(content, tmp_path):
-    train, held_out = load(saved(tmp_path / "a", content), sequence=64)
+    train, held_out = load(write_data_file(tmp_path / "a", content), sequence=64)
     assert held_out.part.tokens / (train.part.tokens + held_out.part.tokens) == pytest.approx(0.1, abs=0.01)
 
 
@@ -174,14 +174,19 @@ def test_a_long_text_is_cut_into_rows_with_the_tokens_that_it_has_whole(name, ti
     content = prose(2000)
     ids = [*tiny[name].encode(content), tiny[name].eos_id]
     expected = [ids[start : start + 50] for start in range(0, len(ids) - 1, 50)]
-    for path in (saved(tmp_path / "a.txt", content), saved(tmp_path / "a.jsonl", rows_of([content]))):
-        assert [piece for piece, _ in reading.pieces(whole(path, using=tiny[name], sequence=50))] == expected
+    for path in (
+        write_data_file(tmp_path / "a.txt", content),
+        write_data_file(tmp_path / "a.jsonl", rows_of([content])),
+    ):
+        assert [
+            piece for piece, _ in reading.iterate_documents(load_whole_file(path, using=tiny[name], sequence=50))
+        ] == expected
 
 
 def test_rows_are_full_and_their_arrays_describe_each_document(tmp_path, monkeypatch):
     monkeypatch.setattr(packing, "WINDOW", 128)
     documents = [f"{i} " + "x" * random.Random(i).randrange(90) for i in range(500)]
-    split = whole(saved(tmp_path / "a.jsonl", rows_of(documents)), sequence=128)
+    split = load_whole_file(write_data_file(tmp_path / "a.jsonl", rows_of(documents)), sequence=128)
     batch = split.read(np.arange(len(split)), None)
     assert isinstance(split, Split)
     assert texts(split) == sorted(documents)
@@ -199,7 +204,7 @@ def test_rows_that_are_left_out_and_one_example_are_shown_at_every_start(tmp_pat
     rows = [{"prompt": f"{i}+1=", "completion": i + 1} for i in range(10)]
     rows += [{"prompt": "a" * 70, "completion": "b"}, {"prompt": "a" * 90, "completion": "b"}, {"text": " "}]
     rows += [{"prompt": "a", "completion": None}, {"messages": [{"role": "user", "content": "a"}]}]
-    path = saved(tmp_path / "a.jsonl", jsonl(rows))
+    path = write_data_file(tmp_path / "a.jsonl", jsonl(rows))
     train, _ = load(path, sequence=64)
     cold = capsys.readouterr()
     assert train.mean_weight == train.read(np.arange(len(train)), None)["trained"].sum() / len(train)
@@ -229,7 +234,7 @@ def test_memory_does_not_grow_with_the_text(name, tmp_path, monkeypatch):
             "a.json": json.dumps({"data": rows}),
             "a.csv": reading.table(rows),
         }
-        source = sources.Source(saved(tmp_path / name, contents[name]), name)
+        source = sources.Source(write_data_file(tmp_path / name, contents[name]), name)
         tracemalloc.start()
         store.entry([source], reading.BYTES, Reading(sequence=512), held_out=0.1)
         _, highest = tracemalloc.get_traced_memory()
@@ -260,27 +265,27 @@ def tokenized(monkeypatch):
 @pytest.mark.parametrize("large", [0, store.LARGE])
 def test_an_entry_follows_the_content_and_not_the_name_or_the_time(large, tmp_path, tokenized, monkeypatch):
     monkeypatch.setattr(store, "LARGE", large)
-    path = saved(tmp_path / "a.txt", "one")
-    whole(path)
-    assert texts(whole(saved(tmp_path / "moved" / "b.txt", "one"))) == ["one"]
+    path = write_data_file(tmp_path / "a.txt", "one")
+    load_whole_file(path)
+    assert texts(load_whole_file(write_data_file(tmp_path / "moved" / "b.txt", "one"))) == ["one"]
     assert tokenized == ["a.txt"]
     before = path.stat()
-    os.utime(saved(path, "two"), ns=(before.st_atime_ns, before.st_mtime_ns))
-    assert texts(whole(path)) == ["two"]
+    os.utime(write_data_file(path, "two"), ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert texts(load_whole_file(path)) == ["two"]
 
 
 def test_another_template_or_setting_makes_another_entry(tmp_path):
-    path = saved(tmp_path / "a.jsonl", jsonl({"question": i, "answer": i} for i in range(20)))
+    path = write_data_file(tmp_path / "a.jsonl", jsonl({"question": i, "answer": i} for i in range(20)))
     folder = tokenizer_cases.write("smol", tmp_path / "model")
     digests = [load(path, using=tokenizer.load(folder))[0].digest]
-    saved(folder / "chat_template.jinja", tokenizer_cases.THINKING)
+    write_data_file(folder / "chat_template.jinja", tokenizer_cases.THINKING)
     for settings in ({}, {"sequence": 128}, {"held_out": 0.2}):
         digests.append(load(path, using=tokenizer.load(folder), **settings)[0].digest)
     assert len(set(digests)) == 4
 
 
 def test_of_several_that_start_at_once_one_tokenizes(tmp_path, tokenized):
-    path = saved(tmp_path / "a.txt", prose(50_000))
+    path = write_data_file(tmp_path / "a.txt", prose(50_000))
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         digests = set(pool.map(lambda _: load(path)[0].digest, range(4)))
     assert len(digests) == 1
@@ -288,20 +293,20 @@ def test_of_several_that_start_at_once_one_tokenizes(tmp_path, tokenized):
 
 
 def test_a_damaged_entry_and_what_a_killed_process_left_are_replaced(tmp_path, cache_folder):
-    path = saved(tmp_path / "a.txt", "whole")
-    whole(path)
+    path = write_data_file(tmp_path / "a.txt", "whole")
+    load_whole_file(path)
     (tokens,) = cache_folder.glob("tokens/*/tokens")
     os.truncate(tokens, 4)
-    saved(tokens.parent.with_suffix(".unfinished") / "tokens", "left")
-    assert texts(whole(path)) == ["whole"]
+    write_data_file(tokens.parent.with_suffix(".unfinished") / "tokens", "left")
+    assert texts(load_whole_file(path)) == ["whole"]
     assert not list(cache_folder.glob("tokens/*.unfinished"))
 
 
 def test_a_file_that_grows_meanwhile_and_a_cache_that_cannot_be_written_are_named(tmp_path, monkeypatch):
-    path = saved(tmp_path / "a.txt", "first")
-    monkeypatch.setattr(pieces.Writer, "flush", lambda _: saved(path, "first and second"))
+    path = write_data_file(tmp_path / "a.txt", "first")
+    monkeypatch.setattr(pieces.Writer, "flush", lambda _: write_data_file(path, "first and second"))
     with pytest.raises(ValueError, match=r"a\.txt changed while it was tokenized"):
-        whole(path)
+        load_whole_file(path)
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", os.fspath(path))
     with pytest.raises(ValueError, match=r"cannot be written to .* set CROSSOVER_JAX_CACHE"):
-        whole(path)
+        load_whole_file(path)

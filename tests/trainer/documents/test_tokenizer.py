@@ -9,9 +9,17 @@ import pytest
 import tokenizers
 
 from crossover_jax.trainer.huggingface import hub, tokenizer
-from tests.needs import unavailable
+from tests.needs import skip_or_fail_in_ci
 from tests.trainer.documents import tokenizer_cases as cases
-from tests.trainer.documents.reading import BYTES, EOS, jsonl, marked, pieces, saved, whole
+from tests.trainer.documents.reading import (
+    BYTES,
+    EOS,
+    iterate_documents,
+    jsonl,
+    load_whole_file,
+    mark_trained_text,
+    write_data_file,
+)
 
 STORED = [json.loads(line) for line in pathlib.Path(__file__).with_name("transformers.jsonl").read_text().splitlines()]
 
@@ -25,8 +33,8 @@ def assert_same_ids(ours, theirs, folder):
     if theirs["tools"]:
         rows.append({"messages": cases.CALLS, "tools": cases.TOOLS})
         expected.append(theirs["tools"])
-    split = whole(saved(folder / "a.jsonl", jsonl(rows)), using=ours, sequence=512)
-    assert sorted(ids for ids, _ in pieces(split)) == sorted(expected)
+    split = load_whole_file(write_data_file(folder / "a.jsonl", jsonl(rows)), using=ours, sequence=512)
+    assert sorted(ids for ids, _ in iterate_documents(split)) == sorted(expected)
 
 
 @pytest.mark.parametrize("theirs", STORED, ids=lambda theirs: theirs["name"])
@@ -37,7 +45,7 @@ def test_ids_equal_those_of_transformers(theirs, tiny, tmp_path):
 @pytest.mark.parametrize("theirs", STORED, ids=lambda theirs: theirs["name"])
 def test_a_saved_tokenizer_json_alone_gives_the_ids_of_training(theirs, tmp_path):
     base = cases.write(theirs["name"], tmp_path / "base")
-    saved(base / "tokenizer.model", b"pieces")
+    write_data_file(base / "tokenizer.model", b"pieces")
     tokenizer.load(base).save(tmp_path)
     alone = tokenizers.Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
     if hasattr(alone, "compile"):
@@ -49,7 +57,7 @@ def test_a_saved_tokenizer_json_alone_gives_the_ids_of_training(theirs, tmp_path
 
 
 def test_the_meaning_of_ids_tells_a_vocabulary_from_a_template(tiny, tmp_path):
-    saved(cases.write("smol", tmp_path) / "chat_template.jinja", cases.THINKING)
+    write_data_file(cases.write("smol", tmp_path) / "chat_template.jinja", cases.THINKING)
     meaning = tokenizer.load(tmp_path).meaning
     assert meaning["vocabulary"] == tiny["smol"].meaning["vocabulary"] != tiny["qwen"].meaning["vocabulary"]
     assert meaning["chat template"] == tiny["qwen"].meaning["chat template"] != tiny["smol"].meaning["chat template"]
@@ -59,11 +67,11 @@ def test_the_meaning_of_ids_tells_a_vocabulary_from_a_template(tiny, tmp_path):
 def test_ids_equal_those_of_transformers_for_smollm2_and_for_saved_tokenizers(tiny, tmp_path):
     python = os.environ.get("CROSSOVER_JAX_ORACLE")
     if not python:
-        unavailable("$CROSSOVER_JAX_ORACLE names no Python with transformers")
+        skip_or_fail_in_ci("$CROSSOVER_JAX_ORACLE names no Python with transformers")
     try:
         smol = hub.model_folder("HuggingFaceTB/SmolLM2-135M-Instruct", weights=False)
     except ValueError as error:
-        unavailable(str(error))
+        skip_or_fail_in_ci(str(error))
     ours = {**tiny, "bytes": BYTES, "smollm2": tokenizer.load(smol)}
     for name, each in ours.items():
         each.save(tmp_path / name)
@@ -119,13 +127,13 @@ def test_ids_of_the_byte_tokenizer_are_bytes(tmp_path):
     ids=lambda value: value if value in cases.FOLDERS else "",
 )
 def test_only_answers_are_trained_with_their_end_of_turn(name, expected, tiny, tmp_path):
-    path = saved(tmp_path / "a.jsonl", jsonl([{"messages": cases.CHATS[1]}]))
-    assert marked(whole(path, using=tiny[name]), tiny[name]) == [expected]
+    path = write_data_file(tmp_path / "a.jsonl", jsonl([{"messages": cases.CHATS[1]}]))
+    assert mark_trained_text(load_whole_file(path, using=tiny[name]), tiny[name]) == [expected]
 
 
 def test_calls_of_tools_and_thoughts_are_trained_and_results_are_not(tiny, tmp_path):
-    path = saved(tmp_path / "a.jsonl", jsonl([{"messages": cases.CALLS, "tools": json.dumps(cases.TOOLS)}]))
-    (text,) = marked(whole(path, using=tiny["qwen"], sequence=512), tiny["qwen"])
+    path = write_data_file(tmp_path / "a.jsonl", jsonl([{"messages": cases.CALLS, "tools": json.dumps(cases.TOOLS)}]))
+    (text,) = mark_trained_text(load_whole_file(path, using=tiny["qwen"], sequence=512), tiny["qwen"])
     assert [part.partition("»")[0] for part in text.split("«")[1:]] == [
         '<call>{"name": "add"}</call><|im_end|>',
         "two<|im_end|>",
@@ -134,8 +142,8 @@ def test_calls_of_tools_and_thoughts_are_trained_and_results_are_not(tiny, tmp_p
 
 
 def test_tools_that_the_template_drops_are_reported_and_teach_no_empty_answer(tiny, tmp_path, capsys):
-    path = saved(tmp_path / "a.jsonl", jsonl([{"messages": cases.CALLS}]))
-    (text,) = marked(whole(path, using=tiny["smol"]), tiny["smol"])
+    path = write_data_file(tmp_path / "a.jsonl", jsonl([{"messages": cases.CALLS}]))
+    (text,) = mark_trained_text(load_whole_file(path, using=tiny["smol"]), tiny["smol"])
     assert [part.partition("»")[0] for part in text.split("«")[1:]] == ["two<|im_end|>", "yes<|im_end|>"]
     assert "1 of 1 rows with tools or their calls" in capsys.readouterr().out
 
@@ -152,8 +160,8 @@ def test_tools_that_the_template_drops_are_reported_and_teach_no_empty_answer(ti
     ],
 )
 def test_a_completion_is_trained_from_its_first_token(name, prompt, completion, expected, tiny, tmp_path):
-    path = saved(tmp_path / "a.jsonl", jsonl([{"prompt": prompt, "completion": completion}]))
-    assert marked(whole(path, using=tiny[name]), tiny[name]) == [expected]
+    path = write_data_file(tmp_path / "a.jsonl", jsonl([{"prompt": prompt, "completion": completion}]))
+    assert mark_trained_text(load_whole_file(path, using=tiny[name]), tiny[name]) == [expected]
 
 
 @pytest.mark.parametrize("name", cases.FOLDERS)
@@ -180,21 +188,23 @@ def test_texts_that_are_tokenized_together_get_the_ids_that_they_have_alone(name
 )
 def test_a_template_that_fails_is_named_with_the_row(template, cause, tmp_path):
     folder = cases.write("smol", tmp_path / "model")
-    saved(folder / "tokenizer_config.json", json.dumps({"eos_token": "<|im_end|>", "chat_template": template}))
-    path = saved(tmp_path / "a.jsonl", jsonl([{"text": "plain"}, {"messages": cases.CHATS[0]}]))
+    write_data_file(
+        folder / "tokenizer_config.json", json.dumps({"eos_token": "<|im_end|>", "chat_template": template})
+    )
+    path = write_data_file(tmp_path / "a.jsonl", jsonl([{"text": "plain"}, {"messages": cases.CHATS[0]}]))
     with pytest.raises(ValueError, match=f"a.jsonl, line 2: .*{cause}"):
-        whole(path, using=tokenizer.load(folder))
+        load_whole_file(path, using=tokenizer.load(folder))
 
 
 def test_generation_stops_at_the_tokens_of_both_configs(tmp_path):
     folder = cases.write("qwen", tmp_path)
-    saved(folder / "generation_config.json", '{"eos_token_id": [266, 264, 9999]}')
+    write_data_file(folder / "generation_config.json", '{"eos_token_id": [266, 264, 9999]}')
     assert tokenizer.load(folder).eos_ids == (264, 266)
 
 
 def test_a_missing_or_damaged_tokenizer_is_named(tmp_path):
     with pytest.raises(ValueError, match=r"must hold a tokenizer\.json"):
         tokenizer.load(tmp_path)
-    saved(tmp_path / "tokenizer.json", '{"model": ')
+    write_data_file(tmp_path / "tokenizer.json", '{"model": ')
     with pytest.raises(ValueError, match=f"The tokenizer in {tmp_path} cannot be read"):
         tokenizer.load(tmp_path)

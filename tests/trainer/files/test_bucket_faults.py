@@ -15,7 +15,7 @@ from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from tests.trainer import line
-from tests.trainer.helpers import lasting, read_rows
+from tests.trainer.helpers import drop_timings, read_rows
 
 pytestmark = [pytest.mark.usefixtures("compiled_alike"), pytest.mark.filterwarnings("ignore:the load_module")]
 PATIENCE = 900  # seconds; only against hanging
@@ -69,7 +69,7 @@ def codes(group):
 
 def unfinished(bucket):
     """The steps after the last whole checkpoint whose save has begun."""
-    begun = [int(path.name) for path in buckets.children(bucket / "checkpoints")]
+    begun = [int(path.name) for path in buckets.list_folder(bucket / "checkpoints")]
     last = max(checkpoints.steps(bucket), default=None)
     return [step for step in begun if last is not None and step > last]
 
@@ -87,14 +87,14 @@ def kill_in_a_save(group, bucket, output):
 def assert_as_on_a_disk(words, bucket, tmp_path):
     flags.parse_flags(["train", *words])
     _, rows = train.train(flags.CONFIG.value, tmp_path / "disk", devices=jax.devices()[:2])
-    assert lasting(read_rows(bucket)) == lasting(rows)
+    assert drop_timings(read_rows(bucket)) == drop_timings(rows)
     steps = checkpoints.steps(tmp_path / "disk")
-    assert sorted(int(path.name) for path in buckets.children(bucket / "checkpoints")) == steps
+    assert sorted(int(path.name) for path in buckets.list_folder(bucket / "checkpoints")) == steps
     for step in steps:  # the checksums cover every bit of every worker's state
         found, expected = (checkpoints.read_record(workdir, step) for workdir in (bucket, tmp_path / "disk"))
         assert (found["leaves"], found["best"]) == (expected["leaves"], expected["best"])
     assert not (bucket / "lock").exists()
-    assert not buckets.children(bucket / "damaged")
+    assert not buckets.list_folder(bucket / "damaged")
 
 
 def test_a_run_that_is_killed_in_a_save_ends_as_on_a_disk(bucket, tmp_path):

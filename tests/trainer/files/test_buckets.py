@@ -13,21 +13,21 @@ import pytest
 
 from crossover_jax.trainer import checkpoints, train
 from crossover_jax.trainer.files import buckets, lease, paths, storage
-from crossover_jax.trainer.files.workdir import readable
-from tests.trainer.helpers import assert_same_bits, changed, lasting, read_rows, sigterm_at, small_config
-from tests.trainer.run.set_ups import sharing_set_ups
+from crossover_jax.trainer.files.workdir import local_copy
+from tests.trainer.helpers import assert_same_bits, drop_timings, override_config, read_rows, sigterm_at, small_config
+from tests.trainer.run.set_ups import share_set_ups
 
 
 @pytest.fixture(scope="module")
 def config(data_dir):
-    return changed(
+    return override_config(
         small_config(data_dir), steps=4, checkpoint__every=2, num_workers=2, dataset__eval_split="test[:200]"
     )
 
 
 @pytest.fixture(scope="module")
 def on_a_disk(config, jobs, tmp_path_factory):
-    with sharing_set_ups(jobs):
+    with share_set_ups(jobs):
         return train.train(config, tmp_path_factory.mktemp("disk"))
 
 
@@ -38,7 +38,7 @@ def short_lease(monkeypatch):
 
 
 def names(folder):
-    return sorted(path.name for path in buckets.children(folder))
+    return sorted(path.name for path in buckets.list_folder(folder))
 
 
 @pytest.mark.usefixtures("shared_set_ups")
@@ -51,14 +51,14 @@ def test_a_run_that_is_preempted_and_killed_in_a_save_ends_as_on_a_disk(config, 
 
     state, rows = train.train(config, str(bucket))
     assert_same_bits(state, on_a_disk[0])
-    assert lasting(rows) == lasting(read_rows(bucket)) == lasting(on_a_disk[1])
+    assert drop_timings(rows) == drop_timings(read_rows(bucket)) == drop_timings(on_a_disk[1])
     assert names(bucket / "checkpoints") == ["2", "4"]
     kept = [name for name in names(bucket) if not name.startswith("events.out.tfevents.")]
     assert kept == ["checkpoints", "config.json", "curves.png", "logs", "metrics.jsonl", "origins.json", "status.json"]
     assert len(kept) < len(names(bucket))
     log = (bucket / "logs/process-0.log").read_text()
     assert log.index("ended at step 3") < log.index("after step 2") < log.index("accuracy, averaged model")
-    with readable(bucket) as copy:
+    with local_copy(bucket) as copy:
         assert read_rows(copy) == rows
 
     (bucket / "checkpoints/4/record/metadata").write_text("[]")
@@ -97,7 +97,7 @@ def test_a_run_waits_for_a_bucket_that_is_away_and_no_checkpoint_is_newer_than_i
     thread.join()
     assert is_missed.is_set()
     assert_same_bits(state, on_a_disk[0])
-    assert lasting(read_rows(bucket)) == lasting(on_a_disk[1])
+    assert drop_timings(read_rows(bucket)) == drop_timings(on_a_disk[1])
 
 
 def test_a_second_run_is_refused_and_writes_nothing(config, bucket, short_lease):
@@ -133,7 +133,7 @@ def test_a_lock_that_is_not_renewed_is_taken_and_its_old_holder_writes_nothing_m
 def test_the_lock_of_a_process_that_died_on_this_host_is_taken_without_waiting(bucket, monkeypatch):
     with subprocess.Popen([sys.executable, "-c", ""]) as process:
         pass
-    (bucket / "lock").write_text(json.dumps({"pid": process.pid, "pids": lease._pids(), "token": "theirs"}))
+    (bucket / "lock").write_text(json.dumps({"pid": process.pid, "pids": lease._pid_namespace(), "token": "theirs"}))
     monkeypatch.setattr(lease.processes, "say", lambda message: pytest.fail(message))
     lease.Lease(bucket / "lock").acquire()
     assert json.loads((bucket / "lock").read_text())["token"] != "theirs"

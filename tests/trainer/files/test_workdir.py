@@ -10,7 +10,7 @@ from etils import epath
 
 from crossover_jax.trainer import export, train
 from experiments import figures, sweep
-from tests.trainer.helpers import arguments, read_rows, scalars, small_config
+from tests.trainer.helpers import make_train_arguments, read_rows, read_scalars, small_config
 
 ROOT = pathlib.Path(__file__).parents[3]
 
@@ -64,9 +64,11 @@ app.run(functools.partial(train.main, on_step=kill_in_the_fourth), flags_parser=
 @pytest.mark.tools  # because it kills a process
 @pytest.mark.usefixtures("compiled_alike")
 def test_a_killed_run_leaves_every_row_to_tensorboard_too(config, tmp_path):
-    done = subprocess.run([sys.executable, "-c", KILLED, *arguments(config, tmp_path), "--config.steps=6"], cwd=ROOT)
+    done = subprocess.run(
+        [sys.executable, "-c", KILLED, *make_train_arguments(config, tmp_path), "--config.steps=6"], cwd=ROOT
+    )
     assert done.returncode == -signal.SIGKILL
     rows = read_rows(tmp_path / "run")
     assert [row["step"] for row in rows] == [1, 2, 3]
     values = {(tag, row["step"]): value for row in rows for tag, value in row.items() if tag != "step"}
-    assert scalars(tmp_path / "run") == pytest.approx(values, rel=1e-6)
+    assert read_scalars(tmp_path / "run") == pytest.approx(values, rel=1e-6)

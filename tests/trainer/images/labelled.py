@@ -39,7 +39,7 @@ def lines(header, pattern, pets=PETS):
     return header + "".join(pattern.format(n=n, c=c, cat=int(c == "cat"), dog=int(c == "dog")) + "\n" for n, c in pets)
 
 
-def packed(seed, pets=PETS, *, is_arrow=False, **columns):
+def pack_images(seed, pets=PETS, *, is_arrow=False, **columns):
     """Encode images and labels as `datasets` stores an `Image` and a `ClassLabel`."""
     cells = {
         "image": [{"bytes": png((seed, n), c), "path": f"{n}.png"} for n, c in pets],
@@ -59,7 +59,7 @@ def parquet(columns):
     return file.getvalue()
 
 
-def checked_sizes(data, eval_data=None, **options):
+def check_labels_and_count(data, eval_data=None, **options):
     """Load a data set, assert that each label matches its image's colour, and return the sizes of both splits."""
     loaded = images.load(data, eval_data, held_out=0.25, **options)
     for examples in (loaded.train, loaded.evaluation):

@@ -41,11 +41,11 @@ PROCESSORS = {
 PHOTO_SIZES = [(61, 40), (33, 50)]
 
 
-def config_of(name):
+def make_config(name):
     return {"model_type": "resnet", "id2label": dict(enumerate(CLASSES)), **CONFIGS[name]}
 
 
-def drawn(name, shape):
+def make_random_tensor(name, shape):
     rng = np.random.RandomState(zlib.crc32(name.encode()))  # RandomState: its numbers never change
     if name.endswith("num_batches_tracked"):
         return np.zeros((), np.int64)
@@ -55,40 +55,42 @@ def drawn(name, shape):
     return rng.normal(0, scale, shape).astype(np.float32)
 
 
-def inputs_of(name):
+def make_inputs(name):
     """Generate a model's input images, `[rows, height, width, channels]`, with an odd and an even side."""
     return np.random.RandomState(0).normal(size=(4, 35, 44, CONFIGS[name].get("num_channels", 3))).astype(np.float32)
 
 
-def stored(key):
+def load_reference(key):
     with np.load(STORED) as arrays:
         return arrays[key]
 
 
-def tensors_of(name):
-    return {key: drawn(key, shape) for key, shape in json.loads(str(stored(f"{name}/shapes"))).items()}
+def make_tensors(name):
+    return {
+        key: make_random_tensor(key, shape) for key, shape in json.loads(str(load_reference(f"{name}/shapes"))).items()
+    }
 
 
 def write(folder, name, tensors=None, **changes):
     """Write a tiny ResNet for images of 32 pixels, in the Hub's format."""
     folder.mkdir(parents=True, exist_ok=True)
-    config = config_of(name) | changes
+    config = make_config(name) | changes
     channels = CONFIGS[name].get("num_channels", 3)
     processor = {**CONVNEXT, "size": 32, "image_mean": [0.4, 0.5, 0.6][:channels], "image_std": [0.3] * channels}
     (folder / "config.json").write_text(json.dumps(config))
     (folder / "preprocessor_config.json").write_text(json.dumps(processor))
-    safetensors.numpy.save_file(tensors or tensors_of(name), folder / "model.safetensors")
+    safetensors.numpy.save_file(tensors or make_tensors(name), folder / "model.safetensors")
     return folder
 
 
 def write_one_block(folder):
     """Write the model "original" without its first stage, for tests that train. Its block has a shortcut."""
-    kept = {key: tensor for key, tensor in tensors_of("original").items() if "stages.0" not in key}
+    kept = {key: tensor for key, tensor in make_tensors("original").items() if "stages.0" not in key}
     tensors = {key.replace("stages.1", "stages.0"): tensor for key, tensor in kept.items()}
     return write(folder, "original", tensors, hidden_sizes=[12], depths=[1], downsample_in_first_stage=True)
 
 
-def thinned(pixels):
+def subsample(pixels):
     """Subsample an image `[height, width, channels]` to at most 16 × 16 pixels."""
     step = -(-len(pixels) // 16)
     return pixels[::step, ::step]
@@ -98,16 +100,16 @@ def outputs_of_model(name):
     import torch
     import transformers
 
-    model = transformers.ResNetForImageClassification(transformers.ResNetConfig.from_dict(config_of(name)))
+    model = transformers.ResNetForImageClassification(transformers.ResNetConfig.from_dict(make_config(name)))
     shapes = {key: list(tensor.shape) for key, tensor in model.state_dict().items()}
-    model.load_state_dict({key: torch.from_numpy(drawn(key, shape)) for key, shape in shapes.items()})
-    inputs = torch.from_numpy(inputs_of(name).transpose(0, 3, 1, 2))
+    model.load_state_dict({key: torch.from_numpy(make_random_tensor(key, shape)) for key, shape in shapes.items()})
+    inputs = torch.from_numpy(make_inputs(name).transpose(0, 3, 1, 2))
     logits = model.eval()(inputs).logits
     in_training = model.train()(inputs, labels=torch.tensor(LABELS))
     in_training.loss.backward()
     # One number for each gradient: its product with a random tensor.
     gradients = {
-        key: float((tensor.grad.numpy() * drawn(f"{key}.direction", tensor.shape)).sum())
+        key: float((tensor.grad.numpy() * make_random_tensor(f"{key}.direction", tensor.shape)).sum())
         for key, tensor in model.named_parameters()
     }
     return {
@@ -125,7 +127,7 @@ def outputs_of_processor(name):
         pathlib.Path(folder, "preprocessor_config.json").write_text(json.dumps(PROCESSORS[name]))
         processor = transformers.AutoImageProcessor.from_pretrained(folder)
     pixels = [processor(photo(0, *size)).pixel_values[0] for size in PHOTO_SIZES]
-    return {f"{name}/pixels": np.float16([thinned(np.asarray(x).transpose(1, 2, 0)) for x in pixels])}
+    return {f"{name}/pixels": np.float16([subsample(np.asarray(x).transpose(1, 2, 0)) for x in pixels])}
 
 
 if __name__ == "__main__":

@@ -35,25 +35,27 @@ def test_logits_and_gradients_equal_those_of_transformers(name, tmp_path):
     classifier, graphdef, params, state = loaded(resnets.write(tmp_path / "model", name))
 
     def loss(params):
-        in_training, _ = models.apply(graphdef, params, state, resnets.inputs_of(name), train=True, key=None)
-        logits, _ = models.apply(graphdef, params, state, resnets.inputs_of(name), train=False, key=None)
+        in_training, _ = models.apply(graphdef, params, state, resnets.make_inputs(name), train=True, key=None)
+        logits, _ = models.apply(graphdef, params, state, resnets.make_inputs(name), train=False, key=None)
         losses = optax.softmax_cross_entropy_with_integer_labels(in_training, np.array(resnets.LABELS))
         return losses.mean(), (logits, in_training)
 
     gradients, (logits, in_training) = jax.jit(jax.grad(loss, has_aux=True))(params)
-    np.testing.assert_allclose(logits, resnets.stored(f"{name}/logits"), atol=1e-4)
-    np.testing.assert_allclose(in_training, resnets.stored(f"{name}/training"), atol=1e-4)
+    np.testing.assert_allclose(logits, resnets.load_reference(f"{name}/logits"), atol=1e-4)
+    np.testing.assert_allclose(in_training, resnets.load_reference(f"{name}/training"), atol=1e-4)
     gradients = written(tmp_path / "gradients", classifier, gradients, {})
-    products = {key: (x * resnets.drawn(f"{key}.direction", x.shape)).sum() for key, x in gradients.items()}
-    assert products == pytest.approx(json.loads(str(resnets.stored(f"{name}/gradients"))), abs=1e-4)
+    products = {
+        key: (x * resnets.make_random_tensor(f"{key}.direction", x.shape)).sum() for key, x in gradients.items()
+    }
+    assert products == pytest.approx(json.loads(str(resnets.load_reference(f"{name}/gradients"))), abs=1e-4)
 
 
 @pytest.mark.parametrize("name", resnets.CONFIGS)
 def test_what_was_read_is_written_as_it_was(name, tmp_path):
     classifier, _, params, state = loaded(resnets.write(tmp_path / "model", name))
-    np.testing.assert_equal(written(tmp_path / "out", classifier, params, state), resnets.tensors_of(name))
+    np.testing.assert_equal(written(tmp_path / "out", classifier, params, state), resnets.make_tensors(name))
     config = json.loads((tmp_path / "out" / "config.json").read_text())
-    assert config.items() >= json.loads(json.dumps(resnets.config_of(name))).items()
+    assert config.items() >= json.loads(json.dumps(resnets.make_config(name))).items()
 
 
 @pytest.mark.parametrize("name", resnets.PROCESSORS)
@@ -61,11 +63,11 @@ def test_pixels_equal_those_of_transformers_processor(name, tmp_path):
     path = tmp_path / resnet_processor.FILE
     path.write_text(json.dumps(resnets.PROCESSORS[name]))
     preprocessing = resnet_processor.read(path, 3)
-    for size, expected in zip(resnets.PHOTO_SIZES, resnets.stored(f"{name}/pixels"), strict=True):
+    for size, expected in zip(resnets.PHOTO_SIZES, resnets.load_reference(f"{name}/pixels"), strict=True):
         file = io.BytesIO()
         photo(0, *size).save(file, "PNG")
         levels = (np.float64(expected) * preprocessing.std + preprocessing.mean) * 255
-        difference = np.abs(resnets.thinned(crops.pixels(file, preprocessing)) - levels)
+        difference = np.abs(resnets.subsample(crops.pixels(file, preprocessing)) - levels)
         assert difference.max() < 1.2  # one level of 255, and the rounding of what is stored
         assert difference.mean() < 0.1
     for each in (preprocessing, preprocessing.resized(448), preprocessing.resized(29)):
@@ -114,7 +116,7 @@ def test_a_processor_that_is_not_implemented_is_refused(fields, tmp_path):
 
 
 def test_a_model_without_head_and_processor_in_half_precision_is_read(tmp_path, capsys):
-    tensors = resnets.tensors_of("bottleneck")
+    tensors = resnets.make_tensors("bottleneck")
     backbone = {key.removeprefix("resnet."): x.astype(np.float16) for key, x in tensors.items() if "resnet." in key}
     resnets.write(tmp_path, "bottleneck", backbone, id2label=None)
     (tmp_path / resnet_processor.FILE).unlink()

@@ -13,7 +13,17 @@ from crossover_jax.trainer.data.images.detection import looks_like_images
 from crossover_jax.trainer.data.images.locations import open_location
 from crossover_jax.trainer.data.images.packed import ArrowFile, PackedImages
 from crossover_jax.trainer.data.rules import LATEST_RULES
-from tests.trainer.images.labelled import DECLARED, PETS, checked_sizes, lines, packed, parquet, pictures, png, write
+from tests.trainer.images.labelled import (
+    DECLARED,
+    PETS,
+    check_labels_and_count,
+    lines,
+    pack_images,
+    parquet,
+    pictures,
+    png,
+    write,
+)
 
 OTHERS = [(0, "dog"), (1, "cat"), (2, "dog")]  # under the same numbers as other classes in `PETS`
 FLAT = pictures("{n}.png")
@@ -78,22 +88,25 @@ LAYOUTS = {
     "folders and their numbers": (SORTED | table("file,label\n", "{c}/{n}.png,{dog}"), HELD_OUT),
     "parquet of the Hub": (
         {
-            "data/train-00000-of-00002.parquet": packed(0, PETS[:5]),
-            "data/train-00001-of-00002.parquet": packed(0, PETS[5:]),
-            "data/validation-00000-of-00001.parquet": packed(1, OTHERS),
-            "data/test-00000-of-00001.parquet": packed(2, label=[-1] * 8),
+            "data/train-00000-of-00002.parquet": pack_images(0, PETS[:5]),
+            "data/train-00001-of-00002.parquet": pack_images(0, PETS[5:]),
+            "data/validation-00000-of-00001.parquet": pack_images(1, OTHERS),
+            "data/test-00000-of-00001.parquet": pack_images(2, label=[-1] * 8),
             "cover.png": png(0, "eel"),
         },
         SPLIT,
     ),
-    "parquet of paths": (FLAT | {"a.parquet": packed(0, image=[{"bytes": None, "path": p} for p in FLAT])}, HELD_OUT),
+    "parquet of paths": (
+        FLAT | {"a.parquet": pack_images(0, image=[{"bytes": None, "path": p} for p in FLAT])},
+        HELD_OUT,
+    ),
     "parquet of bytes": ({"a.parquet": parquet({"img": list(FLAT.values()), "kind": [c for _, c in PETS]})}, HELD_OUT),
     "save_to_disk": (
         {
             "dataset_dict.json": '{"splits": ["train", "test"]}',
-            "train/data-00000-of-00001.arrow": packed(0, is_arrow=True),
-            "train/cache-0a1b.arrow": packed(2, is_arrow=True),
-            "test/data-00000-of-00001.arrow": packed(1, OTHERS, is_arrow=True),
+            "train/data-00000-of-00001.arrow": pack_images(0, is_arrow=True),
+            "train/cache-0a1b.arrow": pack_images(2, is_arrow=True),
+            "test/data-00000-of-00001.arrow": pack_images(1, OTHERS, is_arrow=True),
         },
         SPLIT,
     ),
@@ -103,7 +116,7 @@ LAYOUTS = {
 @pytest.mark.parametrize(("files", "sizes"), LAYOUTS.values(), ids=LAYOUTS)
 def test_a_layout_gives_each_image_its_class_without_a_warning(files, sizes, tmp_path, capsys):
     assert looks_like_images(str(write(tmp_path, files)))
-    assert checked_sizes(tmp_path) == sizes
+    assert check_labels_and_count(tmp_path) == sizes
     said = capsys.readouterr().out
     assert "warning:" not in said.lower()
     assert ("held out for evaluation" in said) == (sizes != SPLIT)
@@ -124,8 +137,8 @@ QUESTIONED = {
 @pytest.mark.parametrize(("files", "sizes"), QUESTIONED.values(), ids=QUESTIONED)
 def test_a_doubtful_layout_is_refused_with_the_flag_that_reads_it(files, sizes, tmp_path):
     with pytest.raises(ValueError, match=r"--config\.dataset\.columns=") as refusal:
-        checked_sizes(write(tmp_path, files))
-    assert checked_sizes(tmp_path, columns=re.search(r"columns=(\w+=label)", str(refusal.value))[1]) == sizes
+        check_labels_and_count(write(tmp_path, files))
+    assert check_labels_and_count(tmp_path, columns=re.search(r"columns=(\w+=label)", str(refusal.value))[1]) == sizes
 
 
 REFUSED = {
@@ -140,9 +153,9 @@ REFUSED = {
     "0.png must be one file": two("batch1/x", "batch2/x") | {"metadata.csv": LABELS},
     "line 10": FLAT | {"a.csv": LABELS + "8.png,dog,old\n"},
     "want of the image": {"a.csv": LABELS},
-    "must be a whole Parquet": {"a.parquet": packed(0), "b.parquet": packed(1)[:-9]},
-    "one of the 3 declared classes, got 7": {"a.parquet": packed(0, label=[7] * 8)},
-    "must be one data set": {f"{subset}/train-00000-of-00001.parquet": packed(subset) for subset in "ab"},
+    "must be a whole Parquet": {"a.parquet": pack_images(0), "b.parquet": pack_images(1)[:-9]},
+    "one of the 3 declared classes, got 7": {"a.parquet": pack_images(0, label=[7] * 8)},
+    "must be one data set": {f"{subset}/train-00000-of-00001.parquet": pack_images(subset) for subset in "ab"},
     "train_split` must be one of .* 1, 0": FLAT | table("file,label,split\n", "{n}.png,{c},{cat}"),
     "unpack them": {"train.zip": b"PK", "00000.tar": b""},
     "arrays need a task": {"MNIST/raw/train-images-idx3-ubyte": b"\0\0\x08\x03"},
@@ -166,7 +179,7 @@ WARNED = {
     | {"train.csv": LABELS, "val.csv": OTHER_LABELS + "7.png,cat"},
     "3 images neither trained nor evaluated on": FLAT | pictures("x{n}.png", OTHERS) | {"a.csv": LABELS},
     "8 rows with the unused column `species`": FLAT | table("file,label,species\n", "{n}.png,{c},x"),
-    "8 images of the unused split `extra`": {f"{s}-00000-of-00001.parquet": packed(s) for s in ("train", "extra")},
+    "8 images of the unused split `extra`": {f"{s}-00000-of-00001.parquet": pack_images(s) for s in ("train", "extra")},
     "1 table not used, so that the folders": SORTED | table("file,age,sex\n", "{n}.png,3,f"),
     "3 images named as for evaluation": pictures("{c}/train_{n}.png") | pictures("{c}/test_{n}.png", OTHERS),
     "1 table not used, .*columns=author=label": SORTED | table("file,author\n", "{n}.png,me", "metadata.csv"),
@@ -199,20 +212,20 @@ def test_columns_are_given_roles_or_ignored_and_a_corrected_label_counts(tmp_pat
     write(tmp_path, FLAT | table("file,label,pet,fold,notes\n", "{n}.png,{dog},{c},f{cat},x"))
     assert images.load(tmp_path, held_out=0.25).classes == ["0", "1"]
     assert "8 rows with the unused column `pet`" in capsys.readouterr().out
-    assert checked_sizes(tmp_path, columns="Pet=label,notes=ignore") == HELD_OUT
+    assert check_labels_and_count(tmp_path, columns="Pet=label,notes=ignore") == HELD_OUT
     assert "8 rows with the ignored column `notes`" in capsys.readouterr().out
     folds = {"train_split": "f0", "eval_split": "f1", "classes": ["cat", "dog"]}
-    assert checked_sizes(tmp_path, columns="pet=label,fold=split", **folds) == (4, 4)
+    assert check_labels_and_count(tmp_path, columns="pet=label,fold=split", **folds) == (4, 4)
     for wrong in ("pets=label", "pet=label,folds=split", "pet=label,fold=label", "folder3=label"):
         with pytest.raises(ValueError, match=r"config\.dataset\.columns"):
-            checked_sizes(tmp_path, columns=wrong)
+            check_labels_and_count(tmp_path, columns=wrong)
 
 
 def test_single_tables_can_be_named(tmp_path):
     tables = {"a.csv": lines("file,label\n", "x/{n}.png,{c}"), "lists/b.csv": lines("", "../y/{n}.png,{c}", OTHERS)}
-    write(tmp_path, two("x", "y") | tables | {"c.parquet": packed(0), "text.csv": "text,image\nHello,1.png\n"})
-    assert checked_sizes(tmp_path / "a.csv") == checked_sizes(tmp_path / "c.parquet") == HELD_OUT
-    assert checked_sizes(tmp_path / "a.csv", tmp_path / "lists/b.csv") == SPLIT
+    write(tmp_path, two("x", "y") | tables | {"c.parquet": pack_images(0), "text.csv": "text,image\nHello,1.png\n"})
+    assert check_labels_and_count(tmp_path / "a.csv") == check_labels_and_count(tmp_path / "c.parquet") == HELD_OUT
+    assert check_labels_and_count(tmp_path / "a.csv", tmp_path / "lists/b.csv") == SPLIT
     assert images.load(tmp_path / "c.parquet", held_out=0.25).classes == DECLARED
     assert [looks_like_images(str(tmp_path / name)) for name in ("a.csv", "c.parquet", "text.csv")] == [
         True,
@@ -222,25 +235,25 @@ def test_single_tables_can_be_named(tmp_path):
 
 
 def test_a_table_for_evaluation_inside_the_data_is_not_trained_on(tmp_path):
-    write(tmp_path, {"a.parquet": packed(0), "b.parquet": packed(1, OTHERS)})
-    assert checked_sizes(tmp_path, tmp_path / "b.parquet") == SPLIT
+    write(tmp_path, {"a.parquet": pack_images(0), "b.parquet": pack_images(1, OTHERS)})
+    assert check_labels_and_count(tmp_path, tmp_path / "b.parquet") == SPLIT
 
 
 @pytest.mark.parametrize("pattern", ["{c}/{n}.png", "train/{c}/2024/{n}.png"])
 def test_with_the_classes_of_a_run_one_of_them_is_enough_and_another_is_refused(pattern, tmp_path):
     write(tmp_path, pictures(pattern, PETS[::2]))
-    assert checked_sizes(tmp_path, classes=DECLARED) == (3, 1)
+    assert check_labels_and_count(tmp_path, classes=DECLARED) == (3, 1)
     write(tmp_path, pictures(pattern))
     with pytest.raises(ValueError, match="must be among those of the run, dog, eel, got cat: rename"):
-        checked_sizes(tmp_path, classes=DECLARED[:2])
+        check_labels_and_count(tmp_path, classes=DECLARED[:2])
 
 
 @pytest.mark.slow
 def test_tables_in_a_bucket(tmp_path, bucket):
     cache.upload(sorted(write(tmp_path / "a", FLAT | {"labels.csv": LABELS}).iterdir()), bucket / "a")
-    cache.upload([write(tmp_path, {"b.parquet": packed(0)}) / "b.parquet"], bucket)
+    cache.upload([write(tmp_path, {"b.parquet": pack_images(0)}) / "b.parquet"], bucket)
     for name in ("a", "a/labels.csv", "b.parquet"):
-        assert checked_sizes(f"{bucket}/{name}") == HELD_OUT
+        assert check_labels_and_count(f"{bucket}/{name}") == HELD_OUT
 
 
 def test_the_cached_images_of_a_table_follow_its_column_and_its_file(tmp_path):

@@ -13,8 +13,8 @@ from crossover_jax.trainer import data, tasks
 from crossover_jax.trainer.data import augment, search
 from crossover_jax.trainer.data.split import Draw
 from crossover_jax.trainer.settings.checks import flat_settings
-from crossover_jax.trainer.settings.resolve import with_plain_rules
-from crossover_jax.trainer.settings.stored import Recorded
+from crossover_jax.trainer.settings.resolve import with_config_rules
+from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.tasks.builtin import load_data
 from crossover_jax.trainer.tasks.images import training
 from tests.trainer.images.test_prepared import CLASSES, prepare
@@ -126,6 +126,6 @@ def test_with_data_a_given_test_split_is_taken_but_a_stored_run_keeps_its_own(pe
     keys = {"model": "mlp", "data": str(pets), "dataset.columns": "age=label"}
     default = trainer.load_config(**keys)
     given = trainer.load_config(**keys, **{"dataset.eval_split": "test"})
-    resumed = with_plain_rules(given, Recorded(flat_settings(default)))
+    resumed = with_config_rules(given, StoredSettings(flat_settings(default)))
     splits = [training.classifier_and_data(config)[1].evaluation.source.split for config in (default, given, resumed)]
     assert splits == ["validation", "test", "validation"]

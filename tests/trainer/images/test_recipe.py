@@ -9,7 +9,7 @@ import safetensors.numpy
 
 from crossover_jax import trainer
 from crossover_jax.trainer.core.optimizers import optimizer_at
-from crossover_jax.trainer.settings.checks import as_json, completed
+from crossover_jax.trainer.settings.checks import as_json, complete_recorded_values
 from tests.trainer.helpers import sigterm_at
 from tests.trainer.images import photos, resnets
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved
@@ -58,7 +58,7 @@ def test_a_run_from_before_the_key_goes_on_without_it(files):
 def test_a_run_of_version_0_5_keeps_the_length_of_its_steps(keys, began_with, files, tmp_path):
     expected = as_json(resolved(ONE_DEVICE, **files | keys | began_with))
     stored = {key: value for key, value in expected.items() if key != "step_factor"}
-    assert as_json(resolved(ONE_DEVICE, completed(stored), **files | keys)) == expected
+    assert as_json(resolved(ONE_DEVICE, complete_recorded_values(stored), **files | keys)) == expected
     (tmp_path / "copy.json").write_text(json.dumps(stored))
     assert as_json(resolved(ONE_DEVICE, config=tmp_path / "copy.json")) == expected
 

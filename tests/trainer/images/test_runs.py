@@ -15,7 +15,7 @@ from tests.released.archives import unpack_archive
 from tests.trainer.helpers import read_rows
 from tests.trainer.hub_server import hub  # noqa: F401  # a fixture
 from tests.trainer.images import resnets
-from tests.trainer.images.labelled import checked_sizes, packed, pictures, write
+from tests.trainer.images.labelled import check_labels_and_count, pack_images, pictures, write
 from tests.trainer.images.test_layouts import LAYOUTS, OTHERS, SPLIT, two
 from tests.trainer.images.test_task import config_for
 
@@ -72,16 +72,18 @@ def test_a_site_that_lacks_a_class_gets_the_labels_and_pixels_of_the_run(config)
 def test_a_data_set_of_the_hub_is_read_at_its_commit(layout, hub, tmp_path):  # noqa: F811
     commit = hub.publish("me/pets", write(tmp_path / "first", LAYOUTS[layout][0]), "dataset")
     hub.publish("me/pets", write(tmp_path / "later", {"train.zip": b"PK"}), "dataset")
-    assert checked_sizes("hf://datasets/me/pets", revision=commit) == SPLIT
+    assert check_labels_and_count("hf://datasets/me/pets", revision=commit) == SPLIT
     with pytest.raises(ValueError, match=r"with train\.zip: download the data set, unpack it"):
-        checked_sizes("hf://datasets/me/pets")
+        check_labels_and_count("hf://datasets/me/pets")
 
 
-@pytest.mark.parametrize("files", [two("a/{c}", "b/{c}"), {"a/1.parquet": packed(0), "b/1.parquet": packed(1, OTHERS)}])
+@pytest.mark.parametrize(
+    "files", [two("a/{c}", "b/{c}"), {"a/1.parquet": pack_images(0), "b/1.parquet": pack_images(1, OTHERS)}]
+)
 def test_the_splits_of_a_card_count(files, hub, tmp_path, capsys):  # noqa: F811
     card = "---\nconfigs:\n- data_files: [{split: train, path: a/**}, {split: test, path: b/**}]\n---\n"
-    hub.publish("me/pets", write(tmp_path, files | {"README.md": card, "c/1.parquet": packed(2)}), "dataset")
-    assert checked_sizes("hf://datasets/me/pets") == SPLIT
+    hub.publish("me/pets", write(tmp_path, files | {"README.md": card, "c/1.parquet": pack_images(2)}), "dataset")
+    assert check_labels_and_count("hf://datasets/me/pets") == SPLIT
     assert "c/1.parquet" in capsys.readouterr().out
 
 

@@ -126,7 +126,7 @@ def test_an_export_keeps_its_head_for_its_classes_and_gets_a_new_one_for_others(
 
 def test_a_head_that_is_kept_keeps_its_order_of_classes(data, tmp_path):
     task = tasks.make_task(config_for(resnets.write(tmp_path / "base", "original"), data))
-    head = resnets.tensors_of("original")["classifier.1.weight"]
+    head = resnets.make_tensors("original")["classifier.1.weight"]
     np.testing.assert_array_equal(np.asarray(task.pretrained.params["fc"]["kernel"]), head.T)
     batch = task.train_data.read(np.arange(3), None)
     assert [resnets.CLASSES[label] for label in batch["label"]] == ["cat", "dog", "eel"]

@@ -12,7 +12,7 @@ from PIL import Image
 
 from crossover_jax.trainer.data.images import crops
 from crossover_jax.trainer.tasks.images import pretrained
-from tests.needs import unavailable
+from tests.needs import skip_or_fail_in_ci
 from tests.trainer.images import photos, resnets
 from tests.trainer.images.test_task import run
 
@@ -43,7 +43,7 @@ def blocks_of_card(folder):
 def ask_transformers(program, folder):
     python = os.environ.get("CROSSOVER_JAX_ORACLE")
     if not python:
-        unavailable("$CROSSOVER_JAX_ORACLE names no Python with transformers: `make test-all` sets one up")
+        skip_or_fail_in_ci("$CROSSOVER_JAX_ORACLE names no Python with transformers: `make test-all` sets one up")
     command = [os.path.abspath(python), "-c", program]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr

@@ -20,7 +20,7 @@ import numpy as np
 from crossover_jax import islands, trainer
 from crossover_jax.islands.protocol.clock import Clock
 from crossover_jax.islands.simulated import Network, SimulatedIsland
-from crossover_jax.trainer.islands.program import label_of, make_island_program
+from crossover_jax.trainer.islands.program import make_island_program, site_label
 from crossover_jax.trainer.islands.sites import Sites
 from tests.islands.helpers import run
 
@@ -315,7 +315,7 @@ class Play:
         listening = {each: f"{each}:1" for each, other in history.sites.items() if other.listens}
         keys = made.exchange | {
             "patience": 20.0,
-            "label": label_of(made),
+            "label": site_label(made),
             "bind": f"{name}:1" if site.listens else None,
         }
         island = SimulatedIsland(self._network, islands.static(listening), name, like=state.params, **keys)

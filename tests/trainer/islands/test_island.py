@@ -31,7 +31,7 @@ from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.loading import load_config
 from experiments.islands import virtual
 from tests.trainer import slopes
-from tests.trainer.helpers import Service, changed, scalars, sigterm_at
+from tests.trainer.helpers import Service, override_config, read_scalars, sigterm_at
 
 
 @pytest.fixture
@@ -159,7 +159,9 @@ def test_who_comes_after_the_end_has_nothing_to_train(config, tmp_path, capsys):
     train(config, tmp_path / "a", settings(tmp_path, "a"))
     (row,) = rows(tmp_path / "a")
     for name in ("train/loss", "clock", "bits_per_byte", "learning_rate"):
-        assert scalars(tmp_path / "a")[name, 4] == pytest.approx(row[name])  # TensorBoard has the numbers of its row
+        assert read_scalars(tmp_path / "a")[name, 4] == pytest.approx(
+            row[name]
+        )  # TensorBoard has the numbers of its row
     train(config, tmp_path / "b", settings(tmp_path, "b"))
     assert rows(tmp_path / "b") == []
     assert "the run has ended, at 32 examples: nothing is left for island b. A new run" in capsys.readouterr().out
@@ -174,7 +176,7 @@ def test_an_island_that_is_started_again_after_the_end_says_if_it_has_missed_the
     config.steps = 2
     with pytest.raises(island.Preempted):
         train(config, tmp_path / "a", settings(tmp_path, "a"), on_step=sigterm_at(1))
-    island.say_ended(islands.directory(tmp_path / "roster"), 32)
+    island.mark_ended(islands.directory(tmp_path / "roster"), 32)
     train(config, tmp_path / "a", settings(tmp_path, "a"))
     assert "WARNING: island a has missed the end of the run" in capsys.readouterr().out
     (tmp_path / "roster" / ENDED).unlink()
@@ -205,14 +207,14 @@ def test_an_island_evaluates_logs_and_resumes_as_a_mesh_does(config, tmp_path, b
         train(config, bucket, settings(tmp_path, "a"), on_step=sigterm_at(7), wandb="gossip")
     assert checkpoints.read_record(bucket, 7)["best"][0] == 5
 
-    other = changed(config, seed=1, dataset__train_split="train[:50%]")
+    other = override_config(config, seed=1, dataset__train_split="train[:50%]")
     with pytest.raises(ValueError, match=r"seed is 0, not 1; .* --allow_config_change=.*seed") as error:
         train(other, bucket, settings(tmp_path, "a"))
     assert "dataset.train_split is train, not train[:50%]" in str(error.value)
     with pytest.raises(ValueError, match=r"^`config\.batch_size` must stay 16 in this workdir, got 32"):
-        train(changed(config, batch_size=32), bucket, settings(tmp_path, "a"))
+        train(override_config(config, batch_size=32), bucket, settings(tmp_path, "a"))
     with pytest.raises(ValueError, match=r"^`config\.checkpoint\.every` must be a number where `workdir` has"):
-        train(changed(config, checkpoint__every=None), bucket, settings(tmp_path, "a"))
+        train(override_config(config, checkpoint__every=None), bucket, settings(tmp_path, "a"))
 
     train(config, bucket, settings(tmp_path, "a"), wandb="gossip")
     found = rows(bucket)

@@ -10,7 +10,7 @@ from crossover_jax.islands.simulated import Network
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.islands import joining
 from crossover_jax.trainer.islands.program import make_island_program
-from crossover_jax.trainer.islands.terms import terms_of
+from crossover_jax.trainer.islands.terms import connection_terms
 from crossover_jax.trainer.settings import fitting
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.resolve import apply_task_rules
@@ -19,20 +19,20 @@ from tests.trainer.helpers import sigterm_at
 from tests.trainer.launchers import free_port
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved, with_documents  # noqa: F401  # a fixture
 from tests.trainer.settings import resolving
-from tests.trainer.slopes import task_of
+from tests.trainer.slopes import make_slope_task
 
 ISLAND = ONE_DEVICE._replace(is_island=True)
 
 
 def program(count, stored=None, **keys):
     config, task, _ = apply_task_rules(
-        resolved(ISLAND, stored, task=task_of(count, 1), **keys), ISLAND, jax.devices()[:1]
+        resolved(ISLAND, stored, task=make_slope_task(count, 1), **keys), ISLAND, jax.devices()[:1]
     )
     return make_island_program(config, task=task)
 
 
 def alone(folder, *, on_step=None, local_batch_size=None, allow=(), **keys):
-    config = trainer.load_config(task=task_of(40, 1), num_workers=1, eval_every=100, **keys)
+    config = trainer.load_config(task=make_slope_task(40, 1), num_workers=1, eval_every=100, **keys)
     options = {"name": "a", "roster": folder / "roster", "plain_text": True, "patience": 1.0, "on_step": on_step}
     options |= {"local_batch_size": local_batch_size, "resume": trainer.Resume(allow=allow)}
     return trainer.train_island(config, folder / "a", devices=jax.devices()[:1], **options)[1]
@@ -49,7 +49,7 @@ def alone(folder, *, on_step=None, local_batch_size=None, allow=(), **keys):
 def test_a_founder_and_a_late_site_agree(counts, batch_sizes, expected):
     a, b = map(program, counts)
     assert [a.examples, b.examples] == batch_sizes
-    assert terms_of(a.config, a.program.task) == terms_of(b.config, b.program.task)
+    assert connection_terms(a.config, a.program.task) == connection_terms(b.config, b.program.task)
     sites = {"a": virtual_sites.Site(a, 0.1), "b": virtual_sites.Site(b, 0.1, starts_at=3.0)}
     results = virtual_sites.train(sites, Network(latency=0.005), wait=1.0, cut=whole())
     for result in results.values():
@@ -58,9 +58,9 @@ def test_a_founder_and_a_late_site_agree(counts, batch_sizes, expected):
 
 
 def test_a_stored_run_of_version_0_4_keeps_the_preset_and_its_terms():
-    made = program(40, as_json(resolved(ISLAND, task=task_of(40, 1))))
+    made = program(40, as_json(resolved(ISLAND, task=make_slope_task(40, 1))))
     assert (made.examples, made.total_for(40, made.batch_size_for([64, 8]))) == (64, 3 * 128)
-    assert "--config.fitted" not in terms_of(made.config, made.program.task)
+    assert "--config.fitted" not in connection_terms(made.config, made.program.task)
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_a_newcomer_on_a_list_learns_it_from_a_peer(peer_settings, batch_size, t
     address = f"127.0.0.1:{free_port()}"
     roster = islands.static({"a": address, "b": f"127.0.0.1:{free_port()}"})
     params = {"w": jax.numpy.zeros(1)}
-    config = trainer.load_config(task=task_of(40, 1), num_workers=2)
+    config = trainer.load_config(task=make_slope_task(40, 1), num_workers=2)
     with contextlib.ExitStack() as stack:
         if peer_settings is not None:
             peer = islands.Island(
@@ -126,8 +126,8 @@ def test_long_chats_of_a_site_that_joins_are_not_cut_to_the_founders(founder, ex
     else:
         told = as_json(fitted(config))
         assert told["dataset.sequence"] == 64
-    monkeypatch.setattr(joining, "_asked", lambda *_: told)
+    monkeypatch.setattr(joining, "_fetch_peer_settings", lambda *_: told)
     config = joining.config_of_run(trainer.load_config(**with_documents([1500] * 300)), {}, None, "b", None, 0)
-    config = fitted(resolving.resolved(config, hosts=1, is_island=True))
+    config = fitted(resolving.resolve_for_hosts(config, hosts=1, is_island=True))
     assert (config.dataset.sequence, config.batch_size) == expected
     assert config.fitted == told.get("fitted", "none")

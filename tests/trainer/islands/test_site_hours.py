@@ -22,7 +22,7 @@ from crossover_jax.islands.network import keys
 from crossover_jax.islands.network.validity import check_keys
 from crossover_jax.trainer import checkpoints, island
 from crossover_jax.trainer.checkpoints.model import read_model
-from crossover_jax.trainer.islands.terms import terms_of
+from crossover_jax.trainer.islands.terms import connection_terms
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.processes import Preemption
 from crossover_jax.trainer.tasks import language
@@ -70,7 +70,7 @@ def test_a_founder_that_stays_alone_warns_and_reads_all_of_its_data(tmp_path, mo
         return step(self, state, batch, steps_before)
 
     monkeypatch.setattr(island.IslandJob, "step", watched)
-    task = slopes.task_of(384, 1)
+    task = slopes.make_slope_task(384, 1)
     config = trainer.load_config(task=task, epochs=1.0, **{"checkpoint.every": None})
     _, rows = alone(config, tmp_path / "a", devices=jax.devices()[:1], local_batch_size=48)
     np.testing.assert_array_equal(np.sort(seen, None), np.sort(task.train_data["x"]))
@@ -108,7 +108,7 @@ def test_keys_that_expire_soon_warn_and_mixed_up_ones_are_refused(tmp_path, monk
 def test_a_site_whose_tokens_mean_something_else_is_refused_by_name(part, tmp_path):
     def site(name, roster):
         config = trainer.load_config(model=tmp_path / name, data="chat.jsonl")
-        terms = terms_of(config, language.make_task(config, with_data=False))
+        terms = connection_terms(config, language.make_task(config, with_data=False))
         return islands.Island(roster, name, like=np.ones(4, "f4"), cut=whole(), tls=None, terms=terms)
 
     for name in "ab":

@@ -11,7 +11,7 @@ from crossover_jax.islands.simulated import Network, SimulatedIsland
 from crossover_jax.trainer.islands import objective
 from crossover_jax.trainer.islands.program import make_island_program
 from experiments.islands.virtual_sites import Site, train
-from tests.trainer.slopes import task_of
+from tests.trainer.slopes import make_slope_task
 
 slow = functools.partial(pytest.param, marks=pytest.mark.slow)
 
@@ -19,7 +19,7 @@ slow = functools.partial(pytest.param, marks=pytest.mark.slow)
 @functools.cache
 def program(count, slope, optimizer="sgd", *, terms=None, batch=64, islands=2, **keys):
     keys |= {"schedule.learning_rate": 0.01 if optimizer == "sgd" else 0.04, "batch_size": islands * batch}
-    task = task_of(count, slope, terms)
+    task = make_slope_task(count, slope, terms)
     config = trainer.load_config(task=task, optimizer=optimizer, num_workers=islands, epochs=1.0, **keys)
     return make_island_program(config, run_batch_size=128)
 
@@ -115,4 +115,4 @@ def test_a_peer_whose_figures_are_out_of_bounds_is_left_out_of_the_plan(key):
     good = dict.fromkeys(objective.BOUNDS, 1)
     low, high = objective.BOUNDS[key]
     told = {"a": good, "b": good | {key: low - 1}, "c": good | {key: 2 * high}, "d": {key: 1}}
-    assert objective.members_of({name: Entry("x", figures, 0) for name, figures in told.items()}).keys() == {"a"}
+    assert objective.parse_members({name: Entry("x", figures, 0) for name, figures in told.items()}).keys() == {"a"}

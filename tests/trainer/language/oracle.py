@@ -26,7 +26,7 @@ def load(folder):
     return model.eval()
 
 
-def of_documents(model, job):
+def evaluate_documents(model, job):
     """Compute the first document's logits, and the mean loss and gradient of all documents, without packing."""
     import torch
 
@@ -49,7 +49,7 @@ def of_documents(model, job):
     return results
 
 
-def of_prompts(model, job):
+def generate_greedily(model, job):
     """Decode greedily after each prompt, which is a list of ids or a user's turn for the model's tokenizer."""
     import torch
     import transformers
@@ -71,7 +71,7 @@ def of_prompts(model, job):
     return results
 
 
-def of_matrix(matrix):
+def quantize_matrix(matrix):
     import torch
     from bitsandbytes import functional
 
@@ -80,7 +80,7 @@ def of_matrix(matrix):
     return {"codes": codes.numpy(), "scales": state.absmax.numpy(), "values": values.numpy()}
 
 
-def of_model_type(model_type):
+def get_default_config(model_type):
     import transformers
 
     return {"config": transformers.AutoConfig.for_model(model_type).to_json_string(use_diff=False)}
@@ -92,13 +92,13 @@ def main(jobs, out):
         model = load(job["folder"]) if "folder" in job else None
         own = {}
         if "matrix" in job:
-            own |= of_matrix(job["matrix"])
+            own |= quantize_matrix(job["matrix"])
         if "model_type" in job:
-            own |= of_model_type(job["model_type"])
+            own |= get_default_config(job["model_type"])
         if "documents" in job:
-            own |= of_documents(model, job)
+            own |= evaluate_documents(model, job)
         if "prompts" in job:
-            own |= of_prompts(model, job)
+            own |= generate_greedily(model, job)
         results |= {f"{name}/{key}": value for key, value in own.items()}
     np.savez(out, **results)
 

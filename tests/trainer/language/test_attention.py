@@ -66,9 +66,9 @@ def on_cpu(monkeypatch):
 
     monkeypatch.setattr(jax.nn, "dot_product_attention", stand_in)
     monkeypatch.setitem(attention.KERNELS, "splash", partial(fused.splash, interpret=True))
-    kernel_choice.failure.cache_clear()
+    kernel_choice.find_failure.cache_clear()
     yield calls
-    kernel_choice.failure.cache_clear()
+    kernel_choice.find_failure.cache_clear()
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def model_gradient(workers, kernel, monkeypatch, **options):
         return jax.value_and_grad(lambda params: mean_loss(task, Variables(params), batch))(task.init(KEY).params)
 
     pairs = workers.num_workers // 2 if isinstance(workers, cj.SharedDevices) else 1
-    batch = jax.tree.map(lambda x: np.stack([x, x[::-1]] * pairs), tiny.packed())
+    batch = jax.tree.map(lambda x: np.stack([x, x[::-1]] * pairs), tiny.make_packed_batch())
     return cj.per_worker(step, workers, donate=()), batch
 
 
@@ -207,7 +207,7 @@ def test_cudnn_lowers_for_gpus(layout, monkeypatch):
     ],
 )
 def test_a_fused_kernel_is_chosen_where_it_serves(device, changes, kernel, reason, monkeypatch):
-    monkeypatch.setattr(kernel_choice, "failure", lambda *_: None)
+    monkeypatch.setattr(kernel_choice, "find_failure", lambda *_: None)
     fields = {"dtype": "bfloat16", "length": 2048, "is_present": True} | changes
     run = {name: fields.pop(name) for name in ("dtype", "length", "is_present")}
     choice = kernel_choice.choose("auto", dataclasses.replace(LLAMA, **fields), target=device, **run)
@@ -235,7 +235,7 @@ def started_on(device, monkeypatch, capsys, **options):
     monkeypatch.setattr(target, "current", lambda: device)
     config = config_of("decoder", num_heads=2, **options)
     config.dataset.sequence = 64
-    task = language.language_task(config, train_data=tiny.packed(), eval_data=tiny.packed())
+    task = language.language_task(config, train_data=tiny.make_packed_batch(), eval_data=tiny.make_packed_batch())
     return task.model.kernel, capsys.readouterr().out
 
 

@@ -12,7 +12,7 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax.costs.compiled import traffic
-from crossover_jax.trainer.core.program import batch_spec, place_workers, program_of
+from crossover_jax.trainer.core.program import batch_spec, build_program, place_workers
 from crossover_jax.trainer.hardware.compile_only import attention_options
 from crossover_jax.trainer.models.language import layers, target
 from crossover_jax.trainer.tasks import language
@@ -31,8 +31,8 @@ def lowered_step(folder, fields, devices, *, sequence, rank=None, micro_batches=
     with target.planning(target.Target.of(devices[0])):
         task = dataclasses.replace(language.make_task(config, with_data=False), mean_weight=sequence)
     mesh = place_workers(config, devices)
-    program = program_of(config, task, mesh, num_steps=10)
-    batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((rows, sequence), x.dtype), tiny.packed())
+    program = build_program(config, task, mesh, num_steps=10)
+    batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((rows, sequence), x.dtype), tiny.make_packed_batch())
     lowered = program.step.lower(
         cj.abstract_copies(program.shapes, mesh, specs=program.specs),
         cj.abstract_copies(batch, mesh, specs=batch_spec(mesh, 1)),
@@ -74,7 +74,7 @@ def test_the_mlp_in_chunks_gives_the_results_of_transformers(name, tmp_path, mon
 def test_the_reference_of_differences_has_the_dtype_of_the_files_in_new_runs(is_narrow, dtypes, tmp_path):
     config = config_of(tiny.write("qwen2", tmp_path / "m"))
     config.update(num_workers=2, differences=True, narrow_reference=is_narrow)
-    state = program_of(config, language.make_task(config, with_data=False), 2, num_steps=10).shapes
+    state = build_program(config, language.make_task(config, with_data=False), 2, num_steps=10).shapes
     assert {leaf.dtype.name for leaf in jax.tree.leaves(state.params)} == {"float32"}
     assert {leaf.dtype.name for leaf in jax.tree.leaves(state.algorithm) if leaf.ndim > 1} == dtypes
 

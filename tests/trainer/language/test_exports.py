@@ -21,7 +21,7 @@ from crossover_jax.trainer.checkpoints import omissions
 from crossover_jax.trainer.huggingface import pretrained, repository, saving, weights
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
-from tests.needs import unavailable
+from tests.needs import skip_or_fail_in_ci
 from tests.released import inputs, make
 from tests.trainer import hub_server
 from tests.trainer.documents import tokenizer_cases
@@ -198,7 +198,9 @@ def test_each_spelling_of_an_exports_rope_is_enough(name, tmp_path):
 def oracles():
     """The Pythons with peft and transformers 5, and if there is one with transformers 4."""
     if not os.environ.get("CROSSOVER_JAX_ORACLE"):
-        unavailable("$CROSSOVER_JAX_ORACLE names no Python with transformers and peft: `make test-all` sets one up")
+        skip_or_fail_in_ci(
+            "$CROSSOVER_JAX_ORACLE names no Python with transformers and peft: `make test-all` sets one up"
+        )
     return [os.environ[name] for name in ("CROSSOVER_JAX_ORACLE", "CROSSOVER_JAX_ORACLE_4") if os.environ.get(name)]
 
 
@@ -208,8 +210,8 @@ def test_transformers_finds_the_loss_of_the_original_in_an_export_of_each_family
     for name in IN_BOTH_SPELLINGS:
         source = pretrained.open_model(str(tiny.write(name, tmp_path / name / "original")))
         saving.write_model(tmp_path / name, source, source.stored, "", has_chats=True)
-        jobs[name] = tiny.unpacked(tiny.packed()) | {"folder": tmp_path / name}
-    stored = tiny.by_job(tiny.EXPECTED)
+        jobs[name] = tiny.unpack_batch(tiny.make_packed_batch()) | {"folder": tmp_path / name}
+    stored = tiny.load_results(tiny.EXPECTED)
     for python in oracles():
         monkeypatch.setenv("CROSSOVER_JAX_ORACLE", python)
         losses = {name: float(results["loss"]) for name, results in tiny.ask_oracle(jobs, tmp_path).items()}
@@ -240,7 +242,9 @@ def test_the_cards_code_gives_the_trained_answer_and_stops(tmp_path, capsys):
     base = tokenizer_cases.write("qwen", tmp_path / "base")
     (base / "config.json").write_text(json.dumps(fields))
     (base / "chat_template.jinja").write_text(CHATML)
-    safetensors.numpy.save_file(tiny.drawn(tiny.shapes_of(fields)), base / "model.safetensors", {"format": "pt"})
+    safetensors.numpy.save_file(
+        tiny.make_random_tensors(tiny.list_tensor_shapes(fields)), base / "model.safetensors", {"format": "pt"}
+    )
     chat = {"messages": [{"role": "user", "content": "What is gossip?"}, {"role": "assistant", "content": "Yes"}]}
     (tmp_path / "chat.jsonl").write_text(f"{json.dumps(chat)}\n" * 8)
     config = trainer.load_config(

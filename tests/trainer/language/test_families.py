@@ -68,7 +68,7 @@ PUBLISHED = {
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_a_published_config_gives_its_number_of_weights(name):
     fields, sizes, windows, count = PUBLISHED[name]
-    source = pretrained.of_fields(fields | dict(zip(SIZES.split(), sizes, strict=True)), name)
+    source = pretrained.from_config_fields(fields | dict(zip(SIZES.split(), sizes, strict=True)), name)
     _, shapes, _ = LanguageModel(source, None, "float32", remat=False).abstract()
     assert sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(shapes)) == count
     assert list(source.architecture.windows[:6]) == windows
@@ -110,7 +110,7 @@ def test_a_tokenizer_may_have_a_token_without_embedding_that_no_prompt_uses(tmp_
 
 def test_operations_are_counted_for_the_weights_and_the_visible_scores():
     fields = tiny.COMMON | tiny.CONFIGS["ministral"]
-    shapes = tiny.shapes_of(fields)
+    shapes = tiny.list_tensor_shapes(fields)
     weights = sum(math.prod(shape) for name, shape in shapes.items() if "proj" in name or "head" in name)
     pairs = sum(min(place + 1, window) for window in (50, 11, 11) for place in range(50))
     flops = architecture.flops_per_token(architecture.read(fields, "a test"), 50, frozen=False)

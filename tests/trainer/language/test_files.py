@@ -95,7 +95,7 @@ def test_the_digest_of_a_base_follows_its_bytes_and_not_its_place(tmp_path):
 
 
 def test_shards_are_written_and_slices_are_read_as_numpy_has_them(tmp_path):
-    arrays = tiny.drawn({"a": (5, 7), "b": (5, 7)})
+    arrays = tiny.make_random_tensors({"a": (5, 7), "b": (5, 7)})
     tensors.write_folder(tmp_path, arrays, shard_bytes=200)
     assert list(safetensors.numpy.load_file(tmp_path / "model-00002-of-00002.safetensors")) == ["b"]
     lazy = tensors.stack(list(tensors.read_folder(tmp_path).values())).transpose(2, 0, 1)
@@ -112,7 +112,7 @@ def test_tokens_are_sampled_with_their_probabilities():
 
 def test_text_is_streamed_in_whole_characters():
     of_bytes = tokenizer.of_bytes()
-    assert list(generate.pieces(of_bytes, [65], [*"é€!".encode(), 256])) == ["é", "€", "!", ""]
+    assert list(generate.decode_incrementally(of_bytes, [65], [*"é€!".encode(), 256])) == ["é", "€", "!", ""]
 
 
 def test_a_base_model_that_chats_stops_at_the_end_of_its_turn(tmp_path, monkeypatch):

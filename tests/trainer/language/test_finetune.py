@@ -15,7 +15,7 @@ from crossover_jax.trainer.export import export
 from crossover_jax.trainer.models.language import layers
 from crossover_jax.trainer.tasks import language
 from crossover_jax.trainer.train import train
-from tests.trainer.helpers import assert_same_bits, changed, lasting, read_rows, sigterm_at
+from tests.trainer.helpers import assert_same_bits, drop_timings, override_config, read_rows, sigterm_at
 from tests.trainer.language import tiny
 from tests.trainer.language.test_model import config_of, mean_loss, variables_of
 
@@ -90,10 +90,13 @@ def test_a_stopped_run_resumes_to_the_same_bits_and_only_on_the_same_base(config
     with pytest.raises(processes.Preempted):
         train(config, tmp_path / "run", devices=one, on_step=sigterm_at(1))
     with pytest.raises(ValueError, match="frozen weights"):
-        train(changed(config, model__name=str(tiny.write("llama", tmp_path / "other", rope_theta=7))), tmp_path / "run")
+        train(
+            override_config(config, model__name=str(tiny.write("llama", tmp_path / "other", rope_theta=7))),
+            tmp_path / "run",
+        )
     state, _ = train(config, tmp_path / "run", devices=one)
     assert_same_bits(state, whole)
-    assert lasting(read_rows(tmp_path / "run"))[-1] == lasting(rows)[-1]
+    assert drop_timings(read_rows(tmp_path / "run"))[-1] == drop_timings(rows)[-1]
 
 
 KILLED = """
@@ -136,13 +139,13 @@ def test_fsdp_and_tensor_axes_inside_workers_change_nothing(config, name, rank, 
     monkeypatch.setattr(layers, "MLP_TOKENS", 50)
     model = tiny.write(name, tmp_path / "model", attention_dropout=0.0)
     # SGD, because Adam magnifies the rounding of gradients that are zero in theory.
-    config = changed(config, model__name=str(model), lora__rank=rank, checkpoint__every=None, optimizer="sgd")
+    config = override_config(config, model__name=str(model), lora__rank=rank, checkpoint__every=None, optimizer="sgd")
     config.adamw = finetune.default.get_config().adamw
     with config.unlocked():
         config.model.options.update(options)
     config.micro_batches = 2 if options else 1
     plain, plain_rows = train(config, tmp_path / "plain", devices=jax.devices()[:1])
-    inner = changed(config, simulate="no", inner__fsdp=2, inner__tensor=2)
+    inner = override_config(config, simulate="no", inner__fsdp=2, inner__tensor=2)
     sharded, rows = train(inner, tmp_path / "sharded", devices=jax.devices()[:8])
     assert rows[-1]["eval/mean/loss"] == pytest.approx(plain_rows[-1]["eval/mean/loss"], abs=1e-4)
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5), sharded.params, plain.params)
@@ -158,10 +161,10 @@ def test_transformers_and_peft_find_the_reported_loss_and_our_answer_in_each_exp
     others = {"qwen3": None, "decoder": None, "mistral": None, "gemma3": None, "gemma3_respelled": 2}
     for name, rank in others.items():
         model = name if name == "decoder" else tiny.write(name, tmp_path / f"{name}-base")
-        _, rows = train(changed(config, model__name=str(model), lora__rank=rank), tmp_path / f"{name}-run")
+        _, rows = train(override_config(config, model__name=str(model), lora__rank=rank), tmp_path / f"{name}-run")
         reported[name] = rows[-1]["eval/mean/loss"]
         export(tmp_path / f"{name}-run", tmp_path / name)
-    job = tiny.unpacked(held_out(config)) | {"prompts": [QUESTION], "max_new_tokens": 8}
+    job = tiny.unpack_batch(held_out(config)) | {"prompts": [QUESTION], "max_new_tokens": 8}
     theirs = tiny.ask_oracle({name: job | {"folder": tmp_path / name} for name in reported}, tmp_path)
     for name, loss in reported.items():
         assert theirs[name]["loss"] == pytest.approx(loss, abs=1e-4), name

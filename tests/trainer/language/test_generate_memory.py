@@ -62,7 +62,7 @@ def test_the_gpus_that_trained_a_model_hold_it_and_exchange_no_weights(case, tmp
     with target.planning(target.Target.of(devices[0])):
         description = model_of(config_of(case, tmp_path))
         graphdef, _, adapters = description.abstract()
-        shapes = generate.sharded_to_fit(description.stored_variables()._replace(params=adapters), devices)
+        shapes = generate.shard_to_fit(description.stored_variables()._replace(params=adapters), devices)
     model = bind(graphdef, shapes)
     mesh = jax.tree.leaves(shapes)[0].sharding.mesh
     tokens = jax.ShapeDtypeStruct((1, 1), "int32", sharding=NamedSharding(mesh, P()))

@@ -59,7 +59,7 @@ def ours(config, batch):
 
 def of_tiny(name, folder, **options):
     rank = tiny.ADAPTER["r"] if name == "adapter" else None
-    results = ours(config_of(tiny.write(name, folder / "ours"), rank, **options), tiny.packed())
+    results = ours(config_of(tiny.write(name, folder / "ours"), rank, **options), tiny.make_packed_batch())
     return results | {"logits": results["logits"][tiny.LENGTHS[1] :][: tiny.LENGTHS[0]]}
 
 
@@ -71,7 +71,7 @@ def greedy(folder, prompt, count):
 
 @functools.cache
 def expected():
-    return tiny.by_job(tiny.EXPECTED)
+    return tiny.load_results(tiny.EXPECTED)
 
 
 def assert_as_stored(name, results, tolerance=1e-4):
@@ -97,7 +97,7 @@ def test_greedy_tokens_are_those_stored_of_transformers(name, tmp_path):
 def test_an_adapter_without_lora_is_merged_into_the_weights_that_are_trained(tmp_path):
     task = language.make_task(config_of(tiny.write("adapter", tmp_path / "adapter")), with_data=False)
     assert task.frozen is None
-    loss = jax.jit(functools.partial(mean_loss, task))(variables_of(task), tiny.packed())
+    loss = jax.jit(functools.partial(mean_loss, task))(variables_of(task), tiny.make_packed_batch())
     assert loss == pytest.approx(expected()["adapter"]["loss"], abs=1e-4)
 
 
@@ -107,7 +107,9 @@ def test_bfloat16_computes_nearly_the_same_from_a_base_in_the_type_of_its_files(
 
     def first_step(frozen):
         params = task.init(KEY).params
-        return jax.value_and_grad(lambda p: mean_loss(task, Variables(p, frozen=frozen), tiny.packed()))(params)
+        return jax.value_and_grad(lambda p: mean_loss(task, Variables(p, frozen=frozen), tiny.make_packed_batch()))(
+            params
+        )
 
     loss, gradients = jax.jit(first_step)(jax.tree.map(np.asarray, task.frozen))
     assert 1e-5 < abs(loss - expected()["qwen2"]["loss"]) < 0.02  # new adapters change nothing
@@ -117,7 +119,7 @@ def test_bfloat16_computes_nearly_the_same_from_a_base_in_the_type_of_its_files(
 
 def test_attention_is_dropped_in_training_alone(tmp_path):
     task = language.make_task(config_of(tiny.write("llama", tmp_path / "m")), with_data=False)
-    loss = jax.jit(functools.partial(mean_loss, task, variables_of(task), tiny.packed(), train=True))
+    loss = jax.jit(functools.partial(mean_loss, task, variables_of(task), tiny.make_packed_batch(), train=True))
     losses = [float(loss(key=jax.random.key(seed))) for seed in (0, 0, 1)]
     assert losses[0] == losses[1] != losses[2]
     assert abs(losses[0] - expected()["llama"]["loss"]) > 1e-3
@@ -159,7 +161,7 @@ def test_cross_entropy_in_chunks_is_that_of_optax_and_never_holds_all_logits():
 def test_the_program_does_not_grow_with_depth_and_remat_stores_less():
     def lowered(**options):
         task = language.make_task(config_of("decoder", width=16, **options), with_data=False)
-        gradient = jax.grad(lambda params: mean_loss(task, Variables(params), tiny.packed()))
+        gradient = jax.grad(lambda params: mean_loss(task, Variables(params), tiny.make_packed_batch()))
         return jax.jit(gradient).lower(jax.eval_shape(task.init, KEY).params)
 
     deep = lowered(num_layers=32)
@@ -170,7 +172,7 @@ def test_the_program_does_not_grow_with_depth_and_remat_stores_less():
 
 @pytest.mark.slow
 def test_every_logit_and_gradient_is_that_of_transformers(tmp_path):
-    for name, theirs in tiny.of_transformers(tmp_path).items():
+    for name, theirs in tiny.run_transformers(tmp_path).items():
         assert_as_stored(name, theirs, 1e-5)
         assert theirs.pop("tokens/0").tolist() == expected()[name]["tokens"].tolist()
         found = of_tiny(name, tmp_path / "ours" / name)
@@ -188,7 +190,7 @@ def test_smollm2_has_the_logits_and_the_answer_that_it_has_in_transformers(tmp_p
     positions = np.arange(tokens.size)[None]
     batch = {"tokens": tokens, "positions": positions, "segments": np.ones_like(tokens), "trained": positions > 0}
     job = {"folder": hub.model_folder(SMOL), "prompts": [question], "max_new_tokens": 24, "gradients": True}
-    theirs = tiny.ask_oracle({"smol": job | tiny.unpacked(batch)}, tmp_path)["smol"]
+    theirs = tiny.ask_oracle({"smol": job | tiny.unpack_batch(batch)}, tmp_path)["smol"]
     for key, value in ours(config_of(SMOL), batch).items():
         np.testing.assert_allclose(value, theirs[key], rtol=0, atol=1e-3, err_msg=key)
     generate.main([SMOL, f"--prompt={question}", "--max_new_tokens=24"])

@@ -10,7 +10,7 @@ from crossover_jax import trainer
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.tasks import language
-from tests.trainer.helpers import changed
+from tests.trainer.helpers import override_config
 from tests.trainer.language import tiny
 from tests.trainer.language.test_finetune import answer, held_out
 from tests.trainer.language.test_finetune import config as config
@@ -31,13 +31,13 @@ def test_the_model_without_adapters_is_the_base(tmp_path):
 
     config = config_of(tiny.write("adapter", tmp_path / "m"), tiny.ADAPTER["r"])
     task = trainer.language_task(config, loss=change, with_data=False)
-    stored = tiny.by_job(tiny.EXPECTED)
-    loss = jax.jit(lambda variables: mean_loss(task, variables, tiny.packed()))(variables_of(task))
+    stored = tiny.load_results(tiny.EXPECTED)
+    loss = jax.jit(lambda variables: mean_loss(task, variables, tiny.make_packed_batch()))(variables_of(task))
     assert loss == pytest.approx(stored["adapter"]["loss"] - stored[tiny.ADAPTED]["loss"], abs=1e-4)
 
     task = trainer.language_task(config_of("decoder"), loss=change, with_data=False)
     with pytest.raises(ValueError, match="add --lora"):
-        jax.eval_shape(lambda: mean_loss(task, task.init(KEY), tiny.packed()))
+        jax.eval_shape(lambda: mean_loss(task, task.init(KEY), tiny.make_packed_batch()))
 
 
 def test_workers_split_an_evaluation_unless_the_loss_itself_couples_rows(config):
@@ -45,7 +45,7 @@ def test_workers_split_an_evaluation_unless_the_loss_itself_couples_rows(config)
         terms = language.next_token_loss(model, batch, **options)
         return terms._replace(value=terms.value - terms.value.mean())
 
-    config = changed(config, task_version=3)
+    config = override_config(config, task_version=3)
     for task, is_coupled in [(str(EXAMPLE), False), (trainer.language_task(config, loss=centered), True)]:
         assert bool(tasks.make_task(with_arguments(config, task=task, algorithm=None)).couples_examples) == is_coupled
 
@@ -53,7 +53,7 @@ def test_workers_split_an_evaluation_unless_the_loss_itself_couples_rows(config)
 @pytest.mark.slow
 def test_the_example_trains_on_a_quantized_base_and_exports_what_it_reported(config, tmp_path, capsys):
     batch = held_out(config)
-    config = changed(config, task=str(EXAMPLE))
+    config = override_config(config, task=str(EXAMPLE))
     with config.unlocked():
         config.model.options.quantize = "nf4"
     _, rows = trainer.train(config, tmp_path / "run", devices=jax.devices()[:1])
@@ -68,7 +68,7 @@ def test_the_example_trains_on_a_quantized_base_and_exports_what_it_reported(con
     assert "a base in nf4" in (tmp_path / "adapter" / "README.md").read_text()
     assert answer(capsys, tmp_path / "run") == answer(capsys, tmp_path / "merged")
     assert answer(capsys, tmp_path / "run", "--no_user_code") == answer(capsys, tmp_path / "merged")
-    jobs = {name: tiny.unpacked(batch) | {"folder": tmp_path / name} for name in ("adapter", "merged")}
+    jobs = {name: tiny.unpack_batch(batch) | {"folder": tmp_path / name} for name in ("adapter", "merged")}
     theirs = tiny.ask_oracle(jobs, tmp_path)
     assert theirs["merged"]["loss"] == pytest.approx(last["cross_entropy"], abs=1e-4)
     # peft puts the adapter on the original weights; we round them as the adapter records, unless told not to.

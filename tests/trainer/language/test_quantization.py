@@ -29,8 +29,8 @@ def digest_of(*arrays):
 
 
 def parts(kind, values):
-    codes = quantization.codes_of(kind, values)
-    scales = quantization.scales_of(kind, values)
+    codes = quantization.compute_codes(kind, values)
+    scales = quantization.compute_scales(kind, values)
     dequantize = jax.jit(partial(quantization.dequantize, kind, columns=values.shape[1], dtype="float32"))
     return codes, scales, dequantize(codes, scales)
 
@@ -63,7 +63,7 @@ def test_any_slice_has_the_nearest_levels_of_whole_blocks(kind, block, levels, t
     monkeypatch.setattr(quantized, "VALUES_AT_ONCE", 700)
     tensors.write_folder(tmp_path, {f"{NAME}.weight": values})
     stored = tensors.read_folder(tmp_path)
-    lazy = quantized.quantized(stored, kind) | quantized.dequantized(stored, kind)
+    lazy = quantized.quantize_projections(stored, kind) | quantized.round_projections(stored, kind)
     for name, whole in (("codes", codes), ("scales", scales), ("weight", rounded)):
         index = (slice(2, 31), slice(whole.shape[1] // 2, None))
         np.testing.assert_array_equal(lazy[f"{NAME}.{name}"][index].astype(whole.dtype), whole[index])
@@ -72,11 +72,13 @@ def test_any_slice_has_the_nearest_levels_of_whole_blocks(kind, block, levels, t
 @pytest.mark.parametrize("kind", ["nf4", pytest.param("int8", marks=pytest.mark.slow)])
 def test_a_quantized_base_is_the_plain_model_on_its_dequantized_weights(kind, tmp_path):
     config = partial(config_of, tiny.write("adapter", tmp_path / "m"), tiny.ADAPTER["r"])
-    results = ours(config(quantize=kind), tiny.packed())
-    assert abs(results["loss"] - tiny.by_job(tiny.EXPECTED)["adapter"]["loss"]) > 1e-4
+    results = ours(config(quantize=kind), tiny.make_packed_batch())
+    assert abs(results["loss"] - tiny.load_results(tiny.EXPECTED)["adapter"]["loss"]) > 1e-4
     base = language.model_of(config(quantize=kind)).base_tensors()
     tensors.write_folder(tmp_path / "m-base", {name: np.array(tensor[...]) for name, tensor in base.items()})
-    jax.tree.map(partial(np.testing.assert_allclose, atol=1e-5, rtol=0), results, ours(config(), tiny.packed()))
+    jax.tree.map(
+        partial(np.testing.assert_allclose, atol=1e-5, rtol=0), results, ours(config(), tiny.make_packed_batch())
+    )
 
 
 def test_the_format_is_checked_and_part_of_the_bases_digest(tmp_path):

@@ -121,7 +121,7 @@ def test_transformers_loads_the_export_and_finds_the_loss_that_both_report(folde
     config = config_of(json.loads((site / "runs" / "island-b" / CONFIG).read_text()))
     config.dataset.data_dir = str(folder / "chat.jsonl")
     held_out = tasks.make_task(config).eval_data
-    job = tiny.unpacked(held_out.read(np.arange(len(held_out)), None))
+    job = tiny.unpack_batch(held_out.read(np.arange(len(held_out)), None))
     models = {"base": folder / "model", "adapter": site / "adapter", "merged": site / "merged"}
     theirs = tiny.ask_oracle({name: job | {"folder": model} for name, model in models.items()}, tmp_path)
     for name in HOSTS:

@@ -17,7 +17,7 @@ import numpy as np
 import safetensors.numpy
 
 from crossover_jax.trainer.huggingface import tokenizer
-from tests.needs import unavailable
+from tests.needs import skip_or_fail_in_ci
 
 HERE = pathlib.Path(__file__).parent
 EXPECTED = HERE / "expected.npz"
@@ -142,7 +142,7 @@ def random(name):
     return np.random.RandomState(zlib.crc32(name.encode()))  # its streams never change
 
 
-def shapes_of(config):
+def list_tensor_shapes(config):
     """Return the name and shape of each tensor that transformers expects for a config."""
     kind, width, inner = config["model_type"], config["hidden_size"], config["intermediate_size"]
     head_dim = config.get("head_dim", width // config["num_attention_heads"])
@@ -174,7 +174,7 @@ def shapes_of(config):
     return shapes
 
 
-def drawn(shapes, dtype=np.float32):
+def make_random_tensors(shapes, dtype=np.float32):
     return {
         name: (random(name).normal(1.0 if "norm" in name else 0.0, 0.25, shape)).astype(dtype)
         for name, shape in shapes.items()
@@ -191,9 +191,11 @@ def write(name, folder, **changes):
     (folder / "generation_config.json").write_text(json.dumps(GENERATION))
     tokenizer.of_bytes().save(folder)
     if name not in SHARDED_BFLOAT16:
-        safetensors.numpy.save_file(drawn(shapes_of(config)), folder / "model.safetensors", {"format": "pt"})
+        safetensors.numpy.save_file(
+            make_random_tensors(list_tensor_shapes(config)), folder / "model.safetensors", {"format": "pt"}
+        )
         return folder
-    tensors = drawn(shapes_of(config), ml_dtypes.bfloat16)
+    tensors = make_random_tensors(list_tensor_shapes(config), ml_dtypes.bfloat16)
     files = {tensor: f"model-0000{1 + number % 2}-of-00002.safetensors" for number, tensor in enumerate(tensors)}
     for file in set(files.values()):
         own = {tensor: value for tensor, value in tensors.items() if files[tensor] == file}
@@ -207,12 +209,12 @@ def _write_adapter(folder, changes):
     config = {"peft_type": "LORA", "task_type": "CAUSAL_LM", "base_model_name_or_path": str(base), **ADAPTER}
     (folder / "adapter_config.json").write_text(json.dumps(config | changes))
     shapes = {}
-    for name, shape in shapes_of(COMMON | CONFIGS[ADAPTED]).items():
+    for name, shape in list_tensor_shapes(COMMON | CONFIGS[ADAPTED]).items():
         module = name.removesuffix(".weight")
         if module.endswith(tuple(ADAPTER["target_modules"])):
             shapes[f"base_model.model.{module}.lora_A.weight"] = (ADAPTER["r"], shape[1])
             shapes[f"base_model.model.{module}.lora_B.weight"] = (shape[0], ADAPTER["r"])
-    safetensors.numpy.save_file(drawn(shapes), folder / "adapter_model.safetensors", {"format": "pt"})
+    safetensors.numpy.save_file(make_random_tensors(shapes), folder / "adapter_model.safetensors", {"format": "pt"})
     return folder
 
 
@@ -225,7 +227,7 @@ def documents():
     return tokens, trained
 
 
-def packed():
+def make_packed_batch():
     """Pack the test documents into one batch."""
     batch = {name: np.zeros((len(ROWS), SEQUENCE), np.int32) for name in ("tokens", "positions", "segments")}
     batch["trained"] = np.zeros((len(ROWS), SEQUENCE), bool)
@@ -242,7 +244,7 @@ def packed():
     return batch
 
 
-def unpacked(batch):
+def unpack_batch(batch):
     """Split a packed batch into its documents, as fields of a job for `oracle.py`."""
     job = {"documents": [], "trained": []}
     for tokens, segments, trained in zip(batch["tokens"], batch["segments"], batch["trained"], strict=True):
@@ -260,15 +262,17 @@ def ask_oracle(jobs, scratch):
     """Run jobs with transformers in `oracle.py`, and return the results by job."""
     python = os.environ.get("CROSSOVER_JAX_ORACLE")
     if not python:
-        unavailable("$CROSSOVER_JAX_ORACLE names no Python with transformers and peft: `make test-all` sets one up")
+        skip_or_fail_in_ci(
+            "$CROSSOVER_JAX_ORACLE names no Python with transformers and peft: `make test-all` sets one up"
+        )
     (scratch / "jobs.json").write_text(json.dumps(jobs, default=str))
     command = [python, HERE / "oracle.py", scratch / "jobs.json", scratch / "results.npz"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=1800)
     assert done.returncode == 0, done.stderr
-    return by_job(scratch / "results.npz")
+    return load_results(scratch / "results.npz")
 
 
-def by_job(path):
+def load_results(path):
     results = {}
     with np.load(path) as stored:
         for key, value in stored.items():
@@ -277,7 +281,7 @@ def by_job(path):
     return results
 
 
-def of_transformers(scratch):
+def run_transformers(scratch):
     tokens, trained = documents()
     job = {
         "documents": [each.tolist() for each in tokens],
@@ -303,7 +307,7 @@ def summary(results):
 def main():
     stored = {}
     with tempfile.TemporaryDirectory() as scratch:
-        for name, results in of_transformers(pathlib.Path(scratch)).items():
+        for name, results in run_transformers(pathlib.Path(scratch)).items():
             kept = summary(results) | {"tokens": results["tokens/0"]}
             stored |= {f"{name}/{key}": value for key, value in kept.items()}
     np.savez_compressed(EXPECTED, **stored)

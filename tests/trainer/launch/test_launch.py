@@ -32,17 +32,17 @@ from tests.trainer.launchers import (
     ROOT,
     SUBMITTED,
     Pod,
-    asked_of_slurm,
-    calls,
-    documents,
+    extract_train_arguments,
     kubernetes_island,
+    load_manifests,
     make_stub,
-    recorded,
+    parse_flag_values,
+    read_container_environment,
+    read_new_calls,
+    read_sbatch_options,
+    run_with_stubs,
     slurm_calls,
     slurm_island,
-    trained,
-    values,
-    variables_of,
     wait_for,
     write_script,
 )
@@ -70,7 +70,7 @@ def stub(tmp_path_factory):
 def slurm(stub):
     [(name, args, env)] = slurm_calls(stub)
     assert name == "srun"
-    asked = asked_of_slurm()
+    asked = read_sbatch_options()
     nodes, tasks = int(asked["nodes"]), int(asked["ntasks-per-node"])
     assert asked["gpus-per-node"] == asked["ntasks-per-node"]
     first = next(i for i, arg in enumerate(args) if not arg.startswith("-"))
@@ -78,7 +78,10 @@ def slurm(stub):
     step = {"SLURM_STEP_NODELIST": f"node[001-{nodes:03}]", "SLURM_NTASKS": str(nodes * tasks)}
     step |= {"SLURM_STEP_NUM_TASKS": str(nodes * tasks), "SLURM_STEP_NUM_NODES": str(nodes)}
     return [
-        Process(trained(args[first:]), env | step | {"SLURM_PROCID": str(i), "SLURM_LOCALID": str(i % tasks)})
+        Process(
+            extract_train_arguments(args[first:]),
+            env | step | {"SLURM_PROCID": str(i), "SLURM_LOCALID": str(i % tasks)},
+        )
         for i in range(nodes * tasks)
     ]
 
@@ -87,7 +90,7 @@ def openmpi(stub, *, version=4):
     hosts = stub / "hosts"
     hosts.write_text("# three hosts\nalpha slots=8\nbeta slots=8\ngamma slots=8\n")
     env = SUBMITTED | {"HOSTFILE": str(hosts), "GPUS": "8"}
-    [(name, args, env)] = calls(stub, ["bash", LAUNCH / "openmpi.sh"], env)
+    [(name, args, env)] = run_with_stubs(stub, ["bash", LAUNCH / "openmpi.sh"], env)
     assert name == "mpirun"
     first = args.index("bash")
     options, command = args[:first], args[first:]
@@ -99,13 +102,13 @@ def openmpi(stub, *, version=4):
         rank |= {"OMPI_COMM_WORLD_LOCAL_RANK": str(i % each)}
         if version == 4:  # it also passes the address of mpirun's host, which is not that of process 0
             rank["OMPI_MCA_orte_hnp_uri"] = "1531576320.0;tcp://10.96.0.1:34911"
-        [(name, args, env)] = calls(stub, command, exported | rank)
-        found.append(Process(trained([name, *args]), env))
+        [(name, args, env)] = run_with_stubs(stub, command, exported | rank)
+        found.append(Process(extract_train_arguments([name, *args]), env))
     return found
 
 
 def by_hand(stub):
-    called = calls(stub, ["bash", LAUNCH / "by_hand.sh"], SUBMITTED | {"HOSTS": "alpha beta gamma"})
+    called = run_with_stubs(stub, ["bash", LAUNCH / "by_hand.sh"], SUBMITTED | {"HOSTS": "alpha beta gamma"})
     assert {name for name, _, _ in called} == {"ssh"}
     found = []
     for _, [flag, host, command], _ in sorted(called, key=lambda call: call[1][1]):
@@ -114,7 +117,7 @@ def by_hand(stub):
         assert (env, folder) == (["env", "-C"], str(stub))
         rest = shlex.split(command)[3:]
         variables = [x for x in rest if re.match(r"\w+=", x)]
-        found.append(Process(trained(rest[len(variables) :]), dict(x.split("=", 1) for x in variables)))
+        found.append(Process(extract_train_arguments(rest[len(variables) :]), dict(x.split("=", 1) for x in variables)))
     return found
 
 
@@ -122,13 +125,13 @@ def tpu_pod(stub, *, slices=3):
     pod = Pod(pathlib.Path(tempfile.mkdtemp(dir=stub)), [{}] * 64 * slices, SLICES=str(slices), HOSTS="")
     pod("create")
     pod("run", PYTHON=str(stub / "python"), **SUBMITTED)
-    (name, args, env), *others = recorded(stub)
+    (name, args, env), *others = read_new_calls(stub)
     assert [words for _, words, _ in others] == [args] * (64 * slices - 1)
     metadata = {"worker-network-endpoints": ",".join(f"::10.0.0.{i}" for i in range(64))}
     megascale = "MEGASCALE_COORDINATOR_ADDRESS: '10.0.0.0'\nMEGASCALE_NUM_SLICES: '{}'\nMEGASCALE_SLICE_ID: '{}'"
     return [
         Process(
-            trained([name, *args]),
+            extract_train_arguments([name, *args]),
             env
             | {
                 "TEST_METADATA": json.dumps(
@@ -147,7 +150,7 @@ def tpu_pod(stub, *, slices=3):
 
 def pods(file):
     """`(index of the replica, index in the job, container)` of every pod."""
-    spec = documents(file)[-1]["spec"]
+    spec = load_manifests(file)[-1]["spec"]
     for job in spec.get("replicatedJobs", [{"replicas": 1, "template": {"spec": spec}}]):
         inner = job["template"]["spec"]
         [container] = inner["template"]["spec"]["containers"]
@@ -158,12 +161,12 @@ def pods(file):
 def kubernetes(stub, file, env_of=lambda replica, i: {}):
     found = []
     for replica, i, container in pods(file):
-        env = variables_of(container)
+        env = read_container_environment(container)
         env |= {"JOB_COMPLETION_INDEX": str(i), "KUBERNETES_SERVICE_HOST": "10.0.0.1"} | env_of(replica, i)
         command = [*container["command"], *container["args"]]
         if not found or "process_id" in " ".join(command):  # all pods of a TPU slice run the same command
-            [(name, args, _)] = calls(stub, command, env)
-        found.append(Process(trained([name, *args]), env))
+            [(name, args, _)] = run_with_stubs(stub, command, env)
+        found.append(Process(extract_train_arguments([name, *args]), env))
     return found
 
 
@@ -248,7 +251,10 @@ def launched(stub):
 def join(started):
     names = set(inspect.signature(processes.join).parameters)
     asked = [
-        ({k: flags.FLAGS[k].parser.parse(v) for k, v in values(process.args).items() if k in names}, process.env)
+        (
+            {k: flags.FLAGS[k].parser.parse(v) for k, v in parse_flag_values(process.args).items() if k in names},
+            process.env,
+        )
         for process in started
     ]
     env = {k: v for k, v in os.environ.items() if "proxy" not in k.lower()} | {"JAX_PLATFORMS": "cpu"}
@@ -266,7 +272,7 @@ def test_every_process_has_flags_that_train_knows_and_joins_in_its_place(name, l
     assert len(started) == expected.processes
     config = default.get_config()
     for args, env in started:
-        for key, value in values(args).items():
+        for key, value in parse_flag_values(args).items():
             if key.startswith("config."):
                 operator.attrgetter(key.removeprefix("config."))(config)
             elif key == "config":
@@ -274,7 +280,7 @@ def test_every_process_has_flags_that_train_knows_and_joins_in_its_place(name, l
             else:
                 flags.FLAGS[key].parser.parse(value)
         assert env.keys() >= CACHE
-    first = values(started[0].args)
+    first = parse_flag_values(started[0].args)
     assert int(first["config.num_workers"]) == expected.workers
     for key in ("batch_size", "eval_batch_size"):
         assert int(first.get(f"config.{key}", config[key])) % (expected.processes * expected.devices) == 0
@@ -289,7 +295,7 @@ def test_every_process_has_flags_that_train_knows_and_joins_in_its_place(name, l
 @pytest.mark.parametrize("name", STARTED)
 def test_a_launcher_sets_no_key_that_another_config_would_not_read(name, config, launched):
     found = importlib.import_module(f"experiments.configs.{config}").get_config()
-    for key, value in values(launched[name][0][0].args).items():
+    for key, value in parse_flag_values(launched[name][0][0].args).items():
         if key.startswith("config."):
             kind = type(operator.attrgetter(key.removeprefix("config."))(found))
             found.update_from_flattened_dict({key.removeprefix("config."): kind(value)})
@@ -303,7 +309,7 @@ def started_by(file, stub, *more, cwd=None, **variables):
     env |= {"SLURM_ARRAY_JOB_ID": "1", "SLURM_ARRAY_TASK_ID": "0", "SLURM_ARRAY_TASK_COUNT": "8", "ADDRESS": "a:1"}
     env |= {"SLURM_SUBMIT_DIR": str(cwd or stub), "HOSTFILE": str(stub / "hosts"), "HOSTS": "alpha", "PYTHON": ""}
     env |= {"KEYS": "k", "ROSTER": "r", "NAME": "n"}
-    [(name, args, env)] = calls(stub, [file, *more], SUBMITTED | env | variables, cwd=cwd)
+    [(name, args, env)] = run_with_stubs(stub, [file, *more], SUBMITTED | env | variables, cwd=cwd)
     if name == "ssh":
         return shlex.split(args[-1]), env
     return [name, *args], env
@@ -397,7 +403,7 @@ def test_by_hand_a_host_that_was_preempted_lets_the_others_end(code, both, tmp_p
 
 def spot_island(stub, number=3):
     env = {"ROSTER": "/shared/roster", "KEYS": "/etc/island", "NAME": f"spot-{number}", "ADDRESS": "10.0.3.7:7000"}
-    return calls(stub, ["bash", LAUNCH / "spot.sh"], env)
+    return run_with_stubs(stub, ["bash", LAUNCH / "spot.sh"], env)
 
 
 ISLANDS = {  # what starts the third of eight islands, and the address at which the others reach it
@@ -417,9 +423,9 @@ def test_every_island_has_flags_that_it_knows_and_a_name_a_folder_and_an_address
         if command == "srun":
             first = next(i for i, arg in enumerate(args) if not arg.startswith("-"))
             command, args = args[first], args[first + 1 :]
-        args = trained([command, *args], "island")
+        args = extract_train_arguments([command, *args], "island")
         assert env.keys() >= CACHE
-        found.append(values(args))
+        found.append(parse_flag_values(args))
     one, other = found
     changed = importlib.import_module(f"crossover_jax.trainer.configs.{config}").get_config()
     for key, value in one.items():

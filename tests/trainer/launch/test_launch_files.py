@@ -15,12 +15,12 @@ from tests.trainer.helpers import read_rows
 from tests.trainer.launchers import (
     ROOT,
     TINY,
-    documents,
+    find_python,
     free_port,
     installer_settings,
-    python_of,
-    unpinned,
-    variables_of,
+    list_unpinned_packages,
+    load_manifests,
+    read_container_environment,
     write_script,
     write_wheel,
 )
@@ -148,7 +148,7 @@ def test_the_commands_for_cpus_make_an_environment_in_which_a_pods_command_train
     clone = copy_of_the_clone(tmp_path / "clone")
     subprocess.run([sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--wheel-dir", context, clone], check=True)
     [version] = re.findall(r"^FROM python:([\d.]+)-slim$", DOCKERFILE, re.MULTILINE)
-    subprocess.run([python_of(version), "-m", "venv", tmp_path / "base"], check=True)
+    subprocess.run([find_python(version), "-m", "venv", tmp_path / "base"], check=True)
     env = installer_settings(os.environ) | {"PATH": f"{tmp_path}/base/bin:/usr/bin:/bin", "HOME": str(tmp_path)}
     folder, env = build(context, tmp_path, env)
 
@@ -159,13 +159,17 @@ def test_the_commands_for_cpus_make_an_environment_in_which_a_pods_command_train
     run("crossover-jax", "launch-files", "launch")
     assert sorted(os.listdir(folder / "launch")) == files.available()
     run("python", "-c", "import cryptography, gcsfs")  # for keys and buckets
-    assert unpinned(tmp_path / "base/bin/python") == []
+    assert list_unpinned_packages(tmp_path / "base/bin/python") == []
 
     (tmp_path / "shared").mkdir()
     (tmp_path / "shared/data").symlink_to(data_dir)
-    [job] = documents("jobset.yaml")[-1]["spec"]["replicatedJobs"]
+    [job] = load_manifests("jobset.yaml")[-1]["spec"]["replicatedJobs"]
     [container] = job["template"]["spec"]["template"]["spec"]["containers"]
-    pod = variables_of(container) | {"NUM_PROCESSES": "1", "JOB_COMPLETION_INDEX": "0", "BATCH_SIZE": "64"}
+    pod = read_container_environment(container) | {
+        "NUM_PROCESSES": "1",
+        "JOB_COMPLETION_INDEX": "0",
+        "BATCH_SIZE": "64",
+    }
     pod |= {"SHARED": str(tmp_path / "shared"), "JAX_COMPILATION_CACHE_DIR": str(tmp_path / "shared/jax-cache")}
     [script] = container["args"]
     script = script.replace("crossover-host-0-0.crossover:8476", f"127.0.0.1:{free_port()}").strip()

@@ -10,7 +10,7 @@ import sys
 import psutil
 import pytest
 
-from tests.needs import unavailable
+from tests.needs import skip_or_fail_in_ci
 from tests.trainer.launchers import ROOT, Pod, wait_for, write_script, write_wheel
 
 pytestmark = pytest.mark.tools
@@ -60,10 +60,10 @@ def pod(tmp_path):
     """The README's pod at two hosts a slice, for a user who has neither a key nor an agent."""
     path = f"{os.environ['PATH']}:/usr/sbin:/sbin"
     if missing := [name for name in PROGRAMS if shutil.which(name, path=path) is None]:
-        unavailable(f"it needs {', '.join(missing)}: the Google Cloud SDK, openssh-server and iproute2")
+        skip_or_fail_in_ci(f"it needs {', '.join(missing)}: the Google Cloud SDK, openssh-server and iproute2")
     unshare = ["unshare", *NAMESPACES, "--mount-proc", "--fork", "--kill-child"]
     if os.geteuid() != 0 or subprocess.run([*unshare, "true"], capture_output=True).returncode != 0:
-        unavailable("a real gcloud needs root, and the right to make namespaces")
+        skip_or_fail_in_ci("a real gcloud needs root, and the right to make namespaces")
     pod = Pod(tmp_path, [{}] * 4, SLICES="2", ACCELERATOR="v5litepod-16", **SETTINGS)
     shutil.rmtree(tmp_path / ".ssh")
     (tmp_path / "bin").rename(tmp_path / "stand-ins")

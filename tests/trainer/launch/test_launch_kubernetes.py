@@ -8,7 +8,15 @@ import kubernetes_validate
 import pytest
 from jax._src.clusters import k8s_cluster
 
-from tests.trainer.launchers import documents, island_job, kubernetes_island, make_stub, trained, values, variables_of
+from tests.trainer.launchers import (
+    extract_train_arguments,
+    island_job,
+    kubernetes_island,
+    load_manifests,
+    make_stub,
+    parse_flag_values,
+    read_container_environment,
+)
 
 JOBSETS = ["jobset.yaml", "jobset_tpu.yaml"]
 JOBS = ["indexed_job.yaml", *JOBSETS]
@@ -16,7 +24,7 @@ JOBS = ["indexed_job.yaml", *JOBSETS]
 
 def job_of(name):
     """The specification of the file's Job, or of the Jobs of its JobSet."""
-    spec = documents(name)[-1]["spec"]
+    spec = load_manifests(name)[-1]["spec"]
     if name not in JOBSETS:
         return spec
     [replicated] = spec["replicatedJobs"]
@@ -26,7 +34,7 @@ def job_of(name):
 def objects(name):
     """What Kubernetes itself gets. JobSet is an extension, which the schemas do not have; it makes Jobs."""
     if name not in JOBSETS:
-        return documents(name)
+        return load_manifests(name)
     return [{"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "made"}, "spec": job_of(name)}]
 
 
@@ -58,7 +66,7 @@ def action_for(name, code=None, condition=None):
 def action_of_the_set(name, code=None, condition=None):
     """What a JobSet does after that. A failure that matches no rule counts against maxRestarts."""
     reason = {"FailJob": "PodFailurePolicy", "Count": "BackoffLimitExceeded"}[action_for(name, code, condition)]
-    for rule in documents(name)[-1]["spec"]["failurePolicy"]["rules"]:
+    for rule in load_manifests(name)[-1]["spec"]["failurePolicy"]["rules"]:
         if reason in rule["onJobFailureReasons"]:
             return rule["action"]
     return "RestartJobSet"
@@ -77,7 +85,7 @@ def test_a_jobset_starts_again_uncounted_after_a_disruption(name, code, conditio
 @pytest.mark.parametrize("name", JOBSETS)
 def test_a_jobset_survives_the_error_of_a_lost_nodes_peer_but_not_an_error_that_recurs(name):
     assert {action_of_the_set(name, code) for code in (1, 134, 137)} == {"RestartJobSet"}
-    assert 0 < documents(name)[-1]["spec"]["failurePolicy"]["maxRestarts"] <= 10
+    assert 0 < load_manifests(name)[-1]["spec"]["failurePolicy"]["maxRestarts"] <= 10
 
 
 def test_a_plain_job_replaces_preempted_pods_and_fails_after_any_error():
@@ -94,13 +102,13 @@ def test_kubernetes_tells_python_itself_and_gives_it_time(name):
 
 @pytest.mark.parametrize("name", JOBS)
 def test_jobs_run_all_their_pods_at_once_and_are_found_where_jax_would_look(name, monkeypatch):
-    *others, last = documents(name)
+    *others, last = load_manifests(name)
     replicated = last["spec"].get("replicatedJobs", [{"name": "", "replicas": 1, "template": last}])
     [job] = replicated
     spec = job["template"]["spec"]
     pod = spec["template"]["spec"]
     [container] = pod["containers"]
-    env = variables_of(container)
+    env = read_container_environment(container)
     assert container["image"] == "an/image"
     assert (spec["completionMode"], spec["backoffLimit"], pod["restartPolicy"]) == ("Indexed", 0, "Never")
     assert spec["completions"] == spec["parallelism"]
@@ -131,7 +139,7 @@ def test_jobs_run_all_their_pods_at_once_and_are_found_where_jax_would_look(name
 
 
 def test_kubernetes_replaces_an_island_alone_and_gives_up_none_for_another():
-    budget, job = documents("islands.yaml")
+    budget, job = load_manifests("islands.yaml")
     spec = job["spec"]
     pod = spec["template"]["spec"]
     assert (spec["completionMode"], pod["restartPolicy"]) == ("Indexed", "Never")  # podFailurePolicy requires this
@@ -153,7 +161,7 @@ def test_a_pod_is_ready_that_has_made_a_step_and_has_its_keys_from_a_secret(tmp_
     pod = island_job()["template"]["spec"]
     [container] = pod["containers"]
     [(name, args, _)] = kubernetes_island(make_stub(tmp_path))
-    found = values(trained([name, *args], "island"))
+    found = parse_flag_values(extract_train_arguments([name, *args], "island"))
     mounted = {mount["mountPath"]: mount["name"] for mount in container["volumeMounts"]}
     volumes = {volume["name"]: volume for volume in pod["volumes"]}
     assert volumes[mounted[found["keys"]]]["secret"]["secretName"] == "islands"

@@ -14,17 +14,17 @@ from jax._src import config as jax_config
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli.parsing import split_flags
 from crossover_jax.trainer.launch import announcement, files, local
-from crossover_jax.trainer.launch.flags import value_of
+from crossover_jax.trainer.launch.flags import find_flag_value
 from crossover_jax.trainer.settings.flags import load_flags
 from tests.trainer.launchers import (
     ROOT,
     SUBMITTED,
     Pod,
-    calls,
-    documents,
+    load_manifests,
     make_stub,
-    recorded,
-    variables_of,
+    read_container_environment,
+    read_new_calls,
+    run_with_stubs,
     write_script,
 )
 
@@ -46,7 +46,7 @@ def stub(tmp_path):
 
 
 def container_of(name):
-    spec = documents(name)[-1]["spec"]
+    spec = load_manifests(name)[-1]["spec"]
     if "replicatedJobs" in spec:
         spec = spec["replicatedJobs"][0]["template"]["spec"]
     [container] = spec["template"]["spec"]["containers"]
@@ -59,15 +59,17 @@ def started(name, stub, *flags, **variables):
         pod = Pod(stub / f"pod-{len(os.listdir(stub))}", [{}, {}])
         pod("create")
         pod("run", *flags, PYTHON=str(stub / "python"), **variables)
-        [(_, words, env), _] = recorded(stub)
+        [(_, words, env), _] = read_new_calls(stub)
     elif name in MANIFESTS:
         container = container_of(name)
-        env = CLUSTER | variables_of(container) | variables | {"FLAGS": " ".join(flags)}
-        [(_, words, env)] = calls(stub, [*container["command"], *container["args"]], env)
+        env = CLUSTER | read_container_environment(container) | variables | {"FLAGS": " ".join(flags)}
+        [(_, words, env)] = run_with_stubs(stub, [*container["command"], *container["args"]], env)
     else:
-        [(_, words, env)] = calls(stub, ["bash", files.TEMPLATES / name, *flags], SUBMITTED | CLUSTER | variables)
+        [(_, words, env)] = run_with_stubs(
+            stub, ["bash", files.TEMPLATES / name, *flags], SUBMITTED | CLUSTER | variables
+        )
     if name == "by_hand.sh":
-        [(_, words, env)] = calls(stub, shlex.split(words[-1]), {})
+        [(_, words, env)] = run_with_stubs(stub, shlex.split(words[-1]), {})
     if name == "openmpi.sh":
         env = {variable: env[variable] for flag, variable in itertools.pairwise(words) if flag == "-x"}
     return words[words.index("crossover_jax") + 2 :], env
@@ -78,7 +80,7 @@ def test_config_and_batch_of_a_users_own_run_are_left_to_the_trainer(name, stub)
     def chosen(*flags, **variables):
         words, _ = started(name, stub, *flags, **variables)
         assert set(flags) <= set(words)
-        return [value_of(words, flag) for flag in ("config", "config.batch_size", "config.eval_batch_size")]
+        return [find_flag_value(words, flag) for flag in ("config", "config.batch_size", "config.eval_batch_size")]
 
     assert chosen("--model=a/b", "--data=chat.jsonl") == [None, None, None]
     assert chosen("--task", "mine.py:make") == [None, None, None]
@@ -100,7 +102,7 @@ def test_config_and_batch_of_a_users_own_run_are_left_to_the_trainer(name, stub)
 def test_the_trainer_may_join_hosts_for_a_large_model(name, stub):
     for workers in ("", "2"):
         words, _ = started(name, stub, "--model=a/b", "--data=chat.jsonl", WORKERS=workers)
-        assert value_of(words, "config.num_workers") == (workers or None)
+        assert find_flag_value(words, "config.num_workers") == (workers or None)
 
 
 CONFIG_FILES = [
@@ -115,7 +117,7 @@ CONFIG_FILES = [
 def test_the_data_of_a_config_file_are_not_replaced(name, text, stub):
     (stub / "mine.cfg").write_text(text)
     words, _ = started(name, stub, CONFIG=str(stub / "mine.cfg"))
-    assert [value_of(words, flag) for flag in ("config.dataset.data_dir", "config.batch_size")] == [None, None]
+    assert [find_flag_value(words, flag) for flag in ("config.dataset.data_dir", "config.batch_size")] == [None, None]
 
 
 def test_the_papers_configs_keep_the_shared_data_and_the_batch_of_the_cluster(stub):
@@ -153,7 +155,7 @@ def test_models_are_kept_in_a_shared_folder_and_neither_a_login_nor_a_cache_is_l
 @pytest.mark.parametrize("name", MANIFESTS)
 def test_pods_keep_models_on_their_volume_and_take_a_token_if_there_is_one(name):
     container = container_of(name)
-    volume = os.path.dirname(variables_of(container)["HF_HOME"])
+    volume = os.path.dirname(read_container_environment(container)["HF_HOME"])
     assert {"name": "shared", "mountPath": volume} in container["volumeMounts"]
     secret = {"secretKeyRef": {"name": "huggingface", "key": "token", "optional": True}}
     assert {"name": "HF_TOKEN", "valueFrom": secret} in container["env"]
@@ -164,7 +166,7 @@ def test_the_token_is_in_no_command_line(stub):
     write_script(stub / "bin/ssh", '#!/bin/bash\necho "$@" >> lines\nexec env -i bash --norc -c "${@: -1}"\n')
     env = {"PATH": f"{stub}/bin:/usr/bin:/bin", "PYTHON": str(stub / "python"), "HF_TOKEN": "made-up"}
     subprocess.run(["bash", files.TEMPLATES / "by_hand.sh"], env=SUBMITTED | CLUSTER | env, cwd=stub, check=True)
-    [(_, _, env)] = recorded(stub)
+    [(_, _, env)] = read_new_calls(stub)
     token = stub / os.path.basename(env["HF_TOKEN_PATH"])
     assert (token.read_text(), token.stat().st_mode & 0o777) == ("made-up\n", 0o600)
     assert "made-up" not in (stub / "lines").read_text()

@@ -17,8 +17,8 @@ from tests.trainer.helpers import read_rows
 from tests.trainer.launchers import (
     ROOT,
     TINY,
-    asked_of_slurm,
     make_stub,
+    read_sbatch_options,
     readme_block,
     slurm_calls,
     slurm_island,
@@ -41,7 +41,7 @@ def test_slurm_queues_a_job_again_if_it_was_preempted(code, requeued, stub):
 
 
 def test_slurm_tells_the_tasks_before_the_time_is_up_and_lets_all_of_them_end(stub):
-    asked = asked_of_slurm()
+    asked = read_sbatch_options()
     who, seconds = asked["signal"].split("@")
     assert who == "TERM"  # "B:TERM" would reach only the batch shell
     assert int(seconds) >= 120
@@ -56,7 +56,7 @@ def test_slurm_tells_the_tasks_before_the_time_is_up_and_lets_all_of_them_end(st
 
 
 def test_slurm_needs_no_two_islands_at_once_and_tells_each_before_its_time_is_up():
-    asked = asked_of_slurm("islands.sbatch")
+    asked = read_sbatch_options("islands.sbatch")
     assert (asked["nodes"], asked["ntasks"]) == ("1", "1")
     first, last = map(int, asked["array"].split("-"))
     assert last - first + 1 == 8
@@ -109,7 +109,7 @@ def slurm(tmp_path, data_dir):
     """Two nodes. Jobs are submitted in `tmp_path`, which has the launch files and no clone."""
     files.write(tmp_path, ["slurm.sbatch", "islands.sbatch"])
     (tmp_path / "data").symlink_to(data_dir)
-    with slurm_cluster.started(tmp_path) as cluster:
+    with slurm_cluster.run_cluster(tmp_path) as cluster:
         yield cluster
 
 
@@ -212,7 +212,7 @@ def test_the_readmes_job_trains_but_not_on_cpus_unless_it_is_told_to(tmp_path, d
     write_script(tmp_path / ".venv/bin/pip", '#!/bin/sh\necho "$@" > installed\n')
     write_script(tmp_path / ".venv/bin/sbatch", '#!/bin/sh\nexec /usr/bin/sbatch --parsable --ntasks-per-node=1 "$@"\n')
     block = ("bash", "-e", "-c", readme_block("sbatch"))
-    with slurm_cluster.started(tmp_path, num_nodes=4, has_gpus=True) as slurm:
+    with slurm_cluster.run_cluster(tmp_path, num_nodes=4, has_gpus=True) as slurm:
         job = slurm.run("env", "--unset=JAX_PLATFORMS", *block).split()[-1]
         assert "cuda12" in (tmp_path / "installed").read_text()
         slurm.wait_for(lambda: slurm.show(job)["JobState"] == "FAILED" or (tmp_path / "crossover/runs").exists())

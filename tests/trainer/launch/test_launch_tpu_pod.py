@@ -14,10 +14,10 @@ from tests.trainer.launchers import (
     ROOT,
     TINY,
     Pod,
+    find_python,
     free_port,
     installer_settings,
-    python_of,
-    unpinned,
+    list_unpinned_packages,
     wait_for,
     write_script,
     write_wheel,
@@ -282,7 +282,7 @@ def test_a_clone_that_all_hosts_mount_is_used_as_in_earlier_versions(pod_that, t
 
 def bare_hosts(folder, python):
     """The environments of two hosts whose `python3` is 3.10, if this machine has it. Process 0 is on worker 1."""
-    write_script(folder / "bin/python3", f'#!/bin/sh\nexec "{python_of("3.10")}" "$@"\n')
+    write_script(folder / "bin/python3", f'#!/bin/sh\nexec "{find_python("3.10")}" "$@"\n')
     (folder / "bin" / python.name).symlink_to(python)  # uv would download it, from outside the registry
     # The rest of this environment says where the registry and the bucket's server are.
     env = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "JAX_", "XLA_", "XDG_"))}
@@ -299,7 +299,7 @@ def test_from_nothing_to_a_run_in_a_bucket_that_is_stopped_and_read(make_pod, bu
     for path in (data_dir / "fashion_mnist").rglob("*"):
         if path.is_file():
             (bucket / "data" / path.relative_to(data_dir)).write_bytes(path.read_bytes())
-    python = python_of("3.13").resolve()
+    python = find_python("3.13").resolve()
     variables = {"SHARED": str(bucket), "PYTHON_VERSION": python.name.removeprefix("python"), "JAX": "jax"}
     variables |= {"HOSTS": "2", "WORKERS": "2", "BATCH_SIZE": "64", "PAUSE": "1"}
     pod = make_pod(bare_hosts(tmp_path, python), **variables, **installer_settings(os.environ))
@@ -307,7 +307,7 @@ def test_from_nothing_to_a_run_in_a_bucket_that_is_stopped_and_read(make_pod, bu
     clone = copy_of_the_clone(tmp_path / "clone")
     write_script(clone / "build/lib/crossover_jax/removed_since.py", "")
     pod("setup", clone)
-    assert unpinned(pod.home(0) / "crossover/venv/bin/python") == []
+    assert list_unpinned_packages(pod.home(0) / "crossover/venv/bin/python") == []
     assert not list(pod.home(0).rglob("removed_since.py"))
     flags = [*TINY, "--config.steps=1000000", "--config.eval_every=10000", "--config.schedule.learning_rate=0.01"]
     started = pod("run", *flags).stdout

@@ -14,7 +14,7 @@ import venv
 import pytest
 
 from crossover_jax.trainer.launch import failures, job, local, shrinking
-from crossover_jax.trainer.launch.flags import replaced, value_of
+from crossover_jax.trainer.launch.flags import find_flag_value, replace_flags
 from tests.trainer import stand_in
 from tests.trainer.stand_in import is_alive, wait_until
 
@@ -135,7 +135,7 @@ def test_restarts_are_limited(restarts, failure, code, folder, capsys):
     ],
 )
 def test_of_those_that_fail_at_once_the_one_whom_the_others_missed_is_to_blame(at_once, blamed):
-    assert failures.to_blame(at_once) == blamed
+    assert failures.find_root_failures(at_once) == blamed
 
 
 @pytest.mark.parametrize(
@@ -211,7 +211,7 @@ def test_who_aborts_has_lost_nothing_to_shrink_by(folder, monkeypatch):
 )
 def test_flags_are_replaced_however_they_are_written(before):
     flags = ["--workdir=x", *before, "--config.num_workers_else=1"]
-    found = replaced(flags, {"config.num_workers": "2", "resume_workers": "overlap"})
+    found = replace_flags(flags, {"config.num_workers": "2", "resume_workers": "overlap"})
     kept = ["--workdir=x", "--config.num_workers_else=1"]
     assert found == [*kept, "--config.num_workers=2", "--resume_workers=overlap"]
 
@@ -287,9 +287,9 @@ def test_where_no_folder_can_be_made_it_asks_for_one(tmp_path, monkeypatch):
 def test_a_workdir_in_a_flag_file_counts(tmp_path):
     file = tmp_path / "flags"
     file.write_text(f"--workdir=runs/b\n# --workdir=runs/c\n--flagfile={file}\n")
-    assert value_of(["--workdir=runs/a", f"--flagfile={file}"], "workdir") == "runs/b"
-    assert value_of(["--flagfile", str(file), "--workdir=runs/d"], "workdir") == "runs/d"
-    assert value_of([f"--flagfile={tmp_path / 'missing'}"], "workdir") is None
+    assert find_flag_value(["--workdir=runs/a", f"--flagfile={file}"], "workdir") == "runs/b"
+    assert find_flag_value(["--flagfile", str(file), "--workdir=runs/d"], "workdir") == "runs/d"
+    assert find_flag_value([f"--flagfile={tmp_path / 'missing'}"], "workdir") is None
 
 
 def test_a_clone_that_is_not_installed_starts_its_own_package_from_any_folder(tmp_path):

@@ -10,12 +10,19 @@ import numpy as np
 import crossover_jax as cj
 from crossover_jax import trainer
 from crossover_jax.trainer import tasks
-from crossover_jax.trainer.core.program import abstract_batch, place_workers, program_of, steps_of
+from crossover_jax.trainer.core.program import abstract_batch, build_program, count_steps, place_workers
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.layout import choose_sizes
 from crossover_jax.trainer.settings.resolve import resolve
-from tests.trainer.launchers import Pod, make_stub, readme_block, recorded, trained, values
+from tests.trainer.launchers import (
+    Pod,
+    extract_train_arguments,
+    make_stub,
+    parse_flag_values,
+    read_new_calls,
+    readme_block,
+)
 
 CHIPS_PER_HOST = 4
 
@@ -29,8 +36,8 @@ def test_the_readmes_step_exports_for_tpus_and_gossips_only_between_slices(tmp_p
     pod = Pod(tmp_path / "pod", hosts, HOSTS="", **variables)
     pod("create")
     pod("run", PYTHON=str(stub / "python"))
-    name, words, _ = recorded(stub)[0]
-    flags = values(trained([name, *words]))
+    name, words, _ = read_new_calls(stub)[0]
+    flags = parse_flag_values(extract_train_arguments([name, *words]))
 
     sizes = {key: int(flags[f"config.{key}"]) for key in ("num_workers", "batch_size", "eval_batch_size")}
     config = trainer.load_config(flags["config"], dataset={"data_dir": str(data_dir)}, **sizes)
@@ -38,7 +45,7 @@ def test_the_readmes_step_exports_for_tpus_and_gossips_only_between_slices(tmp_p
     config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster))
     task = tasks.make_task(config)
     mesh = place_workers(config, jax.devices()[: num_slices * chips_per_slice])
-    program = program_of(config, task, mesh, steps_of(config, task.train_data))
+    program = build_program(config, task, mesh, count_steps(config, task.train_data))
     state = cj.abstract_copies(program.shapes, mesh, specs=program.specs)
     arguments = (state, abstract_batch(config, task.train_data, mesh), program.place_step(0), program.place_frozen())
     exported = jax.export.export(program.step, platforms=["tpu"])(*arguments)

@@ -13,7 +13,7 @@ import pytest
 
 from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints
-from tests.needs import unavailable
+from tests.needs import skip_or_fail_in_ci
 
 # All of Ray's processes end with their namespace.
 ISOLATED = ["unshare", "--net", "--pid", "--mount-proc", "--fork", "--kill-child"]
@@ -23,9 +23,9 @@ ISOLATED += ["sh", "-c", 'ip link set lo up && "$@"', "sh"]
 @pytest.fixture
 def isolated_python(tmp_path):
     if importlib.util.find_spec("ray") is None:
-        unavailable("it needs the extra `ray`")
+        skip_or_fail_in_ci("it needs the extra `ray`")
     if not shutil.which("unshare") or subprocess.run([*ISOLATED, "true"], capture_output=True).returncode:
-        unavailable("a local Ray needs iproute2, and the right to make namespaces")
+        skip_or_fail_in_ci("a local Ray needs iproute2, and the right to make namespaces")
     shutil.copy(pathlib.Path(__file__).with_name("ray_driver.py"), tmp_path)
 
     def run(*words, **variables):

@@ -23,14 +23,14 @@ from crossover_jax.costs.compiled import traffic
 from crossover_jax.costs.overlap import overlap
 from crossover_jax.exchange import mixing
 from crossover_jax.trainer.core import algorithms, optimizers
-from crossover_jax.trainer.hardware.cluster import cluster_of
+from crossover_jax.trainer.hardware.cluster import summarize_devices
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import available_memory, total_bytes
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.planning.footprint import SAFETY_FACTOR, Footprint
 from crossover_jax.trainer.planning.programs import AbstractRun
 from crossover_jax.trainer.settings.resolve import settle
-from tests.cases import covering
+from tests.cases import find_set_cover
 from tests.gpus import all_reduce_operations, gpu_devices
 
 
@@ -111,7 +111,7 @@ def table():
     # The marker `each_value_once` would take seconds to collect and thin out all of them.
     candidates = list(dict.fromkeys({pair: case for case in allowed for pair in sorted(pairs(case))}.values()))
     small = [case for case in candidates if case[-1] in ("mlp", "task")]
-    each_value = [small[i] for i in covering([set(enumerate(case)) for case in small])]
+    each_value = [small[i] for i in find_set_cover([set(enumerate(case)) for case in small])]
     quick = [
         ("cuda", "shared", "crossover", "gossip_adamw", "llama"),
         ("tpu", "fsdp", "allreduce", "adamw", "qlora"),
@@ -119,7 +119,7 @@ def table():
         ("tpu", "tensor", "streamed", "muon", "bytes"),
         *((platform, *case) for platform, case in zip(itertools.cycle(PLATFORMS), each_value)),
     ]
-    each_pair = [candidates[i] for i in covering(list(map(pairs, candidates)))]
+    each_pair = [candidates[i] for i in find_set_cover(list(map(pairs, candidates)))]
     others = [(platform, *case) for platform, case in zip(itertools.cycle(PLATFORMS), each_pair)]
     for case in dict.fromkeys(quick + others):
         marks = [pytest.mark.gpus] if case[0] == "cuda" else []
@@ -141,11 +141,11 @@ def test_the_step_lowers(platform, layout, algorithm, optimizer, model, tmp_path
     config.update_from_flattened_dict(keys | layout_keys | ALGORITHMS[algorithm])
     if platform == "cuda":
         devices = gpu_devices(f"h100:{num_hosts}x{devices_per_host}")
-        run = planned_run(config, devices, cluster_of(devices, None))
+        run = planned_run(config, devices, summarize_devices(devices, None))
     else:  # CPU devices stand in for TPUs, which cannot be described without libtpu
         monkeypatch.setattr(mixing, "mesh_platform", lambda: "tpu")
         devices = jax.devices()[: num_hosts * devices_per_host]
-        run = planned_run(config, devices, cluster_of(devices, None)._replace(target=Target("tpu")))
+        run = planned_run(config, devices, summarize_devices(devices, None)._replace(target=Target("tpu")))
         run.planned_device = Device("tpu", 16 * GIB)
 
     text = run.trace_step().lower(lowering_platforms=(platform,)).as_text()
@@ -159,7 +159,7 @@ def test_the_step_lowers(platform, layout, algorithm, optimizer, model, tmp_path
 def test_one_gpu_that_simulates_workers_gets_no_convolutions_for_cpus():
     config = trainer.load_config(model="resnet8", num_workers=2, batch_size=8, micro_batches=2, algorithm="alone")
     devices = gpu_devices("h100")
-    program = planned_run(config, devices, cluster_of(devices, None)).trace_step().jaxpr
+    program = planned_run(config, devices, summarize_devices(devices, None)).trace_step().jaxpr
     # On a CPU all of them are transposed to one order, also those of gradients.
     assert len({equation.params["dimension_numbers"] for equation in filter(is_convolution, equations(program))}) > 1
 
@@ -187,7 +187,7 @@ def test_the_estimate_of_memory_is_near_the_compilers(layout, algorithm, optimiz
     config = config_of(Case("1B", method, "", sequence), tmp_path)
     config.update_from_flattened_dict({"optimizer": optimizer} | layout_keys | ALGORITHMS[algorithm])
     devices = gpu_devices(f"h100:{num_hosts}x{devices_per_host}")
-    cluster = cluster_of(devices, available_memory(devices[0]))
+    cluster = summarize_devices(devices, available_memory(devices[0]))
     run = planned_run(config, devices, cluster)
     compiled = run.trace_step().lower().compile(run.compiler_options | {"xla_gpu_enable_triton_gemm": False})
     assert "__cudnn$fmha" in compiled.as_text()
@@ -216,7 +216,7 @@ def test_no_message_of_the_overlapped_form_waits_for_the_gradient(model, micro_b
     config.update(algorithm="crossover_overlap", num_workers=8, micro_batches=micro_batches)
     config.crossover_overlap.peers = 3
     devices = gpu_devices("h100:8x8")
-    cluster = cluster_of(devices, available_memory(devices[0]))
+    cluster = summarize_devices(devices, available_memory(devices[0]))
     run = planned_run(config, devices, cluster)
     compiled = run.trace_step().lower().compile(run.compiler_options | {"xla_gpu_enable_triton_gemm": False})
     schedule = overlap(compiled.as_text(), run.mesh)

@@ -13,8 +13,8 @@ from crossover_jax import trainer
 from crossover_jax.trainer.data.host import available_cores
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.devices import usable_devices, with_preset_sizes
-from crossover_jax.trainer.settings.stored import kept_settings
-from tests.trainer.helpers import assert_same_bits, changed, lasting, read_rows, sigterm_at, small_config
+from crossover_jax.trainer.settings.stored import read_stored_settings
+from tests.trainer.helpers import assert_same_bits, drop_timings, override_config, read_rows, sigterm_at, small_config
 
 RESNET = {"model.name": "resnet8", "model.options": {"width": 2, "stem_stride": 2, "norm": "batch"}}
 
@@ -49,11 +49,11 @@ def test_a_preset_follows_the_devices_and_a_given_number_takes_the_most_that_fit
 
 
 def config_of(data_dir, **changes):
-    return changed(small_config(data_dir), **{"simulate": "auto", "steps": 4, "checkpoint__every": 2} | changes)
+    return override_config(small_config(data_dir), **{"simulate": "auto", "steps": 4, "checkpoint__every": 2} | changes)
 
 
 def assert_same_rows(rows, expected, rel=1e-4):
-    for row, other in zip(lasting(rows), lasting(expected), strict=True):
+    for row, other in zip(drop_timings(rows), drop_timings(expected), strict=True):
         assert row == pytest.approx(other, rel=rel, abs=1e-5)
 
 
@@ -84,7 +84,7 @@ def test_a_run_has_the_rows_of_one_device_and_resumes_on_any(changes, num_device
 def test_a_stored_run_keeps_the_sizes_that_followed_its_first_devices():
     config = trainer.load_config()
     stored = as_json(with_preset_sizes(config, 3))
-    recorded = kept_settings({"config": stored, "given_values": {}, "provenance": {}})
+    recorded = read_stored_settings({"config": stored, "given_values": {}, "provenance": {}})
     count = len(usable_devices(config, jax.devices()[:2], recorded))
     resumed = with_preset_sizes(config, count, recorded)
     assert (count, resumed.num_workers, resumed.batch_size) == (1, 9, 252)

@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 
 from crossover_jax import trainer
-from crossover_jax.trainer.core.program import steps_of
+from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings import fitting
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.layout import best_layout, choose_sizes, planned_language_task
 from crossover_jax.trainer.settings.resolve import apply_task_rules, resolve
-from crossover_jax.trainer.settings.stored import Recorded
+from crossover_jax.trainer.settings.stored import StoredSettings
 from tests.trainer import line
 from tests.trainer.language import tiny
 
@@ -24,7 +24,7 @@ ONE_DEVICE = Cluster(Target("cpu"), "cpu", 1, 1, None)
 
 def resolved(cluster, stored=None, **keys):
     sizes = partial(choose_sizes, cluster=cluster)
-    return resolve(trainer.load_config(**keys), choose_sizes=sizes, recorded=Recorded(stored or {}))
+    return resolve(trainer.load_config(**keys), choose_sizes=sizes, recorded=StoredSettings(stored or {}))
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_a_task_keeps_the_batch_that_it_has_read():
 
 def test_the_last_partial_batch_is_a_step():
     config = fitting.fit_to_examples(resolved(ONE_DEVICE, task="mine.py", batch_size=120, epochs=1), 256, ONE_DEVICE)
-    assert steps_of(config, range(256)) == 3
+    assert count_steps(config, range(256)) == 3
 
 
 @pytest.fixture

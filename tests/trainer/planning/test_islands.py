@@ -27,10 +27,10 @@ from crossover_jax.islands.outer.store import Store
 from crossover_jax.islands.simulated import Network, SimulatedIsland, VirtualTime
 from crossover_jax.trainer import checkpoints, preflight
 from crossover_jax.trainer.data import host
-from crossover_jax.trainer.hardware.cluster import cluster_of
+from crossover_jax.trainer.hardware.cluster import summarize_devices
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.planning.footprint import Footprint
-from crossover_jax.trainer.planning.island_times import on_link
+from crossover_jax.trainer.planning.island_times import predict_times
 from crossover_jax.trainer.planning.programs import DoesNotFit
 from crossover_jax.trainer.settings.layout import choose_sizes
 from crossover_jax.trainer.settings.resolve import apply_task_rules, resolve
@@ -195,20 +195,22 @@ async def simulated_period(num_islands, rate, round_trip):
 )
 def test_the_period_is_a_close_bound_on_that_of_simulated_islands(rate, round_trip):
     """They also send heads, which count beside parts of 2 kB, and open connections."""
-    cluster = cluster_of(jax.devices()[:1], None, is_island=True)
+    cluster = summarize_devices(jax.devices()[:1], None, is_island=True)
     task = dataclasses.replace(linear_task(), init=lambda key: {"w": jnp.ones((1024, 256))})
     config = trainer.load_config(task=task, steps=2, batch_size=8, diloco={"every": 8}, **DILOCO)
     config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster))
     island = Footprint(*apply_task_rules(config, cluster, None)[:2], cluster).island
     with asyncio.Runner(loop_factory=VirtualTime) as runner:
         period = runner.run(simulated_period(4, rate, round_trip))
-    bound = on_link(island, 4, Link(rate, round_trip / 2), 1.0)["period_steps"]
+    bound = predict_times(island, 4, Link(rate, round_trip / 2), 1.0)["period_steps"]
     assert bound <= period <= 1.5 * bound
 
 
 def test_a_join_takes_the_link_or_its_connections_or_the_donors_steps(tmp_path):
     island = Footprint(*planned(Case("8B", "full", "h100:8", island=True), tmp_path, DILOCO)).island
-    slow, long, near = (on_link(island, 4, link, 2.0) for link in (Link(1e7, 0.05), Link(1e9, 0.05), Link(1e11, 1e-5)))
+    slow, long, near = (
+        predict_times(island, 4, link, 2.0) for link in (Link(1e7, 0.05), Link(1e9, 0.05), Link(1e11, 1e-5))
+    )
     assert slow["join_seconds"] == pytest.approx(12 * WEIGHTS_8B / 1e7, rel=1e-3)
     assert slow["outer_state_seconds"] == pytest.approx(6 * WEIGHTS_8B / 1e7, rel=1e-2)
     assert long["join_seconds"] == pytest.approx(12 * WEIGHTS_8B / (8 * 2.65e6) * 0.1, rel=1e-3)

@@ -15,8 +15,8 @@ from crossover_jax.trainer.reporting.utilization import model_flops
 from crossover_jax.trainer.settings.layout import REMAT, choose_remat, choose_sizes, planned_language_task
 from crossover_jax.trainer.settings.loading import load_config
 from crossover_jax.trainer.settings.resolve import resolve
-from crossover_jax.trainer.settings.sizes import sized
-from crossover_jax.trainer.settings.stored import Recorded
+from crossover_jax.trainer.settings.sizes import fill_sizes
+from crossover_jax.trainer.settings.stored import StoredSettings
 
 WEIGHTS_8B = 8_030_261_248  # as published for Llama 3.1
 
@@ -29,7 +29,7 @@ def resolved(case, folder, given=(), recorded=None, cluster=None):
     cluster = cluster or cluster_for(case)
     config = config_of(case, folder)
     config.update_from_flattened_dict(dict(given))
-    return resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster), recorded=Recorded(recorded or {}))
+    return resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster), recorded=StoredSettings(recorded or {}))
 
 
 def planned(case, folder, given=()):
@@ -93,7 +93,7 @@ def test_activations_are_recomputed_only_if_memory_is_short(pool_gib, given, rec
     case = Case("8B", "full", "h100:8x8", sequence=4096)
     cluster = cluster_for(case)._replace(pool_bytes=pool_gib * GIB)
     sizes = {"inner.fsdp": 8, "batch_size": 128, "optimizer": "adamw"}
-    config = choose_remat(resolved(case, tmp_path, sizes | given, recorded, cluster), cluster, Recorded(recorded))
+    config = choose_remat(resolved(case, tmp_path, sizes | given, recorded, cluster), cluster, StoredSettings(recorded))
     assert (config.get(REMAT), config.micro_batches) == expected
 
 
@@ -149,9 +149,9 @@ def test_a_tokens_operations_are_those_of_the_usual_formula(method, per_weight, 
 
 def test_a_suggested_batch_grows_until_the_devices_divide_it():
     sizes = lambda config: (config.batch_size, config.eval_batch_size)
-    assert sizes(sized(load_config("images"), num_hosts=2, devices_per_host=8)) == (32, 32)
-    assert sizes(sized(load_config("images"), num_hosts=12, devices_per_host=4)) == (96, 48)
-    assert sizes(sized(load_config("images", batch_size=32), num_hosts=12, devices_per_host=4)) == (32, 48)
+    assert sizes(fill_sizes(load_config("images"), num_hosts=2, devices_per_host=8)) == (32, 32)
+    assert sizes(fill_sizes(load_config("images"), num_hosts=12, devices_per_host=4)) == (96, 48)
+    assert sizes(fill_sizes(load_config("images", batch_size=32), num_hosts=12, devices_per_host=4)) == (32, 48)
 
 
 @pytest.mark.parametrize("text", ["", "h100:", "h100:0x8", "h100:1x2x4", "h100:-1", "h100:1x٨", "b300:1x8", "8xh100"])

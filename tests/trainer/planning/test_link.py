@@ -15,8 +15,8 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax._base import marks
-from crossover_jax._base.axes import holding
-from crossover_jax.commands.plan import flags_of
+from crossover_jax._base.axes import set_temporarily
+from crossover_jax.commands.plan import format_flags
 from crossover_jax.costs import plan
 from crossover_jax.costs.traced import trace_worker
 from crossover_jax.trainer import load_config, tasks, train
@@ -30,11 +30,11 @@ from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.defaults import take_new_defaults
 from crossover_jax.trainer.settings.muon import with_muon_defaults
 from crossover_jax.trainer.settings.resolve import resolve
-from crossover_jax.trainer.settings.stored import Recorded
+from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.task import Variables
 from tests.trainer import line
 from tests.trainer.core.test_differences import SIZE, configured
-from tests.trainer.settings.resolving import resolved
+from tests.trainer.settings.resolving import resolve_for_hosts
 
 PARAMS = jnp.zeros(SIZE)
 
@@ -42,7 +42,7 @@ PARAMS = jnp.zeros(SIZE)
 @pytest.fixture(autouse=True)
 def without_marks():
     """They serve users' loops, and the trainer's algorithms have none."""
-    with holding(marks.ARE_NEEDED, False):
+    with set_temporarily(marks.ARE_NEEDED, False):
         yield
 
 
@@ -80,18 +80,18 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
     if "stream" in words or "every" in words:
         expected = traced(cj.advised(opt, advice, relative=True))
     config = load_config(num_workers=4)
-    config.update_from_flattened_dict(link.keys_of(advice, config))
+    config.update_from_flattened_dict(link.advice_to_keys(advice, config))
     take_new_defaults(config)
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
-    flags.parse_flags(["train.py", "--config=lm", "--config.num_workers=4", *flags_of(advice).split()])
-    assert traced(make_algorithm(resolved(flags.CONFIG.value), opt, PARAMS)) == expected
+    flags.parse_flags(["train.py", "--config=lm", "--config.num_workers=4", *format_flags(advice).split()])
+    assert traced(make_algorithm(resolve_for_hosts(flags.CONFIG.value), opt, PARAMS)) == expected
 
 
 def test_the_guide_s_overlapped_form_is_the_trainer_s():
     page = (pathlib.Path(__file__).parents[3] / "docs/overlap.md").read_text()
     (code,) = re.findall(r"^algorithm = (cj.crossover_sgd.*overlap=True.*)$", page, re.MULTILINE)
     n = 16 if "peers=3" in code else 4
-    config = resolved(load_config(num_workers=n, algorithm="crossover_overlap"))
+    config = resolve_for_hosts(load_config(num_workers=n, algorithm="crossover_overlap"))
     optimizer = cj.gossip_adamw(1e-3, n, sketch="sketch=True" in code)
     assert traced(eval(code, {"cj": cj, "n": n}), n) == traced(make_algorithm(config, optimizer, PARAMS), n)
 
@@ -103,11 +103,11 @@ def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover
     expected = traced(cj.mix_after(opt, cj.multi_gossip(64)), 64)
     assert traced(cj.advised(opt, advice), 64) == expected
     config = load_config(num_workers=64)
-    config.update_from_flattened_dict(link.keys_of(advice, config))
+    config.update_from_flattened_dict(link.advice_to_keys(advice, config))
     assert traced(make_algorithm(config, opt, PARAMS), 64) == expected
-    flags.parse_flags(["train.py", "--config=lm", "--config.num_workers=64", *flags_of(advice).split()])
+    flags.parse_flags(["train.py", "--config=lm", "--config.num_workers=64", *format_flags(advice).split()])
     assert traced(make_algorithm(flags.CONFIG.value, opt, PARAMS), 64) == expected
-    keys = link.keys_of(advice, load_config(num_workers=64, crossover={"seed": 1}))
+    keys = link.advice_to_keys(advice, load_config(num_workers=64, crossover={"seed": 1}))
     assert (keys["algorithm"], keys["crossover.rounds"], keys["crossover.wire"]) == ("crossover", 3, "int8")
 
 
@@ -123,7 +123,7 @@ FINE_TUNING = dataclasses.replace(line.make_task(), pretrained=Variables({"slope
 def chosen_for(keys, recorded=None, task=FINE_TUNING):
     config = load_config(task=configured().task)
     config.update_from_flattened_dict({"num_workers": 4, "link": "2mbit", "steps": 10_000} | keys)
-    recorded = Recorded(recorded or {})
+    recorded = StoredSettings(recorded or {})
     config = resolve(config, choose_sizes=lambda config: config, recorded=recorded)
     return as_json(link.choose_exchange(config, task, config.num_workers, recorded)[0])
 
@@ -201,7 +201,7 @@ def test_outer_steps_name_the_alternative_and_warn_on_non_iid_data(task, partiti
 
 
 def chosen_for_lm(keys, recorded=None, **options):
-    recorded = Recorded(recorded or {})
+    recorded = StoredSettings(recorded or {})
     config = resolve(
         load_config("lm", **{"link": "2mbit"} | keys), choose_sizes=lambda config: config, recorded=recorded
     )
@@ -313,7 +313,7 @@ def test_allreduce_overlaps_unless_the_users_keys_rule_it_out(keys):
     workload = 1_000_000, 8, 1.0, plan.Link(4e6 * 10, 0.0)  # a blocking all-reduce adds 9 % in bfloat16
     mesh = cj.make_mesh(8, devices=jax.devices()[:8])
     advice = link._get_advice(config, workload, mesh, overlap=True, from_scratch=True)
-    assert (advice.gossiping == 1) == link.keys_of(advice, config).get("allreduce.overlap", False) == (not keys)
+    assert (advice.gossiping == 1) == link.advice_to_keys(advice, config).get("allreduce.overlap", False) == (not keys)
 
 
 def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsys):
@@ -333,7 +333,7 @@ def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsy
 
 @pytest.mark.parametrize(("num_hosts", "keys", "count"), [(2, {}, 1), (1, {}, 0), (2, {"link": "auto"}, 0)])
 def test_several_hosts_without_a_link_hear_of_the_flag(num_hosts, keys, count, capsys):
-    link.name_flag(load_config("lm", **keys), line.make_task(), num_hosts)
+    link.suggest_link_flag(load_config("lm", **keys), line.make_task(), num_hosts)
     assert capsys.readouterr().out.count("--link=auto") == count
 
 

@@ -17,7 +17,7 @@ import jax, numpy as np
 jax.distributed.initialize(sys.argv[1], 2, int(sys.argv[3]), cluster_detection_method="deactivate")
 from crossover_jax import trainer
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.core.program import first_state, place_workers, program_of
+from crossover_jax.trainer.core.program import build_program, first_state, place_workers
 from crossover_jax.trainer.settings.resolve import resolve
 
 config = resolve(trainer.load_config("finetune", **json.loads(sys.argv[2])), choose_sizes=lambda config: config)
@@ -29,7 +29,7 @@ def scaled_loss(variables, batch, **keys):
 
 def train(overlap):
     config.allreduce.overlap = overlap
-    program = program_of(config, dataclasses.replace(task, loss=scaled_loss), mesh, 3)
+    program = build_program(config, dataclasses.replace(task, loss=scaled_loss), mesh, 3)
     state, frozen = first_state(program, mesh), program.place_frozen()
     for step in range(3):
         rows = task.train_data.read(np.arange(8) + 8 * (2 * step + jax.process_index()), None)

@@ -14,7 +14,7 @@ from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints.model import read_model
 from tests.cases import slow_except
-from tests.trainer.helpers import lasting, read_rows
+from tests.trainer.helpers import drop_timings, read_rows
 
 ROOT = pathlib.Path(__file__).parents[3]
 STEPS = 200
@@ -107,12 +107,12 @@ def test_a_killed_run_of_two_processes_ends_with_the_bits_of_an_undisturbed_one(
     whole, killed = (checkpoints.read_record(tmp_path / name, STEPS) for name in ("whole", "killed"))
     assert "2 processes" in output
     assert killed["leaves"] == whole["leaves"]
-    expected = lasting(read_rows(tmp_path / "whole"))
+    expected = drop_timings(read_rows(tmp_path / "whole"))
     if keys["num_workers"] > 2:  # Gloo adds the workers' mean in another order than one process does
         expected[-1]["eval/mean/loss"] = pytest.approx(expected[-1]["eval/mean/loss"], rel=1e-4)
         for key in ("consensus_distance", "eval/consensus/"):  # from that mean
             expected[-1][key] = pytest.approx(expected[-1][key], rel=1e-6)
-    assert lasting(read_rows(tmp_path / "killed")) == expected
+    assert drop_timings(read_rows(tmp_path / "killed")) == expected
     assert_is_the_optimum(read_model(tmp_path / "killed")[2])
 
 

@@ -266,10 +266,10 @@ def test_cpu_processes_compile_the_same_program_wherever_its_source_lies(monkeyp
 
 def test_reports_that_differ_are_named_by_field_process_and_value():
     alike = {"seed": "0", "code": "abc"}
-    assert processes.differences([alike, alike]) == ""
-    assert "seed is 0 on process 0 and absent on process 1" in processes.differences([alike, {"code": "abc"}])
+    assert processes.describe_disagreement([alike, alike]) == ""
+    assert "seed is 0 on process 0 and absent on process 1" in processes.describe_disagreement([alike, {"code": "abc"}])
     many = [alike] * 20 + [{**alike, "seed": "7"}]
-    assert "0 on processes 0, 1, 2, 3, 4, 5, 6, 7, … and 7 on process 20" in processes.differences(many)
+    assert "0 on processes 0, 1, 2, 3, 4, 5, 6, 7, … and 7 on process 20" in processes.describe_disagreement(many)
 
 
 def test_the_digests_tell_pools_tables_and_data_apart(data_dir):

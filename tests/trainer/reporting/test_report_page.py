@@ -20,7 +20,7 @@ from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.reporting import curves, report_page, svg
 from crossover_jax.trainer.reporting.mixing_pattern import exchanges
 from crossover_jax.trainer.settings.checks import as_json
-from tests.trainer.helpers import changed
+from tests.trainer.helpers import override_config
 
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
 RNG = np.random.default_rng(0)
@@ -45,7 +45,7 @@ def write_run(folder, *, of_text=False, num_steps=60, **changes):
         rows.append(row)
     (folder / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     (folder / "status.json").write_text(json.dumps({"step": 60, "num_steps": num_steps}))
-    config = changed(default.get_config(), **changes)
+    config = override_config(default.get_config(), **changes)
     (folder / "config.json").write_text(json.dumps(as_json(config)))
     return rows
 
@@ -210,7 +210,7 @@ def test_who_hears_whom_is_the_pools_matrices_by_the_table():
     ids=str,
 )
 def test_exchanges_come_when_they_are_due_and_keep_the_average(changes, steps):
-    found = exchanges(changed(default.get_config(), **changes), 2)
+    found = exchanges(override_config(default.get_config(), **changes), 2)
     assert [own.step for own in found] == steps
     for own in found:
         np.testing.assert_allclose(own.model.sum(0), 1, atol=0.02)
@@ -218,10 +218,10 @@ def test_exchanges_come_when_they_are_due_and_keep_the_average(changes, steps):
 
 
 def test_a_ring_is_a_ring_and_where_gradients_travel_parameters_do_not():
-    (own,) = exchanges(changed(default.get_config(), algorithm="d_psgd"), 1)
+    (own,) = exchanges(override_config(default.get_config(), algorithm="d_psgd"), 1)
     np.testing.assert_allclose(own.model, topology.ring(8).matrix(0), atol=1e-6)
     for name in ("allreduce", "alone"):
-        assert exchanges(changed(default.get_config(), algorithm=name), 1) == []
+        assert exchanges(override_config(default.get_config(), algorithm=name), 1) == []
 
 
 @pytest.mark.parametrize(
@@ -232,7 +232,7 @@ def test_a_ring_is_a_ring_and_where_gradients_travel_parameters_do_not():
     ],
 )
 def test_why_there_is_no_picture_is_said(changes, said):
-    run = report_page.Run("run", [], as_json(changed(default.get_config(), **changes)), 2000)
+    run = report_page.Run("run", [], as_json(override_config(default.get_config(), **changes)), 2000)
     assert report_page.pattern(run) == f'<p class="none">{said}</p>'
 
 

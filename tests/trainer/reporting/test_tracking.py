@@ -11,8 +11,8 @@ from crossover_jax.trainer import train
 from crossover_jax.trainer.data.convert import read_tfrecord
 from crossover_jax.trainer.reporting.report import TAGS, Events, Log
 from crossover_jax.trainer.reporting.tracking import Wandb
-from tests.trainer.helpers import Service, arguments, read_rows, small_config
-from tests.trainer.run.set_ups import sharing_set_ups
+from tests.trainer.helpers import Service, make_train_arguments, read_rows, small_config
+from tests.trainer.run.set_ups import share_set_ups
 
 
 def run(data_dir, workdir, service, monkeypatch, **changes):
@@ -31,7 +31,7 @@ def test_a_run_that_returns_to_a_step_tells_tensorboard_to_drop_what_follows(fir
     assert [x.step for x in events if x.session_log.status == SessionLog.START] == [first_step + 1]
 
 
-@sharing_set_ups()
+@share_set_ups()
 def test_the_service_has_the_rows_of_the_file_and_one_run_for_a_workdir(data_dir, tmp_path, monkeypatch):
     service = Service()
     rows = run(data_dir, tmp_path / "a", service, monkeypatch, steps=2, checkpoint={"every": 1})
@@ -80,7 +80,7 @@ def test_the_real_library_takes_a_run_without_a_network(data_dir, tmp_path):
         sys.executable,
         "-m",
         "experiments.train",
-        *arguments(small_config(data_dir), tmp_path),
+        *make_train_arguments(small_config(data_dir), tmp_path),
         "--wandb=gossip",
     ]
     done = subprocess.run(command, env=os.environ | {"WANDB_MODE": "offline"}, capture_output=True, text=True)

@@ -11,7 +11,7 @@ from crossover_jax.trainer.settings.checks import as_json
 
 
 @contextlib.contextmanager
-def sharing_set_ups(jobs=None):
+def share_set_ups(jobs=None):
     """Let runs in this context reuse the programs and task of an earlier run with the same config and workers.
 
     Only for tests of what follows the set-up: a resume that stands for a new process belongs outside. Blocks with the

@@ -19,8 +19,8 @@ import pytest
 
 from crossover_jax import islands, trainer
 from crossover_jax.trainer import checkpoints
-from crossover_jax.trainer.checkpoints.quiet import quieten
-from crossover_jax.trainer.islands.ended import say_ended
+from crossover_jax.trainer.checkpoints.quiet import silence_orbax
+from crossover_jax.trainer.islands.ended import mark_ended
 from tests.trainer.run.small import task_with, train, warnings_in
 
 
@@ -50,7 +50,7 @@ def process_settings():
 
 
 def test_a_run_and_an_export_leave_the_process_as_it_was(tmp_path, monkeypatch):
-    quieten.cache_clear()  # a command, run by an earlier test, keeps its changes
+    silence_orbax.cache_clear()  # a command, run by an earlier test, keeps its changes
     monkeypatch.delenv("XLA_CLIENT_MEM_FRACTION", raising=False)
     monkeypatch.setattr(logging, "raiseExceptions", True)
     before = process_settings()
@@ -99,7 +99,7 @@ def test_an_error_of_orbax_is_not_taken_for_damage(tmp_path, monkeypatch):
 
 def test_an_end_that_cannot_be_marked_is_named(tmp_path, capsys):
     (tmp_path / "ended").mkdir()
-    say_ended(islands.directory(tmp_path), 100)
+    mark_ended(islands.directory(tmp_path), 100)
     (warning,) = warnings_in(capsys)
     assert f"could not be marked in {tmp_path}" in warning
 

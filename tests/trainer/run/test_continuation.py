@@ -11,8 +11,8 @@ from absl.testing import flagsaver
 from crossover_jax import trainer
 from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.cli.train import main
-from crossover_jax.trainer.tasks.checks import completed
-from crossover_jax.trainer.tasks.fingerprint import changed_fields, fingerprint_of
+from crossover_jax.trainer.tasks.checks import complete_task
+from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint
 from tests.trainer import line
 from tests.trainer.helpers import sigterm_at
 from tests.trainer.run.small import task_with, train, warnings_in
@@ -54,7 +54,9 @@ def task_of(activation=jax.nn.relu, scale=1.0, table=1.0, first=0.1, noise=0.1, 
     ],
 )
 def test_each_change_of_a_task_is_found(change, fields):
-    before, now = (fingerprint_of(completed(task, 4), 4, augments=True) for task in (task_of(), task_of(**change)))
+    before, now = (
+        compute_fingerprint(complete_task(task, 4), 4, augments=True) for task in (task_of(), task_of(**change))
+    )
     assert changed_fields(before, now) == fields
 
 

@@ -24,13 +24,13 @@ from crossover_jax.trainer.configs import default, finetune
 from crossover_jax.trainer.configs.config import is_open
 from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.settings.checks import as_json, config_of, flat_settings
-from crossover_jax.trainer.settings.resolve import with_plain_rules
+from crossover_jax.trainer.settings.resolve import with_config_rules
 from tests.cases import slow_except
 from tests.trainer import line
-from tests.trainer.helpers import assert_same_bits, lasting, read_rows, sigterm_at
+from tests.trainer.helpers import assert_same_bits, drop_timings, read_rows, sigterm_at
 from tests.trainer.images import photos
 from tests.trainer.language import tiny
-from tests.trainer.run.set_ups import sharing_set_ups
+from tests.trainer.run.set_ups import share_set_ups
 
 SMALL = {"steps": 3, "num_workers": 2, "batch_size": 8, "eval_batch_size": 8, "simulate": "yes", "log_every": 1}
 KINDS = ["task", "builtin", "images", "language"]
@@ -71,14 +71,14 @@ def test_the_command_a_file_and_python_give_the_same_config_and_metrics(keys, tm
         with flagsaver.flagsaver():
             command.main(flags.parse_flags(["train", *words, f"--workdir={tmp_path / name}"]))
         assert (tmp_path / name / "config.json").read_text() == (tmp_path / "python" / "config.json").read_text()
-        assert lasting(read_rows(tmp_path / name)) == lasting(rows)
+        assert drop_timings(read_rows(tmp_path / name)) == drop_timings(rows)
 
 
 @pytest.mark.parametrize("keys", slow_except(KINDS, "task", "images"), indirect=True)
 def test_each_kind_of_task_trains_resumes_and_exports(keys, tmp_path):
     config = trainer.load_config(**keys)
     before = as_json(config)
-    with sharing_set_ups():
+    with share_set_ups():
         whole, rows = trainer.train(config, tmp_path / "whole")
         with pytest.raises(trainer.Preempted):
             trainer.train(config, tmp_path / "run", on_step=sigterm_at(2))
@@ -171,7 +171,7 @@ def test_the_rate_of_adapters_does_not_depend_on_how_the_config_is_named(tmp_pat
 def test_the_rate_follows_a_rank_that_is_set_afterwards(loaded, later, rate):
     config = trainer.load_config("finetune", lora=loaded)
     config.lora.rank = later
-    assert with_plain_rules(config).schedule.learning_rate == rate
+    assert with_config_rules(config).schedule.learning_rate == rate
 
 
 @pytest.mark.parametrize(

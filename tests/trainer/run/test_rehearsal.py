@@ -39,14 +39,14 @@ print(len(set(batch["label"].flat)))
 
 def write_archives(folder):
     """Eight classes for training, and the 50,000 validation images that `prepare` insists on."""
-    jpegs = [stand_ins.encoded(16 + i, 32 - i) for i in range(13)]
+    jpegs = [stand_ins.encode_test_image(16 + i, 32 - i) for i in range(13)]
     classes = {}
     for name in sorted(set(raw.imagenet_validation_labels()))[:8]:
         files = {f"{name}_{i}.JPEG": jpegs[i % len(jpegs)] for i in range(EXAMPLES // 8)}
-        classes[f"{name}.tar"] = stand_ins.tar_of(files)
+        classes[f"{name}.tar"] = stand_ins.make_tar(files)
     validation = {f"ILSVRC2012_val_{i:08}.JPEG": jpegs[i % len(jpegs)] for i in range(1, 50_001)}
-    (folder / "ILSVRC2012_img_train.tar").write_bytes(stand_ins.tar_of(classes))
-    (folder / "ILSVRC2012_img_val.tar").write_bytes(stand_ins.tar_of(validation))
+    (folder / "ILSVRC2012_img_train.tar").write_bytes(stand_ins.make_tar(classes))
+    (folder / "ILSVRC2012_img_val.tar").write_bytes(stand_ins.make_tar(validation))
 
 
 def run(*command):

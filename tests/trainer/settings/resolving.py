@@ -43,24 +43,24 @@ def write_inputs(folder):
     (folder / "paper").symlink_to(ROOT / "experiments")
 
 
-def parsed(*words):
+def parse_command(*words):
     flags.parse_flags(["train", *words])
     return flags.CONFIG.value
 
 
-def resolved(config, hosts=4, is_island=False, **stored):
+def resolve_for_hosts(config, hosts=4, is_island=False, **stored):
     cluster = Cluster(Target("cpu"), "cpu", hosts, 2, None, is_island)
     return resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster), **stored)
 
 
-def values_of(config, **where):
+def get_stable_values(config, **where):
     """Return a config's resolved values, except those that depend on the day or the machine."""
-    values = as_json(resolved(config, **where))
+    values = as_json(resolve_for_hosts(config, **where))
     values["dataset.data_dir"] = values["dataset.data_dir"].replace(sysconfig.get_path("stdlib"), "STDLIB")
     return values | {"dataset.date": None}
 
 
 def store(config, **options):
-    config = resolved(config, **options)
+    config = resolve_for_hosts(config, **options)
     pathlib.Path("config.json").write_text(json.dumps(as_json(config)))
     pathlib.Path("origins.json").write_text(origins_text(config))

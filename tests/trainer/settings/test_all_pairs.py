@@ -4,8 +4,8 @@ import pytest
 
 from crossover_jax.trainer.checkpoints.resume import Resume, check_config
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.stored import kept_settings
-from tests.trainer.settings.resolving import parsed, resolved
+from crossover_jax.trainer.settings.stored import read_stored_settings
+from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
 
 OVERLAP, DURING = "--algorithm=crossover_overlap", "--config.crossover.during=True"
 
@@ -22,8 +22,10 @@ OVERLAP, DURING = "--algorithm=crossover_overlap", "--config.crossover.during=Tr
     ],
 )
 def test_a_run_of_version_0_9_resumes(before, now, allowed, expected):
-    stored = {key: value for key, value in as_json(resolved(parsed(before))).items() if "all_pairs" not in key}
-    recorded = kept_settings({"config": stored, "provenance": {}}, may_change=allowed)
-    config = resolved(parsed(now), recorded=recorded)
+    stored = {
+        key: value for key, value in as_json(resolve_for_hosts(parse_command(before))).items() if "all_pairs" not in key
+    }
+    recorded = read_stored_settings({"config": stored, "provenance": {}}, may_change=allowed)
+    config = resolve_for_hosts(parse_command(now), recorded=recorded)
     assert config[config.algorithm].all_pairs is expected
     check_config(stored, as_json(config), Resume(allow=allowed))

@@ -17,7 +17,7 @@ from tests.cases import slow_except
 from tests.released import inputs
 from tests.trainer import line
 from tests.trainer.helpers import assert_same_bits
-from tests.trainer.settings.resolving import parsed
+from tests.trainer.settings.resolving import parse_command
 
 COMMANDS = [
     "--task=line.py",
@@ -57,7 +57,7 @@ def test_the_file_gives_the_same_settings_and_no_new_warning(command, tmp_path, 
     for name, kind in {"pets": "photos", "base": "base", "chat.jsonl": "chat.jsonl"}.items():
         if name in command:
             inputs.WRITERS[kind](tmp_path / name)
-    config = parsed(*command.split())
+    config = parse_command(*command.split())
     write_yaml(config)
     printed = capsys.readouterr()
     assert printed.out == ""
@@ -72,7 +72,7 @@ def test_a_run_from_the_file_has_the_same_bits():
     pathlib.Path("book.txt").write_text(" ".join(map(str, range(2000))))
     words = "--config=lm --algorithm=crossover_overlap --optimizer=muon --steps=2 --num_workers=2 --data_dir=book.txt"
     words += " --config.dataset.sequence=4 --config.model.options.num_layers=1 --config.dataset.eval_split=test"
-    config = parsed(*words.split())
+    config = parse_command(*words.split())
     text = write_yaml(config, "flags")
     assert not pathlib.Path("flags").exists()
     origins = {row.partition(":")[0]: row.partition("# ")[2] for row in text.splitlines()}

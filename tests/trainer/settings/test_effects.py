@@ -15,13 +15,13 @@ from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.effects import _choices, announce_run, report_settings
+from crossover_jax.trainer.settings.effects import _describe_choices, announce_run, report_settings
 from crossover_jax.trainer.settings.resolve import apply_task_rules
-from crossover_jax.trainer.settings.stored import Recorded
+from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.tasks.variables import first_variables
 from tests.trainer import line
 from tests.trainer.images import photos
-from tests.trainer.settings.resolving import resolved
+from tests.trainer.settings.resolving import resolve_for_hosts
 
 
 def reads_its_width(config):
@@ -50,7 +50,7 @@ def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, 
     for split in ("train", "val"):
         photos.write(tmp_path / "pets" / split, {"cat": 3, "dog": 3})
     (tmp_path / "book.txt").write_text(" ".join(map(str, range(2000))))
-    config = resolved(load_config(**keys, **unread), is_island=is_island)
+    config = resolve_for_hosts(load_config(**keys, **unread), is_island=is_island)
     config, task, _ = apply_task_rules(config, survey(jax.devices()), jax.devices())
     params = jax.eval_shape(partial(first_variables, task, 0)).params
     report_settings(config, task, params, num_steps=5, is_island=is_island)
@@ -69,7 +69,7 @@ def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, 
     ],
 )
 def test_a_setting_that_acts_only_in_part_is_named(keys, message, capsys):
-    config = resolved(load_config(task=line.make_task(), **keys))
+    config = resolve_for_hosts(load_config(task=line.make_task(), **keys))
     task = tasks.make_task(config)
     report_settings(config, task, task.init(None), num_steps=5, is_island=False)
     assert message in capsys.readouterr().out
@@ -96,18 +96,18 @@ def test_a_flag_of_another_command_is_named(capsys):
     ids=range(6),
 )
 def test_a_command_that_version_0_4_misread_resumes_its_run_again_and_again(keys, stored):
-    values = as_json(resolved(load_config(**keys))) | stored
-    first = resolved(load_config(**keys), recorded=Recorded(values))
-    second = resolved(load_config(**keys), recorded=Recorded(values, given_values(first)))
+    values = as_json(resolve_for_hosts(load_config(**keys))) | stored
+    first = resolve_for_hosts(load_config(**keys), recorded=StoredSettings(values))
+    second = resolve_for_hosts(load_config(**keys), recorded=StoredSettings(values, given_values(first)))
     assert as_json(first) == as_json(second) == values
 
 
 def test_a_task_that_came_too_late_to_choose_the_config_is_named():
     assigned = load_config()
     assigned.task = line.__file__
-    assert "hyperparameters of the config fashion_mnist" in "".join(_choices(assigned))
-    assert list(_choices(load_config(task=line.__file__))) == []
-    assert list(_choices(load_config("fashion_mnist", task=line.__file__))) == []
+    assert "hyperparameters of the config fashion_mnist" in "".join(_describe_choices(assigned))
+    assert list(_describe_choices(load_config(task=line.__file__))) == []
+    assert list(_describe_choices(load_config("fashion_mnist", task=line.__file__))) == []
 
 
 @pytest.mark.parametrize(
@@ -123,19 +123,21 @@ def test_a_task_that_came_too_late_to_choose_the_config_is_named():
     ids=str,
 )
 def test_many_workers_with_one_exchange_are_told_the_remedy(keys, is_noted, capsys):
-    config = resolved(load_config(task=line.make_task, **{"num_workers": 32, "simulate": "yes"} | keys))
+    config = resolve_for_hosts(load_config(task=line.make_task, **{"num_workers": 32, "simulate": "yes"} | keys))
     task = tasks.make_task(config)
     report_settings(config, task, first_variables(task, 0).params, num_steps=10, is_island=False)
     assert ("--algorithm=multi_gossip makes three" in capsys.readouterr().out) == is_noted
 
 
 def test_the_first_lines_name_the_run_and_say_if_it_does_not_gossip(capsys):
-    announce_run(resolved(load_config()), ONE_HOST)
+    announce_run(resolve_for_hosts(load_config()), ONE_HOST)
     assert capsys.readouterr().out == "run: resnet8 on fashion_mnist, by crossover with 8 workers\n"
-    announce_run(resolved(load_config(task="mine.py"), hosts=1), ONE_HOST)
+    announce_run(resolve_for_hosts(load_config(task="mine.py"), hosts=1), ONE_HOST)
     assert "does not gossip. For gossip, run on several hosts, or pass --num_workers=2" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("optimizer", [{}, {"optimizer": "muon"}], ids=str)
 def test_another_algorithm_drops_the_preset_s_keys_in_silence(optimizer):
-    assert "not used" not in "".join(_choices(resolved(load_config("lm", algorithm="crossover_overlap", **optimizer))))
+    assert "not used" not in "".join(
+        _describe_choices(resolve_for_hosts(load_config("lm", algorithm="crossover_overlap", **optimizer)))
+    )

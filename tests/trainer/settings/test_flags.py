@@ -16,7 +16,7 @@ from crossover_jax.trainer.launch.islands import island_flags
 from crossover_jax.trainer.launch.job import Job
 from crossover_jax.trainer.settings.flags import find_key
 from crossover_jax.trainer.settings.origins import origins_text
-from tests.trainer.settings.resolving import parsed
+from tests.trainer.settings.resolving import parse_command
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +27,7 @@ def restore_flags():
 
 def record_settings(line):
     """Return all values with their origins, as a run stores them. @ abbreviates --config."""
-    return origins_text(parsed(*line.replace("@", "--config.").split()))
+    return origins_text(parse_command(*line.replace("@", "--config.").split()))
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_flags_that_do_not_fit_together_are_refused(line, message):
 
 
 def test_of_two_released_spellings_the_last_still_counts(capsys):
-    assert parsed("--config.model.name=resnet20", "--model=mlp").model.name == "mlp"
+    assert parse_command("--config.model.name=resnet20", "--model=mlp").model.name == "mlp"
     assert "disagree about `model.name`" in capsys.readouterr().err
 
 
@@ -92,7 +92,7 @@ def test_a_stored_run_keeps_its_recipe(start):
 
 
 def test_the_table_has_the_keys_and_defaults_of_the_config():
-    config = parsed()
+    config = parse_command()
     for name, flag in PLAIN_FLAGS.items():
         assert flag.default in (None, config[find_key(name, config)]), name
     assert {name: PLAIN_FLAGS[f"--{name}"].keys[0] for name in SHORT} == SHORT
@@ -100,14 +100,16 @@ def test_the_table_has_the_keys_and_defaults_of_the_config():
 
 
 def test_a_change_is_allowed_by_the_name_of_its_flag():
-    parsed("--allow_config_change=lr,weight-decay,model,data,clip-norm")
+    parse_command("--allow_config_change=lr,weight-decay,model,data,clip-norm")
     expected = ["schedule.learning_rate", "sgd.weight_decay", "model.name", "data", "clip_norm"]
     assert flags.ALLOW_CONFIG_CHANGE.value == expected
 
 
 def test_the_launcher_adds_no_spelling_that_disagrees():
     job = Job(["--num-workers", "8", "--workdir=run"], processes=2, devices=4)
-    assert parsed(*shrinking.resized(job, shrinking.read_shape(job)._replace(workers=4)).flags).num_workers == 4
+    assert (
+        parse_command(*shrinking.resize_job(job, shrinking.read_shape(job)._replace(workers=4)).flags).num_workers == 4
+    )
     assert "--config.num_workers=2" not in island_flags(job.flags, "a", islands=2)
 
 
@@ -115,7 +117,7 @@ def test_a_dry_run_prints_only_yaml_and_makes_no_folder(capfd):
     with open("my_config.py", "a") as file:
         file.write("print('a config that talks')")
     pathlib.Path("texts").write_text("some words " * 20_000)
-    parsed("--config=my_config.py", "--lr=0.5", "--config.simulate=yes", "--dry-run")
+    parse_command("--config=my_config.py", "--lr=0.5", "--config.simulate=yes", "--dry-run")
     train.main([])
     assert yaml.safe_load(capfd.readouterr().out)["schedule.learning_rate"] == 0.5
     assert not pathlib.Path("runs").exists()

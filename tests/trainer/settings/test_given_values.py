@@ -17,9 +17,9 @@ from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.data.images.loading import parse_classes
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.loading import with_arguments
-from crossover_jax.trainer.settings.stored import Recorded
+from crossover_jax.trainer.settings.stored import StoredSettings
 from tests.trainer import hub_server, line
-from tests.trainer.settings.resolving import parsed, resolved, store, values_of
+from tests.trainer.settings.resolving import get_stable_values, parse_command, resolve_for_hosts, store
 
 hub = hub_server.hub
 FINETUNE = {"model": "llama", "data": "chat.jsonl"}
@@ -39,21 +39,23 @@ SMALL = {"task": line.make_task, "steps": 4, "num_workers": 2, "batch_size": 8, 
     ],
 )
 def test_adam_has_the_same_hyperparameters_whoever_names_it(keys, expected):
-    config = resolved(load_config(**keys))
+    config = resolve_for_hosts(load_config(**keys))
     assert (config.optimizer, config[config.optimizer].b2, config[config.optimizer].weight_decay) == expected
 
 
 def test_a_run_s_commit_holds_only_for_its_model(hub):
     first = hub.publish("me/base", pathlib.Path("llama"))
-    pathlib.Path("run.json").write_text(json.dumps(as_json(resolved(load_config(model="me/base", data="a.jsonl")))))
+    pathlib.Path("run.json").write_text(
+        json.dumps(as_json(resolve_for_hosts(load_config(model="me/base", data="a.jsonl"))))
+    )
     pathlib.Path("llama/notes.txt").write_text("a change")
     second = hub.publish("me/base", pathlib.Path("llama"))
     other = hub.publish("me/other", pathlib.Path("llama"))
     assert first != second
     for model, commit in {"me/base": first, f"me/base@{second}": second, "me/other": other}.items():
-        assert resolved(load_config("run.json", model=model)).model.revision == commit
+        assert resolve_for_hosts(load_config("run.json", model=model)).model.revision == commit
     with pytest.raises(ValueError, match="leave one of the two revisions out"):
-        resolved(load_config(model=f"me/base@{second}", data="a.jsonl", **{"model.revision": first}))
+        resolve_for_hosts(load_config(model=f"me/base@{second}", data="a.jsonl", **{"model.revision": first}))
 
 
 def test_python_s_values_are_not_parsed():
@@ -99,13 +101,17 @@ def test_a_config_file_stands_alone_and_its_error_has_a_line(text, message):
 def test_an_assignment_is_an_argument(key, value):
     config = load_config("lm")
     setattr(config, key, value)
-    assert values_of(config) == values_of(load_config("lm", **{key: value})) != values_of(load_config("lm"))
-    assert (values_of(config)["steps"] is None) == (key == "epochs")
+    assert (
+        get_stable_values(config)
+        == get_stable_values(load_config("lm", **{key: value}))
+        != get_stable_values(load_config("lm"))
+    )
+    assert (get_stable_values(config)["steps"] is None) == (key == "epochs")
 
 
 def test_a_mesh_checks_the_keys_of_islands_too():
     with pytest.raises(ValueError, match=r"`config\.weighting` must be one of"):
-        resolved(parsed("--config.weighting=nonsense"))
+        resolve_for_hosts(parse_command("--config.weighting=nonsense"))
 
 
 def closure(local_steps):
@@ -114,7 +120,9 @@ def closure(local_steps):
 
 @pytest.mark.parametrize("bound", [lambda steps: partial(line.make_algorithm, local_steps=steps), closure])
 def test_an_algorithm_with_other_arguments_is_another(bound):
-    was, now = (as_json(resolved(with_arguments(load_config(**SMALL), algorithm=bound(steps)))) for steps in (1, 4))
+    was, now = (
+        as_json(resolve_for_hosts(with_arguments(load_config(**SMALL), algorithm=bound(steps)))) for steps in (1, 4)
+    )
     with pytest.raises(ValueError, match=r"algorithm is <\w+\(local_steps=1\)>, not <\w+\(local_steps=4\)>"):
         check_config(was, now, trainer.Resume())
 
@@ -154,7 +162,7 @@ def test_a_run_with_gossip_lars_goes_on_with_allreduce_and_its_momentum():
 
 
 def test_a_value_stays_the_user_s_when_a_resume_leaves_it_out():
-    first = resolved(load_config(**SMALL, schedule={"learning_rate": 0.5}))
-    store(load_config(**SMALL), recorded=Recorded(as_json(first), given_values(first)))
+    first = resolve_for_hosts(load_config(**SMALL, schedule={"learning_rate": 0.5}))
+    store(load_config(**SMALL), recorded=StoredSettings(as_json(first), given_values(first)))
     config = load_config("config.json")
     assert (config.schedule.learning_rate, config.origin("schedule.learning_rate")) == (0.5, "user")

@@ -7,8 +7,8 @@ from absl.testing import flagsaver
 
 from crossover_jax.trainer import load_config, processes
 from crossover_jax.trainer.cli import train
-from crossover_jax.trainer.settings.effects import _choices
-from tests.trainer.settings.resolving import parsed, resolved
+from crossover_jax.trainer.settings.effects import _describe_choices
+from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ from tests.trainer.settings.resolving import parsed, resolved
 )
 def test_a_first_guess_gets_one_hint(flag, hint):
     with pytest.raises((SystemExit, ValueError)) as error:
-        resolved(parsed(flag))
+        resolve_for_hosts(parse_command(flag))
     assert str(error.value).endswith(hint)
 
 
@@ -50,7 +50,7 @@ def test_a_first_guess_gets_one_hint(flag, hint):
     ids=str,
 )
 def test_a_learning_rate_that_is_meant_for_another_optimizer_is_named(keys, is_noted):
-    assert ("is meant for" in "".join(_choices(resolved(load_config(**keys))))) == is_noted
+    assert ("is meant for" in "".join(_describe_choices(resolve_for_hosts(load_config(**keys))))) == is_noted
 
 
 @pytest.mark.parametrize("workdir", [[], ["--workdir=new/run"], ["--workdir=photos"]], ids=str)
@@ -62,7 +62,7 @@ def test_a_refused_command_leaves_no_folder_and_removes_none(mistake, workdir, m
     monkeypatch.setattr(processes, "leave", leave)
     before = set(pathlib.Path().iterdir())
     with flagsaver.flagsaver():
-        parsed(mistake, *workdir)
+        parse_command(mistake, *workdir)
         with pytest.raises(SystemExit, match=r"^error: "):
             train.main([])
     assert set(pathlib.Path().iterdir()) == before

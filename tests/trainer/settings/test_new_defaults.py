@@ -7,39 +7,39 @@ from crossover_jax.trainer.checkpoints.resume import Resume, check_config
 from crossover_jax.trainer.islands.recipe import find_old_defaults, mark_roster
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.sites import adopt_old_defaults
-from crossover_jax.trainer.settings.stored import kept_settings
-from tests.trainer.settings.resolving import parsed, resolved
+from crossover_jax.trainer.settings.stored import read_stored_settings
+from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
 
 SKETCH, PEERS = "gossip_adamw.sketch", "crossover_overlap.peers"
 OVERLAP = "--config=lm --algorithm=crossover_overlap"
 
 
 def resume(command, stored, **options):
-    recorded = kept_settings({"config": stored, "provenance": {}}, **options)
-    return as_json(resolved(parsed(*command.split()), recorded=recorded))
+    recorded = read_stored_settings({"config": stored, "provenance": {}}, **options)
+    return as_json(resolve_for_hosts(parse_command(*command.split()), recorded=recorded))
 
 
 @pytest.mark.parametrize("command", ["--optimizer=gossip_adamw", "--task=mine.py", OVERLAP])
 def test_only_new_runs_take_sketches(command):
-    new = as_json(resolved(parsed(*command.split())))
+    new = as_json(resolve_for_hosts(parse_command(*command.split())))
     assert (new["optimizer"], new[SKETCH]) == ("gossip_adamw", True)
     assert resume(command, new) == new
     assert resume(command, {key: new[key] for key in new if key != SKETCH}) == new | {SKETCH: False}
-    assert not resolved(parsed(*command.split(), f"--config.{SKETCH}=False"))[SKETCH]
+    assert not resolve_for_hosts(parse_command(*command.split(), f"--config.{SKETCH}=False"))[SKETCH]
 
 
 @pytest.mark.parametrize(("num_workers", "peers", "resized"), [(8, 1, 16), (16, 3, 8)])
 def test_peers_follow_the_workers_of_a_new_run_and_stay_on_a_resize(num_workers, peers, resized):
     words = f"{OVERLAP} --num_workers={num_workers}".split()
-    new = as_json(resolved(parsed(*words)))
+    new = as_json(resolve_for_hosts(parse_command(*words)))
     assert new[PEERS] == peers
     assert resume(f"{OVERLAP} --num_workers={resized}", new, resizes=True)[PEERS] == peers
-    assert resolved(parsed(*words, "--peers=3"))[PEERS] == 3
+    assert resolve_for_hosts(parse_command(*words, "--peers=3"))[PEERS] == 3
 
 
 def test_a_run_takes_and_drops_both_with_its_algorithm():
     exact = "--config=lm --algorithm=allreduce"
-    first = as_json(resolved(parsed(*exact.split())))
+    first = as_json(resolve_for_hosts(parse_command(*exact.split())))
     second = resume(OVERLAP, first, may_change=["algorithm"])
     assert (second[SKETCH], second[PEERS]) == (True, 1)
     assert resume(exact, second, may_change=["algorithm"]) == first
@@ -50,7 +50,9 @@ def test_a_run_takes_and_drops_both_with_its_algorithm():
 @pytest.mark.parametrize("has_sketches", [False, True])
 def test_a_new_island_has_the_optimizer_state_of_the_run_that_it_joins(has_sketches, tmp_path):
     roster = islands.directory(tmp_path)
-    mark_roster(resolved(parsed("--task=mine.py", f"--config.{SKETCH}={has_sketches}"), is_island=True), roster)
+    mark_roster(
+        resolve_for_hosts(parse_command("--task=mine.py", f"--config.{SKETCH}={has_sketches}"), is_island=True), roster
+    )
     roster.begun()
-    newcomer = adopt_old_defaults(parsed("--task=mine.py"), find_old_defaults(roster, "b", None))
-    assert resolved(newcomer, is_island=True)[SKETCH] == has_sketches
+    newcomer = adopt_old_defaults(parse_command("--task=mine.py"), find_old_defaults(roster, "b", None))
+    assert resolve_for_hosts(newcomer, is_island=True)[SKETCH] == has_sketches

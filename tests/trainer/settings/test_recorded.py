@@ -12,11 +12,11 @@ from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.resolve import settle
-from crossover_jax.trainer.settings.stored import kept_settings
+from crossover_jax.trainer.settings.stored import read_stored_settings
 from tests.cases import slow_except
 from tests.released import make
 from tests.released.archives import unpack_archive
-from tests.trainer.settings.resolving import ROOT, parsed
+from tests.trainer.settings.resolving import ROOT, parse_command
 
 COMMANDS = make.COMMANDS | make.ON_FILES
 DEFAULTS = json.loads((make.HERE / "trainer_0.9.json").read_text())["config"]
@@ -36,7 +36,7 @@ def resolve_case(case):
             record = checkpoints.read_record(run, checkpoints.steps(run)[-1]) | {"provenance": {}}
         words = re.findall(r"--(?:config|model|data|lora|link|task|algorithm|optimizer)\S+", COMMANDS[name])
     cluster = Cluster(Target("cpu"), "cpu", int(name) if name.isdigit() else 1, 4, None, name.endswith("island"))
-    values = as_json(settle(parsed(*words), cluster, None, kept_settings(record)).config)
+    values = as_json(settle(parse_command(*words), cluster, None, read_stored_settings(record)).config)
     values["dataset.data_dir"] = values["dataset.data_dir"].replace(sysconfig.get_path("stdlib"), "STDLIB")
     if record is None:
         values["dataset.date"] = None

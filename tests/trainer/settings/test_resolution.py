@@ -15,9 +15,9 @@ from crossover_jax.trainer.configs.config import basis, settings
 from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, KEYS, SHORT, key_in_effect
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
-from crossover_jax.trainer.settings.effects import without_effect
+from crossover_jax.trainer.settings.effects import find_ignored_settings
 from tests.cases import slow_except
-from tests.trainer.settings.resolving import ROOT, parsed, resolved, store, values_of
+from tests.trainer.settings.resolving import ROOT, get_stable_values, parse_command, resolve_for_hosts, store
 
 STARTS = [
     {"config": "fashion_mnist"},
@@ -68,14 +68,14 @@ def case_for(key, rng):
 
 def outcome(make):
     try:
-        return values_of(make())
+        return get_stable_values(make())
     except (ValueError, SystemExit):
         return REFUSED
 
 
 def outcome_of_all_ways(start, key, value):
     keys = start | {key: value}
-    expected = outcome(lambda: parsed(*as_flags(keys)))
+    expected = outcome(lambda: parse_command(*as_flags(keys)))
 
     def assigned(name, assigned_value):
         config = load_config(**start)
@@ -95,7 +95,7 @@ def outcome_of_all_ways(start, key, value):
     assert outcome(lambda: assigned(key, value)) == expected
     assert outcome(assigned_as_dict) == expected
     assert outcome(lambda: load_config("keys.yaml")) == expected
-    assert outcome(lambda: parsed("--config=config.json", *as_flags({key: value}))) == expected
+    assert outcome(lambda: parse_command("--config=config.json", *as_flags({key: value}))) == expected
     return expected
 
 
@@ -107,22 +107,26 @@ def test_all_ways_to_give_a_value_agree_and_it_is_kept_or_named(key):
         if (expected := outcome_of_all_ways(start, key, value)) != REFUSED:
             break
     assert expected != REFUSED
-    config = resolved(load_config(**start | {key: value}))
+    config = resolve_for_hosts(load_config(**start | {key: value}))
     read_key = key_in_effect(key, config.optimizer)
     assert config[read_key] == value
-    assert not KEYS[read_key].unmet_readers(expected) or config.task is not None or key in without_effect(config, {})
+    assert (
+        not KEYS[read_key].unmet_readers(expected)
+        or config.task is not None
+        or key in find_ignored_settings(config, {})
+    )
 
 
 @pytest.mark.parametrize(("start", "hosts"), list(zip(STARTS, itertools.cycle([3, 1]))), ids=str)
 def test_giving_a_key_the_value_that_it_would_get_changes_nothing(start, hosts):
-    expected = values_of(load_config(**start), hosts=hosts)
-    read = settings(resolved(load_config(**start), hosts))
+    expected = get_stable_values(load_config(**start), hosts=hosts)
+    read = settings(resolve_for_hosts(load_config(**start), hosts))
     read = {key: entry for key, entry in read.items() if key not in KEYS or not KEYS[key].unmet_readers(expected)}
     chosen = [key for key, entry in read.items() if entry.replaced or entry.is_open]
     for keys in [*([key] for key in chosen), read]:
         config = load_config(**start)
         config.update_from_flattened_dict({key: read[key].value for key in keys})
-        assert values_of(config, hosts=hosts) == expected, keys
+        assert get_stable_values(config, hosts=hosts) == expected, keys
 
 
 @pytest.mark.parametrize(
@@ -130,7 +134,7 @@ def test_giving_a_key_the_value_that_it_would_get_changes_nothing(start, hosts):
 )
 def test_another_algorithm_keeps_every_shared_hyperparameter(start):
     def shared(config):
-        values = values_of(config)
+        values = get_stable_values(config)
         of_adam = {name: values[f"{values['optimizer']}.{name}"] for name in ADAM_KEYS}
         own = ("algorithm", "optimizer", *ALGORITHMS, *ADAMS)
         return of_adam | {key: value for key, value in values.items() if key.partition(".")[0] not in own}
@@ -157,8 +161,10 @@ def test_another_algorithm_keeps_every_shared_hyperparameter(start):
     ],
 )
 def test_a_run_s_config_stands_for_its_command_also_on_other_hosts(first, flag):
-    store(parsed(*first.split()))
-    assert values_of(parsed("--config=config.json", flag), hosts=2) == values_of(parsed(*first.split(), flag), hosts=2)
+    store(parse_command(*first.split()))
+    assert get_stable_values(parse_command("--config=config.json", flag), hosts=2) == get_stable_values(
+        parse_command(*first.split(), flag), hosts=2
+    )
 
 
 def test_an_edit_of_a_run_s_config_is_the_user_s():
@@ -166,7 +172,7 @@ def test_an_edit_of_a_run_s_config_is_the_user_s():
     path = pathlib.Path("config.json")
     edits = {"batch_size": 64, "gossip_adamw.b2": 0.9, "algorithm": "allreduce"}
     path.write_text(json.dumps(json.loads(path.read_text()) | edits))
-    assert values_of(load_config(path)) == values_of(load_config(**STARTS[6], **edits))
+    assert get_stable_values(load_config(path)) == get_stable_values(load_config(**STARTS[6], **edits))
 
 
 RELEASED = [json.loads(line) for line in (ROOT / "tests/released/resolved_0.4.jsonl").read_text().splitlines()]
@@ -176,8 +182,8 @@ RELEASED = [json.loads(line) for line in (ROOT / "tests/released/resolved_0.4.js
 def test_shipped_configs_and_documented_commands_resolve_as_in_version_0_4(case):
     defaults = json.loads((ROOT / "tests/released/trainer_0.4.json").read_text())["config"]
     command, *words = shlex.split(case["command"])
-    config = parsed(*words)
-    values = values_of(config, hosts=case["hosts"], is_island=command == "island")
+    config = parse_command(*words)
+    values = get_stable_values(config, hosts=case["hosts"], is_island=command == "island")
     defaults["checkpoint.every"] = -1  # a new default: by time, where nobody has set a number of steps
     if values["dataset.name"] == "files":
         defaults["dataset.reader_version"] = 3

@@ -12,10 +12,10 @@ from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, KEYS
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.settings.checks import as_json, check_values
-from crossover_jax.trainer.settings.effects import _choices
+from crossover_jax.trainer.settings.effects import _describe_choices
 from crossover_jax.trainer.settings.loading import SHIPPED
-from crossover_jax.trainer.settings.stored import Recorded
-from tests.trainer.settings.resolving import resolved, values_of
+from crossover_jax.trainer.settings.stored import StoredSettings
+from tests.trainer.settings.resolving import get_stable_values, resolve_for_hosts
 
 COMMANDS = [
     *({"config": name} for name in SHIPPED if name not in ("finetune", "task")),
@@ -35,7 +35,7 @@ def test_the_length_of_a_step_is_proportional_to_the_learning_rate(command):
     params = {"fc": {"kernel": np.full((2, 2), 0.02, "f")}, "stem": {"kernel": np.full((2, 2), 0.02, "f")}}
 
     def step_per_rate(rate):
-        config = resolved(load_config(**command, schedule={"learning_rate": rate}), hosts)
+        config = resolve_for_hosts(load_config(**command, schedule={"learning_rate": rate}), hosts)
         optimizer = make_optimizer(config, num_steps=100)
         steps, _ = optimizer.update(jax.tree.map(np.ones_like, params), optimizer.init(params), params)
         return np.array(jax.tree.leaves(steps)) / rate
@@ -48,7 +48,7 @@ def test_the_length_of_a_step_is_proportional_to_the_learning_rate(command):
 @pytest.mark.parametrize("command", COMMANDS, ids=str)
 def test_all_forms_of_adamw_have_the_same_hyperparameters(command):
     def hyperparameters(optimizer, **keys):
-        values = values_of(load_config(**command | keys | {"optimizer": optimizer}))
+        values = get_stable_values(load_config(**command | keys | {"optimizer": optimizer}))
         return [values[f"{optimizer}.{key}"] for key in ADAM_KEYS]
 
     assert hyperparameters("adamw") == hyperparameters("gossip_adamw") == hyperparameters("oracle_adamw")
@@ -63,7 +63,7 @@ def test_an_assigned_dict_leaves_the_other_keys_of_its_group():
     config.crossover = {"wire": "int4"}
     config.schedule = {"polynomial": {"power": 2.2}}
     config.model = {"name": "decoder"}
-    config = resolved(config)
+    config = resolve_for_hosts(config)
     assert (config.adamw.b1, config.adamw.b2, config.adamw.weight_decay) == (0.8, 0.99, 0.1)
     assert (config.crossover.wire, config.crossover.rounds) == ("int4", 3)
     assert (config.schedule.learning_rate, config.schedule.cosine.end, config.model.options.width) == (0.016, 0.1, 64)
@@ -93,18 +93,18 @@ def test_a_run_of_version_0_5_resumes_as_it_began(command, assigned, began_with)
     config = load_config(**command)
     for group, values in assigned.items():
         config[group] = values
-    new = resolved(config)
+    new = resolve_for_hosts(config)
     stored = as_json(new) | began_with
     assert stored != as_json(new)
-    assert as_json(resolved(config, recorded=Recorded(stored, given_values(new)))) == stored
+    assert as_json(resolve_for_hosts(config, recorded=StoredSettings(stored, given_values(new)))) == stored
 
 
 def test_a_default_that_version_0_5_forgot_beside_an_assigned_dict_stays_without_effect_on_resume():
-    stored = values_of(load_config(data="photos"), hosts=1)
+    stored = get_stable_values(load_config(data="photos"), hosts=1)
     config = load_config(data="photos", gossip_adamw={"b2": 0.99})
     config.inner = {"tensor": 1}
-    assert resolved(config, hosts=1).adamw.b2 == 0.99
-    assert resolved(config, hosts=1, recorded=Recorded(stored, {})).adamw.b2 == 0.999
+    assert resolve_for_hosts(config, hosts=1).adamw.b2 == 0.99
+    assert resolve_for_hosts(config, hosts=1, recorded=StoredSettings(stored, {})).adamw.b2 == 0.999
 
 
 NUMBERS = [key for key in DEFAULTS if KEYS[key].value_type in (int, float)]
@@ -126,8 +126,8 @@ def test_every_number_has_a_check():
 
 @pytest.mark.parametrize("command", [{}, {"data": "photos"}], ids=str)
 def test_a_run_that_began_with_a_value_that_is_refused_today_goes_on_with_a_warning(command):
-    values = values_of(load_config(**command))
+    values = get_stable_values(load_config(**command))
     key = f"{values['optimizer']}.weight_decay"
     given = {key.removeprefix("gossip_"): -1.0}
-    config = resolved(load_config(**command, **given), recorded=Recorded(values | {key: -1.0}, given))
-    assert f"WARNING: this run keeps {key}=-1.0" in "".join(_choices(config))
+    config = resolve_for_hosts(load_config(**command, **given), recorded=StoredSettings(values | {key: -1.0}, given))
+    assert f"WARNING: this run keeps {key}=-1.0" in "".join(_describe_choices(config))

@@ -22,7 +22,7 @@ from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.workdir import all_rows
 from crossover_jax.trainer.sweep import page, runner, slots
 from crossover_jax.trainer.sweep.plan import read_sweep
-from tests.trainer.helpers import lasting
+from tests.trainer.helpers import drop_timings
 from tests.trainer.sweep import stand_in_train
 
 ROOT = pathlib.Path(__file__).parents[3]
@@ -313,5 +313,5 @@ def test_a_killed_sweep_ends_with_the_cells_of_the_commands_on_its_page(number, 
     (command,) = re.findall("<code>crossover-jax (.*?)</code>", (tmp_path / "a/report.html").read_text())
     subprocess.run([*program, *shlex.split(html.unescape(command)), "--workdir=b"], env=environment, check=True)
     rows = list(all_rows(tmp_path / "b"))
-    assert lasting(cell.rows()) == lasting(rows)
+    assert drop_timings(cell.rows()) == drop_timings(rows)
     assert float(table(tmp_path / "a")["all"]["loss"]) == rows[-1]["eval/mean/loss"]

@@ -17,7 +17,7 @@ from jax import lax
 
 from crossover_jax import trainer
 from crossover_jax.trainer import Loss, Variables, models
-from crossover_jax.trainer.data.batches import shuffled
+from crossover_jax.trainer.data.batches import shuffle_indices
 from crossover_jax.trainer.task import by_name
 
 BATCH, EVAL_BATCH, STEPS, RATE, MOMENTUM = 16, 8, 4, 0.05, 0.9
@@ -42,7 +42,7 @@ class Result(NamedTuple):
 
 
 def train_batches():
-    for places in shuffled(np.arange(STEPS * BATCH), 32, seed=0).reshape(STEPS, BATCH):
+    for places in shuffle_indices(np.arange(STEPS * BATCH), 32, seed=0).reshape(STEPS, BATCH):
         yield jax.tree.map(lambda column: column[places], TRAIN)
 
 
@@ -142,11 +142,11 @@ def between_linears(make_layer):
     return lambda rngs, **axis: nnx.Sequential(linear(rngs), make_layer(rngs, **axis), jnp.tanh, linear(rngs))
 
 
-def gathered(x, axis):
+def maybe_all_gather(x, axis):
     return x if axis is None else lax.all_gather(x, axis, tiled=True)
 
 
-def summed(x, axis):
+def maybe_psum(x, axis):
     return x if axis is None else lax.psum(x, axis)
 
 
@@ -189,10 +189,10 @@ class Quantizer(nnx.Module):
         distances = ((x[:, None] - self.codes[...][None]) ** 2).sum(-1)
         chosen = jax.nn.one_hot(distances.argmin(-1), 3)
         nearest = chosen @ self.codes[...]
-        sums = gathered(chosen, self.axis).T @ gathered(lax.stop_gradient(x), self.axis)
-        self.codes[...] = (self.codes[...] + sums) / (1 + nnx.jit(summed, static_argnums=1)(chosen.sum(0), self.axis))[
-            :, None
-        ]
+        sums = maybe_all_gather(chosen, self.axis).T @ maybe_all_gather(lax.stop_gradient(x), self.axis)
+        self.codes[...] = (self.codes[...] + sums) / (
+            1 + nnx.jit(maybe_psum, static_argnums=1)(chosen.sum(0), self.axis)
+        )[:, None]
         return x + lax.stop_gradient(nearest - x)
 
 
@@ -215,7 +215,7 @@ class Observer(nnx.Module):
         self.axis = axis
 
     def __call__(self, x):
-        self.lowest[...] = jnp.minimum(self.lowest[...], gathered(lax.stop_gradient(x), self.axis).min())
+        self.lowest[...] = jnp.minimum(self.lowest[...], maybe_all_gather(lax.stop_gradient(x), self.axis).min())
         return x / (1 + jnp.abs(self.lowest[...]))
 
 
@@ -247,7 +247,7 @@ class Towers(nnx.Module):
 
 def info_nce(model, batch):
     left, right = model.left(batch["x"]), model.right(batch["y"])
-    return jax.nn.logsumexp(left @ gathered(right, model.axis).T, axis=1) - (left * right).sum(1)
+    return jax.nn.logsumexp(left @ maybe_all_gather(right, model.axis).T, axis=1) - (left * right).sum(1)
 
 
 def with_metrics(metrics):

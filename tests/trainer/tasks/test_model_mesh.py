@@ -7,7 +7,7 @@ import pytest
 from jax import lax
 from jax.sharding import PartitionSpec as P
 
-from crossover_jax.trainer.tasks.model_mesh import mesh_of, without_mesh
+from crossover_jax.trainer.tasks.model_mesh import find_model_mesh, without_mesh
 
 POSITIONS = np.linspace(0, 1, 6, dtype=np.float32)
 MESH = jax.sharding.Mesh(np.array(jax.devices()[:2]), ("fsdp",))
@@ -34,5 +34,5 @@ def test_a_jitted_function_may_close_over_an_array(name):
 
     x = np.arange(1.0, 7.0, dtype=np.float32)
     with jax.set_mesh(MESH):
-        expected, mesh = jax.jit(jax.grad(loss))(x), mesh_of(x)
+        expected, mesh = jax.jit(jax.grad(loss))(x), find_model_mesh(x)
     np.testing.assert_allclose(jax.jit(jax.grad(without_mesh(loss, mesh)))(x), expected, atol=1e-6)

@@ -16,12 +16,12 @@ from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints, models, tasks
 from crossover_jax.trainer.configs import task as task_config
 from crossover_jax.trainer.core.program import variable_specs
-from crossover_jax.trainer.data.batches import shuffled
+from crossover_jax.trainer.data.batches import shuffle_indices
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.task_summary import report_task
 from crossover_jax.trainer.tasks.variables import by_name
 from tests.cases import slow_except
-from tests.trainer.helpers import changed, sigterm_at
+from tests.trainer.helpers import override_config, sigterm_at
 from tests.trainer.tasks import modules
 from tests.trainer.tasks.modules import DATA, STYLES, loss, own_mesh
 
@@ -40,7 +40,7 @@ def config_of(**changes):
     config.sgd.update(momentum=0.0, weight_decay=0.0)
     config.schedule.update(learning_rate=RATE, warmup=0.0)
     config.schedule.cosine.end = 1.0
-    return changed(config, **changes)
+    return override_config(config, **changes)
 
 
 def set_up(task, **changes):
@@ -69,7 +69,7 @@ def flax_loop(style):
             return value
 
         losses = []
-        for places in shuffled(np.arange(STEPS * BATCH), 32, seed=0).reshape(STEPS, 2, -1):
+        for places in shuffle_indices(np.arange(STEPS * BATCH), 32, seed=0).reshape(STEPS, 2, -1):
             losses.append(float(step(model, optimizer, [jax.tree.map(lambda x: x[half], DATA) for half in places])))
     return losses, by_name(nnx.state(model, wrt))
 

@@ -18,7 +18,7 @@ from crossover_jax.trainer import Loss, Variables, tasks
 from crossover_jax.trainer.configs import task as task_config
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.task import by_name
-from tests.trainer.helpers import assert_same_bits, changed, sigterm_at
+from tests.trainer.helpers import assert_same_bits, override_config, sigterm_at
 from tests.trainer.run.small import warnings_in
 from tests.trainer.tasks import model_table as table
 from tests.trainer.tasks.model_table import HELD_OUT, MODELS, TRAIN, Functional, Module
@@ -52,7 +52,7 @@ def config_of(**changes):
     config.sgd.update(momentum=table.MOMENTUM, weight_decay=0.0)
     config.schedule.update(learning_rate=table.RATE, warmup=0.0)
     config.schedule.cosine.end = 1.0
-    return changed(config, **changes)
+    return override_config(config, **changes)
 
 
 def train(workdir, task, num_devices=1, on_step=None, **changes):
@@ -127,7 +127,7 @@ def test_a_write_changes_the_model_of_an_algorithm_that_keeps_a_multiple_of_it(t
         return Loss(variables.params * jnp.ones(len(batch["x"])), state=Variables(jnp.float32(3)))
 
     task = trainer.Task(init=lambda key: jnp.ones(()), loss=resetting, train_data=TRAIN, eval_data=TRAIN)
-    config = changed(task_config.get_config(), num_workers=1, steps=2)
+    config = override_config(task_config.get_config(), num_workers=1, steps=2)
     _, rows = trainer.train(config, tmp_path, task=task, algorithm=doubled, devices=jax.devices()[:1])
     assert rows[-1]["eval/mean/loss"] == pytest.approx(3 - table.RATE)
 

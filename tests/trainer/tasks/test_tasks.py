@@ -23,14 +23,14 @@ from crossover_jax.trainer.checkpoints.model import read_model
 from crossover_jax.trainer.configs import task as task_config
 from crossover_jax.trainer.core import program
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
-from crossover_jax.trainer.data.batches import shuffled
+from crossover_jax.trainer.data.batches import shuffle_indices
 from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.data.split import Draw
 from crossover_jax.trainer.islands.program import make_island_program
 from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.task import Loss, Task, Variables
 from tests.cases import slow_except
-from tests.trainer.helpers import assert_same_bits, changed, lasting, sigterm_at
+from tests.trainer.helpers import assert_same_bits, drop_timings, override_config, sigterm_at
 
 EXAMPLES = pathlib.Path(__file__).parents[3] / "examples" / "tasks"
 RNG = np.random.default_rng(0)
@@ -80,7 +80,7 @@ def config_of(monkeypatch):
         config.schedule.update(learning_rate=RATE, warmup=0.0)
         config.schedule.cosine.end = 1.0
         config.checkpoint.every = None
-        return changed(config, **changes)
+        return override_config(config, **changes)
 
     return make
 
@@ -95,7 +95,7 @@ def in_numpy():
     expected_weight = BATCH * TRAIN["mask"].sum(1).mean()
     sums = []
     for step in range(STEPS):
-        places = shuffled(step * BATCH + np.arange(BATCH), 40, seed=0)
+        places = shuffle_indices(step * BATCH + np.arange(BATCH), 40, seed=0)
         batch = {name: column[places] for name, column in TRAIN.items()}
         error = errors(params, batch) * batch["mask"]
         sums.append(((error**2).sum(), batch["mask"].sum()))
@@ -136,7 +136,7 @@ def test_workers_with_unequal_weights_train_as_one_batch_does(devices, changes, 
 def test_frozen_variables_lie_once_on_each_worker_s_devices(config_of):
     config = config_of(simulate="no", inner__fsdp=2)
     mesh = program.place_workers(config, jax.devices()[:8])
-    base = program.program_of(config, tasks.make_task(config), mesh, STEPS).place_frozen()["base"]
+    base = program.build_program(config, tasks.make_task(config), mesh, STEPS).place_frozen()["base"]
     assert [shard.data.shape for shard in base.addressable_shards] == [(4, 6)] * 8
     np.testing.assert_array_equal(base, BASE)
 
@@ -145,11 +145,11 @@ def test_frozen_variables_lie_once_on_each_worker_s_devices(config_of):
 def test_every_algorithm_trains_a_task_alike_on_a_mesh_and_simulated(name, config_of, tmp_path):
     config = config_of(algorithm=name, optimizer="adamw", sgd__momentum=0.9, sgd__weight_decay=5e-4)
     if name in ("multi_gossip", "crossover_overlap"):  # float32's rounding can tip a value to the next of int8
-        config = changed(config, **{f"{name}.wire": "float32"})
+        config = override_config(config, **{f"{name}.wire": "float32"})
     if name == "diloco":
-        config = changed(config, diloco__wire="float32", diloco__every=2)
+        config = override_config(config, diloco__wire="float32", diloco__every=2)
     simulated, rows = train.train(config, tmp_path / "simulated")
-    on_mesh, _ = train.train(changed(config, simulate="no"), tmp_path / "mesh", devices=jax.devices()[:4])
+    on_mesh, _ = train.train(override_config(config, simulate="no"), tmp_path / "mesh", devices=jax.devices()[:4])
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5), simulated.params, on_mesh.params)
     assert rows[-1]["eval/mean/loss"] < held_out({"change": FIRST, "bias": 0.5})["loss"]
 
@@ -194,7 +194,7 @@ def example_config(name, **changes):
     config.update(task=f"{EXAMPLES / name}.py:make_task", num_workers=2, steps=6, log_every=2, simulate="yes")
     config.eval_batch_size = 512
     config.checkpoint.every = 4
-    return changed(config, **changes)
+    return override_config(config, **changes)
 
 
 @pytest.mark.slow
@@ -208,7 +208,7 @@ def test_an_example_resumes_to_the_same_bits(name, tmp_path):
         train.train(config, tmp_path / "cut", on_step=sigterm_at(3))
     resumed, resumed_rows = train.train(config, tmp_path / "cut")
     assert_same_bits(resumed, state)
-    assert lasting(resumed_rows) == lasting(rows)
+    assert drop_timings(resumed_rows) == drop_timings(rows)
 
 
 @pytest.mark.slow
@@ -251,7 +251,7 @@ def test_one_worker_is_a_plain_optax_loop(tmp_path):
     config = example_config("linen_task", num_workers=1, **constant_rate)
     state, _ = train.train(config, tmp_path)
     task = tasks.make_task(config)
-    params = cj.one_worker(program.first_state(program.program_of(config, task, 1, 6), 1).params, 0)
+    params = cj.one_worker(program.first_state(program.build_program(config, task, 1, 6), 1).params, 0)
     optimizer = optax.adamw(1e-3, weight_decay=0.01, mask=jax.tree.map(lambda x: x.ndim > 1, params))
     moments = optimizer.init(params)
 

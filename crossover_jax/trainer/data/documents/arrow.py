@@ -20,30 +20,30 @@ Restore = Callable[[Any], Any]
 def read_parquet(path: pathlib.Path, advance: Callable[[int], None], schema: Schema) -> Rows:
     """Yield the numbered rows of a Parquet file. Raises `BadInput`."""
     size = path.stat().st_size
-    with _explained("Parquet"), pyarrow.parquet.ParquetFile(path) as file:
-        wanted = _wanted(file.schema_arrow, schema)
+    with _translate_errors("Parquet"), pyarrow.parquet.ParquetFile(path) as file:
+        wanted = _select_columns(file.schema_arrow, schema)
         number = 1
-        for batch in arrow_batches.of_parquet(path, wanted):
+        for batch in arrow_batches.read_parquet(path, wanted):
             advance(size * len(batch) // file.metadata.num_rows)
-            yield from enumerate(_rows(batch, file.schema_arrow.names, schema), number)
+            yield from enumerate(_convert_to_dicts(batch, file.schema_arrow.names, schema), number)
             number += len(batch)
 
 
 def read_arrow(path: pathlib.Path, advance: Callable[[int], None], schema: Schema) -> Rows:
     """Yield the numbered rows of a Feather file or an Arrow stream, as `datasets` saves it."""
-    with _explained("Arrow"), open(path, "rb") as file:
+    with _translate_errors("Arrow"), open(path, "rb") as file:
         reader = (pyarrow.ipc.open_file if file.peek(6).startswith(b"ARROW1") else pyarrow.ipc.open_stream)(file)
-        wanted = _wanted(reader.schema, schema)
+        wanted = _select_columns(reader.schema, schema)
         number = 1
         position = 0
-        for batch in arrow_batches.of_arrow(path, reader, wanted):
+        for batch in arrow_batches.read_arrow(path, reader, wanted):
             advance(file.tell() - position)
             position = file.tell()
-            yield from enumerate(_rows(batch, reader.schema.names, schema), number)
+            yield from enumerate(_convert_to_dicts(batch, reader.schema.names, schema), number)
             number += len(batch)
 
 
-def _wanted(fields: pyarrow.Schema, schema: Schema) -> list[str]:
+def _select_columns(fields: pyarrow.Schema, schema: Schema) -> list[str]:
     if not schema.is_header(tuple(fields.names)):
         raise schema.unknown(fields.names, None)
     if schema.restore is not None:
@@ -53,41 +53,43 @@ def _wanted(fields: pyarrow.Schema, schema: Schema) -> list[str]:
     return [field.name for field in fields if schema.is_known(field.name) or "string" in str(field.type)]
 
 
-def _rows(batch: pyarrow.RecordBatch, names: list[str], schema: Schema) -> Iterator[dict[str, Any]]:
+def _convert_to_dicts(batch: pyarrow.RecordBatch, names: list[str], schema: Schema) -> Iterator[dict[str, Any]]:
     columns = {name: [UNREAD] * len(batch) for name in names}
     for field, column in zip(batch.schema, batch.columns, strict=True):
         values = column.to_pylist(maps_as_pydicts="strict")
-        restore = schema.restore or _restorer(field.type, depth=0)
-        columns[field.name] = values if restore is None else [_restored(restore, value) for value in values]
+        restore = schema.restore or _make_restorer(field.type, depth=0)
+        columns[field.name] = values if restore is None else [_apply_restorer(restore, value) for value in values]
     return (dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True))
 
 
-def _restorer(kind: pyarrow.DataType, depth: int) -> Restore | None:
+def _make_restorer(kind: pyarrow.DataType, depth: int) -> Restore | None:
     """Return a function that converts a cell of this Arrow type to its original value, or None if none is needed.
 
     Arrow's JSON type holds a string. A struct gives each object the keys of all others, which a template would print.
     """
     if getattr(kind, "extension_name", None) == "arrow.json":
-        return _from_json
+        return _try_parse_json
     if pyarrow.types.is_struct(kind):
-        members = {field.name: _restorer(field.type, depth + 1) for field in kind}
+        members = {field.name: _make_restorer(field.type, depth + 1) for field in kind}
         kept = ("content", "value") if depth <= 1 else ()  # a null content is a part of a message
         return lambda fields: {
-            key: _restored(members[key], value) for key, value in fields.items() if value is not None or key in kept
+            key: _apply_restorer(members[key], value)
+            for key, value in fields.items()
+            if value is not None or key in kept
         }
     if pyarrow.types.is_map(kind):
-        item = _restorer(kind.item_type, depth + 1)
-        return lambda fields: {key: _restored(item, value) for key, value in fields.items()}
-    if pyarrow.types.is_nested(kind) and (element := _restorer(kind.field(0).type, depth + 1)):
-        return lambda values: [_restored(element, value) for value in values]
+        item = _make_restorer(kind.item_type, depth + 1)
+        return lambda fields: {key: _apply_restorer(item, value) for key, value in fields.items()}
+    if pyarrow.types.is_nested(kind) and (element := _make_restorer(kind.field(0).type, depth + 1)):
+        return lambda values: [_apply_restorer(element, value) for value in values]
     return None
 
 
-def _restored(restore: Restore | None, value: Any) -> Any:
+def _apply_restorer(restore: Restore | None, value: Any) -> Any:
     return value if restore is None or value is None else restore(value)
 
 
-def _from_json(text: str) -> Any:
+def _try_parse_json(text: str) -> Any:
     try:
         return json.loads(text)
     except ValueError:  # Arrow does not check it
@@ -95,7 +97,7 @@ def _from_json(text: str) -> Any:
 
 
 @contextlib.contextmanager
-def _explained(name: str) -> Iterator[None]:
+def _translate_errors(name: str) -> Iterator[None]:
     """Turn pyarrow's errors into `BadInput`. `name` is the file's format."""
     try:
         yield

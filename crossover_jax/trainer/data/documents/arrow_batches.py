@@ -22,7 +22,7 @@ BATCH_BYTES = 2**25  # reading takes up to eight times that: Arrow's growing buf
 PAGE_ROWS = 1024  # that a writer may put into one page of Parquet, whatever their size
 
 
-def of_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
+def read_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
     """Yield these columns of a Parquet file in batches of bounded size. Raises `BadInput`, and pyarrow's errors."""
     metadata = pyarrow.parquet.read_metadata(path)
     prefixes = tuple(f"{column}." for column in columns)
@@ -47,30 +47,30 @@ def of_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow.R
             path, metadata=metadata, read_dictionary=indexed, buffer_size=BLOCK, pre_buffer=False
         ) as reader:
             for batch in reader.iter_batches(num_rows, [index], columns, use_threads=False):
-                yield from _bounded(batch, number)
+                yield from _split_to_fit(batch, number)
                 number += len(batch)
 
 
-def of_arrow(path: pathlib.Path, reader: Any, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
+def read_arrow(path: pathlib.Path, reader: Any, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
     """Yield these columns of an opened Arrow stream or Feather file in batches of bounded size."""
     arrow_sizes.require_bounded(path)
     is_feather = isinstance(reader, pyarrow.ipc.RecordBatchFileReader)
     number = 1
     for batch in map(reader.get_batch, range(reader.num_record_batches)) if is_feather else reader:
-        yield from _bounded(batch.select(columns), number)
+        yield from _split_to_fit(batch.select(columns), number)
         number += len(batch)
 
 
 def _repeated_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> int | None:
     """Estimate the extra bytes per row that decoding a column's dictionary page can take.
 
-    None if even one row may be too large. Such values must stay indices until `_bounded` has measured them.
+    None if even one row may be too large. Such values must stay indices until `_split_to_fit` has measured them.
     """
     num_values = -(-chunk.num_values // num_rows)
     if num_values > MAX_ROW:
         raise too_large(number)
     mean = chunk.total_uncompressed_size // num_rows
-    page = _page_bytes(file, chunk.dictionary_page_offset or chunk.data_page_offset)
+    page = _read_page_size(file, chunk.dictionary_page_offset or chunk.data_page_offset)
     expansion = chunk.total_uncompressed_size / max(chunk.total_compressed_size, 1)
     if cause := expands_too_far(max(page, mean * min(num_rows, PAGE_ROWS)), expansion):
         raise BadInput(
@@ -83,7 +83,7 @@ def _repeated_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> i
     return None if page * num_values > MAX_UNPACKED and chunk.has_dictionary_page else page * num_values
 
 
-def _page_bytes(file: BinaryIO, page_offset: int) -> int:
+def _read_page_size(file: BinaryIO, page_offset: int) -> int:
     """Read a Parquet page's uncompressed size from its header, since pyarrow does not expose it.
 
     In Thrift's encoding it is a zigzag varint from byte 3 on.
@@ -92,13 +92,13 @@ def _page_bytes(file: BinaryIO, page_offset: int) -> int:
     return (read_varint(file, max_bytes=5) or 0) // 2
 
 
-def _bounded(batch: pyarrow.RecordBatch, number: int) -> Iterator[pyarrow.RecordBatch]:
+def _split_to_fit(batch: pyarrow.RecordBatch, number: int) -> Iterator[pyarrow.RecordBatch]:
     """Halve a batch until each part is within the row and byte limits. `number` is that of its first row."""
     size = sum(map(_decoded_bytes, batch.columns)) if len(batch) <= BATCH_ROWS else math.inf
     if size > BATCH_BYTES and len(batch) > 1:
         half = len(batch) // 2
-        yield from _bounded(batch.slice(0, half), number)
-        yield from _bounded(batch.slice(half), number + half)
+        yield from _split_to_fit(batch.slice(0, half), number)
+        yield from _split_to_fit(batch.slice(half), number + half)
     elif size > MAX_UNPACKED:
         raise BadInput(f"a row must unpack to at most {MAX_UNPACKED:,} bytes, got {size:,}: split it", number)
     else:

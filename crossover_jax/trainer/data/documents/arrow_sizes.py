@@ -36,26 +36,26 @@ def require_bounded(path: pathlib.Path) -> None:
 def _unpacked_bytes(message: pyarrow.ipc.Message) -> int:
     """Return a batch's size after decompression, or zero if it is not compressed."""
     metadata = message.metadata.to_pybytes()
-    batch = _child(metadata, _follow(metadata, 0), MESSAGE_HEADER)
+    batch = _find_child(metadata, _follow_offset(metadata, 0), MESSAGE_HEADER)
     if batch and message.type == "dictionary":
-        batch = _child(metadata, batch, DICTIONARY_DATA)
-    if not batch or not _child(metadata, batch, BATCH_COMPRESSION):
+        batch = _find_child(metadata, batch, DICTIONARY_DATA)
+    if not batch or not _find_child(metadata, batch, BATCH_COMPRESSION):
         return 0
-    vector = _child(metadata, batch, BATCH_BUFFERS)
+    vector = _find_child(metadata, batch, BATCH_BUFFERS)
     (count,) = struct.unpack_from("<I", metadata, vector)
     buffers = struct.iter_unpack("<qq", metadata[vector + 4 : vector + 4 + 16 * count])
     sizes = [struct.unpack_from("<q", message.body, offset)[0] for offset, length in buffers if length]
     return sum(size for size in sizes if size > 0)  # -1: this buffer is stored as it is
 
 
-def _child(metadata: bytes, table: int, field: int) -> int:
+def _find_child(metadata: bytes, table: int, field: int) -> int:
     """Return the position of the FlatBuffer table or vector in a table's field, or zero if it is absent."""
     vtable = table - struct.unpack_from("<i", metadata, table)[0]
     (vtable_size,) = struct.unpack_from("<H", metadata, vtable)
     entry = 4 + 2 * field
     offset = struct.unpack_from("<H", metadata, vtable + entry)[0] if entry < vtable_size else 0
-    return _follow(metadata, table + offset) if offset else 0
+    return _follow_offset(metadata, table + offset) if offset else 0
 
 
-def _follow(metadata: bytes, position: int) -> int:
+def _follow_offset(metadata: bytes, position: int) -> int:
     return position + struct.unpack_from("<I", metadata, position)[0]

@@ -54,7 +54,7 @@ def check(chat: Chat, text: str, spans: Mapping[int, Span], template: Template) 
         if value is not None and not template.reads(name):
             yield Remark(f"with `{name}`, which the chat template does not read", OTHER_TEMPLATE)
         elif isinstance(value, list | dict):
-            for path in _missing(name, value, text):
+            for path in _find_missing(name, value, text):
                 advice = OTHER_TEMPLATE if path.endswith(".name") else ""
                 yield Remark(f"with `{path}`, which the chat template does not show", advice)
 
@@ -67,16 +67,16 @@ def _check_message(message: Message, rendered: str, template: Template, *, is_tr
             continue
         if field == "content" or field in REASONING:
             is_read = field == "content" or any(map(template.reads, REASONING))
-            if verb := _change(str(value), rendered) if is_read else "drops":
+            if verb := _describe_change(str(value), rendered) if is_read else "drops":
                 matters = is_trained or (verb == "drops" and field == "content")
                 fate = f"in which the chat template {verb} `{field}` of {turn_name}"
                 advice = THOUGHTS if field in REASONING or "thoughts" in verb else OTHER_TEMPLATE
                 yield Remark(fate, advice if matters else "")
         elif field == "tool_calls":
             yield from _check_calls(value, rendered, turn_name)
-        elif not template.reads(field) or any(_missing(field, value, rendered)):
-            name = cells.shortened(field, 60)
-            matters = cells.is_prose(value) or layouts.is_telling(field)
+        elif not template.reads(field) or any(_find_missing(field, value, rendered)):
+            name = cells.shorten(field, 60)
+            matters = cells.is_prose(value) or layouts.may_affect_training(field)
             advice = f"put it into the content, or pass {as_flag({name: 'ignore'})}" if matters else ""
             yield Remark(f"with the field `{name}` of a message, which is not used", advice)
 
@@ -85,20 +85,20 @@ def _check_calls(tool_calls: list[dict[str, Any]], rendered: str, turn_name: str
     """Yield a remark for each part of the tool calls that is missing, escaped or null."""
     for call in tool_calls:
         arguments = call["function"].get("arguments")
-        if isinstance(arguments, str) and _change(arguments, rendered) == "escapes":
+        if isinstance(arguments, str) and _describe_change(arguments, rendered) == "escapes":
             yield Remark(f"in which the chat template escapes `arguments` of {turn_name}", "make them valid JSON")
         if isinstance(arguments, dict) and None in arguments.values():
             yield Remark("with `arguments` that are null", "if a table added them, name its Parquet file instead")
-        for path in _missing("tool_calls", call, rendered):
+        for path in _find_missing("tool_calls", call, rendered):
             advice = OTHER_TEMPLATE if path.startswith("tool_calls.function") else ""
             yield Remark(f"in which the chat template drops `{path}` of {turn_name}", advice)
 
 
-def _change(value: str, rendered: str) -> str:
+def _describe_change(value: str, rendered: str) -> str:
     """Describe how the template altered a text, as "drops" or "escapes"; "" if only whitespace changed."""
     if value.strip() in rendered:
         return ""
-    if _is_quoted(value.strip(), rendered):
+    if _appears_escaped(value.strip(), rendered):
         return "escapes"
     without_spaces = "".join(rendered.split())
     kept = ["".join(part.split()) in without_spaces for part in THOUGHT_TAGS.split(value) if part.strip()]
@@ -111,22 +111,22 @@ def _change(value: str, rendered: str) -> str:
     )
 
 
-def _missing(path: str, value: Any, rendered: str) -> Iterator[str]:
+def _find_missing(path: str, value: Any, rendered: str) -> Iterator[str]:
     """Yield the dotted paths of the strings in `value` that the rendered text lacks.
 
     Paths stop above the depth at which the user chooses the keys.
     """
     if isinstance(value, list):
         for element in value:
-            yield from _missing(path, element, rendered)
+            yield from _find_missing(path, element, rendered)
     elif isinstance(value, dict):
         if cells.as_json(value) not in rendered:
             for key, member in value.items():
                 if (key, member) not in (("type", "function"), ("type", "object")):
-                    yield from _missing(f"{path}.{key}" if path.count(".") < 2 else path, member, rendered)
-    elif isinstance(value, str) and value.strip() not in rendered and not _is_quoted(value, rendered):
+                    yield from _find_missing(f"{path}.{key}" if path.count(".") < 2 else path, member, rendered)
+    elif isinstance(value, str) and value.strip() not in rendered and not _appears_escaped(value, rendered):
         yield path
 
 
-def _is_quoted(value: str, rendered: str) -> bool:
+def _appears_escaped(value: str, rendered: str) -> bool:
     return any(quoted[1:-1] in rendered for quoted in (cells.as_json(value), json.dumps(value), repr(value)))

@@ -4,10 +4,10 @@ import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from crossover_jax.trainer.data.column_roles import normalized
+from crossover_jax.trainer.data.column_roles import normalize_name
 from crossover_jax.trainer.data.documents import calls, cells, choices, layouts, messages
 from crossover_jax.trainer.data.documents.kinds import Chat, Completion, Document, Message, Remark
-from crossover_jax.trainer.data.documents.layouts import Layout, name_of
+from crossover_jax.trainer.data.documents.layouts import Layout, canonical_name
 
 NO_QUESTION = Remark("with an empty question", "fill it in, also where a spreadsheet has merged cells")
 KINDS = {str: "plain text", Completion: "prompts with completions, without a template", Chat: "chats"}
@@ -44,7 +44,7 @@ class Builder:
             document = self._build_pair()
         else:
             document = self._split_shared_prefix()
-        self._remarks.insert(0, read_as(type(document), tuple(self.used.items())))
+        self._remarks.insert(0, describe_reading(type(document), tuple(self.used.items())))
         for column in self._layout.get("rejected", ()):
             self.used[column] = "rejected"
             self._remarks.append(Remark(f"are preference pairs: the chosen answer is trained, `{column}` is not used"))
@@ -74,19 +74,21 @@ class Builder:
     def _is_raw(self) -> bool:
         """Return whether the row is a `prompt` with its `completion`, to which no other column adds anything."""
         columns = (self._layout["question"][0], self._layout[self._answering][0])
-        question_name, answer_name = (self._mapping.get(normalized(column), name_of(column)) for column in columns)
+        question_name, answer_name = (
+            self._mapping.get(normalize_name(column), canonical_name(column)) for column in columns
+        )
         if question_name != "prompt" or answer_name not in ("completion", "chosen"):
             return False
         prompt = self._read_text("question")
         context_columns = [column for role in ("system", "history", "context") for column in self._layout.get(role, ())]
-        return all(is_repeated(cells.structure(self._row[column]), prompt) for column in context_columns)
+        return all(is_repeated(cells.try_parse(self._row[column]), prompt) for column in context_columns)
 
     def _split_shared_prefix(self) -> Completion | str:
         """Split the chosen text into prompt and completion where it diverges from the rejected text."""
         chosen = self._read_text("chosen")
         if "rejected" not in self._layout:
             return chosen
-        shared = chosen[: _shared_length(chosen, cells.text("rejected", self._cell("rejected")))]
+        shared = chosen[: _common_prefix_length(chosen, cells.to_text("rejected", self._cell("rejected")))]
         length = max(shared.rfind(" "), shared.rfind("\n"), 0)
         return Completion(chosen[:length], chosen[length:])
 
@@ -117,12 +119,12 @@ class Builder:
 
     def _append_context(self, turns: list[Message]) -> list[Message]:
         """Append the columns that the user has declared as context to the last question."""
-        columns = [column for column in self._layout.get("context", ()) if normalized(column) in self._mapping]
+        columns = [column for column in self._layout.get("context", ()) if normalize_name(column) in self._mapping]
         questions = [number for number, turn in enumerate(turns) if turn["role"] == "user"]
         for column in columns if questions else ():
             self.used[column] = "context"
             question = turns[questions[-1]]
-            if paragraph := _paragraph(column, self._label_choices(column) or self._row[column]):
+            if paragraph := _format_as_paragraph(column, self._label_choices(column) or self._row[column]):
                 turns[questions[-1]] = {**question, "content": f"{question['content']}\n\n{paragraph}"}
         return turns
 
@@ -130,7 +132,7 @@ class Builder:
         """Count the leading messages that the answer shares with the prompt or the rejected conversation."""
         if self._holds_messages("rejected"):
             prompt = messages.read("rejected", self._cell("rejected"), self._mapping, [])
-        return _shared_length(answer[:-1], prompt)
+        return _common_prefix_length(answer[:-1], prompt)
 
     def _complete_chat(self, turns: list[Message], first_trained: int) -> Chat:
         """Make a chat of the turns, adding the row's system prompt, history, reasoning and template options."""
@@ -149,18 +151,20 @@ class Builder:
             has_thoughts = "</think>" in turns[-1].get("content", "") or turns[-1].keys() & messages.REASONING
             if is_new and not has_thoughts and self._cell("reasoning").lower() not in ("on", "off", "true", "false"):
                 turns[-1] = {**turns[-1], "reasoning_content": self._read_text("reasoning")}
-        return calls.unpadded(Chat(turns, self._read_template_options(), first_trained), self._remarks)
+        return calls.remove_null_padding(Chat(turns, self._read_template_options(), first_trained), self._remarks)
 
     def _read_template_options(self) -> dict[str, Any]:
         options = {}
         if not cells.is_empty(self._cell("chat_template_kwargs")):
-            options.update(cells.parsed(*self._take("chat_template_kwargs"), dict))
+            options.update(cells.parse(*self._take("chat_template_kwargs"), dict))
         if not cells.is_empty(self._cell("tools")):
             column, cell = self._take("tools")
             tools = calls.read_tools(column, cell)
-            options["tools"] = (list(map(calls.wrapped, tools)) if name_of(column) == "functions" else tools) or None
-        if isinstance(cells.structure(self._cell("documents")), list) and "documents" not in options:
-            options["documents"] = cells.parsed(*self._take("documents"), list)
+            options["tools"] = (
+                list(map(calls.wrap_as_tool, tools)) if canonical_name(column) == "functions" else tools
+            ) or None
+        if isinstance(cells.try_parse(self._cell("documents")), list) and "documents" not in options:
+            options["documents"] = cells.parse(*self._take("documents"), list)
         return options
 
     def _read_system_prompt(self) -> list[Message]:
@@ -172,10 +176,10 @@ class Builder:
         return [] if cells.is_empty(content) else [{"role": "system", "content": content}]
 
     def _read_history(self) -> list[Message]:
-        history = cells.structure(self._cell("history"))
+        history = cells.try_parse(self._cell("history"))
         if not isinstance(history, list):  # no chat history, but perhaps a medical one
             return []
-        if all(isinstance(cells.structure(turn), str) for turn in history):
+        if all(isinstance(cells.try_parse(turn), str) for turn in history):
             if len(history) % 2:
                 return []
             history = list(zip(history[::2], history[1::2], strict=True))
@@ -186,10 +190,10 @@ class Builder:
         question = self._read_text("question")
         paragraphs = [question]
         for column in self._layout.get("context", ()):
-            name = name_of(column)
+            name = canonical_name(column)
             cell = self._row[column]
-            paragraph = _paragraph(column, cells.structure(cell) if name in ("choices", "options") else cell)
-            is_sure = name in ("input", "context") or normalized(column) in self._mapping
+            paragraph = _format_as_paragraph(column, cells.try_parse(cell) if name in ("choices", "options") else cell)
+            is_sure = name in ("input", "context") or normalize_name(column) in self._mapping
             if is_sure or not (paragraph.strip() in question or question.strip() in paragraph):
                 self.used[column] = "context"
                 if labelled := self._label_choices(column):
@@ -199,9 +203,9 @@ class Builder:
 
     def _label_choices(self, column: str) -> list[str] | None:
         """Return a multiple-choice column as labelled lines, or None if it needs no labels."""
-        if not self._labels_choices or name_of(column) not in choices.NAMES:
+        if not self._labels_choices or canonical_name(column) not in choices.NAMES:
             return None
-        return choices.labelled(column, self._row[column], self._cell(self._answering), self._remarks)
+        return choices.add_labels(column, self._row[column], self._cell(self._answering), self._remarks)
 
     def _read_text(self, role: str) -> str:
         """Join the columns that have this role, with blank lines between them. An answer may be a JSON object."""
@@ -211,15 +215,15 @@ class Builder:
             cell = self._row[column]
             first = cell[0] if isinstance(cell, list) and cell else cell
             is_json = role == self._answering and isinstance(first, dict)
-            paragraphs.append(cells.as_json(cell) if is_json else cells.text(column, cell))
+            paragraphs.append(cells.as_json(cell) if is_json else cells.to_text(column, cell))
         return "\n\n".join(filter(None, paragraphs))
 
     def _read_messages(self, role: str) -> list[Message]:
         column, cell = self._take(role)
         if cells.is_empty(cell):
             return []
-        is_guess = name_of(column) not in layouts.SURE_MESSAGES and normalized(column) not in self._mapping
-        if role == "messages" and is_guess and not isinstance(cells.structure(cell), list):
+        is_guess = canonical_name(column) not in layouts.SURE_MESSAGES and normalize_name(column) not in self._mapping
+        if role == "messages" and is_guess and not isinstance(cells.try_parse(cell), list):
             raise layouts.unknown_columns(self._row)
         return messages.read(column, cell, self._mapping, self._remarks)
 
@@ -238,21 +242,21 @@ class Builder:
 
 
 @functools.lru_cache(maxsize=256)
-def read_as(kind: type, used: tuple[tuple[str, str], ...]) -> Remark:
+def describe_reading(kind: type, used: tuple[tuple[str, str], ...]) -> Remark:
     """Make the remark that says which kind of document was read from the `used` (column, role) pairs."""
-    names = [f"`{column}`" if name_of(column) == role else f"`{column}` ({role})" for column, role in used]
+    names = [f"`{column}`" if canonical_name(column) == role else f"`{column}` ({role})" for column, role in used]
     return Remark(f"read as {KINDS[kind]}, from {', '.join(names)}")
 
 
-def _shared_length(first: Sequence[Any], second: Sequence[Any]) -> int:
+def _common_prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
     differences = (place for place, pair in enumerate(zip(first, second, strict=False)) if pair[0] != pair[1])
     return next(differences, min(len(first), len(second)))
 
 
-def _paragraph(column: str, cell: Any) -> str:
+def _format_as_paragraph(column: str, cell: Any) -> str:
     if isinstance(cell, list) and all(isinstance(line, str) for line in cell):
         return "\n".join(cell)
-    return cells.as_json(cell) if isinstance(cell, list | dict) else cells.text(column, cell)
+    return cells.as_json(cell) if isinstance(cell, list | dict) else cells.to_text(column, cell)
 
 
 def _repeats_question(prompt: Sequence[Message], answer: Sequence[Message]) -> bool:

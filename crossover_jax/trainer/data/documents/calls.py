@@ -20,25 +20,25 @@ def read_calls(cell: Any) -> list[Call]:
     """
     if isinstance(cell, str) and not TAGGED.sub("", cell).strip():
         cell = TAGGED.findall(cell)
-    cell = cells.structure(cell)
-    return [_call(cells.structure(call)) for call in (cell if isinstance(cell, list) else [cell])]
+    cell = cells.try_parse(cell)
+    return [_normalize_tool_call(cells.try_parse(call)) for call in (cell if isinstance(cell, list) else [cell])]
 
 
 def read_tools(column: str, cell: Any) -> list[Any]:
     """Parse a cell of tool definitions, and convert Anthropic's and Gemini's formats to OpenAI's."""
-    cell = cells.structure(cell)
+    cell = cells.try_parse(cell)
     tools = []
-    for tool in map(cells.structure, [cell] if isinstance(cell, dict) else cells.parsed(column, cell, list)):
+    for tool in map(cells.try_parse, [cell] if isinstance(cell, dict) else cells.parse(column, cell, list)):
         if isinstance(tool, dict) and list(tool) in (["functionDeclarations"], ["function_declarations"]):
-            tools.extend(map(wrapped, cells.parsed(column, next(iter(tool.values())), list)))
+            tools.extend(map(wrap_as_tool, cells.parse(column, next(iter(tool.values())), list)))
         elif isinstance(tool, dict) and "input_schema" in tool:
-            tools.append(wrapped({"parameters" if key == "input_schema" else key: tool[key] for key in tool}))
+            tools.append(wrap_as_tool({"parameters" if key == "input_schema" else key: tool[key] for key in tool}))
         else:
             tools.append(tool)
     return [_with_parsed_parameters(tool) for tool in tools]
 
 
-def unpadded(chat: Chat, remarks: list[Remark]) -> Chat:
+def remove_null_padding(chat: Chat, remarks: list[Remark]) -> Chat:
     """Remove the null parameters that an export from a table has added to a chat's tools and calls.
 
     JSON that was written from a table gives each tool and call the parameters of all others, as nulls.
@@ -52,7 +52,7 @@ def unpadded(chat: Chat, remarks: list[Remark]) -> Chat:
     return chat
 
 
-def wrapped(tool: Any) -> Any:
+def wrap_as_tool(tool: Any) -> Any:
     """Wrap a bare function definition in OpenAI's tool format. Anything else is returned unchanged."""
     if not isinstance(tool, dict) or "function" in tool or "name" not in tool:
         return tool
@@ -63,7 +63,7 @@ def _with_parsed_parameters(tool: Any) -> Any:
     """Parse a tool's parameter schema. Schemas differ between tools, so tables often store them as strings."""
     for key in ("function", "parameters", "properties"):
         if isinstance(tool, dict) and key in tool:
-            part = cells.structure(tool[key])
+            part = cells.try_parse(tool[key])
             return {**tool, key: part if key == "properties" else _with_parsed_parameters(part)}
     return tool
 
@@ -83,8 +83,8 @@ def _without_nulls(value: Any) -> Any:
     return value
 
 
-def _call(given: Any) -> Call:
-    if isinstance(given, dict) and isinstance(function := cells.structure(given.get("function")), dict):
+def _normalize_tool_call(given: Any) -> Call:
+    if isinstance(given, dict) and isinstance(function := cells.try_parse(given.get("function")), dict):
         return {**given, "type": given.get("type") or "function", "function": function}
     if not isinstance(given, dict) or "name" not in given:
         raise BadInput(f"a call of a tool must be JSON with `name` and `arguments`, got {cells.shown(given)}: mend it")

@@ -38,7 +38,7 @@ def are_filled(column: Sequence[Any]) -> list[bool]:
     return [not is_empty(cell) for cell in column]
 
 
-def text(column: str, cell: Any) -> str:
+def to_text(column: str, cell: Any) -> str:
     """Convert a cell to a string. A number reads as it would in a CSV file. Raises `BadInput`."""
     if isinstance(cell, bytes):
         try:
@@ -61,14 +61,14 @@ def text(column: str, cell: Any) -> str:
     return str(cell)
 
 
-def parsed(column: str, cell: Any, kind: type) -> Any:
+def parse(column: str, cell: Any, kind: type) -> Any:
     """Parse a cell into a list or dict, from JSON or from the Python literal that pandas writes. Raises `BadInput`."""
     if isinstance(cell, kind):
         return cell
     wanted = f"`{column}` must be a JSON {'list' if kind is list else 'object'}"
     if isinstance(cell, str | bytes):
         try:
-            cell = _decoded(text(column, cell))
+            cell = _parse_json_or_literal(to_text(column, cell))
         except ValueError as error:
             raise BadInput(f"{wanted}, got {shown(cell)} ({error}): write it with `json.dumps`") from None
     if not isinstance(cell, kind):
@@ -76,12 +76,12 @@ def parsed(column: str, cell: Any, kind: type) -> Any:
     return cell
 
 
-def structure(cell: Any) -> Any:
+def try_parse(cell: Any) -> Any:
     """Parse a string that holds a list or dict. Any other cell is returned unchanged."""
     if not isinstance(cell, str) or not cell.lstrip().startswith(("[", "{")):
         return cell
     try:
-        value = _decoded(cell)
+        value = _parse_json_or_literal(cell)
     except ValueError:
         return cell
     return value if isinstance(value, list | dict) else cell
@@ -91,10 +91,10 @@ def as_json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, default=str)
 
 
-def number(cell: Any) -> float | None:
+def to_number(cell: Any) -> float | None:
     """Convert a cell to a float, or None if it is no number. Yes is 1 and no is 0, in several languages.
 
-    >>> number(False), number(" TRUE"), number("0.5"), number("sports")
+    >>> to_number(False), to_number(" TRUE"), to_number("0.5"), to_number("sports")
     (0.0, 1.0, 0.5, None)
     """
     if isinstance(cell, str):
@@ -130,15 +130,15 @@ def has_prose(column: Sequence[Any]) -> bool:
 
 def shown(value: Any) -> str:
     """Return a short `repr` of a value, for an error message."""
-    return shortened(repr(value), 60)
+    return shorten(repr(value), 60)
 
 
-def shortened(line: str, width: int) -> str:
+def shorten(line: str, width: int) -> str:
     line = line[: width + 1].replace("\n", " ").encode(errors="replace").decode()
     return line if len(line) <= width else line[: width - 3] + "..."
 
 
-def _decoded(cell: str) -> Any:
+def _parse_json_or_literal(cell: str) -> Any:
     try:
         return json.loads(cell, strict=False)
     except (ValueError, RecursionError) as error:

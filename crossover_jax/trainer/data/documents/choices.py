@@ -14,18 +14,18 @@ HAS_LABEL = re.compile(r"\s*\(?([0-9]{1,3}|[A-Za-z]) ?(\)|[.:](?!\d))")
 UNAMBIGUOUS = "save the answer as the letter of its choice"
 
 
-def labelled(column: str, cell: Any, answer: Any, remarks: list[Remark]) -> list[str] | None:
+def add_labels(column: str, cell: Any, answer: Any, remarks: list[Remark]) -> list[str] | None:
     """Prefix the choices with numbers or letters, as the answer has them; None if they need no labels.
 
     Raises `BadInput` if no choice has the answer's label.
 
-    >>> [labelled("choices", ["stone", "apple"], answer, []) for answer in (1, "B", "apple")]
+    >>> [add_labels("choices", ["stone", "apple"], answer, []) for answer in (1, "B", "apple")]
     [['0. stone', '1. apple'], ['A. stone', 'B. apple'], None]
     """
-    choices = cells.structure(cell)
+    choices = cells.try_parse(cell)
     if not isinstance(choices, list) or not choices or any(isinstance(each, list | dict) for each in choices):
         return None
-    texts = [cells.text(column, choice) for choice in choices]
+    texts = [cells.to_text(column, choice) for choice in choices]
     key_match = KEY.fullmatch(str(answer).strip())
     if key_match is None:
         names_a_choice = any(text.strip().lower() in str(answer).lower() for text in texts) or all(

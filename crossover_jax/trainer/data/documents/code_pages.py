@@ -20,7 +20,7 @@ NOT_WESTERN = re.compile(
 EXAMPLES = "cp1252 (Western Europe), cp1250 (Central Europe), cp1251 (Cyrillic), gbk, shift_jis or mac_roman"
 
 
-def checked(encoding: str | None) -> str | None:
+def normalize_encoding(encoding: str | None) -> str | None:
     """Validate `config.dataset.encoding`, and return Python's name for it. Raises `ValueError`."""
     if encoding is None:
         return None

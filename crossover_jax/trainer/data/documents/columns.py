@@ -9,11 +9,11 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from crossover_jax.trainer.data.column_roles import IGNORE, OTHERS, as_flag, normalized
+from crossover_jax.trainer.data.column_roles import IGNORE, OTHERS, as_flag, normalize_name
 from crossover_jax.trainer.data.documents import cells, layouts, messages
-from crossover_jax.trainer.data.documents.builder import Builder, is_repeated, read_as
+from crossover_jax.trainer.data.documents.builder import Builder, describe_reading, is_repeated
 from crossover_jax.trainer.data.documents.kinds import EMPTY, MAPPING, Document, Remark, Tally
-from crossover_jax.trainer.data.documents.layouts import Layout, name_of
+from crossover_jax.trainer.data.documents.layouts import Layout, canonical_name
 from crossover_jax.trainer.data.documents.sources import BadInput
 from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
 from crossover_jax.trainer.quoting import for_shell
@@ -51,7 +51,7 @@ class Reader:
         filled = tuple([column for column, cell in row.items() if not cells.is_empty(cell)])
         layout = self._layout(tuple(row), filled)
         if layout is None:
-            raise layouts.unknown_columns(_described(row))
+            raise layouts.unknown_columns(_describe_columns(row))
         if flags := self._find_flag_columns(row, layout):
             filled = tuple(column for column in filled if column not in flags)
             layout = self._layout(tuple(column for column in row if column not in flags), filled) or {}
@@ -84,9 +84,14 @@ class Reader:
         if set(map(type, texts)) != {str} or max(map(len, texts)) > cells.MAX_ROW:
             return None
         is_filled = cells.are_filled(texts)
-        if not all(is_filled) and not layouts.KNOWN.isdisjoint(map(name_of, table)):  # those may have another layout
+        if not all(is_filled) and not layouts.KNOWN.isdisjoint(
+            map(canonical_name, table)
+        ):  # those may have another layout
             return None
-        remark_masks = [(read_as(str, ((column, "text"),)), is_filled), (EMPTY, list(map(operator.not_, is_filled)))]
+        remark_masks = [
+            (describe_reading(str, ((column, "text"),)), is_filled),
+            (EMPTY, list(map(operator.not_, is_filled))),
+        ]
         for other, values in table.items():
             matters = cells.has_prose(values) or _names_held_out(values)
             remark_masks.append((self._unused(other, matters), cells.are_filled(values)))
@@ -106,7 +111,7 @@ class Reader:
         if self._parents:
             row = dict(self._flatten(row.items()))
         if "input" in row and (isinstance(row["input"], dict) or "preferred_output" in row):
-            request = cells.structure(row["input"])  # OpenAI's preference pairs hold a whole request
+            request = cells.try_parse(row["input"])  # OpenAI's preference pairs hold a whole request
             if isinstance(request, dict) and "messages" in request and request.keys().isdisjoint(row):
                 return request | {column: cell for column, cell in row.items() if column != "input"}
         return row
@@ -114,30 +119,32 @@ class Reader:
     def _flatten(self, columns: Iterable[tuple[str, Any]]) -> Iterable[tuple[str, Any]]:
         """Expand a nested cell into dotted columns if the mapping names a part of it, such as `translation.en`."""
         for column, cell in columns:
-            value = cells.structure(cell) if normalized(column) in self._parents else None
+            value = cells.try_parse(cell) if normalize_name(column) in self._parents else None
             if value and isinstance(value, dict | list):
                 parts = value.items() if isinstance(value, dict) else enumerate(value)
                 yield from self._flatten((f"{column}.{key}", part) for key, part in parts)
-            elif normalized(column) in self._parents and (value == {} or cells.is_empty(value)):
-                yield from ((name, None) for name in self._mapping if name.startswith(f"{normalized(column)}."))
+            elif normalize_name(column) in self._parents and (value == {} or cells.is_empty(value)):
+                yield from ((name, None) for name in self._mapping if name.startswith(f"{normalize_name(column)}."))
             else:
                 yield column, cell
 
     def _choose_layout(self, columns: tuple[str, ...], filled: tuple[str, ...]) -> Layout | None:
         """Assign roles to the columns, and refuse ambiguous ones. Return None if such rows cannot be read."""
-        self.seen.update(self._mapping.keys() & map(normalized, columns))
+        self.seen.update(self._mapping.keys() & map(normalize_name, columns))
         layout = layouts.choose(columns, filled, self._mapping)
         if not layout:
             return {} if not filled or layouts.choose(columns, columns, self._mapping) else None
         for column in (column for role_columns in layout.values() for column in role_columns):
             for other in columns:
-                if other != column and normalized(other) == normalized(column):
-                    name = normalized(column)
+                if other != column and normalize_name(other) == normalize_name(column):
+                    name = normalize_name(column)
                     raise BadInput(f"a row must have one column `{name}`, got `{other}` and `{column}`: remove one")
         for answer in layout.get("answer", ()):
             for column in filled:
-                is_decided = not self._mapping.keys().isdisjoint((normalized(answer), normalized(column), OTHERS))
-                if name_of(column) in layouts.REVISIONS and not is_decided:
+                is_decided = not self._mapping.keys().isdisjoint(
+                    (normalize_name(answer), normalize_name(column), OTHERS)
+                )
+                if canonical_name(column) in layouts.REVISIONS and not is_decided:
                     raise BadInput(
                         f"beside `{column}`, `{answer}` may be a draft: choose by {as_flag({answer: 'answer'})} "
                         f"or {as_flag({column: 'answer'})}"
@@ -149,7 +156,7 @@ class Reader:
         columns = layout.get("chosen", ()) + layout.get("rejected", ())
         if len(columns) == 1 and str(row[columns[0]]).lower() in ("true", "false", "0", "1"):
             others = tuple(column for column in row if column not in columns)
-            if self._layout(others, others) and name_of(columns[0]) in ("chosen", "rejected"):
+            if self._layout(others, others) and canonical_name(columns[0]) in ("chosen", "rejected"):
                 return columns
         return ()
 
@@ -160,21 +167,21 @@ class Reader:
         for column in marks:
             if cells.is_empty(row[column]):
                 continue
-            value = cells.number(row[column])
-            is_user_label = normalized(column) in self._mapping
+            value = cells.to_number(row[column])
+            is_user_label = normalize_name(column) in self._mapping
             if value is None and is_user_label:
                 raise BadInput(f"the label `{column}` must be true or false, got {cells.shown(row[column])}: mend it")
-            is_negated = name_of(column) in ("rejected", *layouts.NEGATED_MARKS)
+            is_negated = canonical_name(column) in ("rejected", *layouts.NEGATED_MARKS)
             if value is not None and (value > 0) == is_negated:
                 if str(row[column]).strip().lower() in ("0", "0.0", "no"):
-                    self.dropping.add(normalized(column))
+                    self.dropping.add(normalize_name(column))
                 advice = "" if is_user_label else f"if it means something else, pass {as_flag({column: IGNORE})}"
                 remarks.append(Remark(f"left out, since `{column}` marks them as not to be learnt", advice))
                 return True
             if value in (0, 1) or is_user_label:
                 used[column] = "label"
-            elif (value is None or value > 1) and name_of(column) in ("label", "correct"):
-                self.graded.add(normalized(column))
+            elif (value is None or value > 1) and canonical_name(column) in ("label", "correct"):
+                self.graded.add(normalize_name(column))
         return False
 
     def _report_unused_cell(self, column: str, cell: Any, document: Document | None) -> Remark:
@@ -182,23 +189,25 @@ class Reader:
         remark = self._unused(column, cells.is_prose(cell) or _names_held_out([cell]))
         if not remark.advice or document is None or isinstance(document, str):
             return remark
-        if messages.is_media(name_of(column)) and cell != "[]":
+        if messages.is_media(canonical_name(column)) and cell != "[]":
             raise BadInput(
                 f"a row must hold only text, got `{column}`, which the model would not see: remove such rows, or pass "
                 f"{as_flag({column: IGNORE})}"
             )
-        if is_repeated(cell, document) and (cells.is_prose(cell) or name_of(column) in layouts.NAMES["question"]):
+        if is_repeated(cell, document) and (
+            cells.is_prose(cell) or canonical_name(column) in layouts.NAMES["question"]
+        ):
             return Remark(f"with the column `{column}`, which repeats what is used")
         return remark
 
     def _unused_remark(self, column: str, matters: bool) -> Remark:
         """Make the remark for an unused column: a warning if it may matter and the user has not ignored it."""
-        name = cells.shortened(column, 60)
-        role = self._mapping.get(normalized(column))
+        name = cells.shorten(column, 60)
+        role = self._mapping.get(normalize_name(column))
         if role == IGNORE or (role is None and OTHERS in self._mapping):
             return Remark(f"with the column `{name}`, which is ignored as asked")
         advice = ""
-        if role is not None or matters or layouts.is_telling(column):
+        if role is not None or matters or layouts.may_affect_training(column):
             advice = f"give it a role with {MAPPING}, or pass {for_shell(name)}=ignore there"
         return Remark(f"with the column `{name}`, which is not used", advice)
 
@@ -209,12 +218,12 @@ def _names_held_out(values: Sequence[Any]) -> bool:
     return any(VOCABULARY.splits.get(word.strip().lower()) in HELD_OUT for word in words)
 
 
-def _described(row: Mapping[str, Any]) -> Iterable[str]:
+def _describe_columns(row: Mapping[str, Any]) -> Iterable[str]:
     """Yield a row's column names for an error, with nested keys, which may belong to the intended rows."""
     for column, value in row.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
             yield f"{column}[{', '.join(value[0])}]"
-        elif isinstance(value, dict) and value and name_of(column) not in layouts.UNREADABLE:
+        elif isinstance(value, dict) and value and canonical_name(column) not in layouts.UNREADABLE:
             yield from (f"{column}.{key}" for key in value)
         else:
             yield column

@@ -14,7 +14,7 @@ QUESTION = {"role": "user", "content": "a"}
 ANSWER = {"role": "assistant", "content": "b"}
 CALL_ID = "a1b2c3d4e"  # Mistral's templates take nine characters and no other number
 FUNCTION = {"name": "f", "description": "d", "parameters": {"type": "object", "properties": {}}}
-TOOLS = [calls.wrapped(FUNCTION)]
+TOOLS = [calls.wrap_as_tool(FUNCTION)]
 DROPPED_CALL = Remark("with a turn of only `tool_calls`, which is not trained as the template would leave it empty")
 FOLDED_SYSTEM = Remark("with a system message, which goes before the first question as the template takes none")
 
@@ -30,7 +30,7 @@ class Dialect:
         messages = [self._adapt_message(message, remarks) for message in chat.messages]
         options = chat.options
         if options.get("tools") and self._needs_wrapped_tools:
-            options = {**options, "tools": list(map(calls.wrapped, options["tools"]))}
+            options = {**options, "tools": list(map(calls.wrap_as_tool, options["tools"]))}
         if [message["role"] for message in messages[:2]] == ["system", "user"] and not self._renders_system_role:
             system, question, *rest = messages
             question = {**system, **question, "content": f"{system['content']}\n\n{question['content']}"}
@@ -47,7 +47,10 @@ class Dialect:
             message = {**message, "role": "tool"}
         if message.get("tool_calls"):
             takes_strings, needs_content = self._call_style
-            message = {**message, "tool_calls": [_spelled(call, takes_strings) for call in message["tool_calls"]]}
+            message = {
+                **message,
+                "tool_calls": [_format_arguments(call, takes_strings) for call in message["tool_calls"]],
+            }
             if needs_content:
                 message.setdefault("content", "")
             if self._drops_tool_calls and cells.is_empty(message.get("content")):
@@ -106,11 +109,11 @@ def _trial_call(takes_strings: bool, needs_content: bool, value: str) -> Message
     return {
         "role": "assistant",
         "content": "" if needs_content else None,
-        "tool_calls": [_spelled(call, takes_strings)],
+        "tool_calls": [_format_arguments(call, takes_strings)],
     }
 
 
-def _spelled(call: calls.Call, as_string: bool) -> calls.Call:
+def _format_arguments(call: calls.Call, as_string: bool) -> calls.Call:
     """Return the tool call with its arguments as a JSON string or as an object."""
     if "arguments" not in call["function"]:
         return call
@@ -121,7 +124,7 @@ def _spelled(call: calls.Call, as_string: bool) -> calls.Call:
     if cells.is_empty(arguments):
         arguments = {}
     if not as_string:
-        arguments = cells.structure(arguments)
+        arguments = cells.try_parse(arguments)
     elif not isinstance(arguments, str):
         arguments = cells.as_json(arguments)
     return {**call, "function": {**call["function"], "arguments": arguments}}

@@ -120,7 +120,7 @@ class Encoder:
         try:
             plain = self._reader.plain_texts(batch.rows)
             for text in itertools.filterfalse(str.isascii, plain[0] if plain else ()):
-                _whole_characters(text)
+                _require_valid_unicode(text)
         except BadInput:  # the slow path raises it again, with its line
             return None
         return plain
@@ -143,7 +143,7 @@ class Encoder:
             raise BadRow(str(error), batch.places[number]) from None
         except RecursionError:
             raise BadRow("the row is nested too deeply: remove it", batch.places[number]) from None
-        return documents, _tallies(remarks)
+        return documents, _count_remarks(remarks)
 
     def _render_row(self, row: Any, remarks: list[Remark]) -> str | _Rendered | None:
         """Convert a row to the text that will be tokenized, or None if it has nothing to train on."""
@@ -151,15 +151,15 @@ class Encoder:
         if document is None:
             return None
         if isinstance(document, str):
-            return _whole_characters(document)
+            return _require_valid_unicode(document)
         if isinstance(document, Chat):
             template = self._get_chat_template(document)
             chat = self._adapt_chat(document, template, remarks)
             numbers = range(chat.first_trained, len(chat.messages))
             if turns := [number for number in numbers if _is_trained(chat.messages[number])]:
-                return _Rendered(_render(chat, template, has_lost_tools=NO_TOOLS in remarks), chat, turns)
+                return _Rendered(_render_chat(chat, template, has_lost_tools=NO_TOOLS in remarks), chat, turns)
         elif document.completion.strip():
-            return _Rendered(_whole_characters(document.prompt + document.completion), document)
+            return _Rendered(_require_valid_unicode(document.prompt + document.completion), document)
         remarks.append(kinds.UNTRAINED)
         return None
 
@@ -193,12 +193,12 @@ class Encoder:
             if self._rules.adapts_chats:
                 remarks.extend(audit.check(source, text, dict(zip(turns, spans, strict=True)), template))
             trained = tokenizer.tokens_within(text, ids, spans)
-            key = key_of("".join(message.get("content") or "" for message in source.messages))
+            key = hash_text("".join(message.get("content") or "" for message in source.messages))
             counts.chats += 1
         else:
             (completion,) = tokenizer.tokens_within(text, text_ids, [(len(source.prompt), len(text))])
             trained = [slice(completion.start + len(tokenizer.with_bos(text_ids)) - len(text_ids), None)]
-            key = key_of(text)
+            key = hash_text(text)
         stored = ids.astype(TOKEN) | UNTRAINED
         for tokens in trained:
             stored[tokens] = ids[tokens]
@@ -209,7 +209,7 @@ class Encoder:
         return Masked(stored.tobytes(), num_trained, key)
 
 
-def key_of(text: str) -> int:
+def hash_text(text: str) -> int:
     """Return the hash that decides whether a document is held out."""
     return zlib.crc32(text.encode("utf-8", "surrogatepass"))
 
@@ -221,7 +221,7 @@ def require_embedded(ids: Ids, tokenizer: Tokenizer, vocab_size: int | None) -> 
         raise BadInput(f"the text must keep to the model's {vocab_size:,} tokens, got {token!r}: remove it")
 
 
-def _tallies(remarks: Sequence[list[Remark]]) -> list[Tally]:
+def _count_remarks(remarks: Sequence[list[Remark]]) -> list[Tally]:
     rows_by_remarks: dict[tuple[Remark, ...], list[int]] = {}  # most rows have the same remarks
     for number, row_remarks in enumerate(remarks):
         rows_by_remarks.setdefault(tuple(row_remarks), []).append(number)
@@ -233,16 +233,16 @@ def _tallies(remarks: Sequence[list[Remark]]) -> list[Tally]:
     return tallies
 
 
-def _render(chat: Chat, template: Template, *, has_lost_tools: bool) -> str:
+def _render_chat(chat: Chat, template: Template, *, has_lost_tools: bool) -> str:
     try:
-        return _whole_characters(template.render(chat.messages, False, chat.options))
+        return _require_valid_unicode(template.render(chat.messages, False, chat.options))
     except TemplateError as error:
         if has_lost_tools:
             raise BadInput(f"{error}, and knows no tools: {NO_TOOLS.advice}, or remove such rows") from None
         raise
 
 
-def _whole_characters(text: str) -> str:
+def _require_valid_unicode(text: str) -> str:
     """Return the text, or raise `BadInput` for a lone surrogate, for which tokenizers gives no useful error."""
     try:
         if not text.isascii():

@@ -51,7 +51,7 @@ class Plain(NamedTuple):
 
 def unit(source: Source) -> str:
     """Return "row" or "line": the unit in which messages give positions in this file."""
-    return "row" if _binary_format(source) else "line"
+    return "row" if _detect_binary_format(source) else "line"
 
 
 def table_rows(
@@ -69,7 +69,7 @@ def table_rows(
     """
 
     def unknown(columns: Iterable[str], number: int | None) -> BadInput:
-        names = cells.shortened(", ".join(f"`{column}`" for column in columns), 200)
+        names = cells.shorten(", ".join(f"`{column}`" for column in columns), 200)
         return BadInput(
             f"the columns must be known, got {names}: give them roles with --config.dataset.columns", number
         )
@@ -80,7 +80,7 @@ def table_rows(
     source = Source(path, name)
     by_line = Account()
     try:
-        for number, row in read(source, lambda _: None, schema, by_line, code_pages.checked(encoding)):
+        for number, row in read(source, lambda _: None, schema, by_line, code_pages.normalize_encoding(encoding)):
             if not isinstance(row, dict):
                 raise BadInput("the file must be a table: name its columns, in a header or as keys", number)
             yield number, row
@@ -88,10 +88,10 @@ def table_rows(
         raise error.located(source, unit(source)) from None
     if account is not None:
         for entry in by_line:
-            account.add(dataclasses.replace(entry, first=place(source, entry.first)))
+            account.add(dataclasses.replace(entry, first=describe_position(source, entry.first)))
 
 
-def place(source: Source, number: int | None) -> str:
+def describe_position(source: Source, number: int | None) -> str:
     """Format a position in a file for a message, as in "a.csv, line 3"."""
     return source.name if number is None else f"{source.name}, {unit(source)} {number}"
 
@@ -103,7 +103,7 @@ def read(
 
     `advance` is told the bytes that are read, and `account` what belongs to no row, with its number as the place.
     """
-    if name := _binary_format(source):
+    if name := _detect_binary_format(source):
         yield from _read_binary(name, source.path, advance, schema, account)
         return
     with contextlib.closing(read_bytes(source.path, advance)) as data:
@@ -114,7 +114,7 @@ def read(
         blocks = read_text(itertools.chain([first_bytes], data), encoding, account)
         beginning = next(blocks, "")
         blocks = itertools.chain([beginning], blocks)
-        name = _format(source, beginning, schema)
+        name = _detect_text_format(source, beginning, schema)
         if name == "json":
             yield from json_rows.read(blocks, schema, account)
         elif name == "csv":
@@ -136,7 +136,7 @@ def _read_binary(
     return (arrow.read_parquet if name == "parquet" else arrow.read_arrow)(path, advance, schema)
 
 
-def _binary_format(source: Source) -> str | None:
+def _detect_binary_format(source: Source) -> str | None:
     with open(source.path, "rb") as file:
         magic = file.read(8)
     # With the first byte of a page, since a text could begin with these letters.
@@ -149,7 +149,7 @@ def _binary_format(source: Source) -> str | None:
     return None
 
 
-def _format(source: Source, beginning: str, schema: Schema) -> str:
+def _detect_text_format(source: Source, beginning: str, schema: Schema) -> str:
     """Choose "json", "csv" or "plain" by the suffix, unless the first line clearly shows another format.
 
     Nobody wants to train on braces and headers.

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from crossover_jax.trainer.data.account import Account
-from crossover_jax.trainer.data.column_roles import normalized
+from crossover_jax.trainer.data.column_roles import normalize_name
 from crossover_jax.trainer.data.documents import cells
 from crossover_jax.trainer.data.documents.sources import MAX_ROW, BadInput, Rows, Schema, too_large
 
@@ -140,19 +140,19 @@ def read(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
     while first := cursor.peek():
         line = cursor.line
         if first == "[":
-            yield from _list(cursor, schema)
+            yield from _read_list(cursor, schema)
         elif first == ",":  # lines that were cut out of a list
             cursor.take(",")
         elif first != "{":
             yield line, cursor.value()
-        elif (row := _small_row(cursor, schema)) is not None:
+        elif (row := _try_read_row(cursor, schema)) is not None:
             yield line, row
             yield from cursor.lines(schema)
         else:
-            yield from _object(cursor, schema, account)
+            yield from _read_object(cursor, schema, account)
 
 
-def _small_row(cursor: _Cursor, schema: Schema) -> dict[str, Any] | None:
+def _try_read_row(cursor: _Cursor, schema: Schema) -> dict[str, Any] | None:
     """Read the next object if it is small and clearly one row, as nearly all are; otherwise return None."""
     try:
         row, stop = cursor.look(SMALL)
@@ -164,19 +164,19 @@ def _small_row(cursor: _Cursor, schema: Schema) -> dict[str, Any] | None:
     return row
 
 
-def _list(cursor: _Cursor, schema: Schema) -> Rows:
+def _read_list(cursor: _Cursor, schema: Schema) -> Rows:
     """Yield the rows in a JSON list. A list of chat messages is itself one row."""
     line = cursor.line
-    elements = _elements(cursor)
+    elements = _read_list_elements(cursor)
     for first_line, first in elements:
         if _is_message(first) and not schema.is_header(tuple(first)):
-            yield line, _whole(first, elements, line, schema)
+            yield line, _collect_list(first, elements, line, schema)
         else:
             yield first_line, first
             yield from elements
 
 
-def _object(cursor: _Cursor, schema: Schema, account: Account) -> Rows:
+def _read_object(cursor: _Cursor, schema: Schema, account: Account) -> Rows:
     """Yield the rows of the list inside a JSON object or, if it has no such list, the object itself."""
     line = cursor.line
     members = {}
@@ -193,10 +193,10 @@ def _object(cursor: _Cursor, schema: Schema, account: Account) -> Rows:
             members[key] = cursor.value()
             continue
         members[key] = []
-        elements = _elements(cursor)
+        elements = _read_list_elements(cursor)
         for first_line, first in elements:
             if not schema.holds_rows(key, first) or schema.is_header(tuple(members.keys() - {key})):
-                members[key] = _whole(first, elements, first_line, schema)
+                members[key] = _collect_list(first, elements, first_line, schema)
             elif rows_key is not None:
                 cause = f"an object must hold one list of rows, got `{rows_key}` and `{key}`: save each as a file"
                 raise BadInput(cause, first_line)
@@ -209,14 +209,14 @@ def _object(cursor: _Cursor, schema: Schema, account: Account) -> Rows:
         return
     for key, value in members.items():
         if not cells.is_empty(value):
-            fate = f"with `{cells.shortened(key, 60)}` beside the rows in `{rows_key}`, which is not used"
+            fate = f"with `{cells.shorten(key, 60)}` beside the rows in `{rows_key}`, which is not used"
             if schema.is_known(key) or cells.is_prose(value):
                 account.warn("object", fate, line, advice="if it belongs to the rows, put it into each of them")
             else:
                 account.note("object", fate, line)
 
 
-def _elements(cursor: _Cursor) -> Rows:
+def _read_list_elements(cursor: _Cursor) -> Rows:
     cursor.expect("[")
     while not cursor.take("]"):
         line = cursor.line
@@ -225,7 +225,7 @@ def _elements(cursor: _Cursor) -> Rows:
             cursor.expect(",")
 
 
-def _whole(first: Any, rest: Rows, line: int, schema: Schema) -> list[Any]:
+def _collect_list(first: Any, rest: Rows, line: int, schema: Schema) -> list[Any]:
     """Collect the elements of a list that belongs to a single row, up to the size limit."""
     values = [first]
     size = 0
@@ -249,4 +249,4 @@ def _is_row(members: dict[str, Any], schema: Schema) -> bool:
 
 
 def _is_message(value: Any) -> bool:
-    return isinstance(value, dict) and not {"role", "from"}.isdisjoint(map(normalized, value))
+    return isinstance(value, dict) and not {"role", "from"}.isdisjoint(map(normalize_name, value))

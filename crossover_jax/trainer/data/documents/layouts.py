@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from crossover_jax.trainer.data.column_roles import as_flag, normalized
+from crossover_jax.trainer.data.column_roles import as_flag, normalize_name
 from crossover_jax.trainer.data.documents import cells, messages
 from crossover_jax.trainer.data.documents.kinds import MAPPING
 from crossover_jax.trainer.data.documents.sources import BadInput, Schema
@@ -83,15 +83,15 @@ KNOWN = WITH_ROLE | frozenset(itertools.chain(*PAIRS, *VAGUE_PAIRS, REVISIONS))
 
 
 @functools.lru_cache(maxsize=1024)
-def name_of(column: str) -> str:
+def canonical_name(column: str) -> str:
     """Convert a column's name to the snake case in which known names are listed.
 
-    >>> name_of(" System Prompt"), name_of("systemPrompt"), name_of("TeXt")
+    >>> canonical_name(" System Prompt"), canonical_name("systemPrompt"), canonical_name("TeXt")
     ('system_prompt', 'system_prompt', 'text')
     """
-    if normalized(column) in KNOWN:
-        return normalized(column)
-    return re.sub(r"[ -]", "_", normalized(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", column)))
+    if normalize_name(column) in KNOWN:
+        return normalize_name(column)
+    return re.sub(r"[ -]", "_", normalize_name(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", column)))
 
 
 def choose(columns: tuple[str, ...], filled: tuple[str, ...], mapping: Mapping[str, str]) -> Layout:
@@ -103,24 +103,24 @@ def choose(columns: tuple[str, ...], filled: tuple[str, ...], mapping: Mapping[s
     >>> choose(columns, columns, {"question": "text", "answer": "text"})
     {'text': ('question', 'answer')}
     """
-    given = _given(columns, mapping)
-    present = {name_of(column): column for column in columns if normalized(column) not in mapping}
+    given = _group_by_role(columns, mapping)
+    present = {canonical_name(column): column for column in columns if normalize_name(column) not in mapping}
     named = {name: column for name, column in present.items() if column in filled}
-    layout = _core(given, named, present)
+    layout = _choose_main_columns(given, named, present)
     if not layout:
         return {}
     marks = MARKS + NEGATED_MARKS if "text" in layout or "chosen" in layout else NAMES["label"]
-    layout["label"] = given.get("label", ()) + _among(named, marks)
+    layout["label"] = given.get("label", ()) + _look_up(named, marks)
     for role in () if "text" in layout else COMPANIONS:
-        layout[role] = given.get(role) or _among(named, NAMES[role])[:1]
+        layout[role] = given.get(role) or _look_up(named, NAMES[role])[:1]
     if layout.get("messages"):
         layout["context"] = given.get("context", ())
     elif layout.get("question"):
-        further = _among(named, NAMES["context"])
-        if "question" not in given and name_of(layout["question"][0]) != "prompt":
-            further += _among(named, ("instruction", "question", "query"))
+        further = _look_up(named, NAMES["context"])
+        if "question" not in given and canonical_name(layout["question"][0]) != "prompt":
+            further += _look_up(named, ("instruction", "question", "query"))
             if present.keys().isdisjoint(("input", "context")):  # as in Alpaca, whose `text` repeats the others
-                further += _among(named, ("text",))
+                further += _look_up(named, ("text",))
         layout["context"] = given.get("context", ()) + tuple(each for each in further if each not in layout["question"])
     return {role: role_columns for role, role_columns in layout.items() if role_columns}
 
@@ -131,70 +131,74 @@ def schema(mapping: Mapping[str, str]) -> Schema:
 
     @functools.lru_cache(maxsize=256)
     def is_header(columns: tuple[str, ...]) -> bool:
-        names = set(map(normalized, columns))
+        names = set(map(normalize_name, columns))
         parts = tuple(column for column in mapping if "." in column and column.partition(".")[0] in names)
         return bool(choose(columns + parts, columns + parts, mapping))
 
     def is_known(column: str) -> bool:
-        if normalized(column) in mapping:
-            return mapping[normalized(column)] in ROLES
-        return name_of(column) in KNOWN or normalized(column) in parents or messages.is_media(name_of(column))
+        if normalize_name(column) in mapping:
+            return mapping[normalize_name(column)] in ROLES
+        return (
+            canonical_name(column) in KNOWN
+            or normalize_name(column) in parents
+            or messages.is_media(canonical_name(column))
+        )
 
     def holds_rows(key: str, first: Any) -> bool:
         """Return whether the JSON list under `key` holds data rows, judging by its first element."""
-        if not isinstance(first, dict) or normalized(key) in parents or not is_header(tuple(first)):
+        if not isinstance(first, dict) or normalize_name(key) in parents or not is_header(tuple(first)):
             return False
-        name = name_of(key)
+        name = canonical_name(key)
         if name in NAMES["messages"]:
-            is_chat = not set(map(name_of, first)).isdisjoint(NAMES["messages"])
+            is_chat = not set(map(canonical_name, first)).isdisjoint(NAMES["messages"])
             is_document = name in ("conversations", "contents") or "text" in first
             return is_chat or (is_document and not messages.has_speaker(first, mapping))
         is_part_of_a_row = name in ("answers", *NAMES["history"]) or (name == "segments" and "label" in first)
-        return not is_part_of_a_row and {"role", "from"}.isdisjoint(map(normalized, first))
+        return not is_part_of_a_row and {"role", "from"}.isdisjoint(map(normalize_name, first))
 
     return Schema(is_header, is_known, holds_rows, unknown_columns)
 
 
-def is_telling(column: str) -> bool:
+def may_affect_training(column: str) -> bool:
     """Return whether a column's name suggests that it matters for training, as "score" does."""
-    name = name_of(column)
+    name = canonical_name(column)
     return name in WITH_ROLE or messages.is_media(name) or TELLING.search(name) is not None
 
 
 def unknown_columns(columns: Iterable[str], number: int | None = None) -> BadInput:
     """Make the error for unrecognized columns, with a suggestion of roles for them."""
     columns = list(columns)
-    listed = cells.shortened(", ".join(f"`{column}`" for column in columns), 200)
-    names = [name_of(column.partition("[")[0]) for column in columns]
-    advice = f"give the columns roles, as in {' or '.join(map(as_flag, _likely_roles(columns)))}"
+    listed = cells.shorten(", ".join(f"`{column}`" for column in columns), 200)
+    names = [canonical_name(column.partition("[")[0]) for column in columns]
+    advice = f"give the columns roles, as in {' or '.join(map(as_flag, _suggest_mappings(columns)))}"
     if unreadable := [UNREADABLE[name] for name in names if name in UNREADABLE]:
         advice = f"it has {unreadable[0]}"
     elif not set(names).isdisjoint(NAMES["question"]):
-        advice = f"it has a question without an answer; name one, as in {as_flag(_likely_roles(columns)[0])}"
+        advice = f"it has a question without an answer; name one, as in {as_flag(_suggest_mappings(columns)[0])}"
     return BadInput(
         f"a row must have the column `text`, `messages`, or a question and an answer, got {listed}: {advice}", number
     )
 
 
-def _likely_roles(columns: list[str]) -> list[dict[str, str]]:
+def _suggest_mappings(columns: list[str]) -> list[dict[str, str]]:
     """Suggest column-to-role mappings for an error message. `log[who, says]` stands for a list of objects."""
-    names = [column for column in columns if len(column) <= 60 and not BOOKKEEPING.search(name_of(column))]
+    names = [column for column in columns if len(column) <= 60 and not BOOKKEEPING.search(canonical_name(column))]
     for name in names:
         if chat := re.fullmatch(r"(.+)\[([^,]+), ([^,]+)\]", name):
             return [{chat[1]: "messages", chat[2]: "role", chat[3]: "content"}]
-    others = [name for name in names if name_of(name) not in NAMES["question"] + NAMES["answer"]] or ["NAME"]
-    if any(name_of(name) in NAMES["question"] for name in names):
+    others = [name for name in names if canonical_name(name) not in NAMES["question"] + NAMES["answer"]] or ["NAME"]
+    if any(canonical_name(name) in NAMES["question"] for name in names):
         return [{others[-1]: "answer"}]
-    if any(name_of(name) in NAMES["answer"] for name in names) and len(names) > 1:
+    if any(canonical_name(name) in NAMES["answer"] for name in names) and len(names) > 1:
         return [{others[0]: "question"}]
     if len(names) < 2:
         return [{(names or others)[0]: "text"}]
     return [{names[0]: "question", names[1]: "answer"}, dict.fromkeys(names[:2], "text")]
 
 
-def _given(columns: tuple[str, ...], mapping: Mapping[str, str]) -> Layout:
+def _group_by_role(columns: tuple[str, ...], mapping: Mapping[str, str]) -> Layout:
     """Group the columns that the user's mapping names by their role."""
-    spellings = {normalized(column): column for column in columns}
+    spellings = {normalize_name(column): column for column in columns}
     given: Layout = {}
     for name, role in mapping.items():
         if name in spellings:
@@ -203,20 +207,20 @@ def _given(columns: tuple[str, ...], mapping: Mapping[str, str]) -> Layout:
     return given
 
 
-def _core(given: Layout, named: Mapping[str, str], present: Mapping[str, str]) -> Layout:
+def _choose_main_columns(given: Layout, named: Mapping[str, str], present: Mapping[str, str]) -> Layout:
     """Choose the columns with the text, chat, or question and answer. `named` has the filled ones, `present` all.
 
     The first form that fits wins: a preference pair, messages, prompt and completion, question and answer, or text.
     """
     if "text" in given:
         return {"text": given["text"]}
-    question = given.get("question") or _among(named, NAMES["question"])[:1]
-    answer = given.get("answer") or _among(named, NAMES["answer"])[:1]
-    chat = given.get("messages") or (() if "question" in given else _among(named, SURE_MESSAGES)[:1])
-    is_preference = bool(_among(named, NAMES["chosen"] + NAMES["rejected"]))
-    chosen = given.get("chosen") or _among(named, NAMES["chosen"])[:1] or _among(present, NAMES["chosen"])[:1]
+    question = given.get("question") or _look_up(named, NAMES["question"])[:1]
+    answer = given.get("answer") or _look_up(named, NAMES["answer"])[:1]
+    chat = given.get("messages") or (() if "question" in given else _look_up(named, SURE_MESSAGES)[:1])
+    is_preference = bool(_look_up(named, NAMES["chosen"] + NAMES["rejected"]))
+    chosen = given.get("chosen") or _look_up(named, NAMES["chosen"])[:1] or _look_up(present, NAMES["chosen"])[:1]
     if "chosen" in given or (chosen and is_preference and given.keys().isdisjoint(("answer", "messages"))):
-        if answer and not (question or chat or _among(present, NAMES["rejected"])):  # axolotl's name for a KTO prompt
+        if answer and not (question or chat or _look_up(present, NAMES["rejected"])):  # axolotl's name for a KTO prompt
             return {"messages": chosen, "answer": answer}
         return {"messages": chat, "chosen": chosen} if chat else {"question": question, "chosen": chosen}
     if chat:
@@ -224,29 +228,29 @@ def _core(given: Layout, named: Mapping[str, str], present: Mapping[str, str]) -
             return {"messages": chat, "chosen": chosen}
         return {"messages": chat, "answer": answer}
     if "question" in given or "answer" in given:
-        question = question or _among(named, ("text", "context"))[:1] or _among(present, NAMES["question"])[:1]
-        answer = answer or _among(present, NAMES["answer"])[:1]
+        question = question or _look_up(named, ("text", "context"))[:1] or _look_up(present, NAMES["question"])[:1]
+        answer = answer or _look_up(present, NAMES["answer"])[:1]
         return {"question": question, "answer": answer} if question and answer else {}
-    return _by_names(named, present)
+    return _guess_main_columns(named, present)
 
 
-def _by_names(named: Mapping[str, str], present: Mapping[str, str]) -> Layout:
+def _guess_main_columns(named: Mapping[str, str], present: Mapping[str, str]) -> Layout:
     """Guess the columns with the text, chat, or question and answer from their names alone."""
     for question, answer in PAIRS if "text" in named else PAIRS + VAGUE_PAIRS:
         if question in named and answer in named:
             is_explained_choice = answer == "solution" and "choices" in named
             answers = (answer, "explanation") if is_explained_choice else (answer,)
-            return {"question": (named[question],), "answer": _among(named, answers)}
+            return {"question": (named[question],), "answer": _look_up(named, answers)}
     if "text" in named:
         return {"text": (named["text"],)}
     for question, answer in PAIRS + VAGUE_PAIRS:
         if question in present and answer in present and (question in named or answer in named):
             return {"question": (present[question],), "answer": (present[answer],)}
-    if "text" not in present and (chat := _among(named, (*NAMES["messages"], "completion"))):
+    if "text" not in present and (chat := _look_up(named, (*NAMES["messages"], "completion"))):
         return {"messages": chat[:1]}
     return {}
 
 
-def _among(columns: Mapping[str, str], names: Iterable[str]) -> tuple[str, ...]:
+def _look_up(columns: Mapping[str, str], names: Iterable[str]) -> tuple[str, ...]:
     """Return the columns that have one of these canonical names, in the order of `names`."""
     return tuple(columns[name] for name in names if name in columns)

@@ -12,7 +12,7 @@ from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import version1
 from crossover_jax.trainer.data.documents.formats import FORMATS
 from crossover_jax.trainer.data.documents.sources import Source
-from crossover_jax.trainer.data.documents.splits import Splits, in_folder, on_hub, path_names
+from crossover_jax.trainer.data.documents.splits import Splits, assign_hub_splits, assign_local_splits, path_names
 from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
 from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
 from crossover_jax.trainer.files.paths import is_bucket
@@ -50,7 +50,7 @@ def files(data: str, eval_data: str | None, revision: str | None = None, rules: 
 
     Raises `ValueError` if either has none that can be read.
     """
-    locations = [_find("--data", data, revision, rules)]
+    locations = [_list_location("--data", data, revision, rules)]
     readable, splits, _, selection = locations[0]
     train = readable
     held_out = []
@@ -61,12 +61,14 @@ def files(data: str, eval_data: str | None, revision: str | None = None, rules: 
         train = readable
         held_out = []
     if eval_data is not None:
-        locations.append(_find("--eval_data", eval_data, hub_datasets.revision_for(eval_data, data, revision), rules))
+        locations.append(
+            _list_location("--eval_data", eval_data, hub_datasets.revision_for(eval_data, data, revision), rules)
+        )
         readable, splits, _, _ = locations[1]
         held_out = splits["validation"] or splits["test"] or readable
-        seen = set(map(_identity, held_out))
-        train = [source for source in train if _identity(source) not in seen] or train
-    account = _account(locations, train, held_out)
+        seen = set(map(_canonical_path, held_out))
+        train = [source for source in train if _canonical_path(source) not in seen] or train
+    account = _report_unread_files(locations, train, held_out)
     if len(locations[0].readable) > 1 or pathlib.PurePath(data).name != train[0].path.name:
         _warn_of_names(locations[0].readable, set(train), account)
     used = {source.path for source in [*train, *held_out]}
@@ -77,18 +79,18 @@ def files(data: str, eval_data: str | None, revision: str | None = None, rules: 
     return Listing(train, held_out, account)
 
 
-def _find(flag: str, location: str, revision: str | None, rules: Rules) -> _Location:
+def _list_location(flag: str, location: str, revision: str | None, rules: Rules) -> _Location:
     """List the files at one location, and sort them into splits and files to skip."""
     selection = None
     if hub_datasets.is_hub(location):
         selection = hub_datasets.select(location, revision, rules)
-        sources = _on_hub(selection, selection.names)
-        stray = dict.fromkeys(_on_hub(selection, selection.others), "not in this subset and these splits")
+        sources = _make_hub_sources(selection, selection.names)
+        stray = dict.fromkeys(_make_hub_sources(selection, selection.others), "not in this subset and these splits")
     else:
-        sources = [Source(path, _name(location, path)) for path in text.files(location, flag)]
-        stray = dict.fromkeys(_hidden(location), "hidden")
+        sources = [Source(path, _display_name(location, path)) for path in text.files(location, flag)]
+        stray = dict.fromkeys(_find_hidden(location), "hidden")
         if rules.skips_linked_copies:
-            stray |= dict.fromkeys(_linked_copies(sources), LINKED)
+            stray |= dict.fromkeys(_find_linked_copies(sources), LINKED)
     if not sources:
         raise ValueError(
             f"`{flag}` must be a file, a folder with files, or a pattern such as 'texts/**/*.txt', got {location}, "
@@ -104,35 +106,39 @@ def _find(flag: str, location: str, revision: str | None, rules: Rules) -> _Loca
             stray[source] = "about the data"
         elif not names_a_suffix and source.suffix not in suffixes:
             stray[source] = f"suffix {source.suffix}" if source.suffix else "no suffix"
-    stray |= dict.fromkeys(_exported([source for source in sources if source not in stray]), "also in another format")
+    stray |= dict.fromkeys(
+        _find_exported_originals([source for source in sources if source not in stray]), "also in another format"
+    )
     readable = [source for source in sources if source not in stray]
     if not readable:
         raise ValueError(
-            f"`{flag}` must hold files that end in {', '.join(suffixes)}, got only {listed(sources)}: name a file, or "
-            "a pattern such as 'texts/**/*.tex', to read others as plain text."
+            f"`{flag}` must hold files that end in {', '.join(suffixes)}, got only {join_names(sources)}: name a "
+            "file, or a pattern such as 'texts/**/*.tex', to read others as plain text."
         )
     if selection is not None and not selection.splits and rules.follows_datasets:
-        return _Location(readable, on_hub(readable, rules.text_names), stray, selection)
+        return _Location(readable, assign_hub_splits(readable, rules.text_names), stray, selection)
     if selection is None or not selection.splits:
-        return _Location(readable, in_folder(readable, rules), stray, selection)
+        return _Location(readable, assign_local_splits(readable, rules), stray, selection)
     splits: Splits = {None: []}
     for split, names in selection.splits.items():
-        splits[split] = [source for source in _on_hub(selection, names) if source not in stray]
+        splits[split] = [source for source in _make_hub_sources(selection, names) if source not in stray]
     return _Location(readable, splits, stray, selection)
 
 
-def _account(locations: Sequence[_Location], train: Sequence[Source], held_out: Sequence[Source]) -> Account:
-    accounted = set(map(_identity, [*train, *held_out]))
+def _report_unread_files(
+    locations: Sequence[_Location], train: Sequence[Source], held_out: Sequence[Source]
+) -> Account:
+    accounted = set(map(_canonical_path, [*train, *held_out]))
     unread: dict[str, list[Source]] = {}
     for location in locations:
         splits = {source: f"{split or 'no'} split" for split, sources in location.splits.items() for source in sources}
         for source, reason in (splits | location.stray).items():
-            if _identity(source) not in accounted or reason == LINKED:
-                accounted.add(_identity(source))
+            if _canonical_path(source) not in accounted or reason == LINKED:
+                accounted.add(_canonical_path(source))
                 unread.setdefault(reason, []).append(source)
     account = Account()
     for reason, sources in unread.items():
-        fate = f"not read ({reason}): {listed(sources, NAMED_FILES)}"
+        fate = f"not read ({reason}): {join_names(sources, NAMED_FILES)}"
         if reason == "no split":
             account.warn("file", fate, None, count=len(sources), advice="to train on them, put them in a folder train")
         elif reason.removeprefix("suffix ") in MAY_HOLD_TEXT:
@@ -158,7 +164,7 @@ def _warn_of_names(readable: Sequence[Source], train: set[Source], account: Acco
             account.warn("file", "of no split trained on, beside files named train", source.name, advice=advice)
 
 
-def _linked_copies(sources: Sequence[Source]) -> list[Source]:
+def _find_linked_copies(sources: Sequence[Source]) -> list[Source]:
     """Find the files that a symlinked folder lists twice. The real path is kept, or else the shortest."""
     kept: dict[pathlib.Path, pathlib.Path] = {}
     folders = {source.path.parent for source in sources}
@@ -168,15 +174,15 @@ def _linked_copies(sources: Sequence[Source]) -> list[Source]:
     return [source for source in sources if source.path.parent not in originals]
 
 
-def _identity(source: Source) -> pathlib.Path:
+def _canonical_path(source: Source) -> pathlib.Path:
     return source.path if hub_datasets.is_hub(source.name) else source.path.resolve()
 
 
-def _on_hub(selection: hub_datasets.Selection, names: Sequence[str]) -> list[Source]:
+def _make_hub_sources(selection: hub_datasets.Selection, names: Sequence[str]) -> list[Source]:
     return [Source(selection.source.folder / name, selection.url(name)) for name in names]
 
 
-def _hidden(location: str) -> Iterator[Source]:
+def _find_hidden(location: str) -> Iterator[Source]:
     """Yield the hidden files below a folder. A hidden folder counts as one file."""
     for parent, folders, names in os.walk(os.path.expanduser(location)):
         paths = [pathlib.Path(parent, name) for name in sorted([*folders, *names]) if name.startswith(".")]
@@ -184,7 +190,7 @@ def _hidden(location: str) -> Iterator[Source]:
         folders[:] = sorted(name for name in folders if not name.startswith("."))
 
 
-def _exported(sources: Sequence[Source]) -> list[Source]:
+def _find_exported_originals(sources: Sequence[Source]) -> list[Source]:
     """Find the workbooks and Arrow files that also exist in another format, as faq.xlsx beside faq.csv."""
     tables = ("csv", "json", "parquet")
     exports = {source.path.with_suffix("") for source in sources if FORMATS.get(source.suffix) in tables}
@@ -192,7 +198,7 @@ def _exported(sources: Sequence[Source]) -> list[Source]:
     return [source for source in originals if source.path.with_suffix("") in exports]
 
 
-def listed(sources: Sequence[Source], limit: int = 3) -> str:
+def join_names(sources: Sequence[Source], limit: int = 3) -> str:
     """Join the first few file names for a message."""
     names = ", ".join(one_line(source.name) for source in sources[:limit])
     if len(sources) > limit:
@@ -200,7 +206,7 @@ def listed(sources: Sequence[Source], limit: int = 3) -> str:
     return names
 
 
-def _name(location: str, path: pathlib.Path) -> str:
+def _display_name(location: str, path: pathlib.Path) -> str:
     if is_bucket(location):
         return f"gs://{path.relative_to(cache.folder() / 'objects')}"
     return str(path)

@@ -11,7 +11,7 @@ from crossover_jax.trainer.data.documents import code_pages, layouts, listing, r
 from crossover_jax.trainer.data.documents.packed import Packed
 from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import Source
-from crossover_jax.trainer.data.rules import LATEST, rules_of
+from crossover_jax.trainer.data.rules import LATEST, get_reader_rules
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 from crossover_jax.trainer.processes import say
 
@@ -56,7 +56,7 @@ def load(
     """
     if sequence < 2:
         raise ValueError(f"`config.dataset.sequence` must be at least 2, got {sequence}.")
-    if not rules_of(reader_version).has_column_roles and columns:
+    if not get_reader_rules(reader_version).has_column_roles and columns:
         raise ValueError(
             f"`config.dataset.reader_version` must be 2 or more beside `config.dataset.columns`, got {reader_version}: "
             "leave it out, in a new run."
@@ -64,10 +64,10 @@ def load(
     reading = Reading(
         sequence=sequence,
         mapping=tuple(column_roles.parse(columns, layouts.ROLES).items()),
-        encoding=code_pages.checked(encoding),
+        encoding=code_pages.normalize_encoding(encoding),
         version=reader_version,
         vocab_size=vocab_size if vocab_size is not None and vocab_size < tokenizer.vocab_size else None,
-        date=_day(date) if tokenizer.prints_date else None,
+        date=_parse_date(date) if tokenizer.prints_date else None,
     )
     files = listing.files(str(data), None if eval_data is None else str(eval_data), revision, reading.rules)
     for line in files.account.lines():
@@ -78,18 +78,18 @@ def load(
         raise ValueError(
             f"`config.dataset.held_out` must be above 0 and below 1, got {held_out}: set it, or name --eval_data."
         )
-    entry = _entry(files.train, tokenizer, reading, held_out=0.0 if files.held_out else held_out)
+    entry = _tokenize_and_report(files.train, tokenizer, reading, held_out=0.0 if files.held_out else held_out)
     if files.held_out:
-        eval_entry = _entry(files.held_out, tokenizer, reading, held_out=0.0)
+        eval_entry = _tokenize_and_report(files.held_out, tokenizer, reading, held_out=0.0)
         evaluation = Packed(eval_entry, eval_entry.train, sequence)
-        origin = listing.listed(files.held_out)
+        origin = listing.join_names(files.held_out)
     else:
         eval_entry = entry
         evaluation = Packed(entry, entry.held_out, sequence)
         origin = "pieces, as there are few different documents" if entry.by_piece else "whole documents"
     _require_columns(reading, entry.counts.seen | eval_entry.counts.seen)
     train = Packed(entry, entry.train, sequence)
-    say(report.summary("training text", listing.listed(files.train), train.part, sequence))
+    say(report.summary("training text", listing.join_names(files.train), train.part, sequence))
     say(report.summary("held-out text", origin, evaluation.part, sequence))
     for example in report.examples(entry, train, tokenizer, num_examples):
         say(example)
@@ -117,7 +117,9 @@ def load_dataset(
     )
 
 
-def _entry(sources: list[Source], tokenizer: Tokenizer, reading: Reading, *, held_out: float) -> store.Entry:
+def _tokenize_and_report(
+    sources: list[Source], tokenizer: Tokenizer, reading: Reading, *, held_out: float
+) -> store.Entry:
     """Return the files' entry in the token cache, and print its report. Raises `ValueError` for too little text."""
     entry = store.entry(sources, tokenizer, reading, held_out=held_out)
     if not reading.rules.records_date and reading.date == datetime.date.today():
@@ -148,7 +150,7 @@ def _require_columns(reading: Reading, seen: set[str]) -> None:
             )
 
 
-def _day(date: str | None) -> datetime.date:
+def _parse_date(date: str | None) -> datetime.date:
     try:
         return datetime.date.today() if date is None else datetime.date.fromisoformat(date)
     except ValueError:

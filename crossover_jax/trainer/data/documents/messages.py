@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from crossover_jax.trainer.data.column_roles import IGNORE, as_flag, normalized
+from crossover_jax.trainer.data.column_roles import IGNORE, as_flag, normalize_name
 from crossover_jax.trainer.data.documents import calls, cells
 from crossover_jax.trainer.data.documents.kinds import MAPPING, Message, Remark
 from crossover_jax.trainer.data.documents.sources import BadInput
@@ -45,15 +45,15 @@ def read(column: str, cell: Any, mapping: Mapping[str, str], remarks: list[Remar
 
     Raises `BadInput`.
     """
-    cell = cells.structure(cell)
+    cell = cells.try_parse(cell)
     messages: list[Message] = []
-    for number, given in enumerate([cell] if isinstance(cell, dict) else cells.parsed(column, cell, list), 1):
+    for number, given in enumerate([cell] if isinstance(cell, dict) else cells.parse(column, cell, list), 1):
         if not mapping and _is_plain(given):
             messages.append(given)
             continue
         try:
-            for fields in _turns(cells.structure(given), mapping):
-                _append(messages, _renamed(fields, mapping, remarks), mapping, remarks)
+            for fields in _split_into_turns(cells.try_parse(given), mapping):
+                _append_message(messages, _apply_mapping(fields, mapping, remarks), mapping, remarks)
         except BadInput as error:
             separator = " " if str(error).startswith("must") else ": "
             raise BadInput(f"message {number}{separator}{error}") from None
@@ -70,18 +70,18 @@ def holds_messages(cell: Any) -> bool:
             return False
         if BEGINS_AS_MESSAGES.match(cell):  # even if it is broken further on
             return True
-        cell = cells.structure(cell)
+        cell = cells.try_parse(cell)
     if isinstance(cell, list) and cell:
-        cell = cells.structure(cell[0])
+        cell = cells.try_parse(cell[0])
     if not isinstance(cell, dict):
         return False
-    fields = {normalized(str(key)): value for key, value in cell.items()}
-    role = normalized(str(fields.get("role") or fields.get("from")))
+    fields = {normalize_name(str(key)): value for key, value in cell.items()}
+    role = normalize_name(str(fields.get("role") or fields.get("from")))
     return role in (*ROLES, *OTHER_ROLES, *CALLS) and not fields.keys().isdisjoint(CONTENT + CALLS)
 
 
 def has_speaker(fields: Iterable[Any], mapping: Mapping[str, str]) -> bool:
-    names = [normalized(str(key)) for key in fields]
+    names = [normalize_name(str(key)) for key in fields]
     return any(name in SPEAKER or mapping.get(name) == "role" for name in names)
 
 
@@ -94,7 +94,7 @@ def _is_plain(given: Any) -> bool:
     return type(given) is dict and len(given) == 2 and given.get("role") in ROLES and type(given.get("content")) is str
 
 
-def _turns(given: Any, mapping: Mapping[str, str]) -> list[dict[str, Any]]:
+def _split_into_turns(given: Any, mapping: Mapping[str, str]) -> list[dict[str, Any]]:
     """Expand a list item to one message, or to several if it is a question with its answer.
 
     Examples are `["Why?", "So."]` and `{"human": "Why?", "assistant": "So."}`.
@@ -105,7 +105,7 @@ def _turns(given: Any, mapping: Mapping[str, str]) -> list[dict[str, Any]]:
         return [{"role": "user", "content": given[0]}, {"role": "assistant", "content": given[1]}]
     if not isinstance(given, dict):
         raise BadInput(f"must have a `role` and a `content`, got {cells.shown(given)}: make it an object with these")
-    fields = {normalized(str(key)): value for key, value in given.items()}
+    fields = {normalize_name(str(key)): value for key, value in given.items()}
     if len(fields) < len(given):
         raise BadInput(f"must have each key once, got {cells.shown(list(given))}: remove one")
     if has_speaker(fields, mapping):
@@ -117,7 +117,7 @@ def _turns(given: Any, mapping: Mapping[str, str]) -> list[dict[str, Any]]:
     return [*turns[:-1], fields | turns[-1]] if turns else [fields]
 
 
-def _renamed(fields: dict[str, Any], mapping: Mapping[str, str], remarks: list[Remark]) -> dict[str, Any]:
+def _apply_mapping(fields: dict[str, Any], mapping: Mapping[str, str], remarks: list[Remark]) -> dict[str, Any]:
     """Rename or drop a message's fields as the user's mapping says, and refuse media."""
     for key, value in list(fields.items()):
         role = mapping.get(key)
@@ -133,7 +133,9 @@ def _renamed(fields: dict[str, Any], mapping: Mapping[str, str], remarks: list[R
     return fields
 
 
-def _append(messages: list[Message], fields: dict[str, Any], mapping: Mapping[str, str], remarks: list[Remark]) -> None:
+def _append_message(
+    messages: list[Message], fields: dict[str, Any], mapping: Mapping[str, str], remarks: list[Remark]
+) -> None:
     """Convert one message's fields to the standard format, and append it with any tool results that it holds."""
     keys = [key for key, value in fields.items() if value is not None]
     speaker = _take(fields, SPEAKER)
@@ -142,7 +144,7 @@ def _append(messages: list[Message], fields: dict[str, Any], mapping: Mapping[st
             f"must have a `role` and a `content`, got {cells.shown(keys)}: name them, as in "
             f"{MAPPING}=KEY=role,KEY=content"
         )
-    role = _role(speaker, mapping)
+    role = _normalize_role(speaker, mapping)
     content = _take(fields, CONTENT)
     tool_calls = [call for key in CALLS if (cell := _take(fields, (key,))) for call in calls.read_calls(cell)]
     if role in CALLS and content is not None:
@@ -178,14 +180,14 @@ def _continues(previous: Message, call: Message) -> bool:
     return is_bare and previous["role"] == "assistant" and previous.get("weight") == call.get("weight")
 
 
-def _role(speaker: Any, mapping: Mapping[str, str]) -> str:
-    name = normalized(str(speaker))
+def _normalize_role(speaker: Any, mapping: Mapping[str, str]) -> str:
+    name = normalize_name(str(speaker))
     role = mapping[name] if mapping.get(name) in ROLES else name.replace("-", "_").replace(" ", "_")
     role = OTHER_ROLES.get(role, role)
     if role not in ROLES + CALLS:
         raise BadInput(
             f"must have one of the roles {', '.join(ROLES)}, got {cells.shown(name)}: say who speaks, as in "
-            f"{as_flag({cells.shortened(name, 30): 'assistant'})}"
+            f"{as_flag({cells.shorten(name, 30): 'assistant'})}"
         )
     return role
 
@@ -216,7 +218,7 @@ class _Parts:
             for part in content if isinstance(content, list) else [content]:
                 self._add_part(part, "content")
         elif content is not None:
-            message["content"] = cells.text("content", content)
+            message["content"] = cells.to_text("content", content)
             self.weights.add(None)
         if not message.get("tool_calls") or message["role"] != "assistant":
             message.setdefault("content", "")
@@ -225,8 +227,8 @@ class _Parts:
         """Add one part of a content to the message: text, reasoning, a tool call or a tool's result."""
         part = {"text": given}
         if isinstance(given, dict):
-            part = {normalized(str(key)): value for key, value in given.items() if value is not None}
-        self.weights.add(_weight(part))
+            part = {normalize_name(str(key)): value for key, value in given.items() if value is not None}
+        self.weights.add(_pop_weight(part))
         kind = part.pop("type", None) or next((key for key in CALLS + RESULTS if key in part), "text")
         if kind in CALLS:
             call = _take(part, (kind, "value"))
@@ -234,7 +236,7 @@ class _Parts:
             if not call:
                 return
         elif kind in RESULTS:
-            self._add_tool_result(cells.parsed(kind, part.pop(kind, {}), dict) | part)
+            self._add_tool_result(cells.parse(kind, part.pop(kind, {}), dict) | part)
             return
         else:
             if kind in REASONING or part.get("thought") is True:
@@ -244,7 +246,7 @@ class _Parts:
             text = _take(part, keys)
             if not is_text or not isinstance(text, str):
                 raise BadInput(f"must hold only text, got the part {cells.shown(given)}: remove it")
-            self._message[field] = cells.text(field, self._message.get(field)) + text
+            self._message[field] = cells.to_text(field, self._message.get(field)) + text
         self._message.update((f"{field}.{key}", value) for key, value in part.items())
 
     def _add_tool_result(self, part: dict[str, Any]) -> None:
@@ -267,19 +269,19 @@ def _is_part(value: Any) -> bool:
     """Return whether a value is a typed part of a message's content, such as `{"type": "text", ...}`."""
     if not isinstance(value, dict):
         return False
-    keys = [normalized(str(key)) for key in value]
+    keys = [normalize_name(str(key)) for key in value]
     kind = str(value.get("type", keys[0] if len(keys) == 1 else "")).removeprefix("input_").removeprefix("output_")
     return kind in ("text", *CALLS, *RESULTS) or is_media(kind)
 
 
 def _set_weight(message: Message, part_weights: set[float | None], remarks: list[Remark]) -> None:
     """Set a message's loss weight to 0 if it is marked as untrained, and report unsupported marks."""
-    turn_weight = _weight(message)
+    turn_weight = _pop_weight(message)
     if not cells.is_empty(message.get("weight")):
         raise BadInput(f"must have a number as its `weight`, got {cells.shown(message['weight'])}: write 0 or 1")
     if details := _take(message, ("train_detail", "training_detail")):
-        spans = cells.parsed("train_detail", details, list)
-        part_weights = {_weight(dict(cells.parsed("train_detail", span, dict))) for span in spans}
+        spans = cells.parse("train_detail", details, list)
+        part_weights = {_pop_weight(dict(cells.parse("train_detail", span, dict))) for span in spans}
     weights = {turn_weight if weight is None else weight for weight in part_weights or [None]}
     if message["role"] != "assistant":
         if any(weights):
@@ -296,11 +298,11 @@ def _set_weight(message: Message, part_weights: set[float | None], remarks: list
         remarks.append(WEIGHTED_TURN)
 
 
-def _weight(fields: dict[str, Any]) -> float | None:
+def _pop_weight(fields: dict[str, Any]) -> float | None:
     """Remove the loss weights and masks from a message or part, and return the lowest weight, or None."""
     weights = []
     for key in WEIGHTS + MASKS:
-        if key in fields and not cells.is_empty(fields[key]) and (value := cells.number(fields[key])) is not None:
+        if key in fields and not cells.is_empty(fields[key]) and (value := cells.to_number(fields[key])) is not None:
             weights.append(float(not value) if key in MASKS else max(value, 0.0))
             del fields[key]
     return min(weights, default=None)

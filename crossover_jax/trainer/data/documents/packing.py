@@ -11,7 +11,7 @@ from jaxtyping import Bool, Int
 from crossover_jax.trainer.data.documents.pieces import PIECE
 
 WINDOW = 2**14  # pieces that are packed together
-LOTS = 2**16  # hash buckets; the pieces in the lowest ones are held out
+NUM_BUCKETS = 2**16  # hash buckets; the pieces in the lowest ones are held out
 GOLDEN = 2654435761  # 2³² over the golden ratio: its multiples spread evenly
 
 
@@ -23,10 +23,10 @@ class HeldOut(NamedTuple):
 
     def of(self, pieces: np.ndarray) -> Bool[np.ndarray, "pieces"]:
         """Return a mask of the document pieces that are held out for evaluation."""
-        return _lots(pieces, self.by_piece) < self.threshold
+        return _hash_to_buckets(pieces, self.by_piece) < self.threshold
 
 
-def windows(index: pathlib.Path) -> Iterator[np.ndarray]:
+def read_windows(index: pathlib.Path) -> Iterator[np.ndarray]:
     """Yield the records of an index file in chunks of `WINDOW` document pieces."""
     with open(index, "rb") as file:
         while data := file.read(WINDOW * PIECE.itemsize):
@@ -40,10 +40,10 @@ def hold_out(index: pathlib.Path, fraction: float) -> HeldOut:
     """
     if fraction == 0:
         return HeldOut(0)
-    threshold, share = _threshold(index, fraction, by_piece=False)
+    threshold, share = _find_threshold(index, fraction, by_piece=False)
     if fraction / 10 <= share <= max(2 * fraction, 0.25):
         return HeldOut(threshold)
-    threshold, _ = _threshold(index, fraction, by_piece=True)
+    threshold, _ = _find_threshold(index, fraction, by_piece=True)
     return HeldOut(threshold, by_piece=True)
 
 
@@ -80,17 +80,17 @@ def best_fit(lengths: Sequence[int], capacity: int) -> list[list[int]]:
     return rows
 
 
-def _threshold(index: pathlib.Path, fraction: float, *, by_piece: bool) -> tuple[int, float]:
+def _find_threshold(index: pathlib.Path, fraction: float, *, by_piece: bool) -> tuple[int, float]:
     """Return the lowest hash threshold that holds out `fraction`, and the share of tokens below it.
 
     It holds out at least one document or piece, and never all.
     """
-    counts = np.zeros(LOTS)
-    tokens = np.zeros(LOTS)
-    for pieces in windows(index):
-        buckets = _lots(pieces, by_piece)
-        counts += np.bincount(buckets[by_piece | (pieces["number"] == 0)], minlength=LOTS)
-        tokens += np.bincount(buckets, weights=pieces["length"], minlength=LOTS)
+    counts = np.zeros(NUM_BUCKETS)
+    tokens = np.zeros(NUM_BUCKETS)
+    for pieces in read_windows(index):
+        buckets = _hash_to_buckets(pieces, by_piece)
+        counts += np.bincount(buckets[by_piece | (pieces["number"] == 0)], minlength=NUM_BUCKETS)
+        tokens += np.bincount(buckets, weights=pieces["length"], minlength=NUM_BUCKETS)
     if not counts.any():
         return 0, 0.0
     wanted = max(1, round(fraction * counts.sum()))
@@ -99,7 +99,7 @@ def _threshold(index: pathlib.Path, fraction: float, *, by_piece: bool) -> tuple
     return threshold, float(tokens[:threshold].sum() / tokens.sum())
 
 
-def _lots(pieces: np.ndarray, by_piece: bool) -> Int[np.ndarray, "pieces"]:
+def _hash_to_buckets(pieces: np.ndarray, by_piece: bool) -> Int[np.ndarray, "pieces"]:
     keys = pieces["key"]
     if by_piece:
         keys = pieces["start"].astype(np.uint32)

@@ -9,7 +9,7 @@ from typing import BinaryIO
 import numpy as np
 
 from crossover_jax.trainer.data.documents import encoder, kinds
-from crossover_jax.trainer.data.documents.encoder import TOKEN, BadRow, Counts, Encoded, Masked, Place, key_of
+from crossover_jax.trainer.data.documents.encoder import TOKEN, BadRow, Counts, Encoded, Masked, Place, hash_text
 from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import BadInput
 from crossover_jax.trainer.huggingface.tokenizer import Ids, Tokenizer
@@ -76,9 +76,9 @@ class Writer:
             start = self._write(ids)
             for stop, text in zip((start + stops).tolist(), self._texts, strict=True):
                 if 1 < stop - start <= self._sequence:  # as most are
-                    self._pieces.append((start, stop - start, stop - start - 1, 0, key_of(text)))
+                    self._pieces.append((start, stop - start, stop - start - 1, 0, hash_text(text)))
                 else:
-                    self._cut_into_pieces(start, stop, key_of(text))
+                    self._cut_into_pieces(start, stop, hash_text(text))
                 start = stop
         self._texts = []
         self._places = []
@@ -113,7 +113,7 @@ class Writer:
             self._require_embedded(last, place)
             self._write(last)
         self._write(self._tokenizer.with_eos(last)[len(last) :])
-        self._cut_into_pieces(start, self._num_tokens, key_of(first))
+        self._cut_into_pieces(start, self._num_tokens, hash_text(first))
 
     def _add_masked(self, document: Masked) -> None:
         """Write a tokenized chat or completion with its loss mask."""
@@ -168,7 +168,7 @@ def sections(blocks: Iterable[str]) -> Iterator[str]:
         text += block
         start = 0
         while len(text) - start > SECTION:
-            stop = _cut_within(text, start + SECTION // 2, start + SECTION)
+            stop = _find_last_word_boundary(text, start + SECTION // 2, start + SECTION)
             yield text[start:stop]
             start = stop
         text = text[start:]
@@ -176,7 +176,7 @@ def sections(blocks: Iterable[str]) -> Iterator[str]:
         yield text
 
 
-def _cut_within(text: str, start: int, stop: int) -> int:
+def _find_last_word_boundary(text: str, start: int, stop: int) -> int:
     for pattern in CUTS:
         if found := pattern.match(text, start, stop):
             return found.end()

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from crossover_jax.trainer.data.documents import columns, layouts, version1
 from crossover_jax.trainer.data.documents.sources import Schema
-from crossover_jax.trainer.data.rules import LATEST, Rules, rules_of
+from crossover_jax.trainer.data.rules import LATEST, Rules, get_reader_rules
 
 
 class Reading(NamedTuple):
@@ -21,7 +21,7 @@ class Reading(NamedTuple):
     @property
     def rules(self) -> Rules:
         """Return the file-reading rules of this reader version."""
-        return rules_of(self.version)
+        return get_reader_rules(self.version)
 
     def schema(self) -> Schema:
         """Build the predicates by which file readers recognize headers and rows."""

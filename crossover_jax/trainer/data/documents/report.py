@@ -10,7 +10,7 @@ import numpy as np
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import formats
 from crossover_jax.trainer.data.documents.encoder import TOO_LONG
-from crossover_jax.trainer.data.documents.listing import listed
+from crossover_jax.trainer.data.documents.listing import join_names
 from crossover_jax.trainer.data.documents.packed import Packed
 from crossover_jax.trainer.data.documents.sources import Source
 from crossover_jax.trainer.data.documents.store import Entry, Part
@@ -30,7 +30,9 @@ def notes(entry: Entry, sequence: int) -> list[str]:
             fate = f"left out for more than {sequence:,} tokens ({remedy})"
             item = dataclasses.replace(item, fate=fate, is_warning=item.count > counts.rows / 10)
         account.add(item)
-    return account.lines({"row": counts.rows}, lambda place: formats.place(entry.sources[place[0]], place[1]))
+    return account.lines(
+        {"row": counts.rows}, lambda place: formats.describe_position(entry.sources[place[0]], place[1])
+    )
 
 
 def lengths(rows: Packed) -> Iterator[str]:
@@ -61,10 +63,10 @@ def examples(entry: Entry, rows: Packed, tokenizer: Tokenizer, count: int) -> It
     spread = [rows.pieces(len(rows) * number // count) for number in range(count)]
     others = filter(None, itertools.chain.from_iterable(itertools.zip_longest(*spread)))
     for start, length in list(dict.fromkeys([*first, *others]))[:count]:
-        yield _example(*rows.piece(start, length), tokenizer)
+        yield _format_example(*rows.piece(start, length), tokenizer)
 
 
-def _example(ids: np.ndarray, trained: np.ndarray, tokenizer: Tokenizer) -> str:
+def _format_example(ids: np.ndarray, trained: np.ndarray, tokenizer: Tokenizer) -> str:
     """Format a document as the model sees it, with a line for each run of trained or masked tokens."""
     lines = ["an example:"]
     for is_trained, run in itertools.groupby(zip(ids, trained, strict=True), key=lambda token: token[1]):
@@ -82,30 +84,31 @@ def nothing_to_train(entry: Entry, sequence: int, *, holds_out: bool) -> ValueEr
     causes = "; ".join(notes(entry, sequence)) or "it has no rows"
     needed = "at least one row with text"
     if holds_out:
-        needed = _needed(sequence)
-    return ValueError(f"{_sized(entry.sources)} has nothing to train on ({causes}): it needs {needed}.")
+        needed = _describe_minimum_data(sequence)
+    return ValueError(f"{_describe_files(entry.sources)} has nothing to train on ({causes}): it needs {needed}.")
 
 
 def nothing_to_hold_out(entry: Entry, sequence: int) -> ValueError:
     """Make the error for data that are too small to split off an evaluation set."""
     causes = "".join(f"; {note}" for note in notes(entry, sequence))
     return ValueError(
-        f"{_sized(entry.sources)} has too little text to hold a part out ({entry.train.tokens:,} tokens{causes}): it "
-        f"needs {_needed(sequence, entry)}; add text, lower --config.dataset.sequence, or name --eval_data."
+        f"{_describe_files(entry.sources)} has too little text to hold a part out ({entry.train.tokens:,} "
+        f"tokens{causes}): it needs {_describe_minimum_data(sequence, entry)}; add text, lower "
+        "--config.dataset.sequence, or name --eval_data."
     )
 
 
-def _needed(sequence: int, entry: Entry | None = None) -> str:
+def _describe_minimum_data(sequence: int, entry: Entry | None = None) -> str:
     bytes_per_token = 4.0  # of English
     if entry is not None and entry.counts.rows == 1 and entry.example is None:  # one plain text
-        bytes_per_token = _size(entry.sources) / entry.train.tokens
+        bytes_per_token = _total_file_bytes(entry.sources) / entry.train.tokens
     size = math.ceil(sequence * bytes_per_token * 1.1 / 100) * 100  # further text may have longer tokens
     return f"two documents, or a text of more than {sequence:,} tokens (about {size:,} bytes)"
 
 
-def _sized(sources: Sequence[Source]) -> str:
-    return f"{listed(sources)} ({_size(sources):,} bytes)"
+def _describe_files(sources: Sequence[Source]) -> str:
+    return f"{join_names(sources)} ({_total_file_bytes(sources):,} bytes)"
 
 
-def _size(sources: Sequence[Source]) -> int:
+def _total_file_bytes(sources: Sequence[Source]) -> int:
     return sum(source.path.stat().st_size for source in sources)

@@ -85,12 +85,12 @@ class _Extent:
     def visit_xlsx(self, tag: str, attributes: dict[str, str]) -> None:
         tag = tag.rpartition(":")[2]
         if tag == "row":
-            self._row = _number(attributes.get("r", ""), self._row + 1)
+            self._row = _parse_int(attributes.get("r", ""), self._row + 1)
             self._column = 0
         elif tag == "c":
             address = attributes.get("r", "")
             letters = address.rstrip(string.digits)
-            self._row = _number(address[len(letters) :], self._row)
+            self._row = _parse_int(address[len(letters) :], self._row)
             self._column = _column_number(letters) or self._column + 1
         elif tag in ("v", "is"):  # a cell without them has only a style
             self._count_filled_cell()
@@ -107,10 +107,10 @@ class _Extent:
             self.finish_sheet()
             self._begin_sheet(html.unescape(attributes.get("table:name", "")))
         elif tag == "table:table-row":
-            self._row += _number(attributes.get("table:number-rows-repeated", ""), 1)
+            self._row += _parse_int(attributes.get("table:number-rows-repeated", ""), 1)
             self._column = 0
         elif tag in ("table:table-cell", "table:covered-table-cell"):
-            self._column += _number(attributes.get("table:number-columns-repeated", ""), 1)
+            self._column += _parse_int(attributes.get("table:number-columns-repeated", ""), 1)
             if "office:value-type" in attributes:
                 self._count_filled_cell()
 
@@ -137,7 +137,7 @@ class _Extent:
             self._rightmost = (self._row, self._column)
 
 
-def _number(digits: str, default: int) -> int:
+def _parse_int(digits: str, default: int) -> int:
     return int(digits[:18]) if digits.isdecimal() else default
 
 

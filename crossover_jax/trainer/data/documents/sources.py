@@ -88,7 +88,7 @@ def read_bytes(path: pathlib.Path, advance: Callable[[int], None]) -> Generator[
     `advance` is told the bytes read from the disk.
     """
     with open(path, "rb") as file, contextlib.ExitStack() as stack:
-        stream = stack.enter_context(_decompressed(file))
+        stream = stack.enter_context(_open_decompressed(file))
         position = 0
         while True:
             try:
@@ -125,18 +125,20 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
                 is_guess = encoding is None
                 decoder = codecs.getincrementaldecoder(name)()
                 if is_guess and account is not None:
-                    _warn_of_guess(block.decode(name, "replace"), line, account)
+                    _warn_of_guessed_encoding(block.decode(name, "replace"), line, account)
         try:
             text = newlines.decode(decoder.decode(block, final=not block), final=not block)
         except UnicodeDecodeError as error:
             line += error.object[: error.start].decode(name, "replace").count("\n")
-            raise _undecodable(f"the byte 0x{error.object[error.start]:02x} is not valid {name}", line) from None
+            raise _make_encoding_error(
+                f"the byte 0x{error.object[error.start]:02x} is not valid {name}", line
+            ) from None
         if "\0" in text:
             line += text.count("\n", 0, text.index("\0"))
             raise BadInput("the file must be text, and has a zero byte: unpack it, or save it as UTF-8", line)
         if is_guess and (odd := code_pages.NOT_WESTERN.search(text)):
             sample = text[max(odd.start() - 10, 0) : odd.end() + 10]
-            raise _undecodable(f"as {name} it reads {sample!r}", line + text.count("\n", 0, odd.start()))
+            raise _make_encoding_error(f"as {name} it reads {sample!r}", line + text.count("\n", 0, odd.start()))
         if text:
             yield text
         if not block:
@@ -151,7 +153,7 @@ def _is_code_page(encoding: str) -> bool:
     return sample.decode(encoding, "replace") == sample.decode()
 
 
-def _warn_of_guess(text: str, line: int, account: Account) -> None:
+def _warn_of_guessed_encoding(text: str, line: int, account: Account) -> None:
     word = re.search(r"\w{0,20}[^\x00-\x7f]\w{0,20}", text)
     assert word is not None
     advice = f"if {word[0]!r} is not what it says, name another with --config.dataset.encoding"
@@ -159,7 +161,7 @@ def _warn_of_guess(text: str, line: int, account: Account) -> None:
     account.warn("file", f"not in UTF-8, and read in the encoding {code_pages.WESTERN}", line, advice=advice)
 
 
-def _undecodable(evidence: str, line: int) -> BadInput:
+def _make_encoding_error(evidence: str, line: int) -> BadInput:
     return BadInput(
         f"the text must be Unicode or have a known encoding, and {evidence}: save it as UTF-8, or set "
         f"--config.dataset.encoding to one such as {code_pages.EXAMPLES}",
@@ -167,7 +169,7 @@ def _undecodable(evidence: str, line: int) -> BadInput:
     )
 
 
-def _decompressed(file: io.BufferedReader) -> Any:
+def _open_decompressed(file: io.BufferedReader) -> Any:
     magic = file.peek(10)
     if magic.startswith(b"\x1f\x8b"):
         return gzip.open(file)

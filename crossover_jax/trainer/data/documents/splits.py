@@ -20,7 +20,7 @@ class _Label(NamedTuple):
     other_words: tuple[str, ...]  # of the name that has the split
 
 
-def in_folder(sources: Sequence[Source], rules: Rules) -> Splits:
+def assign_local_splits(sources: Sequence[Source], rules: Rules) -> Splits:
     """Sort a folder's files into training, validation and test splits by their paths.
 
     A folder or file that is called "test", "test_data" or "test-00001" names a split.
@@ -29,13 +29,13 @@ def in_folder(sources: Sequence[Source], rules: Rules) -> Splits:
 
     "chat.csv" is such a file for training. Files that name no split are listed under None.
     """
-    labels = [_label(names, rules) for names in path_names(sources)]
+    labels = [_label_path(names, rules) for names in path_names(sources)]
     siblings = {(split == "train", words) for split, words in labels if split}
     sides = {is_train for is_train, _ in siblings}
     unlabelled = [words for split, words in labels if split is None]
     if rules.follows_datasets:
         siblings |= {(True, words) for words in unlabelled}  # chat.csv beside chat_test.csv
-    splits = _no_splits()
+    splits = _make_empty_splits()
     for source, (split, words) in zip(sources, labels, strict=True):
         is_prose = FORMATS.get(source.suffix, "plain") == "plain"
         is_title = is_prose and (" " in source.path.name or 2 * len(unlabelled) > len(sources))
@@ -44,18 +44,18 @@ def in_folder(sources: Sequence[Source], rules: Rules) -> Splits:
     return splits
 
 
-def on_hub(sources: Sequence[Source], vocabulary: Vocabulary) -> Splits:
+def assign_hub_splits(sources: Sequence[Source], vocabulary: Vocabulary) -> Splits:
     """Sort a Hub repository's files into splits as `datasets` does: by folders or else files, in one format."""
     paths = path_names(sources)
     labels = [vocabulary.innermost_split(names[:-1]) for names in paths]
     if not any(labels):
-        labels = [_split_of(names[-1], vocabulary) for names in paths]
+        labels = [_detect_split(names[-1], vocabulary) for names in paths]
     if "train" not in labels:
         labels = [label or "train" for label in labels]
     formats = [FORMATS.get(source.suffix) for source in sources]
     counts = collections.Counter(name for name, label in zip(formats, labels, strict=True) if label == "train")
     commonest = max([*PREFERRED, *counts], key=counts.__getitem__)
-    splits = _no_splits()
+    splits = _make_empty_splits()
     for source, label, name in zip(sources, labels, formats, strict=True):
         splits[None if label == "train" and name != commonest else label].append(source)
     return splits
@@ -71,22 +71,22 @@ def path_names(sources: Sequence[Source]) -> list[list[str]]:
     return paths
 
 
-def _no_splits() -> Splits:
+def _make_empty_splits() -> Splits:
     return {"train": [], "validation": [], "test": [], None: []}
 
 
-def _split_of(name: str, vocabulary: Vocabulary) -> str | None:
+def _detect_split(name: str, vocabulary: Vocabulary) -> str | None:
     """Return the split that a name mentions, or None. "trainval" is none, since it repeats two others."""
     return None if "trainval" in vocabulary.words(name) else vocabulary.split_of(name)
 
 
-def _label(names: Sequence[str], rules: Rules) -> _Label:
+def _label_path(names: Sequence[str], rules: Rules) -> _Label:
     """Return the split that a path names, with the other words of that file or folder name."""
     vocabulary = rules.text_names
     label = _Label(None, vocabulary.other_words(names[-1]))
     for name in names:
         if rules.follows_datasets:
-            split = _split_of(name, vocabulary)
+            split = _detect_split(name, vocabulary)
         else:
             split = vocabulary.split_of(name) if len(vocabulary.splits_in(name)) == 1 else None
         if split:

@@ -23,9 +23,9 @@ def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
     """Yield the rows of every visible sheet that has a header, as strings, with their numbers. Raises `BadInput`."""
     errors = []
     has_rows = False
-    for name, grid in _sheets(path, schema.rules, account):
+    for name, grid in _read_sheets(path, schema.rules, account):
         top = enumerate(grid[: tables.TITLE_LINES + 1], 1)
-        candidates = [tables.Header(number, list(map(_text, cells)), "") for number, cells in top if any(cells)]
+        candidates = [tables.Header(number, list(map(_format_cell, cells)), "") for number, cells in top if any(cells)]
         try:
             header = tables.choose_header(candidates, schema, account)
         except BadInput as error:
@@ -37,20 +37,23 @@ def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
         # Up to a stray cell far to the right, there are thousands of columns with nothing in them.
         columns = zip(*(values for _, values in filled), strict=True)
         is_kept = [place < NEAR or column.count("") < len(column) for place, column in enumerate(columns)]
-        keys = list(itertools.compress(tables.distinct(header.names), is_kept))
+        keys = list(itertools.compress(tables.make_names_unique(header.names), is_kept))
         names = list(itertools.compress(header.names, is_kept))
         for number, whole_row in filled:
             values = list(itertools.compress(whole_row, is_kept))
-            cells = list(map(_text, values))
+            cells = list(map(_format_cell, values))
             if number > header.line and any(map(str.strip, cells)) and cells != names:
-                if any(_has_format(value) and schema.is_known(key) for key, value in zip(keys, values, strict=True)):
+                if any(
+                    _is_date_or_fraction(value) and schema.is_known(key)
+                    for key, value in zip(keys, values, strict=True)
+                ):
                     account.note("row", "with a date or fraction, read as its value and not as it is displayed", number)
                 yield number, dict(zip(keys, cells, strict=True))
     if errors and not has_rows:
         raise NoTable(str(errors[0]), errors[0].number)
 
 
-def _sheets(path: pathlib.Path, rules: Rules, account: Account) -> Iterator[tuple[str, list[list[Any]]]]:
+def _read_sheets(path: pathlib.Path, rules: Rules, account: Account) -> Iterator[tuple[str, list[list[Any]]]]:
     """Yield the name and cells of each visible sheet that is not meant for evaluation."""
     try:
         import python_calamine
@@ -60,7 +63,7 @@ def _sheets(path: pathlib.Path, rules: Rules, account: Account) -> Iterator[tupl
     try:
         with open(path, "rb") as file:
             workbook = python_calamine.CalamineWorkbook.from_filelike(file)
-        held_out = _held_out(workbook.sheet_names, rules)
+        held_out = _find_evaluation_sheets(workbook.sheet_names, rules)
         for sheet in workbook.sheets_metadata:
             if sheet.visible != python_calamine.SheetVisibleEnum.Visible:
                 account.note("sheet", f"`{sheet.name}` not read, as it is hidden", None)
@@ -81,7 +84,7 @@ def _sheets(path: pathlib.Path, rules: Rules, account: Account) -> Iterator[tupl
         raise BadInput(f"the workbook is damaged or has a password ({error}): save it again") from None
 
 
-def _held_out(sheets: list[str], rules: Rules) -> list[str]:
+def _find_evaluation_sheets(sheets: list[str], rules: Rules) -> list[str]:
     """Return the sheets whose names mark them as evaluation data.
 
     A name with other words, such as "Blood test", counts only beside a sheet for training.
@@ -92,14 +95,14 @@ def _held_out(sheets: list[str], rules: Rules) -> list[str]:
     return [name for name in candidates if vocabulary.split_of(name) in HELD_OUT]
 
 
-def _text(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     """Convert a cell to text. A workbook stores all numbers as floats, and shows 15 of their digits."""
     if isinstance(value, float):
         return f"{value:.15g}"
     return str(value).replace("\r\n", "\n")
 
 
-def _has_format(value: Any) -> bool:
+def _is_date_or_fraction(value: Any) -> bool:
     if isinstance(value, float):
         return not value.is_integer()
     return isinstance(value, datetime.date | datetime.time | datetime.timedelta)

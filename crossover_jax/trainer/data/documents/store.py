@@ -18,7 +18,7 @@ import numpy as np
 from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.documents import packing, tokenizing
 from crossover_jax.trainer.data.documents.encoder import Counts
-from crossover_jax.trainer.data.documents.listing import listed
+from crossover_jax.trainer.data.documents.listing import join_names
 from crossover_jax.trainer.data.documents.pieces import Writer
 from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import Source
@@ -70,31 +70,31 @@ def entry(sources: Sequence[Source], tokenizer: Tokenizer, reading: Reading, *, 
     Raises `ValueError` for bad input and a full disk.
     """
     root = cache.folder() / "tokens"
-    versions = [_version(source) for source in sources]
+    versions = [_read_file_stamp(source) for source in sources]
     contents = [(source.suffix, _content_digest(source, root)) for source in sources]
     settings = repr((contents, tokenizer.digest, reading, held_out)).encode()
     code = [path.read_bytes() for pattern in CODE for path in sorted(TRAINER.glob(pattern))]
     folder = root / digest(settings, *code)
-    if found := _read(folder, sources):
+    if found := _read_entry(folder, sources):
         return found
     unfinished = folder.with_suffix(".unfinished")
     try:
-        with cache.locked(folder.with_suffix(".lock"), f"tokenizes {listed(sources)}"):
-            if _read(folder, sources) is None:
-                with _replacing(folder, unfinished):
-                    _write(unfinished, sources, tokenizer, reading, held_out)
+        with cache.file_lock(folder.with_suffix(".lock"), f"tokenizes {join_names(sources)}"):
+            if _read_entry(folder, sources) is None:
+                with _write_atomically(folder, unfinished):
+                    _write_entry(unfinished, sources, tokenizer, reading, held_out)
                     _require_unchanged(sources, versions)
     except OSError as error:
         raise ValueError(
-            f"The tokens of {listed(sources)} cannot be written to {root} ({error.strerror}): make room, or set "
+            f"The tokens of {join_names(sources)} cannot be written to {root} ({error.strerror}): make room, or set "
             f"{cache.VARIABLE} to another folder."
         ) from None
-    found = _read(folder, sources)
+    found = _read_entry(folder, sources)
     assert found is not None
     return found
 
 
-def _read(folder: pathlib.Path, sources: Sequence[Source]) -> Entry | None:
+def _read_entry(folder: pathlib.Path, sources: Sequence[Source]) -> Entry | None:
     """Read a cache entry, or return None if it is missing or incomplete."""
     try:
         summary = json.loads((folder / "summary.json").read_bytes())
@@ -109,7 +109,7 @@ def _read(folder: pathlib.Path, sources: Sequence[Source]) -> Entry | None:
 
 
 @contextlib.contextmanager
-def _replacing(folder: pathlib.Path, unfinished: pathlib.Path) -> Iterator[None]:
+def _write_atomically(folder: pathlib.Path, unfinished: pathlib.Path) -> Iterator[None]:
     """Create the folder `unfinished`, and rename it to `folder` if the block succeeds."""
     shutil.rmtree(unfinished, ignore_errors=True)  # what a killed process has left
     shutil.rmtree(folder, ignore_errors=True)
@@ -124,7 +124,7 @@ def _replacing(folder: pathlib.Path, unfinished: pathlib.Path) -> Iterator[None]
         shutil.rmtree(unfinished, ignore_errors=True)
 
 
-def _write(
+def _write_entry(
     folder: pathlib.Path, sources: Sequence[Source], tokenizer: Tokenizer, reading: Reading, fraction: float
 ) -> None:
     """Tokenize the files, hold out `fraction`, and write both packed splits into `folder`."""
@@ -133,14 +133,14 @@ def _write(
     with (
         open(folder / "tokens", "wb") as tokens,
         open(index, "wb") as pieces,
-        cache.progress(f"tokenizing {listed(sources)} into {folder.parent}", num_bytes) as advance,
+        cache.progress(f"tokenizing {join_names(sources)} into {folder.parent}", num_bytes) as advance,
     ):
         writer = Writer(tokenizer, reading, tokens, pieces)
         tokenizing.write(sources, tokenizer, reading, writer=writer, scratch=folder, advance=advance)
     held_out = packing.hold_out(index, fraction)
     parts = []
     for name in PARTS:
-        chosen = (pieces[held_out.of(pieces) == (name == "held_out")] for pieces in packing.windows(index))
+        chosen = (pieces[held_out.of(pieces) == (name == "held_out")] for pieces in packing.read_windows(index))
         with open(folder / f"{name}.pieces", "wb") as pieces, open(folder / f"{name}.rows", "wb") as rows:
             parts.append(_pack(name, chosen, reading.sequence, writer.hash.copy(), pieces, rows))
     index.unlink()
@@ -177,24 +177,24 @@ def _pack(
     return Part(name, num_rows, num_pieces, num_tokens, num_trained, hashed.hexdigest()[:12])
 
 
-def _version(source: Source) -> tuple[int, ...]:
+def _read_file_stamp(source: Source) -> tuple[int, ...]:
     """Return file metadata that change whenever the file does: no program can set `st_ctime` back."""
     try:
         status = source.path.stat()
     except OSError as error:
-        raise _unreadable(source, error) from None
+        raise _make_read_error(source, error) from None
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def _require_unchanged(sources: Sequence[Source], versions: Sequence[tuple[int, ...]]) -> None:
     for source, version in zip(sources, versions, strict=True):
-        if _version(source) != version:
+        if _read_file_stamp(source) != version:
             raise ValueError(f"{source.name} changed while it was tokenized: start again when it is complete.")
 
 
 def _content_digest(source: Source, root: pathlib.Path) -> str:
     """Return a file's SHA-256. It is cached for large files, so that only the first start reads them."""
-    cache_file = root / "digests" / digest(repr((source.path.resolve(), _version(source))).encode())
+    cache_file = root / "digests" / digest(repr((source.path.resolve(), _read_file_stamp(source))).encode())
     with contextlib.suppress(OSError):
         if len(remembered := cache_file.read_text()) == 64:  # otherwise another process is writing it
             return remembered
@@ -202,7 +202,7 @@ def _content_digest(source: Source, root: pathlib.Path) -> str:
         with open(source.path, "rb") as file:
             found = hashlib.file_digest(file, "sha256").hexdigest()
     except OSError as error:
-        raise _unreadable(source, error) from None
+        raise _make_read_error(source, error) from None
     if source.path.stat().st_size > LARGE:
         with contextlib.suppress(OSError):
             cache_file.parent.mkdir(parents=True, exist_ok=True)
@@ -210,5 +210,5 @@ def _content_digest(source: Source, root: pathlib.Path) -> str:
     return found
 
 
-def _unreadable(source: Source, error: OSError) -> ValueError:
+def _make_read_error(source: Source, error: OSError) -> ValueError:
     return ValueError(f"{source.name} cannot be read ({error.strerror}): allow that, or leave the file out.")

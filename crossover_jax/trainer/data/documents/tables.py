@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from crossover_jax.trainer.data.account import Account
-from crossover_jax.trainer.data.column_roles import normalized
+from crossover_jax.trainer.data.column_roles import normalize_name
 from crossover_jax.trainer.data.documents.sources import MAX_ROW, BadInput, Rows, Schema, too_large
 from crossover_jax.trainer.processes import changes
 
@@ -28,12 +28,12 @@ class Header(NamedTuple):
 
 def read_csv(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
     """Yield the rows with the lines in which they begin. Raises `BadInput`."""
-    lines = itertools.chain.from_iterable(_lines(blocks))
+    lines = itertools.chain.from_iterable(_split_lines(blocks))
     top = list(itertools.islice(lines, TITLE_LINES + 1))
     if not "".join(top).strip():
         return
-    header = choose_header(_candidates(top), schema, account)
-    keys = distinct(header.names)
+    header = choose_header(_list_header_candidates(top), schema, account)
+    keys = make_names_unique(header.names)
     if csv.field_size_limit() < MAX_ROW:
         changes.undo_later(csv.field_size_limit, csv.field_size_limit(MAX_ROW))
     is_spaced = all(name.startswith(" ") for name in header.names[1:]) and len(header.names) > 1
@@ -46,7 +46,7 @@ def read_csv(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
                 account.note("line", "left out for repeating the header", line)
             elif "".join(cells).strip(" \t\x1a"):
                 if len(cells) != len(keys):
-                    _require_no_surplus(header, cells, line)
+                    _require_header_width(header, cells, line)
                 yield line, dict(zip(keys, cells, strict=False))
             line = header.line + reader.line_num + 1
     except csv.Error as error:
@@ -60,7 +60,7 @@ def choose_header(candidates: list[Header], schema: Schema, account: Account) ->
     """Return the first of a table's top lines that names columns that we know. Raises `BadInput`."""
     for header in candidates:
         if schema.is_header(tuple(header.names)) and not _is_below_a_header(header, candidates, schema):
-            _require_distinct(header, schema)
+            _require_distinct_columns(header, schema)
             if titles := {other.line for other in candidates if other.line < header.line}:
                 account.note("line", "above the header, not used", min(titles), count=len(titles))
             if len(header.names) == 1:
@@ -71,10 +71,10 @@ def choose_header(candidates: list[Header], schema: Schema, account: Account) ->
     raise schema.unknown(candidates[0].names, candidates[0].line)
 
 
-def distinct(names: list[str]) -> list[str]:
+def make_names_unique(names: list[str]) -> list[str]:
     """Add the position to empty and repeated column names, so that none hides another.
 
-    >>> distinct(["", "text", "note", "note"])
+    >>> make_names_unique(["", "text", "note", "note"])
     ['#1', 'text', 'note', 'note#4']
     """
     first_places = {name: place for place, name in reversed(list(enumerate(names)))}
@@ -84,7 +84,7 @@ def distinct(names: list[str]) -> list[str]:
     ]
 
 
-def _lines(blocks: Iterator[str]) -> Iterator[list[str]]:
+def _split_lines(blocks: Iterator[str]) -> Iterator[list[str]]:
     """Yield the lines that each block completes. Unlike `splitlines`, this cuts at "\n" only."""
     number = 1
     unfinished = ""
@@ -102,7 +102,7 @@ def _lines(blocks: Iterator[str]) -> Iterator[list[str]]:
         yield [unfinished]
 
 
-def _candidates(top: list[str]) -> list[Header]:
+def _list_header_candidates(top: list[str]) -> list[Header]:
     """Split each of the top lines at each possible delimiter."""
     delimiters = DELIMITERS
     candidates = []
@@ -110,7 +110,7 @@ def _candidates(top: list[str]) -> list[Header]:
         if declared := SEPARATOR_LINE.fullmatch(line):
             delimiters = declared[1]
         elif line.strip():
-            headers = [Header(number, _names(line, delimiter), delimiter) for delimiter in delimiters]
+            headers = [Header(number, _parse_column_names(line, delimiter), delimiter) for delimiter in delimiters]
             headers.sort(key=lambda header: len(header.names), reverse=True)
             candidates.extend(headers)
     return candidates
@@ -128,19 +128,19 @@ def _is_below_a_header(header: Header, candidates: list[Header], schema: Schema)
     return any(len(names) == len(header.names) and all(map(str.strip, names[1:])) for names in above)
 
 
-def _names(line: str, delimiter: str) -> list[str]:
+def _parse_column_names(line: str, delimiter: str) -> list[str]:
     cells = next(csv.reader([line[: 2**16].rstrip("\n")], delimiter=delimiter))
     return [cell.replace('"', "") for cell in cells]  # quotes after a space are still there
 
 
-def _require_distinct(header: Header, schema: Schema) -> None:
-    names = [normalized(name) for name in header.names]
+def _require_distinct_columns(header: Header, schema: Schema) -> None:
+    names = [normalize_name(name) for name in header.names]
     for name in names:
         if name and schema.is_known(name) and names.count(name) > 1:
             raise BadInput(f"the table must have one column `{name}`, got {names.count(name)}: remove one", header.line)
 
 
-def _require_no_surplus(header: Header, cells: list[str], line: int) -> None:
+def _require_header_width(header: Header, cells: list[str], line: int) -> None:
     """Raise `BadInput` for too many or too few cells: the row has lost its quotes, so no cell can be trusted."""
     surplus = [*cells[len(header.names) :], *header.names[len(cells) :]]
     if any(cell.strip() for cell in surplus):

@@ -36,7 +36,7 @@ def write(
     try:
         batch = Batch([], [])
         size = 0
-        for place, row in _rows(sources, reading, file_account, advance):
+        for place, row in _read_rows(sources, reading, file_account, advance):
             is_plain = isinstance(row, formats.Plain)
             if size and (is_plain or size >= BATCH):
                 pool.submit(batch)
@@ -48,7 +48,7 @@ def write(
             else:
                 batch.places.append(place)
                 batch.rows.append(row)
-                size += _size(row)
+                size += _estimate_characters(row)
         pool.submit(batch)
         pool.finish()
         writer.flush()
@@ -61,7 +61,7 @@ def write(
     writer.counts.account.merge(file_account)
 
 
-def _rows(
+def _read_rows(
     sources: Sequence[Source], reading: Reading, account: Account, advance: Callable[[int], None]
 ) -> Iterator[tuple[Place, Any]]:
     """Yield the rows of all files, each with its file and line number."""
@@ -80,17 +80,17 @@ def _rows(
             account.add(dataclasses.replace(entry, first=(file_number, entry.first)))
 
 
-def _size(row: Any) -> int:
+def _estimate_characters(row: Any) -> int:
     size = PER_ELEMENT
     for cell in row.values() if type(row) is dict else (row,):
         if type(cell) in (str, bytes):
             size += len(cell)
         elif type(cell) in (list, dict):
-            size += max(PER_ELEMENT * len(cell), _nested_size(cell))
+            size += max(PER_ELEMENT * len(cell), _count_nested_characters(cell))
     return size
 
 
-def _nested_size(cell: list | dict) -> int:
+def _count_nested_characters(cell: list | dict) -> int:
     size = 0
     parts: list[Any] = [cell]
     for part in parts:  # the loop appends nested values to this list

@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from crossover_jax.trainer.data.column_roles import normalized
+from crossover_jax.trainer.data.column_roles import normalize_name
 from crossover_jax.trainer.data.documents import cells, columns, layouts
 from crossover_jax.trainer.data.documents.kinds import EMPTY, Chat, Completion, Document, Message, Remark
 from crossover_jax.trainer.data.documents.sources import BadInput, Schema
@@ -56,13 +56,13 @@ class Reader(columns.Reader):
         row = row if isinstance(row, dict) else self._columns(row)
         if row and not _is_header(tuple(row)):
             raise layouts.unknown_columns(row)
-        row = {normalized(column): cell for column, cell in row.items()}
+        row = {normalize_name(column): cell for column, cell in row.items()}
         if isinstance(row.get("text"), bytes):
-            row["text"] = cells.text("text", row["text"])
+            row["text"] = cells.to_text("text", row["text"])
         for layout in LAYOUTS:
             if row.keys() >= set(layout) and not all(cells.is_empty(row[name]) for name in layout):
                 try:
-                    return _document(layout, row, self._has_template)
+                    return _build_document(layout, row, self._has_template)
                 except (KeyError, TypeError, AttributeError):
                     raise BadInput("the messages need a later config.dataset.reader_version: start a new run") from None
         remarks.append(EMPTY)
@@ -83,36 +83,36 @@ def cached_days(root: pathlib.Path, num_rows: int) -> list[tuple[datetime.date, 
     return sorted(days, reverse=True)
 
 
-def _document(layout: tuple[str, ...], row: dict[str, Any], has_template: bool) -> Document:
+def _build_document(layout: tuple[str, ...], row: dict[str, Any], has_template: bool) -> Document:
     if layout == ("text",):
-        return cells.text("text", row["text"])
+        return cells.to_text("text", row["text"])
     if len(layout) == 1:
-        return _chat(row, list(map(_message, cells.parsed(layout[0], row[layout[0]], list))), 0)
+        return _build_chat(row, list(map(_normalize_message, cells.parse(layout[0], row[layout[0]], list))), 0)
     asking, answering = layout
     if _holds_messages(row[asking]) or _holds_messages(row[answering]):
-        prompt = _turns(asking, row[asking], "user")
-        return _chat(row, prompt + _turns(answering, row[answering], "assistant"), len(prompt))
-    answer = cells.text(answering, row[answering])
+        prompt = _read_turns(asking, row[asking], "user")
+        return _build_chat(row, prompt + _read_turns(answering, row[answering], "assistant"), len(prompt))
+    answer = cells.to_text(answering, row[answering])
     if layout == ("prompt", "completion"):
-        return Completion(cells.text(asking, row[asking]), answer)
+        return Completion(cells.to_text(asking, row[asking]), answer)
     names = dict.fromkeys([asking, "input", "context"])
-    question = "\n\n".join(cells.text(name, row[name]) for name in names if not cells.is_empty(row.get(name)))
+    question = "\n\n".join(cells.to_text(name, row[name]) for name in names if not cells.is_empty(row.get(name)))
     if has_template:
-        return _chat(row, [{"role": "user", "content": question}, {"role": "assistant", "content": answer}], 0)
+        return _build_chat(row, [{"role": "user", "content": question}, {"role": "assistant", "content": answer}], 0)
     if not cells.is_empty(row.get("system")):
-        question = cells.text("system", row["system"]) + "\n\n" + question
+        question = cells.to_text("system", row["system"]) + "\n\n" + question
     return Completion(question + "\n", answer)
 
 
-def _chat(row: dict[str, Any], messages: list[Message], first_trained: int) -> Chat:
+def _build_chat(row: dict[str, Any], messages: list[Message], first_trained: int) -> Chat:
     if not cells.is_empty(row.get("system")) and all(message["role"] != "system" for message in messages):
-        messages = [{"role": "system", "content": cells.text("system", row["system"])}, *messages]
+        messages = [{"role": "system", "content": cells.to_text("system", row["system"])}, *messages]
         first_trained += 1
     options = {}
     if not cells.is_empty(row.get("chat_template_kwargs")):
-        options.update(cells.parsed("chat_template_kwargs", row["chat_template_kwargs"], dict))
+        options.update(cells.parse("chat_template_kwargs", row["chat_template_kwargs"], dict))
     if not cells.is_empty(row.get("tools")):
-        options["tools"] = cells.parsed("tools", row["tools"], list) or None
+        options["tools"] = cells.parse("tools", row["tools"], list) or None
     return Chat(messages, options, first_trained)
 
 
@@ -122,31 +122,33 @@ def _holds_messages(cell: Any) -> bool:
     return isinstance(cell, list)
 
 
-def _turns(column: str, cell: Any, role: str) -> list[Message]:
+def _read_turns(column: str, cell: Any, role: str) -> list[Message]:
     if _holds_messages(cell):
-        return list(map(_message, cells.parsed(column, cell, list)))
-    return [{"role": role, "content": cells.text(column, cell)}]
+        return list(map(_normalize_message, cells.parse(column, cell, list)))
+    return [{"role": role, "content": cells.to_text(column, cell)}]
 
 
-def _message(given: Any) -> Message:
-    message = {normalized(str(key)): value for key, value in given.items()}
+def _normalize_message(given: Any) -> Message:
+    message = {normalize_name(str(key)): value for key, value in given.items()}
     for name, other in (("role", "from"), ("content", "value")):
         if name not in message and other in message:
             message[name] = message.pop(other)
-    message["role"] = ROLES[normalized(str(message["role"]))]
+    message["role"] = ROLES[normalize_name(str(message["role"]))]
     if isinstance(message.get("content"), list):
         message["content"] = "".join(part if isinstance(part, str) else part["text"] for part in message["content"])
     elif message.get("content") is not None or not message.get("tool_calls"):
-        message["content"] = cells.text("content", message["content"])
+        message["content"] = cells.to_text("content", message["content"])
     return message
 
 
 def _is_header(names: tuple[str, ...]) -> bool:
-    return any(map(set(map(normalized, names)).issuperset, LAYOUTS))
+    return any(map(set(map(normalize_name, names)).issuperset, LAYOUTS))
 
 
 def _holds_rows(key: str, first: Any) -> bool:
-    return isinstance(first, dict) and _is_header(tuple(first)) and {"role", "from"}.isdisjoint(map(normalized, first))
+    return (
+        isinstance(first, dict) and _is_header(tuple(first)) and {"role", "from"}.isdisjoint(map(normalize_name, first))
+    )
 
 
 def _without_nulls(cell: Any) -> Any:
@@ -158,5 +160,5 @@ def _without_nulls(cell: Any) -> Any:
 
 
 SCHEMA = Schema(
-    _is_header, lambda name: normalized(name) in KNOWN, _holds_rows, layouts.unknown_columns, _without_nulls
+    _is_header, lambda name: normalize_name(name) in KNOWN, _holds_rows, layouts.unknown_columns, _without_nulls
 )

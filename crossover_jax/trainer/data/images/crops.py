@@ -26,7 +26,7 @@ def pixels(file: BinaryIO, preprocessing: Preprocessing, rng: np.random.Generato
     )
     box = _central_box(preprocessing, *image.size)
     if rng is not None:
-        box = _random_box(rng, box, *image.size)
+        box = _sample_crop_box(rng, box, *image.size)
     size = (preprocessing.width, preprocessing.height)
     crop = image.resize(size, Image.Resampling[preprocessing.resample.upper()], box=box)
     if rng is not None and rng.random() < 0.5:
@@ -50,7 +50,7 @@ def _central_box(preprocessing: Preprocessing, width: int, height: int) -> Box:
     return left * width / new_width, top * height / new_height, right * width / new_width, bottom * height / new_height
 
 
-def _random_box(rng: np.random.Generator, central: Box, width: int, height: int) -> Box:
+def _sample_crop_box(rng: np.random.Generator, central: Box, width: int, height: int) -> Box:
     left, top, right, bottom = central
     area = rng.uniform(*AREA)
     aspect = ASPECT ** rng.uniform(-1, 1)

@@ -14,7 +14,7 @@ import numpy as np
 from PIL import ExifTags, Image, ImageOps
 
 from crossover_jax.trainer.data.images import deep
-from crossover_jax.trainer.data.images.pixel_range import FULL, Extent, PixelRange, extent_of
+from crossover_jax.trainer.data.images.pixel_range import FULL, Extent, PixelRange, measure_extent
 from crossover_jax.trainer.limits import MAX_PIXELS
 from crossover_jax.trainer.processes import changes
 
@@ -57,7 +57,7 @@ def is_image(path: pathlib.Path) -> bool:
     if not path.is_file():
         return False
     try:
-        Image.open(path, formats=_formats()).close()
+        Image.open(path, formats=_supported_formats()).close()
     except Image.DecompressionBombError:
         return True
     except Exception:  # Pillow's parsers raise errors of many types
@@ -84,14 +84,14 @@ def decode(file: BinaryIO, *, channels: int, min_side: int, pixel_range: PixelRa
     `min_side` pixels. `pixel_range` is for deep images; without one, each has the usual range of its type.
     """
     mode = "L" if channels == 1 else "RGB"
-    with _explained(file):
+    with _translate_errors(file):
         if pixel_range is not None and (values := _deep_values(file, pixel_range)) is not None:
-            return _as_shown(deep.in_8_bits(values, pixel_range), mode)
-        image = Image.open(file, formats=_formats())
-        _require_size(*image.size)
+            return _load_upright(deep.scale_to_8_bits(values, pixel_range), mode)
+        image = Image.open(file, formats=_supported_formats())
+        _check_pixel_limit(*image.size)
         image.draft(None, (min_side, min_side))
-        with _in_turn(*image.size):
-            return _as_shown(image, mode)
+        with _lock_if_large(*image.size):
+            return _load_upright(image, mode)
 
 
 def deep_extent(file: BinaryIO) -> Extent | None:
@@ -99,40 +99,40 @@ def deep_extent(file: BinaryIO) -> Extent | None:
 
     Any other image gives None, and is not decoded. Raises `Unreadable`.
     """
-    with _explained(file):
+    with _translate_errors(file):
         values = _deep_values(file)
-        return None if values is None else extent_of(deep.colours(values))
+        return None if values is None else measure_extent(deep.colours(values))
 
 
 def _deep_values(file: BinaryIO, pixel_range: PixelRange | None = None) -> np.ndarray | None:
     """Read the raw pixels of an image with more than 8 bits per channel; None if Pillow's decoding suffices."""
     try:
-        image = Image.open(file, formats=_formats())
+        image = Image.open(file, formats=_supported_formats())
     except Image.UnidentifiedImageError:
         if (tags := deep.tiff_tags(file)) is None:
             raise
         size = (tags[ExifTags.Base.ImageWidth], tags[ExifTags.Base.ImageLength])
-        _require_size(*size)
-        with _in_turn(*size):
+        _check_pixel_limit(*size)
+        with _lock_if_large(*size):
             return deep.tiff_values(file, tags)
-    _require_size(*image.size)
+    _check_pixel_limit(*image.size)
     if pixel_range == FULL and deep.has_upper_bits(image):
         return None
-    with _in_turn(*image.size):
-        return deep.values_of(image, file)
+    with _lock_if_large(*image.size):
+        return deep.read_values(image, file)
 
 
-def _require_size(width: int, height: int) -> None:
+def _check_pixel_limit(width: int, height: int) -> None:
     if width * height > MAX_PIXELS:
         raise Unreadable(TOO_LARGE)
 
 
-def _in_turn(width: int, height: int) -> contextlib.AbstractContextManager:
+def _lock_if_large(width: int, height: int) -> contextlib.AbstractContextManager:
     return _DECODING_LARGE if width * height > LARGE else contextlib.nullcontext()
 
 
 @contextlib.contextmanager
-def _explained(file: BinaryIO) -> Iterator[None]:
+def _translate_errors(file: BinaryIO) -> Iterator[None]:
     """Turn a decoder's errors into `Unreadable`."""
     try:
         yield
@@ -150,27 +150,27 @@ def _explained(file: BinaryIO) -> Iterator[None]:
 
 
 @functools.cache
-def _formats() -> tuple[str, ...]:
+def _supported_formats() -> tuple[str, ...]:
     Image.init()
     return tuple(name for name in FORMATS if name in Image.OPEN)  # older versions lack AVIF
 
 
-def _as_shown(image: Image.Image, mode: str) -> Image.Image:
+def _load_upright(image: Image.Image, mode: str) -> Image.Image:
     """Load an image, apply its EXIF orientation, and convert it to 8 bits in `mode`."""
     image.load()
     with contextlib.suppress(Exception):  # damaged metadata do not spoil the pixels
         ImageOps.exif_transpose(image, in_place=True)
     if image.mode.startswith(("I", "F")):
-        image = _in_8_bits(image)
+        image = _scale_to_8_bits(image)
     if image.width * image.height <= deep.STRIP or (image.mode == mode and not image.has_transparency_data):
-        return _converted(image, mode)
+        return _convert_mode(image, mode)
     shown = Image.new(mode, image.size)
     for top, bottom in deep.strips(*image.size):
-        shown.paste(_converted(image.crop((0, top, image.width, bottom)), mode), (0, top))
+        shown.paste(_convert_mode(image.crop((0, top, image.width, bottom)), mode), (0, top))
     return shown
 
 
-def _converted(image: Image.Image, mode: str) -> Image.Image:
+def _convert_mode(image: Image.Image, mode: str) -> Image.Image:
     """Convert an image to `mode`, with a white background where it is transparent."""
     if image.has_transparency_data:
         white = Image.new("RGBA", image.size, "white")
@@ -182,7 +182,7 @@ def _converted(image: Image.Image, mode: str) -> Image.Image:
     return image
 
 
-def _in_8_bits(image: Image.Image) -> Image.Image:
+def _scale_to_8_bits(image: Image.Image) -> Image.Image:
     """Scale grey values of 16 or 32 bits. Pillow's `convert` would clip them, and so make most of the image white."""
     values = np.asarray(image, np.float32)
     if not (values.min() >= 0 and values.max() <= 65535):

@@ -17,7 +17,7 @@ GREY_OR_RGB = (1, 2)  # of TIFF's photometric interpretations
 JPEG2000_SIZES = b"\xff\x4f\xff\x51"  # the marker after which a code stream states its depth
 
 
-def values_of(image: Image.Image, file: BinaryIO) -> np.ndarray | None:
+def read_values(image: Image.Image, file: BinaryIO) -> np.ndarray | None:
     """Read a just-opened image as upright `[height, width, channels]`; None unless it has more than 8 bits."""
     if not _is_deep(image, file):
         return None
@@ -30,12 +30,12 @@ def values_of(image: Image.Image, file: BinaryIO) -> np.ndarray | None:
     if image.format == "TIFF":
         return tiff_values(file, image.getexif())
     if image.format == "PPM":
-        return _ppm_values(image, file)
+        return _read_ppm_pixels(image, file)
     import imagecodecs
 
     file.seek(0)
     decode = imagecodecs.png_decode if image.format == "PNG" else imagecodecs.jpeg2k_decode
-    return _upright(np.atleast_3d(decode(file.read())), image.getexif())
+    return _apply_exif_orientation(np.atleast_3d(decode(file.read())), image.getexif())
 
 
 def has_upper_bits(image: Image.Image) -> bool:
@@ -67,7 +67,7 @@ def tiff_values(file: BinaryIO, tags: Image.Exif) -> np.ndarray:
     values = np.atleast_3d(values)
     if values.shape[-1] in (2, 4) and not np.any(tags.get(Tag.ExtraSamples, 2)):  # a band that viewers do not show
         values = values[..., :-1]
-    return _upright(values, tags)
+    return _apply_exif_orientation(values, tags)
 
 
 def colours(values: np.ndarray) -> np.ndarray:
@@ -80,15 +80,15 @@ def strips(width: int, height: int) -> list[tuple[int, int]]:
     return list(itertools.pairwise([*range(0, height, max(1, STRIP // width)), height]))
 
 
-def in_8_bits(values: np.ndarray, pixel_range: tuple[float, float]) -> Image.Image:
+def scale_to_8_bits(values: np.ndarray, pixel_range: tuple[float, float]) -> Image.Image:
     """Scale raw values to an 8-bit image in which `pixel_range` spans black to white. NaN becomes black."""
     pixels = np.empty(values.shape, np.uint8)
     for top, bottom in strips(values.shape[1], len(values)):
-        pixels[top:bottom] = _scaled(values[top:bottom], pixel_range)
+        pixels[top:bottom] = _scale_to_255(values[top:bottom], pixel_range)
     return Image.fromarray(pixels[..., 0] if pixels.shape[-1] == 1 else pixels)
 
 
-def _scaled(values: np.ndarray, pixel_range: tuple[float, float]) -> np.ndarray:
+def _scale_to_255(values: np.ndarray, pixel_range: tuple[float, float]) -> np.ndarray:
     black, white = pixel_range
     scaled = (colours(values).astype(np.float32) - black) * (255 / (white - black))
     if values.shape[-1] in (2, 4):
@@ -108,7 +108,7 @@ def _is_deep(image: Image.Image, file: BinaryIO) -> bool:
     if image.format == "TIFF":
         return image.mode.startswith(("I", "F")) or _is_deep_tiff(image.getexif())
     if image.format == "PPM":
-        return image.mode == "F" or file.read(_ppm_offset(image)).split()[-1] == b"65535"
+        return image.mode == "F" or file.read(_ppm_header_size(image)).split()[-1] == b"65535"
     if image.format == "JPEG2000":
         _, _, sizes = file.read().partition(JPEG2000_SIZES)
         return (sizes[38] & 0x7F) + 1 == 16
@@ -123,14 +123,14 @@ def _is_deep_tiff(tags: Image.Exif) -> bool:
     )
 
 
-def _ppm_offset(image: Image.Image) -> int:
+def _ppm_header_size(image: Image.Image) -> int:
     _, _, offset, _ = image.tile[0]  # pyrefly: ignore  # an opened file has tiles
     return offset
 
 
-def _ppm_values(image: Image.Image, file: BinaryIO) -> np.ndarray:
+def _read_ppm_pixels(image: Image.Image, file: BinaryIO) -> np.ndarray:
     file.seek(0)
-    is_text = file.read(_ppm_offset(image)).startswith(b"P3")
+    is_text = file.read(_ppm_header_size(image)).startswith(b"P3")
     count = image.height * image.width * 3
     if is_text:
         values = np.array(file.read().split()[:count]).astype(np.uint16)
@@ -139,7 +139,7 @@ def _ppm_values(image: Image.Image, file: BinaryIO) -> np.ndarray:
     return values.reshape(image.height, image.width, 3)
 
 
-def _upright(values: np.ndarray, tags: Image.Exif) -> np.ndarray:
+def _apply_exif_orientation(values: np.ndarray, tags: Image.Exif) -> np.ndarray:
     orientation = tags.get(Tag.Orientation)
     if orientation in (5, 6, 7, 8):
         values = values.swapaxes(0, 1)

@@ -32,7 +32,7 @@ def _holds_images(path: pathlib.Path) -> bool:
         table = packed.ArrowFile(Folder("", path.parent), path.name)
     except ValueError:  # whoever reads it will say why
         return False
-    return bool(table.image_columns() and (table.class_names() or tables.usual("image", table.image_columns())))
+    return bool(table.image_columns() and (table.class_names() or tables.find_by_name("image", table.image_columns())))
 
 
 def _names_images(path: pathlib.Path) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images.examples import some
 from crossover_jax.trainer.data.images.listing import Folder, printable
-from crossover_jax.trainer.data.images.path_columns import prefix_of
+from crossover_jax.trainer.data.images.path_columns import get_prefix
 from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY, Vocabulary
 
 # Words for parts of a collection, and for the inputs and targets of other tasks than classification.
@@ -22,7 +22,7 @@ NO_CLASS = re.compile(
 )
 
 
-def question_folders(parent: Folder, account: Account) -> None:
+def check_class_folders(parent: Folder, account: Account) -> None:
     """Raise `ValueError`, or warn, if the sub-folders of `parent` are probably not classes."""
     names = sorted(map(printable, parent.folders))
     depth = len(parent.parts) + 1
@@ -61,10 +61,10 @@ def question_folders(parent: Folder, account: Account) -> None:
     report("folder", fate, some(names), count=len(nested), advice=f"{advice}; {confirmation} confirms this reading")
 
 
-def question_file_names(parent: Folder, account: Account) -> None:
+def check_file_names(parent: Folder, account: Account) -> None:
     """Warn if the images for training have names such as train_1.jpg and test_1.jpg, as `datasets` allows."""
     counts = collections.Counter(
-        VOCABULARY.splits.get(prefix_of(file).lower()) for folder in parent.walk() for file in folder.files
+        VOCABULARY.splits.get(get_prefix(file).lower()) for folder in parent.walk() for file in folder.files
     )
     held = sum(counts[name] for name in HELD_OUT)
     if held and counts["train"]:
@@ -72,7 +72,7 @@ def question_file_names(parent: Folder, account: Account) -> None:
         account.warn("image", "named as for evaluation, among those for training", None, count=held, advice=advice)
 
 
-def question_classes(counts: Mapping[str, int], account: Account) -> None:
+def check_class_names(counts: Mapping[str, int], account: Account) -> None:
     """Warn of class names that look like placeholders, typos or several labels. `counts` are their sizes."""
     spellings: dict[str, str] = {}
     largest = max(counts.values())

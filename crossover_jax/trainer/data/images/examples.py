@@ -20,7 +20,7 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.images.decoding import Unreadable, decode, deep_extent
 from crossover_jax.trainer.data.images.pixel_range import Extent
-from crossover_jax.trainer.data.rules import LATEST, rules_of
+from crossover_jax.trainer.data.rules import LATEST, get_reader_rules
 from crossover_jax.trainer.quoting import one_line
 
 NAMED = 5  # so many names of a list are shown; the log has all
@@ -66,18 +66,18 @@ class Examples:
         return Examples(self.source, self.indices[which], self.classes[which], self.hashes[which], self.extents)
 
 
-def readable(source: Source, num_threads: int, reader_version: int = LATEST) -> Examples:
+def find_readable(source: Source, num_threads: int, reader_version: int = LATEST) -> Examples:
     """Return the images of `source` that can be decoded. The others are counted and named.
 
     Raises `ValueError` if none remains. What was readable is noted in the cache folder, and is not decoded again while
     its stamp stays the same.
     """
     stamps = [source.stamp(index) for index in range(len(source))]
-    with _notes(source, reader_version) as notes:
+    with _open_check_cache(source, reader_version) as notes:
         problems = _check_new(source, stamps, notes, num_threads, reader_version)
         for outdated in notes.keys() - set(stamps):
             del notes[outdated]
-    _report(source, problems)
+    _report_unreadable(source, problems)
     found = sorted((*notes[stamp][:2], index) for index, stamp in enumerate(stamps) if index not in problems)
     classes, hashes, indices = zip(*found, strict=True)
     extents = {index: Extent(*extent) for index in indices if (extent := notes[stamps[index]][2])}
@@ -128,7 +128,7 @@ def _check_new(
         try:
             file, name = source.open(index)
             with file:
-                extent = deep_extent(file) if rules_of(reader_version).measures_deep_pixels else None
+                extent = deep_extent(file) if get_reader_rules(reader_version).measures_deep_pixels else None
                 if extent is None:
                     decode(file, channels=3, min_side=1)
                 file.seek(0)
@@ -155,7 +155,7 @@ def _check_new(
     return problems
 
 
-def _report(source: Source, problems: dict[int, str]) -> None:
+def _report_unreadable(source: Source, problems: dict[int, str]) -> None:
     sentences = [f"{source.name_of(index)} {problem}" for index, problem in sorted(problems.items())]
     if len(problems) == len(source):
         raise ValueError(f"{source.name} must hold an image that can be read, got none: {some(sentences, '; ')}.")
@@ -166,7 +166,7 @@ def _report(source: Source, problems: dict[int, str]) -> None:
 
 
 @contextlib.contextmanager
-def _notes(source: Source, reader_version: int) -> Iterator[dict[str, list]]:
+def _open_check_cache(source: Source, reader_version: int) -> Iterator[dict[str, list]]:
     """Yield the cached results of earlier image checks by stamp, and save them on exit, also after Ctrl-C.
 
     Of several processes on a host, one checks and the others wait. Without a cache folder, each run checks anew.

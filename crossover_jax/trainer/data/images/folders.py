@@ -11,20 +11,20 @@ from crossover_jax.trainer.data.split_names import HELD_OUT
 from crossover_jax.trainer.quoting import for_shell
 
 
-def training_and_evaluation(root: Folder, known: Collection[str]) -> tuple[Folder, Folder | None]:
+def find_split_folders(root: Folder, known: Collection[str]) -> tuple[Folder, Folder | None]:
     """Return the folder with the classes for training, and that for evaluation if there is one. Raises `ValueError`.
 
     Where the classes are `known`, one of them is enough.
     """
-    top = _unwrapped(root, set(known) - {"train", "training"})
+    top = _skip_wrappers(root, set(known) - {"train", "training"})
     train = _training_folder(top)
-    candidates = _evaluation_folders(top, known or _classes(train or top))
+    candidates = _evaluation_folders(top, known or _list_classes(train or top))
     if root.rules.follows_datasets:  # train_val is not its own validation split
         candidates = [folder for folder in candidates if folder is not train]
     if train is None:
         rest = {name: folder for name, folder in top.folders.items() if folder not in candidates}
         train = dataclasses.replace(top, folders=rest)
-    train = _unwrapped(train, known)
+    train = _skip_wrappers(train, known)
     classes = sorted(set(map(printable, train.folders)))
     if len(classes) < (1 if known else 2):
         raise ValueError(
@@ -35,14 +35,14 @@ def training_and_evaluation(root: Folder, known: Collection[str]) -> tuple[Folde
         )
     if not candidates:
         return train, None
-    return train, _unwrapped(candidates[0], known or classes)
+    return train, _skip_wrappers(candidates[0], known or classes)
 
 
-def evaluation(root: Folder, classes: Collection[str]) -> Folder:
+def find_evaluation_folder(root: Folder, classes: Collection[str]) -> Folder:
     """Return the folder of --eval_data that has some of the `classes` of training. Raises `ValueError`."""
-    held = _unwrapped(root, classes)
+    held = _skip_wrappers(root, classes)
     if candidates := _evaluation_folders(held, classes):
-        held = _unwrapped(candidates[0], classes)
+        held = _skip_wrappers(candidates[0], classes)
     if not held.folders:
         raise ValueError(
             f"`--eval_data` must have sub-folders with the names of classes, such as {some(list(classes))}, got "
@@ -56,7 +56,7 @@ def beside_splits(root: Folder, known: Collection[str]) -> Folder | None:
     declared = [folder for folder in root.walk() if any(folder.splits.get(file) == "train" for file in folder.files)]
     if len(declared) > 1 and len({folder.parts[:-1] for folder in declared}) == 1:
         return next(folder for folder in root.walk() if declared[-1] in folder.folders.values())
-    top = _unwrapped(root, known)
+    top = _skip_wrappers(root, known)
     split_of = root.vocabulary.split_of
     splits = {split_of(name) for folder in top.folders.values() for name in folder.folders}
     if "train" in splits and len(splits) > 1 and None not in splits and not all(map(split_of, top.folders)):
@@ -64,7 +64,7 @@ def beside_splits(root: Folder, known: Collection[str]) -> Folder | None:
     return None
 
 
-def files_of(parent: Folder) -> Files:
+def list_labelled_images(parent: Folder) -> Files:
     """Return the images below the sub-folders of `parent`, with the names of those as their classes."""
     entries = []
     for name, class_folder in parent.folders.items():
@@ -74,7 +74,7 @@ def files_of(parent: Folder) -> Files:
     return Files(parent.name, os.fspath(parent.path), entries)
 
 
-def _unwrapped(folder: Folder, classes: Collection[str] = ()) -> Folder:
+def _skip_wrappers(folder: Folder, classes: Collection[str] = ()) -> Folder:
     """Descend through single sub-folders to the classes: unpacking an archive often gives photos/photos/cat."""
     while len(folder.folders) == 1:
         ((name, only),) = folder.folders.items()
@@ -84,11 +84,11 @@ def _unwrapped(folder: Folder, classes: Collection[str] = ()) -> Folder:
     return folder
 
 
-def _classes(folder: Folder) -> list[str]:
-    return sorted(set(map(printable, _unwrapped(folder).folders)))
+def _list_classes(folder: Folder) -> list[str]:
+    return sorted(set(map(printable, _skip_wrappers(folder).folders)))
 
 
-def _named(root: Folder, *splits: str) -> list[Folder]:
+def _find_by_split(root: Folder, *splits: str) -> list[Folder]:
     """Return the sub-folders with one of these splits in their names, the shortest name first."""
     names = [name for name in root.folders if set(splits).intersection(root.vocabulary.splits_in(name))]
     return [root.folders[name] for name in sorted(names, key=len)]
@@ -96,13 +96,13 @@ def _named(root: Folder, *splits: str) -> list[Folder]:
 
 def _training_folder(root: Folder) -> Folder | None:
     """Return the sub-folder for training. None if the sub-folders are classes, of which one may well be "train"."""
-    named = _named(root, "train")
+    named = _find_by_split(root, "train")
     if not named:
         return None
-    others = _named(root, *HELD_OUT)
+    others = _find_by_split(root, *HELD_OUT)
     if others and len(named) + len(others) == len(root.folders):
         return named[0]
-    if len(_classes(named[0])) < 2:
+    if len(_list_classes(named[0])) < 2:
         return None
     if others:
         return named[0]
@@ -122,7 +122,7 @@ def _evaluation_folders(root: Folder, classes: Collection[str]) -> list[Folder]:
     """
     known = {name.casefold() for name in classes}  # a class in other letters is refused later, not passed over here
     found = []
-    for folder in _named(root, "validation") + _named(root, "test"):
-        if any(printable(name).casefold() in known for name in _unwrapped(folder, classes).folders):
+    for folder in _find_by_split(root, "validation") + _find_by_split(root, "test"):
+        if any(printable(name).casefold() in known for name in _skip_wrappers(folder, classes).folders):
             found.append(folder)
     return found

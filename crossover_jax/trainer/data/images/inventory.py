@@ -23,7 +23,7 @@ class Inventory:
         self.root = root
         self.others: list[File] = []
         if without is not None:
-            _remove(root, without)
+            _remove_from_listing(root, without)
         root.fetch()
         self._hidden = [folder.name_of(name) for folder in root.walk() for name in folder.hidden]
         for folder in root.walk():
@@ -45,10 +45,14 @@ class Inventory:
         others = [folder.name_of(file) for folder, file in self.others if (folder, file) not in used]
         with_tables = {parent for folder, _ in tables for parent in (folder.path, *folder.path.parents)}
         images = [(folder, file) for folder in self.root.walk() for file in folder.files if (folder, file) not in used]
-        _say("files that are not images", others)
-        _say("hidden files and folders", self._hidden)
-        _say("folders without images", [folder.name for folder in self._empty if folder.path not in with_tables])
-        _say("images in no class of training or evaluation", [folder.name_of(file) for folder, file in images])
+        _report_skipped("files that are not images", others)
+        _report_skipped("hidden files and folders", self._hidden)
+        _report_skipped(
+            "folders without images", [folder.name for folder in self._empty if folder.path not in with_tables]
+        )
+        _report_skipped(
+            "images in no class of training or evaluation", [folder.name_of(file) for folder, file in images]
+        )
         for name in others:
             if name.lower().endswith(ARCHIVES):
                 account.warn("archive", "not read", name, advice="unpack what should be trained on")
@@ -66,14 +70,14 @@ def advice_for(names: Sequence[str]) -> str:
     return "for text, name a language model with --model"
 
 
-def _say(what: str, names: Sequence[str]) -> None:
+def _report_skipped(what: str, names: Sequence[str]) -> None:
     if names:
         processes.say(f"{what} are passed over ({len(names)}): {some(names)}")
     if len(names) > NAMED:
         processes.say(f"also passed over: {', '.join(names[NAMED:])}", shown=False)
 
 
-def _remove(root: Folder, path: pathlib.Path) -> None:
+def _remove_from_listing(root: Folder, path: pathlib.Path) -> None:
     real = path.resolve()
     for folder in root.walk():
         folder.folders = {name: below for name, below in folder.folders.items() if below.path.resolve() != real}

@@ -4,8 +4,8 @@ import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from crossover_jax.trainer.data.column_roles import as_flag, normalized
-from crossover_jax.trainer.data.images.tables import Table, given, is_index, usual
+from crossover_jax.trainer.data.column_roles import as_flag, normalize_name
+from crossover_jax.trainer.data.images.tables import Table, find_assigned, find_by_name, is_index
 
 SHARD = re.compile(r"(.+?)-\d{5}-of-\d{5}.*")  # as `datasets` names the files of a split
 CAPTIONS = ("text", "caption", "prompt", "description")
@@ -22,25 +22,25 @@ class Labels(NamedTuple):
     classes: list[str]  # in their order, if the table declares them
 
 
-def labels_of(table: Table, taken: Collection[str | None], roles: Mapping[str, str]) -> Labels:
+def read_labels(table: Table, taken: Collection[str | None], roles: Mapping[str, str]) -> Labels:
     """Find the label column among those not `taken`, and read each row's class.
 
     Raises `NoLabels`, and `ValueError` for an undeclared one.
     """
-    free = [name for name in table.columns if not (is_index(name) or name in taken or normalized(name) in roles)]
+    free = [name for name in table.columns if not (is_index(name) or name in taken or normalize_name(name) in roles)]
     declared = table.arrow.class_names() if table.arrow else {}
     if "label" in roles.values():
-        candidates = given("label", table.columns, roles)
+        candidates = find_assigned("label", table.columns, roles)
     else:
         typed = [column for column in free if column in declared]
-        candidates = usual("label", typed) or (typed if len(typed) == 1 else usual("label", free))
-        if not candidates and len(free) > 1 and (one_hot := _one_hot(table, free)):
+        candidates = find_by_name("label", typed) or (typed if len(typed) == 1 else find_by_name("label", free))
+        if not candidates and len(free) > 1 and (one_hot := _decode_one_hot(table, free)):
             return Labels(free, one_hot, [])
-        if not candidates and len(free) == 1 and normalized(free[0]) not in CAPTIONS:
+        if not candidates and len(free) == 1 and normalize_name(free[0]) not in CAPTIONS:
             candidates = free
     if not candidates:
         # Of the columns that vary at all, that with the fewest values is the likeliest.
-        counts = {name: len(set(table.cells(name))) for name in free if normalized(name) not in CAPTIONS}
+        counts = {name: len(set(table.cells(name))) for name in free if normalize_name(name) not in CAPTIONS}
         flag = as_flag({min(counts, key=lambda name: (counts[name] < 2, counts[name]), default="COLUMN"): "label"})
         raise NoLabels(
             f"{table.name} must have a column with the class of each image, got {', '.join(table.columns)}: name it, "
@@ -49,25 +49,27 @@ def labels_of(table: Table, taken: Collection[str | None], roles: Mapping[str, s
     column = candidates[0]
     cells = table.cells(column)
     if column in declared:
-        return Labels([column], _named(table, cells, declared[column]), declared[column])
+        return Labels([column], _look_up_class_names(table, cells, declared[column]), declared[column])
     _require_classes(table, column, is_confirmed="label" in roles.values())
     if set(cells) == {"-1"}:  # the test split of a competition
         cells = [""] * len(cells)
     return Labels([column], cells, [])
 
 
-def splits_of(table: Table, roles: Mapping[str, str]) -> tuple[str | None, list[str | None]]:
+def read_splits(table: Table, roles: Mapping[str, str]) -> tuple[str | None, list[str | None]]:
     """Return the split column, if any, and each row's split as that column or the table's path gives it."""
     split_of = table.folder.vocabulary.split_of
     table_split = split_of_table(table)
-    named = given("split", table.columns, roles)
-    for column in named or usual("split", [column for column in table.columns if normalized(column) not in roles]):
+    named = find_assigned("split", table.columns, roles)
+    for column in named or find_by_name(
+        "split", [column for column in table.columns if normalize_name(column) not in roles]
+    ):
         cells = table.cells(column)
         if table.arrow is not None and (names := table.arrow.class_names().get(column)):
-            cells = _named(table, cells, names)
-        if normalized(column) == "is_valid":
+            cells = _look_up_class_names(table, cells, names)
+        if normalize_name(column) == "is_valid":
             cells = [IS_VALID.get(cell.lower(), cell) for cell in cells]
-        if named or normalized(column) == "split" or any(map(split_of, set(cells))):
+        if named or normalize_name(column) == "split" or any(map(split_of, set(cells))):
             return column, [split_of(cell) or cell or table_split for cell in cells]
     return None, [table_split] * len(table.rows)
 
@@ -86,7 +88,7 @@ def split_of_table(table: Table) -> str | None:
     return None
 
 
-def _one_hot(table: Table, columns: list[str]) -> list[str] | None:
+def _decode_one_hot(table: Table, columns: list[str]) -> list[str] | None:
     """Decode one-hot columns to a class name per row, or "" for all zeros; None if they are not one-hot."""
     labels = []
     for cells in zip(*map(table.cells, columns), strict=True):
@@ -96,7 +98,7 @@ def _one_hot(table: Table, columns: list[str]) -> list[str] | None:
     return labels
 
 
-def _named(table: Table, cells: list[str], classes: list[str]) -> list[str]:
+def _look_up_class_names(table: Table, cells: list[str], classes: list[str]) -> list[str]:
     names = {"": "", "-1": ""} | {str(number): name for number, name in enumerate(classes)}
     for number, cell in zip(table.rows, cells, strict=True):
         if cell not in names:
@@ -119,7 +121,7 @@ def _require_classes(table: Table, column: str, *, is_confirmed: bool) -> None:
     values = set(cells) - {""}
     has_fractions = any(re.fullmatch(r"-?\d*[.,]\d+", value) for value in values)
     is_for_training = split_of_table(table) in (None, "train")
-    are_unique = is_for_training and not usual("label", [column]) and len(values) > max(5, 0.8 * len(cells))
+    are_unique = is_for_training and not find_by_name("label", [column]) and len(values) > max(5, 0.8 * len(cells))
     if (has_fractions or are_unique) and not is_confirmed:
         raise NoLabels(
             f"{table.name}: `{column}` must have classes, got {len(values)} different values such as "

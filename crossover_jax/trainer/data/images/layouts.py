@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from crossover_jax.trainer.data.account import Account
-from crossover_jax.trainer.data.column_roles import IGNORE, as_flag, normalized
+from crossover_jax.trainer.data.column_roles import IGNORE, as_flag, normalize_name
 from crossover_jax.trainer.data.images import doubts, folders, path_columns, tables
 from crossover_jax.trainer.data.images.entries import Entry, Files
 from crossover_jax.trainer.data.images.examples import some
@@ -43,27 +43,27 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     root = inventory.root
     columns = [column for column, role in reading.roles.items() if role == "label"]
     if not root.rules.has_column_roles:
-        return _by_folders(inventory, reading, account)
+        return _label_by_folders(inventory, reading, account)
     if columns and path_columns.is_path_column(columns[0]) and root.table is None:
         inventory.require_images(reading.flag)
         _require_columns(reading, [column for column in reading.roles if path_columns.is_path_column(column)], root)
-        return _by_paths(root, reading)
+        return _label_by_paths(root, reading)
 
     tabulated = Tabulated(root, inventory.others, reading.roles, reading.encoding)
     has_roles = reading.flag == "--data" and bool(set(reading.roles.values()) - {IGNORE})
     if root.table is not None or (tabulated.used and (has_roles or columns)):
-        return _by_tables(root, tabulated, reading, account)
+        return _label_by_tables(root, tabulated, reading, account)
     folder_account = Account()
     try:
-        layout = _by_folders(inventory, reading, folder_account)
+        layout = _label_by_folders(inventory, reading, folder_account)
     except ValueError as error:
         if tabulated.used or tabulated.faults:
-            return _by_tables(root, tabulated, reading, account)
+            return _label_by_tables(root, tabulated, reading, account)
         # A table that was probably meant to have the labels is the likelier cause.
         causes = [tabulated.remarks[0], error] if tabulated.remarks else [error, *tabulated.asides[:1]]
         raise ValueError(" Or: ".join(map(str, causes))) from None
-    if _tables_prevail(tabulated, layout, account):
-        return _by_tables(root, tabulated, reading, account)
+    if _should_prefer_tables(tabulated, layout, account):
+        return _label_by_tables(root, tabulated, reading, account)
     if has_roles and (errors := tabulated.faults + tabulated.remarks):
         raise errors[0]
     _require_columns(reading, [], root)
@@ -73,38 +73,38 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     return layout
 
 
-def _by_folders(inventory: Inventory, reading: Reading, account: Account) -> Layout:
+def _label_by_folders(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     root = inventory.root
     inventory.require_images(reading.flag)
     if root.rules.has_column_roles and (parent := folders.beside_splits(root, reading.classes)) is not None:
         depth = len(parent.parts) + 1
-        layout = _by_paths(root, dataclasses.replace(reading, roles={f"folder{depth}": "label"}))
+        layout = _label_by_paths(root, dataclasses.replace(reading, roles={f"folder{depth}": "label"}))
     elif reading.flag == "--eval_data":
-        parent = folders.evaluation(root, reading.classes)
-        layout = Layout({"validation": folders.files_of(parent)})
+        parent = folders.find_evaluation_folder(root, reading.classes)
+        layout = Layout({"validation": folders.list_labelled_images(parent)})
     else:
-        parent, held = folders.training_and_evaluation(root, reading.classes)
-        layout = Layout({"train": folders.files_of(parent)})
+        parent, held = folders.find_split_folders(root, reading.classes)
+        layout = Layout({"train": folders.list_labelled_images(parent)})
         if held is not None:
-            layout.splits["validation"] = folders.files_of(held)
+            layout.splits["validation"] = folders.list_labelled_images(held)
         else:
-            doubts.question_file_names(parent, account)
+            doubts.check_file_names(parent, account)
     if root.rules.has_column_roles and not reading.classes:
-        doubts.question_folders(parent, account)
+        doubts.check_class_folders(parent, account)
     return layout._replace(depth=len(parent.parts) + 1)
 
 
-def _by_paths(root: Folder, reading: Reading) -> Layout:
+def _label_by_paths(root: Folder, reading: Reading) -> Layout:
     splits = path_columns.read(root, reading.roles, reading.classes)
     if not splits:
         raise ValueError(
             f"`config.dataset.columns` must name a part that the paths below {root.name} have, got "
             f"{', '.join(reading.roles)}: in a/b/tom_1.jpg, folder1 is a, folder2 is b, and prefix is tom."
         )
-    return Layout(_sources(root, splits))
+    return Layout(_make_sources(root, splits))
 
 
-def _by_tables(root: Folder, tabulated: Tabulated, reading: Reading, account: Account) -> Layout:
+def _label_by_tables(root: Folder, tabulated: Tabulated, reading: Reading, account: Account) -> Layout:
     splits = tabulated.splits()
     if tabulated.faults:
         raise tabulated.faults[0]
@@ -124,10 +124,10 @@ def _by_tables(root: Folder, tabulated: Tabulated, reading: Reading, account: Ac
         account.warn("table", "not used", str(error))
     names = some([folder.name_of(file) for folder, file in tabulated.used])
     account.note("table", f"with the classes in `{tabulated.label_column}`", names, count=len(tabulated.used))
-    return Layout(_sources(root, splits), tables=tabulated.used, classes=tabulated.classes)
+    return Layout(_make_sources(root, splits), tables=tabulated.used, classes=tabulated.classes)
 
 
-def _tables_prevail(tabulated: Tabulated, folder_layout: Layout, account: Account) -> bool:
+def _should_prefer_tables(tabulated: Tabulated, folder_layout: Layout, account: Account) -> bool:
     """Decide whether labels come from the tables instead of the class folders. Raises `ValueError` if unclear."""
     splits = tabulated.splits()
     rows = [entry for entries in splits.values() for entry in entries]
@@ -141,7 +141,7 @@ def _tables_prevail(tabulated: Tabulated, folder_layout: Layout, account: Accoun
     names = {name for name, _ in pairs}
     labels = {label for _, label in pairs}
     is_renaming = len(pairs) == len(names) == len(labels) and names.isdisjoint(labels)
-    is_plain_label = bool(tables.usual("label", [tabulated.label_column]) or names & labels)
+    is_plain_label = bool(tables.find_by_name("label", [tabulated.label_column]) or names & labels)
     if is_renaming and is_metadata and is_plain_label and not all(label.isdecimal() for label in labels):
         return True
     if is_renaming or all(name == label for name, label in pairs):
@@ -168,7 +168,7 @@ def _tables_prevail(tabulated: Tabulated, folder_layout: Layout, account: Accoun
 
 def _require_columns(reading: Reading, columns: Sequence[str], root: Folder) -> None:
     """Raise `ValueError` if the user names a column that --data lacks. --eval_data may have another layout."""
-    known = set(map(normalized, columns))
+    known = set(map(normalize_name, columns))
     missing = [column for column, role in reading.roles.items() if role != IGNORE and column not in known]
     if missing and reading.flag == "--data":
         raise ValueError(
@@ -177,7 +177,7 @@ def _require_columns(reading: Reading, columns: Sequence[str], root: Folder) -> 
         )
 
 
-def _sources(root: Folder, splits: Mapping[str, list[Entry]]) -> dict[str, Files]:
+def _make_sources(root: Folder, splits: Mapping[str, list[Entry]]) -> dict[str, Files]:
     """Wrap each split's images in a named `Files` source."""
     name = root.name if root.table is None else root.name_of(root.table)
     return {

@@ -15,7 +15,7 @@ from crossover_jax.trainer.data.split_names import Vocabulary
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 
 # Besides these, all names that begin with a dot are passed over. In lower case.
-OF_SYSTEMS = {
+SYSTEM_NAMES = {
     "__macosx",
     "__pycache__",
     "@eadir",
@@ -79,7 +79,7 @@ class Folder:
 
     def add(self, parts: Sequence[str]) -> "Folder | None":
         """Add the file with this path, and return its folder; None if it is passed over."""
-        if any(map(_is_passed_over, parts)):
+        if any(map(_is_hidden_or_system, parts)):
             self.hidden.append("/".join(parts))
             return None
         folder = self
@@ -102,7 +102,7 @@ class Folder:
             cache.download(self.url, [each for each in wanted if not each.name.endswith(".npz")])
 
 
-def listed(flag: str, path: str | os.PathLike) -> Folder:
+def list_tree(flag: str, path: str | os.PathLike) -> Folder:
     """List all files below `path`, the value of `flag`.
 
     Raises `ValueError` if it is no folder, or if one cannot be read.
@@ -110,7 +110,7 @@ def listed(flag: str, path: str | os.PathLike) -> Folder:
     place = run_path(flag, path)
     name = printable(str(place))
     if is_bucket(place):
-        return _of_bucket(flag, name, place)
+        return _list_bucket(flag, name, place)
     root = Folder(name, pathlib.Path(place).absolute())
     if not os.path.isdir(root.path):
         got = "a file that is no table (unpack an archive; for text, name a language model with --model)"
@@ -130,8 +130,8 @@ def printable(name: str) -> str:
     return unicodedata.normalize("NFC", os.fsencode(name).decode(errors="backslashreplace"))
 
 
-def _is_passed_over(name: str) -> bool:
-    return name.startswith(".") or name.lower() in OF_SYSTEMS
+def _is_hidden_or_system(name: str) -> bool:
+    return name.startswith(".") or name.lower() in SYSTEM_NAMES
 
 
 def _scan(folder: Folder, inside: list[pathlib.Path], visits: Visits) -> None:
@@ -143,7 +143,7 @@ def _scan(folder: Folder, inside: list[pathlib.Path], visits: Visits) -> None:
     except OSError as error:
         raise ValueError(f"{folder.name} must be a folder that can be read, got: {error.strerror}.") from None
     for entry in entries:
-        if _is_passed_over(entry.name):
+        if _is_hidden_or_system(entry.name):
             folder.hidden.append(entry.name)
             continue
         is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()  # the latter raises for a loop
@@ -155,11 +155,11 @@ def _scan(folder: Folder, inside: list[pathlib.Path], visits: Visits) -> None:
             _scan(folder.below(entry.name), [*inside, real], visits)
 
 
-def _of_bucket(flag: str, name: str, url: RunPath) -> Folder:
+def _list_bucket(flag: str, name: str, url: RunPath) -> Folder:
     """Build the folder tree from a bucket's listing. The cache would also have objects that were deleted."""
-    root = Folder(name, cache.place_of(url), url, is_remote=True)
+    root = Folder(name, cache.cached_path(url), url, is_remote=True)
     prefix = str(url).removeprefix("gs://") + "/"
-    for each in sorted(cache.objects(url)):
+    for each in sorted(cache.list_objects(url)):
         parts = each.name.removeprefix(prefix).split("/")
         if each.name.startswith(prefix) and (folder := root.add(parts)) is not None:
             folder.objects.append(each)

@@ -15,12 +15,12 @@ from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.host import available_cores
 from crossover_jax.trainer.data.images import decoding, doubts, selection, tables
 from crossover_jax.trainer.data.images.entries import Files
-from crossover_jax.trainer.data.images.examples import Examples, hold_out, readable, some
+from crossover_jax.trainer.data.images.examples import Examples, find_readable, hold_out, some
 from crossover_jax.trainer.data.images.layouts import Reading
 from crossover_jax.trainer.data.images.listing import printable
 from crossover_jax.trainer.data.images.locations import open_location
-from crossover_jax.trainer.data.images.pixel_range import PixelRange, fit, note_losses
-from crossover_jax.trainer.data.rules import LATEST, rules_of
+from crossover_jax.trainer.data.images.pixel_range import PixelRange, fit, warn_of_lost_detail
+from crossover_jax.trainer.data.rules import LATEST, get_reader_rules
 
 
 class Labelled(NamedTuple):
@@ -70,8 +70,8 @@ def load(
     """
     decoding.configure_pillow()
     account = Account()
-    reading = Reading("--data", _roles(columns), classes, encoding, prefer_test=prefer_test)
-    rules = rules_of(reader_version)
+    reading = Reading("--data", _parse_column_roles(columns), classes, encoding, prefer_test=prefer_test)
+    rules = get_reader_rules(reader_version)
     root = open_location("--data", data, revision, account, rules)
     eval_root = None
     eval_path = None
@@ -79,33 +79,33 @@ def load(
         eval_revision = hub_datasets.revision_for(os.fspath(eval_data), os.fspath(data), revision)
         eval_root = open_location("--eval_data", eval_data, eval_revision, account, rules)
         eval_path = eval_root.path / (eval_root.table or "")
-    selected = selection.of_data(
+    selected = selection.select_splits(
         root, reading, account, train_split=train_split, eval_split=eval_split, eval_data=eval_path
     )
     classes = list(classes or selected.classes)
     eval_source = selected.evaluation
     if eval_root is not None:
         reading = dataclasses.replace(reading, flag="--eval_data", classes=classes)
-        eval_source = selection.of_eval_data(eval_root, reading, account, eval_split=eval_split)
+        eval_source = selection.select_eval_data(eval_root, reading, account, eval_split=eval_split)
     if isinstance(selected.train, Files):
-        doubts.question_classes(collections.Counter(entry.label for entry in selected.train.entries), account)
-    _say(account)
+        doubts.check_class_names(collections.Counter(entry.label for entry in selected.train.entries), account)
+    _print_report(account)
     if is_held_out_given and eval_source is not None and eval_root is None:
         processes.say(
             f"WARNING: --config.dataset.held_out={held_out} has no effect: --data has its own part for evaluation."
         )
 
     num_threads = num_threads or available_cores()
-    train = readable(selected.train, num_threads, reader_version)
+    train = find_readable(selected.train, num_threads, reader_version)
     if isinstance(selected.train, Files):
         _require_each_class(train, selected.train.classes)
     _require_classes_of_run(selected.train.name, train.classes.tolist(), classes)
     if eval_source is None:
         train, evaluation = hold_out(train, held_out)
     else:
-        evaluation = readable(eval_source, num_threads, reader_version)
+        evaluation = find_readable(eval_source, num_threads, reader_version)
         _require_known_classes(evaluation, classes)
-    _describe(train, evaluation, classes)
+    _print_summary(train, evaluation, classes)
     return Labelled(train, evaluation, classes, selected.shape)
 
 
@@ -119,8 +119,8 @@ def choose_pixel_range(data: Labelled, given: PixelRange | None, of_model: Pixel
     account = Account()
     for examples in (data.train, data.evaluation):
         for index in sorted(examples.extents.keys() & set(examples.indices.tolist())):
-            note_losses(examples.source.name_of(index), examples.extents[index], pixel_range, account)
-    _say(account)
+            warn_of_lost_detail(examples.source.name_of(index), examples.extents[index], pixel_range, account)
+    _print_report(account)
     return pixel_range
 
 
@@ -144,15 +144,15 @@ def parse_classes(setting: str) -> list[str]:
     return names
 
 
-def _roles(columns: str | None) -> dict[str, str]:
+def _parse_column_roles(columns: str | None) -> dict[str, str]:
     roles = column_roles.parse(columns, tables.ROLES)
     for role in tables.ROLES:
-        if len(named := tables.given(role, roles, roles)) > 1:
+        if len(named := tables.find_assigned(role, roles, roles)) > 1:
             raise ValueError(f"`config.dataset.columns` must name one {role}, got {', '.join(named)}: keep one.")
     return roles
 
 
-def _say(account: Account) -> None:
+def _print_report(account: Account) -> None:
     for line in account.lines():
         processes.say(line)
 
@@ -188,7 +188,7 @@ def _require_known_classes(evaluation: Examples, classes: list[str]) -> None:
         )
 
 
-def _describe(train: Examples, evaluation: Examples, classes: list[str]) -> None:
+def _print_summary(train: Examples, evaluation: Examples, classes: list[str]) -> None:
     counts = collections.Counter(train.classes)
     origin = "held out" if evaluation.source is train.source else f"of {evaluation.source.name}"
     processes.say(
@@ -197,10 +197,10 @@ def _describe(train: Examples, evaluation: Examples, classes: list[str]) -> None
     )
     if absent := [name for name in classes if not counts[name]]:
         processes.say(f"classes without an image for training ({len(absent)}): {some(absent)}")
-    _warn_of_copies(train, evaluation)
+    _warn_of_duplicate_images(train, evaluation)
 
 
-def _warn_of_copies(train: Examples, evaluation: Examples) -> None:
+def _warn_of_duplicate_images(train: Examples, evaluation: Examples) -> None:
     first: dict[int, int] = {}
     conflicts = []
     for place, content in enumerate(train.hashes.tolist()):

@@ -8,7 +8,7 @@ from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images import decoding, packed, tables
 from crossover_jax.trainer.data.images.examples import some
 from crossover_jax.trainer.data.images.inventory import ARCHIVES
-from crossover_jax.trainer.data.images.listing import Folder, listed, printable
+from crossover_jax.trainer.data.images.listing import Folder, list_tree, printable
 from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
 from crossover_jax.trainer.files.paths import is_bucket, run_path
 
@@ -18,27 +18,27 @@ def open_location(
 ) -> Folder:
     """List the files at a local path, in a bucket or on the Hub as a folder tree. Raises `ValueError`."""
     if hub_datasets.is_hub(location):
-        root = _of_hub(flag, os.fspath(location), revision, account, rules)
+        root = _download_from_hub(flag, os.fspath(location), revision, account, rules)
     else:
-        root = _of_path(flag, location)
+        root = _list_folder_or_table(flag, location)
     for folder in root.walk():
         folder.rules = rules
     return root
 
 
-def _of_path(flag: str, location: str | os.PathLike) -> Folder:
+def _list_folder_or_table(flag: str, location: str | os.PathLike) -> Folder:
     place = run_path(flag, location)
     if not place.name.lower().endswith(tables.ENDINGS):
-        return listed(flag, place)
+        return list_tree(flag, place)
     if is_bucket(place):
-        cache.download(place, cache.objects(place))
-    path = cache.place_of(place) if is_bucket(place) else pathlib.Path(place).absolute()
+        cache.download(place, cache.list_objects(place))
+    path = cache.cached_path(place) if is_bucket(place) else pathlib.Path(place).absolute()
     if not path.is_file() or not path.stat().st_size:
-        return listed(flag, place)
+        return list_tree(flag, place)
     root = Folder(printable(str(place.parent)), path.parent, files=[path.name], is_remote=is_bucket(place))
     if not _holds_images(root, path.name):
-        root = listed(flag, place.parent)
-        _keep_images_and(root, path.name)
+        root = list_tree(flag, place.parent)
+        _keep_images_and_table(root, path.name)
     root.table = path.name
     return root
 
@@ -52,7 +52,7 @@ def _holds_images(folder: Folder, file: str) -> bool:
     return any(not isinstance(cell, dict) or cell["bytes"] for cell in first_row.values())
 
 
-def _keep_images_and(root: Folder, table: str) -> None:
+def _keep_images_and_table(root: Folder, table: str) -> None:
     """Remove all files from the listing except images and the table that the user has named."""
     for folder in root.walk():
         kept = {file for file in folder.files if tables.has_image_ending(file) or (folder, file) == (root, table)}
@@ -63,7 +63,7 @@ def _keep_images_and(root: Folder, table: str) -> None:
         folder.folders = {name: below for name, below in folder.folders.items() if below.files or below.folders}
 
 
-def _of_hub(flag: str, url: str, revision: str | None, account: Account, rules: Rules) -> Folder:
+def _download_from_hub(flag: str, url: str, revision: str | None, account: Account, rules: Rules) -> Folder:
     """Download a Hub data set and list it by its commit, since the cache also has files of other subsets."""
     snapshot = hub_datasets.snapshot(
         url, revision, wanted=lambda name: not name.lower().endswith(ARCHIVES), rules=rules

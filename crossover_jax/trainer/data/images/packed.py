@@ -53,9 +53,9 @@ class ArrowFile:
 
         with self._open_reader() as reader:
             if hasattr(reader, "iter_batches"):
-                batches = arrow_batches.of_parquet(self._path, columns)
+                batches = arrow_batches.read_parquet(self._path, columns)
             else:
-                batches = arrow_batches.of_arrow(self._path, reader, columns)
+                batches = arrow_batches.read_arrow(self._path, reader, columns)
             for batch in batches:
                 yield from batch.to_pylist()
 

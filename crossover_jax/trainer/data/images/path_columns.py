@@ -26,7 +26,7 @@ def read(root: Folder, roles: Mapping[str, str], classes: Collection[str] = ()) 
     for folder in root.walk():
         for file in folder.files:
             cells = {f"folder{depth}": name for depth, name in enumerate(folder.parts, 1)}
-            cells["prefix"] = prefix_of(file)
+            cells["prefix"] = get_prefix(file)
             column = column_of["label"]
             if cells.get(column) not in classes:
                 column = next((other for other, cell in cells.items() if cell in classes), column)
@@ -42,10 +42,10 @@ def read(root: Folder, roles: Mapping[str, str], classes: Collection[str] = ()) 
     return dict(splits)
 
 
-def prefix_of(file: str) -> str:
+def get_prefix(file: str) -> str:
     """Return a file's name without its ending and its running number.
 
-    >>> prefix_of("cat.12.jpg"), prefix_of("great_dane (3).png"), prefix_of("7_001.png")
+    >>> get_prefix("cat.12.jpg"), get_prefix("great_dane (3).png"), get_prefix("7_001.png")
     ('cat', 'great_dane', '7')
     """
     stem, _ = os.path.splitext(printable(file))

@@ -30,7 +30,7 @@ class Extent(NamedTuple):
     contrast: float  # the distance between the first and the last percentile, which a few hot pixels do not change
 
 
-def extent_of(values: np.ndarray) -> Extent:
+def measure_extent(values: np.ndarray) -> Extent:
     """Measure the minimum, maximum and contrast of an image's finite values."""
     finite = values[np.isfinite(values)] if values.dtype.kind == "f" else values.ravel()
     if not finite.size:
@@ -65,45 +65,47 @@ def fit(extents: Collection[Extent], of_model: PixelRange | None = None) -> Pixe
     >>> fit([Extent("uint16", 3, 700, 600), Extent("uint16", 0, 90, 80)])
     (0, 1023)
     """
-    if not extents or (of_model is not None and all(_is_inside(extent, of_model) for extent in extents)):
+    if not extents or (of_model is not None and all(_is_within_range(extent, of_model) for extent in extents)):
         return of_model
     dtypes = {extent.dtype for extent in extents}
-    by_dtype = {dtype: _enclosing([extent for extent in extents if extent.dtype == dtype]) for dtype in dtypes}
+    by_dtype = {
+        dtype: _round_enclosing_range([extent for extent in extents if extent.dtype == dtype]) for dtype in dtypes
+    }
     if len(dtypes) > 1 and by_dtype.items() <= USUAL.items():
         return None
-    return _enclosing(extents)
+    return _round_enclosing_range(extents)
 
 
-def note_losses(name: str, extent: Extent, pixel_range: PixelRange, account: Account) -> None:
+def warn_of_lost_detail(name: str, extent: Extent, pixel_range: PixelRange, account: Account) -> None:
     """Say if the image `name` is clipped, or loses most of its shades."""
     black, white = pixel_range
-    if not _is_inside(extent, pixel_range):
+    if not _is_within_range(extent, pixel_range):
         account.warn("image", f"clipped to values from {black:g} to {white:g}", name, advice=ADVICE)
     elif 0 < 255 * extent.contrast / (white - black) < FEW_LEVELS:
         fate = f"left with fewer than {FEW_LEVELS} grey levels by the range from {black:g} to {white:g}"
         account.warn("image", fate, name, advice=ADVICE)
 
 
-def _is_inside(extent: Extent, pixel_range: PixelRange) -> bool:
+def _is_within_range(extent: Extent, pixel_range: PixelRange) -> bool:
     black, white = pixel_range
     return black <= extent.lowest and extent.highest <= white
 
 
-def _enclosing(extents: Collection[Extent]) -> PixelRange:
+def _round_enclosing_range(extents: Collection[Extent]) -> PixelRange:
     """Return a range that covers all values, rounded to a bit depth so that it fits a sensor's other images."""
     lowest = min(extent.lowest for extent in extents)
     highest = max(extent.highest for extent in extents)
-    black = -_power_of_two(-lowest) if lowest < 0 else 0
+    black = -_round_up_to_power_of_two(-lowest) if lowest < 0 else 0
     if highest > 64:
-        white = max(256, _power_of_two(highest + 1)) - 1
+        white = max(256, _round_up_to_power_of_two(highest + 1)) - 1
     elif highest <= 0 or 0.25 < highest <= 1:
         white = 1
     else:
-        white = _power_of_two(highest)
+        white = _round_up_to_power_of_two(highest)
     if 0 < highest - lowest < (white - black) / 8:  # far from zero, as temperatures are
         return lowest, highest
     return black, white
 
 
-def _power_of_two(at_least: float) -> float:
+def _round_up_to_power_of_two(at_least: float) -> float:
     return 2 ** math.ceil(math.log2(at_least))

@@ -14,7 +14,7 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.data import cache, convert, search
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.builders import FEATURES
-from crossover_jax.trainer.data.column_roles import normalized
+from crossover_jax.trainer.data.column_roles import normalize_name
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.images.decoding import ENDINGS, Unreadable
 from crossover_jax.trainer.data.images.examples import locked, some
@@ -27,15 +27,15 @@ class Prepared:
     def __init__(self, folder: Folder, roles: Mapping[str, str]):
         folder.fetch()
         self.name = folder.name
-        self.builder = _builder(folder.name, folder.path)
+        self.builder = _open_tfds_builder(folder.name, folder.path)
         self.image = self._choose_feature(tfds.features.Image, "image", roles)
         self.label = self._choose_feature(tfds.features.ClassLabel, "label", roles)
         self.classes: list[str] = self.builder.info.features[self.label].names
         self.shape: tuple[int | None, ...] = self.builder.info.features[self.image].shape
-        self.stamp = _stamp(folder)
+        self.stamp = _hash_file_metadata(folder)
         file_format = self.builder.info.file_format or tfds.core.FileFormat.TFRECORD
         if file_format == tfds.core.FileFormat.TFRECORD:
-            self.builder = _builder(folder.name, _converted(folder, self.builder, self.stamp))
+            self.builder = _open_tfds_builder(folder.name, _convert_to_array_record(folder, self.builder, self.stamp))
         elif file_format != tfds.core.FileFormat.ARRAY_RECORD:
             raise ValueError(
                 f"{self.name} must be prepared as array_record or tfrecord, got {file_format.value}: prepare it anew.\n"
@@ -83,7 +83,7 @@ class Prepared:
         features = dict(info.features.items()) if isinstance(info.features, tfds.features.FeaturesDict) else {}
         names = [name for name, feature in features.items() if isinstance(feature, kind)]
         role = usual if usual in roles.values() else None
-        names = [name for name in names if roles.get(normalized(name)) == role]
+        names = [name for name in names if roles.get(normalize_name(name)) == role]
         for name in (*(info.supervised_keys or ()), usual):
             if name in names:
                 return name
@@ -151,9 +151,9 @@ def find(flag: str, root: Folder, roles: Mapping[str, str]) -> Prepared | None:
     """
     newest: dict[pathlib.Path, Folder] = {}
     found = [folder for folder in root.walk() if {FEATURES, "dataset_info.json"} <= set(folder.files)]
-    for folder in sorted(found, key=_version):
+    for folder in sorted(found, key=_parse_version):
         if "incomplete" not in folder.path.name:
-            newest[folder.path.parent if _version(folder) else folder.path] = folder
+            newest[folder.path.parent if _parse_version(folder) else folder.path] = folder
     if len(newest) > 1:
         names = sorted(folder.name for folder in newest.values())
         raise ValueError(f"`{flag}` must be one data set, got {root.name} with {some(names)}: name one of them.")
@@ -166,13 +166,13 @@ def find(flag: str, root: Folder, roles: Mapping[str, str]) -> Prepared | None:
     return Prepared(folder, roles)
 
 
-def _version(folder: Folder) -> tuple[int, ...]:
+def _parse_version(folder: Folder) -> tuple[int, ...]:
     if re.fullmatch(r"\d+\.\d+\.\d+", folder.path.name):
         return tuple(map(int, folder.path.name.split(".")))
     return ()
 
 
-def _builder(name: str, path: pathlib.Path) -> Any:
+def _open_tfds_builder(name: str, path: pathlib.Path) -> Any:
     try:
         return tfds.builder_from_directory(path)
     except Exception as error:  # of JSON, protobuf or TFDS
@@ -180,7 +180,7 @@ def _builder(name: str, path: pathlib.Path) -> Any:
         raise ValueError(f"{name} must have metadata that TFDS can read ({cause}): prepare it again.") from error
 
 
-def _stamp(folder: Folder) -> str:
+def _hash_file_metadata(folder: Folder) -> str:
     """Return a cache key that changes whenever one of the data set's files does."""
     stamp = hashlib.sha256(bytes(folder.path))
     for file in folder.files:
@@ -190,7 +190,7 @@ def _stamp(folder: Folder) -> str:
     return stamp.hexdigest()[:16]
 
 
-def _converted(folder: Folder, builder: Any, stamp: str) -> pathlib.Path:
+def _convert_to_array_record(folder: Folder, builder: Any, stamp: str) -> pathlib.Path:
     """Convert TFRecord, which has no random access, to a cached ArrayRecord copy, and return its folder."""
     target = cache.folder() / "images" / stamp
     try:

@@ -30,7 +30,7 @@ class FileIndex:
             return [exact]
         if outside := self._outside_file(beside.path / path):
             return [outside]
-        files = self._by_path_suffix.get(_folded(path), [])
+        files = self._by_path_suffix.get(_normalize_path(path), [])
         if "/" in path:
             return files or self._find_moved_file(path, beside)
         if beside.files or beside.folders:
@@ -76,7 +76,7 @@ class FileIndex:
             for spelling in {path, posixpath.splitext(path)[0]}:
                 parts = spelling.split("/")
                 for start in range(len(parts)):
-                    by_tail[_folded("/".join(parts[start:]))].append(file)
+                    by_tail[_normalize_path("/".join(parts[start:]))].append(file)
         return by_tail
 
     @functools.cached_property
@@ -85,7 +85,7 @@ class FileIndex:
         return {split for folder in self._root.walk() if (split := folder.split)}
 
 
-def _folded(path: str) -> str:
+def _normalize_path(path: str) -> str:
     """Normalize a path for matching: Windows ignores letter case, and spreadsheets drop leading zeros."""
     if path.isdecimal():
         return path.lstrip("0")

@@ -24,7 +24,7 @@ class Selection(NamedTuple):
     shape: tuple[int | None, ...] = (None, None, None)
 
 
-def of_data(
+def select_splits(
     root: Folder,
     reading: Reading,
     account: Account,
@@ -37,7 +37,7 @@ def of_data(
 
     Raises `ValueError`.
     """
-    if dataset := _prepared(root, reading):
+    if dataset := _find_tfds_dataset(root, reading):
         train = dataset.split("train_split", train_split or "train")
         records = None
         if eval_data is None and eval_split is None:
@@ -50,20 +50,22 @@ def of_data(
     inventory = Inventory(root, without=eval_data)
     layout = layouts.read(inventory, reading, account)
     if train_split is not None:
-        files = _named(layout, "train_split", train_split, root)
+        files = _get_named_split(layout, "train_split", train_split, root)
     elif "train" in layout.splits:
         files = layout.splits["train"]
     elif len(layout.splits) == 1:
         ((name, files),) = layout.splits.items()
         account.warn("image", f"of the split `{name}` trained on, as it is the only one", None, count=len(files))
     else:
-        files = _named(layout, "train_split", "train", root)
+        files = _get_named_split(layout, "train_split", "train", root)
     held = None
     if eval_data is None and eval_split is None:
-        held = _for_evaluation({name: other for name, other in layout.splits.items() if other is not files}, reading)
+        held = _choose_evaluation_split(
+            {name: other for name, other in layout.splits.items() if other is not files}, reading
+        )
     elif eval_data is None and eval_split is not None:
-        held = _named(layout, "eval_split", eval_split, root)
-    _note_unused(inventory, layout, [files] if held is None else [files, held], account)
+        held = _get_named_split(layout, "eval_split", eval_split, root)
+    _report_unused_files(inventory, layout, [files] if held is None else [files, held], account)
 
     classes = files.classes
     if layout.tables and all(name.isdecimal() for name in classes):
@@ -71,9 +73,9 @@ def of_data(
     return Selection(files, held, list(dict.fromkeys([*layout.classes, *classes])))
 
 
-def of_eval_data(root: Folder, reading: Reading, account: Account, *, eval_split: str | None) -> Source:
+def select_eval_data(root: Folder, reading: Reading, account: Account, *, eval_split: str | None) -> Source:
     """Return the images of --eval_data: its split for evaluation, if it has one, or else all. Raises `ValueError`."""
-    if dataset := _prepared(root, reading):
+    if dataset := _find_tfds_dataset(root, reading):
         if eval_split is None:
             records = dataset.evaluation(prefer_test=reading.prefer_test) or dataset.split("eval_split", "all")
         else:
@@ -84,16 +86,18 @@ def of_eval_data(root: Folder, reading: Reading, account: Account, *, eval_split
     inventory = Inventory(root)
     layout = layouts.read(inventory, reading, account)
     if eval_split is not None:
-        held = _named(layout, "eval_split", eval_split, root)
+        held = _get_named_split(layout, "eval_split", eval_split, root)
     elif len(layout.splits) == 1:
         (held,) = layout.splits.values()
     else:
-        held = _for_evaluation(layout.splits, reading) or _named(layout, "eval_split", "validation", root)
-    _note_unused(inventory, layout, [held], account)
+        held = _choose_evaluation_split(layout.splits, reading) or _get_named_split(
+            layout, "eval_split", "validation", root
+        )
+    _report_unused_files(inventory, layout, [held], account)
     return held
 
 
-def _prepared(root: Folder, reading: Reading) -> "Prepared | None":
+def _find_tfds_dataset(root: Folder, reading: Reading) -> "Prepared | None":
     if not any("features.json" in folder.files for folder in root.walk()):
         return None
     from crossover_jax.trainer.data.images import prepared  # it imports TFDS, which takes seconds
@@ -101,13 +105,13 @@ def _prepared(root: Folder, reading: Reading) -> "Prepared | None":
     return prepared.find(reading.flag, root, reading.roles)
 
 
-def _for_evaluation(splits: Mapping[str, Files], reading: Reading) -> Files | None:
+def _choose_evaluation_split(splits: Mapping[str, Files], reading: Reading) -> Files | None:
     if reading.prefer_test and "test" in splits:
         return splits["test"]
     return splits.get("validation") or splits.get("test")
 
 
-def _named(layout: Layout, key: str, split: str, root: Folder) -> Files:
+def _get_named_split(layout: Layout, key: str, split: str, root: Folder) -> Files:
     """Return the split that the config's `key` names."""
     if layout.depth is not None:
         raise ValueError(
@@ -125,7 +129,7 @@ def _named(layout: Layout, key: str, split: str, root: Folder) -> Files:
     return layout.splits[name]
 
 
-def _note_unused(inventory: Inventory, layout: Layout, used: list[Files], account: Account) -> None:
+def _report_unused_files(inventory: Inventory, layout: Layout, used: list[Files], account: Account) -> None:
     for name, files in layout.splits.items():
         if not any(files is chosen for chosen in used):
             tell = account.note if VOCABULARY.split_of(name) else account.warn

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from crossover_jax.trainer.data.account import Account
-from crossover_jax.trainer.data.column_roles import IGNORE, OTHERS, as_flag, normalized
+from crossover_jax.trainer.data.column_roles import IGNORE, OTHERS, as_flag, normalize_name
 from crossover_jax.trainer.data.documents import formats
 from crossover_jax.trainer.data.images import decoding, packed
 from crossover_jax.trainer.data.images.listing import Folder
@@ -60,7 +60,7 @@ class Table:
 
     def cells(self, column: str) -> list[str]:
         """Return a column's values as strings."""
-        return [text_of(row.get(column)) for row in self.rows.values()]
+        return [to_text(row.get(column)) for row in self.rows.values()]
 
 
 def read(folder: Folder, file: str, roles: Mapping[str, str], encoding: str | None, account: Account) -> Table:
@@ -74,7 +74,7 @@ def read(folder: Folder, file: str, roles: Mapping[str, str], encoding: str | No
         arrow = packed.ArrowFile(folder, file)
         plain_columns = [column for column in arrow.columns if column not in arrow.image_columns()]
         return Table(folder, file, arrow.columns, dict(enumerate(arrow.rows(plain_columns), 1)), arrow)
-    numbered = _listed_rows(folder, file) or _rows_below_header(folder, file, roles, encoding, account)
+    numbered = _read_path_list(folder, file) or _rows_below_header(folder, file, roles, encoding, account)
     lines = [line for line, _ in numbered]
     rows = [row for _, row in numbered]
     columns = list(dict.fromkeys(column for row in rows for column in row))
@@ -91,10 +91,10 @@ def read(folder: Folder, file: str, roles: Mapping[str, str], encoding: str | No
     return Table(folder, file, columns, dict(enumerate(rows, 1)), lines=lines)
 
 
-def text_of(cell: Any) -> str:
+def to_text(cell: Any) -> str:
     """Convert a cell to the same string whichever format stored it; "" if it is missing.
 
-    >>> text_of(3.0), text_of("3.0"), text_of([" cat "]), text_of(float("nan")), text_of(None)
+    >>> to_text(3.0), to_text("3.0"), to_text([" cat "]), to_text(float("nan")), to_text(None)
     ('3', '3', 'cat', '', '')
     """
     if isinstance(cell, list) and len(cell) == 1:
@@ -113,32 +113,32 @@ def is_index(column: str) -> bool:
     return re.fullmatch(r"#\d+|Unnamed: \d+|__index_level_\d+__", column) is not None
 
 
-def given(role: str, columns: Iterable[str], roles: Mapping[str, str]) -> list[str]:
+def find_assigned(role: str, columns: Iterable[str], roles: Mapping[str, str]) -> list[str]:
     """Return the columns to which the user has given this role."""
-    return [column for column in columns if roles.get(normalized(column)) == role]
+    return [column for column in columns if roles.get(normalize_name(column)) == role]
 
 
-def usual(role: str, columns: Collection[str]) -> list[str]:
+def find_by_name(role: str, columns: Collection[str]) -> list[str]:
     """Return the columns with a usual name for this role, the most usual first."""
     return [column for name in NAMES[role] for column in columns if re.sub(r"[\W_]", "", column.lower()) == name]
 
 
 def image_column(table: Table, roles: Mapping[str, str], index: FileIndex) -> str | None:
     """Return the column that holds or names the images. None if the table is about something else."""
-    if named := given("image", table.columns, roles):
+    if named := find_assigned("image", table.columns, roles):
         return named[0]
-    free = [column for column in table.columns if normalized(column) not in roles]
+    free = [column for column in table.columns if normalize_name(column) not in roles]
     if table.arrow is not None and (encoded := [column for column in table.arrow.image_columns() if column in free]):
-        return [*usual("image", encoded), *encoded][0]
-    by_name = usual("image", free)
+        return [*find_by_name("image", encoded), *encoded][0]
+    by_name = find_by_name("image", free)
     sample = list(table.rows.values())[:: 1 + len(table.rows) // SAMPLE]
     evidence = {}
     for column in dict.fromkeys([*by_name, *free]):
-        cells = {text_of(row.get(column)) for row in sample} - {""}
+        cells = {to_text(row.get(column)) for row in sample} - {""}
         matches = [cell for cell in cells if index.find(cell, table.folder)]
         has_endings = any(map(has_image_ending, cells))
         # Any column of small numbers matches some of 1.jpg, 2.jpg, ..., and so does an index.
-        if (has_endings or matches) and not is_index(column) and not usual("label", [column]):
+        if (has_endings or matches) and not is_index(column) and not find_by_name("label", [column]):
             evidence[column] = (has_endings and bool(matches), has_endings, column in by_name, len(matches))
     return max(evidence, key=evidence.__getitem__, default=None)
 
@@ -146,14 +146,20 @@ def image_column(table: Table, roles: Mapping[str, str], index: FileIndex) -> st
 def note_unused(table: Table, used: Collection[str | None], roles: Mapping[str, str], account: Account) -> None:
     """Report a table's unused columns, and warn of those that could have been the labels or the images."""
     encoded = table.arrow.image_columns() if table.arrow else []
-    alternatives = [*usual("label", table.columns), *encoded, *(table.arrow.class_names() if table.arrow else ())]
+    alternatives = [
+        *find_by_name("label", table.columns),
+        *encoded,
+        *(table.arrow.class_names() if table.arrow else ()),
+    ]
     for column in table.columns:
         count = len(table.rows) if column in encoded else sum(map(bool, table.cells(column)))
         if column in used or not count:
             continue
-        if IGNORE in (roles.get(normalized(column)), roles.get(OTHERS)):
+        if IGNORE in (roles.get(normalize_name(column)), roles.get(OTHERS)):
             account.note("row", f"with the ignored column `{column}`", table.name, count=count)
-        elif column in alternatives and not given("image" if column in encoded else "label", table.columns, roles):
+        elif column in alternatives and not find_assigned(
+            "image" if column in encoded else "label", table.columns, roles
+        ):
             role = "image" if column in encoded else "label"
             advice = f"pass {as_flag({column: role})} or {for_shell(column)}={IGNORE}"
             account.warn("row", f"with the unused column `{column}`", table.name, count=count, advice=advice)
@@ -161,7 +167,7 @@ def note_unused(table: Table, used: Collection[str | None], roles: Mapping[str, 
             account.note("row", f"with the unused column `{column}`", table.name, count=count)
 
 
-def _listed_rows(folder: Folder, file: str) -> NumberedRows:
+def _read_path_list(folder: Folder, file: str) -> NumberedRows:
     """Read a text file of lines such as "a/1.jpg 7"; return no rows if it has another format."""
     if not file.lower().endswith(".txt"):
         return []
@@ -192,7 +198,7 @@ def _rows_below_header(
         return sum(bool(name.strip()) for name in names) >= 2
 
     def is_known(names: Sequence[str]) -> bool:
-        has_role = any(usual(role, names) or given(role, names, roles) for role in ("image", "label"))
+        has_role = any(find_by_name(role, names) or find_assigned(role, names, roles) for role in ("image", "label"))
         return has_role and has_two_cells(names) and not any(map(has_image_ending, names))
 
     rows = functools.partial(

@@ -36,7 +36,7 @@ class Tabulated:
         self._of_no_split: list[str] = []  # the names of the tables that name no split
         self._index = FileIndex(root)
         self._rows: dict[tuple[Container, str | int], tuple[str, str | None]] = {}  # label and split of each image
-        for folder, file in _candidates(root, files):
+        for folder, file in _find_label_tables(root, files):
             file_account = Account()
             try:
                 table = tables.read(folder, file, roles, encoding, file_account)
@@ -97,8 +97,8 @@ class Tabulated:
             )
             self.asides.append(error)
             return
-        split_column, splits = labels.splits_of(table, self._roles)
-        label_columns, cells, classes = labels.labels_of(table, [image_column, split_column], self._roles)
+        split_column, splits = labels.read_splits(table, self._roles)
+        label_columns, cells, classes = labels.read_labels(table, [image_column, split_column], self._roles)
         self._require_one_data_set(table)
         self.account.merge(file_account)
         self.used.append((table.folder, table.file))
@@ -160,7 +160,7 @@ class Tabulated:
                 raise ValueError(f"the data must be one data set, got {folder.name} and {table.folder.name}: name one.")
 
 
-def _candidates(root: Folder, files: Sequence[File]) -> Iterator[File]:
+def _find_label_tables(root: Folder, files: Sequence[File]) -> Iterator[File]:
     """Yield the tables that may hold labels, skipping captions, sample submissions and caches of `datasets`."""
     files = [(folder, file) for folder, file in files if file.lower().endswith(tables.ENDINGS)]
     if not files:

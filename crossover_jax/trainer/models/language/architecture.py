@@ -93,7 +93,7 @@ class Architecture:
 
 def read(values: Mapping[str, Any], source: str) -> Architecture:
     """Parse the fields of a config.json, which errors call `source`, into an architecture. Raises `ValueError`."""
-    family = _family(Fields(values, source))
+    family = _read_family(Fields(values, source))
     given = {name: value for name, value in values.items() if value is not None or name in NULLABLE}
     config = Fields({**family.defaults, **given}, source)
     config.skip(("model_type",))
@@ -101,7 +101,7 @@ def read(values: Mapping[str, Any], source: str) -> Architecture:
 
     vocab_size = config.size("vocab_size")
     hidden_size = config.size("hidden_size")
-    heads, key_value_heads, head_dim = _heads(config, hidden_size)
+    heads, key_value_heads, head_dim = _read_heads(config, hidden_size)
     shared: dict[str, Any] = {
         "vocab_size": vocab_size,
         "hidden_size": hidden_size,
@@ -116,7 +116,7 @@ def read(values: Mapping[str, Any], source: str) -> Architecture:
         "initializer_range": config.positive("initializer_range", 0.02),
         "attention_dropout": config.fraction("attention_dropout", 0.0),
         "tie_word_embeddings": config.switch("tie_word_embeddings", False),
-        "pad_token_id": _pad_token(config, vocab_size),
+        "pad_token_id": _read_pad_token(config, vocab_size),
         "attention_scale": head_dim**-0.5,
     }
     architecture = Architecture(**(shared | family.read(config, shared)))
@@ -141,7 +141,7 @@ def flops_per_token(architecture: Architecture, sequence: int, *, frozen: bool) 
     return (4 if frozen else 6) * weights + 12 * query_width * keys_seen
 
 
-def _family(config: Fields) -> Family:
+def _read_family(config: Fields) -> Family:
     """Look up the model family by `model_type`, and refuse multimodal models."""
     if config.get("text_config") is not None and config.get("vision_config") is not None:
         advice = "this model also reads images, so name a copy of its text model alone"
@@ -163,7 +163,7 @@ def _refuse_other_models(config: Fields, family: Family) -> None:
         config.require(name, value)
 
 
-def _heads(config: Fields, hidden_size: int) -> tuple[int, int, int]:
+def _read_heads(config: Fields, hidden_size: int) -> tuple[int, int, int]:
     """Read and check the numbers of query heads and key-value heads, and their dimension."""
     heads = config.size("num_attention_heads")
     key_value_heads = config.integer("num_key_value_heads", heads)
@@ -175,7 +175,7 @@ def _heads(config: Fields, hidden_size: int) -> tuple[int, int, int]:
     return heads, key_value_heads, head_dim
 
 
-def _pad_token(config: Fields, vocab_size: int) -> int | None:
+def _read_pad_token(config: Fields, vocab_size: int) -> int | None:
     """Read the padding token's id as a non-negative index, or None if there is none."""
     if config.get("pad_token_id") is None:
         return None

@@ -53,7 +53,7 @@ def attend(
 
     segments = jnp.ones((rows, length), jnp.int32) if visible.segments is None else visible.segments
     by_rows = P(sharding.row_axes(rows))
-    by_heads = P(sharding.row_axes(rows), sharding.dividing(key_heads, ["tensor"]))
+    by_heads = P(sharding.row_axes(rows), sharding.dividing_axes(key_heads, ["tensor"]))
     function = KERNELS[kernel]
     arguments = (queries, keys, values, segments)
     specs = (by_heads, by_heads, by_heads, by_rows)

@@ -100,7 +100,7 @@ def _forward(settings: Settings, blocks: Blocks) -> tuple[jax.Array, tuple]:
             peak = jnp.maximum(old_peak, scores.max(-1))
             weights = jnp.exp(scores - peak[..., None])
             decay = jnp.exp(old_peak - peak)
-            mixed = _product("qs,sd->qd", _dropped(weights, settings, blocks, i, j), blocks.values[j])
+            mixed = _matmul("qs,sd->qd", _apply_dropout(weights, settings, blocks, i, j), blocks.values[j])
             return peak, decay * total + weights.sum(-1), decay[..., None] * output + mixed
 
         zeros = jnp.zeros(queries.shape[:-1], jnp.float32)
@@ -129,14 +129,14 @@ def _backward(settings: Settings, residuals: tuple, output_grads: jax.Array) -> 
 
         def add_key_block(j: jax.Array, grads: tuple) -> tuple:
             query_grad, key_grads, value_grads = grads
-            dropped = partial(_dropped, settings=settings, blocks=blocks, i=i, j=j)
+            dropped = partial(_apply_dropout, settings=settings, blocks=blocks, i=i, j=j)
             weights = jnp.exp(_scores(settings, blocks, queries, i, j) - log_total[..., None])
-            weight_grads = dropped(_product("qd,sd->qs", output_grad, blocks.values[j]))
+            weight_grads = dropped(_matmul("qd,sd->qs", output_grad, blocks.values[j]))
             score_grads = (settings.scale * weights * (weight_grads - mean_weight_grad)).astype(dtype)
             return (
-                query_grad + _product("qs,sd->qd", score_grads, blocks.keys[j]),
-                _added(key_grads, j, _product("dq,qs->ds", query_columns, score_grads)),
-                _added(value_grads, j, _product("dq,qs->ds", output_grad_columns, dropped(weights).astype(dtype))),
+                query_grad + _matmul("qs,sd->qd", score_grads, blocks.keys[j]),
+                _add_at(key_grads, j, _matmul("dq,qs->ds", query_columns, score_grads)),
+                _add_at(value_grads, j, _matmul("dq,qs->ds", output_grad_columns, dropped(weights).astype(dtype))),
             )
 
         grads = (jnp.zeros(queries.shape, jnp.float32), *sums)
@@ -231,10 +231,10 @@ def _scores(settings: Settings, blocks: Blocks, queries: jax.Array, i: jax.Array
     if settings.window is not None:
         is_seen &= distance < settings.window
     is_seen = jnp.tile(is_seen[:, None], (1, 1, queries.shape[2] // size, 1))
-    return jnp.where(is_seen, settings.scale * _product("qd,sd->qs", queries, blocks.keys[j]), MASKED)
+    return jnp.where(is_seen, settings.scale * _matmul("qd,sd->qs", queries, blocks.keys[j]), MASKED)
 
 
-def _dropped(weights: jax.Array, settings: Settings, blocks: Blocks, i: jax.Array, j: jax.Array) -> jax.Array:
+def _apply_dropout(weights: jax.Array, settings: Settings, blocks: Blocks, i: jax.Array, j: jax.Array) -> jax.Array:
     """Apply dropout to the attention weights of query block `i` and key block `j`."""
     if blocks.dropout_keys is None:
         return weights
@@ -246,12 +246,12 @@ def _dropped(weights: jax.Array, settings: Settings, blocks: Blocks, i: jax.Arra
     return jnp.where(jax.vmap(jax.vmap(is_kept))(blocks.dropout_keys), weights / (1 - settings.dropout), 0)
 
 
-def _product(subscripts: str, left: jax.Array, right: jax.Array) -> jax.Array:
+def _matmul(subscripts: str, left: jax.Array, right: jax.Array) -> jax.Array:
     """Multiply matrices for each row and head, in the dtype of `right` and with float32 accumulation."""
     product = partial(float32_einsum, subscripts)
     return jax.vmap(jax.vmap(product))(left.astype(right.dtype), right)
 
 
-def _added(sums: jax.Array, index: jax.Array, term: jax.Array) -> jax.Array:
+def _add_at(sums: jax.Array, index: jax.Array, term: jax.Array) -> jax.Array:
     """Add `term` to `sums[index]`."""
     return lax.dynamic_update_index_in_dim(sums, sums[index] + term, index, 0)

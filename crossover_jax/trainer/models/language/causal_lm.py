@@ -13,15 +13,15 @@ from flax import nnx
 from jax import lax
 from jax.typing import DTypeLike
 
-from crossover_jax._jaxpr.rows import BY_ROW
+from crossover_jax._jaxpr.batch_coupling import BY_ROW
 from crossover_jax.trainer.models.language import rope
 from crossover_jax.trainer.models.language.architecture import Architecture
 from crossover_jax.trainer.models.language.attention import Visible
 from crossover_jax.trainer.models.language.blockwise import RESIDUAL
-from crossover_jax.trainer.models.language.cross_entropy import capped, cross_entropy
+from crossover_jax.trainer.models.language.cross_entropy import apply_soft_cap, cross_entropy
 from crossover_jax.trainer.models.language.embedding import look_up
 from crossover_jax.trainer.models.language.layer_scan import scan_layers
-from crossover_jax.trainer.models.language.layers import PRODUCT, Cache, Context, Layer, Linear, norm_weight, normalized
+from crossover_jax.trainer.models.language.layers import PRODUCT, Cache, Context, Layer, Linear, apply_norm, norm_weight
 from crossover_jax.trainer.models.language.layers import rms_norm as rms_norm
 from crossover_jax.trainer.models.language.lora import Lora
 from crossover_jax.trainer.models.language.sharding import specs as specs
@@ -85,7 +85,7 @@ class CausalLM(nnx.Module):
     def logits(self, hidden: jax.Array) -> jax.Array:
         """Project hidden states to float32 logits `[..., vocabulary]`."""
         logits = jnp.einsum("...w,vw->...v", hidden, self.head.astype(self.dtype), preferred_element_type=jnp.float32)
-        return capped(logits, self.architecture.final_logit_softcapping)
+        return apply_soft_cap(logits, self.architecture.final_logit_softcapping)
 
     @jax.named_scope(BY_ROW)
     def cross_entropy(self, hidden: jax.Array, labels: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -134,7 +134,7 @@ class CausalLM(nnx.Module):
         # Without a policy, the scan would also store each weight converted to `dtype`.
         policy = None if self.remat else jax.checkpoint_policies.save_only_these_names(PRODUCT, RESIDUAL)
         x, cache = scan_layers(run_layer, (self._embed(tokens), cache), self.layers, windows, policy)
-        return normalized(architecture, x, self.norm), cache
+        return apply_norm(architecture, x, self.norm), cache
 
     def _embed(self, tokens: jax.Array) -> jax.Array:
         """Look up the tokens' scaled embeddings. That of the padding token gets no gradient."""

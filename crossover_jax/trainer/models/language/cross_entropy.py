@@ -16,7 +16,7 @@ from jax import lax
 
 from crossover_jax.trainer.models.language import sharding
 from crossover_jax.trainer.models.language.products import float32_einsum
-from crossover_jax.trainer.models.language.sharding import chunked, joined
+from crossover_jax.trainer.models.language.sharding import join_chunks, split_into_chunks
 
 CHUNK_TOKENS = 256  # on each device; fewer would make the products slower
 
@@ -26,12 +26,12 @@ def cross_entropy(
 ) -> tuple[jax.Array, jax.Array]:
     """Return float32 losses `[rows, sequence]` of the logits `hidden @ head.T`, and 1 where the label's is largest.
 
-    `hidden` is `[rows, sequence, width]` and `head` `[vocabulary, width]`. Logits are `capped` by `soft_cap`.
+    `hidden` is `[rows, sequence, width]` and `head` `[vocabulary, width]`. Logits are `apply_soft_cap` by `soft_cap`.
     """
     return _cross_entropy(soft_cap, hidden, head, labels)
 
 
-def capped(logits: jax.Array, soft_cap: float | None) -> jax.Array:
+def apply_soft_cap(logits: jax.Array, soft_cap: float | None) -> jax.Array:
     """Soft-cap logits by a scaled tanh, unless `soft_cap` is None."""
     return logits if soft_cap is None else soft_cap * jnp.tanh(logits / soft_cap)
 
@@ -43,15 +43,15 @@ def _cross_entropy(soft_cap: float | None, hidden: jax.Array, head: jax.Array, l
 
 def _forward(soft_cap: float | None, hidden: jax.Array, head: jax.Array, labels: jax.Array) -> tuple[tuple, tuple]:
     """Compute the losses chunk by chunk, and save their gradients with respect to the hidden states."""
-    matrix = sharding.gathered(head.astype(hidden.dtype), "lm_head")
+    matrix = sharding.gather_matrix(head.astype(hidden.dtype), "lm_head")
 
     def run_chunk(chunk: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, ...]:
         states, wanted = chunk
-        loss, correct, logit_grads = _of_chunk(states, matrix, wanted, soft_cap)
+        loss, correct, logit_grads = _score_chunk(states, matrix, wanted, soft_cap)
         return loss, correct, logit_grads.astype(matrix.dtype) @ matrix
 
-    chunks = lax.map(run_chunk, (chunked(hidden, CHUNK_TOKENS), chunked(labels, CHUNK_TOKENS)))
-    loss, correct, hidden_grads = (joined(x, *labels.shape) for x in chunks)
+    chunks = lax.map(run_chunk, (split_into_chunks(hidden, CHUNK_TOKENS), split_into_chunks(labels, CHUNK_TOKENS)))
+    loss, correct, hidden_grads = (join_chunks(x, *labels.shape) for x in chunks)
     return (loss, correct), (hidden, head, matrix, labels, hidden_grads)
 
 
@@ -60,18 +60,18 @@ def _backward(soft_cap: float | None, saved: tuple, cotangents: tuple) -> tuple[
     hidden, head, matrix, labels, hidden_grads = saved
     weights, _ = cotangents
     row_axes = sharding.row_axes(len(hidden))
-    vocabulary_axes = sharding.dividing(len(head), ["tensor"])
+    vocabulary_axes = sharding.dividing_axes(len(head), ["tensor"])
 
     def add(totals: jax.Array, chunk: tuple[jax.Array, ...]) -> tuple[jax.Array, None]:
         states, wanted, weight = chunk
-        _, _, logit_grads = _of_chunk(states, matrix, wanted, soft_cap)
+        _, _, logit_grads = _score_chunk(states, matrix, wanted, soft_cap)
         weighted = (logit_grads * weight[..., None]).astype(states.dtype)
         totals += float32_einsum("dtv,dtw->dvw", weighted, states)
-        return sharding.constrained(totals, row_axes, vocabulary_axes), None
+        return sharding.constrain(totals, row_axes, vocabulary_axes), None
 
     # Each chunk reads and writes the whole gradient, so its logits may as well take a quarter of that memory.
     size = max(CHUNK_TOKENS, head.shape[1] // 4)
-    chunks = (chunked(hidden, size), chunked(labels, size), chunked(weights, size))
+    chunks = (split_into_chunks(hidden, size), split_into_chunks(labels, size), split_into_chunks(weights, size))
     totals, _ = lax.scan(add, jnp.zeros((sharding.num_devices(row_axes), *head.shape), jnp.float32), chunks)
     return (hidden_grads * weights[..., None]).astype(hidden.dtype), totals.sum(0).astype(head.dtype), None
 
@@ -79,14 +79,16 @@ def _backward(soft_cap: float | None, saved: tuple, cotangents: tuple) -> tuple[
 _cross_entropy.defvjp(_forward, _backward)
 
 
-def _of_chunk(states: jax.Array, matrix: jax.Array, labels: jax.Array, soft_cap: float | None) -> tuple[jax.Array, ...]:
+def _score_chunk(
+    states: jax.Array, matrix: jax.Array, labels: jax.Array, soft_cap: float | None
+) -> tuple[jax.Array, ...]:
     """Return a chunk's losses, whether its labels are predicted, and the gradients of its uncapped logits."""
     products = jnp.einsum("dtw,vw->dtv", states, matrix, preferred_element_type=jnp.float32)
-    logits = capped(products, soft_cap)
+    logits = apply_soft_cap(products, soft_cap)
     tokens = lax.broadcasted_iota(labels.dtype, logits.shape, 2)
     is_label = tokens == labels[..., None]
     largest = products.max(-1, keepdims=True)
-    peak = capped(largest, soft_cap)
+    peak = apply_soft_cap(largest, soft_cap)
     exponentials = jnp.exp(logits - peak)
     total = exponentials.sum(-1, keepdims=True)
     # These read the logits unshifted: otherwise XLA for CPUs fuses the shift into the product, at half the speed.

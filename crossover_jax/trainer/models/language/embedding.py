@@ -15,8 +15,8 @@ def look_up(table: jax.Array, tokens: jax.Array, dtype: DTypeLike) -> jax.Array:
     own part, and only the results travel.
     """
     vocabulary, width = table.shape
-    vocabulary_axes = sharding.dividing(vocabulary, ["tensor"])
-    width_axes = sharding.dividing(width, ["fsdp"])
+    vocabulary_axes = sharding.dividing_axes(vocabulary, ["tensor"])
+    width_axes = sharding.dividing_axes(width, ["fsdp"])
     if not vocabulary_axes and not width_axes:
         return table[tokens].astype(dtype)
 
@@ -31,4 +31,4 @@ def look_up(table: jax.Array, tokens: jax.Array, dtype: DTypeLike) -> jax.Array:
     in_specs = (P(vocabulary_axes, width_axes), P(vocabulary_axes), P(other_axes))
     out_specs = P(vocabulary_axes, other_axes, None, width_axes)
     parts = sharding.per_device(in_part, in_specs, out_specs)(table, first_tokens, tokens)
-    return sharding.constrained(sharding.constrained(parts.sum(0), other_axes, (), width_axes), row_axes)
+    return sharding.constrain(sharding.constrain(parts.sum(0), other_axes, (), width_axes), row_axes)

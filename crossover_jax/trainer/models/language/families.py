@@ -35,9 +35,9 @@ def _read_llama(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
     """Read the fields of config.json that are specific to Llama."""
     _require_whole_heads(config, shared)
     return {
-        **_attention_biases(config),
+        **_read_attention_biases(config),
         "mlp_bias": config.switch("mlp_bias", False),
-        "rope": _rope(config, shared),
+        "rope": _read_rope(config, shared),
         "windows": (None,) * shared["num_hidden_layers"],
     }
 
@@ -46,8 +46,8 @@ def _read_mistral(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
     """Read the fields of config.json that are specific to Mistral."""
     config.require("attention_bias", False)
     config.require("mlp_bias", False)
-    windows = _windows(config, _window(config), [True] * shared["num_hidden_layers"])
-    return {"rope": _rope(config, shared), "windows": windows}
+    windows = _read_layer_windows(config, _read_sliding_window(config), [True] * shared["num_hidden_layers"])
+    return {"rope": _read_rope(config, shared), "windows": windows}
 
 
 def _read_qwen2(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
@@ -58,17 +58,17 @@ def _read_qwen2(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
 
 def _read_qwen3(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
     """Read the fields of config.json that are specific to Qwen3."""
-    return {**_read_qwen(config, shared), **_attention_biases(config), "qk_norm": True}
+    return {**_read_qwen(config, shared), **_read_attention_biases(config), "qk_norm": True}
 
 
 def _read_qwen(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
     """Read the rotary embedding and sliding windows, which Qwen2 and Qwen3 configure alike."""
     config.require("mlp_bias", False)
     config.skip(("sliding_window",))
-    window = _window(config) if config.switch("use_sliding_window", False) else None
+    window = _read_sliding_window(config) if config.switch("use_sliding_window", False) else None
     first = config.integer("max_window_layers", 28, least=0)
     slides = [layer >= first for layer in range(shared["num_hidden_layers"])]
-    return {"rope": _rope(config, shared), "windows": _windows(config, window, slides)}
+    return {"rope": _read_rope(config, shared), "windows": _read_layer_windows(config, window, slides)}
 
 
 def _read_gemma3(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
@@ -83,9 +83,9 @@ def _read_gemma3(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
     if config.get("final_logit_softcapping") is not None:
         soft_cap = config.positive("final_logit_softcapping")
     return {
-        **_attention_biases(config),
-        **_gemma3_ropes(config, shared),
-        "windows": _windows(config, config.integer("sliding_window"), slides),
+        **_read_attention_biases(config),
+        **_read_gemma3_ropes(config, shared),
+        "windows": _read_layer_windows(config, config.integer("sliding_window"), slides),
         "attention_scale": config.positive("query_pre_attn_scalar", 256) ** -0.5,
         "embedding_scale": shared["hidden_size"] ** 0.5,
         "final_logit_softcapping": soft_cap,
@@ -95,7 +95,7 @@ def _read_gemma3(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _gemma3_ropes(config: Fields, shared: Mapping[str, Any]) -> dict[str, rope.Rope]:
+def _read_gemma3_ropes(config: Fields, shared: Mapping[str, Any]) -> dict[str, rope.Rope]:
     """Read Gemma 3's two rotary embeddings, for layers of full and of sliding attention.
 
     In the older spelling, `rope_scaling` is for those of full attention alone.
@@ -108,8 +108,8 @@ def _gemma3_ropes(config: Fields, shared: Mapping[str, Any]) -> dict[str, rope.R
     sliding = {"rope_theta": config.positive("rope_local_base_freq", 10_000.0), **by_kind.nested(SLIDING).values}
     by_kind.refuse_unread(f"give the parameters under {FULL} and {SLIDING}")
     return {
-        "rope": _rope(Fields({"rope_parameters": full}, config.source), shared),
-        "sliding_rope": _rope(Fields({"rope_parameters": sliding}, config.source), shared),
+        "rope": _read_rope(Fields({"rope_parameters": full}, config.source), shared),
+        "sliding_rope": _read_rope(Fields({"rope_parameters": sliding}, config.source), shared),
     }
 
 
@@ -179,7 +179,7 @@ FAMILIES = {
 }
 
 
-def _attention_biases(config: Fields) -> dict[str, bool]:
+def _read_attention_biases(config: Fields) -> dict[str, bool]:
     has_bias = config.switch("attention_bias", False)
     return {"qkv_bias": has_bias, "output_bias": has_bias}
 
@@ -190,15 +190,15 @@ def _require_whole_heads(config: Fields, shared: Mapping[str, Any]) -> None:
         config.refuse("num_attention_heads", f"a divisor of hidden_size = {shared['hidden_size']}")
 
 
-def _rope(config: Fields, shared: Mapping[str, Any]) -> rope.Rope:
+def _read_rope(config: Fields, shared: Mapping[str, Any]) -> rope.Rope:
     return rope.read(config, shared["head_dim"], shared["max_position_embeddings"])
 
 
-def _window(config: Fields) -> int | None:
+def _read_sliding_window(config: Fields) -> int | None:
     return None if config.get("sliding_window") is None else config.integer("sliding_window")
 
 
-def _windows(config: Fields, window: int | None, slides: Sequence[bool]) -> tuple[int | None, ...]:
+def _read_layer_windows(config: Fields, window: int | None, slides: Sequence[bool]) -> tuple[int | None, ...]:
     """Return each layer's sliding window, or None for full attention, by `layer_types` or else by `slides`."""
     kinds = config.get("layer_types")
     if kinds is not None:

@@ -30,7 +30,7 @@ def cudnn(
 
     length = segments.shape[1]
     arrays = (queries.swapaxes(1, 2), keys.swapaxes(1, 2), values.swapaxes(1, 2), segments)
-    outputs = _worker_by_worker(kernel)(*(_padded(x, axis=1, multiple=64) for x in arrays))
+    outputs = _worker_by_worker(kernel)(*(_pad_to_multiple(x, axis=1, multiple=64) for x in arrays))
     return outputs[:, :length].swapaxes(1, 2)
 
 
@@ -71,8 +71,8 @@ def splash(
 
     _, heads, length, _ = queries.shape
     queries = (scale * queries.astype(jnp.float32)).astype(queries.dtype)
-    arrays = [_padded(x, axis=2, multiple=min(SPLASH_BLOCKS)) for x in (queries, keys, values)]
-    segments = _padded(segments, axis=1, multiple=min(SPLASH_BLOCKS))
+    arrays = [_pad_to_multiple(x, axis=2, multiple=min(SPLASH_BLOCKS)) for x in (queries, keys, values)]
+    segments = _pad_to_multiple(segments, axis=1, multiple=min(SPLASH_BLOCKS))
     padded_length = segments.shape[1]
     shape = (padded_length, padded_length)
     if window is None:
@@ -92,7 +92,7 @@ def splash(
     return jnp.asarray(outputs)[:, :, :length]
 
 
-def _padded(x: jax.Array, *, axis: int, multiple: int) -> jax.Array:
+def _pad_to_multiple(x: jax.Array, *, axis: int, multiple: int) -> jax.Array:
     """Pad an axis with zeros to a multiple. The padding comes last, so no query sees it."""
     widths = [(0, 0)] * x.ndim
     widths[axis] = (0, -x.shape[axis] % multiple)

@@ -35,9 +35,9 @@ def choose(
     kernel = FUSED.get(target.platform, "blockwise") if option == "auto" else option
     if kernel == "blockwise":
         return Choice(kernel)
-    problem = obstacle(kernel, architecture, dtype, length, target)
+    problem = find_obstacle(kernel, architecture, dtype, length, target)
     if problem is None and is_present:
-        problem = failure(kernel, architecture, dtype, min(length, CHECKED_MAX_LENGTH))
+        problem = find_failure(kernel, architecture, dtype, min(length, CHECKED_MAX_LENGTH))
     elif problem is None and kernel == "cudnn":
         problem = _tracing_failure(architecture, dtype)
     if problem is None:
@@ -47,7 +47,7 @@ def choose(
     return Choice("blockwise", f"{kernel} {problem}")
 
 
-def obstacle(kernel: str, architecture: Architecture, dtype: str, length: int, target: Target) -> str | None:
+def find_obstacle(kernel: str, architecture: Architecture, dtype: str, length: int, target: Target) -> str | None:
     """Return a known reason why a fused kernel cannot serve this model on this device, or None."""
     head_dim = architecture.head_dim
     if FUSED.get(target.platform) != kernel:
@@ -69,7 +69,7 @@ def obstacle(kernel: str, architecture: Architecture, dtype: str, length: int, t
 
 
 @functools.cache
-def failure(kernel: str, architecture: Architecture, dtype: str, length: int) -> str | None:
+def find_failure(kernel: str, architecture: Architecture, dtype: str, length: int) -> str | None:
     """Test a kernel against the blockwise one on this process's device; return what went wrong, or None."""
     arrays, segments = _trial_inputs(architecture, dtype, length)
     names = ("output", "gradient by queries", "gradient by keys", "gradient by values")
@@ -78,7 +78,7 @@ def failure(kernel: str, architecture: Architecture, dtype: str, length: int) ->
         try:
             results = _results(kernel, architecture.attention_scale, window, arrays, segments)
         except Exception as error:  # JAX, XLA, cuDNN and Mosaic each raise their own types
-            return f"fails on this device ({_cause(error)})"
+            return f"fails on this device ({_summarize_error(error)})"
         for name, result, reference in zip(names, results, expected, strict=True):
             difference = np.linalg.norm(result - reference) / np.linalg.norm(reference)
             if not difference <= TOLERANCE:
@@ -93,11 +93,11 @@ def _tracing_failure(architecture: Architecture, dtype: str) -> str | None:
     try:
         jax.eval_shape(function, *_trial_inputs(architecture, dtype, length=64))
     except Exception as error:
-        return f"cannot be compiled without such a GPU ({_cause(error)})"
+        return f"cannot be compiled without such a GPU ({_summarize_error(error)})"
     return None
 
 
-def _cause(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     """Summarize an exception as its type and the start of its first line."""
     first_line = str(error).strip().partition("\n")[0]
     return f"{type(error).__name__}: {first_line[:200]}"

@@ -27,7 +27,7 @@ def scan_layers(
         # Inside a scan, the compiler does not merge repeated computations, so no barriers are needed.
         return jax.checkpoint(body, policy=policy, prevent_cse=False)
 
-    period = period_of(kinds)
+    period = find_period(kinds)
     if period == 1:
 
         def any_layer(state: PyTree, numbered: tuple) -> tuple[PyTree, None]:
@@ -59,10 +59,10 @@ def scan_layers(
     return state
 
 
-def period_of(kinds: Sequence[Any]) -> int:
+def find_period(kinds: Sequence[Any]) -> int:
     """Return the fewest layers after which the kinds repeat. The last period may be cut short.
 
-    >>> period_of("aaaa"), period_of("aabaaba"), period_of("aabb")
+    >>> find_period("aaaa"), find_period("aabaaba"), find_period("aabb")
     (1, 3, 4)
     """
     return next(period for period in range(1, len(kinds) + 1) if kinds[period:] == kinds[:-period])

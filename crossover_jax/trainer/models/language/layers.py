@@ -100,9 +100,9 @@ class Linear(nnx.Module):
         if self.quantize is None:
             matrix = self.weight[...].astype(dtype)
             # A trained one is left to the compiler, because its gradient would be made whole too.
-            return sharding.gathered(matrix, self.name) if self.is_frozen else matrix
-        codes = sharding.gathered(self.codes[...], self.name)
-        scales = sharding.gathered(self.scales[...], self.name)
+            return sharding.gather_matrix(matrix, self.name) if self.is_frozen else matrix
+        codes = sharding.gather_matrix(self.codes[...], self.name)
+        scales = sharding.gather_matrix(self.scales[...], self.name)
         return quantization.dequantize(self.quantize, codes, scales, self.inputs, dtype)
 
 
@@ -131,8 +131,8 @@ class Attention(nnx.Module):
         keys = by_heads(self.k_proj(x))
         values = by_heads(self.v_proj(x))
         if architecture.qk_norm:
-            queries = normalized(architecture, queries, self.q_norm)
-            keys = normalized(architecture, keys, self.k_norm)
+            queries = apply_norm(architecture, queries, self.q_norm)
+            keys = apply_norm(architecture, keys, self.k_norm)
         queries = rope.rotate(queries, *context.rotation)
         keys = rope.rotate(keys, *context.rotation)
         cache = context.cache
@@ -182,9 +182,9 @@ class Layer(nnx.Module):
 
     def __call__(self, x: jax.Array, context: Context) -> tuple[jax.Array, Cache | None]:
         x = split_by_examples(x)
-        attended, cache = self.self_attn(normalized(self.architecture, x, self.input_layernorm), context)
+        attended, cache = self.self_attn(apply_norm(self.architecture, x, self.input_layernorm), context)
         if self.architecture.output_norms:
-            attended = normalized(self.architecture, attended, self.post_attention_layernorm)
+            attended = apply_norm(self.architecture, attended, self.post_attention_layernorm)
         x += attended
         if not context.remat:
             return x + self._feed_forward(x), cache
@@ -192,7 +192,7 @@ class Layer(nnx.Module):
         return x + _in_chunks(self._feed_forward, x, FROZEN_MLP_TOKENS if is_only_read else MLP_TOKENS), cache
 
     def _feed_forward(self, x: jax.Array) -> jax.Array:
-        norm = partial(normalized, self.architecture)
+        norm = partial(apply_norm, self.architecture)
         if self.architecture.output_norms:
             return norm(self.mlp(norm(x, self.pre_feedforward_layernorm)), self.post_feedforward_layernorm)
         return self.mlp(norm(x, self.post_attention_layernorm))
@@ -203,11 +203,11 @@ def _in_chunks(function: Callable[[jax.Array], jax.Array], x: jax.Array, max_tok
 
     At the end of a layer that is computed again anyway, that adds no operations.
     """
-    chunks = sharding.chunked(x, max_tokens)
+    chunks = sharding.split_into_chunks(x, max_tokens)
     if len(chunks) == 1:
         return function(x)
     rows, length, _ = x.shape
-    return sharding.joined(lax.map(jax.checkpoint(function, prevent_cse=False), chunks), rows, length)
+    return sharding.join_chunks(lax.map(jax.checkpoint(function, prevent_cse=False), chunks), rows, length)
 
 
 def norm_weight(architecture: Architecture, size: int) -> nnx.Param:
@@ -215,7 +215,7 @@ def norm_weight(architecture: Architecture, size: int) -> nnx.Param:
     return nnx.Param(jnp.full(size, 1 - architecture.norm_offset, jnp.float32))
 
 
-def normalized(architecture: Architecture, x: jax.Array, weight: nnx.Param) -> jax.Array:
+def apply_norm(architecture: Architecture, x: jax.Array, weight: nnx.Param) -> jax.Array:
     """Apply RMSNorm with the architecture's epsilon and weight offset."""
     return rms_norm(x, weight[...].astype(jnp.float32) + architecture.norm_offset, architecture.rms_norm_eps)
 

@@ -56,15 +56,15 @@ def scale_dtype(kind: str, matrix_dtype: np.dtype) -> np.dtype:
     return matrix_dtype if kind == "nf4" and matrix_dtype.itemsize == 2 else np.dtype(np.float32)
 
 
-def scales_of(kind: str, matrix: np.ndarray) -> np.ndarray:
+def compute_scales(kind: str, matrix: np.ndarray) -> np.ndarray:
     """Compute the quantization scale of each block of a matrix from its largest magnitude."""
     largest = np.abs(_in_blocks(kind, matrix)).max(-1)
     return largest / np.float32(127) if kind == "int8" else largest
 
 
-def codes_of(kind: str, matrix: np.ndarray) -> np.ndarray:
+def compute_codes(kind: str, matrix: np.ndarray) -> np.ndarray:
     """Quantize each value of a matrix to the code of its nearest level."""
-    scales = scales_of(kind, matrix)[..., None]
+    scales = compute_scales(kind, matrix)[..., None]
     scaled = (_in_blocks(kind, matrix) / np.where(scales == 0, 1, scales)).reshape(len(matrix), -1)
     if kind == "int8":
         return np.rint(scaled).astype(np.int8)
@@ -74,10 +74,10 @@ def codes_of(kind: str, matrix: np.ndarray) -> np.ndarray:
     return codes[:, 0::2] << 4 | codes[:, 1::2]
 
 
-def rounded(kind: str, matrix: np.ndarray) -> np.ndarray:
+def fake_quantize(kind: str, matrix: np.ndarray) -> np.ndarray:
     """Quantize and dequantize a matrix on the host, which gives the float32 values that the model will use."""
-    codes = codes_of(kind, matrix)
-    scales = scales_of(kind, matrix)
+    codes = compute_codes(kind, matrix)
+    scales = compute_scales(kind, matrix)
     if kind == "int8":
         return codes * scales
     levels = NF4_LEVELS[np.stack([codes >> 4, codes & 15], -1)].reshape(*scales.shape, NF4_BLOCK)

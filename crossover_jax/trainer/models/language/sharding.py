@@ -77,7 +77,7 @@ def num_devices(axes: Axes) -> int:
     return math.prod(jax.sharding.get_abstract_mesh().shape[name] for name in axes)
 
 
-def dividing(size: int, names: Sequence[str]) -> Axes:
+def dividing_axes(size: int, names: Sequence[str]) -> Axes:
     """Return those of the named mesh axes that the worker has, if together they divide `size`; else none."""
     axes = tuple(name for name in inner_axes() if name in names)
     return axes if size % num_devices(axes) == 0 else ()
@@ -85,18 +85,18 @@ def dividing(size: int, names: Sequence[str]) -> Axes:
 
 def row_axes(rows: int) -> Axes:
     """Return the mesh axes over which a batch of so many rows is sharded."""
-    return dividing(rows, [name for name in inner_axes() if name != "tensor"])
+    return dividing_axes(rows, [name for name in inner_axes() if name != "tensor"])
 
 
-def constrained(x: jax.Array, *axes: Axes) -> jax.Array:
+def constrain(x: jax.Array, *axes: Axes) -> jax.Array:
     """Shard the first dimensions of `x` over these mesh axes, and replicate it along all others."""
     return lax.with_sharding_constraint(x, P(*axes)) if inner_axes() else x
 
 
-def gathered(matrix: jax.Array, module: str) -> jax.Array:
+def gather_matrix(matrix: jax.Array, module: str) -> jax.Array:
     """All-gather a module's matrix for a matmul, so that it is sharded over "tensor" alone."""
     sizes = zip(matrix.shape, matrix_axes(module), strict=True)
-    return constrained(matrix, *(dividing(size, [axis]) if axis == "tensor" else () for size, axis in sizes))
+    return constrain(matrix, *(dividing_axes(size, [axis]) if axis == "tensor" else () for size, axis in sizes))
 
 
 def per_device(function: Callable[..., Any], in_specs: tuple, out_specs: Any) -> Callable[..., Any]:
@@ -108,7 +108,7 @@ def per_device(function: Callable[..., Any], in_specs: tuple, out_specs: Any) ->
     )
 
 
-def chunked(x: jax.Array, max_tokens: int) -> jax.Array:
+def split_into_chunks(x: jax.Array, max_tokens: int) -> jax.Array:
     """Cut `[rows, sequence, ...]` into zero-padded `[chunks, devices, tokens, ...]`. Rows stay on their devices."""
     rows, length, *rest = x.shape
     axes = row_axes(rows)
@@ -116,10 +116,10 @@ def chunked(x: jax.Array, max_tokens: int) -> jax.Array:
     tokens = rows // devices * length
     chunks = math.ceil(tokens / max_tokens)
     padded = jnp.pad(x.reshape(devices, tokens, *rest), [(0, 0), (0, -tokens % chunks)] + [(0, 0)] * len(rest))
-    return constrained(padded.reshape(devices, chunks, -1, *rest).swapaxes(0, 1), (), axes)
+    return constrain(padded.reshape(devices, chunks, -1, *rest).swapaxes(0, 1), (), axes)
 
 
-def joined(x: jax.Array, rows: int, length: int) -> jax.Array:
+def join_chunks(x: jax.Array, rows: int, length: int) -> jax.Array:
     """Join `[chunks, devices, tokens, ...]` back into `[rows, sequence, ...]`, without the padding."""
     _, devices, _, *rest = x.shape
     return x.swapaxes(0, 1).reshape(devices, -1, *rest)[:, : rows // devices * length].reshape(rows, length, *rest)

@@ -83,7 +83,9 @@ class Classifier:
         return dataclasses.replace(self, options=options, preprocessing=self.preprocessing.resized(size))
 
 
-def untrained(name: str, options: Mapping[str, Any], shape: Sequence[int | None] = (None, None, None)) -> Classifier:
+def make_untrained(
+    name: str, options: Mapping[str, Any], shape: Sequence[int | None] = (None, None, None)
+) -> Classifier:
     """Describe built-in model `name` without weights, for images of `shape` or else of its usual input size."""
     if name in (f"resnet{depth}" for depth in models.resnet.IMAGENET):
         preprocessing = OF_IMAGENET
@@ -94,10 +96,10 @@ def untrained(name: str, options: Mapping[str, Any], shape: Sequence[int | None]
         preprocessing = Preprocessing(height=height, width=width, shorter_side=None)
     if channels == 1:
         preprocessing = preprocessing.in_grey()
-    return Classifier(name, {}, preprocessing).with_options(name, options, [SIZE, *options_of(name)])
+    return Classifier(name, {}, preprocessing).with_options(name, options, [SIZE, *list_model_options(name)])
 
 
-def options_of(name: str) -> list[str]:
+def list_model_options(name: str) -> list[str]:
     """List the constructor options that a user may set for built-in model `name`."""
     taken = inspect.signature(models.MODELS[name]).parameters
     return [option for option in taken if option not in ("depth", "num_classes", "image_shape", "rngs")]

@@ -20,7 +20,7 @@ from crossover_jax.trainer.huggingface import hub, resnet, resnet_processor
 from crossover_jax.trainer.models.preprocessing import Preprocessing
 from crossover_jax.trainer.task import Trained
 from crossover_jax.trainer.tasks.images import card
-from crossover_jax.trainer.tasks.images.classifier import HEAD, NAMES, Classifier, Weights, options_of
+from crossover_jax.trainer.tasks.images.classifier import HEAD, NAMES, Classifier, Weights, list_model_options
 
 PyTree = Any
 DEVICE_OPTIONS = ("dtype", "bn_groups")  # options that suit one run's devices, and are not passed on
@@ -69,7 +69,7 @@ def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
             del options["norm"]
         fields = description["preprocessing"]
         preprocessing = Preprocessing(**fields | {"mean": tuple(fields["mean"]), "std": tuple(fields["std"])})
-        if name not in NAMES or not set(options) <= set(options_of(name)):
+        if name not in NAMES or not set(options) <= set(list_model_options(name)):
             raise ValueError(f"this version has no {name} with {options}")
     except (KeyError, TypeError, AttributeError, ValueError) as error:
         raise ValueError(
@@ -86,7 +86,7 @@ def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
     return dataclasses.replace(classifier, weights=Weights(classes, read_weights))
 
 
-def preprocessing_of(dataset: data.Dataset) -> Preprocessing:
+def make_preprocessing(dataset: data.Dataset) -> Preprocessing:
     """Return the resizing and normalization with which a named data set is evaluated."""
     height, width, _ = dataset.image_shape
     shorter_side = height if height == width else None
@@ -113,7 +113,7 @@ def _describe_built_in(folder: pathlib.Path, config: Mapping[str, Any]) -> dict[
         "architecture": config.get("model.name"),
         "options": read_options(config),
         "classes": classes,
-        "preprocessing": dataclasses.asdict(preprocessing_of(data.describe(name))),
+        "preprocessing": dataclasses.asdict(make_preprocessing(data.describe(name))),
     }
 
 

@@ -13,7 +13,7 @@ from crossover_jax.trainer.huggingface import hub, resnet, resnet_processor
 from crossover_jax.trainer.models.language.target import is_planning
 from crossover_jax.trainer.models.preprocessing import OF_IMAGENET, Preprocessing
 from crossover_jax.trainer.tasks.images import exports
-from crossover_jax.trainer.tasks.images.classifier import NAMES, SIZE, Classifier, Weights, options_of
+from crossover_jax.trainer.tasks.images.classifier import NAMES, SIZE, Classifier, Weights, list_model_options
 
 PyTree = Any
 WITHOUT_WEIGHTS = ("dtype", "bn_groups", "norm", "dropout")  # the options that can keep the meaning of the weights
@@ -31,23 +31,23 @@ def find(name: str, options: Mapping[str, Any]) -> Classifier:
     if not exports.is_export(config):
         return _open_hub_resnet(name, config).with_options(name, options, [SIZE, "dtype", "bn_groups", "norm"])
     classifier = exports.read(hub.model_folder(name, weights=False), config)
-    allowed = [option for option in options_of(str(classifier.architecture)) if option in WITHOUT_WEIGHTS]
+    allowed = [option for option in list_model_options(str(classifier.architecture)) if option in WITHOUT_WEIGHTS]
     if classifier.architecture != "mlp":  # whose first layer has a weight for each pixel
         allowed.append(SIZE)
     return classifier.with_options(name, options, allowed)
 
 
 def _open_hub_resnet(name: str, config: Mapping[str, Any]) -> Classifier:
-    of_timm = resnet.is_of_timm(config)
+    of_timm = resnet.is_timm_config(config)
     if not of_timm and config.get("model_type") != "resnet":
         raise ValueError(
             f"`--model` must be one of {', '.join(NAMES)}, an export or a ResNet in the format of the Hub, got {name}, "
             f"which has no {hub.CONFIG} with the `model_type` 'resnet'."
         )
-    architecture = resnet.architecture_of(name, config)
+    architecture = resnet.parse_architecture(name, config)
     folder = hub.model_folder(name, weights=False)
     if of_timm:
-        preprocessing = resnet_processor.of_timm(name, config)
+        preprocessing = resnet_processor.read_timm_config(name, config)
     else:
         preprocessing = _read_preprocessing(name, folder / resnet_processor.FILE, architecture.num_channels)
 
@@ -56,7 +56,7 @@ def _open_hub_resnet(name: str, config: Mapping[str, Any]) -> Classifier:
             return jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), like)
         return resnet.read_weights(hub.model_folder(name), like, of_timm=of_timm)
 
-    return Classifier(architecture, {}, preprocessing, Weights(resnet.classes_of(config), read))
+    return Classifier(architecture, {}, preprocessing, Weights(resnet.read_class_names(config), read))
 
 
 def _read_preprocessing(name: str, path: pathlib.Path, channels: int) -> Preprocessing:

@@ -19,7 +19,7 @@ from crossover_jax.trainer.processes.log import silence
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks.builtin import Classification
 from crossover_jax.trainer.tasks.images import exports, pretrained
-from crossover_jax.trainer.tasks.images.classifier import HEAD, NAMES, Classifier, untrained
+from crossover_jax.trainer.tasks.images.classifier import HEAD, NAMES, Classifier, make_untrained
 
 
 def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, images.Labelled]:
@@ -34,7 +34,7 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
         )
     # The model first, so that a mistake in it does not wait for the check of all images.
     if name in NAMES:
-        classifier = untrained(name, options)
+        classifier = make_untrained(name, options)
     else:
         classifier = pretrained.find(hub.at_revision(name, config.model.revision), options)
     splits = {
@@ -56,7 +56,7 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
         **splits,
     )
     if name in NAMES:
-        classifier = untrained(name, options, found.shape)
+        classifier = make_untrained(name, options, found.shape)
     chosen_range = loading.choose_pixel_range(found, given_range, classifier.preprocessing.pixel_range)
     preprocessing = dataclasses.replace(classifier.preprocessing, pixel_range=chosen_range)
     return dataclasses.replace(classifier, preprocessing=preprocessing), found
@@ -99,7 +99,7 @@ def with_export(task: Task, config: ml_collections.ConfigDict) -> Task:
     dataset = task.train_data
     assert isinstance(dataset, Dataset)
     name = config.model.name
-    classifier = Classifier(name, config.model.options.to_dict(), exports.preprocessing_of(dataset))
+    classifier = Classifier(name, config.model.options.to_dict(), exports.make_preprocessing(dataset))
     export = partial(exports.write, name=name, classifier=classifier, classes=dataset.classes)
     return dataclasses.replace(task, classes=dataset.classes, export=export)
 
@@ -121,7 +121,7 @@ def fixed_norm(config: ml_collections.ConfigDict) -> str | None:
     if "norm" in config.model.options or "bn_groups" in config.model.options:
         return None
     if name in NAMES:
-        return "group" if untrained(name, {}).has_batch_norm else None
+        return "group" if make_untrained(name, {}).has_batch_norm else None
     with silence():  # the task says the same
         classifier = pretrained.find(hub.at_revision(name, config.model.revision), {})
     return "frozen" if classifier.has_batch_norm else None

@@ -11,16 +11,16 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax.trainer import data
 from crossover_jax.trainer.configs import lm
-from crossover_jax.trainer.core import others
+from crossover_jax.trainer.core import baselines
 from crossover_jax.trainer.core.optimizers import make_optimizer, scale_by_oracle_adam
 from crossover_jax.trainer.core.program import make_program, wire_bytes_per_step
 from crossover_jax.trainer.settings.checks import check_settings
-from tests.oracles import mixed_by_matrices
-from tests.trainer.helpers import changed
+from tests.oracles import mix_by_matrices
+from tests.trainer.helpers import override_config
 
 WORKERS, EVERY = 8, 3
 SHAPES = {"a": (3, 5), "b": (7,)}
-PAIRS = others.pairs(WORKERS, 4, seed=1)
+PAIRS = baselines.pairs(WORKERS, 4, seed=1)
 LATIN, CUT, TABLE = cj.topology.latin(WORKERS, 4, seed=1), cj.by_size(4, align=1), cj.topology.shuffle(4, 4, seed=3)
 PLACES = ["simulated", "mesh"]
 
@@ -72,7 +72,7 @@ def test_noloco_is_its_equation(place, length):
     """m <- μ m − η WΔ + η (Wφ − φ), φ <- φ + m, over five periods. The fifth takes the first pairs again."""
     mix = cj.gossip(PAIRS, cj.whole(), cj.topology.cycle)
     with jax.enable_x64(True):
-        algorithm = others.noloco(optax.sgd(0.1), mix, EVERY, learning_rate=0.7, momentum=0.5)
+        algorithm = baselines.noloco(optax.sgd(0.1), mix, EVERY, learning_rate=0.7, momentum=0.5)
         seen, _ = run(algorithm, place, 5 * EVERY, length)
     slow = fast = first()
     m = over(np.zeros_like, slow)
@@ -96,7 +96,7 @@ def test_pairs_hear_each_other_and_change():
         np.testing.assert_array_equal(np.sort(W, axis=1)[:, -3:], [[0, 0.5, 0.5]] * WORKERS)
     assert len({PAIRS.matrix(p).tobytes() for p in range(4)}) == 4
     with pytest.raises(ValueError, match=r"`num_workers` must be even for pairs, got 7\."):
-        others.pairs(7, 4)
+        baselines.pairs(7, 4)
 
 
 @pytest.mark.parametrize("place", PLACES)
@@ -104,7 +104,7 @@ def test_moments_travel_each_on_its_own_clock(place):
     """Adam in numpy. x travels at every second step, m at every third exchange, v at every sixth; two such cycles."""
     steps, rate, b1, b2 = 24, 0.1, 0.8, 0.9
     with jax.enable_x64(True):
-        algorithm = others.des_loc(optax.adam(rate, b1, b2, eps=0.0), cj.gossip(LATIN, CUT, TABLE), 2, 3, 6)
+        algorithm = baselines.des_loc(optax.adam(rate, b1, b2, eps=0.0), cj.gossip(LATIN, CUT, TABLE), 2, 3, 6)
         seen, (state, _) = run(algorithm, place, steps)
     x = first()
     m = v = over(np.zeros_like, x)
@@ -116,16 +116,16 @@ def test_moments_travel_each_on_its_own_clock(place):
         count, is_due = divmod(t + 1, 2)
         count -= 1  # exchanges before this one
         if is_due == 0:
-            x = mixed_by_matrices(x, count, LATIN, CUT, TABLE)
-            m = mixed_by_matrices(m, count // 3, LATIN, CUT, TABLE) if count % 3 == 2 else m
-            v = mixed_by_matrices(v, count // 6, LATIN, CUT, TABLE) if count % 6 == 5 else v
+            x = mix_by_matrices(x, count, LATIN, CUT, TABLE)
+            m = mix_by_matrices(m, count // 3, LATIN, CUT, TABLE) if count % 3 == 2 else m
+            v = mix_by_matrices(v, count // 6, LATIN, CUT, TABLE) if count % 6 == 5 else v
         assert_alike(seen[t], x)
     assert_alike(state.mu, m)
     assert_alike(state.nu, v)
 
 
 def test_an_optimizer_without_moments_has_no_clocks():
-    algorithm = others.des_loc(optax.sgd(0.1, momentum=0.9), cj.average(), 1, 3, 6)
+    algorithm = baselines.des_loc(optax.sgd(0.1, momentum=0.9), cj.average(), 1, 3, 6)
     with pytest.raises(ValueError, match="`optimizer` must keep `mu` and `nu`, as AdamW does, got one without mu"):
         algorithm.init(jnp.zeros(3))
 
@@ -139,7 +139,7 @@ def test_an_optimizer_without_moments_has_no_clocks():
     ],
 )
 def test_bytes_per_step_are_those_of_the_equations(algorithm, own, models):
-    config = changed(lm.get_config(), algorithm=algorithm, crossover__rounds=1, crossover__wire=None)
+    config = override_config(lm.get_config(), algorithm=algorithm, crossover__rounds=1, crossover__wire=None)
     config.update_from_flattened_dict(own)
     check_settings(config)
     program = make_program(config, data.describe("text", sequence=64), 8, 10)
@@ -164,7 +164,7 @@ def test_the_oracle_divides_by_the_second_moment_of_the_average_gradient(place):
         v = over(lambda v, g: b2 * v + (1 - b2) * g.mean(0) ** 2, v, g)
         m_scale, v_scale = 1 - b1 ** (t + 1), 1 - b2 ** (t + 1)
         x = over(lambda x, m, v: x - rate * (m / m_scale) / np.sqrt(v / v_scale), x, m, v)
-        x = mixed_by_matrices(x, t, LATIN, CUT, TABLE)
+        x = mix_by_matrices(x, t, LATIN, CUT, TABLE)
         assert_alike(seen[t], x)
 
 
@@ -172,7 +172,9 @@ def test_the_oracle_divides_by_the_second_moment_of_the_average_gradient(place):
 
 
 def first_muon_step(params, grads):
-    config = changed(lm.get_config(), optimizer="muon", clip_norm=None, adamw__b2=0.95, adamw__weight_decay=5e-4)
+    config = override_config(
+        lm.get_config(), optimizer="muon", clip_norm=None, adamw__b2=0.95, adamw__weight_decay=5e-4
+    )
     config.update_from_flattened_dict({"schedule.warmup": 0.0, "schedule.learning_rate": 0.5, "muon.weight_decay": 0.1})
     check_settings(config)
     tx = make_optimizer(config, 10)

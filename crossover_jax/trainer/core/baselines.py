@@ -9,7 +9,7 @@ import optax
 
 import crossover_jax as cj
 from crossover_jax import topology
-from crossover_jax.algorithms.algorithm import is_like
+from crossover_jax.algorithms.algorithm import match_shapes
 from crossover_jax.backends.cpu_hosts import InTurn
 
 PyTree = Any
@@ -103,7 +103,7 @@ def des_loc(
 
     def init(params):
         state = local.init(params)
-        found = jax.tree.leaves_with_path(state, is_leaf=is_like(params))
+        found = jax.tree.leaves_with_path(state, is_leaf=match_shapes(params))
         if missing := moment_mixes.keys() - {field_name(path) for path, _ in found}:
             raise ValueError(f"`optimizer` must keep `mu` and `nu`, as AdamW does, got one without {min(missing)}.")
         return state
@@ -111,7 +111,7 @@ def des_loc(
     def update(grads, state, params, step, **extra):
         in_turn = InTurn()
         new, state = in_turn(lambda grads: local.update(grads, state, params, step, **extra), grads)
-        is_moment = is_like(params)
+        is_moment = match_shapes(params)
 
         def mix_moment(path: tuple, x: PyTree) -> PyTree:
             return (

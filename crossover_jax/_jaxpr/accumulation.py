@@ -16,7 +16,15 @@ import numpy as np
 
 from crossover_jax._base.leaves import travels
 from crossover_jax._jaxpr.evaluation import evaluate
-from crossover_jax._jaxpr.reading import CALLS, CHECKPOINTS, WITH_CUSTOM_DERIVATIVE, Equation, Program, bodies, jaxpr_of
+from crossover_jax._jaxpr.reading import (
+    CALLS,
+    CHECKPOINTS,
+    WITH_CUSTOM_DERIVATIVE,
+    Equation,
+    Program,
+    bodies,
+    open_jaxpr,
+)
 
 
 class _Is(enum.Flag):
@@ -37,17 +45,17 @@ _INHERITED = _Is.COUNTED | _Is.DATA | _Is.CYCLIC | _Is.PAUSED
 _COPIES = ("broadcast_in_dim", "convert_element_type", "reshape", "copy", "pvary")
 
 
-def pauses(program: Program) -> bool:
+def skips_updates(program: Program) -> bool:
     """Return whether an optimizer periodically gives zero updates, as under gradient accumulation.
 
     `program` maps the optimizer's counters to their next values, followed by the new parameters.
 
-    >>> pauses(jax.make_jaxpr(lambda count: (count + 1, 0.1 * (count % 4 == 3)))(0))
+    >>> skips_updates(jax.make_jaxpr(lambda count: (count + 1, 0.1 * (count % 4 == 3)))(0))
     True
-    >>> pauses(jax.make_jaxpr(lambda count: (count + 1, 0.1 * (count > 3)))(0))
+    >>> skips_updates(jax.make_jaxpr(lambda count: (count + 1, 0.1 * (count > 3)))(0))
     False
     """
-    num_counters = len(jaxpr_of(program).invars)
+    num_counters = len(open_jaxpr(program).invars)
     following = _propagate_jaxpr(program, [_Is.COUNTED] * num_counters)[:num_counters]
     counters = [_Is.COUNTED | (_Is.CYCLIC if x & (_Is.CYCLIC | _Is.RESTARTED) else _NOTHING) for x in following]
     return any(_Is.PAUSED in x for x in _propagate_jaxpr(program, counters)[num_counters:])

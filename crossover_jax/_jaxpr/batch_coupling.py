@@ -13,11 +13,11 @@ from crossover_jax._jaxpr.reading import (
     WITH_BODIES,
     Equation,
     Program,
-    axes_of,
     bodies,
     is_high_level,
     is_literal,
-    jaxpr_of,
+    named_axes,
+    open_jaxpr,
 )
 
 # Code under `jax.named_scope(BY_ROW)` is known to treat each example alone, whatever its program shows.
@@ -45,21 +45,21 @@ class Coupling(enum.IntEnum):
     CERTAIN = 2  # by a reduction or a sort over examples, an array of all pairs, or a collective
 
 
-def coupling(first: Program, second: Program, sizes: tuple[int, int]) -> Coupling:
+def detect_coupling(first: Program, second: Program, sizes: tuple[int, int]) -> Coupling:
     """Detect whether the examples of a batch affect each other, by comparing jaxprs for two batch sizes.
 
     The `sizes` must be coprime and above 1.
 
     >>> import jax
     >>> def coupling_of(function):
-    ...     return coupling(*(jax.make_jaxpr(function)(np.ones((size, 4))) for size in (2, 3)), (2, 3)).name
+    ...     return detect_coupling(*(jax.make_jaxpr(function)(np.ones((size, 4))) for size in (2, 3)), (2, 3)).name
     >>> coupling_of(lambda x: x.sum(1)), coupling_of(lambda x: x[::-1]), coupling_of(lambda x: x - x.max())
     ('NONE', 'POSSIBLE', 'CERTAIN')
     """
     ones, others = ([x for x in program.eqns if not _is_by_row(x)] for program in (first, second))
     if [equation.primitive for equation in ones] != [equation.primitive for equation in others]:
         return Coupling.POSSIBLE
-    constants = [[variable.aval.shape for variable in jaxpr_of(program).constvars] for program in (first, second)]
+    constants = [[variable.aval.shape for variable in open_jaxpr(program).constvars] for program in (first, second)]
     couplings = [_equation_coupling(one, other, sizes) for one, other in zip(ones, others, strict=True)]
     has_own_code = len(ones) < len(first.eqns)  # whose constants may follow the batch
     return max([*couplings, Coupling.NONE if has_own_code or constants[0] == constants[1] else Coupling.POSSIBLE])
@@ -80,7 +80,7 @@ def _equation_coupling(one: Equation, other: Equation, sizes: tuple[int, int]) -
     operands, results = dimensions[: len(one.invars)], dimensions[len(one.invars) :]
     has_bodies = one.primitive.name in WITH_BODIES or is_high_level(one)
     is_reduction = any(operands) and not all(results) and not has_bodies
-    if axes_of(one) or is_reduction or any(len(each) > 1 for each in dimensions):
+    if named_axes(one) or is_reduction or any(len(each) > 1 for each in dimensions):
         return Coupling.CERTAIN
 
     for x, y, each in zip(*variables, dimensions, strict=True):
@@ -89,7 +89,7 @@ def _equation_coupling(one: Equation, other: Equation, sizes: tuple[int, int]) -
         if not (is_proportional and is_same_literal):
             return Coupling.POSSIBLE
     if has_bodies:
-        inside = [coupling(*pair, sizes) for pair in zip(bodies(one), bodies(other), strict=True)]
+        inside = [detect_coupling(*pair, sizes) for pair in zip(bodies(one), bodies(other), strict=True)]
         is_loop_over_examples = one.params.get("length") != other.params.get("length")
         return max([*inside, Coupling.POSSIBLE if is_loop_over_examples else Coupling.NONE])
     if not any(results) or _keeps_rows(one, operands, results[0][0]):

@@ -7,14 +7,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from crossover_jax._jaxpr.axis_names import with_axis_of_one
+from crossover_jax._jaxpr.axis_names import call_with_unit_axis
 from crossover_jax.trainer.task import LossFunction, Variables
-from crossover_jax.trainer.tasks.loss import in_shape, loss_terms, weighted_sum
+from crossover_jax.trainer.tasks.loss import broadcast_to_terms, loss_terms, weighted_sum
 
 PyTree = Any
 
 
-class Totals(NamedTuple):
+class MetricSums(NamedTuple):
     """The weighted sums and the extremes of the task's metrics and its "loss", by name."""
 
     sums: dict[str, Any]  # weighted
@@ -27,9 +27,9 @@ class Totals(NamedTuple):
         return {name: float(self.sums[name] / self.weight) for name in sorted(self.sums, key="loss".__eq__)}
 
 
-def totals(
+def sum_metrics(
     loss: LossFunction, variables: Variables, batch: PyTree, mask: jax.Array, places: jax.Array | None = None
-) -> Totals:
+) -> MetricSums:
     """Evaluate one batch, and sum its loss and metrics over the examples that `mask` selects.
 
     With the `places` of its examples in the held-out data, the batch is a whole one, as on a single device: it has a
@@ -37,12 +37,12 @@ def totals(
     """
     key = jax.random.key(0 if places is None else places[0])
     call = partial(loss_terms, loss, variables, batch, key=key, train=False)
-    terms = call() if places is None else with_axis_of_one(call, "worker")
-    weight = in_shape(mask, terms.value.shape, "the mask")
+    terms = call() if places is None else call_with_unit_axis(call, "worker")
+    weight = broadcast_to_terms(mask, terms.value.shape, "the mask")
     if terms.weight is not None:
         weight = weight * terms.weight.astype(jnp.float32)
     values = {**(terms.metrics or {}), "loss": terms.value}
-    return Totals(
+    return MetricSums(
         sums={name: weighted_sum(x, weight) for name, x in values.items()},
         weight=weight.sum(),
         lowest={name: jnp.where(weight != 0, x.astype(jnp.float32), np.inf).min() for name, x in values.items()},
@@ -51,14 +51,14 @@ def totals(
 
 
 @jax.jit
-def added(first: Totals, second: Totals) -> Totals:
+def merge_sums(first: MetricSums, second: MetricSums) -> MetricSums:
     """Merge the metric sums and extremes of two batches."""
     combine = (jnp.add, jnp.add, jnp.minimum, jnp.maximum)
-    return Totals(*map(jax.tree.map, combine, first, second))
+    return MetricSums(*map(jax.tree.map, combine, first, second))
 
 
-def reduced(parts: Totals) -> Totals:
+def reduce_sums(parts: MetricSums) -> MetricSums:
     """Merge metric sums and extremes along their leading axis, on the host."""
     combine = (np.sum, np.sum, np.min, np.max)
     with np.errstate(invalid="ignore"):  # a metric may be infinite in both directions
-        return Totals(*map(jax.tree.map, combine, parts))
+        return MetricSums(*map(jax.tree.map, combine, parts))

@@ -18,13 +18,13 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from crossover_jax._base.axes import holding
+from crossover_jax._base.axes import set_temporarily
 from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leafwise import wait_on_cpu
 from crossover_jax._base.leaves import PyTree, travels, widened
-from crossover_jax._jaxpr.agreement import SharedLeaf, SyncPlan, WeightPair
+from crossover_jax._jaxpr.shared_state import SharedLeaf, SyncPlan, WeightPair
 from crossover_jax._jaxpr.tracing import is_tracing
-from crossover_jax.backends.placement import placed_like
+from crossover_jax.backends.placement import jit_with_sharding_like
 from crossover_jax.workers import old_loads
 from crossover_jax.workers.arguments import Role, Roles
 from crossover_jax.workers.consensus import are_values_on_host, workers_that_differ
@@ -155,7 +155,7 @@ class SynchronizedStep:
             positional = tuple(dict(static).get(i, x) for i, x in enumerate(positional))
             return self._run(*positional, **{**kwargs, **named})
 
-        with holding(SIGNATURE, signature):
+        with set_temporarily(SIGNATURE, signature):
             if signature.plan is None:
                 self._run.trace(*args, **kwargs)
             result = _synchronize_and_call(run, traced, signature, self._sizes)
@@ -173,13 +173,13 @@ class SynchronizedStep:
         return self._make_stage(self._run.lower, args, kwargs)
 
     def eval_shape(self, *args: Any, **kwargs: Any) -> PyTree:
-        with holding(SIGNATURE, self._lookup_signature(*split_static_arguments(self._roles, args, kwargs))):
+        with set_temporarily(SIGNATURE, self._lookup_signature(*split_static_arguments(self._roles, args, kwargs))):
             return self._run.eval_shape(*args, **kwargs)
 
     def _make_stage(self, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Trace or lower the step, and wrap the result so that its calls synchronize shared state too."""
         signature = self._lookup_signature(*split_static_arguments(self._roles, args, kwargs))
-        with holding(SIGNATURE, signature):
+        with set_temporarily(SIGNATURE, signature):
             stage = method(*args, **kwargs)
         return stage if signature.plan == SyncPlan() else _Stage(stage, signature, self._sizes)
 
@@ -281,7 +281,7 @@ def _equalize(shared: list[SharedLeaf], leaves: list[Any], sizes: Mapping[str, i
     """Replace the shared entries of `leaves`, in place, by values that are equal on all workers."""
     for x in shared:
         dimensions = tuple(i for i, name in enumerate(sizes) if name in x.axes)
-        common = placed_like(leaves[x.argument], _equalize_leaf, static=(1, 2))
+        common = jit_with_sharding_like(leaves[x.argument], _equalize_leaf, static=(1, 2))
         leaves[x.argument] = wait_on_cpu(common(leaves[x.argument], tuple(sizes.values()), dimensions))
 
 

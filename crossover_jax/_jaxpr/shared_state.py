@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from crossover_jax._base import marks
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import Differs, propagate_labels
-from crossover_jax._jaxpr.reading import Equation, Program, axes_of, bodies, equations, jaxpr_of
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, equations, named_axes, open_jaxpr
 from crossover_jax._jaxpr.rewriting import replace
 
 _COMPUTED = object()  # the label of a value that is not an argument itself
@@ -88,7 +88,7 @@ def hoist_synchronization(step: Program, plan: SyncPlan, unbound_axes: Sequence[
         program = replace(step, lambda x: _jit_name(x) in rules, lambda x, *operands: rules[_jit_name(x)](x, *operands))
         return as_function(program)(*arguments)
 
-    return jax.make_jaxpr(run_rewritten_step, axis_env=unbound_axes)(*(x.aval for x in jaxpr_of(step).invars))
+    return jax.make_jaxpr(run_rewritten_step, axis_env=unbound_axes)(*(x.aval for x in open_jaxpr(step).invars))
 
 
 def _jit_name(equation: Equation) -> str | None:
@@ -98,7 +98,7 @@ def _jit_name(equation: Equation) -> str | None:
 
 def _axes_inside(equation: Equation) -> tuple[str, ...]:
     """Return the named axes that the jaxprs nested in an equation use."""
-    return tuple(sorted({name for body in bodies(equation) for inner in equations(body) for name in axes_of(inner)}))
+    return tuple(sorted({name for body in bodies(equation) for inner in equations(body) for name in named_axes(inner)}))
 
 
 def _shape_and_dtype(variable: Any) -> tuple[Any, Any]:
@@ -114,13 +114,13 @@ class _Dependencies:
         self._axes = frozenset(axes)
         self._own = frozenset(caller_indices[:num_own]) - {None}
         self._kinds: Mapping[Any, Any] = dict(
-            zip(caller_indices, map(_shape_and_dtype, jaxpr_of(step).invars), strict=True)
+            zip(caller_indices, map(_shape_and_dtype, open_jaxpr(step).invars), strict=True)
         )
         self._visits: list[tuple[Equation, Sequence[Differs]]] = []
         labels = [self._axes if index is None else frozenset({index}) for index in caller_indices]
         self._results: dict[Any, dict[int, Differs]] = {}  # by shape and dtype
         for position, result in enumerate(propagate_labels(step, labels, axes, self._propagate)):
-            self._results.setdefault(_shape_and_dtype(jaxpr_of(step).outvars[position]), {})[position] = result
+            self._results.setdefault(_shape_and_dtype(open_jaxpr(step).outvars[position]), {})[position] = result
 
     def find_shared_leaves(self, mark: str) -> tuple[SharedLeaf, ...] | None:
         """Find the arguments that a marker requires to be equal on all workers.
@@ -206,5 +206,5 @@ class _Dependencies:
         deciding = {"copy": (), "select_n": operands[:1]}.get(primitive, operands)
         more: set[Any] = {_COMPUTED}
         if any(not self._own.isdisjoint(labels) for labels in deciding):
-            more |= self._axes - axes_of(equation)
+            more |= self._axes - named_axes(equation)
         return [labels if isinstance(labels, set) else labels | more for labels in default()]  # a `Ref` has a set

@@ -226,7 +226,7 @@ class Owners:
 
         A refused change is forgotten. Error feedback would send it again.
         """
-        refusals = self._find_outliers(squares, lambda _: jnp.square(changes.norms_in(received)))
+        refusals = self._find_outliers(squares, lambda _: jnp.square(changes.read_norms(received)))
         is_accepted, me = refusals.is_accepted, own.worker
         own_mean = changes.average_changes(own.codec, received, me, is_accepted, (me, own.own_row))
         sent = changes.replace_row(own.sent, me, own.own_row)
@@ -246,7 +246,7 @@ class Owners:
             return Refusals(jnp.ones(self.num_workers, bool), jnp.bool_(False))
         norms = jnp.sqrt(lax.psum(jnp.append(gather_squares(squares[0]), squares[1:]), self._inner_axes))
         change_norms = norms[:-2]
-        accepted = partial(changes.accepted, weights_norm=norms[-2], momentum_norm=norms[-1])
+        accepted = partial(changes.accept_by_norm, weights_norm=norms[-2], momentum_norm=norms[-1])
         reduced = jnp.where(self._one_hot_worker_index(), change_norms / self.far_off, change_norms)
         return Refusals(accepted(change_norms), ~accepted(reduced)[self._worker_index()])
 

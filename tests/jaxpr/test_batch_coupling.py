@@ -7,7 +7,7 @@ import optax
 import pytest
 from jax import lax
 
-from crossover_jax._jaxpr.rows import BY_ROW, Coupling, coupling
+from crossover_jax._jaxpr.batch_coupling import BY_ROW, Coupling, detect_coupling
 
 KERNEL = np.linspace(-1, 1, 16, dtype=np.float32).reshape(4, 4)
 X = np.random.default_rng(0).normal(size=(6, 4)).astype(np.float32)
@@ -59,4 +59,4 @@ def test_only_a_function_that_gives_the_same_on_parts_of_a_batch_is_called_indep
     is_independent = np.allclose(on_parts, jax.jit(function)(X), atol=1e-6)
     assert is_independent == (name in INDEPENDENT)
     programs = (jax.make_jaxpr(function)(X[:size]) for size in (4, 5))
-    assert (coupling(*programs, (4, 5)) == Coupling.NONE) == is_independent
+    assert (detect_coupling(*programs, (4, 5)) == Coupling.NONE) == is_independent

@@ -16,7 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax._jaxpr import guard
-from crossover_jax._jaxpr.reading import axes_of, bodies
+from crossover_jax._jaxpr.reading import bodies, named_axes
 from crossover_jax.costs.compiled import collectives
 
 WORKERS, EVERY = 4, 8
@@ -55,7 +55,7 @@ def sent_in_every_step(step, *arguments):
 
     def names(program):
         for equation in program.eqns:
-            if axes_of(equation) and equation.primitive.name != "axis_index":
+            if named_axes(equation) and equation.primitive.name != "axis_index":
                 yield equation.primitive.name
             for body in () if equation.primitive.name == "cond" else bodies(equation):
                 yield from names(body)
@@ -171,7 +171,7 @@ def test_nothing_runs_beside_a_step_that_gets_what_it_returned(monkeypatch):
     state, targets = first_state(tx), jnp.asarray(TARGETS)
     with jax.transfer_guard("disallow"):
         state = step(state, targets)
-    for name in ("handover.placed_like", "old_loads._is_step_zero", "consensus._first_that_differs"):
+    for name in ("synchronization.jit_with_sharding_like", "old_loads._is_step_zero", "consensus._first_that_differs"):
         monkeypatch.delattr(f"crossover_jax.workers.{name}")
     state = step(step(state, targets), targets)
     assert step._cache_size() == 1
