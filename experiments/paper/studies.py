@@ -41,7 +41,7 @@ def grid_of(study: str, dataset: str, *, num_seeds: int | None = None, is_quick:
     grid.base = f"experiments/paper/problems/{dataset}.yaml"
     if is_quick:
         settings = {"epochs": "2.0", LEARNING_RATE: "4.0", "dataset.eval_split": "train[-2000:]"}
-        grid = Grid(grid.base, grid.shared | settings, grid.arms, num_seeds=1)
+        grid = Grid(grid.base, shared=grid.shared | settings, arms=grid.arms, num_seeds=1)
     grid.num_seeds = num_seeds or grid.num_seeds
     return grid
 
