@@ -10,7 +10,7 @@ import jax
 from jax import lax
 
 Axis = str | tuple[str, ...]
-# Where workers share devices, their axis is made of these two.
+# When each device holds several workers, the worker axis is split into a `shard_map` axis and a `vmap` axis.
 DEVICE_AXIS = "worker_device"
 LOCAL_AXIS = "worker_on_device"
 
@@ -37,7 +37,7 @@ def set_temporarily(variable: contextvars.ContextVar, value: Any) -> Iterator[No
 
 
 def axis_or_default(axis: Any) -> str:
-    """Return the axis along which to exchange: `axis`, or else the workers' axis; of two, the one named "worker"."""
+    """Return the axis along which to exchange: `axis` if given, else "worker" or the step's only worker axis."""
     axes = STEP_CONTEXT.get().axes
     if axis is None and ("worker" in axes or len(axes) == 1):
         return "worker" if "worker" in axes else axes[0]
@@ -70,9 +70,8 @@ def check_axis(axis: str, num_workers: int | None = None) -> None:
 def check_num_workers(num_workers: int) -> None:
     """Raise `ValueError` if an optimizer was built for another number of workers than the step has.
 
-    With two levels, it may also be for the workers of one level.
-
-    A worker alone may be an island, whose optimizer is for all islands.
+    With two worker axes, `num_workers` may also be the size of one of them. A step with a single worker is not checked:
+    it may run on an island, whose optimizer is built for the number of islands.
     """
     sizes = [lax.axis_size(name) for name in STEP_CONTEXT.get().axes if is_bound(name)]
     if math.prod(sizes) > 1 and num_workers not in (*sizes, math.prod(sizes)):
@@ -127,7 +126,7 @@ def is_bound(axis: str) -> bool:
 def mark(name: str, static_argnames: tuple[str, ...] = ()) -> Callable[[Callable[..., Any]], Any]:
     """Return a decorator that jits a function under `name`, so that passes can find its calls in a jaxpr.
 
-    With a dot in it, no user's function has that name.
+    `name` should contain a dot, so that it cannot clash with the name of a user's function.
     """
 
     def decorate(function: Callable[..., Any]) -> Any:
@@ -161,7 +160,7 @@ def same_on_all_workers(step: Any) -> Any:
 def must_begin_equal(tree: Any) -> None:
     """Mark values in a traced step, so that `per_worker` warns if they differ between workers at the start.
 
-    No compiled program has the marker.
+    The marker exists only in the jaxpr, and adds nothing to the compiled program.
     """
     _begin_equal([leaf for leaf in jax.tree.leaves(tree) if isinstance(leaf, jax.core.Tracer)])
 

@@ -12,7 +12,7 @@ INTERNAL = ("crossover_jax", "importlib", "_frozen_importlib")  # frames of thes
 def at_least(minimum: int, **arguments: int) -> None:
     """Raise `ValueError` for the first of `arguments` that is not an integer or is below `minimum`.
 
-    True counts as 1, with a warning, since whoever passes it takes the argument for a switch.
+    True counts as 1, with a warning, because the caller has probably mistaken the argument for a flag.
     """
     for name, value in arguments.items():
         kind = "" if isinstance(value, int | np.integer) else "an integer of "

@@ -10,7 +10,9 @@ FACTOR = 0x45D9F3B
 
 
 def checksum_of_words(words: jax.Array) -> jax.Array:
-    """Sum 32-bit words, each hashed one to one with its position. Islands of different versions compare the sum.
+    """Compute a checksum of 32-bit words, by hashing each with its position and summing the hashes.
+
+    Keep the formula stable: islands that run different versions compare their checksums.
 
     >>> [checksum_of_words(jnp.array(words, jnp.uint32)).item() for words in ([1, 2], [2, 1])]
     [2473557894, 2180579994]
@@ -25,7 +27,7 @@ def checksums(x: jax.Array) -> jax.Array:
     """Compute a 32-bit checksum of each worker's values in an array `[workers, ...]`."""
     if jnp.iscomplexobj(x):
         x = jnp.stack([x.real, x.imag], axis=-1)
-    if travels(x):  # equal values need equal bits
+    if travels(x):  # canonicalize −0 and NaN, so that equal floats have equal bits
         x = jnp.where(x == 0, 0, jnp.where(jnp.isnan(x), jnp.nan, x.astype(widened(x.dtype))))
     words = lax.bitcast_convert_type(x, jnp.uint32) if x.dtype.itemsize >= 4 else x.astype(jnp.uint32)
     return jax.vmap(checksum_of_words)(words)

@@ -24,7 +24,8 @@ def map_and_stack(function: Callable[..., jax.Array], *leaves: Sequence[Any]) ->
 
 @jax.jit
 def _stack_without_fusion(results: list[jax.Array]) -> jax.Array:
-    # Under `jit`, XLA would otherwise fuse all leaves' work into one kernel, where it now shares one for each shape.
+    """Stack arrays between optimization barriers, so that XLA does not fuse their computations."""
+    # Under `jit`, XLA would otherwise fuse all leaves into one kernel, instead of sharing a kernel per shape.
     return lax.optimization_barrier(jnp.stack(lax.optimization_barrier(results)))
 
 

@@ -47,7 +47,8 @@ class Constant(NamedTuple):
 
     value: Any
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:  # in a model of all copies, as under `equinox.filter_vmap`
+    # A stacked model keeps its wrappers, and may still be called, as under `equinox.filter_vmap`.
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.value(*args, **kwargs)
 
     def __bool__(self) -> bool:
@@ -58,7 +59,7 @@ def wrap_static_leaves(tree: PyTree) -> PyTree:
     """Wrap the non-array values of Equinox modules as static `Constant`s, so that the tree can pass through `jit`."""
     arrays = jax.Array | np.ndarray | np.generic | jax.ShapeDtypeStruct
     if "equinox" not in sys.modules or all(issubclass(x, arrays) for x in set(map(type, jax.tree.leaves(tree)))):
-        return tree  # without a look at every node, which takes much longer
+        return tree  # fast path: visiting every node takes much longer
 
     def wrap_leaf(leaf: Any) -> Any:
         return leaf if isinstance(leaf, arrays) else Constant(leaf)
@@ -106,7 +107,8 @@ def require_worker_axis(tree: PyTree) -> PyTree:
     names, leaves, _ = flatten(tree)
     found = {np.shape(x)[:1]: f"{np.shape(x)} of leaf {name!r}" for name, x in zip(names, leaves, strict=True)}
     context = STEP_CONTEXT.get()
-    # Inside a step, leaves may still have that axis if they were all-gathered, or are a teacher's.
+    # A step sees one worker's values, so a call inside it is usually a mistake. It is allowed if the leaves do have a
+    # worker axis, as all-gathered values or a teacher's stacked weights do.
     in_step = context is not OUTSIDE_STEP and found.keys() != {(lax.psum(1, context.axes),)}
     if len(found) > 1 or () in found or in_step:
         raise ValueError(
@@ -119,7 +121,7 @@ def require_worker_axis(tree: PyTree) -> PyTree:
 def put(x: Any, sharding: Any) -> jax.Array:
     """Place an array as `device_put` does, also on the devices of other processes.
 
-    There, JAX itself takes no keys and no committed arrays.
+    For a sharding that spans processes, `jax.device_put` itself rejects random keys and committed arrays.
     """
     is_value = isinstance(x, jax.Array) and not isinstance(x, jax.core.Tracer)
     if sharding is None or sharding.is_fully_addressable or not is_value:
@@ -134,7 +136,8 @@ def to_auto_axes(tree: PyTree) -> PyTree:
 
     On Explicit axes, as `jax.make_mesh` makes them, JAX refuses many operations along the workers.
 
-    Under a mesh that the caller has set they stay as they are, since JAX takes no others there: see `without_set_mesh`.
+    If the caller has set an Explicit mesh, the tree is returned unchanged, because JAX then rejects arrays of any other
+    mesh (see `without_set_mesh`).
     """
     if jax.sharding.get_abstract_mesh().explicit_axes:
         return tree
@@ -149,7 +152,7 @@ def to_auto_axes(tree: PyTree) -> PyTree:
 
 
 def index_worker(x: jax.Array, worker: Any) -> jax.Array:
-    """Return `x[worker]`, also where the type of `x` shards its workers."""
+    """Return `x[worker]`, even if the leading axis of `x` is sharded over an Explicit mesh axis."""
     sharding = jax.typeof(x).sharding
     if sharding.spec[0] is None:
         return x[worker]
@@ -168,8 +171,8 @@ def as_spec(x: Any) -> PartitionSpec | None:
 
 def broadcast_specs(specs: PyTree, tree: PyTree) -> list[PartitionSpec | None]:
     """Return the PartitionSpec of each leaf. `specs` may be a prefix of the tree, or have more leaves."""
-    # By names, because an attribute of a module of flax.nnx is a key in its state. A Variable in `specs` stands for its
-    # value, because an optimizer gets pure arrays.
+    # Specs are matched by name and not by path, because an attribute of an nnx module is a dict key in its state. A
+    # Variable's spec is also stored under the Variable's own name, because an optimizer gets plain arrays.
     specs_by_name = {}
     for path, node in jax.tree.leaves_with_path(specs, is_leaf=lambda x: is_spec(x) or is_variable(x)):
         for below, spec in jax.tree.leaves_with_path(node, is_leaf=is_spec):
@@ -193,7 +196,8 @@ def average_workers(tree: PyTree) -> PyTree:
     def average(x: jax.Array) -> jax.Array:
         return x.astype(widened(x.dtype)).mean(0).astype(x.dtype) if travels(x) else index_worker(x, 0)
 
-    def average_node(node: Any) -> Any:  # metrics of nnx keep sums, and as integers how many numbers were summed
+    # An nnx metric holds a sum and an integer count, so its integers must be averaged too.
+    def average_node(node: Any) -> Any:
         return jax.tree.map(
             (lambda x: x.mean(0)) if _is_instance_by_name(node, "MetricState", "flax.") else average, node
         )
@@ -249,20 +253,20 @@ def is_key(leaf: Any, leading: int = 0) -> bool:
     dtype = jnp.result_type(leaf)
     if jax.dtypes.issubdtype(dtype, jax.dtypes.prng_key):
         return True
-    # Only its shape tells an older key from integers: uint32[2] for threefry, uint32[4] for rbg.
+    # A raw key can be recognized only by its shape: uint32[2] for threefry, uint32[4] for rbg.
     return dtype == np.uint32 and np.shape(leaf)[leading:] == jax.eval_shape(jax.random.PRNGKey, 0).shape
 
 
 def fold_in(keys: jax.Array, worker: Any, purpose: int = 0x776F726B) -> jax.Array:
-    """Derive different random keys for each worker.
+    """Fold a worker's index into random keys, so that each worker draws different numbers.
 
-    The first worker keeps its keys, so a single worker draws what it always drew.
+    The first worker keeps its keys, so a run with one worker draws the same numbers as plain JAX.
     """
     is_older = not jax.dtypes.issubdtype(keys.dtype, jax.dtypes.prng_key)
     typed = jax.random.wrap_key_data(keys) if is_older else keys
 
     def fold_in_worker(key: jax.Array) -> jax.Array:
-        # The constant keeps worker i from drawing what the first draws in a loop that folds the step i into its key.
+        # Without `purpose`, worker i would get the key that worker 0 gets at step i of a loop that folds in the step.
         return jax.random.fold_in(jax.random.fold_in(key, purpose), worker)
 
     others = jax.vmap(fold_in_worker)(typed.reshape(-1)).reshape(typed.shape)

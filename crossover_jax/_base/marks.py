@@ -1,9 +1,11 @@
 """Markers by which algorithms declare the state that must be equal on all workers.
 
-With them, a loop may undo, reset or restore that state.
+Examples are the step counter and DiLoCo's outer parameters. The markers keep such state equal even if the user's loop
+rolls it back, resets it or restores it.
 
-A mark is a call with a known name in the traced step. `per_worker` reads them (`_jaxpr/shared_state.py`). It moves
-their synchronization out of a step that does not need it, and runs it only for a state that no step has returned.
+A marker is a `jit` call with a known name in the traced step. `per_worker` finds these calls (`_jaxpr/shared_state.py`)
+and, where it can, moves their collectives out of the compiled step. It then synchronizes before a call, and only if the
+state is not the output of an earlier step.
 """
 
 import contextvars
@@ -22,7 +24,8 @@ from crossover_jax._base.leaves import PyTree, is_key, travels, widened
 
 # Algorithms that are built while this is False have no marks: the trainer's loop leaves their state alone.
 ARE_NEEDED = contextvars.ContextVar("are_needed", default=True)
-# Outside of `per_worker` nothing reads marks. There `as_optax` sets this, if it pays for an all-reduce anyway.
+# If True, `require_equal` compares values at every step outside of `per_worker`, where nothing reads markers.
+# `as_optax` sets this when it needs an all-reduce anyway.
 ALWAYS_COMPARES = contextvars.ContextVar("always_compares", default=False)
 
 HIGHEST = "crossover_jax.highest"
@@ -38,7 +41,7 @@ def max_over_workers(count: jax.Array) -> jax.Array:
         raise ValueError(f"`state` must be of one worker, got {n}: call `copies` once, and the step by `per_worker`.")
     axes = STEP_CONTEXT.get().axes
     count = _max_marker(count, tuple(filter(is_bound, axes)))
-    for name in jax.sharding.get_abstract_mesh().manual_axes:  # those of a `shard_map` of the user's own
+    for name in jax.sharding.get_abstract_mesh().manual_axes:  # also reduce over the user's own `shard_map` axes
         if name not in (DEVICE_AXIS, *axes) and is_bound(name):
             count = lax.pmax(count, name)
     return count
@@ -70,7 +73,7 @@ def require_equal(tree: PyTree, axes: Sequence[str]) -> PyTree:
 def _equal_marker(values: dict[int, jax.Array], axes: tuple[str, ...]) -> dict[int, jax.Array]:
     """Copy the values, leaving a marker in the jaxpr that they must be equal along `axes`."""
     for name in axes:
-        lax.axis_index(name)  # only so does the traced call name its axes
+        lax.axis_index(name)  # the result is unused, but this records the axis name in the jaxpr
     return jax.tree.map(jnp.copy, values)
 
 
@@ -91,6 +94,7 @@ def equalize(values: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.Arr
 
     values = [cast_to_varying(jnp.asarray(x)) for x in values]
     digest = map_and_stack(checksums, [x[None] for x in values]).sum(dtype=jnp.uint32)
+    # One `pmax` gives both extremes, because max(~x) = ~min(x).
     largest, inverted_least = lax.pmax(jnp.stack([digest, ~digest]), axes)
     return lax.cond(largest == ~inverted_least, lambda: values, lambda: list(map(equalize_leaf, values)))
 

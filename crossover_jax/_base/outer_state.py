@@ -14,8 +14,8 @@ class OuterState(NamedTuple):
     [1.0, 1.0]
     """
 
-    # φ, like the parameters but in float32 or wider; None for leaves that do not travel. One host gives numpy arrays,
-    # and several give arrays that are sharded as the parameters are.
+    # The outer parameters φ, in float32 or wider, with None for leaves that are not exchanged. They are numpy arrays on
+    # an island of one host, and are sharded like the parameters on an island of several.
     slow: PyTree
-    momentum: PyTree  # likewise
-    record: dict[str, Any]  # JSON: how far φ is, and whose work it holds
+    momentum: PyTree  # the outer momentum, in the same form
+    record: dict[str, Any]  # JSON metadata: how far training has progressed, and whose updates φ includes

@@ -1,8 +1,9 @@
 """Detects an optimizer that *pauses*: it gives updates only in some calls, as one that accumulates gradients does.
 
-The sign is a value that is set to zero by a counter that wraps around. A schedule's counter only grows, so a warm-up is
-no pause. A preconditioner that is renewed in every tenth call is none either, since nothing is set to zero. What this
-cannot follow counts as no pause.
+The analysis propagates `_Is` flags through the optimizer's jaxpr. It looks for a value that a cyclic counter, such as
+`count % 4`, sets to zero. A warm-up is not a pause, because a schedule's counter only grows. Neither is a
+preconditioner that is refreshed every tenth call, because nothing is set to zero. An optimizer that the analysis cannot
+follow is assumed not to pause.
 """
 
 import enum
@@ -37,7 +38,7 @@ class _Is(enum.Flag):
     PAUSED = enum.auto()  # it depends on a value that such a counter sets to zero
     # These hold only for the value itself.
     ZERO = enum.auto()
-    RESTARTED = enum.auto()  # an integer for which the counters may choose zero
+    RESTARTED = enum.auto()  # an integer that a condition on the counters may reset to zero
 
 
 _NOTHING = _Is(0)
@@ -56,6 +57,7 @@ def skips_updates(program: Program) -> bool:
     False
     """
     num_counters = len(open_jaxpr(program).invars)
+    # The first pass finds the cyclic counters. The second finds whether they can zero an update.
     following = _propagate_jaxpr(program, [_Is.COUNTED] * num_counters)[:num_counters]
     counters = [_Is.COUNTED | (_Is.CYCLIC if x & (_Is.CYCLIC | _Is.RESTARTED) else _NOTHING) for x in following]
     return any(_Is.PAUSED in x for x in _propagate_jaxpr(program, counters)[num_counters:])
@@ -70,14 +72,15 @@ def _classify_constant(value: Any, _: Any) -> _Is:
     """Classify a jaxpr's constant as zero, another scalar, or data."""
     if value is None or isinstance(value, jax.core.Tracer) or np.ndim(value):
         return _Is.DATA
-    # An array's value would have to be fetched from its device.
+    # A `jax.Array` is not compared with zero, because that would fetch it from its device.
     return _Is.ZERO if not isinstance(value, jax.Array) and value == 0 else _NOTHING
 
 
 def _propagate_equation(equation: Equation, *operands: _Is) -> list[_Is]:
     """Compute how each result of an equation depends on the optimizer's step counters."""
     name = equation.primitive.name
-    is_quotient = equation.params.get("name") == "floor_divide"  # it only rounds by a remainder
+    # The `rem` inside `floor_divide` only rounds the quotient, and must not count as a cycle.
+    is_quotient = equation.params.get("name") == "floor_divide"
     if name in (*CALLS, *CHECKPOINTS, *WITH_CUSTOM_DERIVATIVE) and not is_quotient:
         return _propagate_jaxpr(bodies(equation)[0], list(operands))
     if name in ("cond", "select_n"):
@@ -89,13 +92,13 @@ def _propagate_equation(equation: Equation, *operands: _Is) -> list[_Is]:
     if name == "rem" and _Is.COUNTED in result:
         result |= _Is.CYCLIC
     if name == "convert_element_type" and _Is.CYCLIC in result and equation.invars[0].aval.dtype == bool:
-        result |= _Is.PAUSED  # a factor of 0 or 1
+        result |= _Is.PAUSED  # a cyclic bool that is cast to a number serves as a 0/1 mask
     return [result] * len(equation.outvars)
 
 
 def _propagate_select(condition: _Is, cases: list[_Is], is_real: bool) -> _Is:
     """Compute the flags of a conditional's result, noting whether a step counter can make it zero."""
-    # The index of a conditional is a converted flag too, but no factor.
+    # The index of a `cond` is also a cast bool, but it masks nothing, so its PAUSED flag is dropped.
     result = (condition & _INHERITED & ~_Is.PAUSED) | (_union_flags(cases) & ~_Is.ZERO)
     if _Is.ZERO not in _union_flags(cases):
         return result

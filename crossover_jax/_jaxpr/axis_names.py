@@ -66,7 +66,7 @@ def call_with_unit_axis(function: Callable[[], Any], axis: str) -> Any:
 def remove_unit_axes(program: Program, names: Sequence[str]) -> Program:
     """Rewrite a jaxpr that was traced with named axes of size 1, so that it runs without them.
 
-    Only its collectives run under `vmap`, which some operations cannot, such as `ragged_dot`.
+    Only the collectives are wrapped in `vmap`, because some operations, such as `ragged_dot`, do not support it.
     """
 
     def bind_under_axes(equation: Equation, *operands: Any) -> list[Any]:

@@ -22,13 +22,13 @@ from crossover_jax._jaxpr.reading import (
 
 # Code under `jax.named_scope(BY_ROW)` is known to treat each example alone, whatever its program shows.
 BY_ROW = "by_row"
-# If their result has the examples' dimension, it is that of their operands.
+# Primitives that never move values along a batch dimension that their result keeps.
 _HARMLESS = (
     *("broadcast_in_dim", "transpose", "squeeze", "dot_general", "sharding_constraint", "argmax", "argmin"),
     *("reduce_sum", "reduce_prod", "reduce_max", "reduce_min", "reduce_and", "reduce_or"),
 )
 _CUMULATIVE = ("cumsum", "cumprod", "cummax", "cummin", "cumlogsumexp")
-# For those that move values along some dimensions, the parameter that names these.
+# For each primitive that moves values along some dimensions, the parameter that lists those dimensions.
 _AXIS_PARAMS = {
     **dict.fromkeys((*_CUMULATIVE, "split", "top_k", "stack"), "axis"),
     **dict.fromkeys(("iota", "sort", "concatenate"), "dimension"),
@@ -61,7 +61,7 @@ def detect_coupling(first: Program, second: Program, sizes: tuple[int, int]) -> 
         return Coupling.POSSIBLE
     constants = [[variable.aval.shape for variable in open_jaxpr(program).constvars] for program in (first, second)]
     couplings = [_equation_coupling(one, other, sizes) for one, other in zip(ones, others, strict=True)]
-    has_own_code = len(ones) < len(first.eqns)  # whose constants may follow the batch
+    has_own_code = len(ones) < len(first.eqns)  # constants of `BY_ROW` code may depend on the batch size
     return max([*couplings, Coupling.NONE if has_own_code or constants[0] == constants[1] else Coupling.POSSIBLE])
 
 

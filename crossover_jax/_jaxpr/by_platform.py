@@ -1,7 +1,7 @@
 """A primitive with a separate implementation (*form*) per platform, which is chosen during lowering.
 
-Unlike `lax.platform_dependent`, it leaves no conditional in the lowered program, and traces a platform's form only
-there.
+Unlike `lax.platform_dependent`, it leaves no conditional in the lowered program, and traces a platform's form only when
+lowering for that platform.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,7 +11,7 @@ import jax
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-Form = Callable[..., list[jax.Array]]  # a function of arrays, which closes over none and has no collective
+Form = Callable[..., list[jax.Array]]  # it must not close over arrays or use collectives
 
 
 def by_platform(*arrays: jax.Array, default: Form, cpu: Form, tpu: Form | None = None) -> list[jax.Array]:

@@ -1,7 +1,8 @@
 """Runs simulated workers in chunks where `vmap` over all of them would be slow, or would not fit in memory.
 
 Between two collectives workers are independent. So each such stretch of a traced step can become a loop over chunks of
-workers, from its first matmul or convolution to its last. All else stays under `vmap`.
+workers, from its first matmul or convolution to its last. That range of equations is called a *part* here. All other
+equations stay under `vmap`.
 """
 
 import contextvars
@@ -30,7 +31,7 @@ class Device(NamedTuple):
     memory_bytes: int | None  # None: unknown
 
 
-# A device that a step is only compiled for. None: JAX's default device.
+# The target device, when a step is compiled without being run. None: JAX's default device.
 PLANNED_DEVICE: contextvars.ContextVar[Device | None] = contextvars.ContextVar("planned_device", default=None)
 
 
@@ -102,7 +103,8 @@ def _is_callback(equation: Equation) -> bool:
 def _reorder_for_chunking(old: Sequence[Equation]) -> list[Equation]:
     """Move `axis_index` to the start, and host callbacks to the end, of each run of equations without collectives.
 
-    In a loss they would part the forward from the backward pass, and all workers' activations would stay alive between.
+    Inside a loss, they would split the forward and the backward pass into two loops. The activations of all workers
+    would then stay in memory between the loops.
     """
 
     def rank(equation: Equation) -> int:

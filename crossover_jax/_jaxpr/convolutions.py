@@ -30,6 +30,7 @@ def is_convolution(equation: Equation) -> bool:
 
 
 def _is_sharded_explicitly(equation: Equation) -> bool:
+    """Return whether any operand or result of an equation is sharded over an Explicit mesh axis."""
     return any(any(variable.aval.sharding.spec) for variable in (*equation.invars, *equation.outvars))
 
 

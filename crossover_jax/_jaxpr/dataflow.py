@@ -1,7 +1,7 @@
 """Finds the results of a jaxpr that are unchanged copies of its arguments.
 
-The transformations of flax.nnx return every variable of a module, whether it was written or not. So only the program
-tells a write from a copy. What this cannot follow counts as changed.
+The transformations of flax.nnx return every variable of a module, whether it was written or not. So only the jaxpr
+shows which variables really changed. A result that this analysis cannot follow counts as changed.
 """
 
 from typing import Any, NamedTuple
@@ -21,7 +21,7 @@ from crossover_jax._jaxpr.reading import (
     scan_arguments,
 )
 
-# They copy their first operand if they only add or remove dimensions of size 1.
+# These primitives copy their first operand if they only add or remove dimensions of size 1.
 _COPIES = (
     *("broadcast_in_dim", "squeeze", "reshape", "slice", "dynamic_slice"),
     *("copy", "stop_gradient", "name", "sharding_constraint", "reshard", "pvary"),
@@ -32,7 +32,7 @@ class _Copy(NamedTuple):
     """A value that equals an argument, up to a transpose."""
 
     argument: int
-    order: tuple[int, ...]  # of its dimensions above size 1
+    order: tuple[int, ...]  # the permutation of the argument's dimensions, ignoring those of size 1
 
 
 def copied_arguments(program: Program) -> list[int | None]:

@@ -1,4 +1,4 @@
-"""Runs a traced program: as it is, or with a function in place of its equations."""
+"""Evaluates a jaxpr, either normally or with a custom interpreter for its equations."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -28,7 +28,8 @@ def evaluate(
 ) -> list[Any]:
     """Interpret a jaxpr on values of any kind, with `apply(equation, *operands)` computing each equation.
 
-    `constant(value, variable)` gives what stands for a literal or a constant; its value is None if it is not known.
+    `constant(value, variable)` converts a literal or a constant to the interpreter's kind of value. It gets
+    `value=None` for a constant whose value is unknown.
     """
     jaxpr = open_jaxpr(program)
     known = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=False))

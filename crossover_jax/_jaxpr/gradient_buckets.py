@@ -9,10 +9,10 @@ MAX_BUCKETS = 16
 
 
 class Bucket(NamedTuple):
-    """The leaves of a gradient, by their indices, that start to travel at one equation."""
+    """The indices of the gradient leaves whose all-reduce starts at one equation."""
 
     complete: list[int]  # computed before the equation
-    stacked: dict[int, int]  # computed layer by layer, if the equation is a scan: the index of each among its results
+    stacked: dict[int, int]  # for leaves that a scan computes layer by layer: leaf index -> scan output index
 
 
 def plan_buckets(gradient: Program, num_leaves: int) -> dict[int, Bucket]:
@@ -53,4 +53,5 @@ def _is_stacked(equation: Equation, result: int) -> bool:
 
 
 def _is_matmul(equation: Equation) -> bool:
+    """Return whether an equation is a matmul or a convolution."""
     return equation.primitive.name in ("dot_general", "conv_general_dilated")

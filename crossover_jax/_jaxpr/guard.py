@@ -1,7 +1,10 @@
-"""Refuse, while a step is traced, what would hang on real links: a collective that some workers do not enter.
+"""Detects, while a step is traced, a collective that some workers might skip, which would deadlock the others.
 
-It evaluates the traced program of one worker on sets: for every value, the axes along which it may differ between
-workers. Types could tell this too (`shard_map(check_vma=True)`), at a price: see `workers.mapping._shard_map`.
+`check_collectives` runs a taint analysis on one worker's jaxpr. Each value gets a set of *labels*: the worker axes
+along which it may differ. A loop or conditional with a labelled predicate must contain no collective. Other analyses
+reuse the propagation with labels of their own, such as argument indices (`propagate_labels`).
+
+`shard_map(check_vma=True)` tracks the same axes in types; `workers.mapping._shard_map` says why it is not used.
 """
 
 import os
@@ -25,12 +28,12 @@ from crossover_jax._jaxpr.reading import (
     source_line,
 )
 
-# The axes of workers along which a value may differ. That of a reference is a `set`, which grows with every write.
+# A value's labels. Those of a `jax.Ref` are a mutable `set`, which grows with every write.
 Differs = AbstractSet[Any]
 SHARED: frozenset[Any] = frozenset()
 # Collectives whose result is the same for all who take part.
 REDUCTIONS = ("psum", "pmax", "pmin", "all_gather")
-# (equation, its operands, a function that gives its results by the rules here) -> its results
+# A custom propagation rule: (equation, operands' labels, function that applies the default rule) -> results' labels
 Rule = Callable[[Equation, Sequence[Differs], Callable[[], list[Differs]]], Sequence[Differs]]
 _PACKAGE_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
@@ -63,16 +66,17 @@ def find_marked_origins(step: Program, labels: Sequence[Differs], axes: Iterable
 
     These are the values that `must_begin_equal` has marked. The step should have passed `check_collectives`.
 
-    What comes from a worker's index has the names of `axes` as its labels. What all workers have reduced has none.
+    A value that depends on the worker's index is labelled with the names in `axes`. The result of a reduction over all
+    workers has no labels.
     """
     marked: set[Any] = set()
 
     def rule(equation: Equation, operands: Sequence[Differs], default: Callable[[], list]) -> Sequence[Differs]:
         if _is_begin_equal_marker(equation):
             marked.update(*operands)
-        if equation.params.get("name") == RESTARTED:  # φ takes θ only before the first step
+        if equation.params.get("name") == RESTARTED:  # ignore the reset of the outer parameters at step 0
             return operands[len(operands) - len(equation.outvars) :]
-        if equation.params.get("name") == ALWAYS_TRUE:  # by which a message on GPUs waits for a worker's gradient
+        if equation.params.get("name") == ALWAYS_TRUE:  # this token only makes GPU messages wait for the gradient
             return [SHARED]
         return default()
 
@@ -145,7 +149,7 @@ def _propagate_primitive(equation: Equation, operands: Sequence[Differs], walk: 
     if len(inner) == 1 and len(inner[0].invars) == len(operands) and len(inner[0].outvars) == count:
         # `jit`, `checkpoint`, custom derivatives, a nested `shard_map`, or a loop that carries only references.
         return _iterate_to_fixed_point(lambda _: _propagate_jaxpr(inner[0], operands, walk), [], operands)
-    for body in inner:  # an unknown operation: whatever its programs read may be any of its operands
+    for body in inner:  # an unknown operation: assume that any operand may reach any argument of its bodies
         together = together.union(*_propagate_jaxpr(body, [together] * len(body.invars), walk))
     if name != "get":
         _taint_references(together, operands)
@@ -201,7 +205,7 @@ def _iterate_to_fixed_point(run_body: Callable, carry: list[Differs], operands: 
 
     The carry comes first, followed by what a scan stacks.
     """
-    while True:  # ends: each turn adds an axis or a label to the carry or to a reference
+    while True:  # this terminates, because each pass adds an axis or a label to the carry or to a reference
         before = [frozenset(operand) for operand in operands]
         results = run_body(carry)
         wider = [old | new for old, new in zip(carry, results, strict=False)]

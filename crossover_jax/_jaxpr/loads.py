@@ -2,8 +2,9 @@
 
 An example is `jnp.where(flag, loaded, params)`.
 
-A value is labelled with the arguments that it comes from through values of its own size. A choice for a whole array
-replaces those that only some of its cases come from. Projections, masks and undone steps replace nothing.
+Each value is labelled with the indices of the arguments that it comes from, following only operands of its own size. A
+`cond` or `select` that switches a whole array *replaces* an argument if only some of its branches come from that
+argument. So projections, elementwise masks and rolled-back steps do not count as replacements.
 """
 
 import math
@@ -27,7 +28,7 @@ def can_load_weights(step: Program, axes: tuple[str, ...]) -> bool:
     """Return whether a conditional in a traced step can replace the parameters but not the outer parameters."""
     if not any(equation.params.get("name") == marks.RESTARTED for equation in equations(step)):
         return False
-    pairs: list[tuple[Differs, Differs]] = []  # θ and φ, as each update gets them
+    pairs: list[tuple[Differs, Differs]] = []  # the labels of θ and φ at each call of the algorithm's update
 
     def rule(equation: Equation, operands: Sequence[Differs], default: Callable[[], list]) -> Sequence[Differs]:
         name, count = equation.primitive.name, len(equation.outvars)
@@ -44,7 +45,7 @@ def can_load_weights(step: Program, axes: tuple[str, ...]) -> bool:
             return [_merge_branches(operands[1:]) if is_whole else SHARED.union(*operands[1:]) - {_SCALAR}]
         if name == "broadcast_in_dim" and _num_elements(equation.invars[0]) == 1:
             return [frozenset({_SCALAR})]
-        if name == "sub":  # new − old is an update
+        if name == "sub":  # new − old is an update, so the labels that both have cancel
             return [(operands[0] ^ operands[1]) - {_SCALAR}]
         if name == "optimization_barrier" or bodies(equation):
             return default()
@@ -58,7 +59,8 @@ def can_load_weights(step: Program, axes: tuple[str, ...]) -> bool:
     def is_replaced(labels: Differs) -> bool:
         if any(isinstance(label, _Replaced) for label in labels):
             return True
-        # Of several results, one may be the next state, and another keep the best weights.
+        # An argument counts only if every result that comes from it may be replaced. Otherwise one result may be the
+        # next state, while another merely tracks the best weights.
         heirs = [[_Replaced(i) in result for result in results if i in result] for i in labels - {_SCALAR}]
         return any(each and all(each) for each in heirs)
 

@@ -1,7 +1,8 @@
-"""Tells a mixture of stacked matrices from a matrix with several axes of outputs, as that of attention's heads.
+"""Distinguishes a stack of matrices, such as experts, from one matrix with several output axes, such as heads.
 
-Both begin as a product that keeps two axes of a weight. So these axes are followed, as a remainder, to the next
-product. The weight is a stack if one of the two products takes coefficients, and the other applies what is left.
+In both cases, a first matmul keeps two or more axes of the weight. The `View` of these kept axes is a *remainder*,
+which is followed to the next matmul. The weight is a stack if one of the two matmuls contracts it with mixing
+coefficients, and the other with the layer's input.
 """
 
 from collections.abc import Collection, Iterator
@@ -14,7 +15,8 @@ from crossover_jax._jaxpr.weight_flow import Source, Value
 def find_remainders(value: Value, dimensions: Dimensions, *, is_mixed: bool) -> Iterator[View]:
     """Yield the weights that keep two or more axes after a matmul or a sum, and so may be stacks of matrices.
 
-    Unless coefficients have mixed them, they count as modulated.
+    `is_mixed` says that the other operand holds mixing coefficients. Otherwise it holds the layer's input, and the
+    remainders are marked `is_modulated`.
     """
     if dimensions.in_result is None or not value.is_weight:
         return

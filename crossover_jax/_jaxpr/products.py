@@ -14,7 +14,8 @@ class Dimensions(NamedTuple):
 
     inputs: list[int]  # the contracted dimensions
     outputs: list[int]  # the dimensions that only this operand gives the result
-    in_result: list[int | None] | None = None  # for each dimension of the result, this operand's; None: not known
+    # For each dimension of the result, the operand's dimension that it comes from, if any. None: unknown.
+    in_result: list[int | None] | None = None
     num_groups: int = 1  # a convolution's feature groups, each with its own input channels
     has_one_channel: bool = False  # whether each group has one input channel, as in a depthwise convolution
 

@@ -6,7 +6,8 @@ from typing import Any
 import jax
 from jax.extend import core, source_info_util
 
-# JAX's declared types know no shapes, and its releases differ in whether a jaxpr with constants is another class.
+# These are `Any` because JAX's annotations give an `aval` no shape, and only some releases have a separate class for a
+# jaxpr with constants.
 Program = Any  # a `Jaxpr` or a `ClosedJaxpr`
 Equation = Any  # a `JaxprEqn`
 

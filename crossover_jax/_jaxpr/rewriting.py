@@ -45,7 +45,7 @@ def subprogram(program: Program, equations: Sequence[Equation], results: Sequenc
 
 def call_equation(function: Callable[..., Sequence[Any]], operands: Sequence[Any], results: Sequence[Any]) -> Any:
     """Build a `jit` equation that computes `results = function(*operands)`, or return None if JAX makes none."""
-    with jax.disable_jit(False):  # the call keeps the function's constants, which a body may have no place for
+    with jax.disable_jit(False):  # the `jit` holds the function's constants, which a nested jaxpr may not have
         trace = open_jaxpr(jax.make_jaxpr(jax.jit(function))(*(operand.aval for operand in operands)))
     if [(call.invars, call.outvars) for call in trace.eqns] != [(trace.invars, trace.outvars)]:
         return None
@@ -55,7 +55,7 @@ def call_equation(function: Callable[..., Sequence[Any]], operands: Sequence[Any
 def trace_body(equation: Equation, function: Callable[..., Sequence[Any]], shapes: Sequence[Any]) -> Program:
     """Trace `function` into a jaxpr that can replace the body of this equation.
 
-    `checkpoint` has no place for constants, so there they go into a nested call.
+    The body of a `checkpoint` cannot have constants, so they are moved into a nested `jit`.
     """
     program = jax.make_jaxpr(function)(*shapes)
     if program.consts and equation.primitive.name in CHECKPOINTS:

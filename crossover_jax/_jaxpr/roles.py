@@ -1,12 +1,15 @@
 """Classifies each weight as a hidden matrix, head, embedding table or elementwise, by its use in a traced loss.
 
-No name is read.
+Parameter names are not used. `classify_weights` interprets the jaxpr on abstract values (`weight_flow.Value`), and
+follows each weight through reshapes and rescalings (`views.View`) until it is applied to an input.
 
-A weight is followed until it is applied. Indexing makes it a table. A matmul or a convolution makes it a matrix, whose
-contracted axes are its inputs; the axes that a scan, a slice or a batch dimension takes stack several. A matrix whose
-result reaches no other layer is a head. An axis that coefficients mix also stacks matrices.
+A weight that is indexed is a *table*. One that enters a matmul or a convolution is a *matrix*, whose contracted axes
+are its inputs. A matrix whose result reaches no other layer is a *head*. An axis *stacks* several matrices if it is
+scanned, sliced, batched, or contracted with mixing coefficients (`mixtures.py`). Two weights that are multiplied with
+each other, as in LoRA, are *factors*.
 
-A fixed matrix may be a frozen layer, or a part of the loss. It counts as a layer only after an adapter.
+A *fixed* array is one that is not trained. A fixed matrix may be a frozen layer or a part of the loss. It counts as a
+layer only after an *adapter*, a trained matrix that is added to a fixed layer.
 """
 
 import contextlib
@@ -51,7 +54,7 @@ from crossover_jax._jaxpr.weight_flow import (
 )
 
 Kind = Literal["matrix", "head", "table", "elementwise", "unknown"]
-# A weight that only meets these is elementwise, as in a penalty on its norm.
+# Prefixes of reductions and comparisons. A weight that enters only these is elementwise, as in a penalty on its norm.
 _SUMMARIES = ("reduce_", "arg", "cum", "eq", "ne", "lt", "le", "gt", "ge", "is_finite")
 
 
@@ -76,7 +79,7 @@ class Role(NamedTuple):
 class Findings(NamedTuple):
     """The roles of a loss's weights, and the doubtful cases, by the positions of the jaxpr's arguments."""
 
-    roles: dict[int, Role]  # a filter has axes whatever its kind, for an override to keep
+    roles: dict[int, Role]  # a convolution filter of any kind has its axes set, in case the kind is overridden
     doubtful_heads: list[int]  # a nonlinear function and a fixed matrix follow them, which may be a frozen layer
     doubtful_queries: list[int]  # factors of a matrix whose result weighs other activations, as attention does
 
@@ -155,7 +158,7 @@ class _Operand(NamedTuple):
     def is_fixed_layer(self) -> bool:
         """Whether this operand is a frozen dense matrix or convolution filter.
 
-        A filter of one channel is none: it blurs or pools, as the window of SSIM does.
+        A filter with one input channel does not count: it blurs or pools, as the window of SSIM does.
         """
         is_dense = bool(self.dimensions.inputs and self.dimensions.outputs) and not self.dimensions.has_one_channel
         return is_dense and self.value.source == Source.FIXED and not self.value.is_one_hot
@@ -168,8 +171,9 @@ class _WeightTracker:
         self.shapes = shapes
         # All of the following are keyed by a weight's position among the arguments.
         self.tables: dict[int, Role] = {}
-        self.matrices: dict[int, Role] = {}  # by their first product with an input
-        self.normalized: dict[int, Role] = {}  # likewise; the products before it have only estimated the norm
+        self.matrices: dict[int, Role] = {}  # the role in the first matmul with an input
+        # The role after spectral normalization, whose own matmuls only estimate the norm.
+        self.normalized: dict[int, Role] = {}
         self.factors: dict[int, Role] = {}  # weights that are multiplied by other weights
         self.merged: dict[int, Role] = {}  # the factors whose product is a layer, as that of an adapter is
         self.grouped: dict[int, Role] = {}  # filters that are no single matrix
@@ -177,11 +181,12 @@ class _WeightTracker:
         self.experts: set[int] = set()  # tables whose entries are matrices
         self.added: set[int] = set()  # weights that are added to an activation, as learned queries are
         self.feeding: set[int] = set()  # matrices whose result feeds another layer
-        self.recurrent: set[int] = set()  # they feed themselves, as a stack of layers does
-        self.transposed: set[int] = set()  # also used backwards: a power iteration feeds itself, but is no stack
+        self.recurrent: set[int] = set()  # matrices that feed themselves, as a stack of layers does
+        # Matrices that are also used transposed. In a power iteration they feed themselves without being a stack.
+        self.transposed: set[int] = set()
         self.feeding_fixed: set[int] = set()  # matrices that a nonlinearity and a fixed matrix follow
         self.last_factors: set[int] = set()  # factors of a merged layer that its input is not contracted with
-        # For those, whether a nonlinear function comes before their result first meets another activation.
+        # For each last factor, whether a nonlinear function comes before their result first meets another activation.
         self.attending: dict[int, bool] = {}
         self.lost: set[int] = set()  # weights whose axes could not be followed
         self._results: dict[tuple, list[Value]] = {}  # a cache, because nested loops repeat their bodies
@@ -271,7 +276,7 @@ class _WeightTracker:
         before, after = variable_shape(equation.invars[0]), variable_shape(equation.outvars[0])
         is_gather = equation.primitive.name == "gather"
         is_by_data = any(x.source & Source.FIXED for x in indices)
-        # One index that no data decide takes a layer from a stack.
+        # A single index that does not depend on the data selects a layer from a stack, and is not an embedding lookup.
         is_lookup = is_by_data or math.prod(variable_shape(equation.invars[1])[:-1]) > 1
         views = set()
         for view in array.views:
@@ -358,7 +363,8 @@ class _WeightTracker:
             if view.is_modulated:
                 continue
             if (num_groups := layer.dimensions.num_groups) > 1:
-                # `vmap` makes groups of stacked filters. Other groups cut across an axis, which no role can say.
+                # `vmap` turns stacked filters into a grouped convolution. In any other grouped convolution the groups
+                # divide an axis, which a `Role` cannot express.
                 stacking = [axis for axis in sorted(outputs - COPIES) if self.shapes[argument][axis] == num_groups]
                 if len(outputs) > 1 and stacking:
                     outputs -= {stacking[0]}
@@ -467,14 +473,15 @@ def _visit_outer_product(equation: Equation, operands: Sequence[_Operand]) -> Va
 
 
 def _align_with_result(value: Value, places: Sequence[int | None], new: Axes) -> Value:
-    """Move an operand's tracked axes to their places in a product's result, and fill the others with `new`."""
+    """Move an operand's tracked axes to their positions in a product's result, and fill the others with `new`."""
     return map_axes(value, lambda axes: tuple(new if d is None else axes[d] for d in places))
 
 
 def _table_axes(view: View, indexed: Axes) -> tuple[Axes, Axes]:
     """Return the axes along which an embedding table is indexed, and those of the rows that it gives.
 
-    Of two factors of a table, one has the rows that are looked up, and the other is a matrix that they enter.
+    If the table is a product of two factors, only the indexed one is a table. The other gets no axes here, because it
+    acts as a matrix on the rows.
     """
     if view.as_factor:
         summed, kept = view.as_factor

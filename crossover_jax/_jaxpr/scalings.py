@@ -1,6 +1,8 @@
-"""Finds the numbers by which a program multiplies what it computes from each argument. Only those are computed.
+"""Finds the factors by which a jaxpr scales the values that it derives from chosen arguments.
 
-The learning rate that an optimizer really applies is such a number, however the optimizer was put together.
+This recovers the learning rate that an optimizer really applies, however the optimizer was composed. The caller gives
+each chosen argument an integer *label*, which derived values inherit. The jaxpr is evaluated lazily, so only the
+factors and the predicates of conditionals are computed.
 """
 
 from collections import Counter
@@ -17,8 +19,8 @@ from crossover_jax._jaxpr.reading import Equation, Program, bodies, open_jaxpr
 class Scaling(NamedTuple):
     """A factor, such as a learning rate, by which a jaxpr multiplies a value."""
 
-    label: int  # the highest of the arguments from which the scaled value is computed
-    factor: float  # without its sign; products in a row count as one
+    label: int  # the highest label among the arguments from which the scaled value is computed
+    factor: float  # the absolute value; consecutive multiplications are merged into one factor
 
 
 class _Value(NamedTuple):
@@ -40,7 +42,7 @@ def find_scalings(program: Program, arguments: Sequence[Any], labels: Sequence[i
     """
     counts: Counter[Scaling] = Counter()
     _interpret_jaxpr(program, list(map(_as_lazy_value, arguments, labels)), counts)
-    return set(+counts)
+    return set(+counts)  # unary plus drops counts below 1: the factors that were merged into later ones
 
 
 def _as_lazy_value(array: Any, label: int | None = None) -> _Value:
@@ -64,7 +66,8 @@ def _interpret_equation(counts: Counter[Scaling], equation: Equation, *operands:
         return _interpret_jaxpr(programs[0], operands, counts)
     compute = cache(lambda: bind(equation, *(operand.compute() for operand in operands)))
     results = [lambda i=i: compute()[i] for i in range(len(equation.outvars))]
-    sources = operands[1:] if name == "select_n" else operands  # a count stays a count, whatever has chosen it
+    # A select ignores its predicate's label, so that a step counter stays unlabelled even if labelled data selects it.
+    sources = operands[1:] if name == "select_n" else operands
     labelled = [operand for operand in sources if operand.label is not None]
     label = max((operand.label for operand in labelled if operand.label is not None), default=None)
     if name != "mul" or label is None or len(labelled) == 2:
@@ -73,6 +76,7 @@ def _interpret_equation(counts: Counter[Scaling], equation: Equation, *operands:
     (scaled,) = labelled
     (number,) = (operand.compute() for operand in operands if operand.label is None)
     factor = float(np.abs(np.asarray(number)).max(initial=0)) or 1.0  # 0 masks a step, and does not scale it
+    # Merge this multiplication with the one that produced its operand.
     if scaled.scaling is not None:
         counts[scaled.scaling] -= 1
         factor *= scaled.scaling.factor

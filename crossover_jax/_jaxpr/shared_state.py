@@ -38,7 +38,7 @@ class WeightPair(NamedTuple):
     slow: int
     fast_result: int | None
     slow_result: int | None
-    step: int | None  # the argument that is the number of steps; None if the step itself restarts φ
+    step: int | None  # the position of the step counter; None if the compiled step resets φ itself
 
 
 class SyncPlan(NamedTuple):
@@ -183,9 +183,10 @@ class _Dependencies:
         return min(candidates, key=lambda position: len(alike[position]), default=None)
 
     def _may_differ(self, labels: Differs, kind: Any) -> bool:
-        """Return whether a value may differ between workers even if the argument that it copies does not.
+        """Return whether the step itself can make a value differ between workers that started with equal values.
 
-        It cannot if it comes from replicated values, and at most one per-worker argument of its shape and dtype.
+        A value stays equal if it depends only on replicated values and on at most one per-worker argument, its own
+        previous value. That argument must have the value's `kind`, a (shape, dtype) pair.
         """
         own = [self._kinds[index] for index in labels & self._own]
         return bool(labels & self._axes) or own not in ([], [kind])
@@ -196,13 +197,14 @@ class _Dependencies:
         """Compute the dependencies of an equation's results, and record the equation if it is a marker."""
         mark, primitive = _jit_name(equation), equation.primitive.name
         if mark == marks.SUCCESSORS:
-            return operands[1::2]
+            return operands[1::2]  # the operands alternate (new, old), and each new value takes the old one's labels
         if mark in (marks.HIGHEST, marks.AGREED, marks.RESTARTED):
             self._visits.append((equation, operands))
             return operands[len(operands) - len(equation.outvars) :]
         if primitive in _UNCHANGED or bodies(equation):
             return default()
-        # A choice keeps equal values equal if all workers choose alike.
+        # Computing on per-worker arguments may make workers differ. A copy cannot, and a select can only through its
+        # predicate.
         deciding = {"copy": (), "select_n": operands[:1]}.get(primitive, operands)
         more: set[Any] = {_COMPUTED}
         if any(not self._own.isdisjoint(labels) for labels in deciding):

@@ -26,14 +26,15 @@ def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int])
     if not axes:
         return jax.make_jaxpr(function)(*args)
     mesh = AbstractMesh((*axes.values(),), (*axes,))
-    # Only `shard_map` makes axes manual, by which an exchange tells a mesh from `vmap`. Without replication types, as
-    # in `per_worker`, a trace has no casts between them.
+    # An exchange recognizes a mesh by its manual axes, which only `shard_map` creates. As in `per_worker`,
+    # `check_vma=False` keeps casts between varying and replicated types out of the jaxpr.
     on_mesh = jax.shard_map(function, mesh=mesh, in_specs=P(), out_specs=P(), check_vma=False)
-    # A mesh of the caller's (`set_mesh`) would be refused. What only repairs a state is no part of a step's costs.
+    # The caller's `set_mesh` is suspended, because it would conflict with this mesh. Markers are turned off, because
+    # resynchronizing a state is not part of a step's normal cost.
     with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), set_temporarily(marks.ARE_NEEDED, False):
         outer = jax.make_jaxpr(on_mesh)(*jax.tree.map(_unsharded_shape, args))
     (eqn,) = outer.eqns
-    # What the function closes over enters the body as arguments, which the outer jaxpr alone knows to be constants.
+    # `shard_map` passes closed-over arrays to its body as arguments. Turn them back into constants.
     values = dict(zip(open_jaxpr(outer).constvars, outer.consts, strict=True))
     held = {v: values[o] for v, o in zip(eqn.params["jaxpr"].invars, eqn.invars, strict=True) if o in values}
     free = [v for v in eqn.params["jaxpr"].invars if v not in held]

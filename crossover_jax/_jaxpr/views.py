@@ -1,5 +1,8 @@
 """Follows the axes of an argument through the equations that only rearrange or rescale it.
 
+Here an *axis* belongs to the original argument, a weight, and a *dimension* to a value that is computed from it. A
+`View` maps dimensions to axes.
+
 `deprecated/first_roles_by_use.py` relies on `follow_operation` and `follow_gather` to give stored runs their roles.
 """
 
@@ -13,7 +16,7 @@ Axes = frozenset[int]
 NO_AXES: Axes = frozenset()
 COPIES: Axes = frozenset({-1})  # marks a dimension along which the argument is repeated
 
-# They leave every dimension where it is.
+# Primitives that leave every dimension where it is.
 _IN_PLACE = (
     *("add", "add_any", "sub", "mul", "div", "rem", "max", "min", "clamp", "select_n", "neg", "abs", "sign"),
     *("pow", "integer_pow", "square", "sqrt", "rsqrt", "exp", "exp2", "expm1", "log", "log1p", "logistic", "erf"),
@@ -22,7 +25,7 @@ _IN_PLACE = (
     *("sharding_constraint", "reshard", "mesh_cast", "device_put", "layout_constraint", "pvary", "psum"),
     *("slice", "dynamic_slice", "split", "rev", "pad", "concatenate", "tile"),
 )
-_UPDATING = ("scatter", "dynamic_update_slice")  # some values, such as the row of a padding token
+_UPDATING = ("scatter", "dynamic_update_slice")  # these overwrite some entries, such as the row of a padding token
 _JOINING = ("concatenate", "pad", "tile")
 
 
@@ -31,7 +34,7 @@ class View(NamedTuple):
 
     argument: int
     axes: tuple[Axes, ...]  # for each dimension of the value, the argument's axes that it is made of
-    is_looked_up: bool = False  # indices have chosen the part
+    is_looked_up: bool = False  # the value was selected by indices, as in an embedding lookup
     is_modulated: bool = False  # activations have changed its values
     is_normalized: bool = False  # it has been scaled by a result of its own products, as by spectral normalization
     as_factor: tuple[Axes, Axes] | None = None  # after a product with another weight: the summed axes, and the kept

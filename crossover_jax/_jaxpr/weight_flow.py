@@ -21,7 +21,8 @@ _NONLINEAR = (
 class Source(enum.IntFlag):
     """What a value is computed from. `|` gives the source of a result.
 
-    A trace does not tell a batch from a frozen matrix, and either may be an argument or a constant. So all are fixed.
+    FIXED covers both batches and frozen weights. A jaxpr cannot distinguish them, because either may be an argument or
+    a constant.
     """
 
     NOTHING = 0  # only scalars, positions and random numbers
@@ -37,12 +38,12 @@ class Value(NamedTuple):
     source: Source = Source.NOTHING
     views: frozenset[View] = frozenset()  # the weights of which it is a rearranged or rescaled copy
     passed: frozenset[int] = frozenset()  # the matrices that it has come through
-    activated: frozenset[int] = frozenset()  # those of them that a nonlinear function has followed
-    adapters: frozenset[int] = frozenset()  # those of them that add to a fixed layer
+    activated: frozenset[int] = frozenset()  # the subset of `passed` that a nonlinearity has followed
+    adapters: frozenset[int] = frozenset()  # the subset of `passed` that is added to a frozen layer, as LoRA is
     is_after_fixed_layer: bool = False
     is_one_hot: bool = False
     is_gate: bool = False  # the result of a softmax or a sigmoid
-    remainders: frozenset[View] = frozenset()  # what the last product has left of weights (`mixtures.py`)
+    remainders: frozenset[View] = frozenset()  # the weights' axes that the last matmul kept (`mixtures.py`)
     terms: "tuple[tuple[Value, Shape], ...]" = ()  # the operands of a `mul`, which a sum may turn into a matmul
 
     @property
@@ -59,7 +60,7 @@ class Value(NamedTuple):
 def classify_argument(variable: Any) -> Value:
     """Return the abstract value of an argument that is no weight: fixed data, unless it is a random key.
 
-    So a weight with noise stays a weight.
+    Keys are excluded so that a weight with added noise still counts as a pure weight.
     """
     return Value(Source.NOTHING if is_key(variable.aval) else Source.FIXED)
 
@@ -67,7 +68,7 @@ def classify_argument(variable: Any) -> Value:
 def classify_constant(array: Any, variable: Any) -> Value:
     """Return the abstract value of a constant: fixed data if it is a floating-point array, or else nothing.
 
-    Integers and flags count as positions: a loop takes layers from a stack by them.
+    Integer and boolean constants are not data, because a loop may use them to select layers from a stack.
     """
     del array
     if math.prod(variable_shape(variable)) <= 1 or not travels(variable.aval):
@@ -110,7 +111,10 @@ def map_axes(value: Value, change: Callable[[tuple[Axes, ...]], tuple[Axes, ...]
 
 
 def ignore_scales(equation: Equation, operands: Sequence[Value]) -> list[Value]:
-    """Forget the origin of operands that only scale a weight: scalars, and results of the weight itself."""
+    """Replace the operands that only rescale a weight by empty abstract values, so that it stays a weight.
+
+    Such operands are scalars, and activations that come from the weight itself, as in spectral normalization.
+    """
     weights = {view.argument for x in operands if x.is_weight for view in x.views if is_plain_matrix(view)}
     if not weights:
         return list(operands)
@@ -136,7 +140,7 @@ def propagate_operation(equation: Equation, operands: Sequence[Value], views: Se
     name = equation.primitive.name
     arrays = [i for i, x in enumerate(equation.invars) if math.prod(variable_shape(x)) > 1]
     value = merge_operands(operands)
-    # A weight that is repeated along a fixed array is added to, or multiplies, a batch.
+    # If the weights are broadcast against a fixed array, that array is a batch, and they act as its biases or gains.
     meets_batch = any(operands[i].source == Source.FIXED for i in arrays) and not any(
         is_plain_matrix(v) for _, v in views
     )

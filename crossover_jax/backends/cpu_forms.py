@@ -17,11 +17,12 @@ from jax import lax
 
 from crossover_jax._jaxpr.by_platform import Form, by_platform
 
-LARGEST_INDEX = np.iinfo(np.int32).max  # of an element of an array, where JAX is not told to use 64 bits
+LARGEST_INDEX = np.iinfo(np.int32).max  # the largest array index without `jax_enable_x64`
 
-# A concatenation of more operands copies memory. One of fewer is fused, and looks for the operand of each element.
+# XLA:CPU fuses a concatenation of up to this many operands, and then searches for the operand of each element. With
+# more operands it copies whole blocks of memory.
 MAX_FUSED_OPERANDS = 8
-NUM_GROUPS = 12  # in which many operands are concatenated
+NUM_GROUPS = 12  # the branching factor of a tree of concatenations
 
 
 def concatenate(vectors: Sequence[jax.Array]) -> jax.Array:
@@ -116,7 +117,7 @@ def _next_leaf(
 ) -> tuple[jax.Array, jax.Array]:
     """Return the array of this shape at offset `start` of the vector, and the offset after it."""
     size = math.prod(shape)
-    # The remainder changes no offset, but XLA:CPU does not copy it into the kernels that read it, as it would a sum.
+    # `rem` never changes the offset. It only stops XLA:CPU from copying the sum into every reader's kernel.
     return lax.dynamic_slice(vector, (start,), (size,)).reshape(shape), lax.rem(start + size, limit)
 
 
@@ -164,7 +165,8 @@ def largest_magnitudes(rows: jax.Array) -> jax.Array:
 
 
 def _largest_magnitudes_on_cpu(rows: jax.Array) -> list[jax.Array]:
-    # Magnitudes are in the order of their bits. As in `_is_finite_on_cpu`, a reduction of two values stores nothing.
+    # Non-negative floats are ordered like their bits as integers. The operand is passed twice because XLA:CPU needs no
+    # temporary array for a reduction of two operands (see `_is_finite_on_cpu`).
     bits = lax.bitcast_convert_type(jnp.abs(rows), jnp.dtype(f"int{8 * rows.dtype.itemsize}"))
     zero = np.zeros((), bits.dtype)
     largest, same = lax.reduce(
@@ -186,7 +188,7 @@ def all_finite(leaves: Sequence[jax.Array]) -> jax.Array:
 
 
 def _all_finite(*leaves: jax.Array) -> list[jax.Array]:
-    # No maximum: that of a sharded leaf is an all-reduce, and NCCL's drops a NaN.
+    # Do not test the maximum, as on TPUs: for a sharded leaf it is an all-reduce, and NCCL's maximum drops NaNs.
     return [jnp.stack([_is_finite(leaf) for leaf in leaves]).all()]
 
 
@@ -210,6 +212,7 @@ def _all_finite_on_cpu(*leaves: jax.Array) -> list[jax.Array]:
 
 @jax.jit
 def _is_finite_on_cpu(leaf: jax.Array) -> jax.Array:
+    """Return whether all of a leaf's values are finite, as an array of shape `[1]`."""
     mesh = jax.typeof(leaf).sharding.mesh
     may_be_sharded = any(size > 1 for name, size in mesh.shape.items() if name not in mesh.manual_axes)
     if may_be_sharded or mesh.explicit_axes or jnp.iscomplexobj(leaf):

@@ -1,8 +1,8 @@
 """Keeps the messages of CPU hosts in one order. Gloo matches them by their order alone.
 
-XLA:CPU starts collectives in the same order on all hosts, but takes a conditional for started before it has come to the
-collective inside. So those of independent conditionals can meet the wrong partner: a process aborts if their sizes
-differ, and else gets other values without any error.
+XLA:CPU starts collectives in the same order on all hosts, but it counts a conditional as started before the collective
+inside has started. So hosts can mismatch the collectives of two independent conditionals. If their sizes differ, a
+process aborts. Otherwise it silently receives the wrong values.
 
 Gossip gives the same bits in one CPU process as in two. AllReduce and local SGD do not, because Gloo sums in another
 order. Workers on a mesh differ in the last digits from simulated ones.
@@ -43,8 +43,9 @@ def may_swap_by_sum() -> bool:
 class InTurn:
     """Makes exchanges run one after the other on CPU hosts: call each as `in_turn(function, tree, *args)`.
 
-    An optimization barrier is gone before the program runs. So the tree is made to depend on the earlier results, by a
-    condition that always holds. Without conditionals, and on other devices, nothing is added to the program.
+    An optimization barrier would not help, because XLA removes it before the program runs. So the tree is made to
+    depend on the earlier results, by a condition that always holds. Without conditionals, and on other devices, nothing
+    is added to the program.
     """
 
     def __init__(self, has_conditionals: bool = True):
@@ -57,7 +58,7 @@ class InTurn:
             return function(tree, *args)
         result = function(jax.tree.map(self._delay, tree), *args)
         for leaf in filter(_is_sent, jax.tree.leaves(result)):
-            is_there = jnp.all((leaf == leaf) | jnp.isnan(leaf))
+            is_there = jnp.all((leaf == leaf) | jnp.isnan(leaf))  # always true, but it depends on the leaf
             self._has_ended = is_there if self._has_ended is None else self._has_ended & is_there
         return result
 

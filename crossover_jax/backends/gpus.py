@@ -2,6 +2,10 @@
 
 Left alone, XLA fuses the packing with the optimizer's update, expects a message to be as fast as inside a data centre,
 allows one collective in flight, and queues all collectives on one stream (tests/backends/test_gpu_overlap.py).
+
+An algorithm wraps its exchange in `beside_gradient`, which creates a *token*: a boolean that is always true but depends
+on the gradient. `send_early` puts each collective on a separate stream, and makes its result depend on the token, so
+that XLA waits for messages only after the gradient. `JitWithOverlap` adds the compiler options that this needs.
 """
 
 import contextvars
@@ -30,7 +34,7 @@ OPTIONS = {
     "xla_gpu_enable_latency_hiding_scheduler": True,
     # No attribute of one permute does this: XLA:GPU ignores `scheduler_hint` and `latency_metadata` there.
     "xla_gpu_experimental_collective_start_as_early_as_possible": True,
-    # A loop runs under messages only if the limit has room for its own collectives too.
+    # A loop can overlap with messages only if the limit has room for its own collectives too.
     "xla_gpu_experimental_parallel_collective_overlap_limit": 64,
 }
 if jax.__version_info__ >= (0, 11, 1):
@@ -38,23 +42,25 @@ if jax.__version_info__ >= (0, 11, 1):
     OPTIONS["xla_gpu_experimental_scheduler_memory_fencing_threshold_bytes"] = -1
 STREAM_ATTRIBUTE = "_xla_stream_annotation"
 STREAM = "1"  # stream 0 has the gathers of FSDP, which must not queue behind a slow link
-# NCCL may hang unless all GPUs launch the collectives of two streams in one order. From 2.26 on, this sees to it.
+# NCCL may hang unless all GPUs launch the collectives of two streams in one order. This environment variable enforces
+# that order, from NCCL 2.26 on.
 LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
 SINGLE_COLLECTIVE_ADVICE = (
     "Use one `crossover` or `crossover_sgd` with `all_pairs=True`. In the trainer, take --algorithm=crossover_overlap "
     "with at most 128 workers. A stored run needs --allow_config_change=crossover_overlap.all_pairs, or "
     "crossover.all_pairs for that algorithm."
 )
-# Longer than any packing, for both of XLA's cost models. That of H100s reads a stated time, the other counts kernels.
+# The fake delay of `with_late_batch`, which must exceed the time to pack a message in both of XLA's cost models. The
+# model for H100s reads the annotated latency, and the other counts kernels.
 DELAY_NANOSECONDS = 10**10
-DELAY_KERNELS = 32  # an even number
+DELAY_KERNELS = 32  # must be even, because each kernel negates the token
 
 
 class _Overlap(NamedTuple):
     """The token that delays the wait for messages until the gradient is complete."""
 
     token: jax.Array
-    trace: Any  # that the token belongs to
+    trace: Any  # the JAX trace in which the token is valid
 
 
 _OVERLAP: contextvars.ContextVar[_Overlap | None] = contextvars.ContextVar("overlap", default=None)
@@ -97,7 +103,7 @@ class JitWithOverlap:
     def __init__(self, jit: Callable[..., Any], options: dict[str, Any]):
         self._plain = jit()
         self._with_options = jit(compiler_options=options)
-        self._chosen: Any = None  # by the first call
+        self._chosen: Any = None  # one of the two jitted functions, set by the first call
         self.eval_shape = self._plain.eval_shape
 
     def __call__(self, *args: Any, **kwargs: Any) -> PyTree:
@@ -154,9 +160,9 @@ def warn_of_queued_messages(step: Program) -> None:
 def with_late_batch(step: Program, arguments: list[jax.Array], num_own: int) -> list[jax.Array]:
     """Add a pretended delay to the batch of an overlapping step, so that XLA schedules its messages first.
 
-    Of two collectives, the scheduler starts that one first whose operand it expects first, and it takes loops to be
-    quick. So the all-reduce after a scanned gradient would come before a message that must be packed.
-    The batch is what the step does not return, among its first `num_own` arguments.
+    The scheduler starts collectives in the order in which it expects their operands, and it assumes that loops are
+    fast. So the all-reduce after a scanned gradient would come before a message that must be packed.
+    The first `num_own` arguments are per-worker. One of them counts as a batch if no result has its type.
     """
     if not _is_tracing_for_gpus() or not _sends_early(step):
         return arguments
@@ -177,7 +183,7 @@ def add_barrier(tree: PyTree) -> PyTree:
     """Put the arrays of a tree behind an optimization barrier, on GPUs.
 
     XLA fuses the readers of an array, so without it the packing would wait for the other readers.
-    Both the exchange and the optimizer need one: a change of layout may come to stand in front of either.
+    Both the exchange and the optimizer need a barrier, because XLA may insert a layout change before either.
     """
     if not _is_tracing_for_gpus():
         return tree
@@ -214,7 +220,7 @@ def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: Py
 def gradient_token() -> jax.Array | None:
     """Return a value that is always true but depends on the gradient; None outside an overlapped exchange."""
     overlap = _OVERLAP.get()
-    if overlap is None or overlap.trace != current_trace():  # the cache of an inner `jit` would keep it
+    if overlap is None or overlap.trace != current_trace():  # the token would leak into an inner `jit`'s cache
         return None
     return overlap.token
 

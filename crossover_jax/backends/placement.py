@@ -19,7 +19,7 @@ from crossover_jax._jaxpr.tracing import is_tracing
 def without_set_mesh() -> contextlib.AbstractContextManager[Any]:
     """Return a context that suspends the caller's `jax.set_mesh`.
 
-    Under it, JAX refuses arrays that were moved to a mesh of automatic axes.
+    While a mesh is set, JAX refuses arrays that were moved to a mesh of automatic axes.
     """
     if jax.sharding.get_abstract_mesh().empty or is_tracing():
         return contextlib.nullcontext()

@@ -39,7 +39,7 @@ class Routes(NamedTuple):
 
     sources: Int[np.ndarray, "messages workers"]  # from whom each worker receives
     segments: Int[np.ndarray, "period rows"]
-    slots: Int[np.ndarray, "period rows peers"]  # numbered through all messages
+    slots: Int[np.ndarray, "period rows peers"]  # slot indices, counted across all messages
     share: float  # the mixing weight of each peer
 
 
@@ -49,6 +49,7 @@ def find_routes(pool: Pool, cut: Cut, table: Table) -> Routes | None:
     num_workers, share = pool.num_workers, pool.share[:, 1:]
     if not cut.is_equal or cut.by_rows or np.unique(share).size != 1 or not pool.keeps_agreement:
         return None
+    # Every step must use the same rounds, in any order.
     if not rounds.size or (np.sort(table, axis=1) != np.sort(table[0])).any():
         return None
     permutations = pool.receive_from[rounds].reshape(-1, num_workers)
@@ -56,6 +57,7 @@ def find_routes(pool: Pool, cut: Cut, table: Table) -> Routes | None:
     if len(sources) != num_workers - 1 or (counts != counts[0]).any():
         return None
     workers = np.arange(num_workers)
+    # Every worker must receive exactly one message from every other.
     if (np.sort(np.vstack([workers, sources]), axis=0) != workers[:, None]).any():
         return None
     segments = np.nonzero(table >= 0)[1].reshape(len(table), -1)

@@ -1,9 +1,10 @@
 """Encodes, checks and averages DiLoCo's pseudo-gradients, here called *changes*.
 
-These are pure functions of messages, which collectives or sockets may carry.
+The functions here do not communicate, so their messages can be sent by collectives or over sockets.
 
-Each of n owners has one row of the values. A worker encodes its change, and sends row j to owner j. The owner averages
-what it gets, and sends that mean to all.
+Leaves are concatenated into *buckets*, and each bucket is split into n equal *rows*. Worker j is the *owner* of row j.
+Every worker encodes its change and sends row j to owner j. Each owner averages the rows that it receives, and sends the
+mean to all workers.
 
 >>> changes = [[jnp.array([1.0, -1.0, 2.0, 2.0])], [jnp.array([3.0, -3.0, 4.0, 4.0])]]  # two workers with one leaf
 >>> codec = Codec(changes[0], num_owners=2, wire=Wire("int2"))
@@ -27,7 +28,7 @@ from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
 from crossover_jax.exchange.means import BUCKET_BYTES, group_into_buckets
 from crossover_jax.exchange.wire import Seams, Wire, find_seams
 
-Rows = list[Array]  # `[rows, length]` for each bucket of leaves; the last axis alone for one row
+Rows = list[Array]  # one array per bucket: `[rows, length]`, or `[length]` for a single row
 NORM_BYTES = 2  # each message of a change ends with its norm, as a bfloat16
 LEAST_RATIO = 16  # a rejected norm is more than this multiple of the median
 HARMLESS_SHARE = 0.01  # a change below this share of the outer parameters' norm is never rejected
@@ -48,7 +49,7 @@ class Codec:
     Args:
       leaves: arrays or their shapes, in float32 or wider.
       num_owners: the number of rows.
-      wire: the encoding. Leaves that it does not narrow are sent as they are.
+      wire: the encoding. Leaves that it would not make smaller are sent unquantized.
     """
 
     def __init__(self, leaves: Sequence[Any], num_owners: int, wire: Wire):
@@ -72,7 +73,7 @@ class Codec:
         rows = []
         for bucket in self._buckets:
             values = concatenate([leaves[i].reshape(-1) for i in bucket.leaves])
-            # Padding with zeros would cost its block a magnitude.
+            # With `keeps_zeros`, a block that contains a zero spends a quantization level on it. So avoid zeros.
             padding = jnp.finfo(values.dtype).tiny if self._wire.keeps_zeros else 0
             missing = self.num_owners * bucket.row.size - values.size
             rows.append(jnp.pad(values, (0, missing), constant_values=padding).reshape(self.num_owners, -1))
@@ -125,8 +126,9 @@ class Codec:
 def encode_change(codec: Codec, change: Rows, norm: Array | None = None) -> tuple[UInt8[Array, "owners bytes"], Rows]:
     """Quantize a pseudo-gradient into one message per worker. Returns the messages and their decoded values.
 
-    Each message ends with `norm`, if one is given. That should be of the change of the whole model, also if only a
-    segment is sent: a part may be rare rows, which one worker alone has changed.
+    Each message ends with `norm`, if one is given. Pass the norm over the whole model, even if only a segment is sent.
+    A segment may hold rarely used rows that only one worker has changed, which would make that worker look like an
+    outlier.
     """
     owners = jnp.arange(codec.num_owners)
     messages = lax.optimization_barrier(jax.vmap(codec.encode)(change, owners))  # or XLA:CPU encodes again to decode
@@ -157,7 +159,7 @@ def average_changes(
       messages: for this owner, from `encode_change`.
       owner: the index of this owner's row.
       is_accepted: which changes count, as `accept_by_norm` gives it. None: all.
-      own: its place among the senders and its own row, which does not travel and so need not be quantized.
+      own: the owner's index among the senders, and its own row, which is not sent and so stays unquantized.
       shares: the weights of the changes in the mean, in place of `is_accepted`. None: equal ones.
     """
     changes = jax.vmap(codec.decode, in_axes=(0, None))(messages, owner)
@@ -189,9 +191,10 @@ def accept_by_norm(
 
     A norm may be up to 16 times the median, or up to four times what was usual before.
 
-    The median alone would refuse a worker that still learns while its peers have converged. Its earlier changes are in
-    the outer momentum, at 1/n of their norm; `momentum_norm` is infinite if they are unknown. This second bound is at
-    least 1 % of the weights' norm, and at most four times that norm.
+    The median alone would refuse a worker that still learns while its peers have converged. So the usual norm is
+    estimated as n times `momentum_norm`, because the outer momentum holds 1/n of each worker's earlier changes. Pass
+    infinity if that history is unknown. This second bound is at least 1 % of the weights' norm, and at most four times
+    that norm.
 
     With n > 16 workers the median's factor is n: a healthy worker that balances all others has n − 1 times their norm.
     Workers without any change do not lower the median.

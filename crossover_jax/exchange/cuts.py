@@ -18,10 +18,11 @@ from crossover_jax._base.leaves import PyTree, drop_static_leaves, flatten, trav
 class Packing(NamedTuple):
     """The layout of one dtype's leaves in segments.
 
-    Some leaves are packed in one vector, in this order, and cut at `bounds`. Others are cut as they are.
+    The leaves whose indices are in `leaves` are concatenated in that order, and the vector is cut at `bounds`. The
+    leaves in `split` are sliced directly, without packing (`by_rows`).
 
     `bounds` has one entry more than there are segments. The last bound may lie beyond the last element: the rest is
-    padding. Each entry of `split` is a leaf, a dimension, and the length of a segment's part in it.
+    padding. Each entry of `split` is (leaf index, sliced dimension, length of one segment's slice).
     """
 
     leaves: tuple[int, ...]
@@ -64,7 +65,8 @@ class Cut:
     def packings(self, names: Sequence[str], leaves: Sequence[Any], *, is_part: bool = False) -> list[Packing]:
         """Lay the leaves out in segments, and return one layout per dtype.
 
-        Raises `ValueError` if a whole tree has fewer elements than there are segments.
+        Raises `ValueError` if there are fewer elements than segments, unless `may_pad` is set or `is_part` says that
+        the leaves are only a subset of the model.
         """
         sizes = [math.prod(np.shape(leaf)) for leaf in leaves]
         total = sum(sizes)
@@ -195,7 +197,8 @@ def by_rows(num_segments: int, *, align: int = 1024) -> Cut:
 def by_module(tree: PyTree, depth: int | Callable[[str], str] = 1) -> Cut:
     """Cut the model at module boundaries: the parameters of one module, `depth` levels down, are sent together.
 
-    Levels count from where the names part: "params/Dense_0/kernel" and "params/Dense_1/kernel" are two segments.
+    Levels count from the first at which names differ: "params/Dense_0/kernel" and "params/Dense_1/kernel" are two
+    segments.
 
     Args:
       tree: the tree to be sent, as one worker's arrays or shapes.

@@ -1,9 +1,10 @@
 """Computes gossip between workers in one process, on one device or on devices that several workers share.
 
-They give the values of `lowering`, but their cost is the passes over memory, not the bytes of messages. So they work on
-*runs*, the parts of a leaf that lie in one segment. Floats are averaged run by run, without packing. For integers, runs
-are packed once for all rounds, with zeros between them so that no two share a block, and no round has to find
-the boundaries of leaves.
+This fast path gives the same values as `lowering`. Within one process, the cost is the number of passes over memory and
+not the size of messages. So it works on *runs*: a run is the part of one leaf that lies in one segment.
+
+With floating-point messages, each run is averaged directly, without packing. With int8 or int4, the runs are packed
+once for all rounds, and padded so that no two share a quantization block. No round then has to handle leaf boundaries.
 """
 
 import itertools
@@ -24,7 +25,7 @@ from crossover_jax.exchange.wire import BLOCK, Wire
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
 
-SMALLEST_MEAN_LEAF = 4 * BLOCK  # with smaller leaves, zeros and kernels cost more than packing does
+SMALLEST_MEAN_LEAF = 4 * BLOCK  # below this mean leaf size, padding and extra kernels cost more than packing
 
 
 class Run(NamedTuple):
@@ -77,7 +78,7 @@ def exchange(
             segments, sizes = _pack_in_own_blocks(parts, runs, cut.num_segments)
             for step in steps:
                 segments = mix_segments(segments, step)
-            parts = unpack(segments.reshape(-1), [(size,) for size in sizes])[1::2]
+            parts = unpack(segments.reshape(-1), [(size,) for size in sizes])[1::2]  # drop the paddings
         else:
             for row in (row_at(table, step) for step in steps):
                 parts = [mix(part, row[run.segment]) for part, run in zip(parts, runs, strict=True)]

@@ -43,7 +43,7 @@ def is_due(step: Step, every: int) -> bool | None:
     if isinstance(step, int | np.integer):
         return bool(step % every == every - 1)
     position = _POSITION.get()
-    # It must be the very step that `period` gave: nothing is known about a step that was computed from it.
+    # Compare by identity: the position holds for the tracer that `period` passed in, not for values derived from it.
     if position is None or step is not position.step or every % position.length:
         return None
     if position.is_last and every != position.length:  # only the running program knows which period this is
@@ -69,7 +69,7 @@ def apply_every(
     step, sealed = (
         same_on_all_workers(step),
         wrap_static_leaves(tree),
-    )  # functions in Equinox modules are no leaves for JAX
+    )  # `lax.cond` would reject the functions in Equinox modules
     # Both branches must have the same type, and what an exchange returns varies between workers.
     for name in all_axes(axis):
         sealed = jax.tree.map(lambda x, name=name: vary(x, name), sealed)

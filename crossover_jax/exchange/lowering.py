@@ -4,6 +4,10 @@
   segments that it carries.
 * By switch: each segment chooses its permute in a `lax.switch`.
 * By index: one device holds all workers, and reads what they would send.
+
+Throughout, `arrays` are the packed parameters, and `pieces` says where each is cut into segments. `p` is a round of the
+pool. A `row` of the table holds each segment's round at one step, or −1 if it is not sent. `share` holds the mixing
+weights, the worker's own first. Q is the quantizer, or `wire`.
 """
 
 import math
@@ -32,9 +36,10 @@ def row_at(table: np.ndarray, step: Any) -> Array:
     return jnp.asarray(table)[step % len(table)]
 
 
-# How the arrays of an exchange are cut: for each, the dimension, and the bounds along it: [segments + 1].
+# For each array: (the dimension along which it is cut, the `num_segments + 1` bounds of its segments).
 Pieces = Sequence[tuple[int, tuple[int, ...]]]
-# A channel: a round and the segments that travel on it, (first, count); traced if the table decides at run time.
+# For each channel: (its round, the ranges of segments that it carries). A range is (first segment, count), and its
+# first segment is traced if the table is read at run time.
 Channels = Sequence[tuple[int, Sequence[tuple[Any, int]]]]
 # Returns the quantizer for a message of these segments.
 MakeWire = Callable[[Sequence[tuple[Any, int]]], Wire]
@@ -55,7 +60,7 @@ def make_message_wire(
         for i, (x, (d, bounds)) in enumerate(zip(arrays, pieces, strict=True)):
             ranges = [_segment_range(bounds, s, count) for s in ([first] if is_static else range(len(bounds) - 1))]
             size = ranges[0][1] * math.prod(x.shape[:d] + x.shape[d + 1 :])
-            # Two segments have a seam between them also if they are adjacent, because a traced table cannot tell.
+            # Every segment starts a new scale, even after an adjacent one: with a traced step, adjacency is unknown.
             boundaries = (*starts, *bounds) if i == 0 and starts else ()
             inside = [
                 [offset + p - start for p in boundaries if start < p < start + length] for start, length in ranges
@@ -328,7 +333,7 @@ def average_rounded(
     """Average a worker's values with its peers' quantized messages, in a round that is chosen at run time."""
     sent = message.values_like(x) if is_rounded else x
     terms = peer_values = [each.values_like(x) for each in received]
-    # XLA copies the average into each leaf's kernel, so what is constant here shortens the compilation of all.
+    # XLA copies the average into each leaf's kernel, so constant mixing weights save compile time for every leaf.
     if (pool.share != pool.share[:1, :, :1]).any():
         share = jnp.asarray(pool.share, widened(x.dtype))[jnp.maximum(round_, 0), :, lax.axis_index(axis)]
     else:
@@ -377,9 +382,9 @@ def is_sent_as_sums(sources: Sequence[int]) -> bool:
 
 def permute(message: Array, axis: str, sources: list[int]) -> Array:
     """Send a message so that worker i receives that of worker `sources[i]`."""
-    # Fixed points are pairs too: vmap refuses partial permutations, and on GPUs partial ones can hang.
+    # Include workers that send to themselves: vmap refuses partial permutations, and on GPUs partial ones can hang.
     pairs = [(j, i) for i, j in enumerate(sources)]
-    # No integer holds a complex number's bits, and JAX has no sums over groups where it checks types.
+    # The swap cannot bitcast complex numbers to integers, and JAX has no grouped `psum` under `check_vma=True`.
     if not is_sent_as_sums(sources) or jnp.iscomplexobj(message) or checks_types(axis):
         return lax.ppermute(message, axis, pairs)
 
@@ -414,7 +419,7 @@ def _keep_agreed(mixed: Array, x: Array, sent: Array, received: list[Array], poo
 def _select_value(condition: Array, x: Any, mixed: Array) -> Array:
     """Select like `jnp.where`, but always with the derivative of `mixed`.
 
-    Workers with equal values depend on each other too.
+    The average depends on the peers even where their values are equal, so gradients must still reach them.
     """
     return jnp.where(condition, x, mixed)
 

@@ -1,4 +1,7 @@
-"""Averages over all workers: by an all-reduce, or with quantized messages by an all-to-all and an all-gather."""
+"""Averages over all workers: by an all-reduce, or with quantized messages by an all-to-all and an all-gather.
+
+`parts` are one device's pieces of the leaves. Small ones are concatenated into *buckets*, which share a collective.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -30,7 +33,8 @@ def means(parts: list[Array], axis: str) -> list[Array]:
 def rounded_means(parts: list[Array], axis: str, wire: Wire) -> list[Array]:
     """Average arrays over all workers with quantized messages.
 
-    Returns each array after the exchange, followed by each array's quantized mean.
+    Returns one list of twice the length of `parts`: this worker's new values, followed by the quantized means. Only the
+    means are equal on all workers, because the new values keep each worker's quantization error.
     """
     # A simulation has the same buckets as a mesh, because they decide which values share a scale.
     pairs = _map_buckets(lambda x, starts: _rounded_mean(x, starts, axis, wire), parts, BUCKET_BYTES)
@@ -122,7 +126,8 @@ def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire) -> tupl
     sent = lax.optimization_barrier(encode(rows, seams))  # or XLA:CPU encodes again for `decode(sent)`
     exact = add_rows(decode_own(lax.all_to_all(sent, axis, 0, 0)) / n)
     mean = decode(lax.all_gather(own.encode(exact.astype(leaf.dtype)), axis), seams)
-    # The second rounding costs all n workers the same. The one that made it takes all of that, so the sum is kept.
+    # Quantizing a row's mean gives all n workers the same error. The worker that averaged the row corrects its own
+    # values by n times that error, which preserves the sum over workers.
     mixed, me = rows.astype(wide) + (mean - decode(sent, seams)), lax.axis_index(axis)
     mixed = mixed.at[me].add(n * (exact - mean[me]))
     return tuple(y.reshape(-1)[: leaf.size].reshape(leaf.shape).astype(leaf.dtype) for y in (mixed, mean))

@@ -48,8 +48,9 @@ class Mix:
     axis: Axis | None = None  # None: the axis that names the workers
     leaves: Leaves = None  # chooses the leaves that are sent
     specs: PyTree = None  # how leaves are sharded inside a worker
-    can_overlap: bool = True  # compiles without a conditional, which nothing can overlap
-    stays: Callable[[PyTree, Step], PyTree] | None = None  # which elements are not sent at a step; None: none ever
+    can_overlap: bool = True  # False if it compiles to a conditional, which cannot overlap with compute
+    # Returns a mask of the elements that are not sent at a step. None if every step sends all chosen leaves.
+    stays: Callable[[PyTree, Step], PyTree] | None = None
     wires: tuple[str | None, ...] = ()  # dtypes of messages; None: that of the leaves
     # An alternative to `function` that also returns a mean of the tree, bitwise equal on all workers.
     with_mean: Callable[[PyTree, Step], tuple[PyTree, PyTree]] | None = None
@@ -97,7 +98,7 @@ def gossip(
     It computes x_i <- Σ_j W[i, j] x_j, with W = pool.matrix(round).
 
     Args:
-      pool: who receives from whom; it must be row-stochastic (see `push_sum` for those that do not).
+      pool: who receives from whom; it must be row-stochastic (see `push_sum` for pools that are not).
       cut: which elements are sent together.
       table: at step t segment s takes round `table[t % period, s]` of the pool; −1 leaves it unsent, bit for bit. Or a
         function `(num_segments, pool_size) -> table`, such as `topology.rotate`.
@@ -150,15 +151,17 @@ def exchange(
     check_wire(wire)
     if in_flight is not None and in_flight < 1:
         raise ValueError(f"`in_flight` must be None or at least 1, got {in_flight}.")
-    # With an own share of ½ or more, rounding to nearest keeps the sign of x; below ½ only rounding toward zero does.
+    # If a worker's own mixing weight is below ½, rounding to nearest could flip the sign of a value (see `Wire`).
     coding = Wire(wire, toward_zero=bool(pool.share[:, 0].min() < 0.5))
     rounds = Rounds(pool, cut, table, axis, leaves, specs, coding, in_flight)
 
     def stays(tree: PyTree, step: Step) -> PyTree:
+        """Return a mask of the elements whose segments are not sent at this step."""
+
         def fill(arrays: list[Array], pieces: Pieces, row: Array) -> list[Array]:
             return [fill_segments(row < 0, x, d, bounds) for x, (d, bounds) in zip(arrays, pieces, strict=True)]
 
-        tree = jax.tree.map(jnp.ones_like, tree)  # leaves that are not chosen stay
+        tree = jax.tree.map(jnp.ones_like, tree)  # leaves that `leaves` excludes keep these ones, which mean "not sent"
         filled = map_packed(fill, tree, cut, axis_or_default(axis), leaves, specs, row_at(table, jnp.asarray(step)))
         return jax.tree.map(lambda x: x != 0, filled)
 
@@ -170,7 +173,7 @@ def fill_segments(values: Array, like: Array, dimension: int, bounds: tuple[int,
     values = values.astype(like.dtype)
     if bounds[-1] <= LARGEST_INDEX:
         along = jnp.repeat(values, np.diff(bounds), total_repeat_length=bounds[-1])
-    else:  # `repeat` would number the elements
+    else:  # the indices inside `jnp.repeat` would overflow int32
         along = jnp.concatenate([jnp.full(n, values[s]) for s, n in enumerate(np.diff(bounds).tolist()) if n])
     return jnp.broadcast_to(jnp.expand_dims(along, [d for d in range(like.ndim) if d != dimension]), like.shape)
 
@@ -276,6 +279,7 @@ def every(k: int, mix: AnyMix) -> Mix:
         return apply_every(k, step, mix, tree, mix.axis)
 
     def stays(tree: PyTree, step: Step) -> PyTree:
+        """Return a mask of the elements that are not sent at this step: all of them between exchanges."""
         return jax.tree.map(lambda x: x | (step % k != k - 1), _unsent_mask(mix, tree, step // k))
 
     periodic_mix = dataclasses.replace(mix, function=mix_sometimes, can_overlap=False, stays=stays, with_mean=None)
@@ -296,7 +300,8 @@ def repeat(k: int, mix: AnyMix) -> Mix:
     mix = as_mix(mix)
 
     def mix_again(tree: PyTree, step: Step) -> PyTree:
-        # TPUs keep one packing for each round: only that program has been compiled for them.
+        # Pack the tree once for all rounds. TPUs still pack in each round, the only form that has been compiled for
+        # them.
         if isinstance(mix.function, Rounds) and mesh_platform() != "tpu":
             return mix.function.at_steps(tree, [k * step + i for i in range(k)])
         in_turn = InTurn(not mix.can_overlap)
@@ -305,6 +310,7 @@ def repeat(k: int, mix: AnyMix) -> Mix:
         return tree
 
     def stays(tree: PyTree, step: Step) -> PyTree:
+        """Return a mask of the elements that none of the `k` rounds sends."""
         return _intersect_masks([_unsent_mask(mix, tree, k * step + i) for i in range(k)])
 
     return mix if k == 1 else dataclasses.replace(mix, function=mix_again, stays=mix.stays and stays, with_mean=None)
@@ -346,6 +352,7 @@ def chain(*mixes: AnyMix) -> Mix:
         return tree
 
     def stays(tree: PyTree, step: Step) -> PyTree:
+        """Return a mask of the elements that no stage sends at this step."""
         return _intersect_masks([_unsent_mask(stage, tree, step) for stage in stages])
 
     choices = [stage.leaves for stage in stages if stage.leaves is not None]

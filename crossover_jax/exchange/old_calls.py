@@ -45,7 +45,7 @@ def every(function: Function, as_mix: Function, /, k: int, mix: Any, axis: str |
 
 def fill_axis_and_specs(mix: Any, axis: str | None, specs: PyTree) -> Any:
     """Give an exchange the axis and specs that were passed beside it, unless it has its own."""
-    if mix.axis is None and axis != "worker":  # the default, which on two levels stands for both
+    if mix.axis is None and axis != "worker":  # "worker" was the default, and means both axes if there are two
         mix = dataclasses.replace(mix, axis=axis)
     if mix.specs is None:
         mix = dataclasses.replace(mix, specs=specs)

@@ -1,4 +1,7 @@
-"""Selects the leaves that are sent, and packs each device's part of them into vectors for an exchange."""
+"""Selects the leaves that are sent, and packs each device's part of them into vectors for an exchange.
+
+A *part* is the piece of a leaf that one device sends (`shards.py`). If a worker has one device, it is the whole leaf.
+"""
 
 import itertools
 from collections.abc import Callable
@@ -16,7 +19,7 @@ from crossover_jax.backends.cpu_forms import concatenate, unpack
 from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.shards import OnParts, needs_specs, on_parts
 
-Leaves = Callable[[str], bool] | None  # which leaves travel, by name; None: all that can
+Leaves = Callable[[str], bool] | None  # selects the leaves to send by name; None: all floating-point leaves
 
 
 @renamed_arguments(where="leaves")
@@ -25,7 +28,8 @@ def map_packed(
 ) -> PyTree:
     """Pack the exchanged leaves into one vector per dtype, apply `function`, and unpack the result.
 
-    The arrays of `function(arrays, pieces, *replicated)` are the packed vector, and leaves that are cut as they are.
+    It calls `function(arrays, pieces, *replicated)` once per dtype. `arrays` holds the packed vector, followed by any
+    leaves that are sliced without packing. `pieces` says where each array is cut (`Packing.pieces`).
     """
 
     def without_starts(arrays: list[Array], pieces: Any, _: tuple[int, ...], *replicated: Array) -> list[Array]:
@@ -66,7 +70,7 @@ def pack(leaves: list[Array], length: int) -> Array:
     """Concatenate the flat leaves, and pad them with zeros to `length`."""
     pieces = [x.reshape(-1) for x in leaves]
     pieces.append(jnp.zeros(length - sum(x.size for x in pieces), pieces[0].dtype))
-    return concatenate([x for x in pieces if x.size] or pieces[:1])  # XLA:CPU may end the process at an empty one
+    return concatenate([x for x in pieces if x.size] or pieces[:1])  # an empty operand can crash XLA:CPU
 
 
 def map_parts(
@@ -74,8 +78,8 @@ def map_parts(
 ) -> tuple[PyTree, ...]:
     """Apply `function(names, parts, *replicated)` to each device's shards of the leaves that are exchanged.
 
-    `function` returns the parts of `results` trees, one tree after the other. Raises `ValueError` if `leaves` chooses
-    none, and if `specs` are missing.
+    `results` is the number of trees to return. `function` returns their shards in one flat list, tree after tree.
+    Raises `ValueError` if `leaves` chooses none, and if `specs` are missing.
     """
     names, values, treedef = flatten(tree)
     sent = sent_leaf_indices(tree, leaves)
@@ -104,7 +108,7 @@ def select_sent_leaves(tree: PyTree, leaves: Leaves) -> PyTree:
 def sent_leaf_indices(tree: PyTree, leaves: Leaves) -> list[int]:
     """Return the indices of the leaves that are exchanged.
 
-    Raises `ValueError` if `leaves` chooses none of a whole tree.
+    Raises `ValueError` if `leaves` selects nothing, unless optax has masked out a part of the tree.
     """
     names, values, _ = flatten(tree)
     floating = [i for i, leaf in enumerate(values) if hasattr(leaf, "dtype") and travels(leaf)]

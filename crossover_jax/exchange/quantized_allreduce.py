@@ -3,9 +3,10 @@
 Each worker owns one row of the values. An all-to-all brings the rows to their owners, and an all-gather returns their
 means. φ stands for the outer parameters.
 
-A worker's own row does not travel and has no error. So that row of its error buffer holds n times what it has yet to
-send of the mean, and the workers' buffers always average to all that φ still lacks. They have the shapes of the
-parameters, whatever the number of workers.
+Each worker keeps its quantization error in an *error buffer*, and sends it later (error feedback). Its own row is never
+sent, and so has no such error. That row of the buffer instead holds n times the part of the row's mean that is still
+unsent. The average of all workers' buffers is therefore exactly the update that φ has not yet received. The buffers
+have the shapes of the parameters, whatever the number of workers.
 """
 
 import itertools
@@ -43,10 +44,10 @@ class _Outgoing(NamedTuple):
 
     codec: Codec
     worker: Array
-    rows: Rows
+    rows: Rows  # the unquantized pseudo-gradient, or the error buffer
     own_row: Rows
     messages: Array
-    sent: Rows  # the values that the messages stand for
+    sent: Rows  # the messages, decoded again
 
 
 class Owners:
@@ -55,9 +56,11 @@ class Owners:
     Methods take one worker's tree, in float32 or wider.
 
     `squares` are `[devices, 3]`: the squared norms of the whole change, of φ and of the outer momentum in each device's
-    shards. They are added only after they have arrived. XLA:GPU would merge an earlier sum with one of the gradient,
-    and messages would wait for that. With None for them, no change is refused. A worker is *far off* if its norm is
-    `far_off` times too large.
+    shards. They serve to reject outliers, and with `squares=None` every change is accepted. They are summed over a
+    worker's devices only after the messages have arrived. XLA:GPU would merge an earlier sum with an all-reduce of the
+    gradient, and the messages would have to wait for it.
+
+    A worker is *far off* if its change would be rejected even with its norm divided by `far_off`.
     """
 
     def __init__(self, axes: tuple[str, ...], wire: Wire, specs: PyTree = None, far_off: int = 1):
@@ -117,7 +120,8 @@ class Owners:
             # Without `specs`, a device's row of the squares arrives flat, as every whole leaf does.
             lists, (is_accepted, is_far_off) = function(parts[:-1], parts[-1].reshape(-1), *others)
             counts = jnp.stack([jnp.sum(x, dtype=jnp.float32) for x in (~is_accepted, is_far_off)])
-            counts = jnp.pad(counts, (0, 1)).reshape(parts[-1].shape)  # they come back in the place of the squares
+            # Results must have the shapes of the inputs, so the counts are padded to the shape of `squares`.
+            counts = jnp.pad(counts, (0, 1)).reshape(parts[-1].shape)
             return [part for parts in lists for part in (*parts, counts)]
 
         specs = None if self.specs is None else (self.specs, P(self._inner_axes))
@@ -154,7 +158,8 @@ class Owners:
         mean = changes.decode_mean(codec, self._all_gather(message))
 
         def quantization_error(change: Array, sent: Array, own_mean: Array, mean: Array) -> Array:
-            # This is change − sent, by the roundings on which the bits of stored runs depend.
+            # This is change − sent, plus the mean's error in the own row. Keep the order of operations: stored runs
+            # depend on its rounding to resume bit for bit.
             return (change + (mean - sent)).at[me].add(self.num_workers * (own_mean - mean[me])) - mean
 
         return (
@@ -194,8 +199,9 @@ class Owners:
         change = codec.to_rows(self._cast_to_varying(parts))
         own_row = [rows[me] for rows in change]
         messages, sent = changes.encode_change(codec, change, None if squares is None else jnp.sqrt(squares[0]))
-        # Under `vmap`, JAX gives a wrong shape if all workers have the same operand, as in a loop's first step.
-        # Inside `send_early`, XLA would move this select to the stream of the messages.
+        # The select is always true, and only makes the messages depend on the worker. Under `vmap`, the all-to-all gets
+        # a wrong shape if its operand is unbatched, as in a loop's first step. The select must stay outside of
+        # `send_early`, where XLA would move it to the stream of the messages.
         return _Outgoing(codec, me, change, own_row, _zero_unless(self._worker_index() >= 0, messages), sent)
 
     def _encode_mean(self, parts: list[Array]) -> _Outgoing:
@@ -222,9 +228,8 @@ class Owners:
     def _average_row(self, own: _Outgoing, received: Array, squares: Array | None) -> tuple[Rows, Rows, Rows, Refusals]:
         """Average this worker's part of all pseudo-gradients, leaving out the outliers.
 
-        Returns this worker's change, what the owners have got of it, the mean of its row, and which changes that has.
-
-        A refused change is forgotten. Error feedback would send it again.
+        Returns (this worker's change, that change as the owners decoded it, the mean of this worker's row, the
+        rejections). If this worker is rejected, the first two are zero, so that error feedback does not resend them.
         """
         refusals = self._find_outliers(squares, lambda _: jnp.square(changes.read_norms(received)))
         is_accepted, me = refusals.is_accepted, own.worker
@@ -272,7 +277,7 @@ class Owners:
     def _all_gather(self, message: Array) -> Array:
         """Gather every worker's message as `[workers, bytes]`, over one or two mesh axes."""
         length = message.size
-        if mesh_platform() == "tpu":  # which gathers only multiples of 1024 elements, and reduces others
+        if mesh_platform() == "tpu":  # a TPU falls back to an all-reduce unless the size is a multiple of 1024
             message = jnp.pad(message, (0, -length % 1024))
         for axis in reversed(self.axes):
             message = lax.all_gather(message, axis)

@@ -1,4 +1,9 @@
-"""Runs gossip rounds on one worker's tree: packs it, and chooses the collectives that each round compiles to."""
+"""Runs gossip rounds on one worker's tree: packs it, and chooses the collectives that each round compiles to.
+
+The main path leads from `Rounds.at_steps` through `_run_round` to the permutes of `lowering`. Two special cases branch
+off first: an exchange between all pairs of workers (`all_to_all`), and workers in one process (`in_memory`). The
+package's docstring defines pool, round, table and wire.
+"""
 
 import dataclasses
 from collections.abc import Callable, Sequence
@@ -91,7 +96,7 @@ class Rounds:
             numbers = [traced[i] if i in traced else jnp.int32(t % len(self.table)) for i, t in enumerate(steps)]
             exchange = partial(in_memory.exchange, self.pool, self.cut, self.table, self.wire, axis)
             return map_parts(exchange, tree, axis, self.leaves, self.specs, numbers)[0]
-        in_turn = InTurn()  # each dtype has switches of its own
+        in_turn = InTurn()  # orders the switches of different dtypes on CPU hosts
 
         def all_rounds(
             arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], token: Array | None, traced: dict[int, Array]
@@ -105,7 +110,7 @@ class Rounds:
     def computes_change(self, tree: PyTree) -> bool:
         """Return whether the gossip update can be computed on its own, by `change`, and applied later.
 
-        All messages of a round must then be in flight at once, between devices.
+        That requires a round whose messages go between devices, and are all in flight at once.
         """
         axis = axis_or_default(self.axis)
         if self._choose_collective(tree, axis):
@@ -117,7 +122,7 @@ class Rounds:
     def change(self, tree: PyTree, step: Step) -> PyTree:
         """Compute the update that a gossip round adds to the leaves that it sends.
 
-        Meanwhile, only its encoded messages take memory.
+        While the messages are in flight, the exchange holds only their encoded form in memory.
         """
         axis = axis_or_default(self.axis)
         check_axis(axis, self.pool.num_workers)

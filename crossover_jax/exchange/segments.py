@@ -12,15 +12,17 @@ from jaxtyping import Array
 from crossover_jax._base.leaves import PyTree, broadcast_specs
 from crossover_jax.exchange.shards import map_shards
 
-# With so many rows in a segment, whole rows waste little. They need no other layout, and no index beyond 32 bits.
+# A leaf is cut between rows if each segment gets at least this many, so that padding wastes little. Unlike flattening,
+# this needs no change of layout, and no index beyond 32 bits.
 LEAST_ROWS = 64
 
 
 class Segments(NamedTuple):
     """Reads and writes a segment of a tree in place. Each device cuts its own shard of a leaf.
 
-    A segment is a tree with the same names, ranks and specs. Zeros fill it up where a leaf has ended. A negative number
-    names an empty segment.
+    A segment is a tree with the same names, ranks and specs as the whole tree. All slices of a leaf are equally long. A
+    slice that would pass the leaf's end is moved back, and the entries of earlier segments in it read as zero. A
+    negative `number` selects an empty segment.
 
     >>> segments, x = Segments(3, "worker"), jnp.arange(1, 6)
     >>> [segments.read(x, number).tolist() for number in range(3)]

@@ -1,4 +1,8 @@
-"""Divides an exchange among the devices of one worker, so that together they send the model only once."""
+"""Divides an exchange among the devices of one worker, so that together they send the model only once.
+
+The *inner axes* are the mesh axes within a worker, such as that of FSDP. A *part* is the piece of a leaf that one
+device sends. Unlike shards, which may be replicated, the parts of a leaf never overlap.
+"""
 
 import math
 from collections.abc import Callable, Collection, Sequence
@@ -39,12 +43,13 @@ def on_parts(
 
     The results are sharded as the leaves were.
 
-    Inside the `shard_map` over `axis`, a nested one takes the inner axes too. Leaves whose spec names all of them keep
-    their sharding. Replicated leaves are flattened and split, 1/n per device, and are gathered in the worker
-    afterwards. Others are split further. Without inner axes, and under `vmap`, the leaves are the parts.
+    This nests a `shard_map` over the inner axes in the one over `axis`. A leaf that is sharded over all inner axes
+    keeps its sharding. A leaf that is sharded over only some is split further. A replicated leaf is flattened, split
+    evenly among the devices, and all-gathered afterwards. Without inner axes, and under `vmap`, `function` gets the
+    whole leaves.
 
-    `specs` are over inner axes; None means as the type says (Explicit axes), or whole on every device. `function`
-    returns `results` times as many parts as it gets.
+    `specs` name only inner axes. None means the sharding in the leaf's type on Explicit axes, and otherwise replicated.
+    `function` returns `results` times as many parts as it gets.
     """
     mesh, inner = jax.sharding.get_abstract_mesh(), inner_axes(axis)
     if any(map(_has_unit_mesh_axis, leaves)):
@@ -65,10 +70,10 @@ def on_parts(
             flat.setdefault(leaf.dtype, []).append(i)
 
     def on_device(parts: list[jax.Array], *replicated: Any):
-        """Return flat leaves packed, one vector per dtype: one by one they would take hundreds of messages."""
+        """Call `function`, and pack the flattened leaves by dtype, which saves hundreds of separate all-gathers."""
         parts = function(parts, *replicated)
         packed = [jnp.concatenate([parts[i] for i in group]) for group in flat.values()]
-        # A TPU gathers only multiples of 1024 elements. Other parts it reduces, at twice the bytes.
+        # Unless the size is a multiple of 1024, a TPU gathers by an all-reduce, which sends twice the bytes.
         return {i: parts[i] for i in sharded_specs}, [jnp.pad(x, (0, -x.size % 1024)) for x in packed]
 
     out_specs = (sharded_specs, [flat_spec] * len(flat))
@@ -178,7 +183,7 @@ def _constrain_sharding(x: jax.Array, spec: P, mesh: AbstractMesh) -> jax.Array:
         return lax.with_sharding_constraint(x, spec)
     if not mesh.auto_axes:
         return jax.sharding.reshard(x, spec)
-    # Neither of the two takes axes of both kinds.
+    # Neither `with_sharding_constraint` nor `reshard` accepts a mix of Auto and Explicit axes.
     constrained: Any = jax.sharding.auto_axes(
         lambda x: lax.with_sharding_constraint(x, spec),
         axes=mesh.explicit_axes,

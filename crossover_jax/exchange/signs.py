@@ -1,16 +1,20 @@
 """Quantizes values to one or two bits: a sign and, with two bits, a choice between a small and a large magnitude.
 
-A magnitude is the mean of those that it stands for, which gives the least squared error. Evenly spaced levels would
-spend one of four on a block's largest value. All functions take blocks `[blocks, values]`, and a mask of the values
-that count; the others have the code 0.
+Each value becomes a *code* of one or two bits, and each block stores one or two *magnitudes*, its quantization levels.
+A magnitude is the mean absolute value of the entries that are rounded to it, which minimizes the squared error. Evenly
+spaced levels would waste one of the four codes on the block's largest value.
+
+The quantizers take blocks `[blocks, values]` and a mask of the valid entries. All other entries get the code 0.
 """
 
 import jax.numpy as jnp
 from jax import lax
 from jaxtyping import Array
 
-THRESHOLD = 1.25  # times the mean magnitude; for normally distributed values the best is 1.23 (Lloyd–Max)
-ZERO_THRESHOLD = 0.75  # likewise between zero and one magnitude, where the best is 0.77
+# Values above this multiple of the block's mean absolute value get the large magnitude. For normally distributed values
+# the optimum is 1.23 (Lloyd–Max).
+THRESHOLD = 1.25
+ZERO_THRESHOLD = 0.75  # the same threshold for a choice between zero and one magnitude; the optimum is 0.77
 
 
 def to_codes(blocks: Array, mask: Array, bits: int, keeps_zeros: bool = False) -> tuple[Array, Array]:
@@ -18,7 +22,8 @@ def to_codes(blocks: Array, mask: Array, bits: int, keeps_zeros: bool = False) -
 
     A code's lowest bit is its sign. The magnitudes are `[blocks, bits]`, in bfloat16.
 
-    No such code stands for zero. With `keeps_zeros`, a block that has zeros gives up a magnitude, or a sign, for it.
+    By default no code decodes to zero. With `keeps_zeros`, a block that contains zeros uses zero as its small magnitude
+    (two bits), or in place of one of the signs (one bit).
 
     >>> blocks, mask = jnp.array([[1.0, -3.0, -8.0], [0.0, 4.0, -6.0]]), jnp.ones((2, 3), bool)
     >>> codes, magnitudes = to_codes(blocks, mask, bits=2, keeps_zeros=True)
@@ -50,7 +55,7 @@ def to_codes(blocks: Array, mask: Array, bits: int, keeps_zeros: bool = False) -
 def _quantize_sparse(blocks: Array, mask: Array) -> tuple[Array, Array]:
     """Quantize blocks with zeros to one bit: 0 stands for zero, and 1 for a value of the predominant sign.
 
-    A negative magnitude marks such a block, and its last bit is that sign.
+    The stored magnitude has its sign bit set to mark such a block. Its lowest bit holds the predominant sign.
     """
     is_negative = _masked_mean(blocks, mask) < 0
     values = jnp.where(is_negative, -blocks, blocks)

@@ -1,4 +1,8 @@
-"""Quantizes messages: a vector `x` is sent as `encode(x)`, which decodes to Q(x) = `quantize(x)`."""
+"""Quantizes messages: a vector `x` is sent as `encode(x)`, which decodes to Q(x) = `quantize(x)`.
+
+A *wire* is the number format of messages. Integer formats split the vector into *blocks*, each with its own scale. A
+*lane* is a position in a block, and a *seam* is a boundary between two leaves inside a block.
+"""
 
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -17,8 +21,8 @@ from crossover_jax.exchange import signs
 
 WIRES = ("float32", "bfloat16", "float16", "int8", "int4")
 BLOCK = 256  # integers that share a scale
-LARGEST = {"int8": 127, "int4": 7}  # the integers go from minus this to this
-SIGN_BITS = {"int2": 2, "int1": 1}  # these wires shrink what they send, so they need error feedback
+LARGEST = {"int8": 127, "int4": 7}  # the largest absolute value of a quantized integer
+SIGN_BITS = {"int2": 2, "int1": 1}  # bits per value; these are biased toward zero, and need error feedback
 GRADIENT_WIRES = ("float32", "bfloat16")  # the others round small gradients to zero
 FEEDBACK_WIRES = (*WIRES, *SIGN_BITS)
 
@@ -35,12 +39,12 @@ class Seams(NamedTuple):
 
     Both fields are integers `[..., seams]`, in any order.
 
-    What follows a seam in its block has a scale of its own. With a shared one, a leaf that is equal on all workers
+    The values after a seam get a scale of their own. If two leaves shared a scale, a leaf that is equal on all workers
     would be rounded differently by each, and a leaf of small values as coarsely as its neighbour.
     """
 
     block: Any
-    lane: Any  # the position in the block; `BLOCK` for an entry that only fills a row
+    lane: Any  # the position in the block; `BLOCK` marks a padding entry
 
     def of(self, message: Any) -> "Seams":
         """Select the leaf boundaries of one message, whose index may be traced, from a table for several."""
@@ -99,8 +103,9 @@ class Rounded(NamedTuple):
 class Wire(NamedTuple):
     """The quantizer Q of messages: their dtype, and whether it rounds toward zero or to the nearest value.
 
-    A worker keeps x − (1 − s) Q(x), where s is its own share. If s is ½ or more, the nearest Q(x) keeps this on x's
-    side of zero. For a smaller s, only a Q with |Q(x)| ≤ |x| does. Finite numbers are never sent as infinity.
+    A worker keeps x − (1 − s) Q(x), where s is its own mixing weight. For s ≥ ½, that has the sign of x even if Q
+    rounds to nearest. For a smaller s, the sign is preserved only if |Q(x)| ≤ |x|, which `toward_zero` ensures. Finite
+    numbers are never sent as infinity.
     """
 
     name: str | None = None
@@ -155,7 +160,7 @@ class Wire(NamedTuple):
             return self._encode_signs(x, SIGN_BITS[self.name])
         kind = jnp.finfo(self.name)
         x = jnp.clip(x, *(jnp.asarray(end, x.dtype) for end in (kind.min, kind.max)))
-        # A conversion alone is not enough: the compiler may drop one there and back ("excess precision").
+        # A conversion alone is not enough: the compiler may remove a round trip of casts ("excess precision").
         nearest = lax.reduce_precision(x, kind.nexp, kind.nmant)
         bits = lax.bitcast_convert_type(nearest.astype(self.name), {16: jnp.uint16, 32: jnp.uint32}[kind.bits])
         if self.toward_zero:  # bits − 1 is the next number closer to zero, for either sign
@@ -188,7 +193,7 @@ class Wire(NamedTuple):
         )
         scale = largest.astype(jnp.float32)
         if self.toward_zero:
-            scale = scale * jnp.float32(1 - 2**-22)  # `most` such scales do not exceed the largest magnitude
+            scale = scale * jnp.float32(1 - 2**-22)  # so that `max_int * scale` is at most the largest magnitude
         parts = blocks / jnp.where(scale == 0, 1, scale)[:, None].astype(wide)
         integers = jnp.clip(jnp.trunc(parts) if self.toward_zero else jnp.round(parts), -max_int, max_int)
         if self.toward_zero:
@@ -251,7 +256,7 @@ class Wire(NamedTuple):
     def magnitudes(self, message: Array, x: Array | jax.ShapeDtypeStruct) -> Array:
         """Return the absolute values that occur in a decoded message.
 
-        Messages of one and two bits have few, which need no decoding.
+        For int1 and int2, these are the blocks' stored magnitudes, so the message need not be decoded.
         """
         if self.name in SIGN_BITS and self.is_narrower(x):
             return jnp.abs(signs.unpacked(message, x.size, SIGN_BITS[self.name])[1].astype(jnp.float32))

@@ -1,6 +1,7 @@
 """Records whether each argument of a step is per-worker, split, replicated or static.
 
-Users choose an argument by position or by name, and may pass it either way.
+Users may declare an argument by position or by name, and may pass it either way. A *place* is such a position or name.
+A *key* is its canonical form: the name, if the argument has one.
 """
 
 import enum
@@ -54,7 +55,7 @@ class Roles:
     def of(self, place: Place) -> Role:
         """Return whether an argument is per-worker, split, replicated or static."""
         key = self.key(place)
-        if key in self._static:  # also if it is replicated, as every constant is
+        if key in self._static:  # static wins if the argument is also declared replicated
             return Role.STATIC
         if key in self._replicated:
             return Role.REPLICATED
@@ -77,7 +78,7 @@ class Roles:
     def jit_options(self, donate: bool | Arguments) -> dict[str, Any]:
         """Return the options of `jax.jit` that name the donated and the static arguments.
 
-        Only what has a leading axis of workers can be donated.
+        Replicated and static arguments are never donated.
         """
         if isinstance(donate, bool):
             donate = [0] if donate else []

@@ -1,8 +1,9 @@
 """Shards one worker's part of a batch over its devices. Otherwise each device would compute all of it.
 
-On automatic axes a constraint does that. On the Explicit axes of `jax.make_mesh`, it depends on the step. One that
-says `out_sharding` needs a batch whose type names the axes, and JAX refuses such a batch in any other step. So the ways
-are traced in turn, and the first is taken that JAX's types allow. They differ in where values lie, and in nothing else.
+On Auto mesh axes, a sharding constraint is enough (`shard_within_worker`). On the Explicit axes of `jax.make_mesh`, a
+step that passes `out_sharding` needs a batch whose type is sharded, and JAX rejects such a batch in any other step. So
+`call_with_sharded_batches` traces several strategies in turn, and takes the first that type-checks. The strategies
+differ only in sharding.
 """
 
 import math
@@ -21,7 +22,7 @@ from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, unwrap_static_leaves, wrap_static_leaves
 from crossover_jax.workers.arguments import Place
 
-Step = Callable[[PyTree, PyTree], PyTree]  # (a worker's own arguments by their places, shared ones) -> results
+Step = Callable[[PyTree, PyTree], PyTree]  # (per-worker arguments by position or name, replicated arguments) -> results
 ABOUT_SHARDING = re.compile(r"[Ss]harding|Spec|Auto|Explicit|mesh")  # JAX exports no class for these errors
 
 
@@ -69,12 +70,13 @@ def call_with_sharded_batches(step: Step, dimensions: Mapping[Place, int], own: 
     named = _axes_in_types((own, shared))
     if not mesh.explicit_axes:
         return _call_on_auto_axes(step, inner, own, shared)
-    if _axes_in_types([own[place] for place in dimensions]):  # the caller has chosen
+    if _axes_in_types([own[place] for place in dimensions]):  # the caller has already sharded the batches
         return step(own, shared)
 
     wide = tuple(name for name in mesh.explicit_axes if mesh.shape[name] > 1)
     free = tuple(name for name in wide if name not in named)
-    choices = [free, *((name,) for name in free or wide)]  # with FSDP, weights and examples lie along one axis
+    # If the state uses every axis, as with FSDP, the batch is sharded over one of the same axes.
+    choices = [free, *((name,) for name in free or wide)]
     strategies = [partial(_call_on_explicit_axes, step, dimensions, axes) for axes in dict.fromkeys(choices) if axes]
     if not named:
         strategies.insert(0, partial(_call_on_auto_axes, step, inner))
@@ -88,6 +90,7 @@ def call_with_sharded_batches(step: Step, dimensions: Mapping[Place, int], own: 
             if not ABOUT_SHARDING.search(f"{type(error).__name__}: {error}"):
                 raise
             errors.append(str(error).partition("\n")[0])
+    # No strategy applies, so the batch stays replicated within the worker.
     result = step(own, shared)
     if free:
         warn_caller(

@@ -29,7 +29,7 @@ from crossover_jax._jaxpr.rewriting import replace
 from crossover_jax.backends.cpu_forms import add_rows
 from crossover_jax.topology.routes import plan_routes
 
-LARGE_SUM = 4096  # elements, from which a loop over a device's workers is faster on CPUs than a reduction
+LARGE_SUM = 4096  # from this many elements on, CPUs sum a device's workers faster by a loop than by a reduction
 
 
 def worker_index() -> jax.Array:
@@ -113,7 +113,8 @@ def _permute(equation: Equation, axis: str, x: jax.Array) -> jax.Array:
     """Run a `ppermute` between workers of which each device holds several."""
     num_workers = lax.axis_size((DEVICE_AXIS, LOCAL_AXIS))
     source_of = {receiver: sender for sender, receiver in equation.params["perm"]}
-    # In a partial permutation, those that send nothing are paired with those that get zeros.
+    # In a partial permutation, workers that send nothing are paired with workers that receive nothing. Those messages
+    # are zeroed below.
     silent = iter(sorted(set(range(num_workers)) - set(source_of.values())))
     sources = [source_of[i] if i in source_of else next(silent) for i in range(num_workers)]
     received = _apply_to_local_workers(partial(_permute_rows, sources), x)
@@ -138,7 +139,7 @@ def _permute_rows(sources: list[int], rows: jax.Array) -> jax.Array:
 def _take_rows(rows: jax.Array, table: np.ndarray) -> jax.Array:
     """Select the rows that `table` lists for this device.
 
-    For a shift of the workers that is a slice, the same on all devices.
+    If all devices take the same consecutive rows, as for a cyclic shift of the workers, a static slice is used.
     """
     start, width = int(table[0, 0]), table.shape[1]
     if (table == start + np.arange(width)).all():

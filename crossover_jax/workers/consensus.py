@@ -48,7 +48,7 @@ def _first_that_differs(x: Any) -> Any:
 def _first_with_other_checksum(leaves: list[jax.Array]) -> jax.Array:
     """Return, for each leaf, the first worker whose checksum differs from worker 0's, or 0 if none does.
 
-    A checksum has four bytes. A comparison of the values would send them all.
+    Only four bytes per leaf and worker cross the network, where a direct comparison would send the whole leaf.
     """
     return jax.jit(jax.vmap(_first_that_differs))(map_and_stack(checksums, leaves))
 

@@ -19,15 +19,15 @@ _PROBLEM = "AllReduce keeps workers as far apart as they begin. It expects equal
 class Weight(NamedTuple):
     """The location of a parameter leaf in a step's arguments."""
 
-    place: Place  # how the argument was passed
-    name: Place
-    leaf: int
+    place: Place  # the position or keyword by which the argument was passed
+    name: Place  # the argument's name, for the warning
+    leaf: int  # the index among the argument's leaves
 
 
 def find_parameter_inputs(step: Program, arguments: Sequence[Any], num_own: int, axes: tuple[str, ...]) -> list[int]:
     """Find which of a traced step's first `num_own` arguments hold the parameters that AllReduce trains.
 
-    Warns if it draws them from a worker's own random key.
+    Warns if the step initializes the parameters from a random key or an index that differs between workers.
     """
     labels = [{*axes} if is_key(x) else {i} if i < num_own else set() for i, x in enumerate(arguments)]
     origins = find_marked_origins(step, [frozenset(label) for label in labels], axes)

@@ -1,4 +1,7 @@
-"""Maps the step of one worker over all: by `shard_map` on a mesh, by `vmap` on one device, or by both."""
+"""Maps the step of one worker over all: by `shard_map` on a mesh, by `vmap` on one device, or by both.
+
+Throughout, `own` holds the arguments with a leading axis of workers, and `shared` the replicated ones.
+"""
 
 import math
 from collections.abc import Callable, Mapping
@@ -44,7 +47,7 @@ def map_over_mesh(
 ) -> PyTree:
     """Run one worker's step on all workers of a mesh, by `shard_map`.
 
-    A worker's devices share the arguments in `batches`, along the dimensions given there.
+    `batches` maps each batch argument to the dimension along which it is sharded over a worker's devices.
     """
     worker_step: Any = partial(with_inner_auto_axes, step, Binding(partial(lax.axis_index, axes)))
     axis = axes if len(axes) > 1 else axes[0]
@@ -63,7 +66,7 @@ def map_on_one_device(
     step: OneWorker, own: PyTree, shared: PyTree, axes: tuple[str, ...], sizes: tuple[int, ...], chunk_size: ChunkSize
 ) -> PyTree:
     """Run one worker's step for all workers on a single device, by `vmap`."""
-    if math.prod(sizes) == 1 and not jax.debug_nans.value:  # which runs the step again, with its axes
+    if math.prod(sizes) == 1 and not jax.debug_nans.value:  # `debug_nans` reruns the step, and needs its axes bound
         return _run_single_worker(step, own, shared, axes)
     worker_step = partial(step, Binding(partial(lax.axis_index, axes), partial(_apply_chunk_size, axes, chunk_size)))
     for name, size in reversed(list(zip(axes, sizes, strict=True))):
@@ -82,10 +85,12 @@ def map_on_shared_devices(
 
     worker_step = partial(step, Binding(worker_index, adapt, ((axis, workers.num_workers),)))
     block = jax.vmap(worker_step, axis_name=LOCAL_AXIS, axis_size=workers.per_device, in_axes=(0, None))
-    # Under the workers' own name, a collective that was not replaced would run, and silently miss most of them.
+    # The mesh axis is renamed. If it kept the worker axis's name, a collective that was not rewritten would still run,
+    # and silently leave out most workers.
     mesh = Mesh(workers.mesh.devices, (DEVICE_AXIS,))
-    # A program with cuDNN's attention or a callback may have only one mesh with devices: that of its arguments. So this
-    # one is abstract, unless it runs at once, or JAX would put the caller's mesh in its place.
+    # A program with cuDNN's attention or a callback may have only one concrete mesh, that of its arguments. So the
+    # renamed mesh is abstract, with two exceptions: in eager mode, and under `set_mesh`, where JAX would substitute the
+    # caller's mesh.
     is_abstract = is_tracing() and jax.sharding.get_abstract_mesh().empty
     with jax.sharding.use_abstract_mesh(AbstractMesh((), ())):  # a mesh of the caller's (`set_mesh`) would be refused
         return _shard_map(block, mesh.abstract_mesh if is_abstract else mesh, DEVICE_AXIS, {DEVICE_AXIS})(own, shared)

@@ -23,7 +23,7 @@ class SharedDevices:
     4
     """
 
-    mesh: Mesh  # its one axis has the name of the workers' axis, and the size of the devices
+    mesh: Mesh  # a single axis, named like the worker axis, with one entry per device
     num_workers: int
 
     @property
@@ -38,8 +38,8 @@ Workers = Mesh | SharedDevices | int | np.integer | tuple[int, ...]  # a number:
 def on_devices(num_workers: int, devices: Sequence[jax.Device] | None = None, *, axis: str = "worker") -> Workers:
     """Place equally many workers on each device, for `per_worker`, `copies` and all else that takes a mesh.
 
-    A device simulates a block of consecutive workers. Messages between them stay on it, and of the others each travels
-    once. With one device for each worker, the result is `make_mesh(num_workers)`.
+    A device simulates a block of consecutive workers. Messages within a block stay on the device, and every other
+    message is sent once. With one device for each worker, the result is `make_mesh(num_workers)`.
 
     Args:
       num_workers: how many copies of the model train.
@@ -70,7 +70,7 @@ def on_devices(num_workers: int, devices: Sequence[jax.Device] | None = None, *,
 def _suggest_devices(num_workers: int, devices: Sequence[jax.Device]) -> str:
     """Return advice for an error message: the most devices that divide the workers evenly.
 
-    A mesh needs equally many on every host.
+    The advice takes the same number of devices from every host, as a mesh requires.
     """
     per_host = collections.Counter(device.process_index for device in devices)
     if num_workers % len(per_host):
@@ -141,7 +141,7 @@ def _tpu_slice_index(device: jax.Device) -> int:
 def _find_rings(path: list[jax.Device], remaining: list[jax.Device]) -> Iterator[list[jax.Device]]:
     """Yield the rings of directly linked TPU chips that continue `path`, and pass through each host once.
 
-    JAX's own ring returns to hosts, so that a process would hold no single block of a batch.
+    JAX's own ring order visits a host more than once, so a process's part of a batch would not be contiguous.
 
     If there is no such ring, `make_mesh` keeps the chips ordered by host.
     """

@@ -1,6 +1,7 @@
 """Detects that a loop has replaced the parameters between two steps, and updates the outer parameters to match.
 
-This is the old spelling of `load_weights`. θ or `fast` are a worker's parameters, and φ or `slow` the outer ones.
+This is legacy support for loops that assign new weights without calling `load_weights`. θ or `fast` are a worker's
+parameters, and φ or `slow` the outer ones.
 
 The detection compares the identity of arrays, and so misses loads into copied states. It stays for loops of version
 0.8, and is not to be extended. Steps without outer steps never reach it.
@@ -54,7 +55,7 @@ def record_returned_weights(plan: SyncPlan, results: list[jax.Array], replaced: 
     for weights in plan.weights:
         if weights.fast_result is not None and weights.slow_result is not None:
             fast, slow = results[weights.fast_result], results[weights.slow_result]
-            if fast is not slow:  # it would keep itself alive
+            if fast is not slow:  # otherwise the record's strong reference would keep φ alive forever
                 reference = weakref.ref(slow, functools.partial(_RETURNED.pop, id(slow)))
                 _RETURNED[id(slow)] = _Returned(reference, fast, weights in replaced)
 
@@ -62,10 +63,10 @@ def record_returned_weights(plan: SyncPlan, results: list[jax.Array], replaced: 
 def copy_loaded_weights(plan: SyncPlan, leaves: list[Any], *, is_checked: bool) -> tuple[set[WeightPair], str | None]:
     """Copy weights that were loaded or edited between steps into the outer parameters among `leaves`.
 
-    Returns the weights that no step returned, and a warning.
+    Returns the pairs whose parameters were replaced, and the text of a warning or None.
 
-    As a change, an edit would be quantized and enter the outer momentum. One that precedes every step, as a projection
-    does, is part of the inner step, and stays a change.
+    Without the copy, an edit would count as part of the pseudo-gradient, and so be quantized and enter the outer
+    momentum. An edit that recurs before every step, such as a projection, is part of training and is not copied.
     """
     records = [_RETURNED.get(id(leaves[weights.slow])) for weights in plan.weights]
     returned = {id(record.fast) for record in records if record is not None}
@@ -74,11 +75,11 @@ def copy_loaded_weights(plan: SyncPlan, leaves: list[Any], *, is_checked: bool) 
     replaced, unexplained, successions = set(), [], []
     for weights, record in zip(plan.weights, records, strict=True):
         fast, slow = leaves[weights.fast], leaves[weights.slow]
-        if record is None:
+        if record is None:  # no step returned this φ: the state is new, copied or restored
             before, is_due = slow, weights.step is not None and is_first_step(weights.step)
             if weights.step is not None and is_due is False and not is_tracing():
                 unexplained.append((fast, slow))
-        elif id(fast) not in returned:
+        elif id(fast) not in returned:  # a step returned this φ, but θ has been replaced since
             successions.append((record.fast, fast))
             if record.fast.is_deleted():
                 continue
@@ -87,7 +88,8 @@ def copy_loaded_weights(plan: SyncPlan, leaves: list[Any], *, is_checked: bool) 
         else:
             continue
         if is_due is not False:
-            needs_all = (plan.may_diverge or weights.slow in shared) and not is_tracing()  # it takes a collective
+            # Requiring that all workers were edited takes a collective, so it is skipped under the caller's `jit`.
+            needs_all = (plan.may_diverge or weights.slow in shared) and not is_tracing()
             with_edits = jit_with_sharding_like(slow, _apply_edits, static=(4,))
             with jax.transfer_guard_host_to_device("allow"):  # `is_due` may be a Python bool
                 leaves[weights.slow] = wait_on_cpu(with_edits(slow, before, fast, is_due, needs_all))
@@ -100,7 +102,8 @@ def copy_loaded_weights(plan: SyncPlan, leaves: list[Any], *, is_checked: bool) 
 def _describe_load(successions: list[tuple[jax.Array, Any]], unexplained: list[tuple[Any, Any]]) -> str | None:
     """Return a warning if the parameters seem to have been replaced without `load_weights`, or else None.
 
-    `successions` are θ as it was returned and as it is now; `unexplained` are θ and φ of a copied state.
+    `successions` holds pairs (θ that the last step returned, θ now). `unexplained` holds pairs (θ, φ) of a state that
+    no step returned.
     """
     if any(before.is_deleted() for before, _ in successions):
         return f"the parameters that the last step returned were freed or donated. If these are others, {HOW_TO_LOAD}"
@@ -122,7 +125,8 @@ def _are_arrays_equal(before: jax.Array, fast: jax.Array) -> jax.Array:
 def _seem_loaded(pairs: list[tuple[Any, Any]]) -> bool:
     """Guess whether weights were loaded: all workers have the same parameters, but other outer parameters.
 
-    The pairs are θ and φ of a copied or restored state. Workers with the same data look so too, so this may only warn.
+    The pairs are θ and φ of a copied or restored state. Workers that train on identical data look the same, so the
+    guess must lead to no more than a warning.
     """
     if not pairs or len(pairs[0][0]) == 1:
         return False
@@ -154,7 +158,8 @@ def _all_zero(step: jax.Array) -> jax.Array:
 def _apply_edits(slow: jax.Array, before: jax.Array, fast: jax.Array, is_due: jax.Array, needs_all: bool) -> jax.Array:
     """Copy the edited elements of a parameter leaf into the outer parameters.
 
-    An edit of only some workers may be a fault, which a mean must refuse.
+    With `needs_all`, nothing is copied unless the leaf was edited on every worker. An edit on only some workers may be
+    a fault, which the outer step must be able to reject.
     """
     is_edited = fast.astype(before.dtype) != before
     if needs_all:

@@ -31,7 +31,9 @@ def run_passes(
 ) -> PyTree:
     """Trace one worker's step once, check it, rewrite it, and run it. docs/design.md explains each pass.
 
-    `caller_indices` are the indices of the leaves of `own` and `shared` among those of the caller's arguments.
+    `own` holds the per-worker arguments, and `shared` the replicated ones. `caller_indices` gives the index of each of
+    their leaves among the caller's flattened arguments. `note_weights` is called with the indices of the leaves that
+    must start equal on all workers.
     """
     leaves, treedef = jax.tree.flatten((own, _fold_worker_into_keys(shared, binding.index())))
     num_own, axes = len(jax.tree.leaves(own)), context.axes
@@ -46,7 +48,8 @@ def run_passes(
     caller_indices = [None if is_key(x) else index for index, x in zip(caller_indices, leaves, strict=True)]
     plan = SIGNATURE.get().register_plan(find_shared_state(program, caller_indices, num_own, axes))
     note_weights([] if plan.may_diverge else find_parameter_inputs(program, leaves, num_own, axes))
-    # With this option JAX runs a failed step again, one operation at a time, which the traced program would hide.
+    # With `debug_nans`, JAX reruns a failed step one operation at a time. Call the Python function then, because its
+    # jaxpr would hide where the NaN arises.
     if jax.debug_nans.value and not binding.unbound_axes:
         return flat_step(*leaves)[0]
 
@@ -107,7 +110,8 @@ def _result_leaf_ids(result: PyTree) -> set[int]:
 def _check_kept(program: Any, results: int) -> None:
     """Raise `ValueError` if a step changes an argument in place and does not return it.
 
-    The traced step returns such writes behind its results. They must equal its arguments.
+    The jaxpr's first `results` outputs are the step's results. The others are arrays that it wrote in place, and each
+    of those must be an unchanged copy of an argument.
     """
     if len(program.outvars) > results and (num_lost := copied_arguments(program)[results:].count(None)):
         raise ValueError(

@@ -62,6 +62,7 @@ def period(step: OneStep, length: int) -> OneStep:
         numbers = jnp.arange(length, dtype=jnp.result_type(first))
         all_inputs = (batches, numbers)
         before, last = jax.tree.map(lambda x: x[:-1], all_inputs), jax.tree.map(lambda x: x[-1], all_inputs)
+        # Trace one step to learn whether it asks `is_due` for its position. If so, the last step runs after the scan.
         jax.eval_shape(partial(run_step, False), state, last)
         state, outputs = lax.scan(partial(run_step, False), state, before if was_asked else all_inputs)
         if was_asked:  # otherwise every step is the same program

@@ -185,7 +185,7 @@ def split(batch: PyTree, workers: Workers, spec: P | None = None, *, axis: Axis 
         is_local = isinstance(x, np.ndarray) or (not isinstance(x, jax.core.Tracer) and x.is_fully_addressable)
         if isinstance(x, jax.Array) and (sharding.is_fully_addressable or not is_local):
             return jax.device_put(x, sharding)
-        # Copies only the parts that lie here. `device_put` would gather the arrays of all processes to compare them.
+        # Copy only this process's shards. `device_put` would gather the arrays of all processes to compare them.
         return jax.make_array_from_callback(x.shape, sharding, np.asarray(x).__getitem__)
 
     with jax.transfer_guard_host_to_device("allow"):  # these transfers are intended
@@ -296,7 +296,7 @@ def mean_over_workers(tree: PyTree) -> PyTree:
     >>> mean_over_workers({"w": jnp.arange(4.0)})["w"].item()
     1.5
     """
-    # A mean stays on the axes of the user's own arrays. Of all other leaves, the first worker's are taken.
+    # Floating-point leaves keep the user's mesh. The others move to Auto axes, because worker 0 is indexed out of them.
     return unwrap_static_leaves(
         average_workers(jax.tree.map(lambda x: x if travels(x) else to_auto_axes(x), require_worker_axis(tree)))
     )

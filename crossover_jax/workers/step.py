@@ -1,4 +1,9 @@
-"""Compiles the step of one worker into a step of all workers, and checks its arguments."""
+"""Compiles the step of one worker into a step of all workers, and checks its arguments.
+
+`per_worker` sorts the arguments into per-worker ones (`own`) and replicated ones (`shared`), each keyed by its position
+or name (`place`). `mapping` wraps the step in `shard_map` or `vmap`, and inside that `run_passes` checks and rewrites
+its jaxpr. The jitted result is called through `SynchronizedStep`.
+"""
 
 import math
 import sys
@@ -105,10 +110,11 @@ def per_worker(
     weights: list[Weight] = []  # tracing fills in the parameters that must start equal, as with AllReduce
 
     def all_workers(*args, **kwargs):
+        """Run the step on all workers. This is the function that is jitted."""
         require_signature()
         given: dict[Place, Any] = {**dict(enumerate(args)), **kwargs}
         roles = declared
-        if isinstance(step, InPlace):  # only its state tells which parameters are left for the other arguments
+        if isinstance(step, InPlace):  # the names of the other arguments depend on which parameters `state` fills
             roles = roles_for(["state", *step.remaining_parameters(args[0] if args else kwargs.get("state"))])
         roles.check(keywords=[*kwargs, *parameter_names(getattr(step, "step", step), BY_NAME)])
         _check_static(given, roles, declared)
@@ -125,6 +131,7 @@ def per_worker(
             return step(*(values[i] for i in range(len(args))), **{name: values[name] for name in kwargs})
 
         def note_weights(positions: list[int]) -> None:
+            """Record which leaves of the per-worker arguments must start equal on all workers."""
             leaves = [
                 Weight(place, roles.key(place), i) for place in own for i in range(len(jax.tree.leaves(own[place])))
             ]
@@ -152,7 +159,7 @@ def per_worker(
 def _check_static(given: dict[Place, Any], roles: Roles, declared: Roles) -> None:
     """Raise `ValueError` if a static argument was declared by name but passed by position, or the reverse.
 
-    `jax.jit` was told the static arguments of `in_place` before it was known which name has which position.
+    This concerns `in_place` steps. Their `jax.jit` is built before the first call shows which name has which position.
     """
     for place in given:
         if roles.of(place) is Role.STATIC and declared.of(place) is not Role.STATIC:
@@ -162,7 +169,8 @@ def _check_static(given: dict[Place, Any], roles: Roles, declared: Roles) -> Non
 
 def _traced_arguments(given: dict[Place, Any], roles: Roles, num_workers: int) -> tuple[PyTree, PyTree]:
     """Sort a call's arguments into per-worker and replicated ones, and split its batches among the workers."""
-    # JAX cannot sort a plain dict of positions and names. This order does not depend on that of the caller's keywords.
+    # JAX sorts the keys of a plain dict, which fails for a mix of integers and strings. Sorting them as strings here
+    # makes the order independent of the order of the caller's keywords.
     own = OrderedDict()
     shared = OrderedDict()
     for place in sorted(given, key=str):
@@ -184,10 +192,11 @@ def _wrap_compiled_step(
 ) -> jax.stages.Wrapped:
     """Wrap a jitted step so that it accepts Equinox modules, and checks the initial weights at its first call.
 
-    `jax.jit` alone takes no functions, and would make arrays of a module's flags.
+    Plain `jax.jit` would reject the functions in an Equinox module, and turn its flags into arrays.
     """
 
     def seal_traced(place, arg):
+        """Make the non-array values of Equinox modules static, unless the whole argument is."""
         return arg if roles.of(place) is Role.STATIC else wrap_static_leaves(arg)
 
     def accept_equinox_modules(method):
@@ -204,7 +213,7 @@ def _wrap_compiled_step(
 
     def check_weights_once_and_run(*args, **kwargs):
         nonlocal is_checked
-        if not is_checked:  # before the call, which donates them
+        if not is_checked:  # check first, because the call donates the weights
             run.trace(*args, **kwargs)
             warn_if_unequal({**dict(enumerate(args)), **kwargs}, weights)
             is_checked = True
@@ -226,7 +235,8 @@ def _check_leading_axis(tree: PyTree, num_workers: int, what: str) -> None:
     names, leaves, _ = flatten(tree)
     for name, leaf in zip(names, leaves, strict=True):
         shape = np.shape(leaf)
-        is_old_key = not name and leaf.dtype == np.uint32 and is_key(leaf)  # of length 2, also with two workers
+        # A raw key has shape (2,), which must not pass for the leading axis of two workers.
+        is_old_key = not name and leaf.dtype == np.uint32 and is_key(leaf)
         if shape[:1] == (num_workers,) and not is_old_key:
             continue
         advice = "stack a state with `copies`, whole and only once, or name the argument in `replicated`."

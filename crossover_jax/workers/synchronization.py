@@ -5,6 +5,9 @@ collectives that ensure this out of the compiled step, and a `SyncPlan` says whi
 
 Arrays are immutable, so an array that a step returned equal on all workers stays equal, and its `id` identifies it. Any
 other array may have been loaded, reset, restored or edited. All processes run the same programs, and so decide alike.
+
+`SynchronizedStep` has two paths. The *fast path* calls the jitted step directly, if step counters are the only shared
+state and are known to be equal. Every other call goes through `_synchronize_and_call`.
 """
 
 import contextlib
@@ -41,8 +44,8 @@ class Signature:
     def register_plan(self, plan: SyncPlan) -> SyncPlan:
         """Record a trace's synchronization plan, and return the plan that this trace may rely on.
 
-        A later trace, for other shapes, happens when the arguments are prepared already. If its plan differs from the
-        first, its step must synchronize by itself.
+        A retrace for new shapes starts after the arguments were synchronized by the first plan. If it needs another
+        plan, it gets an empty one, so that the synchronization stays inside its step.
         """
         if self.plan is None:
             self.plan = plan
@@ -59,7 +62,7 @@ _KNOWN_EQUAL: weakref.WeakValueDictionary[tuple[int, tuple[str, ...]], jax.Array
 
 
 class _NewSignature(Exception):
-    """A direct call has arguments for which the step has not been traced."""
+    """A call on the fast path has arguments for which the step has not been traced."""
 
 
 def require_signature() -> None:
@@ -103,7 +106,7 @@ def split_static_arguments(
 ) -> tuple[PyTree, tuple[Any, ...]]:
     """Split a call's arguments into the traced ones and the static ones.
 
-    The former have the leaves that a compiled step takes. The latter come with their positions or names.
+    Returns `(args, kwargs)` without the static values, and the static values as (position or name, value) pairs.
     """
     given: dict[Any, Any] = {**dict(enumerate(args)), **dict(sorted(kwargs.items()))}
     static = {place: value for place, value in given.items() if roles.of(place) is Role.STATIC}
@@ -139,9 +142,10 @@ class SynchronizedStep:
     def _can_skip_sync(traced: PyTree, counts: list[_CounterPaths]) -> bool:
         """Return whether the step counters are known to be equal, so that the jitted step can be called directly.
 
-        A look at every leaf would cost the host half as much as that call.
+        Only the counters are looked up. Flattening all arguments would add half to the host's time for the call.
         """
-        if is_tracing() or jax.debug_nans.value or jax.debug_infs.value:  # these run a step again after donating
+        # The debug modes rerun a step after its arguments were donated.
+        if is_tracing() or jax.debug_nans.value or jax.debug_infs.value:
             return False
         return all((id(_follow_path(count.argument, traced)), count.axes) in _KNOWN_EQUAL for count in counts)
 
@@ -160,6 +164,7 @@ class SynchronizedStep:
                 self._run.trace(*args, **kwargs)
             result = _synchronize_and_call(run, traced, signature, self._sizes)
         plan = signature.plan
+        # Enable the fast path if the step has a single plan, in which only counters are shared.
         if len(self._signatures) == 1 and signature.has_single_plan and plan and not (plan.shared or plan.weights):
             self._counts = _find_counter_paths(plan.counts, traced, result)
         return result
@@ -185,7 +190,7 @@ class SynchronizedStep:
 
     def _lookup_signature(self, traced: PyTree, static: tuple[Any, ...]) -> Signature:
         """Return the cached synchronization record for this structure of arguments, or a new one."""
-        self._counts = None  # a trace may follow
+        self._counts = None  # disable the fast path, because a new trace may need another plan
         try:
             return self._signatures.setdefault((jax.tree.structure(traced), static), Signature())
         except (TypeError, ValueError):  # JAX will say which argument cannot be hashed or compared
@@ -243,15 +248,16 @@ def _synchronize_and_call(
     if are_values_on_host() and not is_tracing():  # elsewhere a comparison would make the host wait for its devices
         counts = _select_differing(counts, leaves)
     _equalize(counts, leaves, sizes)
+    # Reset the outer parameters at step 0, and support legacy loops that load weights without `load_weights`.
     replaced, problem = old_loads.copy_loaded_weights(plan, leaves, is_checked=not signature.has_warned)
     if problem:
         warn_caller(problem)
         signature.has_warned = True
-    if not is_tracing():  # in a program of the caller's, a comparison would be part of every step
+    if not is_tracing():  # under the caller's `jit`, the comparison would be compiled into every step
         _equalize(_select_differing(_select_unverified(plan.shared, leaves), leaves), leaves, sizes)
     if any(new is not old for new, old in zip(leaves, given, strict=True)):
         arguments = treedef.unflatten(leaves)
-    del given, leaves  # what was replaced need not outlive the step
+    del given, leaves  # drop the references to replaced arrays before the step runs
     result = run(*arguments[0], **arguments[1])
     if signature.has_single_plan and not is_tracing():
         _record_equal_results(plan, jax.tree.leaves(result), replaced)
