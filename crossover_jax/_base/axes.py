@@ -111,8 +111,8 @@ def checks_types(axis: str) -> bool:
 
 def _varying_axes(x: Any) -> frozenset[str]:
     """Return the manual mesh axes over which a value varies, according to its type."""
-    kind = jax.typeof(x)
-    return kind.vma if hasattr(kind, "vma") else kind.manual_axis_type.varying  # `vma` until JAX 0.10.1
+    aval = jax.typeof(x)
+    return aval.vma if hasattr(aval, "vma") else aval.manual_axis_type.varying  # `vma` until JAX 0.10.1
 
 
 def is_bound(axis: str) -> bool:

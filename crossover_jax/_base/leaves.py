@@ -183,10 +183,10 @@ def broadcast_specs(specs: PyTree, tree: PyTree) -> list[PartitionSpec | None]:
 def _find_nearest_spec(specs_by_name: dict[str, PartitionSpec | None], name: str) -> PartitionSpec | None:
     """Return the PartitionSpec of a named leaf, or else that of its nearest ancestor."""
     keys = name.split("/")
-    above = [prefix for k in range(len(keys), -1, -1) if (prefix := "/".join(keys[:k])) in specs_by_name]
-    if not above:
+    ancestors = [prefix for k in range(len(keys), -1, -1) if (prefix := "/".join(keys[:k])) in specs_by_name]
+    if not ancestors:
         raise ValueError(f"`specs` must have a PartitionSpec or None for every leaf, got none for {name!r}.")
-    return specs_by_name[above[0]]
+    return specs_by_name[ancestors[0]]
 
 
 @jax.jit
@@ -262,12 +262,12 @@ def fold_in(keys: jax.Array, worker: Any, purpose: int = 0x776F726B) -> jax.Arra
 
     The first worker keeps its keys, so a run with one worker draws the same numbers as plain JAX.
     """
-    is_older = not jax.dtypes.issubdtype(keys.dtype, jax.dtypes.prng_key)
-    typed = jax.random.wrap_key_data(keys) if is_older else keys
+    is_raw = not jax.dtypes.issubdtype(keys.dtype, jax.dtypes.prng_key)
+    typed = jax.random.wrap_key_data(keys) if is_raw else keys
 
     def fold_in_worker(key: jax.Array) -> jax.Array:
         # Without `purpose`, worker i would get the key that worker 0 gets at step i of a loop that folds in the step.
         return jax.random.fold_in(jax.random.fold_in(key, purpose), worker)
 
-    others = jax.vmap(fold_in_worker)(typed.reshape(-1)).reshape(typed.shape)
-    return jnp.where(worker == 0, keys, jax.random.key_data(others) if is_older else others)
+    folded = jax.vmap(fold_in_worker)(typed.reshape(-1)).reshape(typed.shape)
+    return jnp.where(worker == 0, keys, jax.random.key_data(folded) if is_raw else folded)

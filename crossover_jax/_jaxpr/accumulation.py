@@ -58,8 +58,8 @@ def skips_updates(program: Program) -> bool:
     """
     num_counters = len(open_jaxpr(program).invars)
     # The first pass finds the cyclic counters. The second finds whether they can zero an update.
-    following = _propagate_jaxpr(program, [_Is.COUNTED] * num_counters)[:num_counters]
-    counters = [_Is.COUNTED | (_Is.CYCLIC if x & (_Is.CYCLIC | _Is.RESTARTED) else _NOTHING) for x in following]
+    next_flags = _propagate_jaxpr(program, [_Is.COUNTED] * num_counters)[:num_counters]
+    counters = [_Is.COUNTED | (_Is.CYCLIC if x & (_Is.CYCLIC | _Is.RESTARTED) else _NOTHING) for x in next_flags]
     return any(_Is.PAUSED in x for x in _propagate_jaxpr(program, counters)[num_counters:])
 
 

@@ -56,13 +56,13 @@ def detect_coupling(first: Program, second: Program, sizes: tuple[int, int]) -> 
     >>> coupling_of(lambda x: x.sum(1)), coupling_of(lambda x: x[::-1]), coupling_of(lambda x: x - x.max())
     ('NONE', 'POSSIBLE', 'CERTAIN')
     """
-    ones, others = ([x for x in program.eqns if not _is_by_row(x)] for program in (first, second))
-    if [equation.primitive for equation in ones] != [equation.primitive for equation in others]:
+    first_eqns, second_eqns = ([x for x in program.eqns if not _is_by_row(x)] for program in (first, second))
+    if [equation.primitive for equation in first_eqns] != [equation.primitive for equation in second_eqns]:
         return Coupling.POSSIBLE
     constants = [[variable.aval.shape for variable in open_jaxpr(program).constvars] for program in (first, second)]
-    couplings = [_equation_coupling(one, other, sizes) for one, other in zip(ones, others, strict=True)]
-    has_own_code = len(ones) < len(first.eqns)  # constants of `BY_ROW` code may depend on the batch size
-    return max([*couplings, Coupling.NONE if has_own_code or constants[0] == constants[1] else Coupling.POSSIBLE])
+    couplings = [_equation_coupling(one, other, sizes) for one, other in zip(first_eqns, second_eqns, strict=True)]
+    has_by_row = len(first_eqns) < len(first.eqns)  # constants of `BY_ROW` code may depend on the batch size
+    return max([*couplings, Coupling.NONE if has_by_row or constants[0] == constants[1] else Coupling.POSSIBLE])
 
 
 def _is_by_row(equation: Equation) -> bool:

@@ -75,13 +75,13 @@ def _copied_operands(equation: Equation) -> list[int | None]:
         branch_sources = zip(*map(copied_arguments, bodies(equation)), strict=True)
         return [None if None in sources or len(set(sources)) > 1 else 1 + sources[0] for sources in branch_sources]
     if name == "while":
-        num_read = params["body_nconsts"]
-        sources = enumerate(copied_arguments(params["body_jaxpr"]), num_read)
-        return [params["cond_nconsts"] + own if source == own else None for own, source in sources]
+        num_consts = params["body_nconsts"]
+        sources = enumerate(copied_arguments(params["body_jaxpr"]), num_consts)
+        return [params["cond_nconsts"] + index if source == index else None for index, source in sources]
     if name == "scan":
-        num_read, num_carried = scan_arguments(equation)
+        num_consts, num_carried = scan_arguments(equation)
         sources = copied_arguments(*bodies(equation))
-        carried = [own if source == own else None for own, source in enumerate(sources[:num_carried], num_read)]
-        stacked = range(num_read + num_carried, len(equation.invars))
+        carried = [index if source == index else None for index, source in enumerate(sources[:num_carried], num_consts)]
+        stacked = range(num_consts + num_carried, len(equation.invars))
         return carried + [source if source in stacked else None for source in sources[num_carried:]]
     return [None] * len(equation.outvars)

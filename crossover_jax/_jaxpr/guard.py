@@ -136,50 +136,50 @@ def _propagate_equation(walk: _Walk, equation: Equation, *operands: Differs) -> 
 
 def _propagate_primitive(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     """Compute along which worker axes the results may differ, for an equation that is no loop or conditional."""
-    name, count = equation.primitive.name, len(equation.outvars)
+    name, num_results = equation.primitive.name, len(equation.outvars)
     if equation.params.get("name") == SAME and operands[0] and walk.rule is None:
         raise ValueError(describe_varying_step(frozenset(operands[0])))
     if name == "optimization_barrier":  # it orders its operands, and mixes no values
         return list(operands)
-    together = SHARED.union(*operands)
+    merged = SHARED.union(*operands)
     if over := named_axes(equation) & walk.axes:
         is_shared = name.startswith(REDUCTIONS) and equation.params.get("axis_index_groups") is None
-        return [together & (walk.axes - over) if is_shared else together | over] * count
+        return [merged & (walk.axes - over) if is_shared else merged | over] * num_results
     inner = [open_jaxpr(body) for body in bodies(equation)]
-    if len(inner) == 1 and len(inner[0].invars) == len(operands) and len(inner[0].outvars) == count:
+    if len(inner) == 1 and len(inner[0].invars) == len(operands) and len(inner[0].outvars) == num_results:
         # `jit`, `checkpoint`, custom derivatives, a nested `shard_map`, or a loop that carries only references.
         return _iterate_to_fixed_point(lambda _: _propagate_jaxpr(inner[0], operands, walk), [], operands)
     for body in inner:  # an unknown operation: assume that any operand may reach any argument of its bodies
-        together = together.union(*_propagate_jaxpr(body, [together] * len(body.invars), walk))
+        merged = merged.union(*_propagate_jaxpr(body, [merged] * len(body.invars), walk))
     if name != "get":
-        _taint_references(together, operands)
-    return [together] * count
+        _taint_references(merged, operands)
+    return [merged] * num_results
 
 
 def _propagate_cond(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     """Compute which results of a `cond` differ between workers, and refuse collectives that some might skip."""
-    chosen, *operands = operands
-    _check_uniform_control_flow(equation, chosen, walk, "a condition")
-    _taint_references(chosen, operands)
+    predicate, *operands = operands
+    _check_uniform_control_flow(equation, predicate, walk, "a condition")
+    _taint_references(predicate, operands)
     results = [_propagate_jaxpr(branch, operands, walk) for branch in equation.params["branches"]]
-    return [SHARED.union(chosen, *each) for each in zip(*results, strict=True)]
+    return [SHARED.union(predicate, *each) for each in zip(*results, strict=True)]
 
 
 def _propagate_while(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:
     """Compute which results of a `while` differ between workers, and refuse collectives that some might skip."""
     params = equation.params
-    first, second = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
+    body_start, carry_start = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
 
     def run_body(carry: list[Differs]) -> list[Differs]:
-        (predicate,) = _propagate_jaxpr(params["cond_jaxpr"], [*operands[:first], *carry], walk)
+        (predicate,) = _propagate_jaxpr(params["cond_jaxpr"], [*operands[:body_start], *carry], walk)
         _check_uniform_control_flow(equation, predicate, walk, "a loop")
         _taint_references(predicate, operands)
         return [
             result | predicate
-            for result in _propagate_jaxpr(params["body_jaxpr"], [*operands[first:second], *carry], walk)
+            for result in _propagate_jaxpr(params["body_jaxpr"], [*operands[body_start:carry_start], *carry], walk)
         ]
 
-    return _iterate_to_fixed_point(run_body, list(operands[second:]), operands)
+    return _iterate_to_fixed_point(run_body, list(operands[carry_start:]), operands)
 
 
 def _propagate_scan(equation: Equation, operands: Sequence[Differs], walk: _Walk) -> list[Differs]:

@@ -61,8 +61,8 @@ def can_load_weights(step: Program, axes: tuple[str, ...]) -> bool:
             return True
         # An argument counts only if every result that comes from it may be replaced. Otherwise one result may be the
         # next state, while another merely tracks the best weights.
-        heirs = [[_Replaced(i) in result for result in results if i in result] for i in labels - {_SCALAR}]
-        return any(each and all(each) for each in heirs)
+        by_argument = [[_Replaced(i) in result for result in results if i in result] for i in labels - {_SCALAR}]
+        return any(each and all(each) for each in by_argument)
 
     return any(is_replaced(fast) and not is_replaced(slow) for fast, slow in pairs)
 

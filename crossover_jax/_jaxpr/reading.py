@@ -134,8 +134,8 @@ def scan_arguments(equation: Equation) -> tuple[int, int]:
     """Return the number of a scan's constant operands, and the number of its carried ones."""
     if "num_carry" in equation.params:  # until JAX 0.10
         return equation.params["num_consts"], equation.params["num_carry"]
-    read, carried, _ = equation.params["ft_in"].unpack()
-    return len(read), len(carried)
+    consts, carried, _ = equation.params["ft_in"].unpack()
+    return len(consts), len(carried)
 
 
 def source_line(equation: Equation) -> str:

@@ -100,11 +100,11 @@ def classify_weights(program: Program, weights: Sequence[int]) -> Findings:
     arguments = [classify_argument(variable) for variable in variables]
     for i in weights:
         arguments[i] = Value(Source.WEIGHTS, frozenset({whole_view(i, len(variable_shape(variables[i])))}))
-    uses = _WeightTracker([variable_shape(variable) for variable in variables])
-    uses.visit_program(program, arguments)
-    roles = {i: uses.role(i) for i in weights}
-    heads = [i for i in weights if roles[i].kind == "head" and i in uses.feeding_fixed]
-    return Findings(roles, heads, [i for i in weights if roles[i].kind == "matrix" and uses.attending.get(i)])
+    tracker = _WeightTracker([variable_shape(variable) for variable in variables])
+    tracker.visit_program(program, arguments)
+    roles = {i: tracker.role(i) for i in weights}
+    heads = [i for i in weights if roles[i].kind == "head" and i in tracker.feeding_fixed]
+    return Findings(roles, heads, [i for i in weights if roles[i].kind == "matrix" and tracker.attending.get(i)])
 
 
 class _Claim(enum.IntEnum):
@@ -251,10 +251,10 @@ class _WeightTracker:
 
     def _visit_scan(self, equation: Equation, operands: Sequence[Value]) -> list[Value]:
         """Follow the weights through a `scan`, which slices the leading axis of stacked layers."""
-        num_read, num_carried = scan_arguments(equation)
-        end = num_read + num_carried
+        num_consts, num_carried = scan_arguments(equation)
+        end = num_consts + num_carried
         slices = [map_axes(x, lambda axes: axes[1:]) for x in operands[end:]]
-        results = self._visit_loop(bodies(equation)[0], [*operands[:end], *slices], num_read, end)
+        results = self._visit_loop(bodies(equation)[0], [*operands[:end], *slices], num_consts, end)
         return [*results[:num_carried], *(map_axes(x, lambda axes: (NO_AXES, *axes)) for x in results[num_carried:])]
 
     def _visit_loop(self, body: Program, arguments: Sequence[Value], start: int, end: int) -> list[Value]:
@@ -299,13 +299,13 @@ class _WeightTracker:
 
     def _visit_product(self, left: _Operand, right: _Operand) -> Value:
         """Follow the weights through a matmul or convolution, including mixtures of stacked matrices."""
-        value, kept = self._visit_contraction(left, right), set()
+        value, remainders = self._visit_contraction(left, right), set()
         for operand, other in [(left, right), (right, left)]:
-            kept.update(find_remainders(*operand, is_mixed=are_coefficients(*other)))
+            remainders.update(find_remainders(*operand, is_mixed=are_coefficients(*other)))
             if stacks := self._find_stacks(operand, other):
                 self.feeding |= other.value.passed - stacks
                 value = value._replace(passed=value.passed | stacks)
-        return value._replace(remainders=frozenset(kept))
+        return value._replace(remainders=frozenset(remainders))
 
     def _find_stacks(self, operand: _Operand, other: _Operand) -> set[int]:
         """Record and return the weights that this matmul shows to be mixtures of stacked matrices."""
@@ -466,9 +466,9 @@ def _visit_outer_product(equation: Equation, operands: Sequence[_Operand]) -> Va
     """Follow the weights through a `dot_general` that contracts nothing, such as `einsum("io,o->io", w, gains)`."""
     terms, views = [], []
     for i, (value, dimensions) in enumerate(operands):
-        places, shape = dimensions.in_result or [], variable_shape(equation.invars[i])
-        terms.append((_align_with_result(value, places, NO_AXES), tuple(1 if d is None else shape[d] for d in places)))
-        views += [(i, view) for view in _align_with_result(value, places, COPIES).views]
+        dims, shape = dimensions.in_result or [], variable_shape(equation.invars[i])
+        terms.append((_align_with_result(value, dims, NO_AXES), tuple(1 if d is None else shape[d] for d in dims)))
+        views += [(i, view) for view in _align_with_result(value, dims, COPIES).views]
     return propagate_operation(equation, [value for value, _ in terms], views)._replace(terms=tuple(terms))
 
 

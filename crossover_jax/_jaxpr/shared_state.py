@@ -127,7 +127,7 @@ class _Dependencies:
 
         Returns None if the step can make the marked values, or the results that replace them, differ.
         """
-        found: dict[int, SharedLeaf] = {}
+        by_argument: dict[int, SharedLeaf] = {}
         for equation, operands in self._marker_calls(mark):
             axes = _axes_inside(equation)
             for variable, labels in zip(equation.invars, operands, strict=True):
@@ -138,8 +138,8 @@ class _Dependencies:
                     result = self._find_result(argument, taken=set())
                     if result is not None and self._may_differ(self._results[kind][result], kind):
                         return None
-                    found[argument] = SharedLeaf(argument, result, axes)
-        return tuple(found.values())
+                    by_argument[argument] = SharedLeaf(argument, result, axes)
+        return tuple(by_argument.values())
 
     def depends_only_on(self, mark: str, arguments: set[int]) -> bool:
         """Return whether the marked values depend on no per-worker arguments other than these."""
@@ -150,22 +150,22 @@ class _Dependencies:
 
         The pairs have a `step` only if the caller can reset all outer parameters.
         """
-        found: dict[int, WeightPair] = {}
+        pairs: dict[int, WeightPair] = {}
         taken: set[int | None] = set()
         are_all_known = True
         for equation, operands in self._marker_calls(marks.RESTARTED):
             step, *arguments = map(self._find_argument, operands, equation.invars)
             count = len(equation.outvars)
             for fast, slow, labels in zip(arguments[:count], arguments[count:], operands[1 + count :], strict=True):
-                if not labels.isdisjoint(found):  # a later step of the same program
+                if not labels.isdisjoint(pairs):  # a later step of the same program
                     continue
                 are_all_known &= step is not None and {fast, slow} <= self._own
                 if fast in self._own and slow in self._own:
-                    found[slow] = WeightPair(
+                    pairs[slow] = WeightPair(
                         fast, slow, self._find_result(fast, taken), self._find_result(slow, taken), step
                     )
-                    taken |= {found[slow].fast_result, found[slow].slow_result}
-        return tuple(weights if are_all_known else weights._replace(step=None) for weights in found.values())
+                    taken |= {pairs[slow].fast_result, pairs[slow].slow_result}
+        return tuple(weights if are_all_known else weights._replace(step=None) for weights in pairs.values())
 
     def _marker_calls(self, mark: str) -> list[tuple[Equation, Sequence[Differs]]]:
         """Return each call of a marker in the step, with the dependencies of its operands."""
@@ -206,7 +206,7 @@ class _Dependencies:
         # Computing on per-worker arguments may make workers differ. A copy cannot, and a select can only through its
         # predicate.
         deciding = {"copy": (), "select_n": operands[:1]}.get(primitive, operands)
-        more: set[Any] = {_COMPUTED}
+        added: set[Any] = {_COMPUTED}
         if any(not self._own.isdisjoint(labels) for labels in deciding):
-            more |= self._axes - named_axes(equation)
-        return [labels if isinstance(labels, set) else labels | more for labels in default()]  # a `Ref` has a set
+            added |= self._axes - named_axes(equation)
+        return [labels if isinstance(labels, set) else labels | added for labels in default()]  # a `Ref` has a set

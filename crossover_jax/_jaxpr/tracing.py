@@ -36,9 +36,9 @@ def trace_worker(function: Callable[..., Any], *args: Any, axes: dict[str, int])
     (eqn,) = outer.eqns
     # `shard_map` passes closed-over arrays to its body as arguments. Turn them back into constants.
     values = dict(zip(open_jaxpr(outer).constvars, outer.consts, strict=True))
-    held = {v: values[o] for v, o in zip(eqn.params["jaxpr"].invars, eqn.invars, strict=True) if o in values}
-    free = [v for v in eqn.params["jaxpr"].invars if v not in held]
-    return core.ClosedJaxpr(eqn.params["jaxpr"].replace(constvars=[*held], invars=free), [*held.values()])
+    consts = {v: values[o] for v, o in zip(eqn.params["jaxpr"].invars, eqn.invars, strict=True) if o in values}
+    invars = [v for v in eqn.params["jaxpr"].invars if v not in consts]
+    return core.ClosedJaxpr(eqn.params["jaxpr"].replace(constvars=[*consts], invars=invars), [*consts.values()])
 
 
 def _unsharded_shape(x: Any) -> Any:

@@ -58,8 +58,8 @@ class InTurn:
             return function(tree, *args)
         result = function(jax.tree.map(self._delay, tree), *args)
         for leaf in filter(_is_sent, jax.tree.leaves(result)):
-            is_there = jnp.all((leaf == leaf) | jnp.isnan(leaf))  # always true, but it depends on the leaf
-            self._has_ended = is_there if self._has_ended is None else self._has_ended & is_there
+            is_ready = jnp.all((leaf == leaf) | jnp.isnan(leaf))  # always true, but it depends on the leaf
+            self._has_ended = is_ready if self._has_ended is None else self._has_ended & is_ready
         return result
 
     def _delay(self, leaf: Any) -> Any:

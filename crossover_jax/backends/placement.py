@@ -46,14 +46,14 @@ def reshard_like_sources(tree: PyTree, sources: PyTree) -> PyTree:
 def broadcast_like(value: Any, like: Any) -> jax.Array:
     """Broadcast `value` to the shape, dtype and sharding of `like`, whose values are not read."""
     if is_tracing():
-        at = jax.typeof(like).sharding
-        spread = jnp.broadcast_to(jnp.asarray(value).astype(like.dtype), like.shape)
-        return jax.sharding.reshard(spread, at) if at.mesh.explicit_axes else spread
-    at = like.sharding if isinstance(like, jax.Array) and like.committed else None
+        sharding = jax.typeof(like).sharding
+        broadcast = jnp.broadcast_to(jnp.asarray(value).astype(like.dtype), like.shape)
+        return jax.sharding.reshard(broadcast, sharding) if sharding.mesh.explicit_axes else broadcast
+    sharding = like.sharding if isinstance(like, jax.Array) and like.committed else None
     with without_set_mesh(), jax.transfer_guard_host_to_device("allow"):
-        if isinstance(at, NamedSharding):  # so that no device gets more than its part
-            at = NamedSharding(at.mesh, P(*at.spec[like.ndim - np.ndim(value) :]))
-        return jit_with_sharding_like(like, _broadcast, static=(1, 2))(put(value, at), like.shape, like.dtype)
+        if isinstance(sharding, NamedSharding):  # so that no device gets more than its part
+            sharding = NamedSharding(sharding.mesh, P(*sharding.spec[like.ndim - np.ndim(value) :]))
+        return jit_with_sharding_like(like, _broadcast, static=(1, 2))(put(value, sharding), like.shape, like.dtype)
 
 
 def _broadcast(value: jax.Array, shape: tuple[int, ...], dtype: Any) -> jax.Array:

@@ -108,14 +108,14 @@ def _pack_in_own_blocks(parts: list[Array], runs: list[Run], num_segments: int) 
     for run in runs:
         offsets.append(num_blocks[run.segment] * BLOCK + run.lane)
         num_blocks[run.segment] += -(-(run.lane + run.size) // BLOCK)
-    length = max(num_blocks) * BLOCK
+    segment_length = max(num_blocks) * BLOCK
     sizes, end = [], 0
     for run, offset in zip(runs, offsets, strict=True):
-        sizes += [run.segment * length + offset - end, run.size]
+        sizes += [run.segment * segment_length + offset - end, run.size]
         end += sizes[-2] + run.size
-    sizes.append(num_segments * length - end)
+    sizes.append(num_segments * segment_length - end)
     pieces = [parts[i // 2] if i % 2 else jnp.zeros(size, parts[0].dtype) for i, size in enumerate(sizes) if size]
-    return concatenate(pieces).reshape(num_segments, length), sizes
+    return concatenate(pieces).reshape(num_segments, segment_length), sizes
 
 
 def _receive_segments(table: Table, step: Array, pool: Pool, peer: int, axis: str, messages: Array) -> Array:
@@ -126,5 +126,5 @@ def _receive_segments(table: Table, step: Array, pool: Pool, peer: int, axis: st
     channels = [(p, jnp.stack([segment for segment, _ in segments])) for p, segments in traced_channels(table, step)]
     arrived = [permute(messages[sent], axis, pool.receive_from[p, peer].tolist()) for p, sent in channels]
     order = jnp.concatenate([sent for _, sent in channels])
-    places = jnp.zeros(len(messages), jnp.int32).at[order].set(np.arange(len(order), dtype=np.int32))
-    return jnp.take(materialize(jnp.concatenate, arrived), places, axis=0, mode="clip")
+    indices = jnp.zeros(len(messages), jnp.int32).at[order].set(np.arange(len(order), dtype=np.int32))
+    return jnp.take(materialize(jnp.concatenate, arrived), indices, axis=0, mode="clip")

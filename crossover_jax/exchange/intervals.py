@@ -66,16 +66,16 @@ def apply_every(
     due = is_due(step, every)
     if due is not None:
         return function(tree, step // every) if due else tree
-    step, sealed = (
+    step, wrapped = (
         same_on_all_workers(step),
         wrap_static_leaves(tree),
     )  # `lax.cond` would reject the functions in Equinox modules
     # Both branches must have the same type, and what an exchange returns varies between workers.
     for name in all_axes(axis):
-        sealed = jax.tree.map(lambda x, name=name: vary(x, name), sealed)
+        wrapped = jax.tree.map(lambda x, name=name: vary(x, name), wrapped)
     due = step % every == every - 1
     with tracing_conditional():
-        sealed = lax.cond(
-            due, lambda x: wrap_static_leaves(function(unwrap_static_leaves(x), step // every)), lambda x: x, sealed
+        wrapped = lax.cond(
+            due, lambda x: wrap_static_leaves(function(unwrap_static_leaves(x), step // every)), lambda x: x, wrapped
         )
-    return jax.tree.map(lambda _, x: unwrap_static_leaves(x), tree, sealed)
+    return jax.tree.map(lambda _, x: unwrap_static_leaves(x), tree, wrapped)

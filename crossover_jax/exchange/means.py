@@ -118,14 +118,14 @@ def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire) -> tupl
     rows = jnp.pad(vary(leaf, axis).reshape(-1), (0, -leaf.size % n)).reshape(n, -1)
     length = rows.shape[1]
     seams = find_seams([[start % length for start in starts if start // length == j] for j in range(n)])
-    own = wire._replace(seams=seams and seams.of(lax.axis_index(axis)))
+    own_wire = wire._replace(seams=seams and seams.of(lax.axis_index(axis)))
     encode = jax.vmap(lambda row, seams: wire._replace(seams=seams).encode(row))
     decode = jax.vmap(lambda message, seams: wire._replace(seams=seams).decode(message, rows[0]).astype(wide))
-    decode_own = jax.vmap(lambda message: own.decode(message, rows[0]).astype(wide))
+    decode_own = jax.vmap(lambda message: own_wire.decode(message, rows[0]).astype(wide))
 
     sent = lax.optimization_barrier(encode(rows, seams))  # or XLA:CPU encodes again for `decode(sent)`
     exact = add_rows(decode_own(lax.all_to_all(sent, axis, 0, 0)) / n)
-    mean = decode(lax.all_gather(own.encode(exact.astype(leaf.dtype)), axis), seams)
+    mean = decode(lax.all_gather(own_wire.encode(exact.astype(leaf.dtype)), axis), seams)
     # Quantizing a row's mean gives all n workers the same error. The worker that averaged the row corrects its own
     # values by n times that error, which preserves the sum over workers.
     mixed, me = rows.astype(wide) + (mean - decode(sent, seams)), lax.axis_index(axis)

@@ -152,8 +152,8 @@ def exchange(
     if in_flight is not None and in_flight < 1:
         raise ValueError(f"`in_flight` must be None or at least 1, got {in_flight}.")
     # If a worker's own mixing weight is below ½, rounding to nearest could flip the sign of a value (see `Wire`).
-    coding = Wire(wire, toward_zero=bool(pool.share[:, 0].min() < 0.5))
-    rounds = Rounds(pool, cut, table, axis, leaves, specs, coding, in_flight)
+    quantizer = Wire(wire, toward_zero=bool(pool.share[:, 0].min() < 0.5))
+    rounds = Rounds(pool, cut, table, axis, leaves, specs, quantizer, in_flight)
 
     def stays(tree: PyTree, step: Step) -> PyTree:
         """Return a mask of the elements whose segments are not sent at this step."""
@@ -321,8 +321,8 @@ def _unsent_mask(mix: Mix, tree: PyTree, step: Step) -> PyTree:
     if mix.stays is not None:
         return mix.stays(tree, step)
     names, leaves, treedef = flatten(tree)
-    travel = [mix.leaves is None or mix.leaves(name) for name in names]
-    return treedef.unflatten([jnp.full(x.shape, not moves) for x, moves in zip(leaves, travel, strict=True)])
+    are_sent = [mix.leaves is None or mix.leaves(name) for name in names]
+    return treedef.unflatten([jnp.full(x.shape, not is_sent) for x, is_sent in zip(leaves, are_sent, strict=True)])
 
 
 def _intersect_masks(masks: list[PyTree]) -> PyTree:

@@ -114,9 +114,9 @@ def sent_leaf_indices(tree: PyTree, leaves: Leaves) -> list[int]:
     floating = [i for i, leaf in enumerate(values) if hasattr(leaf, "dtype") and travels(leaf)]
     sent = [i for i in floating if leaves is None or leaves(names[i])]
     if floating and not sent and not contains_node(tree, is_masked):
-        near = ", ".join(repr(names[i]) for i in floating[:4])
+        examples = ", ".join(repr(names[i]) for i in floating[:4])
         raise ValueError(
             f"`leaves` must choose at least one leaf by its name, but it chooses none of {len(floating)}: nothing "
-            f"would travel. The names are {near}{', …' if len(floating) > 4 else '.'}"
+            f"would travel. The names are {examples}{', …' if len(floating) > 4 else '.'}"
         )
     return sent

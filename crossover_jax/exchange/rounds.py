@@ -93,9 +93,9 @@ class Rounds:
         values = jax.tree.leaves(tree)
         sent_leaves = [values[i] for i in sent_leaf_indices(tree, self.leaves)]
         if in_memory.is_applicable(sent_leaves, self.cut, self.wire, axis, is_channels(self.table, self.cut)):
-            numbers = [traced[i] if i in traced else jnp.int32(t % len(self.table)) for i, t in enumerate(steps)]
+            step_arrays = [traced[i] if i in traced else jnp.int32(t % len(self.table)) for i, t in enumerate(steps)]
             exchange = partial(in_memory.exchange, self.pool, self.cut, self.table, self.wire, axis)
-            return map_parts(exchange, tree, axis, self.leaves, self.specs, numbers)[0]
+            return map_parts(exchange, tree, axis, self.leaves, self.specs, step_arrays)[0]
         in_turn = InTurn()  # orders the switches of different dtypes on CPU hosts
 
         def all_rounds(

@@ -64,24 +64,24 @@ def on_parts(
     in_specs = ([flat_spec if s is None else s for s in split], *[P()] * len(replicated))
     leaves, own, split = results * leaves, results * own, results * split
     sharded_specs = {i: s for i, s in enumerate(split) if s is not None}
-    flat: dict[Any, list[int]] = {}  # by dtype
+    flat_groups: dict[Any, list[int]] = {}  # by dtype
     for i, leaf in enumerate(leaves):
         if i not in sharded_specs:
-            flat.setdefault(leaf.dtype, []).append(i)
+            flat_groups.setdefault(leaf.dtype, []).append(i)
 
     def on_device(parts: list[jax.Array], *replicated: Any):
         """Call `function`, and pack the flattened leaves by dtype, which saves hundreds of separate all-gathers."""
         parts = function(parts, *replicated)
-        packed = [jnp.concatenate([parts[i] for i in group]) for group in flat.values()]
+        packed = [jnp.concatenate([parts[i] for i in group]) for group in flat_groups.values()]
         # Unless the size is a multiple of 1024, a TPU gathers by an all-reduce, which sends twice the bytes.
         return {i: parts[i] for i in sharded_specs}, [jnp.pad(x, (0, -x.size % 1024)) for x in packed]
 
-    out_specs = (sharded_specs, [flat_spec] * len(flat))
+    out_specs = (sharded_specs, [flat_spec] * len(flat_groups))
     # Check types only if the outer `shard_map` does: otherwise the values that this one closes over have none.
     parts, packed = jax.shard_map(
         on_device, in_specs=in_specs, out_specs=out_specs, axis_names=set(inner), check_vma=checks_types(axis)
     )(parts, *replicated)
-    for group, vector in zip(flat.values(), packed, strict=True):
+    for group, vector in zip(flat_groups.values(), packed, strict=True):
         rows = _constrain_sharding(vector, P(), mesh).reshape(math.prod(inner.values()), -1)
         parts |= dict(zip(group, _unpack_gathered(rows, [leaves[i] for i in group]), strict=True))
     return [_constrain_sharding(parts[i], o, mesh) for i, o in enumerate(own)]

@@ -158,11 +158,11 @@ class Wire(NamedTuple):
             return self._encode_blocks(x, LARGEST[self.name])
         if self.name in SIGN_BITS:
             return self._encode_signs(x, SIGN_BITS[self.name])
-        kind = jnp.finfo(self.name)
-        x = jnp.clip(x, *(jnp.asarray(end, x.dtype) for end in (kind.min, kind.max)))
+        info = jnp.finfo(self.name)
+        x = jnp.clip(x, *(jnp.asarray(end, x.dtype) for end in (info.min, info.max)))
         # A conversion alone is not enough: the compiler may remove a round trip of casts ("excess precision").
-        nearest = lax.reduce_precision(x, kind.nexp, kind.nmant)
-        bits = lax.bitcast_convert_type(nearest.astype(self.name), {16: jnp.uint16, 32: jnp.uint32}[kind.bits])
+        nearest = lax.reduce_precision(x, info.nexp, info.nmant)
+        bits = lax.bitcast_convert_type(nearest.astype(self.name), {16: jnp.uint16, 32: jnp.uint32}[info.bits])
         if self.toward_zero:  # bits − 1 is the next number closer to zero, for either sign
             bits = bits - (jnp.abs(nearest) > jnp.abs(x)).astype(bits.dtype)
         return bits
@@ -194,8 +194,8 @@ class Wire(NamedTuple):
         scale = largest.astype(jnp.float32)
         if self.toward_zero:
             scale = scale * jnp.float32(1 - 2**-22)  # so that `max_int * scale` is at most the largest magnitude
-        parts = blocks / jnp.where(scale == 0, 1, scale)[:, None].astype(wide)
-        integers = jnp.clip(jnp.trunc(parts) if self.toward_zero else jnp.round(parts), -max_int, max_int)
+        scaled = blocks / jnp.where(scale == 0, 1, scale)[:, None].astype(wide)
+        integers = jnp.clip(jnp.trunc(scaled) if self.toward_zero else jnp.round(scaled), -max_int, max_int)
         if self.toward_zero:
             too_large = jnp.abs(integers * scale[:, None].astype(wide)) > jnp.abs(blocks)
             integers = jnp.where(too_large, integers - jnp.sign(integers), integers)

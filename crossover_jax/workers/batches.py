@@ -67,18 +67,18 @@ def call_with_sharded_batches(step: Step, dimensions: Mapping[Place, int], own: 
     """
     mesh = jax.sharding.get_abstract_mesh()
     inner = tuple(name for name in mesh.axis_names if name not in mesh.manual_axes)
-    named = _axes_in_types((own, shared))
+    used_axes = _axes_in_types((own, shared))
     if not mesh.explicit_axes:
         return _call_on_auto_axes(step, inner, own, shared)
     if _axes_in_types([own[place] for place in dimensions]):  # the caller has already sharded the batches
         return step(own, shared)
 
-    wide = tuple(name for name in mesh.explicit_axes if mesh.shape[name] > 1)
-    free = tuple(name for name in wide if name not in named)
+    multi_device_axes = tuple(name for name in mesh.explicit_axes if mesh.shape[name] > 1)
+    free = tuple(name for name in multi_device_axes if name not in used_axes)
     # If the state uses every axis, as with FSDP, the batch is sharded over one of the same axes.
-    choices = [free, *((name,) for name in free or wide)]
+    choices = [free, *((name,) for name in free or multi_device_axes)]
     strategies = [partial(_call_on_explicit_axes, step, dimensions, axes) for axes in dict.fromkeys(choices) if axes]
-    if not named:
+    if not used_axes:
         strategies.insert(0, partial(_call_on_auto_axes, step, inner))
     elif free:
         strategies.append(partial(_call_on_auto_axes, step, free))

@@ -61,9 +61,9 @@ def check_copies(tree: PyTree) -> None:
 
     >>> check_copies({"w": jnp.ones((4, 2))})
     """
-    if found := first_difference(tree):
+    if difference := first_difference(tree):
         raise ValueError(
-            f"the workers' copies must start equal, but leaf {found[0]!r} of worker {found[1]} differs "
+            f"the workers' copies must start equal, but leaf {difference[0]!r} of worker {difference[1]} differs "
             "from worker 0's: initialise every worker from one seed, or with `copies`."
         )
 

@@ -90,9 +90,9 @@ def copy_loaded_weights(plan: SyncPlan, leaves: list[Any], *, is_checked: bool) 
         if is_due is not False:
             # Requiring that all workers were edited takes a collective, so it is skipped under the caller's `jit`.
             needs_all = (plan.may_diverge or weights.slow in shared) and not is_tracing()
-            with_edits = jit_with_sharding_like(slow, _apply_edits, static=(4,))
+            apply_edits = jit_with_sharding_like(slow, _apply_edits, static=(4,))
             with jax.transfer_guard_host_to_device("allow"):  # `is_due` may be a Python bool
-                leaves[weights.slow] = wait_on_cpu(with_edits(slow, before, fast, is_due, needs_all))
+                leaves[weights.slow] = wait_on_cpu(apply_edits(slow, before, fast, is_due, needs_all))
     if not is_checked or is_tracing() or not (successions or unexplained):
         return replaced, None
     with without_set_mesh():

@@ -59,8 +59,8 @@ def period(step: OneStep, length: int) -> OneStep:
             was_asked |= position.was_asked
             return wrap_static_leaves((state, outputs))
 
-        numbers = jnp.arange(length, dtype=jnp.result_type(first))
-        all_inputs = (batches, numbers)
+        offsets = jnp.arange(length, dtype=jnp.result_type(first))
+        all_inputs = (batches, offsets)
         before, last = jax.tree.map(lambda x: x[:-1], all_inputs), jax.tree.map(lambda x: x[-1], all_inputs)
         # Trace one step to learn whether it asks `is_due` for its position. If so, the last step runs after the scan.
         jax.eval_shape(partial(run_step, False), state, last)

@@ -87,8 +87,8 @@ def state_specs(state: PyTree, params: PyTree, specs: PyTree) -> PyTree:
 
     def spec(name: str, leaf: Any) -> P:
         parts = name.split("/")
-        ends = (known.get(("/".join(parts[i:]), np.shape(leaf))) for i in range(len(parts) + 1))
-        return next((found for found in ends if found is not None), P())
+        suffix_specs = (known.get(("/".join(parts[i:]), np.shape(leaf))) for i in range(len(parts) + 1))
+        return next((match for match in suffix_specs if match is not None), P())
 
     names, leaves, treedef = flatten(state)
     return treedef.unflatten(map(spec, names, leaves))

@@ -61,8 +61,8 @@ def copies(
     shardings = None if mesh is None else stacked_shardings(workers, specs, axis)
     if make := _as_initializer(tree):
         return jax.jit(lambda: stack(_validate_state(make())), out_shardings=shardings)()
-    everywhere = None if mesh is None else NamedSharding(mesh, P())
-    tree = jax.tree.map(lambda x: put(x, everywhere), _validate_state(tree))
+    replicated = None if mesh is None else NamedSharding(mesh, P())
+    tree = jax.tree.map(lambda x: put(x, replicated), _validate_state(tree))
     return jax.jit(stack, out_shardings=shardings)(tree)
 
 
@@ -144,12 +144,12 @@ def _validate_state(tree: PyTree) -> PyTree:
 
 def _check_untied(tree: PyTree) -> None:
     """Raise `ValueError` if the same flax.nnx Variable occurs twice in the tree."""
-    places: dict[int, str] = {}
+    names: dict[int, str] = {}
     for path, node in jax.tree.leaves_with_path(tree, is_leaf=is_variable):
         name = jax.tree_util.keystr(path, simple=True, separator="/")
-        if is_variable(node) and places.setdefault(id(node), name) != name:
+        if is_variable(node) and names.setdefault(id(node), name) != name:
             raise ValueError(
-                f"a Variable stands twice in the tree, as {places[id(node)]!r} and {name!r}: the copies of a tied "
+                f"a Variable stands twice in the tree, as {names[id(node)]!r} and {name!r}: the copies of a tied "
                 "weight would come apart. Keep it once, as by `flax.nnx.split(model)`, whose graphdef knows the second "
                 "place. If the layers share `Rngs`, give each one `rngs.fork()`. If the optimizer holds the model, "
                 "make it by `flax.nnx.Optimizer(model, tx, wrt=flax.nnx.Param)`."

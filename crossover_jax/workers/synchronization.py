@@ -279,16 +279,16 @@ def _record_equal_results(plan: SyncPlan, results: list[jax.Array], replaced: se
 
 def _select_differing(shared: list[SharedLeaf], leaves: list[Any]) -> list[SharedLeaf]:
     """Return the shared leaves whose values differ between workers."""
-    others = workers_that_differ([leaves[x.argument] for x in shared])
-    return [x for x, other in zip(shared, others, strict=True) if other]
+    first_differing = workers_that_differ([leaves[x.argument] for x in shared])
+    return [x for x, worker in zip(shared, first_differing, strict=True) if worker]
 
 
 def _equalize(shared: list[SharedLeaf], leaves: list[Any], sizes: Mapping[str, int]) -> None:
     """Replace the shared entries of `leaves`, in place, by values that are equal on all workers."""
     for x in shared:
         dimensions = tuple(i for i, name in enumerate(sizes) if name in x.axes)
-        common = jit_with_sharding_like(leaves[x.argument], _equalize_leaf, static=(1, 2))
-        leaves[x.argument] = wait_on_cpu(common(leaves[x.argument], tuple(sizes.values()), dimensions))
+        equalize = jit_with_sharding_like(leaves[x.argument], _equalize_leaf, static=(1, 2))
+        leaves[x.argument] = wait_on_cpu(equalize(leaves[x.argument], tuple(sizes.values()), dimensions))
 
 
 def _equalize_leaf(leaf: jax.Array, sizes: tuple[int, ...], dimensions: tuple[int, ...]) -> jax.Array:
