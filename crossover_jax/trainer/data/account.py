@@ -1,4 +1,8 @@
-"""The data report, which counts every part of a run's text or images that was skipped or changed."""
+"""The data report, which counts every part of a run's text or images that was skipped or changed.
+
+Readers add notes and warnings to an `Account`, which prints one line for each reason. A `place` is a location in the
+input, such as a file and line.
+"""
 
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping
@@ -15,9 +19,9 @@ class Entry:
     """One line of the data report: the parts of the input that were skipped or changed for one reason."""
 
     unit: str  # what is counted, such as "row" or "file"
-    fate: str  # follows "3 rows", as in "left out as empty"
+    fate: str  # what happened to them; it is printed after the count, as in "3 rows left out as empty"
     count: int
-    first: Any  # where the first one is
+    first: Any  # the location of the first occurrence, or None
     advice: str
     is_warning: bool  # whether it probably changes what the model should learn
 
@@ -66,7 +70,10 @@ class Account:
             self.add(entry)
 
     def lines(self, totals: Mapping[str, int] | None = None, describe: Callable[[Any], str] = str) -> list[str]:
-        """Format one line per entry, the warnings last. `totals` are by unit, and `describe` formats a place."""
+        """Format one line per entry, with the warnings last.
+
+        `totals` maps a unit to its total count, for "3 of 10 rows". `describe` formats an entry's location.
+        """
         entries = sorted(self, key=lambda entry: entry.is_warning)
         return [one_line(_format_entry(entry, (totals or {}).get(entry.unit), describe)) for entry in entries]
 

@@ -14,9 +14,10 @@ import numpy as np
 from jaxtyping import Int, UInt8
 from PIL import Image
 
-# The first word of every key after the seed, so that shuffling, shifts and crops never share random numbers.
+# These tags follow the seed in each RNG key, so that shuffling, shifts and crops never share random numbers.
 SHUFFLE, SHIFT, CROP = range(3)
-BASELINE_FRAME = b"\xff\xc0\x00\x11\x08"  # in a JPEG of three channels that is not progressive; then height and width
+# The frame header of a non-progressive JPEG with three channels. The height and width follow it.
+BASELINE_FRAME = b"\xff\xc0\x00\x11\x08"
 Box = tuple[float, float, float, float]  # left, top, right, bottom
 
 
@@ -32,7 +33,7 @@ def shift_and_flip(
 ) -> UInt8[np.ndarray, "rows height width channels"]:
     """Shift each image by up to `pad` pixels, filling with zeros, and mirror it half of the time if `flip`.
 
-    `rows` are the images' places in the global batch of `batch_size`. Random numbers are drawn for the whole batch.
+    `rows` are the images' indices in the global batch of `batch_size`. Random numbers are drawn for the whole batch.
 
     >>> image = np.arange(4, dtype=np.uint8).reshape(1, 2, 2, 1)
     >>> shift_and_flip(image, pad=1, flip=False, seed=0, step=0, rows=np.array([0]), batch_size=8)[0, ..., 0].shape
@@ -60,7 +61,10 @@ def random_crop(encoded: bytes, *, size: tuple[int, int], flip: bool, seed: int,
 def random_crops(
     encoded: Sequence[bytes], *, size: tuple[int, int], flip: bool, seed: int, step: int, rows: Iterable[int]
 ) -> list[np.ndarray]:
-    """Decode and randomly crop several images. Draws come first, as decoding evicts Python's code from CPU caches."""
+    """Decode and randomly crop several images.
+
+    All crop boxes are sampled before any image is decoded, because decoding evicts Python's code from the CPU caches.
+    """
     draws = []
     for content, row in zip(encoded, rows, strict=True):
         whole = Image.open(io.BytesIO(content)).size
@@ -111,7 +115,8 @@ def _open_down_to(box: Box, encoded: bytes, whole: tuple[int, int], size: tuple[
     """
     width, height = whole
     _, top, _, bottom = box
-    reach = max(1, (bottom - top) / size[0]) + 4  # of the resizing filter, and of the interpolation of colours
+    # The extra rows that the resizing filter and the colour interpolation read.
+    reach = max(1, (bottom - top) / size[0]) + 4
     rows = math.ceil(bottom + reach)
     if rows < height < 2**16 and width < 2**16 and encoded.startswith(b"\xff\xd8"):
         header = BASELINE_FRAME + struct.pack(">HH", height, width)
@@ -123,7 +128,8 @@ def _decode_and_resize(image: Image.Image, whole: tuple[int, int], box: Box, siz
     """Decode `image`, resize `box` of it to `size` (height, width), and free its pixels."""
     with contextlib.closing(image):
         if image.size != whole:
-            # Decode into the top of a whole image: by its size Pillow orders the passes of resizing, and so rounds.
+            # Decode into the top of a full-size buffer. Pillow orders its resizing passes by the image's size, so a
+            # shorter image could be rounded differently.
             image.im = Image.new(image.mode, whole, None).im
         rgb = image if image.mode == "RGB" else image.convert("RGB")
         return rgb.resize(size[::-1], Image.Resampling.BILINEAR, box=box)

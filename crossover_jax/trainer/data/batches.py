@@ -1,4 +1,9 @@
-"""Batches for any number of workers and processes, from one stream of examples that they all share."""
+"""Batches for any number of workers and processes, from one stream of examples that they all share.
+
+Three kinds of index occur here. A row is an index into the global batch. A position, `step * batch_size + row`, is an
+index into the run's endless stream of examples. Shuffling maps a position to an index into the data set, which
+`Split.read` calls a place.
+"""
 
 import functools
 import math
@@ -19,7 +24,7 @@ from crossover_jax.trainer.data.prefetch import PIECE, Piece, Prefetched
 from crossover_jax.trainer.data.split import Draw, Split
 from crossover_jax.trainer.data.streams import Ordered, Stream
 
-_DRAWING = threading.Lock()  # at the start of an epoch, one thread draws its permutation for all
+_DRAWING = threading.Lock()  # one thread computes each epoch's permutation while the others wait for it
 
 
 def train_batches(
@@ -36,18 +41,21 @@ def train_batches(
 ) -> grain.DatasetIterator:
     """Return an endless iterator over this process's training batches, from `start_step` on.
 
-    Their arrays are `[local workers, per worker, ...]`. `batch_size` counts the examples of ALL workers. Epochs are
-    permutations in one continuous stream. The batch of step t holds its examples `t * batch_size` to
-    `(t + 1) * batch_size`, so it may straddle two epochs and nothing is dropped. Worker w gets the w-th part. A process
-    reads `part` of `[workers, per worker]`, what its devices hold (`crossover_jax.local_part`; None: all). The global
-    batch is therefore the same array, augmentation included, for any number of workers and processes. With a
-    `partition`, each worker has such a stream of its own share instead.
+    The arrays have the shape `[local workers, per worker, ...]`. `batch_size` counts the examples of ALL workers.
+    Shuffled epochs are concatenated into one stream. The batch of step t holds the stream's examples `t * batch_size`
+    to `(t + 1) * batch_size`, so it may straddle two epochs and nothing is dropped. Worker w gets the w-th slice of the
+    batch.
+
+    `part` is the slice of `[workers, per worker]` that this process's devices hold (`crossover_jax.local_part`; None:
+    all). The global batch is the same array, augmentation included, for any number of workers and processes. With a
+    `partition`, each worker instead has a separate stream over its own subset of the data.
 
     The iterator is grain's. Its state is `{"next_index": step}`, and `set_state` resumes a run at any step, even with
     another number of workers; `close` ends its threads. Images on disk are decoded on `num_threads` threads (None: one
     for each core of this process), which changes no batch. Raises `ValueError` if the workers do not divide
     `batch_size`, and for `augment` with text.
     """
+    # A `Dataset` that is neither encoded nor padded is text.
     if augment and isinstance(dataset, Dataset) and not dataset.is_encoded and dataset.pad is None:
         raise ValueError(f"`augment` must be False for {dataset.name}, got {augment}.")
     _require_multiple("batch_size", batch_size, "num_workers", num_workers)
@@ -76,6 +84,7 @@ def _places(dataset: Split, positions: np.ndarray, seed: int) -> np.ndarray:
     if isinstance(dataset, Ordered):
         return positions
     places = shuffle_indices(positions, len(dataset), seed)
+    # An `Epochs` split is indexed by `epoch * len + i`, because its random transforms differ between epochs.
     if isinstance(dataset, Epochs):
         return places + positions // len(dataset) * len(dataset)
     return places
@@ -95,9 +104,8 @@ def masked_batches(
 ) -> grain.DatasetIterator:
     """Iterate once over a split, in equally large batches `(examples, mask)`.
 
-    `mask`, bool `[rows]`, is False for examples that fill up the last batch and have already been counted. A process
-    reads only `rows` of each batch, what its devices hold (None: all). `num_threads` and `close` are as in
-    `train_batches`.
+    `mask`, bool `[rows]`, is False for the repeated examples that pad the last batch. `rows` are the rows of each batch
+    that this process's devices hold (None: all). `num_threads` and `close` are as in `train_batches`.
     """
     return _iterate_padded_batches(dataset, batch_size, rows, num_threads, lambda examples, mask: (examples, mask))
 
@@ -105,10 +113,10 @@ def masked_batches(
 def whole_batches(
     dataset: Split, span: range, *, batch_size: int, rows: np.ndarray, num_threads: int | None = None
 ) -> grain.DatasetIterator:
-    """Iterate over the examples in `span` as batches `(examples, mask, places)`, padded by wrapping around.
+    """Iterate over the examples in `span` as batches `(examples, mask, indices)`, padded by wrapping around.
 
-    The last batch is filled by beginning the span again. So if a batch consists of parts whose size divides the span,
-    each part is one that the data have, and counts wholly or not at all.
+    If a batch is cut into microbatches whose size divides the span's length, each microbatch therefore consists of
+    consecutive real examples, and is either fully masked or fully counted.
     """
 
     def read(batch: int, rows: np.ndarray) -> Piece:
@@ -168,7 +176,8 @@ def _make_prefetching_iterator(
     num_batches: int | None,
     num_threads: int | None,
 ) -> Prefetched:
-    if not dataset.is_encoded or isinstance(dataset, Stream):  # numpy is fastest on whole batches; a stream is serial
+    # Use one thread, because numpy is fastest on whole batches, and a stream can only be read sequentially.
+    if not dataset.is_encoded or isinstance(dataset, Stream):
         return Prefetched(read, rows, num_batches=num_batches, piece=rows.size, num_threads=1)
     if num_threads is None:
         num_threads = available_cores()
@@ -204,7 +213,7 @@ def count_unread(positions: range, num_examples: int, seed: int) -> int:
 
 
 def end_of_whole_epoch(position: int, num_examples: int) -> int:
-    """Return the stream position at which the first epoch ends that begins at `position` or later."""
+    """Return the stream position at the end of the first full epoch that starts at or after `position`."""
     return (math.ceil(position / num_examples) + 1) * num_examples
 
 

@@ -1,4 +1,4 @@
-"""TFDS builders without TensorFlow: the stock builders, with other readers for the raw files."""
+"""Prepares the built-in data sets with TFDS' own builders, replacing the parts that need TensorFlow."""
 
 import contextlib
 import fcntl
@@ -61,6 +61,7 @@ def prepare(
         return _prepare_on_disk(name, pathlib.Path(target), manual_dir, from_tfrecord, num_shards)
     with cache.staging(target, name) as staging:
         version = pathlib.Path(_prepare_on_disk(name, staging, manual_dir, from_tfrecord, num_shards).data_dir)
+        # Upload `FEATURES` last, because it marks the data set as complete.
         files = sorted(version.iterdir(), key=lambda file: file.name == FEATURES)
         cache.upload(files, target / name / version.name)
     return find(name, data_dir)
@@ -76,7 +77,8 @@ def _prepare_on_disk(
     with sources.writing(name, data_dir), _one_at_a_time(data_dir, name) as has_failed:
         if (builder := find(name, data_dir)) is not None:  # another process has prepared it in the meantime
             return builder
-        if has_failed and manual_dir is None and from_tfrecord is None:  # many tries in turn could take hours
+        # If every waiting process retried the download in turn, failing could take hours.
+        if has_failed and manual_dir is None and from_tfrecord is None:
             raise sources.missing(name, data_dir, ["Another process has just tried in vain; its message says why."])
         if from_tfrecord is not None:
             convert.convert(name, cache.ensure_local("from_tfrecord", from_tfrecord, [name]), data_dir)
@@ -89,7 +91,7 @@ def open_builder(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBu
     """Read the metadata of data set NAME[/CONFIG][:VERSION] in `data_dir`, or return None if it is not prepared."""
     folder = run_path("data_dir", data_dir)
     if is_bucket(folder) and not cache.list_objects(folder / name.partition(":")[0]):
-        return None  # asked here, because TFDS would take a refusal for a missing folder
+        return None  # checked here, because TFDS would mistake a permission error for a missing folder
     try:
         return builder_from_files(name, data_dir=str(folder))
     except tfds.core.DatasetNotFoundError:
@@ -99,7 +101,8 @@ def open_builder(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBu
 def find(name: str, data_dir: str | pathlib.Path, *, may_convert: bool = False) -> tfds.core.DatasetBuilder | None:
     """Return the builder of a prepared data set, or None.
 
-    TFRecord, which `tfds.load` writes, has no random access. It is converted into the cache, or raises `DataMissing`.
+    TFRecord, which `tfds.load` writes, has no random access. With `may_convert`, such a data set is converted into the
+    cache; otherwise `DataMissing` is raised.
     """
     builder = open_builder(name, data_dir)
     if builder is not None and builder.info.file_format.value != "array_record":
@@ -119,17 +122,17 @@ def folder_on_disk(builder: tfds.core.DatasetBuilder) -> str:
     folder = run_path("data_dir", str(builder.data_dir))
     if not is_bucket(folder):
         return os.fspath(folder)
-    # A folder that was used on a disk has decoded splits too, which are valid only for the files there.
+    # Skip the .npz caches of decoded splits. They are valid only for the files on the disk where they were written.
     cache.download(folder, [each for each in cache.list_objects(folder) if not each.name.endswith(".npz")])
     return os.fspath(cache.cached_path(folder))
 
 
 def require_own_folder(name: str, data_dir: str | pathlib.Path) -> None:
-    """Raise `ValueError` if `data_dir` holds the user's own files: they were meant as the data, not `name`."""
+    """Raise `ValueError` if `data_dir` holds unrelated files, which the user probably wanted to train on."""
     folder = pathlib.Path(data_dir).expanduser()
     try:
         others = sorted(entry.name for entry in folder.iterdir() if not _belongs_in_data_dir(entry))
-    except OSError:  # it is new, or preparing will say what is wrong with it
+    except OSError:  # the folder is new, or `prepare` will report the problem
         return
     if others:
         raise ValueError(
@@ -141,7 +144,7 @@ def require_own_folder(name: str, data_dir: str | pathlib.Path) -> None:
 
 @functools.cache  # once for all splits
 def warn_of_own_images(name: str, data_dir: str | pathlib.Path) -> None:
-    """Warn if `data_dir` has class folders of images beside the prepared `name`: they may have been meant."""
+    """Warn if `data_dir` also has class folders of images, which the user may have wanted instead of `name`."""
     classes = []
     with contextlib.suppress(OSError):  # a bucket, or a folder that cannot be listed
         for entry in sorted(pathlib.Path(data_dir).expanduser().iterdir()):
@@ -214,7 +217,8 @@ def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | N
 def _shuffling_without_tensorflow() -> Iterator[None]:
     """Give TFDS' shuffler a mock of TensorFlow, which it uses only for the temporary files of data above 1 GB."""
     files = types.SimpleNamespace(GFile=open, exists=os.path.exists, remove=os.remove)
-    errors = types.SimpleNamespace(ResourceExhaustedError=())  # catches nothing: the limit of open files is raised
+    # Catches nothing; `_build` has already increased the limit of open files.
+    errors = types.SimpleNamespace(ResourceExhaustedError=())
     stand_in = types.SimpleNamespace(io=types.SimpleNamespace(gfile=files), errors=errors)
     names = vars(shuffle)
     tensorflow = names["tf"]
@@ -226,6 +230,7 @@ def _shuffling_without_tensorflow() -> Iterator[None]:
 
 
 def _read_idx(name: str, files: list[pathlib.Path]) -> tuple[Splits, None]:
+    """Return the example generators of an MNIST-style data set by split, and None for its label names."""
     data = [sources.read_checked(name, file) for file in files]
     return {
         "train": functools.partial(raw.idx_examples, *data[:2]),
@@ -234,6 +239,7 @@ def _read_idx(name: str, files: list[pathlib.Path]) -> tuple[Splits, None]:
 
 
 def _read_cifar10(files: list[pathlib.Path]) -> tuple[Splits, list[str]]:
+    """Return the example generators of CIFAR-10 by split, and its label names."""
     members = raw.cifar10_files(sources.read_checked("cifar10", files[0]))
     train = [members[f"data_batch_{i}.bin"] for i in range(1, 6)]
     return {
@@ -260,10 +266,10 @@ BUILDERS = {
 
 @contextlib.contextmanager
 def _one_at_a_time(data_dir: pathlib.Path, name: str) -> Iterator[bool]:
-    """Hold the lock of `name` in `data_dir`; yields whether the process that had it before has failed meanwhile.
+    """Lock the preparation of a data set, and yield whether a process that this one waited for has failed.
 
-    Without the lock, the second process to finish would fail at its last rename. Who fails says so in the locked file:
-    NFS shows its contents at once, but new folders only after a minute.
+    Without the lock, the second process to finish would fail at its last rename. A failure is recorded inside the lock
+    file, because NFS shows that file's contents at once, but new folders only after a minute.
     """
     with open(data_dir / f".{name}.lock", "a+") as lock:
         has_waited = False

@@ -1,4 +1,7 @@
-"""Other libraries' tables and records as plain trees. None of these libraries is imported unless it made the data."""
+"""Converts the tables and records of pandas, polars, Arrow and Hugging Face to plain pytrees.
+
+A library is imported only if the data came from it.
+"""
 
 import collections
 import dataclasses
@@ -34,7 +37,7 @@ def as_columns(source: Any) -> Any:
         return {name: as_columns(source[name]) for name in source.column_names}
     if isinstance(source, np.ndarray) and source.dtype.names:
         return {name: as_columns(source[name]) for name in source.dtype.names}
-    if is_instance(source, "pandas", "Series"):  # whose own indexing goes by labels
+    if is_instance(source, "pandas", "Series"):  # a Series is indexed by label, not by position
         return source.to_numpy()
     if is_instance(source, "polars", "Series"):
         return source.to_list() if source.dtype.is_nested() or source.has_nulls() else source.to_numpy()
@@ -112,7 +115,7 @@ class ArrowColumns:
     """Reads many rows of a Hugging Face data set at once, without a Python object for each number."""
 
     def __init__(self, dataset: Any):
-        self._names = sorted(dataset[0])  # as the leaves of a dict are
+        self._names = sorted(dataset[0])  # JAX flattens a dict in sorted order too
         self._dataset = dataset.with_format("arrow", columns=self._names)
 
     @classmethod

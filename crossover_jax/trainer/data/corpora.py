@@ -1,4 +1,4 @@
-"""Natural-language corpora as plain-text files for the data set "text", extracted from Debian packages.
+"""Extracts natural-language corpora from Debian packages, as plain-text files for the data set "text".
 
 The text stays on the machine that prepares it. Each corpus and its licence:
 

@@ -1,4 +1,8 @@
-"""`Dataset`: one split of a data set, with its shapes and constants, readable at any position."""
+"""Defines the built-in data sets, and loads one split of them as a `Dataset`.
+
+Small image sets are decoded into memory as `Arrays`. ImageNet stays on disk, and is decoded batch by batch. Text is cut
+into windows of consecutive bytes, and uses the same field names: `image` for inputs and `label` for targets.
+"""
 
 import contextlib
 import dataclasses
@@ -34,7 +38,7 @@ FEATURES = ("image", "label")
 
 
 class Arrays(NamedTuple):
-    """Decoded examples: images with one class each, or windows of text (also called images) with every next byte."""
+    """Examples in memory: images and their classes or, for text, input bytes and their next-byte targets."""
 
     image: UInt8[np.ndarray, "examples ..."]
     label: Int32[np.ndarray, "examples ..."]
@@ -61,9 +65,10 @@ class Dataset:
     label_shape: tuple[int, ...] = ()
     split: str = "train"
     source: Any = None
-    features: tuple[str, str] = FEATURES  # of the image and the label in encoded records
-    classes: tuple[str, ...] = ()  # their names, unless the data set is built in
-    whole_splits: Mapping[str, range] = dataclasses.field(default_factory=dict)  # as `warn_of_overlap` takes them
+    features: tuple[str, str] = FEATURES  # the keys of the image and the label in encoded records
+    classes: tuple[str, ...] = ()  # the class names; empty for a built-in data set
+    # The range of examples in each unsliced split, for `warn_of_overlap`.
+    whole_splits: Mapping[str, range] = dataclasses.field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.source.label if self.in_memory else self.source)
@@ -97,7 +102,7 @@ class Dataset:
         return f"{self.name}[{self.split}]:{len(self)}:{found.hexdigest()[:12]}"
 
     def labels(self) -> np.ndarray:
-        """Return the label of every image. Encoded ones are all read for it, but not decoded."""
+        """Return the labels of all images. For a data set on disk, this reads every record but decodes no image."""
         if self.in_memory:
             return self.source.label
         return np.concatenate([self._read_records(place)[1] for place in np.arange(len(self))[:, None]])
@@ -138,7 +143,10 @@ class Dataset:
         return height, width
 
     def _read_records(self, places: np.ndarray) -> tuple[list[bytes], np.ndarray]:
-        """Read encoded images and their labels. TFDS would start a thread per shard, and parse records in Python."""
+        """Read the encoded images and the labels at these indices.
+
+        This bypasses TFDS' reader, which would start a thread per shard and parse the records in Python.
+        """
         images = []
         labels = []
         for place in places.tolist():
@@ -222,9 +230,11 @@ def _open_text_split(
 
 def _open_image_split(name: str, split: str, data_dir: str | pathlib.Path) -> tuple[Any, dict[str, range]]:
     """Open a split of a prepared image data set, and also return the index range of each whole split."""
+    # Only the data sets that fit into memory have a `pad`.
     is_small = DATASETS[name].pad is not None
     builder = builders.find(name, data_dir, may_convert=is_small)
-    if builder is None and name == "fashion_mnist" and not is_bucket(data_dir):  # hosts have no common lock there
+    # A bucket offers no lock by which hosts could take turns, so nothing is prepared there automatically.
+    if builder is None and name == "fashion_mnist" and not is_bucket(data_dir):
         builders.require_own_folder(name, data_dir)
         builder = builders.prepare(name, data_dir=data_dir)
     if builder is None:
@@ -296,6 +306,7 @@ def _cache_arrays(path: pathlib.Path, stamp: str, arrays: Arrays) -> None:
 
 
 def _decode_all(name: str, split: "tfds.core.SplitInfo") -> Arrays:
+    """Read all shards of a split, and decode their PNG images into arrays."""
     records = []
     for shard in split.filepaths:
         with contextlib.closing(array_record_module.ArrayRecordReader(os.fspath(shard))) as reader:

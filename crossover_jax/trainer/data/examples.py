@@ -1,4 +1,8 @@
-"""A user's data as a `Split`: arrays, or anything with `len` and indexing."""
+"""Wraps a user's arrays, or any source with `len` and indexing, as a `Split`.
+
+Each example is read, passed through the task's `preprocess`, checked against example 0, and stacked into a batch.
+Numeric tables without `preprocess` take a fast path that gathers whole batches. A `place` is an example's index.
+"""
 
 import contextlib
 import functools
@@ -16,7 +20,7 @@ from crossover_jax.trainer.data.split import Draw, Split
 
 PyTree = Any
 Preprocess = Callable[[Any, np.random.Generator | None], PyTree]
-DIGESTED = 256  # examples, evenly spaced: reading all of a large source would take as long as an epoch
+DIGESTED = 256  # the number of evenly spaced examples that are hashed; hashing all would take as long as an epoch
 
 
 def as_split(source: Any, name: str, preprocess: Preprocess | None = None) -> Split:
@@ -47,7 +51,7 @@ class Columns:
         lengths = {key: len(x) if hasattr(x, "__len__") else None for key, x in zip(names, self._columns, strict=True)}
         if len(set(lengths.values())) != 1 or None in lengths.values():
             raise ValueError(f"`{name}` must be arrays with one row for each example, got the lengths {lengths}.")
-        # A row of a JAX array would be a program of its own.
+        # Convert to numpy, because indexing a JAX array would dispatch a computation for each row.
         self._columns = [np.asarray(x) if isinstance(x, jax.Array) else x for x in self._columns]
 
     def __len__(self) -> int:
@@ -68,7 +72,7 @@ class Columns:
 
 
 class Examples:
-    """The `Split` of a source that gives one example at a time. All must be like the first."""
+    """A `Split` over an indexable source, whose examples must all have the keys, shapes and dtypes of the first."""
 
     def __init__(self, source: Any, name: str, preprocess: Preprocess | None):
         self._source = source
@@ -78,7 +82,7 @@ class Examples:
         if not self._first:
             raise ValueError(f"an example of `{name}` must hold at least one array, got none.")
         self._random_names: set[str] = set()
-        self._table = None  # reads whole batches
+        self._table = None  # if set, the fast path that reads a whole batch at once
         if preprocess is None:
             self._table = source if isinstance(source, Columns) else ArrowColumns.of(source)
 
@@ -87,7 +91,7 @@ class Examples:
 
     @property
     def is_encoded(self) -> bool:
-        """Whether each example takes work to read, so that threads should share a batch."""
+        """Whether reading an example is expensive, so that a batch should be divided among threads."""
         return self._preprocess is not None or (self._table is None and not isinstance(self._source, np.ndarray | list))
 
     @property
@@ -106,7 +110,10 @@ class Examples:
         return f"{self._name}:{len(self)}:{self._sample_digest}"
 
     def detect_randomness(self) -> bool:
-        """Test whether any array differs between two reads of an example. The digest then has only its shape."""
+        """Read sample examples repeatedly, and return whether any of their arrays differs between reads.
+
+        From then on, the digest includes only the shape of such an array, not its values.
+        """
         places = self._indices_to_hash()
         num_reads = math.ceil(DIGESTED / len(places))  # a few examples could be the same twice by chance
         if all(
@@ -133,7 +140,7 @@ class Examples:
     def read(self, places: np.ndarray, draw: Draw | None) -> PyTree:
         """Read the examples at the indices `places` as one batch, augmented unless `draw` is None."""
         if self._table is not None and (columns := self._table.take(places)):
-            with contextlib.suppress(ValueError):  # `stack` names the example that is wrong
+            with contextlib.suppress(ValueError):  # on an error, fall back to `stack`, which names the bad example
                 return self._treedef.unflatten(map(self._check_and_cast_column, columns, self._first))
         return self.stack(self._read_examples(places.tolist()), places, draw)
 
@@ -169,7 +176,8 @@ class Examples:
 
     def _read_examples(self, places: list[int]) -> Iterable[Any]:
         if has_batched_read(self._source):
-            with contextlib.suppress(Exception):  # `_read_example` names the one that cannot be read
+            # On an error, fall back to `_read_example`, which names the bad example.
+            with contextlib.suppress(Exception):
                 examples = self._source.__getitems__(places)
                 if isinstance(examples, list) and len(examples) == len(places):  # some give a collated batch
                     return examples

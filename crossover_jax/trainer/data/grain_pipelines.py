@@ -1,4 +1,7 @@
-"""Reads single examples from a grain pipeline. grain exports no classes of its stages, so they are known by name."""
+"""Reads single examples from a grain pipeline, undoing its batching and prefetching.
+
+grain does not export the classes of its stages, so they are recognized by their names.
+"""
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence
@@ -17,11 +20,12 @@ Pipeline = grain.MapDataset | grain.IterDataset
 BATCHES = ("BatchMapDataset", "BatchIterDataset", "RebatchIterDataset")
 PREFETCHES = ("PrefetchIterDataset", "ThreadPrefetchIterDataset")
 FILTERS = ("FilterMapDataset", "FlatMapMapDataset")  # they give None where there is no example
-ENDLESS = 2**44  # `repeat()` has the length `sys.maxsize`, which batching and slicing divide
+# A pipeline of this length is endless: `repeat()` reports `sys.maxsize`, which batching and slicing reduce.
+ENDLESS = 2**44
 
 
 class Epochs(Examples):
-    """A finite pipeline. Place `epoch * len + i` is its example i with that epoch's random maps, as after `repeat`."""
+    """A finite pipeline as a `Split`. Index `epoch * len + i` is example i with that epoch's random transforms."""
 
     def __init__(self, pipeline: grain.MapDataset, name: str, preprocess: Preprocess | None):
         super().__init__(pipeline.repeat(), name, preprocess)
@@ -47,7 +51,8 @@ def has_random_access(pipeline: Pipeline) -> bool:
 def without_loading(pipeline: Any) -> Pipeline:
     """Remove a pipeline's last stages that only batch and prefetch. The trainer does both itself.
 
-    Only the last batches are taken apart. Earlier ones make an example, such as a window or a group of views.
+    Only the outermost batching is undone. An earlier batch stage builds one example, such as a window or a group of
+    views.
     """
     while is_instance(pipeline, "grain", *PREFETCHES) or (_only_stacks(pipeline) and not is_batched(*pipeline.parents)):
         (pipeline,) = pipeline.parents
@@ -76,7 +81,7 @@ def iterate_examples(pipeline: Any, epoch: int) -> Iterator[Any]:
     """Yield the single examples of one epoch of a pipeline, taking its batches apart."""
     batch_stage = _last_stage(pipeline, BATCHES)
     if _last_stage(pipeline, ("ProcessPrefetchIterDataset",)) is not None:
-        flags.FLAGS.mark_as_parsed()  # beside JAX, grain reads a flag of its own, and fails outside of `app.run`
+        flags.FLAGS.mark_as_parsed()  # with JAX installed, grain reads an absl flag, which fails outside of `app.run`
     if isinstance(pipeline, grain.MapDataset):
         indices = range(epoch * len(pipeline), (epoch + 1) * len(pipeline))
         pipeline = (element for element in map(pipeline.__getitem__, indices) if element is not None)
@@ -87,6 +92,7 @@ def iterate_examples(pipeline: Any, epoch: int) -> Iterator[Any]:
 
 
 def _require_leading_batch(first_batch: Any, batch_stage: Any) -> None:
+    """Raise `ValueError` unless the batch axis is still the first axis of the pipeline's output arrays."""
     sizes = _leading_sizes(first_batch)
     if sizes != {(getattr(batch_stage, "_batch_size", None),)} and not sizes <= _leading_sizes(
         _first_element(batch_stage)
@@ -102,7 +108,7 @@ def _parent_stages(stage: Any) -> Sequence[Any]:
 
 
 def _sources(stage: Any) -> Sequence[Any]:
-    """Return the stages that feed a stage. Interleaved ones are no `parents`, and the first stands for all."""
+    """Return a stage's input stages. An interleave stage has no `parents`, so its first data set is used."""
     if is_instance(stage, "grain", "InterleaveIterDataset"):
         return list(itertools.islice(stage._datasets, 1))
     return _parent_stages(stage)

@@ -1,4 +1,4 @@
-"""What the host allows this process: processor cores, memory and open files."""
+"""Queries this process's limits on CPU cores and memory, and increases its limit on open files."""
 
 import math
 import os
@@ -11,7 +11,7 @@ CGROUPS = pathlib.Path("/sys/fs/cgroup")
 OWN_CGROUPS = pathlib.Path("/proc/self/cgroup")
 # In these variables a launcher says how many processes it started on this host. Slurm writes "8(x2)" for two hosts.
 PROCESSES_ON_HOST = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "SLURM_STEP_TASKS_PER_NODE")
-OTHER_FILES = 256  # beside the shards: checkpoints, logs, sockets and devices
+OTHER_FILES = 256  # file descriptors reserved for checkpoints, logs, sockets and devices
 
 
 def available_cores() -> int:
@@ -48,9 +48,8 @@ def _quotas() -> Iterator[float]:
         of_version_1 = (
             _read_text_or_empty(folder / "cpu.cfs_quota_us") + " " + _read_text_or_empty(folder / "cpu.cfs_period_us")
         )
-        if found := re.match(
-            r"(\d+)\s+(\d+)", _read_text_or_empty(folder / "cpu.max") or of_version_1
-        ):  # not "max" or "-1"
+        # A group without a limit has the quota "max" or "-1", which does not match.
+        if found := re.match(r"(\d+)\s+(\d+)", _read_text_or_empty(folder / "cpu.max") or of_version_1):
             yield int(found[1]) / int(found[2])
 
 

@@ -1,6 +1,7 @@
-"""`hf://datasets/OWNER/NAME[@REVISION][/PART]`: the files of a data set of the Hub, and the splits in its card.
+"""Lists and downloads the files of a Hugging Face data set, `hf://datasets/OWNER/NAME[@REVISION][/PART]`.
 
-PART is one of the card's subsets, a folder, a file or a pattern. No code of a data set is ever run.
+The card is the data set's README.md, whose YAML header may declare subsets and splits. PART is one of those subsets, a
+folder, a file or a pattern. No code of a data set is ever run.
 """
 
 import glob
@@ -156,7 +157,7 @@ def _group_shards_by_split(part: str, names: Sequence[str]) -> dict[str, list[st
 def _choose_splits(
     source: repository.Snapshot, declared: Mapping[str, list[str]], names: Sequence[str], vocabulary: Vocabulary
 ) -> Selection:
-    """Choose the files for training, validation and test. Of splits such as `train_sft` and `train_gen`, the first."""
+    """Choose the files for training, validation and test. If `train_sft` and `train_gen` match, the first wins."""
     splits = {}
     for purpose in ("train", *HELD_OUT):
         candidates = [files for split, files in declared.items() if vocabulary.splits_in(split)[:1] == [purpose]]

@@ -1,4 +1,4 @@
-"""Bounds a walk through folders: a dozen that link to each other have a billion paths."""
+"""Limits directory walks that follow symlinks: a dozen folders that link to each other have a billion paths."""
 
 import collections
 import glob

@@ -18,7 +18,7 @@ from crossover_jax.trainer.data.images.prepared import Prepared, Records
 from crossover_jax.trainer.data.rules import LATEST_RULES
 from crossover_jax.trainer.data.sources import DataMissing
 
-MEMORY_BYTES = 8 * 2**30  # of all splits, decoded; a larger data set is decoded during the run
+MEMORY_BYTES = 8 * 2**30  # the limit on the decoded size of all splits; a larger data set is decoded during the run
 
 
 def find(keys: ConfigDict) -> Prepared:
@@ -42,6 +42,7 @@ def describe(keys: ConfigDict, prepared: Prepared) -> Dataset:
     height, width, channels = prepared.shape
     shape = (height or 0, width or 0, 1 if channels == 1 else 3)
     pad = recipe.pad
+    # The product is 0 if the images differ in size. `pad = None` means that they stay on disk and are cropped.
     if pad is None or not 0 < math.prod(shape) * info.splits.total_num_examples <= MEMORY_BYTES:
         shape = (*recipe.image_shape[:2], 3)
         pad = None

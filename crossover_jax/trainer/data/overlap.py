@@ -1,4 +1,4 @@
-"""Warns if a data set that has a name is evaluated on examples that are trained on."""
+"""Warns if the training and evaluation splits of a --dataset overlap."""
 
 from collections.abc import Mapping
 
@@ -8,7 +8,10 @@ from crossover_jax.trainer import processes
 
 
 def warn_of_overlap(train_split: str, eval_split: str, splits: Mapping[str, range]) -> None:
-    """Warn if the evaluation split shares examples with the training split. `splits` numbers all examples."""
+    """Warn if the evaluation split shares examples with the training split.
+
+    `splits` has the range of example indices of each unsliced split.
+    """
     training, evaluation = (
         list(splits.values()) if split == "all" else select(split, splits) for split in (train_split, eval_split)
     )

@@ -10,14 +10,14 @@ import hashlib
 import numpy as np
 from jaxtyping import Int
 
-SHARES, ORDER = 101, 102  # keep these draws apart from others with the same seed
+SHARES, ORDER = 101, 102  # tags in the RNG keys, which separate these random numbers from others with the same seed
 
 
 class Partition:
     """The examples of each worker, and the order in which it reads them.
 
     Attributes:
-      shares: for each worker, the places of its examples in the data set.
+      shares: for each worker, the indices of its examples in the data set.
       classes: the labels that occur, sorted.
       counts: `[workers, classes]`, how many examples of each class a worker has.
 
@@ -47,7 +47,7 @@ class Partition:
 
     @property
     def digest(self) -> str:
-        """Hash the workers' shares, since another version of numpy may draw others from the same seed."""
+        """Hash the assignment of examples to workers, which another numpy version may change for the same seed."""
         return hashlib.sha256(np.concatenate(self.shares).astype("<i8").tobytes()).hexdigest()[:12]
 
     def places(
@@ -76,8 +76,8 @@ def _dirichlet_counts(
 ) -> Int[np.ndarray, "workers classes"]:
     """Draw each worker's number of examples per class from Dir(α K p), for K classes with frequencies p.
 
-    With equal classes that is Dir(α, ..., α). A class that runs out is shared among all who asked for it, and they
-    draw again among the classes that are left.
+    With equally large classes, that is Dir(α, ..., α). If the workers request more examples of a class than remain, the
+    remainder is divided among them at random, and they draw again from the other classes.
     """
     concentration = alpha * class_sizes / class_sizes.mean()
     shape = (len(share_sizes), len(class_sizes))

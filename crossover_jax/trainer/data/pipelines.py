@@ -1,4 +1,9 @@
-"""Decides how a user's data are read, so that they give the examples that their own library would give."""
+"""Converts a task's `train_data` and `eval_data` to `Split`s with the examples that their own library would give.
+
+Data loaders and batched pipelines are first unwrapped to single examples. The trainer shuffles finite sources with
+random access. It reads endless pipelines (`Ordered`) and sources that can only be iterated (`Stream`) in their own
+order.
+"""
 
 import copy
 import inspect
@@ -19,8 +24,8 @@ from crossover_jax.trainer.data.split import Split
 from crossover_jax.trainer.data.streams import Ordered, Passes, Stream
 from crossover_jax.trainer.user_code import locate_errors
 
-STEPS_PER_EPOCH = 1000  # of data without a length; `config.eval_every` counts epochs
-MAX_HELD_OUT = 2**18  # examples of a stream for evaluation, which is kept in memory
+STEPS_PER_EPOCH = 1000  # the nominal epoch of data without a length, needed because `config.eval_every` counts epochs
+MAX_HELD_OUT = 2**18  # the most examples in an evaluation stream, which is kept in memory
 MAX_HELD_OUT_BYTES = 2**31
 
 
@@ -31,6 +36,7 @@ def training_split(source: Any, preprocess: Preprocess | None, *, batch_size: in
         return source
     source = _unwrap(source, name)
     passes = _make_stream_openers(source, name)
+    # The usual case is a finite source with random access. The rest of this function handles streams.
     if passes is None and not is_endless(source):
         read = Epochs if isinstance(source, grain.MapDataset) and len(source) else as_split
         return _with_randomness_check(read(source, name, preprocess), name)
@@ -80,7 +86,7 @@ def _unwrap(source: Any, name: str) -> Any:
 
 
 def _is_plain_loader(loader: Any) -> bool:
-    """Whether a DataLoader of torch only stacks each example of its data set once."""
+    """Return whether a torch DataLoader uses the default collation and yields each example exactly once."""
     if getattr(loader.collate_fn, "__name__", "") != "default_collate" or loader.batch_size is None:
         return False
     if is_instance(loader.dataset, "torch", "IterableDataset"):
@@ -131,7 +137,7 @@ def _is_indexed(source: Any) -> bool:
 
 
 def _set_stream_epoch(source: Any, epoch: int) -> Iterable:
-    if hasattr(source, "set_epoch"):  # by which Hugging Face's streams shuffle anew
+    if hasattr(source, "set_epoch"):  # Hugging Face's streams reshuffle when the epoch changes
         source.set_epoch(epoch)
     return source
 

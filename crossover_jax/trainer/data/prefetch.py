@@ -1,4 +1,7 @@
-"""Batches that threads read ahead in small pieces, so that neither memory nor waiting grows with the batch."""
+"""Prefetches batches on background threads.
+
+Each thread reads one piece, a few rows of a batch, at a time, so memory and latency do not grow with the batch size.
+"""
 
 import math
 import threading
@@ -14,7 +17,7 @@ from crossover_jax.trainer.data.split import is_column
 Batch = Any  # a tree of numpy arrays
 Piece = Any  # the same, but decoded images stay a list, which saves copying them twice
 PIECE = 16  # images that a thread decodes in one go, in about 40 ms
-READ_AHEAD = 128  # pieces: 300 MB of ImageNet. With more than 64 threads, two for each.
+READ_AHEAD = 128  # the most pieces to prefetch (300 MB of ImageNet), unless two per thread are more
 
 
 class Prefetched(grain.DatasetIterator[Batch]):

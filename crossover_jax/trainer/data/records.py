@@ -1,4 +1,4 @@
-"""Writes a split that fits into memory as TFDS would, without its general encoders, which take most of its time."""
+"""Writes a small split in TFDS' format, bypassing the general feature encoders that take most of TFDS' time."""
 
 import contextlib
 import os
@@ -29,7 +29,7 @@ def write_split(
             with contextlib.closing(ArrayRecordWriter(os.fspath(path), "group_size:1,uncompressed")) as writer:
                 for key in hashes:
                     writer.write(by_hash[key])
-        except RuntimeError as error:  # ArrayRecord's word for a full disk
+        except RuntimeError as error:  # ArrayRecord raises this for a full disk
             raise OSError(str(error)) from error
     num_bytes = sum(map(len, by_hash.values()))
     return tfds.core.SplitInfo(split, [len(shard) for shard in shards], num_bytes, filename_template=template)

@@ -1,4 +1,7 @@
-"""The rules of each `config.dataset.reader_version`. A stored run keeps its own, so those of a release never change."""
+"""Defines how each `config.dataset.reader_version` reads files.
+
+A resumed run keeps the version that it started with, so the rules of a released version must never change.
+"""
 
 import re
 from typing import NamedTuple
@@ -14,15 +17,17 @@ class Rules(NamedTuple):
     text_names: Vocabulary = VOCABULARY
     image_names: Vocabulary = VOCABULARY
     # From version 3 on:
-    follows_datasets: bool = True  # as in that library, a split's word counts anywhere in a name, and shards come first
+    # As in Hugging Face `datasets`, a split's keyword counts anywhere in a name, and shard names take precedence.
+    follows_datasets: bool = True
     skips_linked_copies: bool = True  # a folder of text is read once, however many links lead to it
-    labels_choices: bool = True  # where the answer is the number or the letter of one
-    renders_excerpts: bool = True  # to find the turns of a long chat
+    labels_choices: bool = True  # multiple-choice options get numbers or letters if the answer is such a label
+    renders_excerpts: bool = True  # the turns of a long chat are located by rendering excerpts of it
     # From version 2 on:
     has_column_roles: bool = True  # otherwise text is read by `documents.version1`, and images by their folders alone
-    adapts_chats: bool = True  # to the template, and checks what it shows of them
-    drops_space_at_cuts: bool = True  # of a long text, where the tokenizer adds one
-    records_date: bool = True  # that a template prints
+    adapts_chats: bool = True  # chats are rewritten to suit the template, and the rendered text is checked
+    drops_space_at_cuts: bool = True  # later sections of a long text lose their leading space if the tokenizer adds one
+    records_date: bool = True  # the run stores the date that a chat template prints
+    # The value range of images with more than 8 bits per channel is measured.
     measures_deep_pixels: bool = True
 
 

@@ -25,7 +25,7 @@ TFDS needs TensorFlow to prepare a data set, so give it an environment of its ow
 
 
 def find_data_dir(name: str, default: str) -> str:
-    """Return the folder that `tfds.load` reads if only that has the data set, and otherwise `default`."""
+    """Return TFDS' own data directory if it has the data set and `default` does not; otherwise `default`."""
     tfds_dir = os.path.expanduser(os.environ.get("TFDS_DATA_DIR") or "~/tensorflow_datasets")
     is_elsewhere = _has_folder(name, tfds_dir) and not builders.open_builder(name, default)
     return tfds_dir if is_elsewhere and builders.open_builder(name, tfds_dir) else default

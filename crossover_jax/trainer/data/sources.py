@@ -1,4 +1,4 @@
-"""Finds or fetches the raw files, then checks them against their SHA-256."""
+"""Finds or downloads the raw files of the built-in data sets, and verifies their SHA-256."""
 
 import contextlib
 import gzip
@@ -21,7 +21,7 @@ DEBIAN = {  # name -> package, and where it installs the files
 OFFLINE = "CROSSOVER_JAX_OFFLINE"
 FASHION_MNIST_HOME = "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com/"
 
-# Of the uncompressed files, because the gzip headers differ between Debian, the npm package and the original sites.
+# IDX files are hashed uncompressed, because the gzip headers differ between Debian, npm and the original sites.
 SHA256 = {
     "fashion_mnist": {
         "train-images-idx3-ubyte": "c59f468a2f672dc815687fe0f83887768d799fd8a3f3276145d20f83aa44d888",
@@ -80,7 +80,7 @@ def missing(name: str, data_dir: str | pathlib.Path, tried: list[str]) -> DataMi
 
 @contextlib.contextmanager
 def writing(name: str, data_dir: pathlib.Path) -> Iterator[None]:
-    """Make `data_dir`. Raises `DataMissing` if it cannot be written there, or if the disk becomes full."""
+    """Create `data_dir`, and turn an `OSError` in the block, such as a full disk, into `DataMissing`."""
     try:
         data_dir.mkdir(parents=True, exist_ok=True)
         yield
@@ -138,6 +138,7 @@ def _find(name: str, scratch: pathlib.Path) -> tuple[list[pathlib.Path] | None, 
     Returns the files, or None, and the failed attempts.
     """
     tried = []
+    # Each function returns a folder, or a string that says why it failed.
     places: list[Callable[[str, pathlib.Path], str | pathlib.Path]] = [_find_installed_package]
     if os.environ.get(OFFLINE, "").lower() not in ("", "0", "false", "no"):
         places.append(_refuse_download_offline)
@@ -151,7 +152,7 @@ def _find(name: str, scratch: pathlib.Path) -> tuple[list[pathlib.Path] | None, 
             tried.append(found)
             continue
         if files := manual_files(name, found):
-            if not found.is_relative_to(scratch):  # a download has announced itself
+            if not found.is_relative_to(scratch):  # a download has already printed its own message
                 print(f"{name}: files taken from {found}.", flush=True)
             return files, tried
         tried.append(f"{found} does not hold its raw files.")
@@ -174,7 +175,7 @@ def _download_debian_package(name: str, scratch: pathlib.Path) -> str | pathlib.
         return "apt-get is not on this machine."
     package, folder = DEBIAN[name]
     print(f"{name}: fetching it by `apt-get download {package}` ({OFFLINE}=1 refuses that).", flush=True)
-    # Separate lists: `apt-get update` would need root for the system's, and those of a fresh container are empty.
+    # Fall back to private package lists. The system's are empty in a fresh container, and updating them needs root.
     lists, cache = scratch / "lists", scratch / "cache"
     (lists / "partial").mkdir(parents=True)
     (cache / "archives" / "partial").mkdir(parents=True)

@@ -13,7 +13,7 @@ class Draw(NamedTuple):
 
     seed: int
     step: int
-    rows: np.ndarray  # of each example in the batch of all workers
+    rows: np.ndarray  # the index of each example in the global batch
     batch_size: int
 
 
@@ -25,11 +25,11 @@ class Split(Protocol):
 
     @property
     def digest(self) -> str:
-        """Identifies the examples, wherever their files are: `name:count:hash`, without commas."""
+        """A fingerprint of the examples, `name:count:hash`, without commas and independent of their location."""
 
     @property
     def is_encoded(self) -> bool:
-        """Whether each example takes work to read, so that threads should share a batch."""
+        """Whether reading an example is expensive, so that a batch should be divided among threads."""
 
     def shapes(self, rows: int) -> PyTree:
         """Return the `jax.ShapeDtypeStruct`s of a batch of `rows` examples."""
@@ -37,7 +37,7 @@ class Split(Protocol):
     def read(self, places: np.ndarray, draw: Draw | None) -> PyTree:
         """Read the examples at the indices `places` as numpy arrays, augmented unless `draw` is None.
 
-        Threads call it at the same time. Below a dict, a list of equal arrays may stand for their stack.
+        This must be thread-safe. A value of a dict may be a list of equally shaped arrays, which the caller stacks.
         """
 
 

@@ -15,7 +15,7 @@ class Vocabulary:
 
     def __init__(self, spellings: Mapping[str, str], words: Callable[[str], Sequence[str]]):
         self.splits = {word: split for split, listed in spellings.items() for word in listed.split()}
-        self.words = functools.lru_cache(maxsize=4096)(words)  # asked for each image
+        self.words = functools.lru_cache(maxsize=4096)(words)  # cached, because it is called for each image
 
     def splits_in(self, name: str) -> list[str]:
         """List the splits that the words of a name refer to."""
@@ -26,7 +26,7 @@ class Vocabulary:
         return tuple(word for word in self.words(name) if word not in self.splits)
 
     def split_of(self, name: str) -> str | None:
-        """Return the one split that a name refers to, or None, also for two as in train_test_split.
+        """Return the split that a name refers to, or None if it refers to none or several, as train_test_split does.
 
         >>> [VOCABULARY.split_of(name) for name in ("ChatTest2", "trainimages", "sft_val-00000-of-00002", "contest")]
         ['test', 'train', 'validation', None]
@@ -47,7 +47,8 @@ def _words(name: str) -> list[str]:
     return list(dict.fromkeys(filter(None, stems)))
 
 
-# All words of the library `datasets`, and more. It takes "eval" for the test split, and so would join the two.
+# A superset of the keywords of Hugging Face `datasets`. That library maps "eval" to the test split, which would merge
+# eval and test files, so here it means validation.
 VOCABULARY = Vocabulary(
     {
         "train": "train training trn trainval",

@@ -1,4 +1,7 @@
-"""Training data that are read in their own order: endless pipelines, and streams that can only be iterated."""
+"""Training data that are read in their own order: endless pipelines, and streams that can only be iterated.
+
+A pass is one iteration over a stream. A stream that ends is opened again for the next pass.
+"""
 
 import copy
 import itertools
@@ -18,12 +21,13 @@ NAME = "train_data"
 class Passes(NamedTuple):
     """The functions that open a stream, at the start of an epoch or at a given example."""
 
-    open: Callable[[int], Iterable]  # the examples of the pass with this number
-    seek: Callable[[int], Iterable] | None = None  # those of a pass from this example on, if all passes are alike
+    open: Callable[[int], Iterable]  # takes the number of a pass, and returns its examples
+    # Takes an example's index, and returns the rest of a pass. It is set only if all passes are identical.
+    seek: Callable[[int], Iterable] | None = None
 
 
 class Ordered(Examples):
-    """Examples that the trainer does not shuffle. `len` is what counts as an epoch; the first ones identify them."""
+    """A `Split` that is not shuffled. `len` is the nominal epoch size, and the digest hashes the first examples."""
 
     def __init__(self, source: Any, preprocess: Preprocess | None, epoch_size: int):
         super().__init__(source, NAME, preprocess)
@@ -41,7 +45,7 @@ class Ordered(Examples):
 
 
 class Stream(Ordered):
-    """Examples that come one after the other, and again when they end. `read` knows only the first ones, for checks."""
+    """A `Split` over an iterable that is repeated when it ends. Its first examples are cached for checks."""
 
     def __init__(self, passes: Passes, preprocess: Preprocess | None, epoch_size: int):
         super().__init__(_copy_first_examples(passes.open(0)), preprocess, epoch_size)
@@ -83,6 +87,7 @@ class Stream(Ordered):
         return copy.deepcopy(self._source[place])  # `preprocess` may change it
 
     def _has_same_examples(self, examples: Iterable, start: int) -> bool:
+        """Return whether `examples` match the cached first examples from index `start` on."""
         places = self._indices_to_hash()[start:]
         expected = self._hash_examples(map(self._read_example, places), places)
         return self._hash_examples(examples, places) == expected
@@ -91,6 +96,7 @@ class Stream(Ordered):
         """Yield the repeated stream from `position` on, by seeking if possible and else by skipping."""
         if self._passes.seek is not None:
             for example in self._passes.seek(position):  # empty if the position lies in a later pass
+                # The seek succeeded, so nothing is skipped in the following passes.
                 position = 0
                 yield example
         if position > DIGESTED:

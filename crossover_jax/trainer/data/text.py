@@ -1,4 +1,8 @@
-"""Text as examples: consecutive windows of bytes, each with the byte that follows every position."""
+"""Reads text files as examples for byte-level language models.
+
+The files are concatenated and cut into windows of `sequence` consecutive bytes. Each window is one example, and its
+labels are the same bytes shifted by one.
+"""
 
 import bisect
 import dataclasses
@@ -68,7 +72,8 @@ def _size_and_mtime(status: os.stat_result) -> tuple[int, int]:
 class OnDisk:
     """Windows of text that are read on demand. `parts` holds their byte offsets in `files`.
 
-    `image` and `label`, which iteration also yields, read all windows into memory, as `datasets.Arrays` has them.
+    Like `datasets.Arrays`, it has `image` and `label`, and can be unpacked into them. Both read all windows into
+    memory.
     """
 
     files: Files
@@ -130,6 +135,7 @@ def open_text(data_dir: str | pathlib.Path) -> Files:
 
 @functools.cache
 def _check_and_open_files(paths: tuple[pathlib.Path, ...], _versions: tuple) -> Files:
+    """Check that the files are plain text, and concatenate them. `_versions` serves only as a cache key."""
     for path in paths:
         _require_text(path)
     if structured := next(filter(_looks_structured, paths), None):
@@ -149,7 +155,7 @@ def require_enough(data_dir: str | pathlib.Path, sequence: int, splits: Sequence
     def is_enough(num_bytes: int) -> bool:
         return all(all(_select_window_offsets(num_bytes, sequence, split)) for split in splits)
 
-    if is_enough(LARGEST):  # otherwise the fault is the split's
+    if is_enough(LARGEST):  # otherwise the split would be empty for any amount of text
         needed = bisect.bisect_left(range(LARGEST), True, lo=size, key=is_enough)
         raise ValueError(
             f"{data_dir} has {size:,} bytes of text, and needs {needed:,} to train and evaluate on windows of "
@@ -182,7 +188,7 @@ def starts(num_bytes: int, sequence: int) -> dict[str, range]:
     tenth = num_bytes // 10
     border = num_bytes - tenth
     before = range(0, border - sequence, sequence)  # the last byte of a part is a label only
-    held_out = (border - tenth) // sequence  # a window across the border is held out
+    held_out = (border - tenth) // sequence  # a window that straddles train and validation goes to validation
     return {
         "train": before[:held_out],
         "validation": before[held_out:],
@@ -209,7 +215,7 @@ def _read_splits(stored: Files, sequence: int) -> dict[str, Windows]:
 
 
 def _require_text(path: pathlib.Path) -> None:
-    """Raises `ValueError` if one of the file's bytes is zero: the folder may hold other data sets too."""
+    """Raise `ValueError` if a file has a zero byte, as the binary files of another data set in the folder do."""
     with open(path, "rb") as file:
         while block := file.read(BLOCK):
             if b"\0" in block:

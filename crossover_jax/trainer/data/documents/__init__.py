@@ -17,7 +17,7 @@ __all__ = ["load", "load_dataset"]
 def __getattr__(name: str) -> Any:
     """Import `load` and `load_dataset` on first use.
 
-    Only a run on text imports all steps. Others need `formats` for the labels of images, or `batch_shapes`.
+    Only runs on text need the whole package. Other runs import just `formats`, for image labels, or `batch_shapes`.
     """
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -13,7 +13,7 @@ import pyarrow.parquet
 from crossover_jax.trainer.data.documents import arrow_batches
 from crossover_jax.trainer.data.documents.sources import BadInput, Rows, Schema, out_of_memory
 
-UNREAD = ...  # stands for the cells of a column that has no role and no strings, such as embeddings
+UNREAD = ...  # the placeholder for cells of a skipped column, which has no role and no strings (embeddings, say)
 Restore = Callable[[Any], Any]
 
 
@@ -44,8 +44,10 @@ def read_arrow(path: pathlib.Path, advance: Callable[[int], None], schema: Schem
 
 
 def _select_columns(fields: pyarrow.Schema, schema: Schema) -> list[str]:
+    """Validate a table's column names, and return those worth reading: known columns and string columns."""
     if not schema.is_header(tuple(fields.names)):
         raise schema.unknown(fields.names, None)
+    # Only reader version 1 sets `restore`. It reads just the known columns.
     if schema.restore is not None:
         return list(filter(schema.is_known, fields.names))
     if len(set(fields.names)) < len(fields):
@@ -65,13 +67,14 @@ def _convert_to_dicts(batch: pyarrow.RecordBatch, names: list[str], schema: Sche
 def _make_restorer(kind: pyarrow.DataType, depth: int) -> Restore | None:
     """Return a function that converts a cell of this Arrow type to its original value, or None if none is needed.
 
-    Arrow's JSON type holds a string. A struct gives each object the keys of all others, which a template would print.
+    Arrow's JSON type holds a string, which must be parsed. A struct pads each object with nulls for the keys of all
+    other objects. Those nulls are removed, because a chat template would print them.
     """
     if getattr(kind, "extension_name", None) == "arrow.json":
         return _try_parse_json
     if pyarrow.types.is_struct(kind):
         members = {field.name: _make_restorer(field.type, depth + 1) for field in kind}
-        kept = ("content", "value") if depth <= 1 else ()  # a null content is a part of a message
+        kept = ("content", "value") if depth <= 1 else ()  # a message keeps its content field even if it is null
         return lambda fields: {
             key: _apply_restorer(members[key], value)
             for key, value in fields.items()

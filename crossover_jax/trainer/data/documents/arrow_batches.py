@@ -18,8 +18,9 @@ from crossover_jax.trainer.data.documents.sources import BLOCK, BadInput, read_v
 from crossover_jax.trainer.limits import MAX_ROW, MAX_UNPACKED, expands_too_far
 
 BATCH_ROWS = 256
-BATCH_BYTES = 2**25  # reading takes up to eight times that: Arrow's growing buffers, Python's strings, the last batch
-PAGE_ROWS = 1024  # that a writer may put into one page of Parquet, whatever their size
+# Peak memory is up to eight times this, due to Arrow's growing buffers, Python's strings and the previous batch.
+BATCH_BYTES = 2**25
+PAGE_ROWS = 1024  # a Parquet writer may put this number of rows into one page, whatever their size
 
 
 def read_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
@@ -38,10 +39,11 @@ def read_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow
         ]
         with open(path, "rb") as file:
             sizes = {chunk.path_in_schema: _repeated_bytes(file, chunk, group.num_rows, number) for chunk in chunks}
+        # Columns that may be too large to decode are read as dictionary indices.
         indexed = [name for name, size in sizes.items() if size is None]
         mean = sum(chunk.total_uncompressed_size + 8 * chunk.num_values for chunk in chunks) // group.num_rows
         num_rows = max(1, BATCH_BYTES // (1 + mean + sum(filter(None, sizes.values()))))
-        if not indexed:  # otherwise few batches are best, since each has a copy of all repeated values
+        if not indexed:  # with dictionary columns, fewer batches are better, since each batch copies the dictionary
             num_rows = min(num_rows, BATCH_ROWS)
         with pyarrow.parquet.ParquetFile(
             path, metadata=metadata, read_dictionary=indexed, buffer_size=BLOCK, pre_buffer=False
@@ -64,7 +66,8 @@ def read_arrow(path: pathlib.Path, reader: Any, columns: Sequence[str]) -> Itera
 def _repeated_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> int | None:
     """Estimate the extra bytes per row that decoding a column's dictionary page can take.
 
-    None if even one row may be too large. Such values must stay indices until `_split_to_fit` has measured them.
+    Returns None if even one row may be too large. The column must then stay dictionary-encoded until `_split_to_fit`
+    has measured it. `number` is the row number for error messages.
     """
     num_values = -(-chunk.num_values // num_rows)
     if num_values > MAX_ROW:
@@ -78,7 +81,8 @@ def _repeated_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> i
         )
     if "BYTE_ARRAY" not in chunk.physical_type or set(chunk.encodings) <= {"PLAIN", "RLE", "BIT_PACKED"}:
         return 0
-    if num_values == 1 or 2 * page < chunk.total_uncompressed_size:  # most values of the lists are written out
+    # Either a row has one value, or most values of its list are stored outside the dictionary.
+    if num_values == 1 or 2 * page < chunk.total_uncompressed_size:
         return page
     return None if page * num_values > MAX_UNPACKED and chunk.has_dictionary_page else page * num_values
 
@@ -106,6 +110,7 @@ def _split_to_fit(batch: pyarrow.RecordBatch, number: int) -> Iterator[pyarrow.R
 
 
 def _decoded_bytes(array: Any) -> int:
+    """Estimate an Arrow array's size in bytes after its dictionary-encoded values are expanded."""
     kind = array.type
     if pyarrow.types.is_struct(kind):
         return sum(map(_decoded_bytes, array.flatten()))
@@ -114,6 +119,6 @@ def _decoded_bytes(array: Any) -> int:
     if pyarrow.types.is_dictionary(kind) and str(kind.value_type).endswith(("string", "binary")):
         lengths = pyarrow.compute.call_function("binary_length", [array.dictionary])
         return lengths.take(array.indices).sum().as_py() or 0
-    if "_view" in str(kind):  # as polars writes strings; `nbytes` would count those of all other rows too
+    if "_view" in str(kind):  # polars writes string views, whose `nbytes` would include the strings of all other rows
         return len(array)
     return array.nbytes

@@ -1,7 +1,7 @@
 """Measures the compressed batches of an Arrow file before they are read: pyarrow unpacks each batch as a whole.
 
-pyarrow does not tell their unpacked size. It stands in the first eight bytes of each buffer, and a message's metadata,
-a FlatBuffer, say where the buffers are (Message.fbs of the Arrow format).
+pyarrow does not expose the uncompressed size. The first eight bytes of each buffer hold it, and each message's
+FlatBuffer metadata locate the buffers (see Message.fbs of the Arrow format).
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from crossover_jax.trainer.data.documents.sources import BadInput
 from crossover_jax.trainer.limits import expands_too_far
 
 FEATHER = b"ARROW1\0\0"  # a stream of messages follows
-# Positions of fields in their tables.
+# Field indices in the FlatBuffer tables.
 MESSAGE_HEADER = 2
 DICTIONARY_DATA = 1
 BATCH_BUFFERS = 2

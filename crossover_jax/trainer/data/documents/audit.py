@@ -11,7 +11,7 @@ from crossover_jax.trainer.data.documents import cells, layouts
 from crossover_jax.trainer.data.documents.kinds import Chat, Message, Remark
 from crossover_jax.trainer.huggingface.template import REASONING, Span, Template
 
-THOUGHT_TAGS = re.compile(r"</?think>")  # templates write these anew, with other spaces around them
+THOUGHT_TAGS = re.compile(r"</?think>")  # templates rewrite these tags with different whitespace
 OTHER_TEMPLATE = "take a model whose template shows it, or put such a chat_template.jinja into the model's folder"
 THOUGHTS = f"if it keeps only the last thoughts, as Qwen3's does, end a row at each answer; else {OTHER_TEMPLATE}"
 NO_STOP = Remark(
@@ -24,9 +24,10 @@ NO_STOP = Remark(
 def check(chat: Chat, text: str, spans: Mapping[int, Span], template: Template) -> Iterator[Remark]:
     """Yield a remark for each part of a chat that the template dropped or escaped, and for a missing stop token.
 
-    `text` is the rendered chat, and `spans` are its trained turns by the numbers of their messages.
+    `text` is the rendered chat. `spans` maps the index of each trained message to its character range in `text`.
     """
     has_stop_token = False
+    # A trained message is looked for in its span, and any other message in the gap between the spans around it.
     edges = [0, *itertools.chain(*spans.values()), len(text)]
     gaps = (text[start:stop] for start, stop in zip(edges[::2], edges[1::2], strict=True))
     gap = next(gaps)
@@ -38,13 +39,15 @@ def check(chat: Chat, text: str, spans: Mapping[int, Span], template: Template) 
             rendered = text[span.start : span.stop]
             has_stop_token = has_stop_token or template.has_stop_token(rendered)
             gap = next(gaps)
+        # Skip the common case: a message with only a role and a content, which was rendered verbatim.
         if len(message) != 2 or "content" not in message or message["content"] not in rendered:
             new = [
                 each
                 for each in _check_message(message, rendered, template, is_trained=span is not None)
                 if each not in remarks
             ]
-            if new and span is None:  # a template may move a message, as Mistral's does the system's
+            # Search the whole text, since a template may move a message, as Mistral's moves the system prompt.
+            if new and span is None:
                 new = _check_message(message, text, template, is_trained=False)
             remarks |= dict.fromkeys(new)
     yield from remarks
@@ -114,7 +117,7 @@ def _describe_change(value: str, rendered: str) -> str:
 def _find_missing(path: str, value: Any, rendered: str) -> Iterator[str]:
     """Yield the dotted paths of the strings in `value` that the rendered text lacks.
 
-    Paths stop above the depth at which the user chooses the keys.
+    Paths have at most three components, because deeper keys are user-defined.
     """
     if isinstance(value, list):
         for element in value:

@@ -1,4 +1,9 @@
-"""Joins the cells of a row, by the roles of their columns, into one document."""
+"""Joins the cells of a row, by the roles of their columns, into one document.
+
+`Builder.document` chooses among four forms: plain text, a list of messages, a question with its answer, and a
+preference pair without a separate prompt. `layout` maps each role to its columns, and `mapping` holds the roles that
+the user has set. A `Remark` is a note for the data report.
+"""
 
 import functools
 from collections.abc import Mapping, Sequence
@@ -31,6 +36,7 @@ class Builder:
         self._has_template = has_template
         self._remarks = remarks
         self._labels_choices = labels_choices
+        # The role of the column that holds the answer to train on.
         self._answering = "chosen" if "chosen" in layout else "answer"
         self.used: dict[str, str] = {}
 
@@ -59,6 +65,7 @@ class Builder:
             self._remarks.append(NO_QUESTION)
         answer = {"role": "assistant", "content": self._read_text(self._answering)}
         if self._has_template:
+            # In a preference pair, only the final answer is trained, not the answers in the history.
             return self._complete_chat([question, answer], int(self._answering == "chosen"))
         prompt = "".join(f"{turn['content']}\n\n" for turn in self._keep_if_plain("system", self._read_system_prompt()))
         prompt += "".join(f"{turn['content']}\n" for turn in self._keep_if_plain("history", self._read_history()))
@@ -114,6 +121,7 @@ class Builder:
                 )
                 prompt = prompt[:-1]
             return self._complete_chat(prompt + answer, len(prompt))
+        # The answer column holds the whole conversation, so the prompt's columns count as unused.
         self.used = {column: role for column, role in self.used.items() if role not in (prompt_role, "context")}
         return self._complete_chat(answer, self._count_prompt_messages(answer, [] if is_answered else prompt))
 
@@ -136,6 +144,7 @@ class Builder:
 
     def _complete_chat(self, turns: list[Message], first_trained: int) -> Chat:
         """Make a chat of the turns, adding the row's system prompt, history, reasoning and template options."""
+        # With a single role, the row has no other columns to add.
         if len(self._layout) == 1:
             return Chat(turns, {}, first_trained)
         num_turns = len(turns)
@@ -169,7 +178,7 @@ class Builder:
 
     def _read_system_prompt(self) -> list[Message]:
         cell = self._cell("system")
-        if isinstance(cell, dict | list) and cell:  # parts, as Gemini and Bedrock have them
+        if isinstance(cell, dict | list) and cell:  # a system prompt made of content parts, as in Gemini and Bedrock
             fields = cell if isinstance(cell, dict) else {"content": cell}
             return messages.read(self._take("system")[0], {**fields, "role": "system"}, self._mapping, self._remarks)
         content = self._read_text("system")
@@ -177,7 +186,7 @@ class Builder:
 
     def _read_history(self) -> list[Message]:
         history = cells.try_parse(self._cell("history"))
-        if not isinstance(history, list):  # no chat history, but perhaps a medical one
+        if not isinstance(history, list):  # a "history" column may mean something else, such as a medical history
             return []
         if all(isinstance(cells.try_parse(turn), str) for turn in history):
             if len(history) % 2:
@@ -268,7 +277,7 @@ def _repeats_question(prompt: Sequence[Message], answer: Sequence[Message]) -> b
 
 
 def is_repeated(cell: Any, document: Any) -> bool:
-    """Return whether the document has every string of the cell."""
+    """Return whether every string in a cell already occurs in the document."""
     whole = "\n".join(cells.strings(document))
     parts = cells.strings(cell) if isinstance(cell, list | dict) else [str(cell or "")]
     return all(part.strip() in whole for part in parts)

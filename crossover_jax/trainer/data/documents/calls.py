@@ -41,9 +41,9 @@ def read_tools(column: str, cell: Any) -> list[Any]:
 def remove_null_padding(chat: Chat, remarks: list[Remark]) -> Chat:
     """Remove the null parameters that an export from a table has added to a chat's tools and calls.
 
-    JSON that was written from a table gives each tool and call the parameters of all others, as nulls.
-
-    A null may be a true argument, but never describes a parameter, so the tools show whether that has happened.
+    A table has one schema for all rows, so it pads each tool and call with nulls for the parameters of all others. A
+    null argument in a call may be real, but a null parameter definition never is, so the padding is detected in the
+    tools.
     """
     tools = chat.options.get("tools")
     if isinstance(tools, list) and any(map(_has_null_property, tools)):
@@ -91,7 +91,7 @@ def _normalize_tool_call(given: Any) -> Call:
     rest = {key: value for key, value in given.items() if key not in ("type", "function") and value is not None}
     key = next((key for key in ARGUMENTS if key in rest), "arguments")
     function = {"name": rest.pop("name", ""), "arguments": rest.pop(key, {})}
-    if "call_id" in rest:  # in OpenAI's Responses API, `id` is that of the item
+    if "call_id" in rest:  # in OpenAI's Responses API, `call_id` identifies the call, and `id` the output item
         rest["item_id"] = rest.get("id")
         rest["id"] = rest.pop("call_id")
     return {"type": "function", "function": function, **rest}

@@ -9,13 +9,14 @@ from crossover_jax.trainer.data.documents.kinds import Remark
 from crossover_jax.trainer.data.documents.sources import BadInput
 
 NAMES = ("choices", "options", "endings", "candidates", "answer_choices")
-KEY = re.compile(r"\(?(?P<key>-?[0-9]{1,3}|[A-Za-z])(\.0|[.)])?")  # pandas makes 1.0 of a 1
+# An answer that is a label, such as "B", "(2)", or pandas' "1.0" for 1.
+KEY = re.compile(r"\(?(?P<key>-?[0-9]{1,3}|[A-Za-z])(\.0|[.)])?")
 HAS_LABEL = re.compile(r"\s*\(?([0-9]{1,3}|[A-Za-z]) ?(\)|[.:](?!\d))")
 UNAMBIGUOUS = "save the answer as the letter of its choice"
 
 
 def add_labels(column: str, cell: Any, answer: Any, remarks: list[Remark]) -> list[str] | None:
-    """Prefix the choices with numbers or letters, as the answer has them; None if they need no labels.
+    """Prefix the choices with numbers or letters to match the answer's style; return None if they need no labels.
 
     Raises `BadInput` if no choice has the answer's label.
 
@@ -42,6 +43,7 @@ def add_labels(column: str, cell: Any, answer: Any, remarks: list[Remark]) -> li
     if key.isalpha():
         alphabet = string.ascii_uppercase if key.isupper() else string.ascii_lowercase
         labels = list(alphabet[: len(texts)])
+    # The answer looks like a label, but is also the text of a choice, so decide which is meant.
     if key_match[0] in texts:
         is_text = answer in choices or key not in labels  # the number 1 is not the string "1"
         if key in labels and texts[labels.index(key)] != key_match[0]:

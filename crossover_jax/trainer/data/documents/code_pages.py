@@ -4,8 +4,8 @@ import codecs
 import re
 
 WESTERN = "cp1252"
-# What other code pages, and damaged UTF-8, look like as Windows-1252. Statistical detectors need more text than a table
-# with a few accents has, and would still guess.
+# Matches the garbage that other code pages, or damaged UTF-8, give when decoded as Windows-1252. Statistical detectors
+# need more text than a table with a few accents provides, and would still only guess.
 NOT_WESTERN = re.compile(
     r"""
       [\u00c0-\u00ff]{4} | \b[\u00c0-\u00ff]{3}\b        # Cyrillic, Greek, Hebrew, Arabic
@@ -36,7 +36,7 @@ def normalize_encoding(encoding: str | None) -> str | None:
 def is_utf8(block: bytes, *, strictly: bool) -> bool:
     """Return whether a block's first non-ASCII bytes, or with `strictly` all of them, are valid UTF-8.
 
-    Those of a code page almost never are.
+    Text in a legacy code page is almost never valid UTF-8.
     """
     try:
         return not codecs.getincrementaldecoder("utf-8")().decode(block).isascii()

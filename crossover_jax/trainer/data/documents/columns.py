@@ -1,6 +1,7 @@
 """Interprets a row by its columns: as plain text, as a prompt with its completion, or as a chat.
 
-A column counts as used only once the document has taken its value. All others get a remark, whatever their names.
+`layouts.choose` maps roles to the row's columns, and `Builder` joins their cells. A column counts as used only once the
+document has taken its value. Every other filled column gets a `Remark` in the data report, whatever its name.
 """
 
 import functools
@@ -20,7 +21,7 @@ from crossover_jax.trainer.quoting import for_shell
 
 
 class Reader:
-    """Reads rows, with the roles of `config.dataset.columns`.
+    """Converts rows to documents. `mapping` holds the column roles from `config.dataset.columns`.
 
     >>> remarks = []
     >>> Reader({}, has_template=False).document({"ID": 7, " Question": "When?", "answer": 1984}, remarks)
@@ -29,15 +30,16 @@ class Reader:
     'with the column `ID`, which is not used'
 
     Attributes:
-      seen: the columns of the mapping that a row had.
-      graded: the columns that were taken for marks of good and bad, and had another value, such as 2 or "maybe".
-      dropping: those for whose 0 or "no" a row was left out.
+      seen: the columns of `mapping` that occurred in at least one row.
+      graded: the label columns that were assumed to be binary, but had a value such as 2 or "maybe".
+      dropping: the label columns whose value 0 or "no" excluded a row from training.
     """
 
     def __init__(self, mapping: Mapping[str, str], *, has_template: bool, labels_choices: bool = True):
         self._mapping = mapping
         self._has_template = has_template
         self._labels_choices = labels_choices
+        # The columns with nested fields in the mapping, such as `translation` for `translation.en`.
         self._parents = {column[: dot.start()] for column in mapping for dot in re.finditer(r"\.", column)}
         self._layout = functools.lru_cache(maxsize=256)(self._choose_layout)
         self._unused = functools.lru_cache(maxsize=1024)(self._unused_remark)
@@ -84,9 +86,8 @@ class Reader:
         if set(map(type, texts)) != {str} or max(map(len, texts)) > cells.MAX_ROW:
             return None
         is_filled = cells.are_filled(texts)
-        if not all(is_filled) and not layouts.KNOWN.isdisjoint(
-            map(canonical_name, table)
-        ):  # those may have another layout
+        # A row with empty text may have its content in other known columns, which needs the slow path.
+        if not all(is_filled) and not layouts.KNOWN.isdisjoint(map(canonical_name, table)):
             return None
         remark_masks = [
             (describe_reading(str, ((column, "text"),)), is_filled),
@@ -133,6 +134,7 @@ class Reader:
         self.seen.update(self._mapping.keys() & map(normalize_name, columns))
         layout = layouts.choose(columns, filled, self._mapping)
         if not layout:
+            # An empty layout means an empty row, whereas None means that the columns are unknown.
             return {} if not filled or layouts.choose(columns, columns, self._mapping) else None
         for column in (column for role_columns in layout.values() for column in role_columns):
             for other in columns:
@@ -172,6 +174,7 @@ class Reader:
             if value is None and is_user_label:
                 raise BadInput(f"the label `{column}` must be true or false, got {cells.shown(row[column])}: mend it")
             is_negated = canonical_name(column) in ("rejected", *layouts.NEGATED_MARKS)
+            # The row is bad if a column like `is_bad` is positive, or a column like `desirable` is not.
             if value is not None and (value > 0) == is_negated:
                 if str(row[column]).strip().lower() in ("0", "0.0", "no"):
                     self.dropping.add(normalize_name(column))
@@ -213,13 +216,13 @@ class Reader:
 
 
 def _names_held_out(values: Sequence[Any]) -> bool:
-    """Return whether a cell says "test" or the like, as in a column of splits with any name."""
+    """Return whether any cell names an evaluation split, such as "test", which suggests a column of splits."""
     words = {value for value in values if type(value) is str and len(value) < 16}
     return any(VOCABULARY.splits.get(word.strip().lower()) in HELD_OUT for word in words)
 
 
 def _describe_columns(row: Mapping[str, Any]) -> Iterable[str]:
-    """Yield a row's column names for an error, with nested keys, which may belong to the intended rows."""
+    """Yield a row's column names for an error message, with nested keys, since the real rows may be nested."""
     for column, value in row.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
             yield f"{column}[{', '.join(value[0])}]"

@@ -9,10 +9,11 @@ from crossover_jax.trainer.data.documents import calls, cells
 from crossover_jax.trainer.data.documents.kinds import Chat, Message, Remark
 from crossover_jax.trainer.huggingface.template import Template, TemplateError
 
+# A sentinel for trial chats: if it appears in the output, the template renders the field that held it.
 MARK = "Qxzmark"
 QUESTION = {"role": "user", "content": "a"}
 ANSWER = {"role": "assistant", "content": "b"}
-CALL_ID = "a1b2c3d4e"  # Mistral's templates take nine characters and no other number
+CALL_ID = "a1b2c3d4e"  # Mistral's templates require ids of exactly nine characters
 FUNCTION = {"name": "f", "description": "d", "parameters": {"type": "object", "properties": {}}}
 TOOLS = [calls.wrap_as_tool(FUNCTION)]
 DROPPED_CALL = Remark("with a turn of only `tool_calls`, which is not trained as the template would leave it empty")
@@ -20,7 +21,7 @@ FOLDED_SYSTEM = Remark("with a system message, which goes before the first quest
 
 
 class Dialect:
-    """Rewrites chats so that one template renders as much of them as it can. What it renders already is kept."""
+    """Rewrites the parts of chats that a given template could not otherwise render."""
 
     def __init__(self, template: Template):
         self._template = template
@@ -54,7 +55,7 @@ class Dialect:
             if needs_content:
                 message.setdefault("content", "")
             if self._drops_tool_calls and cells.is_empty(message.get("content")):
-                message["weight"] = 0  # it would teach an empty answer
+                message["weight"] = 0  # training on this turn would teach the model an empty answer
                 remarks.append(DROPPED_CALL)
         return message
 
@@ -62,7 +63,7 @@ class Dialect:
     def _call_style(self) -> tuple[bool, bool]:
         """Detect whether the template needs a tool call's arguments as a string, and whether it needs a content.
 
-        Other templates would escape such a string.
+        Arguments are tried as an object first, because a template that expects an object would escape a string.
         """
         for style in ((False, False), (False, True), (True, False), (True, True)):
             text = self._try_render([QUESTION, _trial_call(*style, MARK)], tools=TOOLS)

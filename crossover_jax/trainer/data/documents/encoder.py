@@ -1,4 +1,8 @@
-"""Turns a batch of rows into tokens with their masks. It writes nothing, so any process can do it."""
+"""Converts a batch of rows to tokens with loss masks. It writes no files, so it can run in a subprocess.
+
+A row becomes a document (`columns.Reader`). Chats and completions are then rendered, tokenized and masked. Plain text
+stays a string, which `pieces.Writer` tokenizes.
+"""
 
 import dataclasses
 import functools
@@ -27,7 +31,7 @@ NO_TOOLS = Remark(
     "take a model that is made for tools",
 )
 
-Place = tuple[int, int]  # the number of a file, and of a line or row in it
+Place = tuple[int, int]  # (index of the file, line or row number in that file)
 
 
 class Batch(NamedTuple):
@@ -36,7 +40,7 @@ class Batch(NamedTuple):
 
 
 class BadRow(Exception):
-    """Its arguments are the cause of a `BadInput`, and the `Place`."""
+    """An invalid row. The exception's arguments are the error message and the row's `Place`."""
 
 
 class Masked(NamedTuple):
@@ -44,6 +48,7 @@ class Masked(NamedTuple):
 
     tokens: bytes
     num_trained: int
+    # The hash of the text, which decides whether the document is held out.
     key: int
 
 
@@ -56,7 +61,7 @@ class Counts:
 
     rows: int = 0
     chats: int = 0
-    longest: int = 0  # tokens of a row that was too long
+    longest: int = 0  # the token count of the longest row that was left out as too long
     account: Account = dataclasses.field(default_factory=Account)
     seen: set[str] = dataclasses.field(default_factory=set)
     graded: set[str] = dataclasses.field(default_factory=set)
@@ -83,14 +88,14 @@ class Counts:
 
 class Encoded(NamedTuple):
     places: list[Place]
-    documents: list[str | Masked]  # plain texts are tokenized later, many as one
+    documents: list[str | Masked]  # plain texts are tokenized later, in bulk
     counts: Counts
 
 
 class _Rendered(NamedTuple):
     text: str
     source: Chat | Completion
-    turns: Sequence[int] = ()  # the numbers of the messages that the loss covers
+    turns: Sequence[int] = ()  # the indices of the messages that the loss covers
 
 
 class Encoder:
@@ -179,7 +184,8 @@ class Encoder:
         tokenizer = self._tokenizer
         text, source, turns = draft
         ids = text_ids if isinstance(source, Chat) else tokenizer.with_eos(tokenizer.with_bos(text_ids))
-        # An answer is not cut: without its end it would teach never to stop, and without its prompt to guess.
+        # Drop the document instead of truncating it. An answer without its end would teach the model never to stop, and
+        # an answer without its prompt would teach it to guess.
         if len(ids) > self._reading.sequence:
             remarks.append(TOO_LONG)
             counts.longest = max(counts.longest, len(ids))
@@ -222,12 +228,13 @@ def require_embedded(ids: Ids, tokenizer: Tokenizer, vocab_size: int | None) -> 
 
 
 def _count_remarks(remarks: Sequence[list[Remark]]) -> list[Tally]:
+    """Count the rows of a batch that have each remark, given one list of remarks per row."""
     rows_by_remarks: dict[tuple[Remark, ...], list[int]] = {}  # most rows have the same remarks
     for number, row_remarks in enumerate(remarks):
         rows_by_remarks.setdefault(tuple(row_remarks), []).append(number)
     tallies = []
     for row_remarks, numbers in rows_by_remarks.items():
-        # A row counts once for a fate, and as a warning if any of its messages gave one.
+        # Count a row once per reason. If it has both a note and a warning for that reason, the warning wins.
         by_fate = {remark.fate: remark for remark in sorted(row_remarks, key=lambda remark: bool(remark.advice))}
         tallies.extend(Tally(remark, len(numbers), numbers[0]) for remark in by_fate.values())
     return tallies

@@ -44,7 +44,7 @@ LOOKS_LIKE_JSON = re.compile(r'\s*(\[\s*)?{\s*"')
 
 
 class Plain(NamedTuple):
-    """The only row of a file of plain text, which may be too large to hold."""
+    """A plain-text file as a single row. It is streamed in blocks, because it may not fit into memory."""
 
     blocks: Iterator[str]
 
@@ -65,7 +65,7 @@ def table_rows(
 ) -> Iterator[tuple[int, dict[str, Any]]]:
     """Yield the numbered rows of any table, such as one of image labels, with all columns.
 
-    Raises `ValueError` with the place.
+    Raises `ValueError` with the file's name and the line or row.
     """
 
     def unknown(columns: Iterable[str], number: int | None) -> BadInput:
@@ -101,7 +101,8 @@ def read(
 ) -> Generator[tuple[int, Any], None, None]:
     """Yield the rows of a file with their numbers. Raises `BadInput`.
 
-    `advance` is told the bytes that are read, and `account` what belongs to no row, with its number as the place.
+    `advance` is a progress callback that takes a number of bytes. Notes on content outside the rows go into the data
+    report `account`, with a line or row number as their location.
     """
     if name := _detect_binary_format(source):
         yield from _read_binary(name, source.path, advance, schema, account)
@@ -139,7 +140,7 @@ def _read_binary(
 def _detect_binary_format(source: Source) -> str | None:
     with open(source.path, "rb") as file:
         magic = file.read(8)
-    # With the first byte of a page, since a text could begin with these letters.
+    # Text could also begin with "PAR1", so other suffixes also need the first byte of a Parquet page header.
     if magic.startswith(b"PAR1" if source.suffix == ".parquet" else b"PAR1\x15"):
         return "parquet"
     if magic.startswith((b"ARROW1\0", b"\xff\xff\xff\xff")):
@@ -152,14 +153,14 @@ def _detect_binary_format(source: Source) -> str | None:
 def _detect_text_format(source: Source, beginning: str, schema: Schema) -> str:
     """Choose "json", "csv" or "plain" by the suffix, unless the first line clearly shows another format.
 
-    Nobody wants to train on braces and headers.
+    The first line is checked so that misnamed JSON or CSV is not trained on with its braces and headers.
     """
     declared = FORMATS.get(source.suffix)
     if declared in ("parquet", "arrow") and beginning:
         raise BadInput(
             f"the file must be {declared.title()}, as its name says, and is text: rename it, or download it again"
         )
-    if declared == "workbook":  # many programs give this name to a table of text
+    if declared == "workbook":  # many programs export delimited text with a workbook's suffix
         return "csv"
     if declared in ("json", "csv"):
         return declared
@@ -169,7 +170,7 @@ def _detect_text_format(source: Source, beginning: str, schema: Schema) -> str:
     for delimiter in tables.DELIMITERS:
         names = tuple(name.strip('"') for name in first_line.split(delimiter))
         if len(names) > 1 and all(re.fullmatch(r"\w*", name) for name in names) and schema.is_header(names):
-            return "csv"  # Excel calls a table with tabs .txt
+            return "csv"  # Excel saves tab-separated tables as .txt
     return "plain"
 
 

@@ -13,20 +13,22 @@ from crossover_jax.trainer.data.column_roles import normalize_name
 from crossover_jax.trainer.data.documents import cells
 from crossover_jax.trainer.data.documents.sources import MAX_ROW, BadInput, Rows, Schema, too_large
 
-NOT_BLANK = re.compile("[^ \t\n\xa0\ufeff\x1a]")  # joined files have byte order marks in between
-LOOKAHEAD = 64  # characters; what ends or fails nearer to the end of the buffer may go on in the next block
-SMALL = 2**20  # characters of an object that is parsed whole before one looks for a list of rows in it
+NOT_BLANK = re.compile("[^ \t\n\xa0\ufeff\x1a]")  # concatenated files have byte order marks in between
+# A value that ends or fails within this many characters of the buffer's end may continue in the next block.
+LOOKAHEAD = 64
+# Objects up to this many characters are parsed whole; larger ones are streamed, as they may hold all rows.
+SMALL = 2**20
 # These name the messages of a chat in some files, and the list of all rows in others.
 CHAT_OR_ROWS = frozenset(("conversations", "contents", "chat", "dialog", "dialogue", "turns"))
 DECODER = json.JSONDecoder()
 
 
 class _Unfinished(Exception):
-    """A value goes on beyond the characters that it was allowed."""
+    """A JSON value is longer than the given character limit."""
 
 
 class _Cursor:
-    """A place in a stream of text, of which only the current value is kept."""
+    """A read position in a stream of JSON text. Text before the current value is discarded."""
 
     def __init__(self, blocks: Iterator[str]):
         self._blocks = blocks
@@ -99,10 +101,11 @@ class _Cursor:
             yield self.line, row
 
     def skip(self, stop: int) -> None:
+        """Move past a value, given the end position that `look` returned."""
         self._move(stop)
 
     def value(self) -> Any:
-        """Move past the next value, and return it."""
+        """Parse and consume the next JSON value."""
         self.peek()
         try:
             value, stop = self.look(MAX_ROW)
@@ -168,6 +171,7 @@ def _read_list(cursor: _Cursor, schema: Schema) -> Rows:
     """Yield the rows in a JSON list. A list of chat messages is itself one row."""
     line = cursor.line
     elements = _read_list_elements(cursor)
+    # This loop runs at most once, because its body consumes the remaining elements.
     for first_line, first in elements:
         if _is_message(first) and not schema.is_header(tuple(first)):
             yield line, _collect_list(first, elements, line, schema)
@@ -194,6 +198,7 @@ def _read_object(cursor: _Cursor, schema: Schema, account: Account) -> Rows:
             continue
         members[key] = []
         elements = _read_list_elements(cursor)
+        # The first element decides whether this list is one cell or holds the rows. The body consumes the rest.
         for first_line, first in elements:
             if not schema.holds_rows(key, first) or schema.is_header(tuple(members.keys() - {key})):
                 members[key] = _collect_list(first, elements, first_line, schema)

@@ -2,7 +2,7 @@
 
 from typing import Any, NamedTuple
 
-Message = dict[str, Any]  # as chat templates take it. One with a `weight` of 0 is not trained.
+Message = dict[str, Any]  # a message in the format of chat templates. One with a `weight` of 0 is not trained.
 MAPPING = "--config.dataset.columns"
 
 
@@ -27,6 +27,7 @@ Document = str | Completion | Chat
 class Remark(NamedTuple):
     """A note in the data report on what happened to a row. With advice, it is a warning."""
 
+    # What happened, worded to follow a count, as in "3 rows left out as empty".
     fate: str
     advice: str = ""
 

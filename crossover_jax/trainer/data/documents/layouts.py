@@ -1,4 +1,9 @@
-"""Assigns roles such as "question" and "answer" to a row's columns, by the user's mapping or by their names."""
+"""Assigns roles such as "question" and "answer" to a row's columns, by the user's mapping or by their names.
+
+`choose` first finds the main columns, which hold the text, the chat, or the question and answer. It then adds labels,
+context and the optional roles in `COMPANIONS`. It uses three views of a row: `given` maps the roles that the user has
+set to columns, `present` maps canonical names to all other columns, and `named` is the non-empty part of `present`.
+"""
 
 import functools
 import itertools
@@ -15,8 +20,9 @@ Layout = dict[str, tuple[str, ...]]  # the columns of each role, as the row spel
 
 MARKS = ("kto_tag", "desirable", "train", "loss_weight")  # columns that say whether to train on a row
 NEGATED_MARKS = ("is_rejected", "is_bad", "skip", "exclude")
-MARKS_OF_ANSWERS = ("label", "weight", "is_correct", "correct", "is_good", "thumbs_up")  # for plain text: its class
-NAMES = {  # of the columns that have a role by themselves, the likeliest first
+# These exclude bad answers. Beside plain text they are a class label, and exclude nothing.
+MARKS_OF_ANSWERS = ("label", "weight", "is_correct", "correct", "is_good", "thumbs_up")
+NAMES = {  # the column names that imply each role, the likeliest first
     "text": ("text",),
     "messages": ("messages", "conversations", "conversation", "contents", "chat", "dialog", "dialogue", "turns"),
     "question": ("instruction", "prompt", "question", "query", "problem", "input"),
@@ -32,8 +38,8 @@ NAMES = {  # of the columns that have a role by themselves, the likeliest first
     "documents": ("documents",),
     "chat_template_kwargs": ("chat_template_kwargs",),
 }
-SURE_MESSAGES = NAMES["messages"][:3]  # the other names may also stand for a text or a number
-PAIRS = (  # of question and answer
+SURE_MESSAGES = NAMES["messages"][:3]  # these always hold messages; the other names may hold a text or a number
+PAIRS = (  # (question column, answer column), in order of preference
     ("prompt", "completion"),
     ("instruction", "output"),
     ("instruction", "response"),
@@ -44,7 +50,7 @@ PAIRS = (  # of question and answer
     *itertools.product(("user", "human"), ("assistant", "gpt", "bot")),
     *itertools.product(("text", "context"), ("completion", "output", "response", "answer")),
 )
-VAGUE_PAIRS = (  # beside a `text`, these may only describe it
+VAGUE_PAIRS = (  # ignored if the row has a `text` column, since they may only be its metadata
     *itertools.product(("article", "document", "dialogue"), ("summary", "highlights")),
     *itertools.product(("input", "source", "prompt", "question"), ("target",)),
     *itertools.product(("input_text", "text_input"), ("output_text", "target_text", "output")),
@@ -62,10 +68,10 @@ SYNONYMS = {  # further roles that a user may give
 }
 ROLES = (*NAMES, *SYNONYMS, "role", "content", "tool")  # the last three are for the keys and speakers of messages
 COMPANIONS = ("system", "history", "reasoning", "rejected", "tools", "documents", "chat_template_kwargs")
-NO_ROLE = "none"  # in a mapping: unused, and not on purpose
+NO_ROLE = "none"  # the role of a column that is unused, although the user has not asked to ignore it
 
-REVISIONS = ("corrected", "critiques")  # beside them, the answer is a draft
-# A column with one of these words in its name is seldom mere bookkeeping.
+REVISIONS = ("corrected", "critiques")  # if a row has one of these columns, its answer may be only a draft
+# A column with one of these words in its name probably matters for training, so leaving it unused gives a warning.
 TELLING = re.compile(
     r"(^|_)(answer|response|output|completion|solution|target|summary|explanation|rationale|translation|hint|label|"
     r"score|rating|reward|rank|feedback|split|role|speaker|mask|skip|bad|chosen|rejected|prompt|instruction|question)s?(_\w|\d)?$"
@@ -119,7 +125,8 @@ def choose(columns: tuple[str, ...], filled: tuple[str, ...], mapping: Mapping[s
         further = _look_up(named, NAMES["context"])
         if "question" not in given and canonical_name(layout["question"][0]) != "prompt":
             further += _look_up(named, ("instruction", "question", "query"))
-            if present.keys().isdisjoint(("input", "context")):  # as in Alpaca, whose `text` repeats the others
+            # This excludes Alpaca, which has an `input` column, and whose `text` only repeats the other columns.
+            if present.keys().isdisjoint(("input", "context")):
                 further += _look_up(named, ("text",))
         layout["context"] = given.get("context", ()) + tuple(each for each in further if each not in layout["question"])
     return {role: role_columns for role, role_columns in layout.items() if role_columns}
@@ -220,7 +227,8 @@ def _choose_main_columns(given: Layout, named: Mapping[str, str], present: Mappi
     is_preference = bool(_look_up(named, NAMES["chosen"] + NAMES["rejected"]))
     chosen = given.get("chosen") or _look_up(named, NAMES["chosen"])[:1] or _look_up(present, NAMES["chosen"])[:1]
     if "chosen" in given or (chosen and is_preference and given.keys().isdisjoint(("answer", "messages"))):
-        if answer and not (question or chat or _look_up(present, NAMES["rejected"])):  # axolotl's name for a KTO prompt
+        # Axolotl's KTO format stores the prompt in `chosen`.
+        if answer and not (question or chat or _look_up(present, NAMES["rejected"])):
             return {"messages": chosen, "answer": answer}
         return {"messages": chat, "chosen": chosen} if chat else {"question": question, "chosen": chosen}
     if chat:
@@ -243,6 +251,7 @@ def _guess_main_columns(named: Mapping[str, str], present: Mapping[str, str]) ->
             return {"question": (named[question],), "answer": _look_up(named, answers)}
     if "text" in named:
         return {"text": (named["text"],)}
+    # Fall back to a pair of which only one column is filled.
     for question, answer in PAIRS + VAGUE_PAIRS:
         if question in present and answer in present and (question in named or answer in named):
             return {"question": (present[question],), "answer": (present[answer],)}

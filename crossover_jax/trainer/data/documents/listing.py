@@ -25,7 +25,7 @@ ABOUT_THE_DATA = re.compile(
 OF_PROGRAMS = ("config.json", "requirements.txt")
 MAY_HOLD_TEXT = (".pdf", ".doc", ".docx", ".odt", ".rtf", ".epub", ".html", ".htm", ".xml", ".tex", ".zip", ".tar")
 LINKED = "a second path to the same folder"
-NAMED_FILES = 10  # for each reason not to read them
+NAMED_FILES = 10  # the most file names that the data report lists for each reason
 
 
 class Listing(NamedTuple):
@@ -33,15 +33,16 @@ class Listing(NamedTuple):
 
     train: list[Source]
     held_out: list[Source]  # empty if a part of `train` must be held out
-    account: Account  # of the others
+    account: Account  # the data report, which lists the files that are not read
 
 
 class _Location(NamedTuple):
-    """What --data or --eval_data names."""
+    """The files at the location of --data or --eval_data."""
 
     readable: list[Source]
     splits: Splits
-    stray: dict[Source, str]  # with the reasons
+    stray: dict[Source, str]  # the skipped files, each with the reason
+    # None unless the location is on the Hub.
     selection: hub_datasets.Selection | None
 
 
@@ -100,6 +101,7 @@ def _list_location(flag: str, location: str, revision: str | None, rules: Rules)
     names_a_file = len(sources) == 1 and sources[0].path.name == last.name and not os.path.isdir(location)
     names_a_suffix = glob.has_magic(location) and last.suffix and not glob.has_magic(last.suffix)
     suffixes = FORMATS if rules.has_column_roles else version1.SUFFIXES
+    # A file that the user has named directly is always read.
     for source in () if names_a_file else sources:
         is_of_program = rules.follows_datasets and source.plain_name in OF_PROGRAMS
         if is_of_program or ABOUT_THE_DATA.fullmatch(source.plain_name) or "__MACOSX" in source.path.parts:
@@ -149,7 +151,7 @@ def _report_unread_files(
 
 
 def _warn_of_names(readable: Sequence[Source], train: set[Source], account: Account) -> None:
-    """Warn of training files whose names suggest evaluation data, by the latest rules whatever the run's version."""
+    """Warn of training files whose names suggest evaluation data. This always uses the latest split keywords."""
     named = {
         source: {split for name in names for split in VOCABULARY.splits_in(name)}
         for source, names in zip(readable, path_names(readable), strict=True)

@@ -15,6 +15,7 @@ from crossover_jax.trainer.data.rules import LATEST, get_reader_rules
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 from crossover_jax.trainer.processes import say
 
+# These roles may apply to the fields or speakers of messages, so they need not match a column.
 ROLES_IN_MESSAGES = ("role", "content", "user", "assistant", "system", "tool", "label", "reasoning", "ignore")
 
 
@@ -39,16 +40,16 @@ def load(
     Args:
       data: a file, a folder or a pattern, on a disk, in a bucket or on the Hub.
       eval_data: the same for evaluation. None: the validation files in `data`, or else a part of it.
-      tokenizer: the model's.
-      sequence: the tokens in a row.
+      tokenizer: the model's tokenizer.
+      sequence: the number of tokens in a packed sequence.
       held_out: the fraction of `data` for evaluation, if there is no other text for it.
-      is_held_out_given: whether the user has set `held_out`, and must learn if it is not used.
+      is_held_out_given: whether the user has set `held_out`, and so gets a warning if it has no effect.
       columns: roles for columns, as in "body=text,id=ignore". None: by their names.
-      encoding: of files that are not Unicode. None: Windows-1252, where that is plausible.
+      encoding: the encoding of files that are not Unicode. None: Windows-1252, where that is plausible.
       revision: the commit of a data set of the Hub.
       date: the day that a chat template prints, as "2025-01-31". None: today.
       reader_version: the rules by which files are read; a stored run keeps its own.
-      vocab_size: of the model's embedding, if that may lack tokens of the tokenizer.
+      vocab_size: the size of the model's embedding, which may lack some of the tokenizer's tokens.
       num_examples: how many documents are shown with their masks.
 
     Raises:
@@ -122,13 +123,16 @@ def _tokenize_and_report(
 ) -> store.Entry:
     """Return the files' entry in the token cache, and print its report. Raises `ValueError` for too little text."""
     entry = store.entry(sources, tokenizer, reading, held_out=held_out)
+    # Runs of reader version 1 did not store the date that their template printed. Recover it from their cache entry.
     if not reading.rules.records_date and reading.date == datetime.date.today():
         for day, tokens_hash in version1.cached_days(entry.folder.parent, entry.counts.rows):
             dated = store.entry(sources, tokenizer, reading._replace(date=day), held_out=held_out)
             if dated.train.hash == tokens_hash:
                 entry = dated
                 break
-    if classes := entry.counts.dropping & entry.counts.graded:  # a `label` of 0, 1 or 2 is a class, not a filter
+    # A label column that excluded rows but also has values such as 2 is a class, not a filter. Tokenize again without
+    # it.
+    if classes := entry.counts.dropping & entry.counts.graded:
         unused = tuple((column, layouts.NO_ROLE) for column in sorted(classes))
         entry = store.entry(sources, tokenizer, reading._replace(mapping=reading.mapping + unused), held_out=held_out)
     if not entry.train.rows:

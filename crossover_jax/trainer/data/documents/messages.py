@@ -1,6 +1,7 @@
 """Converts chat messages from common formats to the one that chat templates take.
 
-A field without a meaning stays in its message, where `audit` finds it if no template shows it.
+Unknown fields stay in their message, so that `audit` can report them if the template does not render them. A part is
+one element of a content that is a list, such as `{"type": "text", "text": "Hi"}`.
 
 An assistant's turn whose `weight`, or another of `WEIGHTS`, is 0 or false stays as context but is not trained.
 """
@@ -15,7 +16,8 @@ from crossover_jax.trainer.data.documents.kinds import MAPPING, Message, Remark
 from crossover_jax.trainer.data.documents.sources import BadInput
 
 ROLES = ("system", "developer", "user", "assistant", "tool", "function", "ipython")
-CALLS = ("function_call", "functioncall", "tool_call", "tool_calls", "tool_use")  # as a role, a field or a part
+# Names for a tool call, whether as a role, a field or the type of a part.
+CALLS = ("function_call", "functioncall", "tool_call", "tool_calls", "tool_use")
 RESULTS = ("tool_result", "tool_response", "function_response", "functionresponse", "function_call_output")
 OTHER_ROLES = {
     **dict.fromkeys(("human", "prompter", "question"), "user"),
@@ -27,7 +29,8 @@ CONTENT = ("content", "value", "text", "parts", "message", "utterance", "output"
 REASONING = ("reasoning_content", "thinking", "reasoning")
 WEIGHTS = ("weight", "loss_weight", "loss", "loss_mask", "train", "training", "trainable", "label")
 MASKS = ("mask", "masked", "rejected", "skip")  # the opposite of a weight
-ASKING = ("user", "human", "input", "question", "prompt", "query", "instruction")  # the keys of an exchange
+# Keys of the question and of the answer, in an object that holds both.
+ASKING = ("user", "human", "input", "question", "prompt", "query", "instruction")
 ANSWERING = ("assistant", "gpt", "bot", "output", "answer", "response", "completion")
 MEDIA = re.compile(r"(image|img|picture|photo|video|audio)s?(_(url|path|file|base64|bytes|\d+)s?)?")
 HAS_ROLE = re.compile(
@@ -81,6 +84,7 @@ def holds_messages(cell: Any) -> bool:
 
 
 def has_speaker(fields: Iterable[Any], mapping: Mapping[str, str]) -> bool:
+    """Return whether one of a message's keys identifies its speaker, as "role" and "from" do."""
     names = [normalize_name(str(key)) for key in fields]
     return any(name in SPEAKER or mapping.get(name) == "role" for name in names)
 
@@ -121,7 +125,8 @@ def _apply_mapping(fields: dict[str, Any], mapping: Mapping[str, str], remarks: 
     """Rename or drop a message's fields as the user's mapping says, and refuse media."""
     for key, value in list(fields.items()):
         role = mapping.get(key)
-        if role == IGNORE and key not in SPEAKER + CONTENT:  # `text=ignore` is about a column
+        # `text=ignore` refers to a column, and must not delete a message's text.
+        if role == IGNORE and key not in SPEAKER + CONTENT:
             remarks.append(Remark(f"with the field `{key}` of a message, which is ignored as asked"))
             del fields[key]
         elif role in ("role", "content", "reasoning", "label") and role != key:
@@ -163,6 +168,7 @@ def _append_message(
     parts.read(content)
     _set_weight(message, parts.weights, remarks)
     messages.extend(parts.results)
+    # The message held nothing but tool results, which have just been appended.
     if parts.results and message == {"role": role, "content": ""}:
         return
     if role in CALLS and messages and _continues(messages[-1], message):
@@ -193,11 +199,11 @@ def _normalize_role(speaker: Any, mapping: Mapping[str, str]) -> str:
 
 
 class _Parts:
-    """Sorts the parts of a content into the fields of its message.
+    """Distributes the parts of a message's content over its text, reasoning and tool call fields.
 
     Attributes:
-      results: of tools, which some APIs put into the user's message, as messages.
-      weights: of the parts; None for those without one.
+      results: tool results as separate messages. Some APIs embed them in the user's message.
+      weights: the loss weights of the parts, with None for a part that has no weight.
     """
 
     def __init__(self, message: Message):

@@ -1,4 +1,7 @@
-"""Rows of packed documents, read from the cache by memory map."""
+"""Reads packed token sequences from the cache by memory map.
+
+A row is one packed sequence. It consists of pieces: whole documents, or slices of a document longer than a sequence.
+"""
 
 import mmap
 import pathlib
@@ -19,7 +22,7 @@ class Packed:
 
     A batch has four arrays `[rows, sequence]`: "tokens"; "positions", which restart in each document; "segments", the
     document's number in its row, or 0 for padding; and "trained", whether the token is a target, to be predicted from
-    those before it. A document's first token never is.
+    those before it. A document's first token is never a target.
 
     Attributes:
       mean_weight: the trained tokens per row.

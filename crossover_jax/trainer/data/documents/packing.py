@@ -1,4 +1,9 @@
-"""Holds out documents for evaluation, and packs their pieces into sequences, in constant memory."""
+"""Holds out documents for evaluation, and packs their pieces into sequences, in constant memory.
+
+A piece is a document, or a slice of one that is longer than a sequence. The index file has a `PIECE` record for each.
+Pieces are hashed into buckets, and those in the buckets below a threshold are held out. Packing works on one window of
+`WINDOW` consecutive pieces at a time.
+"""
 
 import bisect
 import pathlib
@@ -12,7 +17,7 @@ from crossover_jax.trainer.data.documents.pieces import PIECE
 
 WINDOW = 2**14  # pieces that are packed together
 NUM_BUCKETS = 2**16  # hash buckets; the pieces in the lowest ones are held out
-GOLDEN = 2654435761  # 2³² over the golden ratio: its multiples spread evenly
+GOLDEN = 2654435761  # the multiplier for Fibonacci hashing: 2³² over the golden ratio
 
 
 class HeldOut(NamedTuple):
@@ -36,7 +41,8 @@ def read_windows(index: pathlib.Path) -> Iterator[np.ndarray]:
 def hold_out(index: pathlib.Path, fraction: float) -> HeldOut:
     """Choose this fraction of the documents for evaluation by their hashes, so that copies stay together.
 
-    If the documents are too few, too unequal or all the same, so that this misses the fraction, pieces are chosen.
+    With few, very unequal or identical documents, the held-out share of tokens can be far from `fraction`. Individual
+    pieces are then held out instead.
     """
     if fraction == 0:
         return HeldOut(0)
@@ -56,7 +62,7 @@ def best_fit(lengths: Sequence[int], capacity: int) -> list[list[int]]:
     [[1, 4], [2, 0, 3]]
     """
     rows: list[list[int]] = []
-    rooms: list[int] = []  # sorted: the amounts of room that some row has
+    rooms: list[int] = []  # the distinct amounts of free space in the rows, sorted
     rows_by_room: dict[int, list[list[int]]] = {}
     for piece in sorted(range(len(lengths)), key=lengths.__getitem__, reverse=True):
         place = bisect.bisect_left(rooms, lengths[piece])
@@ -89,6 +95,7 @@ def _find_threshold(index: pathlib.Path, fraction: float, *, by_piece: bool) -> 
     tokens = np.zeros(NUM_BUCKETS)
     for pieces in read_windows(index):
         buckets = _hash_to_buckets(pieces, by_piece)
+        # To count documents, count only their first pieces.
         counts += np.bincount(buckets[by_piece | (pieces["number"] == 0)], minlength=NUM_BUCKETS)
         tokens += np.bincount(buckets, weights=pieces["length"], minlength=NUM_BUCKETS)
     if not counts.any():

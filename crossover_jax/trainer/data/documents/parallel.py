@@ -1,4 +1,4 @@
-"""Encodes batches on several cores. Templates run in Python, so that takes processes.
+"""Encodes batches in parallel. Chat templates run in Python, so this needs subprocesses instead of threads.
 
 `multiprocessing` would either fork JAX's threads, or run the user's script again in each process.
 """
@@ -17,11 +17,11 @@ from collections.abc import Callable
 from crossover_jax.trainer.data.documents.encoder import Batch, Encoded, Encoder, Masked
 
 MAX_PROCESSES = 8  # about as many as one reader can feed
-WORTH_STARTING = 2.0  # seconds spent on chats; a process takes about as long to start
+WORTH_STARTING = 2.0  # start subprocesses after this many CPU seconds on chats, which is about their startup time
 
 
 class Pool:
-    """Passes the result of each batch to `consume`, in order. Until other processes are ready, this one works."""
+    """Encodes batches, and passes the results to `consume` in order. It works inline until subprocesses are ready."""
 
     def __init__(self, encoder: Encoder, consume: Callable[[Encoded], None], scratch: pathlib.Path):
         self._encoder = encoder
@@ -67,7 +67,8 @@ class Pool:
     def _receive_oldest(self) -> Encoded:
         """Wait for the oldest pending batch, and return its result.
 
-        A process that met an error, or was killed, has no result. Encoding here again raises that error.
+        A subprocess that failed or was killed gives no result. The batch is then encoded in this process, which raises
+        any error again.
         """
         process, batch = self._busy.popleft()
         self._idle.append(process)
@@ -138,6 +139,7 @@ class _Process:
 def _serve(encoder_file: str) -> None:
     """Encode pickled batches from stdin to stdout: the main loop of a subprocess."""
     encoder = pickle.loads(pathlib.Path(encoder_file).read_bytes())
+    # The first byte is the start signal that `_Process.is_ready` polls for.
     answer = b"\0"
     with contextlib.suppress(EOFError):
         while True:

@@ -16,10 +16,10 @@ from crossover_jax.trainer.huggingface.tokenizer import Ids, Tokenizer
 
 PIECE = np.dtype(
     [
-        ("start", "<i8"),  # in the file of tokens
+        ("start", "<i8"),  # the offset in the token file, in tokens
         ("length", "<i4"),
-        ("trained", "<i4"),  # tokens
-        ("number", "<u4"),  # among the pieces of its document
+        ("trained", "<i4"),  # the number of tokens that the loss covers
+        ("number", "<u4"),  # the piece's index within its document
         ("key", "<u4"),  # a hash of its document's text
     ]
 )
@@ -30,7 +30,7 @@ CUTS = (re.compile(r".*\S(?= \w)", re.DOTALL), re.compile(r".*\S\n(?=\S)", re.DO
 
 
 class Writer:
-    """Writes documents into two files. It holds one batch, however many there are and however long a text is."""
+    """Writes documents to a token file and an index file, with only one batch of text in memory at a time."""
 
     def __init__(self, tokenizer: Tokenizer, reading: Reading, tokens: BinaryIO, index: BinaryIO):
         self._tokenizer = tokenizer
@@ -43,6 +43,7 @@ class Writer:
         self._texts: list[str] = []
         self._places: list[Place] = []
         self._characters = 0
+        # Index records that are not yet written, with the fields of `PIECE`: (start, length, trained, number, key).
         self._pieces: list[tuple[int, int, int, int, int]] = []
         self.hash = hashlib.sha256()  # of the tokens
         self.counts = Counts()
@@ -75,7 +76,7 @@ class Writer:
                 self._require_embedded(ids, self._places[stops.searchsorted(ids.argmax(), side="right")])
             start = self._write(ids)
             for stop, text in zip((start + stops).tolist(), self._texts, strict=True):
-                if 1 < stop - start <= self._sequence:  # as most are
+                if 1 < stop - start <= self._sequence:  # the common case: the document is a single piece
                     self._pieces.append((start, stop - start, stop - start - 1, 0, hash_text(text)))
                 else:
                     self._cut_into_pieces(start, stop, hash_text(text))
@@ -144,12 +145,12 @@ class Writer:
 
     def _flush_if_full(self, characters: int) -> None:
         """Count newly queued characters, and flush when they fill a batch."""
-        self._characters += characters + 32  # a tiny row takes room too
+        self._characters += characters + 32  # the constant covers each row's overhead
         if self._characters >= BATCH:
             self.flush()
 
     def _write(self, ids: Ids) -> int:
-        """Append tokens, and return where they start."""
+        """Append tokens to the token file, and return the offset of the first."""
         stored = ids.astype(TOKEN, copy=False)
         self._tokens.write(stored.data)
         self.hash.update(stored.data)
@@ -162,7 +163,7 @@ class Writer:
 
 
 def sections(blocks: Iterable[str]) -> Iterator[str]:
-    """Split a text into parts of at most `SECTION` characters, at places that do not depend on its blocks."""
+    """Split streamed text into sections of at most `SECTION` characters, independently of the block boundaries."""
     text = ""
     for block in blocks:
         text += block

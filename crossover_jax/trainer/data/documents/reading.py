@@ -12,7 +12,7 @@ class Reading(NamedTuple):
     """The settings that determine every token, given the files and the tokenizer. `load` explains them."""
 
     sequence: int
-    mapping: tuple[tuple[str, str], ...] = ()  # of columns to roles
+    mapping: tuple[tuple[str, str], ...] = ()  # (column, role) pairs
     encoding: str | None = None
     version: int = LATEST
     vocab_size: int | None = None

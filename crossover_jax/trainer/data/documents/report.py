@@ -16,8 +16,8 @@ from crossover_jax.trainer.data.documents.sources import Source
 from crossover_jax.trainer.data.documents.store import Entry, Part
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 
-SHOWN_RUNS = 8  # of trained and untrained tokens in the example
-SHOWN_CHARACTERS = 240  # of each run
+SHOWN_RUNS = 8  # an example shows at most this many runs of consecutive trained or masked tokens
+SHOWN_CHARACTERS = 240  # the most characters shown of each run
 
 
 def notes(entry: Entry, sequence: int) -> list[str]:
@@ -30,6 +30,7 @@ def notes(entry: Entry, sequence: int) -> list[str]:
             fate = f"left out for more than {sequence:,} tokens ({remedy})"
             item = dataclasses.replace(item, fate=fate, is_warning=item.count > counts.rows / 10)
         account.add(item)
+    # A place is (index of the file, line or row number).
     return account.lines(
         {"row": counts.rows}, lambda place: formats.describe_position(entry.sources[place[0]], place[1])
     )
@@ -99,7 +100,7 @@ def nothing_to_hold_out(entry: Entry, sequence: int) -> ValueError:
 
 
 def _describe_minimum_data(sequence: int, entry: Entry | None = None) -> str:
-    bytes_per_token = 4.0  # of English
+    bytes_per_token = 4.0  # typical of English
     if entry is not None and entry.counts.rows == 1 and entry.example is None:  # one plain text
         bytes_per_token = _total_file_bytes(entry.sources) / entry.train.tokens
     size = math.ceil(sequence * bytes_per_token * 1.1 / 100) * 100  # further text may have longer tokens

@@ -1,4 +1,7 @@
-"""Measures a workbook's sheets before they are read: calamine holds all cells up to the farthest, filled or not."""
+"""Checks the size of a workbook's sheets before they are read.
+
+The reader, calamine, allocates every cell up to the farthest filled one, so one stray cell can exhaust the memory.
+"""
 
 import contextlib
 import functools
@@ -27,7 +30,8 @@ XLSB_FILLED_CELLS = range(2, 12)
 def require_bounded(path: pathlib.Path) -> None:
     """Raise `BadInput` if a workbook would take too much memory.
 
-    Damage is left to calamine, and no sheet of .xls has too many cells.
+    Damaged files are left for calamine to report. The .xls format needs no check, because its sheets cannot be that
+    large.
     """
     with contextlib.suppress(*DAMAGE), zipfile.ZipFile(path) as archive:
         unpacked = sum(member.file_size for member in archive.infolist())
@@ -48,6 +52,7 @@ def _holds_sheets(name: str) -> bool:
 
 
 def _visit_cells(file: IO[bytes], name: str, extent: "_Extent") -> None:
+    """Scan one sheet file of a workbook, and record the positions of its filled cells in `extent`."""
     if name.endswith(".bin"):
         for record_type, content in _xlsb_records(file):
             extent.visit_xlsb(record_type, int.from_bytes(content[:4], "little"))
@@ -60,7 +65,7 @@ def _visit_cells(file: IO[bytes], name: str, extent: "_Extent") -> None:
 def _start_tags(file: IO[bytes]) -> Iterator[tuple[str, str]]:
     """Yield the name and the raw attributes of each XML start tag.
 
-    Names and attributes. An XML parser would stop at flaws that calamine reads past, such as control characters.
+    This uses a regex, because an XML parser would stop at flaws that calamine tolerates, such as control characters.
     """
     text = io.TextIOWrapper(file, encoding="utf-8", errors="replace")
     last_tag = ""  # may go on in the next block
@@ -83,6 +88,7 @@ class _Extent:
         self._begin_sheet(sheet)
 
     def visit_xlsx(self, tag: str, attributes: dict[str, str]) -> None:
+        """Update the current cell position from one XML start tag of an .xlsx sheet."""
         tag = tag.rpartition(":")[2]
         if tag == "row":
             self._row = _parse_int(attributes.get("r", ""), self._row + 1)
@@ -96,6 +102,7 @@ class _Extent:
             self._count_filled_cell()
 
     def visit_xlsb(self, record_type: int, index: int) -> None:
+        """Update the current cell position from one binary record of an .xlsb sheet."""
         if record_type == XLSB_ROW:
             self._row = index + 1
         elif record_type in XLSB_FILLED_CELLS:
@@ -103,6 +110,7 @@ class _Extent:
             self._count_filled_cell()
 
     def visit_ods(self, tag: str, attributes: dict[str, str]) -> None:
+        """Update the current sheet and cell position from one XML start tag of an .ods file."""
         if tag == "table:table":
             self.finish_sheet()
             self._begin_sheet(html.unescape(attributes.get("table:name", "")))
@@ -115,7 +123,7 @@ class _Extent:
                 self._count_filled_cell()
 
     def finish_sheet(self) -> None:
-        """Raise `BadInput` if the sheet spans too many cells for those that are filled."""
+        """Raise `BadInput` if the sheet spans a huge area that is mostly empty."""
         if self._lowest[0] * self._rightmost[1] > max(MAX_SHEET_CELLS, MAX_SHEET_SPARSITY * self._num_filled):
             cells = dict.fromkeys(f"{_column_letters(column)}{row}" for row, column in (self._lowest, self._rightmost))
             raise BadInput(
@@ -127,6 +135,7 @@ class _Extent:
     def _begin_sheet(self, sheet: str) -> None:
         self._sheet = sheet
         self._row = self._column = self._num_filled = 0
+        # The (row, column) of the filled cells farthest down and farthest right.
         self._lowest = self._rightmost = (0, 0)
 
     def _count_filled_cell(self) -> None:
@@ -143,6 +152,7 @@ def _parse_int(digits: str, default: int) -> int:
 
 @functools.lru_cache(maxsize=1024)
 def _column_number(letters: str) -> int:
+    """Convert a spreadsheet column's letters to its number: "A" is 1, and "AA" is 27."""
     return sum((ord(letter) - ord("A") + 1) * 26**place for place, letter in enumerate(reversed(letters[:8].upper())))
 
 

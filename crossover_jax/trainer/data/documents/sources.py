@@ -19,7 +19,7 @@ from crossover_jax.trainer.data.documents import code_pages
 from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
 from crossover_jax.trainer.limits import MAX_ROW
 
-Rows = Iterator[tuple[int, Any]]  # each with its number, or with the line in which it begins
+Rows = Iterator[tuple[int, Any]]  # (row number or first line number, row)
 BLOCK = 2**18  # bytes that are read at a time
 COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".zstd")
 
@@ -28,7 +28,7 @@ class Source(NamedTuple):
     """A file with text."""
 
     path: pathlib.Path  # on this host
-    name: str  # as the user knows it, who may have named a bucket
+    name: str  # the name for messages, which may be a bucket's URL
 
     @property
     def suffix(self) -> str:
@@ -43,7 +43,7 @@ class Source(NamedTuple):
 
 
 class BadInput(ValueError):
-    """A fault in a file. The message is the cause and what to do; `located` adds the file and the place."""
+    """An error in a file at line or row `number`. The message gives cause and remedy; `located` adds the position."""
 
     def __init__(self, cause: str, number: int | None = None):
         super().__init__(cause)
@@ -57,13 +57,14 @@ class BadInput(ValueError):
 
 
 class Schema(NamedTuple):
-    """How the reader of a format tells rows from what stands around them."""
+    """The callbacks by which a file reader distinguishes headers and data rows from titles and metadata."""
 
     is_header: Callable[[tuple[str, ...]], bool]  # whether rows with these columns can be read
     is_known: Callable[[str], bool]  # whether a column may have a role
-    holds_rows: Callable[[str, Any], bool]  # by the key of a JSON list and its first element
-    unknown: Callable[[Iterable[str], int | None], BadInput]  # the error for other columns in some line
-    restore: Callable[[Any], Any] | None = None  # a cell of Parquet, if not by its type
+    holds_rows: Callable[[str, Any], bool]  # whether a JSON list holds rows, given its key and first element
+    # Makes the error for unknown columns, given their names and the line number.
+    unknown: Callable[[Iterable[str], int | None], BadInput]
+    restore: Callable[[Any], Any] | None = None  # converts a Parquet cell; None converts it by its Arrow type
     rules: Rules = LATEST_RULES
 
 
@@ -85,7 +86,7 @@ def out_of_memory(error: MemoryError) -> BadInput:
 def read_bytes(path: pathlib.Path, advance: Callable[[int], None]) -> Generator[bytes, None, None]:
     """Yield the file in blocks, decompressed if its first bytes say so.
 
-    `advance` is told the bytes read from the disk.
+    `advance` is a progress callback that takes the number of bytes just read from the disk.
     """
     with open(path, "rb") as file, contextlib.ExitStack() as stack:
         stream = stack.enter_context(_open_decompressed(file))
@@ -105,10 +106,11 @@ def read_bytes(path: pathlib.Path, advance: Callable[[int], None]) -> Generator[
 def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Account | None = None) -> Iterator[str]:
     """Decode blocks of bytes to text, with normalized line breaks and no byte order mark. Raises `BadInput`.
 
-    Unicode is recognized. Other text has `encoding`, or else Windows-1252 where plausible, as `account` is told.
+    Unicode encodings are detected. Other text is decoded with `encoding` or, without one, as Windows-1252 if the result
+    is plausible. That guess adds a warning to the data report `account`.
     """
     block = next(blocks, b"")
-    name = json.detect_encoding(block)  # by the mark, or by the zero bytes of the first characters
+    name = json.detect_encoding(block)  # uses the byte order mark, or the zero bytes of the first characters
     if name == "utf-8" and encoding is not None and not _is_code_page(encoding):
         name = encoding
     is_undecided = name == "utf-8" and encoding != "utf-8"  # as long as all bytes are ASCII
@@ -119,7 +121,7 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
     while True:
         if is_undecided and not block.isascii():
             is_undecided = False
-            block += b"".join(itertools.islice(blocks, 3))  # it may end within its first character
+            block += b"".join(itertools.islice(blocks, 3))  # the block may end inside its first non-ASCII character
             if not code_pages.is_utf8(block, strictly=encoding is not None):
                 name = encoding or code_pages.WESTERN
                 is_guess = encoding is None
@@ -173,7 +175,8 @@ def _open_decompressed(file: io.BufferedReader) -> Any:
     magic = file.peek(10)
     if magic.startswith(b"\x1f\x8b"):
         return gzip.open(file)
-    if magic.startswith(b"BZh") and magic[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):  # a block, or the end
+    # Bzip2's marker for a block, or for the end of the stream.
+    if magic.startswith(b"BZh") and magic[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):
         return bz2.open(file)
     if magic.startswith(b"\xfd7zXZ\0"):
         return lzma.open(file)

@@ -12,24 +12,24 @@ from crossover_jax.trainer.data.rules import Rules
 from crossover_jax.trainer.data.split_names import Vocabulary
 
 Splits = dict[str | None, list[Source]]
-PREFERRED = ("parquet", "arrow", "json", "csv")  # by `datasets`, among formats with equally many files
+# The order in which Hugging Face `datasets` breaks ties between formats with equally many files.
+PREFERRED = ("parquet", "arrow", "json", "csv")
 
 
 class _Label(NamedTuple):
     split: str | None
-    other_words: tuple[str, ...]  # of the name that has the split
+    other_words: tuple[str, ...]  # the rest of the name, such as ("chat",) for chat_test.csv
 
 
 def assign_local_splits(sources: Sequence[Source], rules: Rules) -> Splits:
     """Sort a folder's files into training, validation and test splits by their paths.
 
-    A folder or file that is called "test", "test_data" or "test-00001" names a split.
-
-    "chat_test.csv" does only beside a file for training, and "driving test.txt" among others is a title.
-
-    "chat.csv" is such a file for training. Files that name no split are listed under None.
+    A folder or file called "test", "test_data" or "test-00001" always names a split. A name with other words, such as
+    "chat_test.csv", does so only if there is also a training file, such as "chat_train.csv" or "chat.csv". Among prose
+    files, "driving test.txt" is taken as a title. Files that name no split are listed under None.
     """
     labels = [_label_path(names, rules) for names in path_names(sources)]
+    # Pairs of (is for training, other words of the name), by which chat_test is matched with chat_train.
     siblings = {(split == "train", words) for split, words in labels if split}
     sides = {is_train for is_train, _ in siblings}
     unlabelled = [words for split, words in labels if split is None]
@@ -39,13 +39,17 @@ def assign_local_splits(sources: Sequence[Source], rules: Rules) -> Splits:
     for source, (split, words) in zip(sources, labels, strict=True):
         is_prose = FORMATS.get(source.suffix, "plain") == "plain"
         is_title = is_prose and (" " in source.path.name or 2 * len(unlabelled) > len(sources))
+        # Two sides mean that there are files named for training and files named for evaluation.
         has_counterpart = rules.follows_datasets and len(sides) == 2 and not is_title
         splits[split if not words or (split != "train", words) in siblings or has_counterpart else None].append(source)
     return splits
 
 
 def assign_hub_splits(sources: Sequence[Source], vocabulary: Vocabulary) -> Splits:
-    """Sort a Hub repository's files into splits as `datasets` does: by folders or else files, in one format."""
+    """Sort a Hub repository's files into splits as Hugging Face `datasets` does.
+
+    Folder names take precedence over file names. Only the most common file format is used for training.
+    """
     paths = path_names(sources)
     labels = [vocabulary.innermost_split(names[:-1]) for names in paths]
     if not any(labels):
@@ -76,7 +80,7 @@ def _make_empty_splits() -> Splits:
 
 
 def _detect_split(name: str, vocabulary: Vocabulary) -> str | None:
-    """Return the split that a name mentions, or None. "trainval" is none, since it repeats two others."""
+    """Return the split that a name mentions, or None. "trainval" gives None, as it duplicates two other splits."""
     return None if "trainval" in vocabulary.words(name) else vocabulary.split_of(name)
 
 

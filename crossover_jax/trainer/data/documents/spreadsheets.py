@@ -12,7 +12,7 @@ from crossover_jax.trainer.data.documents.sources import BadInput, Rows, Schema
 from crossover_jax.trainer.data.rules import Rules
 from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
 
-NEAR = 64  # columns that are kept even if empty: a table without a header is read by their positions
+NEAR = 64  # this many leading columns are kept even if empty, because a table without a header is read by position
 
 
 class NoTable(BadInput):
@@ -34,7 +34,7 @@ def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
             continue
         has_rows = True
         filled = [(number, values) for number, values in enumerate(grid, 1) if values.count("") < len(values)]
-        # Up to a stray cell far to the right, there are thousands of columns with nothing in them.
+        # Drop empty columns: one stray cell far to the right can add thousands of them.
         columns = zip(*(values for _, values in filled), strict=True)
         is_kept = [place < NEAR or column.count("") < len(column) for place, column in enumerate(columns)]
         keys = list(itertools.compress(tables.make_names_unique(header.names), is_kept))

@@ -1,7 +1,10 @@
 """Caches tokenized text on disk. One process writes each entry, atomically.
 
-`tokens/KEY/` holds the tokens of some files, the rows of each part, and `summary.json`. The key is a digest of the
-files' bytes, the tokenizer with its templates, the settings and the code, so an entry is never out of date.
+An entry is a folder `tokens/KEY/`. It holds the tokens of a set of files, the index of each part (training and
+held-out), and `summary.json`. A part consists of rows, which are packed sequences of document pieces (see `pieces.py`).
+
+The key is a digest of the files' contents, the tokenizer with its templates, the settings and the code, so an entry is
+never out of date.
 """
 
 import contextlib
@@ -27,9 +30,9 @@ from crossover_jax.trainer.processes.identity import digest
 
 PARTS = ("train", "held_out")
 OFFSET = np.dtype("<i8")
-LARGE = 2**24  # bytes; the digest of a larger file is remembered
+LARGE = 2**24  # bytes; the digest of a larger file is cached
 TRAINER = pathlib.Path(__file__).parents[2]
-CODE = (  # what decides on the tokens and their account
+CODE = (  # the source files that affect the tokens or the data report
     "data/account.py",
     "data/column_roles.py",
     "data/documents/*.py",
@@ -42,7 +45,10 @@ CODE = (  # what decides on the tokens and their account
 
 
 class Part(NamedTuple):
-    """Packed rows. `NAME.pieces` lists their pieces, and `NAME.rows` where in that list each row starts."""
+    """The counts and the hash of one packed split.
+
+    The file `NAME.pieces` lists its pieces, and `NAME.rows` has the offset in that list at which each row starts.
+    """
 
     name: str
     rows: int
@@ -53,7 +59,7 @@ class Part(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """The tokens of some files."""
+    """A cache entry: the tokenized and packed form of a set of files."""
 
     folder: pathlib.Path
     sources: Sequence[Source]
@@ -118,7 +124,7 @@ def _write_atomically(folder: pathlib.Path, unfinished: pathlib.Path) -> Iterato
         yield
         for path in unfinished.iterdir():
             with open(path, "rb") as file:
-                os.fsync(file.fileno())  # a machine that is preempted loses what its disk has not got
+                os.fsync(file.fileno())  # a preempted machine loses data that are not yet on its disk
         unfinished.rename(folder)
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
@@ -187,6 +193,7 @@ def _read_file_stamp(source: Source) -> tuple[int, ...]:
 
 
 def _require_unchanged(sources: Sequence[Source], versions: Sequence[tuple[int, ...]]) -> None:
+    """Raise `ValueError` if a source file was modified while it was being tokenized."""
     for source, version in zip(sources, versions, strict=True):
         if _read_file_stamp(source) != version:
             raise ValueError(f"{source.name} changed while it was tokenized: start again when it is complete.")

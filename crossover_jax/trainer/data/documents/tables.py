@@ -13,9 +13,9 @@ from crossover_jax.trainer.data.documents.sources import MAX_ROW, BadInput, Rows
 from crossover_jax.trainer.processes import changes
 
 DELIMITERS = ",;\t|"
-NO_DELIMITER = "\x1f"  # for a single column, whose cells a spreadsheet may have left unquoted in spite of commas
-TITLE_LINES = 20  # that may stand above the header
-SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # Excel's
+NO_DELIMITER = "\x1f"  # a dummy delimiter for a single column, whose cells may have unquoted commas
+TITLE_LINES = 20  # the most lines that may precede the header
+SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # Excel's way to declare the delimiter
 
 
 class Header(NamedTuple):
@@ -27,7 +27,7 @@ class Header(NamedTuple):
 
 
 def read_csv(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
-    """Yield the rows with the lines in which they begin. Raises `BadInput`."""
+    """Yield `(line number, row as a dict)` for each row of CSV text. Raises `BadInput`."""
     lines = itertools.chain.from_iterable(_split_lines(blocks))
     top = list(itertools.islice(lines, TITLE_LINES + 1))
     if not "".join(top).strip():
@@ -42,7 +42,7 @@ def read_csv(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
     line = header.line + 1
     try:
         for cells in reader:
-            if cells == header.names:  # as in joined files
+            if cells == header.names:  # concatenated files repeat their header
                 account.note("line", "left out for repeating the header", line)
             elif "".join(cells).strip(" \t\x1a"):
                 if len(cells) != len(keys):
@@ -85,7 +85,7 @@ def make_names_unique(names: list[str]) -> list[str]:
 
 
 def _split_lines(blocks: Iterator[str]) -> Iterator[list[str]]:
-    """Yield the lines that each block completes. Unlike `splitlines`, this cuts at "\n" only."""
+    """Yield the complete lines of each block of text. Unlike `splitlines`, this splits only at line feeds."""
     number = 1
     unfinished = ""
     for block in blocks:
@@ -119,7 +119,7 @@ def _list_header_candidates(top: list[str]) -> list[Header]:
 def _is_below_a_header(header: Header, candidates: list[Header], schema: Schema) -> bool:
     """Return whether a supposed header is a data row, such as `7,text,Hello` below `id,type,body`.
 
-    A title above a header would not fill all columns.
+    An earlier line that fills all columns is the real header, since a title would not fill them.
     """
     if all(map(schema.is_known, header.names)):
         return False
@@ -130,7 +130,7 @@ def _is_below_a_header(header: Header, candidates: list[Header], schema: Schema)
 
 def _parse_column_names(line: str, delimiter: str) -> list[str]:
     cells = next(csv.reader([line[: 2**16].rstrip("\n")], delimiter=delimiter))
-    return [cell.replace('"', "") for cell in cells]  # quotes after a space are still there
+    return [cell.replace('"', "") for cell in cells]  # the csv module keeps quotes that follow a space
 
 
 def _require_distinct_columns(header: Header, schema: Schema) -> None:

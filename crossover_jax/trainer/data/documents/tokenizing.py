@@ -14,8 +14,8 @@ from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import BadInput, Source
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 
-BATCH = 2**19  # characters, roughly
-PER_ELEMENT = 1000  # characters that a row, or a message in it, is taken to have at least
+BATCH = 2**19  # the approximate number of characters in a batch
+PER_ELEMENT = 1000  # the minimum size, in characters, assumed for a row or a message
 
 
 def write(
@@ -29,7 +29,7 @@ def write(
 ) -> None:
     """Tokenize all rows of the files into `writer`.
 
-    `advance` is told the bytes that are read. Raises `ValueError` with file, line and cause.
+    `advance` is a progress callback that takes a number of bytes. Raises `ValueError` with file, line and cause.
     """
     file_account = Account()
     pool = parallel.Pool(Encoder(tokenizer, reading), writer.add, scratch)
@@ -43,6 +43,7 @@ def write(
                 batch = Batch([], [])
                 size = 0
             if is_plain:
+                # A plain-text file bypasses the pool, so earlier batches must finish first to keep the order.
                 pool.finish()
                 writer.add_plain(row.blocks, place)
             else:
@@ -73,7 +74,8 @@ def _read_rows(
                 for number, row in rows:
                     yield (file_number, number), row
         except BadInput as error:
-            is_stray = isinstance(error, spreadsheets.NoTable) and len(sources) > 1  # the account has its sheets
+            # Among several files, a workbook without a table is skipped. The data report already lists its sheets.
+            is_stray = isinstance(error, spreadsheets.NoTable) and len(sources) > 1
             if not is_stray:
                 raise BadRow(str(error), (file_number, error.number)) from None
         for entry in by_line:

@@ -1,4 +1,7 @@
-"""The rules of `config.dataset.reader_version=1`, by which runs that began with them go on. They must never change."""
+"""The legacy text reader, `config.dataset.reader_version=1`.
+
+It exists so that runs that started with it resume on the same tokens, so its behaviour must never change.
+"""
 
 import contextlib
 import datetime
@@ -27,7 +30,7 @@ SUFFIXES = (
     ".parquet",
     ".pq",
 )
-LAYOUTS = (  # a row is read by the first of these in which it has something
+LAYOUTS = (  # a row uses the first layout whose columns all exist and are not all empty
     ("messages",),
     ("prompt", "completion"),
     ("conversations",),
@@ -50,6 +53,7 @@ class Reader(columns.Reader):
     """Converts rows to documents by the rules of version 1, which report no unused columns."""
 
     def plain_texts(self, rows: Sequence[Any]) -> None:
+        """Return None, because version 1 has no fast path for plain text."""
         return None
 
     def document(self, row: Any, remarks: list[Remark]) -> Document | None:
@@ -72,12 +76,13 @@ class Reader(columns.Reader):
 def cached_days(root: pathlib.Path, num_rows: int) -> list[tuple[datetime.date, str]]:
     """List the dates and hashes of version 1's cache entries with this many rows, the latest first.
 
-    Such runs did not record the day that their template printed. Their entries in the cache still tell it.
+    Version 1 did not record the date that a chat template printed, so it is inferred from an entry's modification time.
     """
     days = set()
     for path in root.glob("*/summary.json"):
         with contextlib.suppress(OSError, ValueError):
             summary = json.loads(path.read_bytes())
+            # Only version 1 wrote the key "noted". `parts[0][-1]` is the hash of the training split.
             if "noted" in summary["counts"] and summary["counts"]["rows"] == num_rows:
                 days.add((datetime.date.fromtimestamp(path.stat().st_mtime), summary["parts"][0][-1]))
     return sorted(days, reverse=True)
@@ -146,6 +151,7 @@ def _is_header(names: tuple[str, ...]) -> bool:
 
 
 def _holds_rows(key: str, first: Any) -> bool:
+    """Return whether a JSON list holds data rows and not chat messages, judging by its first element."""
     return (
         isinstance(first, dict) and _is_header(tuple(first)) and {"role", "from"}.isdisjoint(map(normalize_name, first))
     )

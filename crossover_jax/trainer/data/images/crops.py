@@ -10,9 +10,9 @@ from crossover_jax.trainer.data.augment import Box
 from crossover_jax.trainer.data.images.decoding import decode
 from crossover_jax.trainer.models.preprocessing import Preprocessing
 
-AREA = (0.5, 1.3)  # of a random crop, relative to the central one; smaller crops pay off only in long runs
+AREA = (0.5, 1.3)  # the area of a random crop relative to the central one; smaller crops pay off only in long runs
 ASPECT = 4 / 3  # a random crop is stretched by at most this factor
-REDUCING_GAP = 2  # a JPEG is decoded with at least so many times the side that is needed, as for Pillow's thumbnails
+REDUCING_GAP = 2  # a JPEG is decoded at no less than this multiple of the needed size, like Pillow's thumbnails
 
 
 def pixels(file: BinaryIO, preprocessing: Preprocessing, rng: np.random.Generator | None = None) -> np.ndarray:

@@ -19,7 +19,7 @@ from crossover_jax.trainer.limits import MAX_PIXELS
 from crossover_jax.trainer.processes import changes
 
 LARGE = 50_000_000  # pixels; such images are decoded one at a time, because each takes gigabytes
-# Not all that Pillow knows: for some it starts other programs, and some have no signature and would match any file.
+# Pillow's other formats are excluded: some start external programs, and some have no signature and match any file.
 FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF", "AVIF", "JPEG2000", "PPM")
 ENDINGS = (
     *(".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", ".avif", ".jp2"),
@@ -34,7 +34,7 @@ _DECODING_LARGE = threading.Lock()
 
 
 class Unreadable(Exception):
-    """Why a file gives no image, as words that follow its name."""
+    """An image cannot be read. The message continues a sentence that starts with the file's name: "is empty"."""
 
 
 def configure_pillow() -> None:
@@ -81,7 +81,8 @@ def decode(file: BinaryIO, *, channels: int, min_side: int, pixel_range: PixelRa
     """Decode the first frame of an image: grey for one channel, RGB for three. Raises `Unreadable`.
 
     A JPEG is decoded at a half, a quarter or an eighth of its size, which is several times as fast, if both sides keep
-    `min_side` pixels. `pixel_range` is for deep images; without one, each has the usual range of its type.
+    `min_side` pixels. `pixel_range` gives the black and white levels of images with more than 8 bits per channel.
+    Without it, each such image uses the usual range of its dtype.
     """
     mode = "L" if channels == 1 else "RGB"
     with _translate_errors(file):
@@ -164,6 +165,7 @@ def _load_upright(image: Image.Image, mode: str) -> Image.Image:
         image = _scale_to_8_bits(image)
     if image.width * image.height <= deep.STRIP or (image.mode == mode and not image.has_transparency_data):
         return _convert_mode(image, mode)
+    # Convert a large image strip by strip, to limit the size of temporary copies.
     shown = Image.new(mode, image.size)
     for top, bottom in deep.strips(*image.size):
         shown.paste(_convert_mode(image.crop((0, top, image.width, bottom)), mode), (0, top))

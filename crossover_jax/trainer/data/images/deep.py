@@ -11,9 +11,9 @@ import numpy as np
 from PIL import Image, ImageOps
 from PIL.ExifTags import Base as Tag
 
-STRIP = 2**20  # pixels that are converted at a time, since each step of that makes a copy
+STRIP = 2**20  # the number of pixels converted at a time, since each conversion step makes a copy
 TIFF_SIGNATURES = (b"II*\0", b"MM\0*")
-GREY_OR_RGB = (1, 2)  # of TIFF's photometric interpretations
+GREY_OR_RGB = (1, 2)  # values of the TIFF tag PhotometricInterpretation
 JPEG2000_SIZES = b"\xff\x4f\xff\x51"  # the marker after which a code stream states its depth
 
 
@@ -21,6 +21,7 @@ def read_values(image: Image.Image, file: BinaryIO) -> np.ndarray | None:
     """Read a just-opened image as upright `[height, width, channels]`; None unless it has more than 8 bits."""
     if not _is_deep(image, file):
         return None
+    # Pillow's modes "I" and "F" are integer and float greyscale, which it reads at full depth.
     if image.mode.startswith(("I", "F")):
         image.load()
         with contextlib.suppress(Exception):  # damaged metadata do not spoil the pixels
@@ -39,7 +40,7 @@ def read_values(image: Image.Image, file: BinaryIO) -> np.ndarray | None:
 
 
 def has_upper_bits(image: Image.Image) -> bool:
-    """Return whether Pillow correctly reduces this 16-bit image to 8 bits. It garbles uncompressed planes."""
+    """Return whether Pillow correctly reduces this 16-bit image to 8 bits. It garbles uncompressed planar TIFFs."""
     if image.format == "TIFF" and image.getexif().get(Tag.PlanarConfiguration) == 2:
         return image.mode.startswith("RGB") and image.info.get("compression") != "raw"
     return image.mode.startswith("RGB")
@@ -71,12 +72,12 @@ def tiff_values(file: BinaryIO, tags: Image.Exif) -> np.ndarray:
 
 
 def colours(values: np.ndarray) -> np.ndarray:
-    """Return the channels without opacity."""
+    """Drop the alpha channel of a pixel array, if it has one."""
     return values[..., :1] if values.shape[-1] < 3 else values[..., :3]
 
 
 def strips(width: int, height: int) -> list[tuple[int, int]]:
-    """Return the top and bottom of each part in which a large image is converted."""
+    """Divide an image into horizontal strips of about `STRIP` pixels, and return their top and bottom rows."""
     return list(itertools.pairwise([*range(0, height, max(1, STRIP // width)), height]))
 
 

@@ -8,7 +8,7 @@ from crossover_jax.trainer.data.documents import formats, layouts
 from crossover_jax.trainer.data.images import packed, tables
 from crossover_jax.trainer.data.images.listing import Folder
 
-FILES = 1000  # that are looked at
+FILES = 1000  # the most files to inspect
 
 
 def looks_like_images(path: str) -> bool:
@@ -20,17 +20,19 @@ def looks_like_images(path: str) -> bool:
     files = list(itertools.islice((file for file in below if not file.name.startswith(".")), FILES))
     if {"features.json", "dataset_info.json"} <= {file.name for file in files}:
         return True
-    if sum(tables.has_image_ending(file.name) for file in files) > len(files) / 4:  # they may have captions
+    # A quarter is enough, because each image may have caption files beside it.
+    if sum(tables.has_image_ending(file.name) for file in files) > len(files) / 4:
         return True
     return any(map(_holds_images, [file for file in files if file.suffix.lower() in packed.ENDINGS][:1]))
 
 
 def _holds_images(path: pathlib.Path) -> bool:
+    """Return whether a file is a Parquet or Arrow table of encoded images."""
     if path.suffix.lower() not in packed.ENDINGS:
         return False
     try:
         table = packed.ArrowFile(Folder("", path.parent), path.name)
-    except ValueError:  # whoever reads it will say why
+    except ValueError:  # the loader reports the error later
         return False
     return bool(table.image_columns() and (table.class_names() or tables.find_by_name("image", table.image_columns())))
 

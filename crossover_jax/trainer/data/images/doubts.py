@@ -1,4 +1,4 @@
-"""Checks that the detected classes are plausible. Strong doubts are errors, and weak ones warnings."""
+"""Checks that the detected image classes are plausible. Clear mistakes raise errors, and likely ones warn."""
 
 import collections
 import re
@@ -11,7 +11,7 @@ from crossover_jax.trainer.data.images.listing import Folder, printable
 from crossover_jax.trainer.data.images.path_columns import get_prefix
 from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY, Vocabulary
 
-# Words for parts of a collection, and for the inputs and targets of other tasks than classification.
+# Folder names that suggest a portion of the data, or the inputs and targets of a task such as segmentation.
 PORTIONS = {"batch", "part", "fold", "split", "shard", "chunk", "set", "site", "session", "dataset", "archive"}
 INPUTS = {"images", "image", "img", "imgs", "jpegimages"}
 TARGETS = {"masks", "mask", "labels", "annotations", "segmentations", "segmentationclass", "gt", "thumbnails"}
@@ -37,6 +37,7 @@ def check_class_folders(parent: Folder, account: Account) -> None:
     lowered = {name.lower() for name in names}
     if lowered & INPUTS and lowered & TARGETS:
         raise refusal("as for segmentation, which needs a task of your own", "name the folder of the classes")
+    # The remaining checks ask whether the real classes lie one level deeper, as in batch1/cat and batch2/cat.
     inner = {printable(name): _inner_folders(folder) for name, folder in parent.folders.items()}
     for name, below in inner.items():
         if len(repeated := sorted(below.keys() & (inner.keys() - {name}))) >= max(2, len(names) / 2):
@@ -81,7 +82,7 @@ def check_class_names(counts: Mapping[str, int], account: Account) -> None:
         parts = re.split(r"\s*[,;| ]\s*", name)
         if NO_CLASS.fullmatch(name) or VOCABULARY.splits.get(name.lower()) in HELD_OUT:
             account.warn("image", f"in a class called `{name}`", None, count=count, advice="if it is none, remove them")
-        elif first != name and len(name) > 1:  # letters may well be classes in both cases
+        elif first != name and len(name) > 1:  # single letters such as "a" and "A" may be different classes
             fate = f"in the class `{name}`, beside `{first}`"
             account.warn("image", fate, None, count=count, advice="if these are one, spell them alike")
         elif len(parts) > 1 and all(part in counts for part in parts):
@@ -103,7 +104,7 @@ def _inner_folders(folder: Folder) -> dict[str, Folder]:
 
 
 def is_portion(name: str, vocabulary: Vocabulary) -> bool:
-    """Return whether a name tells when or in which lot images were collected, not what they show."""
+    """Return whether a folder's name denotes a date, batch or split instead of a class."""
     is_date = re.fullmatch(r"(19|20)\d\d([-_.]?\d\d){0,2}", name)
     words = {*vocabulary.words(name), *re.findall("[a-z]+", name.lower())}
     return bool(is_date or vocabulary.split_of(name) or words & PORTIONS)

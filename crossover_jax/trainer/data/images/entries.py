@@ -5,7 +5,7 @@ from typing import Any, BinaryIO, NamedTuple, Protocol
 
 
 class Container(Protocol):
-    """A folder, whose keys are names of files, or a table with images, whose keys are numbers of rows."""
+    """Holds images by key: a folder, whose keys are file names, or a table, whose keys are row numbers."""
 
     def name_of(self, key: Any, /) -> str: ...
 
@@ -15,6 +15,8 @@ class Container(Protocol):
 
 
 class Entry(NamedTuple):
+    """One labelled image, located by its container and its key in that container."""
+
     container: Container
     key: str | int
     label: str
@@ -22,7 +24,7 @@ class Entry(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Files:
-    """The images of one split: a `Source`."""
+    """The labelled images of one split. It implements `examples.Source`."""
 
     name: str
     location: str

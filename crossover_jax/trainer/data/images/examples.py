@@ -1,4 +1,7 @@
-"""Labelled images that are known to be readable: each is decoded once before a run, so that none can end it later."""
+"""Decodes every image once before training, so that a bad file cannot crash the run, and holds out images.
+
+The results are cached by stamp: a string that changes whenever an image or its class does.
+"""
 
 import collections
 import concurrent.futures
@@ -23,7 +26,7 @@ from crossover_jax.trainer.data.images.pixel_range import Extent
 from crossover_jax.trainer.data.rules import LATEST, get_reader_rules
 from crossover_jax.trainer.quoting import one_line
 
-NAMED = 5  # so many names of a list are shown; the log has all
+NAMED = 5  # the most names to list in a message; the log has all of them
 CHUNK = 256  # images that are given to the threads at a time, so that Ctrl-C is not kept waiting
 
 
@@ -57,7 +60,8 @@ class Examples:
     indices: np.ndarray  # in the source
     classes: np.ndarray  # names
     hashes: np.ndarray  # uint64, of the files' bytes
-    extents: dict[int, Extent] = dataclasses.field(default_factory=dict)  # of the source's deep images, by index
+    # The value range of each image with more than 8 bits per channel, by its index in the source.
+    extents: dict[int, Extent] = dataclasses.field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.indices)
@@ -69,8 +73,8 @@ class Examples:
 def find_readable(source: Source, num_threads: int, reader_version: int = LATEST) -> Examples:
     """Return the images of `source` that can be decoded. The others are counted and named.
 
-    Raises `ValueError` if none remains. What was readable is noted in the cache folder, and is not decoded again while
-    its stamp stays the same.
+    Raises `ValueError` if none remains. A readable image is recorded in the cache folder, and is not decoded again
+    while its stamp stays the same.
     """
     stamps = [source.stamp(index) for index in range(len(source))]
     with _open_check_cache(source, reader_version) as notes:
@@ -78,6 +82,7 @@ def find_readable(source: Source, num_threads: int, reader_version: int = LATEST
         for outdated in notes.keys() - set(stamps):
             del notes[outdated]
     _report_unreadable(source, problems)
+    # Each cached result is [class name, content hash, value range or None].
     found = sorted((*notes[stamp][:2], index) for index, stamp in enumerate(stamps) if index not in problems)
     classes, hashes, indices = zip(*found, strict=True)
     extents = {index: Extent(*extent) for index in indices if (extent := notes[stamps[index]][2])}

@@ -14,7 +14,7 @@ from crossover_jax.trainer.quoting import for_shell
 def find_split_folders(root: Folder, known: Collection[str]) -> tuple[Folder, Folder | None]:
     """Return the folder with the classes for training, and that for evaluation if there is one. Raises `ValueError`.
 
-    Where the classes are `known`, one of them is enough.
+    Two class folders are required, or one if the class names are already `known`.
     """
     top = _skip_wrappers(root, set(known) - {"train", "training"})
     train = _training_folder(top)
@@ -22,6 +22,7 @@ def find_split_folders(root: Folder, known: Collection[str]) -> tuple[Folder, Fo
     if root.rules.follows_datasets:  # train_val is not its own validation split
         candidates = [folder for folder in candidates if folder is not train]
     if train is None:
+        # Without a folder for training, all folders that are not for evaluation are the classes.
         rest = {name: folder for name, folder in top.folders.items() if folder not in candidates}
         train = dataclasses.replace(top, folders=rest)
     train = _skip_wrappers(train, known)
@@ -52,7 +53,10 @@ def find_evaluation_folder(root: Folder, classes: Collection[str]) -> Folder:
 
 
 def beside_splits(root: Folder, known: Collection[str]) -> Folder | None:
-    """Find the parent of the class folders if splits lie inside them, as in cat/train, or a card declares them."""
+    """Return the parent of the class folders if each class contains its splits, as in cat/train; otherwise None.
+
+    This also applies if a Hub data set's card assigns the files of the class folders to splits.
+    """
     declared = [folder for folder in root.walk() if any(folder.splits.get(file) == "train" for file in folder.files)]
     if len(declared) > 1 and len({folder.parts[:-1] for folder in declared}) == 1:
         return next(folder for folder in root.walk() if declared[-1] in folder.folders.values())
@@ -118,9 +122,10 @@ def _training_folder(root: Folder) -> Folder | None:
 def _evaluation_folders(root: Folder, classes: Collection[str]) -> list[Folder]:
     """Return the sub-folders for validation, then those for tests.
 
-    Those of competitions have no classes, and are left out.
+    Folders without a known class, such as the unlabelled test set of a competition, are left out.
     """
-    known = {name.casefold() for name in classes}  # a class in other letters is refused later, not passed over here
+    # Ignore case here, so that a wrongly capitalized class raises an error later instead of being skipped.
+    known = {name.casefold() for name in classes}
     found = []
     for folder in _find_by_split(root, "validation") + _find_by_split(root, "test"):
         if any(printable(name).casefold() in known for name in _skip_wrappers(folder, classes).folders):

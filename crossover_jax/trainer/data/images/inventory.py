@@ -13,11 +13,14 @@ from crossover_jax.trainer.data.images.references import File
 
 ARCHIVES = (".zip", ".tar", ".tgz", ".tar.gz", ".tar.xz", ".tar.bz2", ".7z", ".rar")
 ARRAYS = ("-ubyte", "-ubyte.gz", "data_batch_1", ".npy", ".npz", ".mat", ".h5", ".pt", ".pkl", ".lance")
-NOTABLE = 0.1  # unused images per used one, above which we warn; a cover and a few samples are normal
+NOTABLE = 0.1  # warn above this ratio of unused to used images; a cover and a few samples are normal
 
 
 class Inventory:
-    """Takes all but the images out of `root`, and the file or folder `without`, which is --eval_data."""
+    """Moves all files that are not images from the listing `root` to `others`.
+
+    `without`, the file or folder of --eval_data, is removed from the listing first.
+    """
 
     def __init__(self, root: Folder, without: pathlib.Path | None = None):
         self.root = root

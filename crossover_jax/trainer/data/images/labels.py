@@ -1,4 +1,4 @@
-"""The class and the split of each row of a table."""
+"""Reads the class and the split of each row in a table of images."""
 
 import re
 from collections.abc import Collection, Mapping
@@ -17,15 +17,17 @@ class NoLabels(ValueError):
 
 
 class Labels(NamedTuple):
+    """The class of each row of a table, and the columns that it was read from."""
+
     columns: list[str]
-    cells: list[str]  # for each row; empty where it has none
+    cells: list[str]  # the class name of each row; "" for an unlabelled row
     classes: list[str]  # in their order, if the table declares them
 
 
 def read_labels(table: Table, taken: Collection[str | None], roles: Mapping[str, str]) -> Labels:
     """Find the label column among those not `taken`, and read each row's class.
 
-    Raises `NoLabels`, and `ValueError` for an undeclared one.
+    Raises `NoLabels` if no column fits, and `ValueError` for a class index that the table's metadata do not declare.
     """
     free = [name for name in table.columns if not (is_index(name) or name in taken or normalize_name(name) in roles)]
     declared = table.arrow.class_names() if table.arrow else {}
@@ -39,7 +41,7 @@ def read_labels(table: Table, taken: Collection[str | None], roles: Mapping[str,
         if not candidates and len(free) == 1 and normalize_name(free[0]) not in CAPTIONS:
             candidates = free
     if not candidates:
-        # Of the columns that vary at all, that with the fewest values is the likeliest.
+        # Suggest the non-constant column with the fewest distinct values.
         counts = {name: len(set(table.cells(name))) for name in free if normalize_name(name) not in CAPTIONS}
         flag = as_flag({min(counts, key=lambda name: (counts[name] < 2, counts[name]), default="COLUMN"): "label"})
         raise NoLabels(

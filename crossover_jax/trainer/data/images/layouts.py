@@ -1,4 +1,8 @@
-"""Decides where the labels of a data set are: in the names of its folders, in other parts of paths, or in tables."""
+"""Decides where the labels of a data set are: in the names of its folders, in other parts of paths, or in tables.
+
+`read` follows the user's column roles if there are any. Otherwise it tries class folders first, and uses tables if that
+fails or if `_should_prefer_tables` says so. `Tabulated` explains the three lists of table errors.
+"""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
@@ -25,12 +29,14 @@ class Reading:
     roles: Mapping[str, str]  # by column
     classes: Sequence[str]  # if they are known already
     encoding: str | None
-    prefer_test: bool = False  # to a split for validation
+    prefer_test: bool = False  # whether to evaluate on the test split even if there is a validation split
 
 
 class Layout(NamedTuple):
+    """The labelled images of each split, and where their labels came from."""
+
     splits: dict[str, Files]  # the usual ones are called "train", "validation" and "test"
-    depth: int | None = None  # of the class folders, if those alone have decided
+    depth: int | None = None  # the depth of the class folders; None unless they were detected as the labels
     tables: Sequence[File] = ()
     classes: Sequence[str] = ()  # in their order, if the data declare them
 
@@ -38,10 +44,11 @@ class Layout(NamedTuple):
 def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     """Return the labelled images by split.
 
-    Raises `ValueError` if there are none, or if two readings contradict each other.
+    Raises `ValueError` if there are none, or if the folders and a table disagree on the labels.
     """
     root = inventory.root
     columns = [column for column, role in reading.roles.items() if role == "label"]
+    # Reader version 1 supports only class folders.
     if not root.rules.has_column_roles:
         return _label_by_folders(inventory, reading, account)
     if columns and path_columns.is_path_column(columns[0]) and root.table is None:
@@ -53,6 +60,7 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     has_roles = reading.flag == "--data" and bool(set(reading.roles.values()) - {IGNORE})
     if root.table is not None or (tabulated.used and (has_roles or columns)):
         return _label_by_tables(root, tabulated, reading, account)
+    # The user has not said where the labels are. Try the folders, and report on them only if they are chosen.
     folder_account = Account()
     try:
         layout = _label_by_folders(inventory, reading, folder_account)
@@ -135,8 +143,10 @@ def _should_prefer_tables(tabulated: Tabulated, folder_layout: Layout, account: 
     if not rows:
         return is_metadata and bool(tabulated.faults)
     class_of = {(folder, file): name for files in folder_layout.splits.values() for folder, file, name in files.entries}
-    if sum(not isinstance(entry.container, Folder) for entry in rows) > len(class_of):  # beside a card's pictures
+    # Most images are stored inside tables, so the folders only hold pictures for the data set's card.
+    if sum(not isinstance(entry.container, Folder) for entry in rows) > len(class_of):
         return True
+    # Compare each image's folder name with its table label. A one-to-one mapping only renames the classes.
     pairs = {(class_of[folder, file], label) for folder, file, label in rows if (folder, file) in class_of}
     names = {name for name, _ in pairs}
     labels = {label for _, label in pairs}
@@ -145,9 +155,11 @@ def _should_prefer_tables(tabulated: Tabulated, folder_layout: Layout, account: 
     if is_renaming and is_metadata and is_plain_label and not all(label.isdecimal() for label in labels):
         return True
     if is_renaming or all(name == label for name, label in pairs):
+        # Both give the same classes, so the tables are preferred only if they add splits.
         return "train" in splits and len(splits) > 1 and len(folder_layout.splits) == 1
     folder, file = tabulated.used[0]
-    is_one_folder = len(names) == 1 and len(rows) > 0.8 * len(class_of)  # beside another with a few samples
+    # The table labels one main folder, and the other folders hold only a few samples.
+    is_one_folder = len(names) == 1 and len(rows) > 0.8 * len(class_of)
     if (
         (is_metadata and is_plain_label)
         or is_one_folder

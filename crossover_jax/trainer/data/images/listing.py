@@ -14,7 +14,7 @@ from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
 from crossover_jax.trainer.data.split_names import Vocabulary
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 
-# Besides these, all names that begin with a dot are passed over. In lower case.
+# These names, in any letter case, and all names that begin with a dot are skipped.
 SYSTEM_NAMES = {
     "__macosx",
     "__pycache__",
@@ -36,11 +36,12 @@ class Folder:
     url: RunPath | None = None
     files: list[str] = dataclasses.field(default_factory=list)
     folders: dict[str, "Folder"] = dataclasses.field(default_factory=dict)
-    objects: list[cache.Object] = dataclasses.field(default_factory=list)  # of `files`, in a bucket
+    objects: list[cache.Object] = dataclasses.field(default_factory=list)  # the bucket objects behind `files`
     parts: tuple[str, ...] = ()  # its path below the root
     hidden: list[str] = dataclasses.field(default_factory=list)  # the names that were passed over
-    splits: dict[str, str] = dataclasses.field(default_factory=dict)  # of `files`, where a card declares them
-    table: str | None = None  # the file that the user has named in place of this root
+    # The split of each file, if a Hub data set's card declares it.
+    splits: dict[str, str] = dataclasses.field(default_factory=dict)
+    table: str | None = None  # set on the root if the user named a table file in it instead of the folder
     is_remote: bool = False  # whether this root is a copy from a bucket or the Hub
     rules: Rules = LATEST_RULES
 
@@ -51,7 +52,7 @@ class Folder:
 
     @property
     def split(self) -> str | None:
-        """Return the split that its path names."""
+        """Return the split (train, validation or test) that the folder's path indicates, or None."""
         return self.vocabulary.innermost_split(self.parts)
 
     def below(self, name: str) -> "Folder":
@@ -70,7 +71,7 @@ class Folder:
         path = self.path / file
         try:
             status = path.stat()
-        except OSError:  # `open` says why
+        except OSError:  # `open` reports the error later
             return os.fspath(path)
         return f"{path} {status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}"
 
@@ -78,7 +79,7 @@ class Folder:
         return decoding.open_file(self.path / file)
 
     def add(self, parts: Sequence[str]) -> "Folder | None":
-        """Add the file with this path, and return its folder; None if it is passed over."""
+        """Add a file to the listing by its path components, and return its folder; None for a hidden file."""
         if any(map(_is_hidden_or_system, parts)):
             self.hidden.append("/".join(parts))
             return None
@@ -98,7 +99,7 @@ class Folder:
         """Copy the files below a bucket's folder to this host, unless they are here already."""
         if self.url is not None:
             wanted = [each for folder in self.walk() for each in folder.objects]
-            # The built-in data sets keep decoded copies beside their records.
+            # Skip the .npz files, in which the built-in data sets cache decoded splits.
             cache.download(self.url, [each for each in wanted if not each.name.endswith(".npz")])
 
 
@@ -135,7 +136,7 @@ def _is_hidden_or_system(name: str) -> bool:
 
 
 def _scan(folder: Folder, inside: list[pathlib.Path], visits: Visits) -> None:
-    """List a folder recursively, following links unless they lead to one of the folders `inside` or above them."""
+    """List a folder recursively, skipping links that would loop. `inside` has the real paths being scanned."""
     visits.enter(folder.path)
     try:
         with os.scandir(folder.path) as found:
@@ -146,7 +147,8 @@ def _scan(folder: Folder, inside: list[pathlib.Path], visits: Visits) -> None:
         if _is_hidden_or_system(entry.name):
             folder.hidden.append(entry.name)
             continue
-        is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()  # the latter raises for a loop
+        # `DirEntry.is_dir` would raise an error for a symlink loop.
+        is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
         if not is_folder:
             folder.files.append(entry.name)
             continue

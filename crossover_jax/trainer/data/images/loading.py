@@ -50,22 +50,22 @@ def load(
 ) -> Labelled:
     """Return the readable images of a data set, with their classes.
 
-    Nothing is written but to the caches. Says what it found and what it did not use, and raises `ValueError` if that is
-    not enough to train on.
+    Prints a summary and the data report, and writes only to the caches. Raises `ValueError` if the images are not
+    enough to train on.
 
     Args:
       data: class folders, images with a table of labels, Parquet or Arrow with images, or a prepared set of TFDS.
       eval_data: the same, for evaluation. None: the data's own split for it, or else a part that is held out.
-      held_out: that part, as a fraction of each class.
-      is_held_out_given: whether the user has set `held_out`, and must learn if it is not used.
+      held_out: the fraction of each class to hold out if there are no evaluation data.
+      is_held_out_given: whether the user has set `held_out`, and so gets a warning if it has no effect.
       train_split: the split of a table or of TFDS to train on. None chooses by their names.
       eval_split: the same, for evaluation.
-      prefer_test: whether that choice takes a split `test` before one for validation.
-      num_threads: that check the images. None: one for each core.
+      prefer_test: whether `test` is preferred to a validation split when `eval_split` is None.
+      num_threads: the number of threads that check the images. None: one for each core.
       columns: the roles of columns, as "breed=label".
       classes: all classes in their order, of which the data may lack some. By default those of the data.
-      encoding: of tables, where it is in doubt.
-      revision: of a data set of the Hub.
+      encoding: the text encoding of tables that are not Unicode.
+      revision: the commit of a Hub data set.
       reader_version: the rules by which files are read; a stored run keeps its own.
     """
     decoding.configure_pillow()

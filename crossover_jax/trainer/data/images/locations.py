@@ -82,6 +82,6 @@ def _download_from_hub(flag: str, url: str, revision: str | None, account: Accou
     for path in sorted(snapshot.files):
         folder = root.add(path.relative_to(root.path).parts)
         splits = [split for split, paths in declared.items() if path in paths]
-        if folder is not None and len(splits) == 1:  # one table may serve several
+        if folder is not None and len(splits) == 1:  # a table that belongs to several splits is assigned to none
             folder.splits[path.name] = splits[0]
     return root

@@ -21,7 +21,7 @@ ENDINGS = (".parquet", ".pq", ".arrow", ".feather")
 
 
 class ArrowFile:
-    """A Parquet or Arrow file. All that reads it raises `ValueError` if it is damaged."""
+    """A Parquet or Arrow file. Reading it raises `ValueError` if it is damaged."""
 
     def __init__(self, folder: Folder, file: str):
         self.name = folder.name_of(file)
@@ -88,7 +88,7 @@ class ArrowFile:
 class PackedImages:
     """One column of images: a `Container`. It is copied to the cache once, as Parquet cannot be read in random order.
 
-    `paths` has the rows that name a file instead of holding it.
+    Some rows hold a file's path instead of its bytes. `paths` maps their row numbers to those paths.
     """
 
     def __init__(self, table: ArrowFile, column: str):

@@ -19,7 +19,8 @@ def is_path_column(column: str) -> bool:
 def read(root: Folder, roles: Mapping[str, str], classes: Collection[str] = ()) -> dict[str, list[Entry]]:
     """Label each image by the part of its path that has the role "label", and group the images by split.
 
-    `classes` are for --eval_data, which may have them at another depth than --data.
+    `classes` are the known class names. They locate the label in --eval_data, whose class folders may lie at another
+    depth than those of --data.
     """
     column_of = {role: column for column, role in roles.items()}
     splits = collections.defaultdict(list)

@@ -1,6 +1,6 @@
 """Chooses the black and white levels for images with more than 8 bits per channel.
 
-One range serves a whole data set, because brightness may matter.
+All images of a data set share one range, because their relative brightness may matter.
 
 An export stores the range. `classify` reuses it, and so does further training if the new images lie within it.
 """
@@ -15,19 +15,19 @@ from crossover_jax.trainer.data.account import Account
 
 PixelRange = tuple[float, float]
 FULL = (0, 65535)
-USUAL = {"uint16": FULL, "int32": (0, 255), "float32": (0, 1)}  # what `decode` takes without a range
-FEW_LEVELS = 16  # of the 256
+USUAL = {"uint16": FULL, "int32": (0, 255), "float32": (0, 1)}  # the default range of each dtype in `decode`
+FEW_LEVELS = 16  # warn if an image keeps fewer than this number of the 256 grey levels
 SAMPLE = 2**14  # values of an image from which its contrast is estimated
 ADVICE = "choose the range with --config.dataset.pixel_range=BLACK,WHITE"
 
 
 class Extent(NamedTuple):
-    """The finite values of one deep image."""
+    """Statistics of the finite pixel values of an image with more than 8 bits per channel."""
 
     dtype: str
     lowest: float
     highest: float
-    contrast: float  # the distance between the first and the last percentile, which a few hot pixels do not change
+    contrast: float  # the 99th minus the 1st percentile, which a few hot pixels do not change
 
 
 def measure_extent(values: np.ndarray) -> Extent:
@@ -60,7 +60,8 @@ def parse(setting: str) -> PixelRange:
 def fit(extents: Collection[Extent], of_model: PixelRange | None = None) -> PixelRange | None:
     """Choose a pixel range that covers all these images, preferring that of the pretrained model.
 
-    None if there is no need for one, as where files of several types each fill the usual range of their type.
+    Returns None if no common range is needed, as when the images have several dtypes and each fills its dtype's usual
+    range.
 
     >>> fit([Extent("uint16", 3, 700, 600), Extent("uint16", 0, 90, 80)])
     (0, 1023)
@@ -77,7 +78,7 @@ def fit(extents: Collection[Extent], of_model: PixelRange | None = None) -> Pixe
 
 
 def warn_of_lost_detail(name: str, extent: Extent, pixel_range: PixelRange, account: Account) -> None:
-    """Say if the image `name` is clipped, or loses most of its shades."""
+    """Warn if `pixel_range` clips the image `name`, or leaves it few grey levels."""
     black, white = pixel_range
     if not _is_within_range(extent, pixel_range):
         account.warn("image", f"clipped to values from {black:g} to {white:g}", name, advice=ADVICE)
@@ -87,6 +88,7 @@ def warn_of_lost_detail(name: str, extent: Extent, pixel_range: PixelRange, acco
 
 
 def _is_within_range(extent: Extent, pixel_range: PixelRange) -> bool:
+    """Return whether all of an image's pixel values lie between the black and white levels."""
     black, white = pixel_range
     return black <= extent.lowest and extent.highest <= white
 
@@ -102,7 +104,7 @@ def _round_enclosing_range(extents: Collection[Extent]) -> PixelRange:
         white = 1
     else:
         white = _round_up_to_power_of_two(highest)
-    if 0 < highest - lowest < (white - black) / 8:  # far from zero, as temperatures are
+    if 0 < highest - lowest < (white - black) / 8:  # a narrow range far from zero, as in thermal images, is not rounded
         return lowest, highest
     return black, white
 

@@ -45,7 +45,7 @@ class Prepared:
         allow_open_files(shards, f"the {shards} shards of {self.name}")
 
     def split(self, key: str, split: str) -> "Records":
-        """Return the examples of `split`, in TFDS' notation, which is the value of the config's `key`."""
+        """Open `split`, given in TFDS' notation. `key` is the config key to name in an error message."""
         try:
             records = self.builder.as_data_source(split=split).data_source
         except (ValueError, KeyError, AssertionError) as error:  # TFDS raises all three
@@ -78,7 +78,11 @@ class Prepared:
                 account.note("image", f"of the unused split `{split}`", self.name, count=contents.num_examples)
 
     def _choose_feature(self, kind: type, usual: str, roles: Mapping[str, str]) -> str:
-        """Choose the image or label feature: the user's, the supervised one, the usually named, or the only one."""
+        """Return the name of the image or label feature.
+
+        In order of preference, that is the user's choice, TFDS' supervised key, the feature called `usual`, or the only
+        feature of type `kind`.
+        """
         info = self.builder.info
         features = dict(info.features.items()) if isinstance(info.features, tfds.features.FeaturesDict) else {}
         names = [name for name, feature in features.items() if isinstance(feature, kind)]

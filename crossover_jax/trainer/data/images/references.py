@@ -13,7 +13,7 @@ File = tuple[Folder, str]
 
 
 class FileIndex:
-    """The images below `root`, by every way in which tables name them."""
+    """Looks up the images below `root` by full path, partial path or bare name."""
 
     def __init__(self, root: Folder):
         self._root = root
@@ -22,8 +22,8 @@ class FileIndex:
     def find(self, cell: str, beside: Folder, split: str | None = None) -> list[File]:
         """Return the image files that a table's `cell` may refer to, given the table's folder and split.
 
-        A cell may lack leading folders and the ending, or have the path of another machine. It never means a file in
-        another folder than it names: 1.jpg may exist in each class and split.
+        A cell may omit leading folders and the extension, or hold a path from another machine. A cell that names a
+        folder never matches a file in a different one, because 1.jpg may exist in every class and split.
         """
         path = posixpath.normpath(printable(cell).replace("\\", "/"))
         if exact := self._by_path.get(posixpath.normpath(posixpath.join(*beside.parts, path))):
@@ -33,6 +33,7 @@ class FileIndex:
         files = self._by_path_suffix.get(_normalize_path(path), [])
         if "/" in path:
             return files or self._find_moved_file(path, beside)
+        # For a bare file name, keep only the matches below the table's folder and in the row's split.
         if beside.files or beside.folders:
             files = [(folder, file) for folder, file in files if folder.parts[: len(beside.parts)] == beside.parts]
         if split in self._splits:

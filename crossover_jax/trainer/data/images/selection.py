@@ -113,6 +113,7 @@ def _choose_evaluation_split(splits: Mapping[str, Files], reading: Reading) -> F
 
 def _get_named_split(layout: Layout, key: str, split: str, root: Folder) -> Files:
     """Return the split that the config's `key` names."""
+    # `depth` is set only if the labels come from class folders.
     if layout.depth is not None:
         raise ValueError(
             f"`config.dataset.{key}` must be left out for the image files of {root.name}, got {split!r}: it selects "

@@ -1,4 +1,4 @@
-"""Labelled images as the trainer reads them."""
+"""Decodes and crops labelled images into batches for the trainer."""
 
 import hashlib
 import json
@@ -14,13 +14,13 @@ from crossover_jax.trainer.data.images.examples import Examples
 from crossover_jax.trainer.data.split import Draw
 from crossover_jax.trainer.models.preprocessing import Preprocessing
 
-KEPT_BYTES = 2**29  # a split whose central crops take no more keeps them in memory: 3500 images of 224 × 224
+KEPT_BYTES = 2**29  # a split's central crops are cached in memory up to this size: 3500 images of 224 × 224
 
 
 class Images:
     """A `Split` whose batches have "image", uint8 `[rows, height, width, channels]`, and "label", int32 `[rows]`.
 
-    A label is the place of the image's class in `classes`.
+    A label is the index of the image's class in `classes`.
     """
 
     is_encoded = True

@@ -1,4 +1,4 @@
-"""A table that names or holds images: its rows, and which of its columns have image, label and split."""
+"""Reads a table of images or image paths, and finds its image, label and split columns."""
 
 import contextlib
 import dataclasses
@@ -31,22 +31,22 @@ NAMES = {
     "split": ("split", "subset", "partition", "set", "dataset", "usage", "phase", "isvalid"),
 }
 ROLES = tuple(NAMES)
-SAMPLE = 200  # rows by which the column of the images is recognized
-LONGEST_LINE = 8192  # with a path and a label; `LISTED` takes quadratic time
-NUMBERED = re.compile(r"#\d+$")  # how `table_rows` tells apart columns without a name, or with the same
+SAMPLE = 200  # the number of rows sampled to find the image column
+LONGEST_LINE = 8192  # longer lines are not matched against `LISTED`, which takes quadratic time
+NUMBERED = re.compile(r"#\d+$")  # the suffix that `table_rows` adds to empty and duplicate column names
 LISTED = re.compile(r"(.+?\.[a-z]\w{2,3})[ \t,;]+([^\t,;]+)", re.IGNORECASE)  # a line as for Caffe: "a/1.jpg 7"
 
 
 @dataclasses.dataclass
 class Table:
-    """The rows of a file by their numbers. Those of `arrow` are without their encoded images."""
+    """A table file's rows by row number, counted from 1. Encoded images stay in `arrow`, and are not in the rows."""
 
     folder: Folder
     file: str
     columns: list[str]
     rows: dict[int, dict[str, Any]]
     arrow: packed.ArrowFile | None = None
-    lines: Sequence[int] = ()  # at which the rows begin, in a file that has lines
+    lines: Sequence[int] = ()  # the line at which each row begins, if the format has lines
 
     @property
     def name(self) -> str:
@@ -139,6 +139,7 @@ def image_column(table: Table, roles: Mapping[str, str], index: FileIndex) -> st
         has_endings = any(map(has_image_ending, cells))
         # Any column of small numbers matches some of 1.jpg, 2.jpg, ..., and so does an index.
         if (has_endings or matches) and not is_index(column) and not find_by_name("label", [column]):
+            # Columns are ranked by this tuple, which has the strongest sign of an image column first.
             evidence[column] = (has_endings and bool(matches), has_endings, column in by_name, len(matches))
     return max(evidence, key=evidence.__getitem__, default=None)
 
@@ -191,7 +192,8 @@ def _rows_below_header(
 ) -> NumberedRows:
     """Find a table's header, and return the numbered rows below it.
 
-    The header is the first line with a name that we know, which passes over titles, or else with two cells.
+    The header is the first line with a known column name, which skips title lines. Failing that, it is the first line
+    with two filled cells.
     """
 
     def has_two_cells(names: Sequence[str]) -> bool:
@@ -210,7 +212,7 @@ def _rows_below_header(
         top_lines.append(names)
         return False
 
-    with contextlib.suppress(ValueError):  # this first look accepts no header
+    with contextlib.suppress(ValueError):  # this pass only collects the top lines, and rejects each as a header
         next(rows(is_header=note_line), None)
     is_header = next((test for test in (is_known, has_two_cells) if any(map(test, top_lines))), bool)
     return list(rows(is_header=is_header, account=account))

@@ -11,22 +11,26 @@ from crossover_jax.trainer.data.images.examples import some
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import File, FileIndex
 
+# Files with these extensions usually hold captions or metadata instead of labels.
 SELDOM_TABLES = (".txt", ".json")
+# A folder with one of these names is a split, even if it holds only one class.
 NO_CLASSES = ("val", "valid", "validation", "dev", "eval", "evaluation", "test", "testing")
-DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")  # of `datasets`
+# Metadata files of Hugging Face `datasets`.
+DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
 
 
 class Tabulated:
-    """What the tables among `files` say about the images below `root`, or hold themselves.
+    """Reads all label tables among `files`, and records each image's label and split.
 
-    It has an account of its own, and keeps its errors in `faults`, because class folders may be preferred to it.
+    The caller may still prefer class folders to these tables. Errors are therefore collected instead of raised, in
+    `faults`, `remarks` and `asides` by falling severity, and notes go into a separate data report, `account`.
     """
 
     def __init__(self, root: Folder, files: Sequence[File], roles: Mapping[str, str], encoding: str | None):
         self.account = Account()
         self.faults: list[ValueError] = []  # errors that rule out training on these tables
-        self.remarks: list[ValueError] = []  # why a table gave nothing
-        self.asides: list[ValueError] = []  # the same, where no labels were to be expected
+        self.remarks: list[ValueError] = []  # errors of tables that were expected to have labels, but gave none
+        self.asides: list[ValueError] = []  # errors of files that were not expected to have labels
         self.used: list[File] = []
         self.columns: set[str] = set()
         self.label_column = ""
@@ -66,7 +70,7 @@ class Tabulated:
         return dict(splits)
 
     def _class_folders(self) -> set[str]:
-        """Return the names of folders with only one class, which are no splits even if called test_tube."""
+        """Return the names of folders that hold a single class, so that test_tube is not mistaken for a split."""
         classes = collections.defaultdict(set)
         for (container, _), (label, _) in self._rows.items():
             if isinstance(container, Folder):
@@ -143,14 +147,16 @@ class Tabulated:
                     "table with --data. Several labels and boxes need a task of your own."
                 )
             self.account.note("row", "left out as repeating an image", place)
-            if split is None or earlier_split not in (None, "train"):  # what any row holds out is not trained on
+            # An image stays held out if any of its rows holds it out.
+            if split is None or earlier_split not in (None, "train"):
                 return
         self._rows[files[0]] = (label, split)
 
     def _require_one_data_set(self, table: tables.Table) -> None:
         """Raise `ValueError` if a table belongs to another subset than the tables read so far.
 
-        The subsets of a data set of the Hub lie side by side, each with its own first shard of each split.
+        The subsets of a Hub data set are sibling folders, so a second shard 00000 of the same split reveals another
+        subset.
         """
         start, is_first_shard, _ = table.file.partition("-00000-of-")
         if not is_first_shard or start == "data" or table.folder.splits:
