@@ -65,16 +65,16 @@ def random_crops(
 
     All crop boxes are sampled before any image is decoded, because decoding evicts Python's code from the CPU caches.
     """
-    draws = []
+    planned_crops = []
     for content, row in zip(encoded, rows, strict=True):
-        whole = Image.open(io.BytesIO(content)).size
+        full_size = Image.open(io.BytesIO(content)).size
         rng = np.random.default_rng((seed, CROP, step, row))
         mirrored = flip and rng.random() < 0.5
-        box = _random_box(rng, *whole)
-        draws.append((_open_down_to(box, content, whole, size), whole, box, mirrored))
+        box = _random_box(rng, *full_size)
+        planned_crops.append((_open_down_to(box, content, full_size, size), full_size, box, mirrored))
     crops = []
-    for image, whole, box, mirrored in draws:
-        crop = _decode_and_resize(image, whole, box, size)
+    for image, full_size, box, mirrored in planned_crops:
+        crop = _decode_and_resize(image, full_size, box, size)
         if mirrored:
             crop = crop.transpose(Image.Transpose.FLIP_LEFT_RIGHT)  # ten times as fast as copying a reversed view
         crops.append(np.asarray(crop))
@@ -116,8 +116,8 @@ def _open_down_to(box: Box, encoded: bytes, whole: tuple[int, int], size: tuple[
     width, height = whole
     _, top, _, bottom = box
     # The extra rows that the resizing filter and the colour interpolation read.
-    reach = max(1, (bottom - top) / size[0]) + 4
-    rows = math.ceil(bottom + reach)
+    margin = max(1, (bottom - top) / size[0]) + 4
+    rows = math.ceil(bottom + margin)
     if rows < height < 2**16 and width < 2**16 and encoded.startswith(b"\xff\xd8"):
         header = BASELINE_FRAME + struct.pack(">HH", height, width)
         encoded = encoded.replace(header, BASELINE_FRAME + struct.pack(">HH", rows, width), 1)

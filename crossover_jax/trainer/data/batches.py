@@ -62,17 +62,17 @@ def train_batches(
     if seed < 0:
         raise ValueError(f"`seed` must not be negative, got {seed}.")
     rows = np.arange(batch_size).reshape(num_workers, -1)[part or ...]
-    read_places = dataset.reader() if isinstance(dataset, Stream) else dataset.read
+    read_examples = dataset.reader() if isinstance(dataset, Stream) else dataset.read
 
     def read(step: int, rows: np.ndarray) -> Piece:  # a pure function, so reading can start anywhere
         if partition is None:
-            places = _places(dataset, step * batch_size + rows, seed)
+            indices = _places(dataset, step * batch_size + rows, seed)
         else:
-            workers, within = np.divmod(rows, batch_size // num_workers)
-            places, epochs = partition.places(workers, step * (batch_size // num_workers) + within, seed)
+            workers, worker_rows = np.divmod(rows, batch_size // num_workers)
+            indices, epochs = partition.places(workers, step * (batch_size // num_workers) + worker_rows, seed)
             if isinstance(dataset, Epochs):
-                places += epochs * len(dataset)
-        return read_places(places, Draw(seed, step, rows, batch_size) if augment else None)
+                indices += epochs * len(dataset)
+        return read_examples(indices, Draw(seed, step, rows, batch_size) if augment else None)
 
     iterator = _make_prefetching_iterator(dataset, read, rows, None, num_threads)
     iterator.set_state({"next_index": start_step})
@@ -83,11 +83,11 @@ def _places(dataset: Split, positions: np.ndarray, seed: int) -> np.ndarray:
     """Map positions in the run's stream of examples to indices of the data set."""
     if isinstance(dataset, Ordered):
         return positions
-    places = shuffle_indices(positions, len(dataset), seed)
+    indices = shuffle_indices(positions, len(dataset), seed)
     # An `Epochs` split is indexed by `epoch * len + i`, because its random transforms differ between epochs.
     if isinstance(dataset, Epochs):
-        return places + positions // len(dataset) * len(dataset)
-    return places
+        return indices + positions // len(dataset) * len(dataset)
+    return indices
 
 
 def eval_batches(
@@ -121,8 +121,8 @@ def whole_batches(
 
     def read(batch: int, rows: np.ndarray) -> Piece:
         positions = batch * batch_size + rows
-        places = span.start + positions % len(span)
-        return dataset.read(places, None), positions < len(span), places.astype(np.int32)
+        indices = span.start + positions % len(span)
+        return dataset.read(indices, None), positions < len(span), indices.astype(np.int32)
 
     return _make_prefetching_iterator(dataset, read, rows, -(-len(span) // batch_size), num_threads)
 
@@ -145,9 +145,9 @@ def _iterate_padded_batches(
     with_mask: Callable[[Piece, np.ndarray], Piece],
 ) -> Prefetched:
     def read(batch: int, rows: np.ndarray) -> Piece:
-        places = batch * batch_size + rows
-        mask = places < len(dataset)
-        return with_mask(dataset.read(np.where(mask, places, 0), None), mask)
+        indices = batch * batch_size + rows
+        mask = indices < len(dataset)
+        return with_mask(dataset.read(np.where(mask, indices, 0), None), mask)
 
     if rows is None:
         rows = np.arange(batch_size)

@@ -60,10 +60,10 @@ def prepare(
     if not is_bucket(target):
         return _prepare_on_disk(name, pathlib.Path(target), manual_dir, from_tfrecord, num_shards)
     with cache.staging(target, name) as staging:
-        version = pathlib.Path(_prepare_on_disk(name, staging, manual_dir, from_tfrecord, num_shards).data_dir)
+        version_dir = pathlib.Path(_prepare_on_disk(name, staging, manual_dir, from_tfrecord, num_shards).data_dir)
         # Upload `FEATURES` last, because it marks the data set as complete.
-        files = sorted(version.iterdir(), key=lambda file: file.name == FEATURES)
-        cache.upload(files, target / name / version.name)
+        files = sorted(version_dir.iterdir(), key=lambda file: file.name == FEATURES)
+        cache.upload(files, target / name / version_dir.name)
     return find(name, data_dir)
 
 
@@ -172,8 +172,8 @@ def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | N
     """Write a data set in TFDS' format from its raw files, with a subclass of its stock builder."""
     stock, package, read = BUILDERS[name]
     with tempfile.TemporaryDirectory() as scratch:
-        found = sources.raw_files(name, data_dir, cache.raw_folder(name, manual_dir), pathlib.Path(scratch))
-        splits, label_names = read(found)
+        raw_paths = sources.raw_files(name, data_dir, cache.raw_folder(name, manual_dir), pathlib.Path(scratch))
+        splits, label_names = read(raw_paths)
         is_large = name == "imagenet2012"
         if is_large:  # TFDS shuffles what exceeds 1 GB through temporary files
             allow_open_files(shuffle.BUCKETS_NUMBER, f"preparing {name}")
@@ -219,14 +219,14 @@ def _shuffling_without_tensorflow() -> Iterator[None]:
     files = types.SimpleNamespace(GFile=open, exists=os.path.exists, remove=os.remove)
     # Catches nothing; `_build` has already increased the limit of open files.
     errors = types.SimpleNamespace(ResourceExhaustedError=())
-    stand_in = types.SimpleNamespace(io=types.SimpleNamespace(gfile=files), errors=errors)
-    names = vars(shuffle)
-    tensorflow = names["tf"]
-    names["tf"] = stand_in
+    mock_tensorflow = types.SimpleNamespace(io=types.SimpleNamespace(gfile=files), errors=errors)
+    shuffle_globals = vars(shuffle)
+    tensorflow = shuffle_globals["tf"]
+    shuffle_globals["tf"] = mock_tensorflow
     try:
         yield
     finally:
-        names["tf"] = tensorflow
+        shuffle_globals["tf"] = tensorflow
 
 
 def _read_idx(name: str, files: list[pathlib.Path]) -> tuple[Splits, None]:

@@ -85,21 +85,21 @@ class Dataset:
     @property
     def digest(self) -> str:
         """Hash this split's size and bytes or, for encoded images, its recorded shards."""
-        found = hashlib.sha256()
+        hasher = hashlib.sha256()
         if self.in_memory:
             for array in self.source:
-                found.update(np.ascontiguousarray(array).data)
+                hasher.update(np.ascontiguousarray(array).data)
         elif isinstance(self.source, text.OnDisk):  # the same bytes as if it were in memory
             for inputs, _ in self.source.blocks():
-                found.update(inputs.data)
+                hasher.update(inputs.data)
             for _, labels in self.source.blocks():
-                found.update(labels.data)
+                hasher.update(labels.data)
         else:
             info = self.source.dataset_info
-            found.update(str((info.full_name, self.split, info.splits["all"].shard_lengths)).encode())
+            hasher.update(str((info.full_name, self.split, info.splits["all"].shard_lengths)).encode())
             if self.features != FEATURES:
-                found.update(str(self.features).encode())
-        return f"{self.name}[{self.split}]:{len(self)}:{found.hexdigest()[:12]}"
+                hasher.update(str(self.features).encode())
+        return f"{self.name}[{self.split}]:{len(self)}:{hasher.hexdigest()[:12]}"
 
     def labels(self) -> np.ndarray:
         """Return the labels of all images. For a data set on disk, this reads every record but decodes no image."""
@@ -129,12 +129,12 @@ class Dataset:
         return {"image": image, "label": label}
 
     def _read_augmented(self, places: np.ndarray, draw: Draw) -> dict[str, Any]:
-        how = dict(flip=self.flip, seed=draw.seed, step=draw.step, rows=draw.rows)
+        options = dict(flip=self.flip, seed=draw.seed, step=draw.step, rows=draw.rows)
         if self.is_encoded:
             encoded, label = self._read_records(places)
-            return {"image": augment.random_crops(encoded, size=self._height_and_width, **how), "label": label}
+            return {"image": augment.random_crops(encoded, size=self._height_and_width, **options), "label": label}
         assert self.pad is not None  # data sets in memory are shifted, not cropped
-        image = augment.shift_and_flip(self.source.image[places], pad=self.pad, batch_size=draw.batch_size, **how)
+        image = augment.shift_and_flip(self.source.image[places], pad=self.pad, batch_size=draw.batch_size, **options)
         return {"image": image, "label": self.source.label[places]}
 
     @property
@@ -149,18 +149,18 @@ class Dataset:
         """
         images = []
         labels = []
-        for place in places.tolist():
+        for index in places.tolist():
             try:
-                record = self.source.data_source[place]
+                record = self.source.data_source[index]
             except RuntimeError as error:  # a shard is missing, or ArrayRecord's hashes show damage
                 raise ValueError(
-                    f"example {place} of {self.name}[{self.split}] cannot be read ({error}): copy or prepare the "
+                    f"example {index} of {self.name}[{self.split}] cannot be read ({error}): copy or prepare the "
                     "data set again."
                 ) from error
             image, label = _parse_image_and_label(record, self.features)
             if label < 0:
                 raise ValueError(
-                    f"example {place} of {self.name}[{self.split}] must have a label, got {label}: name another split."
+                    f"example {index} of {self.name}[{self.split}] must have a label, got {label}: name another split."
                 )
             images.append(image)
             labels.append(label)
@@ -221,7 +221,7 @@ def _open_text_split(
     text.require_enough(data_dir, sequence, [split])
     files = text.open_text(data_dir)
     starts = text.starts(len(files), sequence)
-    infos = {name: tfds.core.SplitInfo(name, [len(first)], num_bytes=0) for name, first in starts.items()}
+    infos = {name: tfds.core.SplitInfo(name, [len(offsets)], num_bytes=0) for name, offsets in starts.items()}
     if len(files) <= text.IN_MEMORY:
         windows = text.splits(data_dir, sequence)
         return _slice_splits(split, infos, lambda name: Arrays(*windows[name])), starts
@@ -261,22 +261,22 @@ def _open_encoded(builder: "tfds.core.DatasetBuilder", split: str):
 def _slice_splits(split: str, infos: dict[str, "tfds.core.SplitInfo"], read: Callable[[str], Arrays]) -> Arrays:
     """Select `split`, in TFDS' slicing notation, from the whole splits that `read` returns."""
     ranges = tfds.core.ReadInstruction.from_spec(split).to_absolute(infos)
-    parts = [[a[r.from_ : r.to] for a in read(r.splitname)] for r in ranges]
-    return Arrays(*(x[0] if len(x) == 1 else np.concatenate(x) for x in zip(*parts, strict=True)))
+    parts = [[array[span.from_ : span.to] for array in read(span.splitname)] for span in ranges]
+    return Arrays(*(chunks[0] if len(chunks) == 1 else np.concatenate(chunks) for chunks in zip(*parts, strict=True)))
 
 
 @functools.cache
 def _decode_split(name: str, version_dir: str, split: str, stamp: str) -> Arrays:
     """Decode a whole split, or read its cached arrays. They are read-only, because the process shares them."""
     builder = tfds.builder_from_directory(version_dir)
-    kept = pathlib.Path(version_dir) / f"decoded-{split}.npz"
-    arrays = _read_cached_arrays(kept, stamp)
+    cache_file = pathlib.Path(version_dir) / f"decoded-{split}.npz"
+    arrays = _read_cached_arrays(cache_file, stamp)
     if arrays is None:
         try:
             arrays = _decode_all(name, builder.info.splits[split])
         except (RuntimeError, OSError, ValueError) as error:  # ArrayRecord's hashes and libpng detect damaged data
             raise ValueError(f"{version_dir} is corrupt ({error}): delete it and prepare {name} again.") from error
-        _cache_arrays(kept, stamp, arrays)
+        _cache_arrays(cache_file, stamp, arrays)
     for array in arrays:
         array.flags.writeable = False
     return arrays
@@ -291,8 +291,8 @@ def _stamp(builder: "tfds.core.DatasetBuilder", split: str) -> str:
 def _read_cached_arrays(path: pathlib.Path, stamp: str) -> Arrays | None:
     """Read the arrays that an earlier process decoded from the same files, or return None."""
     try:
-        with np.load(path) as found:
-            return Arrays(found["image"], found["label"]) if str(found["stamp"]) == stamp else None
+        with np.load(path) as cached:
+            return Arrays(cached["image"], cached["label"]) if str(cached["stamp"]) == stamp else None
     except (OSError, EOFError, ValueError, KeyError, zipfile.BadZipFile):  # missing or damaged
         return None
 

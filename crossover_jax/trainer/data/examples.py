@@ -114,16 +114,16 @@ class Examples:
 
         From then on, the digest includes only the shape of such an array, not its values.
         """
-        places = self._indices_to_hash()
-        num_reads = math.ceil(DIGESTED / len(places))  # a few examples could be the same twice by chance
+        indices = self._indices_to_hash()
+        num_reads = math.ceil(DIGESTED / len(indices))  # a few examples could be the same twice by chance
         if all(
-            self._sample_digest == self._hash_examples(map(self._read_example, places), places)
+            self._sample_digest == self._hash_examples(map(self._read_example, indices), indices)
             for _ in range(num_reads)
         ):
             return self.is_random
         del self._sample_digest
-        for place in places * num_reads:
-            once, again = (self._to_checked_arrays(self._read_example(place), place, None) for _ in range(2))
+        for index in indices * num_reads:
+            once, again = (self._to_checked_arrays(self._read_example(index), index, None) for _ in range(2))
             for name, first, second in zip(self._names, once, again, strict=True):
                 if first.tobytes() != second.tobytes():
                     self._random_names.add(name)
@@ -227,13 +227,13 @@ class Examples:
                 f"{self._name_leaf(name, place)} must be numbers, got {type(leaf).__name__}: convert or drop it in the "
                 "task's `preprocess`."
             )
-        narrow = array.astype(jax.dtypes.canonicalize_dtype(array.dtype), copy=False)
-        if narrow is not array and array.dtype.kind in "iu" and not np.array_equal(narrow, array):
+        converted = array.astype(jax.dtypes.canonicalize_dtype(array.dtype), copy=False)
+        if converted is not array and array.dtype.kind in "iu" and not np.array_equal(converted, array):
             raise ValueError(
-                f"{self._name_leaf(name, place)} must fit into {narrow.dtype}, got {array.min()} to {array.max()}: "
+                f"{self._name_leaf(name, place)} must fit into {converted.dtype}, got {array.min()} to {array.max()}: "
                 "convert or drop it in the task's `preprocess`."
             )
-        return narrow
+        return converted
 
     def _name_leaf(self, name: str, place: int) -> str:
         """Name an array of an example for an error message."""

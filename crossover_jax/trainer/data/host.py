@@ -45,12 +45,12 @@ def memory_limit() -> int:
 def _quotas() -> Iterator[float]:
     """Yield the CPU limits, in cores, of this process's control group and of the groups that contain it."""
     for folder in _list_cgroup_folders():
-        of_version_1 = (
+        cgroup_v1_quota = (
             _read_text_or_empty(folder / "cpu.cfs_quota_us") + " " + _read_text_or_empty(folder / "cpu.cfs_period_us")
         )
         # A group without a limit has the quota "max" or "-1", which does not match.
-        if found := re.match(r"(\d+)\s+(\d+)", _read_text_or_empty(folder / "cpu.max") or of_version_1):
-            yield int(found[1]) / int(found[2])
+        if match := re.match(r"(\d+)\s+(\d+)", _read_text_or_empty(folder / "cpu.max") or cgroup_v1_quota):
+            yield int(match[1]) / int(match[2])
 
 
 def _list_cgroup_folders() -> Iterator[pathlib.Path]:

@@ -34,6 +34,6 @@ def require_bounded(pattern: str) -> None:
     start, is_recursive, _ = f"/{pattern}/".partition("/**/")
     for root in glob.glob(start[1:] or ".") if is_recursive else ():
         visits = Visits(root)
-        for folder, below, _ in os.walk(root, followlinks=True):
+        for folder, subfolders, _ in os.walk(root, followlinks=True):
             visits.enter(pathlib.Path(folder))
-            below[:] = [name for name in below if not name.startswith(".")]
+            subfolders[:] = [name for name in subfolders if not name.startswith(".")]

@@ -54,14 +54,14 @@ class Partition:
         self, workers: Int[np.ndarray, "rows"], positions: Int[np.ndarray, "rows"], seed: int
     ) -> tuple[Int[np.ndarray, "rows"], Int[np.ndarray, "rows"]]:
         """Return the example indices and epochs at `positions` of each worker's endless shuffled stream."""
-        places, epochs = np.empty_like(positions), np.empty_like(positions)
+        indices, epochs = np.empty_like(positions), np.empty_like(positions)
         for worker in np.unique(workers).tolist():
             rows = np.flatnonzero(workers == worker)
             epochs[rows], within = np.divmod(positions[rows], len(self.shares[worker]))
             for epoch in np.unique(epochs[rows]).tolist():
                 is_in_epoch = epochs[rows] == epoch
-                places[rows[is_in_epoch]] = self._shuffled(worker, epoch, seed)[within[is_in_epoch]]
-        return places, epochs
+                indices[rows[is_in_epoch]] = self._shuffled(worker, epoch, seed)[within[is_in_epoch]]
+        return indices, epochs
 
     def _shuffle(self, worker: int, epoch: int, seed: int) -> np.ndarray:
         """Permute a worker's examples for one epoch."""
@@ -84,11 +84,11 @@ def _dirichlet_counts(
     # Gamma(a) is Gamma(a + 1) U^(1/a). In logarithms, a small α does not round all but one class to zero.
     logits = np.log(rng.gamma(concentration + 1, size=shape)) - rng.exponential(size=shape) / concentration
     counts = np.zeros(shape, np.int64)
-    while (left := class_sizes - counts.sum(0)).any():
-        available = np.flatnonzero(left)
+    while (remaining := class_sizes - counts.sum(0)).any():
+        available = np.flatnonzero(remaining)
         weights = np.exp(logits[:, available] - logits[:, available].max(1, keepdims=True))
-        asked = rng.multinomial(share_sizes - counts.sum(1), weights / weights.sum(1, keepdims=True))
-        for column in np.flatnonzero(asked.sum(0) > left[available]):
-            asked[:, column] = rng.multivariate_hypergeometric(asked[:, column], left[available[column]])
-        counts[:, available] += asked
+        requested = rng.multinomial(share_sizes - counts.sum(1), weights / weights.sum(1, keepdims=True))
+        for column in np.flatnonzero(requested.sum(0) > remaining[available]):
+            requested[:, column] = rng.multivariate_hypergeometric(requested[:, column], remaining[available[column]])
+        counts[:, available] += requested
     return counts

@@ -35,22 +35,22 @@ def training_split(source: Any, preprocess: Preprocess | None, *, batch_size: in
     if isinstance(source, Split):
         return source
     source = _unwrap(source, name)
-    passes = _make_stream_openers(source, name)
+    openers = _make_stream_openers(source, name)
     # The usual case is a finite source with random access. The rest of this function handles streams.
-    if passes is None and not is_endless(source):
-        read = Epochs if isinstance(source, grain.MapDataset) and len(source) else as_split
-        return _with_randomness_check(read(source, name, preprocess), name)
+    if openers is None and not is_endless(source):
+        make_split = Epochs if isinstance(source, grain.MapDataset) and len(source) else as_split
+        return _with_randomness_check(make_split(source, name, preprocess), name)
     if has_steps:
         epoch_size = STEPS_PER_EPOCH * batch_size
         processes.say(f"note: `{name}` is read in its own order, and {STEPS_PER_EPOCH:,} steps count as an epoch")
-    elif passes is not None and isinstance(source, grain.MapDataset) and not is_endless(source):
+    elif openers is not None and isinstance(source, grain.MapDataset) and not is_endless(source):
         processes.say(f"note: `{name}` is read in its own order, and first counted; --steps saves that pass")
-        epoch_size = sum(1 for _ in passes.open(0))
+        epoch_size = sum(1 for _ in openers.open(0))
     else:
         raise ValueError(
             f"`--steps` must be given where `{name}` is endless or of unknown length, got None: pass --steps=N."
         )
-    split = Ordered(source, preprocess, epoch_size) if passes is None else Stream(passes, preprocess, epoch_size)
+    split = Ordered(source, preprocess, epoch_size) if openers is None else Stream(openers, preprocess, epoch_size)
     return _with_randomness_check(split, name)
 
 
@@ -62,8 +62,8 @@ def evaluation_split(source: Any, preprocess: Preprocess | None) -> Split:
     source = _unwrap(source, name)
     if is_endless(source):
         raise ValueError(f"`{name}` must end, got an endless pipeline: leave out `repeat()`, or take a slice of it.")
-    if (passes := _make_stream_openers(source, name)) is not None:
-        source = _HeldOut(passes.open(0))
+    if (openers := _make_stream_openers(source, name)) is not None:
+        source = _HeldOut(openers.open(0))
     return _with_randomness_check(as_split(source, name, preprocess), name)
 
 

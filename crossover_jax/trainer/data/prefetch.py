@@ -38,20 +38,22 @@ class Prefetched(grain.DatasetIterator[Batch]):
         piece: int,
         num_threads: int,
     ):
-        per_batch = math.ceil(rows.size / piece)
-        pieces = np.array_split(rows.reshape(-1), per_batch)
+        pieces_per_batch = math.ceil(rows.size / piece)
+        pieces = np.array_split(rows.reshape(-1), pieces_per_batch)
         threads: set[threading.Thread] = set()
 
         def read_piece(index: int) -> Piece:
             threads.add(threading.current_thread())
-            batch, within = divmod(int(index), per_batch)
-            return read(batch, pieces[within])
+            batch, piece_index = divmod(int(index), pieces_per_batch)
+            return read(batch, pieces[piece_index])
 
-        ahead = max(2 * num_threads, min(per_batch, READ_AHEAD))
-        stream = grain.MapDataset.range(2**62 if num_batches is None else num_batches * per_batch).map(read_piece)
+        ahead = max(2 * num_threads, min(pieces_per_batch, READ_AHEAD))
+        stream = grain.MapDataset.range(2**62 if num_batches is None else num_batches * pieces_per_batch).map(
+            read_piece
+        )
         super().__init__(iter(stream.to_iter_dataset(grain.ReadOptions(num_threads, prefetch_buffer_size=ahead))))
         self._shape = rows.shape
-        self._per_batch = per_batch
+        self._per_batch = pieces_per_batch
         self._threads = threads
 
     def __next__(self) -> Batch:
@@ -62,15 +64,15 @@ class Prefetched(grain.DatasetIterator[Batch]):
         for _ in range(self._per_batch):
             piece, treedef = jax.tree.flatten(next(self._parent), is_leaf=is_column)
             if not batch:
-                batch = [np.empty((size, *x[0].shape), x[0].dtype) for x in piece]
-            for whole, x in zip(batch, piece, strict=True):
-                target = whole[filled : filled + len(x)]
-                if is_column(x):
-                    np.stack(x, out=target)
+                batch = [np.empty((size, *column[0].shape), column[0].dtype) for column in piece]
+            for array, column in zip(batch, piece, strict=True):
+                target = array[filled : filled + len(column)]
+                if is_column(column):
+                    np.stack(column, out=target)
                 else:
-                    target[:] = x
+                    target[:] = column
             filled += len(piece[0])
-        return treedef.unflatten(x.reshape(*self._shape, *x.shape[1:]) for x in batch)
+        return treedef.unflatten(column.reshape(*self._shape, *column.shape[1:]) for column in batch)
 
     def get_state(self) -> dict[str, Any]:
         return {"next_index": self._parent.get_state()["next_index"] // self._per_batch}

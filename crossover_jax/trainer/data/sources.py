@@ -94,10 +94,10 @@ def read_checked(name: str, path: pathlib.Path) -> bytes:
 
     Raises `ValueError`, naming the file and both digests, if the contents differ from the published ones.
     """
-    packed = path.name.endswith("-ubyte.gz")
-    want = SHA256[name][path.name.removesuffix(".gz") if packed else path.name]
+    is_gzipped = path.name.endswith("-ubyte.gz")
+    want = SHA256[name][path.name.removesuffix(".gz") if is_gzipped else path.name]
     try:
-        data = gzip.decompress(path.read_bytes()) if packed else path.read_bytes()
+        data = gzip.decompress(path.read_bytes()) if is_gzipped else path.read_bytes()
         got = hashlib.sha256(data).hexdigest()
     except (EOFError, gzip.BadGzipFile, zlib.error) as error:
         data, got = b"", f"no whole gzip file ({error})"
@@ -139,23 +139,23 @@ def _find(name: str, scratch: pathlib.Path) -> tuple[list[pathlib.Path] | None, 
     """
     tried = []
     # Each function returns a folder, or a string that says why it failed.
-    places: list[Callable[[str, pathlib.Path], str | pathlib.Path]] = [_find_installed_package]
+    fetchers: list[Callable[[str, pathlib.Path], str | pathlib.Path]] = [_find_installed_package]
     if os.environ.get(OFFLINE, "").lower() not in ("", "0", "false", "no"):
-        places.append(_refuse_download_offline)
+        fetchers.append(_refuse_download_offline)
     elif name == "fashion_mnist":
-        places += [_download_debian_package, _home]
+        fetchers += [_download_debian_package, _home]
     else:
-        places.append(_download_debian_package)
-    for place in places:
-        found = place(name, scratch)
-        if isinstance(found, str):
-            tried.append(found)
+        fetchers.append(_download_debian_package)
+    for fetch in fetchers:
+        result = fetch(name, scratch)
+        if isinstance(result, str):
+            tried.append(result)
             continue
-        if files := manual_files(name, found):
-            if not found.is_relative_to(scratch):  # a download has already printed its own message
-                print(f"{name}: files taken from {found}.", flush=True)
+        if files := manual_files(name, result):
+            if not result.is_relative_to(scratch):  # a download has already printed its own message
+                print(f"{name}: files taken from {result}.", flush=True)
             return files, tried
-        tried.append(f"{found} does not hold its raw files.")
+        tried.append(f"{result} does not hold its raw files.")
     return None, tried
 
 
@@ -179,11 +179,11 @@ def _download_debian_package(name: str, scratch: pathlib.Path) -> str | pathlib.
     lists, cache = scratch / "lists", scratch / "cache"
     (lists / "partial").mkdir(parents=True)
     (cache / "archives" / "partial").mkdir(parents=True)
-    own = ["-o", f"Dir::State::lists={lists}", "-o", f"Dir::Cache={cache}"]
+    private_dirs = ["-o", f"Dir::State::lists={lists}", "-o", f"Dir::Cache={cache}"]
     if (error := _call(["apt-get", "download", package], scratch)) is not None:
-        error = _call(["apt-get", *own, "update"], scratch)
+        error = _call(["apt-get", *private_dirs, "update"], scratch)
         if error is None:
-            error = _call(["apt-get", *own, "download", package], scratch)
+            error = _call(["apt-get", *private_dirs, "download", package], scratch)
     if error is not None:
         return f"apt-get download {package} failed: {error}"
     (archive,) = scratch.glob("*.deb")

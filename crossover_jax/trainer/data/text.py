@@ -186,14 +186,14 @@ def starts(num_bytes: int, sequence: int) -> dict[str, range]:
     [[0, 9, 18, 27, 36, 45, 54, 63], [72], [90]]
     """
     tenth = num_bytes // 10
-    border = num_bytes - tenth
-    before = range(0, border - sequence, sequence)  # the last byte of a part is a label only
-    held_out = (border - tenth) // sequence  # a window that straddles train and validation goes to validation
+    test_start = num_bytes - tenth
+    trainval = range(0, test_start - sequence, sequence)  # the last byte of a part is a label only
+    num_train = (test_start - tenth) // sequence  # a window that straddles train and validation goes to validation
     return {
-        "train": before[:held_out],
-        "validation": before[held_out:],
-        "trainval": before,  # both under one name, which can be sliced
-        "test": range(border, num_bytes - sequence, sequence),
+        "train": trainval[:num_train],
+        "validation": trainval[num_train:],
+        "trainval": trainval,  # both under one name, which can be sliced
+        "test": range(test_start, num_bytes - sequence, sequence),
     }
 
 
@@ -208,10 +208,10 @@ def splits(data_dir: str | pathlib.Path, sequence: int) -> dict[str, Windows]:
 @functools.cache
 def _read_splits(stored: Files, sequence: int) -> dict[str, Windows]:
     text = np.frombuffer(stored.read(0, len(stored)), np.uint8)
-    found = {}
-    for split, first in starts(len(text), sequence).items():
-        found[split] = windows(text[first.start : first.start + len(first) * sequence + 1], sequence)
-    return found
+    by_split = {}
+    for split, offsets in starts(len(text), sequence).items():
+        by_split[split] = windows(text[offsets.start : offsets.start + len(offsets) * sequence + 1], sequence)
+    return by_split
 
 
 def _require_text(path: pathlib.Path) -> None:

@@ -27,7 +27,7 @@ def read_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow
     """Yield these columns of a Parquet file in batches of bounded size. Raises `BadInput`, and pyarrow's errors."""
     metadata = pyarrow.parquet.read_metadata(path)
     prefixes = tuple(f"{column}." for column in columns)
-    number = 1
+    row_number = 1
     for index in range(metadata.num_row_groups):
         group = metadata.row_group(index)
         if not group.num_rows:
@@ -38,19 +38,21 @@ def read_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow
             if f"{each.path_in_schema}.".startswith(prefixes)
         ]
         with open(path, "rb") as file:
-            sizes = {chunk.path_in_schema: _repeated_bytes(file, chunk, group.num_rows, number) for chunk in chunks}
+            extra_bytes = {
+                chunk.path_in_schema: _repeated_bytes(file, chunk, group.num_rows, row_number) for chunk in chunks
+            }
         # Columns that may be too large to decode are read as dictionary indices.
-        indexed = [name for name, size in sizes.items() if size is None]
-        mean = sum(chunk.total_uncompressed_size + 8 * chunk.num_values for chunk in chunks) // group.num_rows
-        num_rows = max(1, BATCH_BYTES // (1 + mean + sum(filter(None, sizes.values()))))
+        indexed = [name for name, size in extra_bytes.items() if size is None]
+        mean_row_bytes = sum(chunk.total_uncompressed_size + 8 * chunk.num_values for chunk in chunks) // group.num_rows
+        num_rows = max(1, BATCH_BYTES // (1 + mean_row_bytes + sum(filter(None, extra_bytes.values()))))
         if not indexed:  # with dictionary columns, fewer batches are better, since each batch copies the dictionary
             num_rows = min(num_rows, BATCH_ROWS)
         with pyarrow.parquet.ParquetFile(
             path, metadata=metadata, read_dictionary=indexed, buffer_size=BLOCK, pre_buffer=False
         ) as reader:
             for batch in reader.iter_batches(num_rows, [index], columns, use_threads=False):
-                yield from _split_to_fit(batch, number)
-                number += len(batch)
+                yield from _split_to_fit(batch, row_number)
+                row_number += len(batch)
 
 
 def read_arrow(path: pathlib.Path, reader: Any, columns: Sequence[str]) -> Iterator[pyarrow.RecordBatch]:
@@ -69,22 +71,26 @@ def _repeated_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> i
     Returns None if even one row may be too large. The column must then stay dictionary-encoded until `_split_to_fit`
     has measured it. `number` is the row number for error messages.
     """
-    num_values = -(-chunk.num_values // num_rows)
-    if num_values > MAX_ROW:
+    values_per_row = -(-chunk.num_values // num_rows)
+    if values_per_row > MAX_ROW:
         raise too_large(number)
-    mean = chunk.total_uncompressed_size // num_rows
-    page = _read_page_size(file, chunk.dictionary_page_offset or chunk.data_page_offset)
+    mean_row_bytes = chunk.total_uncompressed_size // num_rows
+    page_bytes = _read_page_size(file, chunk.dictionary_page_offset or chunk.data_page_offset)
     expansion = chunk.total_uncompressed_size / max(chunk.total_compressed_size, 1)
-    if cause := expands_too_far(max(page, mean * min(num_rows, PAGE_ROWS)), expansion):
+    if cause := expands_too_far(max(page_bytes, mean_row_bytes * min(num_rows, PAGE_ROWS)), expansion):
         raise BadInput(
             f"a page of `{chunk.path_in_schema}` {cause}: split its cells, or write smaller row groups", number
         )
     if "BYTE_ARRAY" not in chunk.physical_type or set(chunk.encodings) <= {"PLAIN", "RLE", "BIT_PACKED"}:
         return 0
     # Either a row has one value, or most values of its list are stored outside the dictionary.
-    if num_values == 1 or 2 * page < chunk.total_uncompressed_size:
-        return page
-    return None if page * num_values > MAX_UNPACKED and chunk.has_dictionary_page else page * num_values
+    if values_per_row == 1 or 2 * page_bytes < chunk.total_uncompressed_size:
+        return page_bytes
+    return (
+        None
+        if page_bytes * values_per_row > MAX_UNPACKED and chunk.has_dictionary_page
+        else page_bytes * values_per_row
+    )
 
 
 def _read_page_size(file: BinaryIO, page_offset: int) -> int:

@@ -202,8 +202,8 @@ class Builder:
             name = canonical_name(column)
             cell = self._row[column]
             paragraph = _format_as_paragraph(column, cells.try_parse(cell) if name in ("choices", "options") else cell)
-            is_sure = name in ("input", "context") or normalize_name(column) in self._mapping
-            if is_sure or not (paragraph.strip() in question or question.strip() in paragraph):
+            is_explicit_context = name in ("input", "context") or normalize_name(column) in self._mapping
+            if is_explicit_context or not (paragraph.strip() in question or question.strip() in paragraph):
                 self.used[column] = "context"
                 if labelled := self._label_choices(column):
                     paragraph = "\n".join(labelled)

@@ -78,16 +78,16 @@ def table_rows(
         is_header, bool, lambda _, first: isinstance(first, dict) and is_header(tuple(first)), unknown, rules=rules
     )
     source = Source(path, name)
-    by_line = Account()
+    file_report = Account()
     try:
-        for number, row in read(source, lambda _: None, schema, by_line, code_pages.normalize_encoding(encoding)):
+        for number, row in read(source, lambda _: None, schema, file_report, code_pages.normalize_encoding(encoding)):
             if not isinstance(row, dict):
                 raise BadInput("the file must be a table: name its columns, in a header or as keys", number)
             yield number, row
     except BadInput as error:
         raise error.located(source, unit(source)) from None
     if account is not None:
-        for entry in by_line:
+        for entry in file_report:
             account.add(dataclasses.replace(entry, first=describe_position(source, entry.first)))
 
 
@@ -104,21 +104,21 @@ def read(
     `advance` is a progress callback that takes a number of bytes. Notes on content outside the rows go into the data
     report `account`, with a line or row number as their location.
     """
-    if name := _detect_binary_format(source):
-        yield from _read_binary(name, source.path, advance, schema, account)
+    if file_format := _detect_binary_format(source):
+        yield from _read_binary(file_format, source.path, advance, schema, account)
         return
     with contextlib.closing(read_bytes(source.path, advance)) as data:
         first_bytes = next(data, b"")
-        for magic, what in NOT_TEXT.items():
+        for magic, description in NOT_TEXT.items():
             if first_bytes.startswith(magic):
-                raise BadInput(f"the file must be text, JSON or a table, got {what}")
+                raise BadInput(f"the file must be text, JSON or a table, got {description}")
         blocks = read_text(itertools.chain([first_bytes], data), encoding, account)
         beginning = next(blocks, "")
         blocks = itertools.chain([beginning], blocks)
-        name = _detect_text_format(source, beginning, schema)
-        if name == "json":
+        file_format = _detect_text_format(source, beginning, schema)
+        if file_format == "json":
             yield from json_rows.read(blocks, schema, account)
-        elif name == "csv":
+        elif file_format == "csv":
             yield from tables.read_csv(blocks, schema, account)
         else:
             yield 1, Plain(blocks)

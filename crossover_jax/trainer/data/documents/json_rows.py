@@ -40,10 +40,10 @@ class _Cursor:
     def peek(self) -> str:
         """Move to the next character that is not blank, and return it; "" at the end."""
         while True:
-            found = NOT_BLANK.search(self._text, self._at)
-            if found:
-                self._move(found.start())
-                return found[0]
+            match = NOT_BLANK.search(self._text, self._at)
+            if match:
+                self._move(match.start())
+                return match[0]
             self._move(len(self._text))
             if self._has_ended:
                 return ""
@@ -81,10 +81,12 @@ class _Cursor:
             except (RecursionError, ValueError):
                 cause = "the row is nested too deeply, or has a number of thousands of digits: remove it"
                 raise BadInput(cause, self.line) from None
-            held = len(self._text) - self._at
-            if held > limit + LOOKAHEAD:
+            num_buffered = len(self._text) - self._at
+            if num_buffered > limit + LOOKAHEAD:
                 raise _Unfinished
-            self._refill_buffer(min(held, limit + LOOKAHEAD - held) + 1)  # doubling keeps the repeated parsing linear
+            self._refill_buffer(
+                min(num_buffered, limit + LOOKAHEAD - num_buffered) + 1
+            )  # doubling keeps the repeated parsing linear
 
     def lines(self, schema: Schema) -> Rows:
         """Yield the buffered rows as long as each has its own line: the fast path for JSON Lines."""

@@ -122,13 +122,13 @@ def choose(columns: tuple[str, ...], filled: tuple[str, ...], mapping: Mapping[s
     if layout.get("messages"):
         layout["context"] = given.get("context", ())
     elif layout.get("question"):
-        further = _look_up(named, NAMES["context"])
+        context = _look_up(named, NAMES["context"])
         if "question" not in given and canonical_name(layout["question"][0]) != "prompt":
-            further += _look_up(named, ("instruction", "question", "query"))
+            context += _look_up(named, ("instruction", "question", "query"))
             # This excludes Alpaca, which has an `input` column, and whose `text` only repeats the other columns.
             if present.keys().isdisjoint(("input", "context")):
-                further += _look_up(named, ("text",))
-        layout["context"] = given.get("context", ()) + tuple(each for each in further if each not in layout["question"])
+                context += _look_up(named, ("text",))
+        layout["context"] = given.get("context", ()) + tuple(each for each in context if each not in layout["question"])
     return {role: role_columns for role, role_columns in layout.items() if role_columns}
 
 

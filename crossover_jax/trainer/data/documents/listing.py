@@ -67,8 +67,8 @@ def files(data: str, eval_data: str | None, revision: str | None = None, rules: 
         )
         readable, splits, _, _ = locations[1]
         held_out = splits["validation"] or splits["test"] or readable
-        seen = set(map(_canonical_path, held_out))
-        train = [source for source in train if _canonical_path(source) not in seen] or train
+        eval_paths = set(map(_canonical_path, held_out))
+        train = [source for source in train if _canonical_path(source) not in eval_paths] or train
     account = _report_unread_files(locations, train, held_out)
     if len(locations[0].readable) > 1 or pathlib.PurePath(data).name != train[0].path.name:
         _warn_of_names(locations[0].readable, set(train), account)
@@ -86,57 +86,57 @@ def _list_location(flag: str, location: str, revision: str | None, rules: Rules)
     if hub_datasets.is_hub(location):
         selection = hub_datasets.select(location, revision, rules)
         sources = _make_hub_sources(selection, selection.names)
-        stray = dict.fromkeys(_make_hub_sources(selection, selection.others), "not in this subset and these splits")
+        skipped = dict.fromkeys(_make_hub_sources(selection, selection.others), "not in this subset and these splits")
     else:
         sources = [Source(path, _display_name(location, path)) for path in text.files(location, flag)]
-        stray = dict.fromkeys(_find_hidden(location), "hidden")
+        skipped = dict.fromkeys(_find_hidden(location), "hidden")
         if rules.skips_linked_copies:
-            stray |= dict.fromkeys(_find_linked_copies(sources), LINKED)
+            skipped |= dict.fromkeys(_find_linked_copies(sources), LINKED)
     if not sources:
         raise ValueError(
             f"`{flag}` must be a file, a folder with files, or a pattern such as 'texts/**/*.txt', got {location}, "
             "where there is no file: check the path; a data set of the Hub is hf://datasets/OWNER/NAME."
         )
-    last = pathlib.PurePath(location)
-    names_a_file = len(sources) == 1 and sources[0].path.name == last.name and not os.path.isdir(location)
-    names_a_suffix = glob.has_magic(location) and last.suffix and not glob.has_magic(last.suffix)
+    location_path = pathlib.PurePath(location)
+    names_a_file = len(sources) == 1 and sources[0].path.name == location_path.name and not os.path.isdir(location)
+    names_a_suffix = glob.has_magic(location) and location_path.suffix and not glob.has_magic(location_path.suffix)
     suffixes = FORMATS if rules.has_column_roles else version1.SUFFIXES
     # A file that the user has named directly is always read.
     for source in () if names_a_file else sources:
         is_of_program = rules.follows_datasets and source.plain_name in OF_PROGRAMS
         if is_of_program or ABOUT_THE_DATA.fullmatch(source.plain_name) or "__MACOSX" in source.path.parts:
-            stray[source] = "about the data"
+            skipped[source] = "about the data"
         elif not names_a_suffix and source.suffix not in suffixes:
-            stray[source] = f"suffix {source.suffix}" if source.suffix else "no suffix"
-    stray |= dict.fromkeys(
-        _find_exported_originals([source for source in sources if source not in stray]), "also in another format"
+            skipped[source] = f"suffix {source.suffix}" if source.suffix else "no suffix"
+    skipped |= dict.fromkeys(
+        _find_exported_originals([source for source in sources if source not in skipped]), "also in another format"
     )
-    readable = [source for source in sources if source not in stray]
+    readable = [source for source in sources if source not in skipped]
     if not readable:
         raise ValueError(
             f"`{flag}` must hold files that end in {', '.join(suffixes)}, got only {join_names(sources)}: name a "
             "file, or a pattern such as 'texts/**/*.tex', to read others as plain text."
         )
     if selection is not None and not selection.splits and rules.follows_datasets:
-        return _Location(readable, assign_hub_splits(readable, rules.text_names), stray, selection)
+        return _Location(readable, assign_hub_splits(readable, rules.text_names), skipped, selection)
     if selection is None or not selection.splits:
-        return _Location(readable, assign_local_splits(readable, rules), stray, selection)
+        return _Location(readable, assign_local_splits(readable, rules), skipped, selection)
     splits: Splits = {None: []}
     for split, names in selection.splits.items():
-        splits[split] = [source for source in _make_hub_sources(selection, names) if source not in stray]
-    return _Location(readable, splits, stray, selection)
+        splits[split] = [source for source in _make_hub_sources(selection, names) if source not in skipped]
+    return _Location(readable, splits, skipped, selection)
 
 
 def _report_unread_files(
     locations: Sequence[_Location], train: Sequence[Source], held_out: Sequence[Source]
 ) -> Account:
-    accounted = set(map(_canonical_path, [*train, *held_out]))
+    handled = set(map(_canonical_path, [*train, *held_out]))
     unread: dict[str, list[Source]] = {}
     for location in locations:
         splits = {source: f"{split or 'no'} split" for split, sources in location.splits.items() for source in sources}
         for source, reason in (splits | location.stray).items():
-            if _canonical_path(source) not in accounted or reason == LINKED:
-                accounted.add(_canonical_path(source))
+            if _canonical_path(source) not in handled or reason == LINKED:
+                handled.add(_canonical_path(source))
                 unread.setdefault(reason, []).append(source)
     account = Account()
     for reason, sources in unread.items():

@@ -132,8 +132,8 @@ def _tokenize_and_report(
                 break
     # A label column that excluded rows but also has values such as 2 is a class, not a filter. Tokenize again without
     # it.
-    if classes := entry.counts.dropping & entry.counts.graded:
-        unused = tuple((column, layouts.NO_ROLE) for column in sorted(classes))
+    if class_columns := entry.counts.dropping & entry.counts.graded:
+        unused = tuple((column, layouts.NO_ROLE) for column in sorted(class_columns))
         entry = store.entry(sources, tokenizer, reading._replace(mapping=reading.mapping + unused), held_out=held_out)
     if not entry.train.rows:
         raise report.nothing_to_train(entry, reading.sequence, holds_out=held_out > 0)

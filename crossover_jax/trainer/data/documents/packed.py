@@ -51,13 +51,13 @@ class Packed:
     def read(self, places: np.ndarray, draw: Draw | None) -> dict[str, np.ndarray]:
         del draw  # text is not augmented
         batch = {name: np.zeros((len(places), self._sequence), dtype) for name, dtype in FIELDS.items()}
-        for row, place in enumerate(places):
+        for row, index in enumerate(places):
             column = 0
-            for segment, (start, length) in enumerate(self.pieces(place), 1):
-                cells = np.s_[row, column : column + length]
-                batch["tokens"][cells], batch["trained"][cells] = self.piece(start, length)
-                batch["positions"][cells] = np.arange(length)
-                batch["segments"][cells] = segment
+            for segment, (start, length) in enumerate(self.pieces(index), 1):
+                target = np.s_[row, column : column + length]
+                batch["tokens"][target], batch["trained"][target] = self.piece(start, length)
+                batch["positions"][target] = np.arange(length)
+                batch["segments"][target] = segment
                 column += length
             for mapped in (self._tokens, self._pieces, self._rows):
                 mapped.release()

@@ -62,27 +62,27 @@ def best_fit(lengths: Sequence[int], capacity: int) -> list[list[int]]:
     [[1, 4], [2, 0, 3]]
     """
     rows: list[list[int]] = []
-    rooms: list[int] = []  # the distinct amounts of free space in the rows, sorted
-    rows_by_room: dict[int, list[list[int]]] = {}
+    free_spaces: list[int] = []  # the distinct amounts of free space in the rows, sorted
+    rows_by_free_space: dict[int, list[list[int]]] = {}
     for piece in sorted(range(len(lengths)), key=lengths.__getitem__, reverse=True):
-        place = bisect.bisect_left(rooms, lengths[piece])
-        if place == len(rooms):
-            room = capacity
+        index = bisect.bisect_left(free_spaces, lengths[piece])
+        if index == len(free_spaces):
+            free = capacity
             row = []
             rows.append(row)
         else:
-            room = rooms[place]
-            row = rows_by_room[room].pop()
-            if not rows_by_room[room]:
-                del rows_by_room[room]
-                del rooms[place]
+            free = free_spaces[index]
+            row = rows_by_free_space[free].pop()
+            if not rows_by_free_space[free]:
+                del rows_by_free_space[free]
+                del free_spaces[index]
         row.append(piece)
-        room -= lengths[piece]
-        if room in rows_by_room:
-            rows_by_room[room].append(row)
-        elif room > 0:
-            rows_by_room[room] = [row]
-            bisect.insort(rooms, room)
+        free -= lengths[piece]
+        if free in rows_by_free_space:
+            rows_by_free_space[free].append(row)
+        elif free > 0:
+            rows_by_free_space[free] = [row]
+            bisect.insort(free_spaces, free)
     return rows
 
 

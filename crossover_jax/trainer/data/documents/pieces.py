@@ -106,14 +106,14 @@ class Writer:
         if self._drops_spaces:
             later = (part.removeprefix(" ") for part in later)
         parts = itertools.chain([first], later)
-        last = np.zeros(0, np.int64)
+        ids = np.zeros(0, np.int64)
         while batch := list(itertools.islice(parts, BATCH // SECTION)):
-            last = np.concatenate(self._tokenizer.encode_batch(batch))
+            ids = np.concatenate(self._tokenizer.encode_batch(batch))
             if self._num_tokens == start:
-                last = self._tokenizer.with_bos(last)
-            self._require_embedded(last, place)
-            self._write(last)
-        self._write(self._tokenizer.with_eos(last)[len(last) :])
+                ids = self._tokenizer.with_bos(ids)
+            self._require_embedded(ids, place)
+            self._write(ids)
+        self._write(self._tokenizer.with_eos(ids)[len(ids) :])
         self._cut_into_pieces(start, self._num_tokens, hash_text(first))
 
     def _add_masked(self, document: Masked) -> None:
@@ -179,6 +179,6 @@ def sections(blocks: Iterable[str]) -> Iterator[str]:
 
 def _find_last_word_boundary(text: str, start: int, stop: int) -> int:
     for pattern in CUTS:
-        if found := pattern.match(text, start, stop):
-            return found.end()
+        if match := pattern.match(text, start, stop):
+            return match.end()
     return stop

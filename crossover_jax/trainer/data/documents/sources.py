@@ -138,9 +138,9 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
         if "\0" in text:
             line += text.count("\n", 0, text.index("\0"))
             raise BadInput("the file must be text, and has a zero byte: unpack it, or save it as UTF-8", line)
-        if is_guess and (odd := code_pages.NOT_WESTERN.search(text)):
-            sample = text[max(odd.start() - 10, 0) : odd.end() + 10]
-            raise _make_encoding_error(f"as {name} it reads {sample!r}", line + text.count("\n", 0, odd.start()))
+        if is_guess and (garbled := code_pages.NOT_WESTERN.search(text)):
+            sample = text[max(garbled.start() - 10, 0) : garbled.end() + 10]
+            raise _make_encoding_error(f"as {name} it reads {sample!r}", line + text.count("\n", 0, garbled.start()))
         if text:
             yield text
         if not block:

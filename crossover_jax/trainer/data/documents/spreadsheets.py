@@ -36,7 +36,7 @@ def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
         filled = [(number, values) for number, values in enumerate(grid, 1) if values.count("") < len(values)]
         # Drop empty columns: one stray cell far to the right can add thousands of them.
         columns = zip(*(values for _, values in filled), strict=True)
-        is_kept = [place < NEAR or column.count("") < len(column) for place, column in enumerate(columns)]
+        is_kept = [index < NEAR or column.count("") < len(column) for index, column in enumerate(columns)]
         keys = list(itertools.compress(tables.make_names_unique(header.names), is_kept))
         names = list(itertools.compress(header.names, is_kept))
         for number, whole_row in filled:

@@ -76,28 +76,28 @@ def entry(sources: Sequence[Source], tokenizer: Tokenizer, reading: Reading, *, 
     Raises `ValueError` for bad input and a full disk.
     """
     root = cache.folder() / "tokens"
-    versions = [_read_file_stamp(source) for source in sources]
+    stamps = [_read_file_stamp(source) for source in sources]
     contents = [(source.suffix, _content_digest(source, root)) for source in sources]
     settings = repr((contents, tokenizer.digest, reading, held_out)).encode()
     code = [path.read_bytes() for pattern in CODE for path in sorted(TRAINER.glob(pattern))]
     folder = root / digest(settings, *code)
-    if found := _read_entry(folder, sources):
-        return found
+    if cached := _read_entry(folder, sources):
+        return cached
     unfinished = folder.with_suffix(".unfinished")
     try:
         with cache.file_lock(folder.with_suffix(".lock"), f"tokenizes {join_names(sources)}"):
             if _read_entry(folder, sources) is None:
                 with _write_atomically(folder, unfinished):
                     _write_entry(unfinished, sources, tokenizer, reading, held_out)
-                    _require_unchanged(sources, versions)
+                    _require_unchanged(sources, stamps)
     except OSError as error:
         raise ValueError(
             f"The tokens of {join_names(sources)} cannot be written to {root} ({error.strerror}): make room, or set "
             f"{cache.VARIABLE} to another folder."
         ) from None
-    found = _read_entry(folder, sources)
-    assert found is not None
-    return found
+    cached = _read_entry(folder, sources)
+    assert cached is not None
+    return cached
 
 
 def _read_entry(folder: pathlib.Path, sources: Sequence[Source]) -> Entry | None:
@@ -203,18 +203,18 @@ def _content_digest(source: Source, root: pathlib.Path) -> str:
     """Return a file's SHA-256. It is cached for large files, so that only the first start reads them."""
     cache_file = root / "digests" / digest(repr((source.path.resolve(), _read_file_stamp(source))).encode())
     with contextlib.suppress(OSError):
-        if len(remembered := cache_file.read_text()) == 64:  # otherwise another process is writing it
-            return remembered
+        if len(cached := cache_file.read_text()) == 64:  # otherwise another process is writing it
+            return cached
     try:
         with open(source.path, "rb") as file:
-            found = hashlib.file_digest(file, "sha256").hexdigest()
+            sha256 = hashlib.file_digest(file, "sha256").hexdigest()
     except OSError as error:
         raise _make_read_error(source, error) from None
     if source.path.stat().st_size > LARGE:
         with contextlib.suppress(OSError):
             cache_file.parent.mkdir(parents=True, exist_ok=True)
-            cache_file.write_text(found)
-    return found
+            cache_file.write_text(sha256)
+    return sha256
 
 
 def _make_read_error(source: Source, error: OSError) -> ValueError:

@@ -77,10 +77,10 @@ def make_names_unique(names: list[str]) -> list[str]:
     >>> make_names_unique(["", "text", "note", "note"])
     ['#1', 'text', 'note', 'note#4']
     """
-    first_places = {name: place for place, name in reversed(list(enumerate(names)))}
+    first_indices = {name: index for index, name in reversed(list(enumerate(names)))}
     return [
-        name if name.strip() and first_places[name] == place else f"{name.strip()}#{place + 1}"
-        for place, name in enumerate(names)
+        name if name.strip() and first_indices[name] == index else f"{name.strip()}#{index + 1}"
+        for index, name in enumerate(names)
     ]
 
 

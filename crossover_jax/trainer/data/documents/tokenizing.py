@@ -68,17 +68,17 @@ def _read_rows(
     """Yield the rows of all files, each with its file and line number."""
     schema = reading.schema()
     for file_number, source in enumerate(sources):
-        by_line = Account()
+        file_report = Account()
         try:
-            with contextlib.closing(formats.read(source, advance, schema, by_line, reading.encoding)) as rows:
+            with contextlib.closing(formats.read(source, advance, schema, file_report, reading.encoding)) as rows:
                 for number, row in rows:
                     yield (file_number, number), row
         except BadInput as error:
             # Among several files, a workbook without a table is skipped. The data report already lists its sheets.
-            is_stray = isinstance(error, spreadsheets.NoTable) and len(sources) > 1
-            if not is_stray:
+            is_skipped = isinstance(error, spreadsheets.NoTable) and len(sources) > 1
+            if not is_skipped:
                 raise BadRow(str(error), (file_number, error.number)) from None
-        for entry in by_line:
+        for entry in file_report:
             account.add(dataclasses.replace(entry, first=(file_number, entry.first)))
 
 

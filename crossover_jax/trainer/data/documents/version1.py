@@ -93,14 +93,14 @@ def _build_document(layout: tuple[str, ...], row: dict[str, Any], has_template: 
         return cells.to_text("text", row["text"])
     if len(layout) == 1:
         return _build_chat(row, list(map(_normalize_message, cells.parse(layout[0], row[layout[0]], list))), 0)
-    asking, answering = layout
-    if _holds_messages(row[asking]) or _holds_messages(row[answering]):
-        prompt = _read_turns(asking, row[asking], "user")
-        return _build_chat(row, prompt + _read_turns(answering, row[answering], "assistant"), len(prompt))
-    answer = cells.to_text(answering, row[answering])
+    question_column, answer_column = layout
+    if _holds_messages(row[question_column]) or _holds_messages(row[answer_column]):
+        prompt = _read_turns(question_column, row[question_column], "user")
+        return _build_chat(row, prompt + _read_turns(answer_column, row[answer_column], "assistant"), len(prompt))
+    answer = cells.to_text(answer_column, row[answer_column])
     if layout == ("prompt", "completion"):
-        return Completion(cells.to_text(asking, row[asking]), answer)
-    names = dict.fromkeys([asking, "input", "context"])
+        return Completion(cells.to_text(question_column, row[question_column]), answer)
+    names = dict.fromkeys([question_column, "input", "context"])
     question = "\n\n".join(cells.to_text(name, row[name]) for name in names if not cells.is_empty(row.get(name)))
     if has_template:
         return _build_chat(row, [{"role": "user", "content": question}, {"role": "assistant", "content": answer}], 0)

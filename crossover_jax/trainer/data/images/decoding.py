@@ -166,10 +166,10 @@ def _load_upright(image: Image.Image, mode: str) -> Image.Image:
     if image.width * image.height <= deep.STRIP or (image.mode == mode and not image.has_transparency_data):
         return _convert_mode(image, mode)
     # Convert a large image strip by strip, to limit the size of temporary copies.
-    shown = Image.new(mode, image.size)
+    converted = Image.new(mode, image.size)
     for top, bottom in deep.strips(*image.size):
-        shown.paste(_convert_mode(image.crop((0, top, image.width, bottom)), mode), (0, top))
-    return shown
+        converted.paste(_convert_mode(image.crop((0, top, image.width, bottom)), mode), (0, top))
+    return converted
 
 
 def _convert_mode(image: Image.Image, mode: str) -> Image.Image:

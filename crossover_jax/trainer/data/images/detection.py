@@ -16,8 +16,8 @@ def looks_like_images(path: str) -> bool:
     if os.path.isfile(path):
         return _holds_images(pathlib.Path(path)) or _names_images(pathlib.Path(path))
     folders = itertools.islice(os.walk(path, followlinks=True), 10 * FILES)  # links may lead on without end
-    below = (pathlib.Path(folder, name) for folder, _, names in folders for name in names)
-    files = list(itertools.islice((file for file in below if not file.name.startswith(".")), FILES))
+    all_files = (pathlib.Path(folder, name) for folder, _, names in folders for name in names)
+    files = list(itertools.islice((file for file in all_files if not file.name.startswith(".")), FILES))
     if {"features.json", "dataset_info.json"} <= {file.name for file in files}:
         return True
     # A quarter is enough, because each image may have caption files beside it.

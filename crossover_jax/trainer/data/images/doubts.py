@@ -39,16 +39,16 @@ def check_class_folders(parent: Folder, account: Account) -> None:
         raise refusal("as for segmentation, which needs a task of your own", "name the folder of the classes")
     # The remaining checks ask whether the real classes lie one level deeper, as in batch1/cat and batch2/cat.
     inner = {printable(name): _inner_folders(folder) for name, folder in parent.folders.items()}
-    for name, below in inner.items():
-        if len(repeated := sorted(below.keys() & (inner.keys() - {name}))) >= max(2, len(names) / 2):
+    for name, children in inner.items():
+        if len(repeated := sorted(children.keys() & (inner.keys() - {name}))) >= max(2, len(names) / 2):
             raise refusal(f"and {some(repeated)} again in {name}", "move that away, or pass it as --eval_data")
 
-    counts = collections.Counter(name.casefold() for below in inner.values() for name in below)
-    nested = [below for below in inner.values() if below]
+    counts = collections.Counter(name.casefold() for children in inner.values() for name in children)
+    nested = [children for children in inner.values() if children]
     if len(counts) < 2 or len(nested) < max(2, len(names) / 2):
         return
     inner_depth = len(next(iter(nested[0].values())).parts)
-    inner_names = some(sorted({name for below in nested for name in below}))
+    inner_names = some(sorted({name for children in nested for name in children}))
     advice = f"if the classes are {inner_names}, pass --config.dataset.columns=folder{inner_depth}=label"
     are_shared = 2 * sum(count > 1 for count in counts.values()) >= len(counts)
     are_portions = all(is_portion(name, parent.vocabulary) for name in names)
@@ -67,10 +67,12 @@ def check_file_names(parent: Folder, account: Account) -> None:
     counts = collections.Counter(
         VOCABULARY.splits.get(get_prefix(file).lower()) for folder in parent.walk() for file in folder.files
     )
-    held = sum(counts[name] for name in HELD_OUT)
-    if held and counts["train"]:
+    num_held_out = sum(counts[name] for name in HELD_OUT)
+    if num_held_out and counts["train"]:
         advice = f"to hold them out, pass --config.dataset.columns=folder{len(parent.parts) + 1}=label,prefix=split"
-        account.warn("image", "named as for evaluation, among those for training", None, count=held, advice=advice)
+        account.warn(
+            "image", "named as for evaluation, among those for training", None, count=num_held_out, advice=advice
+        )
 
 
 def check_class_names(counts: Mapping[str, int], account: Account) -> None:

@@ -77,15 +77,15 @@ def find_readable(source: Source, num_threads: int, reader_version: int = LATEST
     while its stamp stays the same.
     """
     stamps = [source.stamp(index) for index in range(len(source))]
-    with _open_check_cache(source, reader_version) as notes:
-        problems = _check_new(source, stamps, notes, num_threads, reader_version)
-        for outdated in notes.keys() - set(stamps):
-            del notes[outdated]
+    with _open_check_cache(source, reader_version) as checked:
+        problems = _check_new(source, stamps, checked, num_threads, reader_version)
+        for outdated in checked.keys() - set(stamps):
+            del checked[outdated]
     _report_unreadable(source, problems)
     # Each cached result is [class name, content hash, value range or None].
-    found = sorted((*notes[stamp][:2], index) for index, stamp in enumerate(stamps) if index not in problems)
-    classes, hashes, indices = zip(*found, strict=True)
-    extents = {index: Extent(*extent) for index in indices if (extent := notes[stamps[index]][2])}
+    readable = sorted((*checked[stamp][:2], index) for index, stamp in enumerate(stamps) if index not in problems)
+    classes, hashes, indices = zip(*readable, strict=True)
+    extents = {index: Extent(*extent) for index in indices if (extent := checked[stamps[index]][2])}
     return Examples(source, np.array(indices), np.array(classes, object), np.array(hashes, np.uint64), extents)
 
 
@@ -95,12 +95,12 @@ def hold_out(examples: Examples, fraction: float) -> tuple[Examples, Examples]:
     Images are chosen by their hashes, so the choice depends on no seed, and copies of an image stay on one side.
     """
     by_class = collections.defaultdict(set)
-    for name, content in zip(examples.classes, examples.hashes.tolist(), strict=True):
-        by_class[name].add(content)
+    for name, digest in zip(examples.classes, examples.hashes.tolist(), strict=True):
+        by_class[name].add(digest)
     held = set()
     for name, hashes in by_class.items():
         count = min(max(1, round(fraction * len(hashes))), len(hashes) - 1)
-        held.update((name, content) for content in sorted(hashes)[:count])
+        held.update((name, digest) for digest in sorted(hashes)[:count])
     if not held:
         raise ValueError(
             f"`--data` must have a class with two different images, so that one can be held out, got "

@@ -41,15 +41,15 @@ def find_split_folders(root: Folder, known: Collection[str]) -> tuple[Folder, Fo
 
 def find_evaluation_folder(root: Folder, classes: Collection[str]) -> Folder:
     """Return the folder of --eval_data that has some of the `classes` of training. Raises `ValueError`."""
-    held = _skip_wrappers(root, classes)
-    if candidates := _evaluation_folders(held, classes):
-        held = _skip_wrappers(candidates[0], classes)
-    if not held.folders:
+    folder = _skip_wrappers(root, classes)
+    if candidates := _evaluation_folders(folder, classes):
+        folder = _skip_wrappers(candidates[0], classes)
+    if not folder.folders:
         raise ValueError(
             f"`--eval_data` must have sub-folders with the names of classes, such as {some(list(classes))}, got "
-            f"{held.name} with none: sort the images into folders."
+            f"{folder.name} with none: sort the images into folders."
         )
-    return held
+    return folder
 
 
 def beside_splits(root: Folder, known: Collection[str]) -> Folder | None:
@@ -103,12 +103,12 @@ def _training_folder(root: Folder) -> Folder | None:
     named = _find_by_split(root, "train")
     if not named:
         return None
-    others = _find_by_split(root, *HELD_OUT)
-    if others and len(named) + len(others) == len(root.folders):
+    eval_folders = _find_by_split(root, *HELD_OUT)
+    if eval_folders and len(named) + len(eval_folders) == len(root.folders):
         return named[0]
     if len(_list_classes(named[0])) < 2:
         return None
-    if others:
+    if eval_folders:
         return named[0]
     if named[0].files:
         return None
@@ -126,8 +126,8 @@ def _evaluation_folders(root: Folder, classes: Collection[str]) -> list[Folder]:
     """
     # Ignore case here, so that a wrongly capitalized class raises an error later instead of being skipped.
     known = {name.casefold() for name in classes}
-    found = []
+    labelled = []
     for folder in _find_by_split(root, "validation") + _find_by_split(root, "test"):
         if any(printable(name).casefold() in known for name in _skip_wrappers(folder, classes).folders):
-            found.append(folder)
-    return found
+            labelled.append(folder)
+    return labelled

@@ -29,20 +29,22 @@ def read_labels(table: Table, taken: Collection[str | None], roles: Mapping[str,
 
     Raises `NoLabels` if no column fits, and `ValueError` for a class index that the table's metadata do not declare.
     """
-    free = [name for name in table.columns if not (is_index(name) or name in taken or normalize_name(name) in roles)]
+    unassigned = [
+        name for name in table.columns if not (is_index(name) or name in taken or normalize_name(name) in roles)
+    ]
     declared = table.arrow.class_names() if table.arrow else {}
     if "label" in roles.values():
         candidates = find_assigned("label", table.columns, roles)
     else:
-        typed = [column for column in free if column in declared]
-        candidates = find_by_name("label", typed) or (typed if len(typed) == 1 else find_by_name("label", free))
-        if not candidates and len(free) > 1 and (one_hot := _decode_one_hot(table, free)):
-            return Labels(free, one_hot, [])
-        if not candidates and len(free) == 1 and normalize_name(free[0]) not in CAPTIONS:
-            candidates = free
+        typed = [column for column in unassigned if column in declared]
+        candidates = find_by_name("label", typed) or (typed if len(typed) == 1 else find_by_name("label", unassigned))
+        if not candidates and len(unassigned) > 1 and (one_hot := _decode_one_hot(table, unassigned)):
+            return Labels(unassigned, one_hot, [])
+        if not candidates and len(unassigned) == 1 and normalize_name(unassigned[0]) not in CAPTIONS:
+            candidates = unassigned
     if not candidates:
         # Suggest the non-constant column with the fewest distinct values.
-        counts = {name: len(set(table.cells(name))) for name in free if normalize_name(name) not in CAPTIONS}
+        counts = {name: len(set(table.cells(name))) for name in unassigned if normalize_name(name) not in CAPTIONS}
         flag = as_flag({min(counts, key=lambda name: (counts[name] < 2, counts[name]), default="COLUMN"): "label"})
         raise NoLabels(
             f"{table.name} must have a column with the class of each image, got {', '.join(table.columns)}: name it, "

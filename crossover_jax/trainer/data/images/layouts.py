@@ -47,18 +47,18 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     Raises `ValueError` if there are none, or if the folders and a table disagree on the labels.
     """
     root = inventory.root
-    columns = [column for column, role in reading.roles.items() if role == "label"]
+    label_columns = [column for column, role in reading.roles.items() if role == "label"]
     # Reader version 1 supports only class folders.
     if not root.rules.has_column_roles:
         return _label_by_folders(inventory, reading, account)
-    if columns and path_columns.is_path_column(columns[0]) and root.table is None:
+    if label_columns and path_columns.is_path_column(label_columns[0]) and root.table is None:
         inventory.require_images(reading.flag)
         _require_columns(reading, [column for column in reading.roles if path_columns.is_path_column(column)], root)
         return _label_by_paths(root, reading)
 
     tabulated = Tabulated(root, inventory.others, reading.roles, reading.encoding)
     has_roles = reading.flag == "--data" and bool(set(reading.roles.values()) - {IGNORE})
-    if root.table is not None or (tabulated.used and (has_roles or columns)):
+    if root.table is not None or (tabulated.used and (has_roles or label_columns)):
         return _label_by_tables(root, tabulated, reading, account)
     # The user has not said where the labels are. Try the folders, and report on them only if they are chosen.
     folder_account = Account()

@@ -108,11 +108,11 @@ def list_tree(flag: str, path: str | os.PathLike) -> Folder:
 
     Raises `ValueError` if it is no folder, or if one cannot be read.
     """
-    place = run_path(flag, path)
-    name = printable(str(place))
-    if is_bucket(place):
-        return _list_bucket(flag, name, place)
-    root = Folder(name, pathlib.Path(place).absolute())
+    location = run_path(flag, path)
+    name = printable(str(location))
+    if is_bucket(location):
+        return _list_bucket(flag, name, location)
+    root = Folder(name, pathlib.Path(location).absolute())
     if not os.path.isdir(root.path):
         got = "a file that is no table (unpack an archive; for text, name a language model with --model)"
         if not os.path.exists(root.path):

@@ -201,17 +201,17 @@ def _print_summary(train: Examples, evaluation: Examples, classes: list[str]) ->
 
 
 def _warn_of_duplicate_images(train: Examples, evaluation: Examples) -> None:
-    first: dict[int, int] = {}
+    first_index: dict[int, int] = {}
     conflicts = []
-    for place, content in enumerate(train.hashes.tolist()):
-        if train.classes[first.setdefault(content, place)] != train.classes[place]:
-            conflicts.append((first[content], place))
+    for index, digest in enumerate(train.hashes.tolist()):
+        if train.classes[first_index.setdefault(digest, index)] != train.classes[index]:
+            conflicts.append((first_index[digest], index))
     if conflicts:
-        one, other = (train.source.name_of(int(train.indices[place])) for place in conflicts[0])
+        one, other = (train.source.name_of(int(train.indices[index])) for index in conflicts[0])
         processes.say(f"WARNING: {len(conflicts)} images are also in another class, such as {one} and {other}.")
-    seen = evaluation.select(np.isin(evaluation.hashes, train.hashes))
-    if len(seen):
+    leaked = evaluation.select(np.isin(evaluation.hashes, train.hashes))
+    if len(leaked):
         processes.say(
-            f"WARNING: {len(seen)} of the {len(evaluation)} images for evaluation are also trained on, such as "
-            f"{seen.source.name_of(int(seen.indices[0]))}: the accuracy will not be that on new images."
+            f"WARNING: {len(leaked)} of the {len(evaluation)} images for evaluation are also trained on, such as "
+            f"{leaked.source.name_of(int(leaked.indices[0]))}: the accuracy will not be that on new images."
         )

@@ -27,17 +27,17 @@ def open_location(
 
 
 def _list_folder_or_table(flag: str, location: str | os.PathLike) -> Folder:
-    place = run_path(flag, location)
-    if not place.name.lower().endswith(tables.ENDINGS):
-        return list_tree(flag, place)
-    if is_bucket(place):
-        cache.download(place, cache.list_objects(place))
-    path = cache.cached_path(place) if is_bucket(place) else pathlib.Path(place).absolute()
+    target = run_path(flag, location)
+    if not target.name.lower().endswith(tables.ENDINGS):
+        return list_tree(flag, target)
+    if is_bucket(target):
+        cache.download(target, cache.list_objects(target))
+    path = cache.cached_path(target) if is_bucket(target) else pathlib.Path(target).absolute()
     if not path.is_file() or not path.stat().st_size:
-        return list_tree(flag, place)
-    root = Folder(printable(str(place.parent)), path.parent, files=[path.name], is_remote=is_bucket(place))
+        return list_tree(flag, target)
+    root = Folder(printable(str(target.parent)), path.parent, files=[path.name], is_remote=is_bucket(target))
     if not _holds_images(root, path.name):
-        root = list_tree(flag, place.parent)
+        root = list_tree(flag, target.parent)
         _keep_images_and_table(root, path.name)
     root.table = path.name
     return root
@@ -73,8 +73,8 @@ def _download_from_hub(flag: str, url: str, revision: str | None, account: Accou
     if archives and not any(path.name.lower().endswith(decoding.ENDINGS + packed.ENDINGS) for path in snapshot.files):
         raise ValueError(f"`{flag}` must have image files or Parquet, got {url} with {some(archives)}: {advice}.")
     if snapshot.skipped:
-        tell = account.warn if archives else account.note
-        tell("file", f"of {url} not downloaded", some(snapshot.skipped), count=len(snapshot.skipped))
+        report = account.warn if archives else account.note
+        report("file", f"of {url} not downloaded", some(snapshot.skipped), count=len(snapshot.skipped))
     root = Folder(url.rstrip("/"), snapshot.folder, is_remote=True)
     if snapshot.folder.is_file():
         root = Folder(url.rpartition("/")[0], snapshot.folder.parent, table=snapshot.folder.name, is_remote=True)

@@ -154,8 +154,8 @@ def find(flag: str, root: Folder, roles: Mapping[str, str]) -> Prepared | None:
     Raises `ValueError` if there are several.
     """
     newest: dict[pathlib.Path, Folder] = {}
-    found = [folder for folder in root.walk() if {FEATURES, "dataset_info.json"} <= set(folder.files)]
-    for folder in sorted(found, key=_parse_version):
+    candidates = [folder for folder in root.walk() if {FEATURES, "dataset_info.json"} <= set(folder.files)]
+    for folder in sorted(candidates, key=_parse_version):
         if "incomplete" not in folder.path.name:
             newest[folder.path.parent if _parse_version(folder) else folder.path] = folder
     if len(newest) > 1:

@@ -50,27 +50,27 @@ def select_splits(
     inventory = Inventory(root, without=eval_data)
     layout = layouts.read(inventory, reading, account)
     if train_split is not None:
-        files = _get_named_split(layout, "train_split", train_split, root)
+        train_files = _get_named_split(layout, "train_split", train_split, root)
     elif "train" in layout.splits:
-        files = layout.splits["train"]
+        train_files = layout.splits["train"]
     elif len(layout.splits) == 1:
-        ((name, files),) = layout.splits.items()
-        account.warn("image", f"of the split `{name}` trained on, as it is the only one", None, count=len(files))
+        ((name, train_files),) = layout.splits.items()
+        account.warn("image", f"of the split `{name}` trained on, as it is the only one", None, count=len(train_files))
     else:
-        files = _get_named_split(layout, "train_split", "train", root)
-    held = None
+        train_files = _get_named_split(layout, "train_split", "train", root)
+    eval_files = None
     if eval_data is None and eval_split is None:
-        held = _choose_evaluation_split(
-            {name: other for name, other in layout.splits.items() if other is not files}, reading
+        eval_files = _choose_evaluation_split(
+            {name: other for name, other in layout.splits.items() if other is not train_files}, reading
         )
     elif eval_data is None and eval_split is not None:
-        held = _get_named_split(layout, "eval_split", eval_split, root)
-    _report_unused_files(inventory, layout, [files] if held is None else [files, held], account)
+        eval_files = _get_named_split(layout, "eval_split", eval_split, root)
+    _report_unused_files(inventory, layout, [train_files] if eval_files is None else [train_files, eval_files], account)
 
-    classes = files.classes
+    classes = train_files.classes
     if layout.tables and all(name.isdecimal() for name in classes):
         classes.sort(key=int)
-    return Selection(files, held, list(dict.fromkeys([*layout.classes, *classes])))
+    return Selection(train_files, eval_files, list(dict.fromkeys([*layout.classes, *classes])))
 
 
 def select_eval_data(root: Folder, reading: Reading, account: Account, *, eval_split: str | None) -> Source:
@@ -86,15 +86,15 @@ def select_eval_data(root: Folder, reading: Reading, account: Account, *, eval_s
     inventory = Inventory(root)
     layout = layouts.read(inventory, reading, account)
     if eval_split is not None:
-        held = _get_named_split(layout, "eval_split", eval_split, root)
+        eval_files = _get_named_split(layout, "eval_split", eval_split, root)
     elif len(layout.splits) == 1:
-        (held,) = layout.splits.values()
+        (eval_files,) = layout.splits.values()
     else:
-        held = _choose_evaluation_split(layout.splits, reading) or _get_named_split(
+        eval_files = _choose_evaluation_split(layout.splits, reading) or _get_named_split(
             layout, "eval_split", "validation", root
         )
-    _report_unused_files(inventory, layout, [held], account)
-    return held
+    _report_unused_files(inventory, layout, [eval_files], account)
+    return eval_files
 
 
 def _find_tfds_dataset(root: Folder, reading: Reading) -> "Prepared | None":
@@ -133,7 +133,7 @@ def _get_named_split(layout: Layout, key: str, split: str, root: Folder) -> File
 def _report_unused_files(inventory: Inventory, layout: Layout, used: list[Files], account: Account) -> None:
     for name, files in layout.splits.items():
         if not any(files is chosen for chosen in used):
-            tell = account.note if VOCABULARY.split_of(name) else account.warn
-            tell("image", f"of the unused split `{name}`", files.name_of(0), count=len(files))
+            report = account.note if VOCABULARY.split_of(name) else account.warn
+            report("image", f"of the unused split `{name}`", files.name_of(0), count=len(files))
     labelled = [entry for files in layout.splits.values() for entry in files.entries]
     inventory.say_unused(labelled, layout.tables, account)

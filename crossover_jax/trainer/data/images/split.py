@@ -32,10 +32,10 @@ class Images:
         self.preprocessing = preprocessing
         self._kept: dict[int, np.ndarray] = {}
         self._keeps = len(examples) * np.prod(preprocessing.shape) <= KEPT_BYTES
-        content = hashlib.sha256(json.dumps(list(classes)).encode())
-        content.update(self._labels.astype("<i4").tobytes())
-        content.update(examples.hashes.astype("<u8").tobytes())
-        self.digest = f"images:{len(examples)}:{content.hexdigest()[:12]}"
+        hasher = hashlib.sha256(json.dumps(list(classes)).encode())
+        hasher.update(self._labels.astype("<i4").tobytes())
+        hasher.update(examples.hashes.astype("<u8").tobytes())
+        self.digest = f"images:{len(examples)}:{hasher.hexdigest()[:12]}"
 
     def __len__(self) -> int:
         return len(self._examples)

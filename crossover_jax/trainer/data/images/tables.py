@@ -127,13 +127,15 @@ def image_column(table: Table, roles: Mapping[str, str], index: FileIndex) -> st
     """Return the column that holds or names the images. None if the table is about something else."""
     if named := find_assigned("image", table.columns, roles):
         return named[0]
-    free = [column for column in table.columns if normalize_name(column) not in roles]
-    if table.arrow is not None and (encoded := [column for column in table.arrow.image_columns() if column in free]):
+    unassigned = [column for column in table.columns if normalize_name(column) not in roles]
+    if table.arrow is not None and (
+        encoded := [column for column in table.arrow.image_columns() if column in unassigned]
+    ):
         return [*find_by_name("image", encoded), *encoded][0]
-    by_name = find_by_name("image", free)
+    by_name = find_by_name("image", unassigned)
     sample = list(table.rows.values())[:: 1 + len(table.rows) // SAMPLE]
     evidence = {}
-    for column in dict.fromkeys([*by_name, *free]):
+    for column in dict.fromkeys([*by_name, *unassigned]):
         cells = {to_text(row.get(column)) for row in sample} - {""}
         matches = [cell for cell in cells if index.find(cell, table.folder)]
         has_endings = any(map(has_image_ending, cells))
