@@ -39,7 +39,7 @@ __all__ = list(_HOMES)
 
 
 class _PicklableModule(ModuleType):
-    def __reduce__(self) -> tuple[Any, tuple[str]]:  # by name, for process pools and Ray
+    def __reduce__(self) -> tuple[Any, tuple[str]]:  # pickled by name, for process pools and Ray
         return importlib.import_module, (self.__name__,)
 
 
@@ -47,7 +47,7 @@ class _FunctionModule(_PicklableModule):
     """A module that calls its function of the same name: `trainer.train(...)` is `trainer.train.train(...)`."""
 
     @property
-    def __wrapped__(self) -> Any:  # by which `inspect` and notebooks find the signature
+    def __wrapped__(self) -> Any:  # `inspect` and notebooks take the signature from here
         """Return the module's function of the same name."""
         return getattr(self, self.__name__.rpartition(".")[2])
 
@@ -58,7 +58,8 @@ class _FunctionModule(_PicklableModule):
 class _Package(_PicklableModule):
     def __setattr__(self, name: str, value: Any) -> None:
         """Bind a submodule, and make it callable if a public function has its name."""
-        # Importing a module binds its name here, over any function of that name. Programs use both.
+        # Importing the submodule `train` sets the attribute `train` here, which would hide the function of that name.
+        # Programs use both the module and the function, so one object serves as both.
         if _HOMES.get(name) == name and isinstance(value, ModuleType):
             value.__class__ = _FunctionModule
             value.__doc__ = getattr(value, name).__doc__

@@ -1,4 +1,7 @@
-"""`crossover-jax eval`: scores a checkpoint or an export on held-out data, and writes nothing into either."""
+"""`crossover-jax eval`: scores a checkpoint or an export on held-out data, and writes nothing into either.
+
+The task is rebuilt from a record: the JSON metadata that a checkpoint or an export stores about its run.
+"""
 
 import argparse
 import dataclasses
@@ -49,6 +52,7 @@ def main(argv: Sequence[str]) -> None:
 
 
 def _score_checkpoint(root: RunPath, args: argparse.Namespace, step: int) -> dict[str, str]:
+    """Evaluate the model in a run's checkpoint, and return the lines of the results table."""
     record = checkpoints.read_record(root, step)
     worker = parse_worker(args.workers, record)
     config, task = _load_task(record, args, args.base)
@@ -58,6 +62,7 @@ def _score_checkpoint(root: RunPath, args: argparse.Namespace, step: int) -> dic
 
 
 def _score_export(args: argparse.Namespace) -> dict[str, str]:
+    """Evaluate an exported model, and return the lines of the results table."""
     record = card.read_training(cache.ensure_local("RUN", args.run, [card.TRAINING, "README.md"]))
     if record is None:
         raise ValueError(f"`RUN` must hold a run's checkpoints or an export, got {args.run}: name such a folder.")
@@ -81,12 +86,13 @@ def _score_export(args: argparse.Namespace) -> dict[str, str]:
 
 
 def _start_from_export(record: Record, export: str, base: str | None) -> Record:
-    """Return the record of a run like this one whose pretrained model is the export."""
-    kept = ("model.options.dtype", "model.options.ignore")  # the export's own files say the rest
+    """Rewrite a run's recorded config so that the task loads the export as its pretrained model."""
+    kept = ("model.options.dtype", "model.options.ignore")  # the export's files define all other options
     values = {key: x for key, x in record["config"].items() if key in kept or not key.startswith("model.options.")}
     values |= {"model.name": export if "://" in export else os.path.abspath(export), "model.revision": None}
     values |= {"model.base": base, "model.base_revision": None}
-    if hub.model_file(export, hub.ADAPTER_CONFIG) is None and values.get("lora.rank") is not None:  # it was merged
+    # A LoRA run whose export has no adapter file was exported with --merge.
+    if hub.model_file(export, hub.ADAPTER_CONFIG) is None and values.get("lora.rank") is not None:
         values = {key: x for key, x in values.items() if not key.startswith("lora.")}
         values["data"] = values["data"].partition(", ")[2]  # without the digest of the frozen base
     return {"config": values}

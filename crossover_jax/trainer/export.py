@@ -75,7 +75,9 @@ Record = dict[str, Any]
 BATCH = 256  # examples per forward pass: a single device may export what many devices trained
 # Numbers of weights up to which a model is evaluated by default.
 ALWAYS_EVALUATED = 10**7
-EVALUATED = 5 * 10**8  # if the run lacks its metrics; not a full fine-tuning, whose export must need little memory
+# This larger limit applies if the run has logged no metrics for the model. It does not apply to a fully fine-tuned
+# language model, whose export must need little memory.
+EVALUATED = 5 * 10**8
 
 
 class _Request(NamedTuple):
@@ -116,25 +118,25 @@ def export(
     Args:
       workdir: the run's folder, or gs://BUCKET/FOLDER.
       out: a new or empty folder. In a bucket, the export is complete when it has its README.md.
-      task: the run's, if it was passed to `train` or its file has moved. Without it the model is not evaluated, and
-        an `export` of its own is not called; a language model is written all the same.
-      algorithm: likewise; needed only if it has a `model` of its own.
+      task: the run's task, if it was passed to `train` or its file has moved. Without it, the model is not evaluated
+        and `Task.export` is not called. A language model is still written.
+      algorithm: the run's algorithm, in the same cases as `task`. Needed only if it defines its own `model`.
       step: a number, "best", or "last" for the newest undamaged checkpoint.
       workers: "mean", or the number of a worker.
       merge: whether to fold a LoRA adapter into its base.
       dtype: of the exported parameters, such as "bfloat16". None: as they were trained.
-      evaluate: "yes", "no", or "auto", with which a large model has the figures that the run has recorded.
+      evaluate: "yes", "no", or "auto", with which a large model has the metrics that the run has recorded.
       batch_norm: "recalibrate" the statistics for this model if that scores no worse, or "average" the workers'.
-      examples: how many training examples recalibrate them.
+      examples: how many training examples are used for recalibration.
       data_dir: where the run's data are now.
       base: where the model that the run began from is now: a folder, or OWNER/MODEL@COMMIT.
       roster: of running islands, whose mean is exported. `workdir` is then that of one of them.
       keys: the folder of these islands' keys.
-      plain_text: whether they have none.
+      plain_text: whether these islands communicate without TLS.
       no_user_code: import no Python code that the run names as its task or algorithm.
 
     Returns:
-      The held-out figures. `loss` is NaN if neither the run nor the export has evaluated this model.
+      The held-out metrics. `loss` is NaN if neither the run nor the export has evaluated this model.
 
     Raises:
       ValueError: for an impossible request.
@@ -205,11 +207,16 @@ def _make_island_gatherer(roster: str | None, keys: str | None, plain_text: bool
 def _export(
     workdir: RunPath, out: RunPath, record: Record, config: ml_collections.ConfigDict, request: _Request
 ) -> Figures:
-    """Read one model from a checkpoint, recalibrate and evaluate it as requested, and write it to `out`."""
+    """Read one model from a checkpoint, recalibrate and evaluate it as requested, and write it to `out`.
+
+    `record` is the checkpoint's JSON metadata. The card's metrics come from a new evaluation, or else from the row of
+    metrics.jsonl that the run logged at this step.
+    """
     task = stored_run.task_without_data(record, config, with_frozen=request.merge)
     stored = open_stored_models(workdir, record, config, task)
     row = row_at(workdir, record["step"])
     recalibrates = _should_recalibrate(record, config, task, stored, request)
+    # The logged metrics describe only the workers' mean with its original BatchNorm statistics.
     is_runs_model = request.worker is None and request.gather is None and not recalibrates
     metrics = mean_metrics(row) if is_runs_model else {}
     evaluates = _should_evaluate(config, task, stored, request.evaluate, has_figures=bool(metrics))
@@ -227,8 +234,10 @@ def _export(
     has_other_models = not is_replica and (stored.num_workers > 1 or not is_runs_model)
     computed = {}
     if held_out is not None and has_other_models and "eval/workers/loss" not in row:
-        computed = held_out.workers_row(stored)  # first, so that each has left the memory when the mean is read
+        # Evaluate the workers first, so that their models are freed before the mean is read.
+        computed = held_out.workers_row(stored)
     model = _read_model(stored, record, request)
+    # Recalibrate BatchNorm, and keep the new statistics only if they score no worse on the held-out data.
     statistics = _describe_kept_statistics(model, config, task, request.worker)
     if task is not None and recalibrates:
         if recalibrated := _recalibrate_batch_norm(model, task, stored.shapes.params, config, request.examples):
@@ -251,7 +260,7 @@ def _export(
             metrics = held_out.metrics(model)
         if not is_replica:
             computed = computed or workers_row([metrics])
-        del held_out  # with its frozen weights
+        del held_out  # frees its copy of the frozen weights
     distance = row.get("consensus_distance", math.nan) if is_replica else model.consensus_distance
     figures = make_figures(record["step"], metrics, row, computed, distance)
     if caveat := _describe_metrics_caveat(request, evaluates, bool(metrics)):
@@ -276,7 +285,8 @@ def _should_recalibrate(
         return False
     if _has_frozen_statistics(config):  # the weights were trained with them
         return False
-    if _is_mean_of_islands(record):  # they have averaged their statistics; each one's own data would give other ones
+    # Islands have averaged their statistics. Recalibrating on local data would give each island a different model.
+    if _is_mean_of_islands(record):
         return False
     if tasks.get_task_kind(config).is_user_code and (task is None or tasks.digests(task) != record["config"]["data"]):
         processes.say(
@@ -312,8 +322,10 @@ def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task |
 
 def _read_model(stored: StoredModels, record: Record, request: _Request) -> Model:
     """Read the requested model: one worker's, the workers' mean, or the mean of running islands."""
-    dtype = None if request.dtype is None or request.merge else jnp.dtype(request.dtype)  # a sum is rounded only once
+    # With --merge the cast comes later, so that the sum of base and adapter is rounded only once.
+    dtype = None if request.dtype is None or request.merge else jnp.dtype(request.dtype)
     if request.gather is None:
+        # Only an island's checkpoint has "clock". "mean_of" lists the islands that share the final average.
         if "clock" in record and not record.get("mean_of"):
             processes.say(
                 "WARNING: this is one island's own model, not the mean of all: it may be older than the run's."
@@ -325,10 +337,12 @@ def _read_model(stored: StoredModels, record: Record, request: _Request) -> Mode
 
 
 def _has_frozen_statistics(config: ml_collections.ConfigDict) -> bool:
+    """Return whether a built-in model was trained with frozen BatchNorm statistics."""
     return config.task is None and config.model.options.get("norm") == "frozen"
 
 
 def _is_mean_of_islands(record: Record) -> bool:
+    """Return whether a checkpoint holds the final average of several islands' models."""
     return len(record.get("mean_of") or ()) > 1
 
 
@@ -353,7 +367,7 @@ def _recalibrate_batch_norm(
     train_set = task.train_data
     examples = min(examples, len(train_set))
     recalibrate, most_rows = models.recalibrate, BATCH
-    if tasks.get_task_kind(config).is_user_code:  # whose examples may be of any size
+    if tasks.get_task_kind(config).is_user_code:  # a user's examples may be very large
         recalibrate, most_rows = task_statistics.recalibrate, min(BATCH, config.batch_size // config.num_workers)
     number = -(-examples // most_rows)
     size = examples // number
@@ -388,7 +402,8 @@ def _sample_eval_data(task: Task, config: ml_collections.ConfigDict, examples: i
 def _objection(task: Task, old: Row, new: Row) -> str | None:
     """Return why the recalibrated model's `new` metrics are worse than the `old`, or None if they are not.
 
-    Recalibration runs the model as in training. Dropout below a BatchNorm, for one, then adds to its variance.
+    Recalibration can do harm because it runs the model in training mode. For example, dropout before a BatchNorm layer
+    inflates the measured variance.
     """
     if task.scores is not None:
         old, new = (metrics and {**task.scores(metrics), **metrics} for metrics in (old, new))
@@ -403,6 +418,7 @@ def _objection(task: Task, old: Row, new: Row) -> str | None:
 
 
 def _metrics_if_finite(held_out: HeldOut, model: Model) -> Row:
+    """Evaluate a model on the held-out data, or return {} if its loss is not finite."""
     try:
         return held_out.metrics(model)
     except Diverged:

@@ -22,7 +22,7 @@ def load_model(folder: str | os.PathLike) -> Callable[[jax.typing.ArrayLike], ja
 
     Returns:
       A function of uint8 images `[batch, height, width, channels]`, which it normalizes as in training, or of bytes
-      `[batch, sequence]`. That of a classifier has the names of its classes as `classes`.
+      `[batch, sequence]`. For a classifier, its attribute `classes` lists the class names.
 
     Raises:
       ValueError: for a run, a damaged export, and the export of a user's task or of a language model for transformers.
@@ -37,6 +37,7 @@ def load_model(folder: str | os.PathLike) -> Callable[[jax.typing.ArrayLike], ja
         )
     if config.get("dataset.name") != "text":
         return prediction.Predictor(name)
+    # What remains is the byte-level decoder: rebuild its graph from the config, and load its weights.
     options = {key: value for key, value in exports.read_options(config).items() if key not in exports.DEVICE_OPTIONS}
     build = partial(models.build, "decoder", num_classes=256, image_shape=(), seed=0, **options)
     graphdef, *shapes = jax.eval_shape(build)

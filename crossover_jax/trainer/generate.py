@@ -1,4 +1,4 @@
-"""`crossover-jax generate`: a language model's answer to a prompt, printed as it is made."""
+"""`crossover-jax generate`: streams a language model's answer to a prompt."""
 
 import argparse
 import contextlib
@@ -31,7 +31,7 @@ from crossover_jax.trainer.task import Variables
 from crossover_jax.trainer.tasks import language
 from crossover_jax.trainer.tasks.variables import place, to_shape_dtype
 
-WEIGHTS_SHARE = 0.8  # of a device's pool; the rest is for the cache of keys and values
+WEIGHTS_SHARE = 0.8  # the fraction of device memory for weights; the rest is for the KV cache
 LESS_MEMORY = "--quantize=nf4 needs about a third of bfloat16's memory, and JAX_PLATFORMS=cpu takes the host's"
 
 # Fields of generation_config.json that do not change which tokens are chosen, or that a flag replaces.
@@ -68,7 +68,7 @@ def load(
 ) -> Loaded:
     """Load a language model from a run, a folder or the Hub, onto as few devices as hold it. Raises `ValueError`.
 
-    `quantize` is a format of the weights, or "none". By default an adapter's base has the one that it was trained on.
+    `quantize` is a quantization format, or "none". By default, an adapter's base model is quantized as in training.
     """
     dtype = dtype or language.default_dtype()
     root = run_path("MODEL", name)
@@ -114,20 +114,22 @@ def load(
 def _may_be_language_model(workdir: RunPath) -> bool:
     """Return whether a run may be of a language model, by its checkpoint's record and without importing its task.
 
-    Records before format 4 do not tell.
+    Checkpoints before format 4 do not record the kind of model, so they give True.
     """
     record, _ = checkpoints.try_newest_first(workdir, lambda step: checkpoints.read_record(workdir, step))
     return record is None or "model" not in record or "language" in record["model"]
 
 
 def _choose_quantization(option: str | None, as_trained: str | None) -> str | None:
+    """Return the format that --quantize asks for, or without that flag the one used in training."""
     return None if option == "none" else option or as_trained
 
 
 def shard_to_fit(shapes: Variables, devices: Sequence[jax.Device]) -> Variables:
-    """Shard the shapes over the fewest devices that have memory to spare, or else so that each needs least.
+    """Shard a model's shapes over the fewest devices that hold it with room for the KV cache.
 
-    Raises `ValueError`.
+    If no sharding leaves that room, take the one with the fewest bytes per device. Raises `ValueError` if even that
+    does not fit.
     """
     pool_bytes = memory.available_memory(devices[0]) or math.inf
     candidates = []
@@ -168,7 +170,7 @@ def prompt_ids(tokenizer: Tokenizer, prompt: str, *, system: str | None, is_chat
 
 def decode_incrementally(tokenizer: Tokenizer, prompt: Sequence[int], tokens: Iterable[int]) -> Iterator[str]:
     """Decode `tokens` as they arrive, and yield the text in whole characters, without the stop token."""
-    ids = list(prompt)  # a decoder may drop the space before its first token
+    ids = list(prompt)  # decoding without the prompt could drop the space before the first new token
     text = tokenizer.decode(ids, skip_special_tokens=True)
     shown = len(text)
     for token in tokens:
@@ -200,6 +202,7 @@ def resolve_sampling(generation: Mapping[str, Any], args: argparse.Namespace) ->
 
 
 def _check_flags(args: argparse.Namespace) -> None:
+    """Raise `ValueError` for conflicting flags, sampling settings out of range, or an undecodable prompt."""
     if args.raw and args.chat:
         raise ValueError("`--raw` and `--chat` exclude each other, got both.")
     require("max_new_tokens", args.max_new_tokens, args.max_new_tokens >= 1, "be at least 1")
@@ -222,6 +225,7 @@ def _check_flags(args: argparse.Namespace) -> None:
 
 
 def _print_answer(args: argparse.Namespace) -> None:
+    """Load the model, and stream its answer to the prompt to stdout."""
     _check_flags(args)
     model, source, is_chat = load(
         args.model,

@@ -14,16 +14,16 @@ class Step(NamedTuple):
     """A step that has just been dispatched; on an island, its exchange follows."""
 
     number: int  # steps that this run or island has made, this one included
-    metrics: dict[str, Any]  # of each worker, on the devices and perhaps not computed yet
+    metrics: dict[str, Any]  # per-worker device arrays, which may still be computing
     began: float  # `time.perf_counter()` before the step
 
 
-# What a step's hook returns to have a checkpoint written after that step. It must do so on all processes.
+# `on_step` returns this to request a checkpoint after the step. It must do so on all processes.
 SAVE = object()
 
 StepHook = Callable[[Step], object]
 MetricsHook = Callable[[Row], object]
-CheckpointHook = Callable[[int, RunPath], object]  # of the step and the folder
+CheckpointHook = Callable[[int, RunPath], object]  # called with the step number and the checkpoint's folder
 
 
 def pace(step: Step, seconds: float) -> None:

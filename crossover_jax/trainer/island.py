@@ -1,9 +1,14 @@
 """Train one island of a run: a separate process that exchanges segments with other islands in the background.
 
-The config is that of `train`, for `config.num_workers` islands, which gossip or with `diloco` take outer steps. Of
-`config.crossover`, they use cut, segments, wire, rounds and `local_steps`. Learning rate, evaluations and end follow
-the run's clock, the examples of all islands together. After a crash, the same command resumes from a peer's state, or
-without peers from its own checkpoint.
+The config is the same as for `train`, and `config.num_workers` is the number of islands. They gossip, or take outer
+steps with `diloco`. From `config.crossover` they use `cut`, `segments`, `wire`, `rounds` and `local_steps`.
+
+The run's clock counts the examples that all islands together have trained on. It drives the learning rate, the
+evaluations and the end of the run. The roster tells an island who its peers are. After a crash, the same command
+resumes from a peer's state, or from the island's own checkpoint if no peer is left.
+
+`run_island` is the main path: `set_up` builds the `IslandProgram` (the argument `made`), `starting_point` restores the
+state, `join` connects to the peers, and `train_from` runs the loop.
 """
 
 import contextlib
@@ -64,7 +69,8 @@ from crossover_jax.trainer.settings.stored import open_layout, read_stored_setti
 from crossover_jax.trainer.task import Task
 
 PyTree = Any
-AWAY = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)  # of a roster that may soon have room, or be back
+# Errors of the roster's file system that may be temporary: it is full or unreachable.
+AWAY = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)
 
 
 @changes.scope()
@@ -111,10 +117,10 @@ def train_island(
       patience: seconds after which an absent island counts as gone.
       timeout: seconds without progress after which a link has failed.
       wait: seconds to wait for a missing island. None: five times `patience`.
-      weight: multiplies what this island's data count for.
+      weight: a factor on the weight of this island's data in the global loss.
       local_batch_size: examples per step of this island. None: its part of `config.batch_size`.
       task: replaces the config's model and data: a `Task`, a function that returns one, or "FILE:FUNCTION".
-      devices: those to train on. None: all.
+      devices: the devices to train on. None: all.
       resume: how this run may differ from the one in `workdir`.
       profile: whether to record steps 10 to 15 in `workdir/profile`.
       wandb: a project of Weights & Biases that gets the metrics too.
@@ -128,8 +134,8 @@ def train_island(
       folder says that the run has ended, they are the state that this island has, and no rows.
 
     Raises:
-      islands.Mismatch: if the run's data have another meaning, or its model or version is another.
-      islands.NoState: if there is no state to start from, or the roster is away.
+      islands.Mismatch: if this island differs from the run in its model, version, or data format (such as classes).
+      islands.NoState: if there is no state to start from, or the roster is unreachable.
       islands.Superseded: if a newer process has taken the name. Other errors are those of `trainer.train`.
     """
     settings = settings_from(
@@ -145,7 +151,7 @@ def train_island(
     )
     settings = settings._replace(advertise=advertise, timeout=timeout, weight=weight, local_batch_size=local_batch_size)
     config = with_arguments(config, task=task)
-    prepare_gpus()  # in time unless the program has used JAX before
+    prepare_gpus()  # takes effect only if JAX has not started yet
     options = Options(resume, profile, wandb, on_step, on_metrics, on_checkpoint, should_stop)
     return run_island(config, workdir, settings, devices or jax.devices(), options)
 
@@ -161,7 +167,7 @@ def train(
     wandb: str | None = None,
     on_step: StepHook | None = None,
 ) -> TrainState:
-    """As `train_island`, with the island's own arguments as `settings`; returns only the last state."""
+    """Train one island like `train_island`, but from a `Settings` tuple, and return only the last state."""
     options = Options(resume, profile, wandb, on_step)
     state, _ = run_island(with_arguments(config), workdir, settings, devices or jax.devices(), options)
     return state
@@ -183,6 +189,7 @@ def run_island(
             record = island_joining.last_record(workdir)
             made = set_up(run, settings, record, cluster, devices)
             if isinstance(settings.roster, islands.through):
+                # Without a shared roster, also try the peer addresses that the checkpoint remembers.
                 known = islands.through(*settings.roster.addresses, *record.get("members", ()))
                 settings = settings._replace(roster=known)
             start, reference = starting_point(run, made, resume)
@@ -222,7 +229,7 @@ def run_island(
         if job.mean_of is None:
             continuation.warn_of_new_site_data(start)
             sites.begin()
-        else:  # it does not look for the others again
+        else:  # the final averaging is already done, so do not wait for the peers again
             continuation.warn_of_unused_changes(start, run.storage.root, tasks.get_task_kind(made.config))
             warn_if_missed_the_mean(record, settings.name)
         state = train_from(run, job, start)
@@ -235,8 +242,10 @@ def train_from(run: Run, job: IslandJob, start: Start) -> TrainState:
 
     Raises `Diverged` and, after SIGTERM or Ctrl-C, `Preempted`.
     """
-    with job.island.working():  # the first exchange of several hosts compiles, and newcomers must not give up meanwhile
-        state = job.wait(start.state, run.preemption.poll)  # before the loop: the run's length depends on who comes
+    # On several hosts the first exchange compiles. Mark the island as busy, so that joining peers do not time out.
+    with job.island.working():
+        # Wait for the peers before the loop is built, since the run's length depends on their data.
+        state = job.wait(start.state, run.preemption.poll)
     if job.sites.turn.is_waiting:
         raise run.preemption.error(f"ended by {run.preemption.cause} before its first step: the same command goes on.")
     position = job.position(start.step)
@@ -273,6 +282,7 @@ def set_up(
         check(settings)
         config = run.config
         if isinstance(settings.roster, islands.through) and settings.roster.addresses:
+            # With --join, the island adopts the settings of the run that it joins.
             seconds = max(2 * settings.patience, settings.wait)
             config = island_joining.config_of_run(
                 config, {} if may_change else record, settings.roster, settings.name, settings.tls, seconds
@@ -313,12 +323,13 @@ def starting_point(run: Run, made: IslandProgram, resume: Resume) -> tuple[Start
     shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=leaf.sharding), first)
     del first
     start = restore_island(run.storage.root, made.record, shapes, resume)
-    if start.clock is None:  # all are damaged
+    if start.clock is None:  # all checkpoints are damaged
         start = start._replace(state=made.init())
     return start, reference
 
 
 def make_island(made: IslandProgram, settings: Settings, state: TrainState, reference: PyTree = None) -> islands.Island:
+    """Create the `islands.Island` that exchanges this process's parameters with its peers."""
     return islands.Island(
         settings.roster,
         settings.name,

@@ -1,6 +1,9 @@
 """The parts of a training loop, for a mesh and for an island: step, evaluate, log, save.
 
 A row is one logged line of metrics.jsonl, and a record is a checkpoint's JSON metadata.
+
+`train.py` and `island.py` own the loops. Each calls `Loop.begin`, then `Loop.step` and `Loop.after_step` for every
+step, and finally `Loop.end`. A `Job` supplies what differs between the two.
 """
 
 import collections
@@ -45,8 +48,8 @@ from crossover_jax.trainer.task import Task
 class Position(NamedTuple):
     """Where a loop is, between two steps."""
 
-    step: int  # its own steps: rows and checkpoints follow them
-    progress: float  # global batches that the whole run has trained on: evaluations follow them
+    step: int  # this loop's own step count, which schedules logging and checkpoints
+    progress: float  # global batches that the whole run has trained on, which schedule evaluations
     is_last: bool
 
 
@@ -90,8 +93,9 @@ class _Stopping(Exception):
 class Loop:
     """A context that runs steps, evaluations, logging and checkpoints. All processes call every method.
 
-    `position` is that of the start. With `rewinds`, rows of later steps are dropped, because these steps come again.
-    With `traffic`, rows count the bytes sent, and `slow_steps` times the first steps. An island counts its own bytes.
+    `position` is where training starts. With `rewinds`, logged rows after that step are dropped, because those steps
+    will be repeated. With `traffic`, rows include the bytes sent, and `slow_steps` times the first steps to detect a
+    slow link. An island passes neither, and counts its own bytes.
     """
 
     def __init__(
@@ -116,7 +120,7 @@ class Loop:
         self._shown_progress = int(position.progress)
         self.history = History.from_json(start.history)
         self._has_evaluated = False
-        self._non_finite_keys: set[str] = set()  # of which the user has been told
+        self._non_finite_keys: set[str] = set()  # metrics that have already caused a warning
         self.window = Window(start.step, job.leaves, start.window)
         self._utilization = Utilization(job.task, config.batch_size // config.num_workers, config.micro_batches)
         self._save_timer = SaveTimer(60 * config.checkpoint.minutes)
@@ -125,8 +129,8 @@ class Loop:
         self._slow_steps = slow_steps
         self._refusals = RefusalWatch()
         self._instability = InstabilityWatch((self.history.before or {}).get("loss"))
-        self._checked_step: int | None = None  # at which the shared weights were last compared
-        self._repaired_state: TrainState | None = None  # of that step, if they differed or had outliers
+        self._checked_step: int | None = None  # the last step at which `_repair_state` ran
+        self._repaired_state: TrainState | None = None  # its result, if it changed anything
         self._sent_bytes = collections.Counter((start.window or {}).get("sent_bytes", {}))
         if traffic is not None and not self._sent_bytes:  # older checkpoints have no count
             self._sent_bytes.update(traffic.of_steps(0, start.step))
@@ -157,10 +161,9 @@ class Loop:
     def begin(self, state: TrainState) -> None:
         """Save the first state of a new run, or catch up on the evaluation that SIGTERM cut short."""
         if self._checkpoints is not None and self._checkpoints.last is None:
+            # Save before the first row is logged: metrics without a checkpoint cannot be matched to a config.
             with processes.busy_with("writing the first checkpoint"):
-                self._save(
-                    self._previous_position, state
-                )  # before the first row: metrics without a checkpoint match no config
+                self._save(self._previous_position, state)
                 self._checkpoints.wait()
         if self._is_evaluation_due:
             self.after_step(self._previous_position, self.latest(state))
@@ -169,9 +172,8 @@ class Loop:
             and self._previous_position.is_last
             and self._checkpoints.last != self._previous_position.step
         ):
-            self._save(
-                self._previous_position, state
-            )  # an island that has joined at the very end keeps what it was given
+            # An island that joins at the very end takes no step, but must save the state that it received.
+            self._save(self._previous_position, state)
 
     def latest(self, state: TrainState) -> TrainState:
         """Return the state to train on: `state`, or its replacement if `begin` or `after_step` has repaired it."""
@@ -239,12 +241,12 @@ class Loop:
 
         def stop_if_asked() -> None:
             preemption = self._run.preemption
-            # Several processes agree on `should_stop` by a collective, which must not meet those of the evaluation.
+            # With several processes, `poll` runs a collective, which must not interleave with the evaluation's.
             self._is_stopping = preemption.poll() if jax.process_count() == 1 else preemption.reached()
             if self._is_stopping:
                 raise _Stopping
 
-        self.window.read()  # an error of training names an earlier step than one of evaluation would
+        self.window.read()  # check the training metrics first, so that `Diverged` names the earliest bad step
         state = self._repair_state(position, state)
         try:
             with processes.busy_with("evaluating", is_routine=self._has_evaluated and not position.is_last):
@@ -276,7 +278,8 @@ class Loop:
                 self._sent_bytes.update(self._traffic.of_evaluation(is_last=position.is_last))
 
     def _maybe_log(self, position: Position, state: TrainState, scores: Row | None) -> None:
-        if self._is_evaluation_due:  # the next start writes this row, with its scores
+        """Log a row of metrics after an evaluation, or every `config.log_every` steps."""
+        if self._is_evaluation_due:  # the evaluation was interrupted; the resumed run will write this row
             return
         if scores is not None or is_due(position.step, self._run.config.log_every, self._previous_position.step):
             summary = self.window.close()
@@ -334,7 +337,8 @@ class Loop:
     def _has_time_for_best(self, saving_seconds: float) -> bool:
         """Whether the time budget for checkpoints allows an extra save of a new best model."""
         config = self._run.config
-        if config.checkpoint.every != BY_TIME or config.early_stopping is not None:  # whose result is the best model
+        # With early stopping, the best model is the run's result, so it is always saved.
+        if config.checkpoint.every != BY_TIME or config.early_stopping is not None:
             return True
         return self._save_timer.allows_extra_save(saving_seconds)
 
@@ -349,7 +353,7 @@ class Loop:
         with warn_on_write_error(METRICS):  # no checkpoint may be newer than its rows
             self.log.retry()
         self._run.storage.sync()
-        if self._checkpoints.last == position.step:  # an earlier start has saved it, and left its evaluation
+        if self._checkpoints.last == position.step:  # this step was saved before a resume, without its evaluation
             self._checkpoints.amend(position.step, progress, score=score, wins_tie=wins_tie)
         else:
             record = self._job.record(position) | progress | {"directory": os.getcwd()}  # for relative paths
@@ -402,7 +406,9 @@ def title(config: ml_collections.ConfigDict) -> str:
 
 
 def goodness(scores: Row, best: str | None = None) -> float:
-    """Return the metric that `Task.best` names, signed so that higher is better. None takes the built-in tasks'.
+    """Return the metric that selects the best model, signed so that higher is better.
+
+    `best` is `Task.best`. None selects the metric of the built-in tasks: bits per byte, or else accuracy.
 
     >>> goodness({"eval/mean/loss": 2.0, "eval/mean/f1": 0.5}, "-loss")
     -2.0

@@ -84,14 +84,14 @@ def preflight(
 ) -> dict[str, Any]:
     """Compile a run without training, and return its memory, traffic and the verdict `fits` as a dict.
 
-    Sizes are in bytes. Matrix operations count the body of a loop of unknown length once, so they omit most of a
+    Sizes are in bytes. The FLOP count includes the body of a loop of unknown length once, so it omits most of a
     language model's attention. For an island, the programs that synchronize and join are compiled too.
 
     Args:
-      config: as `train` takes it. Its open keys get the values that `train` would choose on these devices.
-      devices: real ones, or such as `hardware.compile_only.gpu_devices` describes.
+      config: as `train` takes it. Automatic settings get the values that `train` would choose on these devices.
+      devices: real devices, or compile-only ones such as those of `hardware.compile_only.gpu_devices`.
       exchange_only: compile one round of the exchange, and nothing else.
-      step_time: seconds; also count the cores that read a step's data in that time, and an island's period in steps.
+      step_time: seconds per step, to estimate the CPU cores for the input pipeline and an island's period in steps.
       island: the devices are those of one island. With `config.link`, also compute its period and the time to join.
       round_trip_ms: of an island's link. None: 100.
       host_memory_gib: of each host. None: only the devices decide the verdict.
@@ -109,7 +109,8 @@ def preflight(
     _require_positive("--storage_mb_per_s", "MB per second", storage_mb_per_s)
     config = with_arguments(config)
     link = _link_of_island(config, round_trip_ms, is_island=island)
-    if link is not None:  # islands themselves take no link: they adapt to it
+    # Islands adapt to their bandwidth and accept no `config.link`. Here it only serves to predict times.
+    if link is not None:
         config.link = None
     is_builtin = tasks.get_task_kind(config).has_named_data
     if step_time is not None and not is_builtin and link is None:
@@ -254,7 +255,8 @@ def cores_for_input(
     share = max(chips, config.inner.tensor) / len(devices)  # all chips along "tensor" need the same examples
     per_second = config.batch_size * share / step_time
     found = {"chips_per_host": chips, "examples_per_second": per_second, "examples_per_core_second": None, "cores": 1}
-    if dataset.mean and dataset.pad is None:  # images that are too large for memory
+    # Only image datasets have a `mean`. Those without `pad` are too large for memory, and are decoded on the fly.
+    if dataset.mean and dataset.pad is None:
         height, width, _ = dataset.image_shape
         per_core = images_per_core_second((height, width))
         found |= {"examples_per_core_second": per_core, "cores": math.ceil(per_second / per_core)}
@@ -275,6 +277,7 @@ def devices_of_flags() -> list[jax.Device]:
 
 
 def main(argv: list[str]) -> None:
+    """Run `crossover-jax preflight`, print its findings, and exit with code 2 if the run does not fit."""
     del argv
     try:
         # With --json, the standard output has nothing else.

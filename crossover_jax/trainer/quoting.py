@@ -4,9 +4,9 @@ import re
 import shlex
 from collections.abc import Sequence
 
-# Control characters, those that break or reverse a line, and what Python makes of a name's undecodable bytes.
+# Control characters, characters that break or reverse a line, and the surrogates that stand for undecodable bytes.
 ACTIVE = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-MARKUP = re.compile(r"[\\`*\[\]<>|$#&~]|(?<![^\W_])_|_(?![^\W_])")  # an underscore inside a word is none
+MARKUP = re.compile(r"[\\`*\[\]<>|$#&~]|(?<![^\W_])_|_(?![^\W_])")  # an underscore inside a word is not markup
 
 
 def one_line(name: str) -> str:

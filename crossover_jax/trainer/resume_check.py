@@ -1,4 +1,4 @@
-"""The check of `doctor` that needs the trainer: a run that resumes from a checkpoint ends as one that never stopped."""
+"""The `doctor` check that a resumed run ends with the same weights as an uninterrupted one."""
 
 import contextlib
 import os
@@ -16,7 +16,7 @@ from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.train import train
 
 NUM_STEPS, SAVED_STEP, WIDTH, ROWS = 4, 2, 16, 4
-TOLERANCE = 1e-4  # of the largest weight; GPUs may add in another order each time
+TOLERANCE = 1e-4  # relative to the largest weight; GPUs may sum in a different order each time
 
 
 def check(folder: str) -> Outcome:

@@ -29,7 +29,7 @@ from crossover_jax.trainer.reporting import report, tracking
 from crossover_jax.trainer.settings.checks import run_identity
 
 INTERRUPTED = 130  # the exit code after Ctrl-C
-# What a user can mend. Any other exception is a bug of ours, and shows its traceback on the terminal too.
+# Errors that a user can fix. Any other exception is a bug, and shows its traceback on the terminal too.
 MISTAKES = (
     ValueError,
     OSError,
@@ -43,7 +43,7 @@ MISTAKES = (
 
 
 class Options(NamedTuple):
-    """What a run is told besides its config. None of it changes a result."""
+    """A run's arguments besides its config. None of them changes a result."""
 
     resume: Resume = SAME
     profile: bool = False
@@ -55,7 +55,7 @@ class Options(NamedTuple):
 
 
 class Run:
-    """A run of this process, as a context: it notices SIGTERM, and holds the folder once `setting_up` has opened it."""
+    """A context that owns a run's resources: its signal handlers and, after `setting_up`, its locked folder."""
 
     storage: Storage
 
@@ -80,9 +80,9 @@ class Run:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        # Now, while the log can still reach a bucket.
+        # Log the error before closing the resources, while the log can still be uploaded to a bucket.
         if isinstance(error, Exception) and not isinstance(error, processes.Preempted):
-            log_traceback(error)  # also of `MISTAKES`: JAX's errors and our bugs may be `ValueError`s too
+            log_traceback(error)  # also for `MISTAKES`, since JAX's errors and our bugs may be `ValueError`s
         if isinstance(error, Exception):
             LOG.error(for_terminal(str(error)))
         self._resources.close()
@@ -95,7 +95,8 @@ class Run:
     def setting_up(self, workdir: str | os.PathLike, identity: Mapping[str, Any] | None = None) -> Iterator[None]:
         """Open and lock the folder for a block that sets the run up. SIGTERM ends it with `Preempted`.
 
-        All processes must agree on config, code, versions and `identity`: now, not after minutes of reading data.
+        All processes must agree on config, code, versions and `identity`. That is checked first, so that a mismatch
+        does not show only after minutes of reading data.
         """
         began = time.perf_counter()
         is_saved = self.config.checkpoint.every is not None
@@ -108,7 +109,8 @@ class Run:
                 self.storage = open_storage(workdir)
                 self.at_end(self.storage.close)
                 processes.log_to(self.storage.local)
-            # Apart, since it may wait for a lock: Gloo gives up on a process that is late for its first message.
+            # Locking may block, so it gets a second agreement: Gloo gives up on a process that is late for its first
+            # message.
             with processes.agreement():
                 if processes.is_first():
                     self.storage.lock()
@@ -125,6 +127,7 @@ class Run:
         self.setup_seconds = time.perf_counter() - began
 
     def _require_same_checkpoints(self) -> None:
+        """Raise if the processes see different checkpoints, or if some exist although saving is turned off."""
         with processes.agreement() as fields:
             saved = checkpoints.steps(self.storage.root)
             fields["the list of checkpoints in the shared `workdir`"] = saved
@@ -145,8 +148,8 @@ def as_command(
 ) -> Iterator[None]:
     """Wrap a training command, turning its exceptions into error messages and exit codes.
 
-    `MISTAKES` and `mistakes` are reported in one sentence (--verbosity=1 adds the traceback). After `Preempted` and
-    the `passing` errors, the same command may be started again; they end the process with `passing_code`.
+    `MISTAKES` and `mistakes` are user errors, which are reported in one sentence (--verbosity=1 adds the traceback).
+    `Preempted` and the `passing` errors are transient: they exit with `passing_code`, and the command may be rerun.
     """
     processes.choose_platform()
     if not flags.FLAGS["verbosity"].present:
@@ -157,9 +160,10 @@ def as_command(
             yield
     except (processes.Preempted, *passing) as error:
         processes.show(str(error))
-        if isinstance(error, KeyboardInterrupt):  # no launcher may start it again
+        if isinstance(error, KeyboardInterrupt):  # launchers must not restart a run after Ctrl-C
             passing_code = INTERRUPTED
-        if error.__cause__ is not None:  # only this process has seen it, and a regular exit would wait for all
+        # An error with a cause was raised only in this process, and a regular exit would wait for all the others.
+        if error.__cause__ is not None:
             processes.leave(passing_code)
         sys.exit(passing_code)
     except (*MISTAKES, *mistakes) as error:

@@ -22,13 +22,14 @@ class Variables(NamedTuple):
 
 
 class Loss(NamedTuple):
-    """The loss of a batch before any mean, so that the trainer can weigh examples and leave out those that pad."""
+    """The unreduced loss of a batch, so that the trainer can weight examples and mask out padding."""
 
     value: jax.Array  # `[examples]`, or `[examples, ...]` for several terms of each, such as tokens
     weight: jax.Array | None = None  # of each term, 0 for one that does not count; None: all count alike
     metrics: Mapping[str, jax.Array] | None = None  # each of the shape of `value`; reported as weighted means
-    # The new `Variables.state`; None: unchanged. A loss that also changes parameters, as by clipping, gives `Variables`
-    # of the changed ones and the state. The optimizer's step is then added to these.
+    # The new `Variables.state`, or None if it is unchanged. A loss that also changes parameters, as by weight clipping,
+    # returns `Variables` with the changed parameters and the state. The optimizer's update is added to those
+    # parameters.
     state: PyTree = None
 
 
@@ -38,7 +39,7 @@ class LossFunction(Protocol):
 
         `key` differs between workers and steps in training, and is the same in every evaluation.
 
-        An array is `Loss.value`. Collectives over the axis "worker" reach all workers in training.
+        A bare array is taken as `Loss.value`. Collectives over the axis "worker" reach all workers in training.
         """
 
 
@@ -54,21 +55,24 @@ class Trained(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Task:
-    """A model, its loss and its data, for `crossover-jax train --task=FILE:FUNCTION`. The first four are needed.
+    """A model, its loss and its data, for `crossover-jax train --task=FILE:FUNCTION`.
+
+    `init`, `loss`, `train_data` and `eval_data` are required.
 
     Attributes:
-      init: makes the first parameters, or `Variables` with parameters and state, from a random key. It is traced.
+      init: makes the initial parameters, or `Variables` with parameters and state, from a random key. It is traced.
       loss: `loss(variables, batch, key=key, train=train)`. A batch is its examples stacked along a new first axis.
       train_data: columns with one row per example (a dict, tuple or dataclass of arrays, a data frame); anything with
         `len` and indexing, such as a data set of grain, Hugging Face or torch; or a stream: an iterable, or a function
         that yields examples, from number `start` on if it has that argument. All examples must have the same shapes.
-      eval_data: held-out data of any such kind. They must end.
+      eval_data: held-out data in any of the same forms. A stream must be finite.
       preprocess: `preprocess(example, rng)` makes arrays of an example, on the host. `rng` is a
         `numpy.random.Generator` for augmentation, the same again after a resume; it is None in evaluation.
       pretrained: `Variables` whose leaves replace those that `init` makes under the same names. Others may be missing,
         such as a new head. A leaf is an array, or anything with `shape`, `dtype` and indexing by slices: each process
         reads only what its devices hold.
-      frozen: such leaves that are never trained, sent or saved, as the base model of LoRA. A device holds them once.
+      frozen: leaves as in `pretrained` that are never trained, sent or saved, such as the base model of LoRA. Each
+        device holds one copy.
       frozen_digest: identifies `frozen` in checkpoints. None: a digest of all its bytes.
       specs: how a worker of several devices shards `params` and `frozen`: `Variables` of PartitionSpecs over the axes
         "fsdp" (or "data", "dp") and "tensor" (or "model", "tp"). None: large leaves are sharded over "fsdp".
@@ -78,14 +82,14 @@ class Task:
         evaluation neither splits nor pads the batches of `config.eval_batch_size`. None: read from the loss's trace.
       writes_params: whether the loss returns changed parameters, by which even the workers of AllReduce come to differ.
         The trainer reads it from the loss's trace.
-      roles: what parameters are to Muon and weight decay, as `overrides` of `weight_roles`. None: by their use.
+      roles: how Muon and weight decay treat each parameter, as `overrides` of `weight_roles`. None: inferred from use.
       mean_weight: the mean over `train_data` of an example's summed `Loss.weight`. Each worker divides its summed loss
         by this constant times its examples, so the mean gradient weighs all terms alike. None: estimated from a sample.
       unit: what `Loss.weight` counts, such as "token"; rows then have `tokens_per_second`.
-      scores: further figures for an evaluation's row, such as a perplexity, from its mean loss and metrics by name.
-      best: the metric or score that is highest for the best checkpoint, or after a minus the one that is lowest.
+      scores: further metrics for an evaluation's row, such as a perplexity, from its mean loss and metrics by name.
+      best: the metric or score that selects the best checkpoint. Higher is better; with a leading "-", lower is.
       classes: the names of the model's outputs, in order. Islands with other ones refuse each other.
-      label: the name of an example's class, or its place in a tuple, by which `config.dataset.partition` splits.
+      label: the name of an example's class, or its index in a tuple, by which `config.dataset.partition` splits.
       export: writes the files of `crossover-jax export`. None: the variables as an orbax checkpoint, and a model card.
     """
 

@@ -1,4 +1,9 @@
-"""Train a model by AllReduce-SGD, SGP, Crossover-SGD or a related algorithm, on a mesh or simulated on one device."""
+"""Train a model by AllReduce-SGD, SGP, Crossover-SGD or a related algorithm, on a mesh or simulated on one device.
+
+`train` is the main path: `settle_config` chooses the automatic settings, `set_up` compiles a `MeshJob`,
+`starting_point` restores or initializes the state, and `train_from` runs the loop. A row is one line of metrics.jsonl,
+and a record is a checkpoint's JSON metadata.
+"""
 
 import contextlib
 import dataclasses
@@ -105,7 +110,7 @@ def train(
       task: replaces the config's model and data: a `Task`, a function that returns one, or "FILE:FUNCTION".
       algorithm: replaces the config's: one of ours by its name, "FILE:FUNCTION", or a function that takes the optimizer
         and any of `num_workers`, `params` and `specs`, and returns a `crossover_jax.Algorithm`.
-      devices: those to train on. None: all.
+      devices: the devices to train on. None: all.
       resume: how this run may differ from the one in `workdir`.
       profile: whether to record steps 10 to 15 in `workdir/profile`.
       wandb: a project of Weights & Biases that gets the metrics too.
@@ -124,7 +129,7 @@ def train(
       Preempted: after a signal to end or `should_stop`, once the state is saved.
       NotSaved, report.Unwritten, BucketError: if the results would be lost.
     """
-    prepare_gpus()  # in time unless the program has used JAX before
+    prepare_gpus()  # takes effect only if JAX has not started yet
     devices = own_devices() if devices is None else devices
     config = with_arguments(config, task=task, algorithm=algorithm)
     options = Options(resume, profile, wandb, on_step, on_metrics, on_checkpoint, should_stop)
@@ -161,6 +166,7 @@ def train(
                 period=run.config.period,
                 seed=run.config.seed,
             )
+        # This loop repeats only after a divergence, to roll back to the last checkpoint.
         while True:
             job.rollbacks = max(job.rollbacks, start.rollbacks)
             try:
@@ -205,7 +211,8 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
         loop.log.end()
         loop.end()
     record_outcome(run.storage.local, FINISHED, job.task.best)
-    # Empty on the other processes if the run had already ended; without evaluation if `steps` was lowered to its end.
+    # If the run had already ended, only the first process has rows. The last row has no evaluation if `steps` was
+    # lowered to the step that the run had reached.
     rows = loop.log.rows
     if rows and "eval/mean/loss" in rows[-1]:
         seconds = {"set-up": run.setup_seconds, **loop.window.seconds}
@@ -221,16 +228,16 @@ class MeshJob:
     config: ConfigDict
     workers: Workers
     program: Program
-    frozen: PyTree  # the task's, on the devices
+    frozen: PyTree  # the task's frozen weights, on the devices
     step: jax.stages.Compiled
     evaluator: Evaluator
-    learning_rate: Callable[[np.int32], jax.Array] | None  # of the update after so many steps; None: not known
+    learning_rate: Callable[[np.int32], jax.Array] | None  # the schedule, by completed steps; None if unknown
     num_steps: int
     wire_bytes: float  # that a worker sends per step
     traffic: Traffic
     provenance: dict[str, Any]  # versions, and digests of what the settings produced
     partition: Partition | None = None  # None: the workers are IID
-    rollbacks: int = 0  # so far; each draws another order of the data
+    rollbacks: int = 0  # each rollback reshuffles the data
 
     @property
     def task(self) -> Task:
@@ -271,7 +278,7 @@ class MeshJob:
     def row(self, position: Position, summary: Summary) -> Row:
         """Build one row of `metrics.jsonl` from training metrics, throughput and sent bytes.
 
-        Loss and metrics are means over the workers and the row's steps; the learning rate is that of its last.
+        Loss and metrics are means over the workers and the row's steps; the learning rate is the last step's.
         """
         config = self.config
         with jax.transfer_guard("allow"):
@@ -347,7 +354,7 @@ def set_up(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
         single_replica.check_algorithm(as_json(config), program.algorithm)
         report_settings(config, task, program.shapes.params, num_steps=num_steps, is_island=False)
         schedule = applied_schedule(config, program.shapes.params, num_steps)
-        train_batches(config, task.train_data, program.batch_part).close()  # refuses a batch that cannot be made
+        train_batches(config, task.train_data, program.batch_part).close()  # raises now if no batch can be built
         fields |= fingerprint(config, program) | {"data": tasks.digests(task)}
         if (partition := make_partition(config, task)) is not None:
             fields["the partition of the data"] = partition.digest
@@ -429,7 +436,7 @@ def drawing_curves(run: Run, rows: list[Row]) -> Iterator[None]:
                     curves.draw_curves(
                         rows, run.storage.local / "curves.png", title(run.config), run.config.num_workers > 1
                     )
-            except Exception as error:  # no picture is worth a run's results
+            except Exception as error:  # a failed plot must not cost the run its results
                 processes.say(f"WARNING: curves.png could not be drawn: {error!r}")
 
 

@@ -1,4 +1,8 @@
-"""A user's task or algorithm: finds it by its name in a config, and says where in the user's code an error arose."""
+"""Loads a user's task or algorithm by its name in a config, and locates errors in the user's code.
+
+A name is FILE:FUNCTION or MODULE:FUNCTION. An object that cannot be imported, such as a lambda, has a name in angle
+brackets.
+"""
 
 import contextlib
 import dis
@@ -24,12 +28,12 @@ LIBRARIES = (
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
     "<",
 )
-FORBIDDEN = "<forbidden "  # begins the name of code that must not be imported, which is then as if no file had it
-MOST_ITEMS = 16  # of a list or an array in a name; longer ones are data
+FORBIDDEN = "<forbidden "  # the prefix for names of code that --no_user_code forbids to import
+MOST_ITEMS = 16  # longer lists and arrays count as data, and are left out of an object's name
 
 
 class Unavailable(ValueError):
-    """A run was given an object in Python, which no file has."""
+    """A run's user code cannot be loaded: it was passed as a Python object, or importing it is forbidden."""
 
 
 class ObjectName(str):
@@ -50,7 +54,7 @@ class ObjectName(str):
         return name
 
     def __deepcopy__(self, memo: dict) -> "ObjectName":
-        return self  # a task holds its data
+        return self  # copying a task would copy its data too
 
     def __reduce__(self) -> tuple[type, tuple[str]]:
         return str, (str(self),)
@@ -64,7 +68,7 @@ def with_objects(
     with config.unlocked():
         for key, value in {"task": task, "algorithm": algorithm, "optimizer": optimizer}.items():
             if value is not None:
-                del config[key]  # over a string, an assignment would store a plain one
+                del config[key]  # otherwise the assignment would convert an `ObjectName` to a plain `str`
                 config[key] = name_for(value, key)
     return config
 
@@ -73,9 +77,8 @@ def name_for(value: Any, key: str) -> str:
     """Return the string that represents an object, a path or a name under `key` in a config."""
     if isinstance(value, str | os.PathLike):
         return os.fspath(value)
-    return ObjectName(
-        value, _describe_object(value, with_variables=key != "task")
-    )  # those of a task are mostly its data
+    # The variables that a task closes over are mostly its data, so they stay out of its name.
+    return ObjectName(value, _describe_object(value, with_variables=key != "task"))
 
 
 def without_arguments(name: str) -> str:
@@ -176,7 +179,7 @@ def _describe_object(target: Any, *, with_variables: bool = False) -> str:
     name = getattr(function, "__name__", type(function).__name__)
     module = sys.modules.get(getattr(target, "__module__", ""))
     file = getattr(module, "__file__", None)
-    # Loading a script could start its training again.
+    # A function of `__main__` counts as not importable, since importing the script could start its training again.
     if module is None or file is None or module.__name__ == "__main__" or getattr(module, name, None) is not target:
         texts = {label: _format_value(value) for label, value in _bound_values(target, with_variables).items()}
         arguments = ", ".join(f"{label}={text}" for label, text in sorted(texts.items()) if text is not None)
@@ -195,7 +198,7 @@ def _bound_values(target: Any, with_variables: bool) -> dict[str, Any]:
         return {}
     if not inspect.isfunction(target):
         return dict(getattr(getattr(target, "__self__", target), "__dict__", {}))
-    if target.__code__.co_filename.startswith(LIBRARIES[:-1]):  # whose defaults may change with its version
+    if target.__code__.co_filename.startswith(LIBRARIES[:-1]):  # a library's defaults may change with its version
         return {}
     variables = inspect.getclosurevars(target)
     parameters = inspect.signature(target).parameters.values()
@@ -249,5 +252,6 @@ def run_file(path: pathlib.Path, key: str) -> ModuleType:
 
 
 def add_to_path(folder: str) -> None:
+    """Append a folder to `sys.path`, unless it is there already."""
     if folder not in sys.path:
         sys.path.append(folder)

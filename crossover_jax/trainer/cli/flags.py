@@ -61,7 +61,8 @@ def parse_flags(argv: Sequence[str], command: Command | None = None) -> list[str
             exit_after_help(command, words)
     names = [f"--{negation}{name}" for name in flags.FLAGS for negation in ("", "no")]
     rest = parsing.parse_flags([program, *normalize_spelling(words, names)])
-    if DRY_RUN.value and command not in (None, training.TRAIN):  # after a mere warning, an island would train
+    # This must be an error: after a mere warning, an island would start training.
+    if DRY_RUN.value and command not in (None, training.TRAIN):
         sys.exit("error: --dry_run must be given to `train`; `preflight --island` checks the settings of an island.")
     for flag, reason in _find_ignored_flags(command):
         print(f"WARNING: {flag} has no effect: {reason}.", file=sys.stderr)

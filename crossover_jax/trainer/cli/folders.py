@@ -1,4 +1,4 @@
-"""Removes the new folder of a command that is refused before its run begins."""
+"""Removes the folders that a command has created, if it fails with a user error before training begins."""
 
 import contextlib
 import fcntl

@@ -52,10 +52,10 @@ def main(
 ) -> None:
     """Run `crossover-jax island` with the parsed flags. `transport` makes a replacement for TCP."""
     del argv
-    # The training loop and the network thread share one interpreter. By default, a thread that waits for it asks every
-    # 5 ms, which would be a twelfth of a step of 60 ms.
+    # The training loop and the network thread share the GIL. By default, a waiting thread requests it after 5 ms, which
+    # would be a twelfth of a 60 ms step.
     sys.setswitchinterval(5e-4)
-    # An island that has the run's state may start later, so `NoState` passes.
+    # `NoState` is transient, because a peer that has the run's state may start later.
     with as_command(mistakes=(islands.Superseded,), passing=(islands.NoState,)):
         settings = settings_of_flags()
         if transport is not None:

@@ -48,6 +48,7 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
     flags.FLAGS.config = config.lock()
     _config_name = pathlib.Path(name.partition(":")[0]).stem
     if "allow_config_change" in flags.FLAGS:
+        # Translate the names in --allow_config_change, including those of older releases, to current config keys.
         resizes = is_old and flags.FLAGS.resume_workers is not None
         allowed = [_find_allowed_key(name, source, config) for name in flags.FLAGS.allow_config_change]
         flags.FLAGS.allow_config_change = old_flags.todays_changes(allowed, resizes_old_config=resizes)
@@ -79,6 +80,7 @@ def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]
     left = list(words)
     while left:
         word = left.pop(0)
+        # First, the plain flags that stand for config keys, such as --lr.
         short = re.fullmatch(r"--?([\w-]+)(?:=(.*))?", word, re.DOTALL)
         if short is not None and (name := "--" + short[1].replace("-", "_")) in PLAIN_FLAGS:
             value = short[2]
@@ -88,6 +90,7 @@ def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]
                 raise flags.Error(f"{name} must have a value, as in {name}=VALUE.")
             overrides.append((name, Word(value)))
             continue
+        # Then --config, --config.KEY and --noconfig.KEY. The last form needs a key, and takes no value.
         found = re.fullmatch(r"--?(no)?config(?:\.([^=]+))?(?:=(.*))?", word, re.DOTALL)
         if found is None or (found[1] and (found[2] is None or found[3] is not None)):
             others.append(word)

@@ -12,7 +12,10 @@ from crossover_jax.trainer.sweep.plan import PLAN, read_sweep
 
 
 def run(args: argparse.Namespace) -> str:
-    """Write the report and return its path, for a sweep below its table. Raises `ValueError` and `OSError`."""
+    """Write the report, and return the text to print: its path, preceded by the results table for a sweep.
+
+    Raises `ValueError` and `OSError`.
+    """
     sweeps = [pathlib.Path(name) for name in args.workdirs if os.path.isfile(os.path.join(name, PLAN))]
     if not sweeps:
         return report_page.run(args)

@@ -1,4 +1,7 @@
-"""`crossover-jax sweep`."""
+"""`crossover-jax sweep`: plans a grid of runs, then trains them or prints their commands.
+
+An arm is one combination of settings, and a cell is one run of an arm.
+"""
 
 import argparse
 import contextlib
@@ -66,7 +69,7 @@ def _build_grid(args: argparse.Namespace, base: str | None, overrides: Overrides
     plan = (read_pending(workdir) or read_sweep(workdir)).plan
     grid = reconstruct_grid(plan)
     add_flags(grid, args, base, overrides)
-    if grid.num_seeds is not None:  # the stored seeds count
+    if grid.num_seeds is not None:  # keep the stored seeds, and add new ones up to the requested number
         first = max(plan.seeds) + 1
         seeds = itertools.islice(
             itertools.chain(plan.seeds, itertools.count(first)), min(grid.num_seeds, MAX_CELLS + 1)
@@ -85,7 +88,7 @@ def _stored_sweep(workdir: pathlib.Path) -> Sweep | None:
 def _print_commands(sweep: Sweep) -> int:
     """Store the plan, and print the `train` command of each run that has no result yet.
 
-    Results that the report shows stay there until the printed cells can replace them.
+    If the new plan would drop results from the report, it is stored as pending until the printed runs have ended.
     """
     cells = sweep.missing_cells()
     stored = _stored_sweep(sweep.workdir)

@@ -49,7 +49,7 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
     """Run `crossover-jax train` with the parsed flags."""
     del argv
     config = flags.CONFIG.value
-    can_resume = config.checkpoint.every is not None  # otherwise no launcher may start it again
+    can_resume = config.checkpoint.every is not None  # launchers must not restart a run without checkpoints
     with as_command(passing_code=processes.PREEMPTED if can_resume else 128 + signal.SIGTERM):
         workdir = flags.WORKDIR.value
         resume = Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value)
@@ -60,7 +60,7 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
             print(text if processes.is_first() else "", end="")
             return
         new_folders = missing_folders(pathlib.Path("runs") if workdir is None else workdir)
-        if workdir is None or new_folders:  # a stored run may keep a value that is refused today
+        if workdir is None or new_folders:  # check only new runs: an older run may have a value that is now invalid
             check_values(config)
         if workdir is None:
             tasks.require_outside_data(config, "runs")

@@ -1,4 +1,8 @@
-"""Detects that a run has ended before this island joins, from the roster's folder and the checkpoint."""
+"""Detects that a run has ended before this island joins, from the roster's folder and the checkpoint.
+
+The roster's folder is shared by all islands, and holds the marker files "begun" and "ended". `total` is the run's
+length in examples. `start.clock` has the checkpoint's example counts, and is None without a checkpoint.
+"""
 
 import contextlib
 import os
@@ -10,7 +14,7 @@ from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.islands.settings import Settings
 from crossover_jax.trainer.processes.log import log_traceback
 
-ENDED = "ended"  # file in the roster's directory: the clock at which the run has ended
+ENDED = "ended"  # this file holds the number of examples at which the run ended
 
 
 def has_nothing_left(workdir: os.PathLike, total: int, settings: Settings, start: Start) -> bool:
@@ -50,7 +54,7 @@ def mark_ended(roster: islands.Roster, total: int) -> None:
     if isinstance(roster, islands.directory) and processes.is_first():
         try:
             (roster.path / ENDED).write_text(str(total))
-        except Exception as error:  # the roster may be away, and buckets have errors of their own
+        except Exception as error:  # the folder may be unreachable, and buckets raise their own error types
             log_traceback(error)
             processes.say(
                 f"WARNING: the end of the run could not be marked in {roster.path} ({error}). An island that starts "
@@ -60,6 +64,6 @@ def mark_ended(roster: islands.Roster, total: int) -> None:
 
 def has_begun(roster: islands.Roster) -> bool:
     """Return whether training has begun according to the roster's folder, or True if that is unknown."""
-    with contextlib.suppress(Exception):  # the directory is away
+    with contextlib.suppress(Exception):  # the folder is unreachable
         return not isinstance(roster, islands.directory) or (roster.path / "begun").exists()
     return True

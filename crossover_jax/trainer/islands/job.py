@@ -1,4 +1,8 @@
-"""Runs one island's training steps and exchanges, and builds its metrics and checkpoint metadata."""
+"""Runs one island's training steps and exchanges, and builds its metrics and checkpoint metadata.
+
+The clock counts the examples that all islands together have trained on. `sites.turn` is the plan for the next step,
+which includes the run's length and whether to wait for peers. `made` holds the compiled step and the data.
+"""
 
 import contextlib
 import time
@@ -32,11 +36,11 @@ from crossover_jax.trainer.settings.checks import device_counts, versions
 
 PyTree = Any
 POLL = 0.05  # seconds between two looks at the peers while an island waits
-IDLE_EXCHANGE = 5.0  # and between two exchanges then, unless a newcomer needs the state
+IDLE_EXCHANGE = 5.0  # seconds between exchanges while waiting, unless a joining peer needs the state
 
 
 class IslandJob:
-    """An island's `loop.Job`. `record` is that of the checkpoint that it resumes, or empty."""
+    """The `loop.Job` of an island. `record` is the metadata of the checkpoint that it resumes, or empty."""
 
     def __init__(
         self, made: IslandProgram, settings: Settings, island: islands.Island, sites: Sites, record: Mapping[str, Any]
@@ -53,11 +57,12 @@ class IslandJob:
         self._criteria = make_criteria(made.config, self.task, made.program.shapes.model_state, is_island=True)
         self._sent_before = record.get("sent_bytes", {})
         self._state_bytes = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(made.program.shapes))
-        if "algorithm" in made.exchange:  # φ and its momentum
+        if "algorithm" in made.exchange:  # only DiLoCo has this key; it also saves slow weights and outer momentum
             leaves = filter(travels, jax.tree.leaves(made.program.shapes.params))
             self._state_bytes += 2 * sum(leaf.size * np.dtype(widened(leaf.dtype)).itemsize for leaf in leaves)
         self._last: Step | None = None
-        self._seconds: list[tuple[float, float]] = []  # per step since the last row: in all, and of its exchange
+        # For each step since the last logged row: (total seconds, seconds in the exchange).
+        self._seconds: list[tuple[float, float]] = []
 
     @property
     def num_steps(self) -> int:
@@ -87,7 +92,7 @@ class IslandJob:
                     yield next(batches)
 
     def wait(self, state: TrainState, is_stopping: Callable[[], bool]) -> TrainState:
-        """Go on exchanging, without a step, until the awaited islands are there or given up, or `is_stopping()`."""
+        """Keep exchanging without training while this island must wait for peers, or until `is_stopping()`."""
         due = time.monotonic()
         while self.sites.turn.is_waiting and not is_stopping():
             if processes.any_process(self.island.is_asked or time.monotonic() >= due):
@@ -130,10 +135,10 @@ class IslandJob:
         return state, metrics
 
     def exchange(self, state: TrainState) -> TrainState:
-        """Wait for the step, add what has arrived from peers, and offer them the result."""
+        """Wait for the step to finish, mix in the parameters received from peers, and offer them the result."""
         assert self._last is not None
-        # What arrives during the step must be added after it. A loop that ran ahead of its devices would add it steps
-        # later, offer only some of its steps, and count examples that are not trained yet.
+        # Messages that arrive during a step must be applied right after it. With asynchronous dispatch, the loop would
+        # apply them several steps late, publish only some of its steps, and count examples before training on them.
         jax.block_until_ready(state.params)
         if self.sites.turn.pause:
             time.sleep(self.sites.turn.pause)
@@ -217,7 +222,8 @@ class IslandJob:
         return self.island.outer_state()
 
     def _log_step(self, path: str, metrics: Metrics) -> None:
-        loss = float(np.mean(processes.fetch(metrics["loss"])))  # a program of all hosts, so all of them run it
+        """Append the last step's time, clock, durations and loss to the --step_log file."""
+        loss = float(np.mean(processes.fetch(metrics["loss"])))  # a collective, so all hosts must run it
         if processes.is_first():
             whole, exchange = self._seconds[-1]
             with warn_on_write_error("--step_log"), open(path, "a") as file:

@@ -28,6 +28,7 @@ def last_record(workdir: str | os.PathLike) -> dict[str, Any]:
     for step in reversed(checkpoints.steps(root)):
         with contextlib.suppress(ValueError, checkpoints.Damaged):
             record = checkpoints.read_record(root, step)
+            # Only an island's checkpoint has "clock".
             return record if "clock" in record else {}
     return {}
 
@@ -50,7 +51,7 @@ def config_of_run(
         key in known or key.startswith("model.options.") for key in run_settings
     ):
         raise ValueError("`--join` must name an island of `crossover-jax island` of this version, got another program.")
-    if run_settings.get("algorithm") not in ALGORITHMS:  # any other may name a file to run
+    if run_settings.get("algorithm") not in ALGORITHMS:  # any other value could name a file of code to run
         raise ValueError("`--join` must name an island whose algorithm is 'crossover' or 'diloco', got another.")
     return adopt_run_settings(own, run_settings)
 

@@ -1,7 +1,8 @@
-"""By how much an island's optimizer shrinks its gradients.
+"""Estimates the factor by which clipping and the optimizer scale an island's gradients down.
 
-Adam and clipping make a site with large gradients step no further than one with small ones. Sites would settle near
-the median of their optima, not where their gradients cancel. An island's weight is multiplied by this factor instead.
+With Adam or clipping, a site (the islands that share a dataset) with large gradients steps no further than a site with
+small ones. Training would then converge near the median of the sites' optima, and not where their gradients cancel. To
+compensate, an island's averaging weight is multiplied by this factor.
 """
 
 import math
@@ -19,7 +20,7 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.optimizers import optimizer_definition
 
 PyTree = Any
-DECAY = 0.9  # of the mean gradient norm
+DECAY = 0.9  # of the moving average of the gradient norm
 
 
 class Normalization:
@@ -47,7 +48,7 @@ class Normalization:
         All processes must call this.
         """
         norm = float(np.mean(processes.fetch(gradient_norm)))
-        if not math.isfinite(norm):  # the step was left out
+        if not math.isfinite(norm):  # the optimizer has skipped this step
             return
         self._norm = norm if self._norm is None else DECAY * self._norm + (1 - DECAY) * norm
         factor = max(1.0, self._norm / self._clip_norm)
@@ -69,6 +70,7 @@ def _denominator(moments: Any, b2: float, num_islands: int) -> jax.Array:
     """Compute the norm of Adam's denominator, the root of its bias-corrected second moment."""
     squares = [jnp.sum(jnp.real(nu), dtype=jnp.float32) for nu in jax.tree.leaves(moments.nu)]
     total = sum(squares)
+    # Gossip Adam keeps the signal part of the second moment, and divides the noise part by the number of islands.
     if isinstance(moments, ScaleByGossipAdamState):
         leaves = jax.tree.leaves(moments.nu, is_leaf=lambda leaf: leaf is None)
         signals = [signal for signal, leaf in zip(moments.signal, leaves, strict=True) if leaf is not None]

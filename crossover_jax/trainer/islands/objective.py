@@ -1,7 +1,11 @@
 """Computes each island's step rate and averaging weight, so that unequal sites minimize a common loss.
 
-Islands with the same data form one site. The objective is Σ share × loss over the sites. An island moves the weighted
-mean of all by its weight times its steps per second, so its weight is its share over its pace.
+Islands with the same data form one site. The objective is Σ share × loss over the sites. An island's influence on the
+weighted mean of all models is its averaging weight times its steps per second. So its weight must be its share divided
+by its step rate.
+
+`weighting` defines the shares: "data" by each site's amount of data, "speed" by throughput, and otherwise equal for all
+sites. The clock counts the examples that all islands together have trained on.
 """
 
 import collections
@@ -10,7 +14,7 @@ from typing import NamedTuple
 
 from crossover_jax.islands.membership.census import PAUSED, Entry
 
-LONGEST_PAUSE = 10.0  # seconds after a step: a signal to end must not wait for longer
+LONGEST_PAUSE = 10.0  # seconds after a step; a longer pause would delay the reaction to SIGTERM
 # The range of each statistic that a peer reports.
 BOUNDS = {
     "examples": (1, 1e13),
@@ -33,17 +37,17 @@ class Member(NamedTuple):
     step_seconds: float = 0.0  # with evaluations and saves, without pauses; 0 until it is measured
     trained: float = 0.0  # examples, over all its restarts
     absence: float = 0.0  # seconds
-    goodput: float = 1.0  # with outer steps
+    goodput: float = 1.0  # DiLoCo only: the fraction of its examples that reach the global parameters
     paused: float = 0.0  # 1 while it evaluates or saves
-    waiting: float = 0.0  # 1 while it finds another's pause too long
-    resets: float = 0.0  # of its parameters since it started, each after a rejected pseudo-gradient
+    waiting: float = 0.0  # 1 while it waits for a site that has paused for too long
+    resets: float = 0.0  # how often its parameters were reset after a rejected pseudo-gradient, since it started
 
 
 class Pace(NamedTuple):
-    """How one island trains."""
+    """How much one step of an island counts, and how long the island sleeps after it."""
 
-    delivered: float  # what a step adds to the run's clock: fewer examples than it has, if they are repeated
-    weight: float  # in exchanges
+    delivered: float  # examples that a step adds to the clock; less than the batch size if data are repeated
+    weight: float  # its averaging weight
     pause: float  # seconds after a step
 
 
@@ -77,8 +81,9 @@ def pooled_examples(members: Collection[Member]) -> float:
 def compute_pace(member: Member, present: Collection[Member], weighting: str) -> Pace:
     """Compute an island's averaging weight, its pause after a step, and the examples that a step counts as.
 
-    The site that needs longest for an epoch runs at full speed. No other steps more often than it, unless its own epoch
-    needs that. One with less data repeats them, and each repetition counts for less.
+    The site with the longest epoch runs at full speed. Other sites pause to match its step rate, unless they need more
+    steps to finish their own epoch in the same time. A site with less data repeats them, and each repetition counts for
+    less.
 
     >>> large, small = Member("x", 20_000, 1, 1, 50, step_seconds=1.0), Member("y", 200, 1, 1, 50, step_seconds=0.25)
     >>> compute_pace(large, [large, small], "data"), compute_pace(small, [large, small], "data")
@@ -127,10 +132,11 @@ def planned_share(member: Member, present: Collection[Member], weighting: str) -
 def weight_limit(share: float, weight_per_share: float, steps_left: float) -> float:
     """Return a cap on an island's averaging weight, which tightens over its last steps.
 
-    `weight_per_share` is the least of its peers'.
+    `weight_per_share` is the lowest ratio of weight to share among the island's peers.
 
-    One that steps seldom, or has large gradients, weighs more than its share. Its parameters lag behind, and each
-    exchange pulls the others back by that weight. Later steps undo that, but nothing undoes the last ones and the mean.
+    An island that steps rarely, or has large gradients, gets a weight above its share. Its parameters lag behind, so
+    each exchange pulls the other islands back. Later steps undo that, but nothing undoes the last exchanges and the
+    final average.
 
     >>> [weight_limit(0.01, 100.0, steps_left) for steps_left in (10, 2, 1, 0)]
     [512.0, 2.0, 1.0, 1.0]

@@ -1,4 +1,9 @@
-"""Turns a config of many workers into the program of one island: its step, data, schedule and exchange."""
+"""Turns a config of many workers into the program of one island: its step, data, schedule and exchange.
+
+A site is a group of islands with the same data. The clock counts the examples that all islands have trained on. A life
+is one start of an island, "name@incarnation", and seeds its random numbers. `fitted_keys` are the settings that the
+trainer adapts to the data of all sites.
+"""
 
 import functools
 import re
@@ -39,7 +44,7 @@ MOST_STEPS = 2**31 - 1  # that a schedule can count
 
 
 class Rows(NamedTuple):
-    """Where an island's examples lie in each batch of the islands that read the same data."""
+    """The index of an island's first example in its site's shared batch, and the size of that batch."""
 
     first: int
     batch_size: int
@@ -53,19 +58,21 @@ class IslandProgram(NamedTuple):
 
     config: ConfigDict  # as given; its `num_workers` is the expected number of islands
     program: Program  # of one worker
-    init: Callable[[], TrainState]  # a state `[1, ...]`
-    step: Callable[[TrainState, PyTree, int, float, str], tuple[TrainState, PyTree]]  # (…, own step, rate, life)
+    init: Callable[[], TrainState]  # returns the initial state, with a leading worker axis of size 1
+    # Called as `step(state, batch, own_step, learning_rate, life)`.
+    step: Callable[[TrainState, PyTree, int, float, str], tuple[TrainState, PyTree]]
     rate: Callable[..., float]  # (clock, total=total, batch_size=batch_size): the learning rate
-    batches: Callable[..., grain.DatasetIterator]  # (life, examples, rows=None), after so many of its site's examples
+    # Called as `batches(life, examples, rows=None)`, where `examples` counts those that the site has already read.
+    batches: Callable[..., grain.DatasetIterator]
     evaluate: Evaluator
     examples: int  # per step of one island
     total: int  # examples of all islands together at which the run ends, if all read this island's data
     steps_per_epoch: float  # in global batches
-    exchange: dict[str, Any]  # for `Island`
+    exchange: dict[str, Any]  # keyword arguments of `islands.Island`
     record: dict[str, Any]  # for checkpoints: the config of a single island, the given one, and the data's digest
     batch_size: int  # the examples in one of the run's steps
-    fixed_steps: int | None  # the run's length, unless it follows the data of all sites
-    compile: Callable[[], jax.stages.Compiled]  # step and evaluation, ahead of their first call; returns the step
+    fixed_steps: int | None  # the run's length, or None if that depends on the data of all sites
+    compile: Callable[[], jax.stages.Compiled]  # compiles the step and the evaluation, and returns the step
 
     def batch_size_for(self, local_batch_sizes: Collection[float]) -> int:
         """Return the global batch size that the learning-rate schedule assumes.
@@ -79,7 +86,8 @@ class IslandProgram(NamedTuple):
     def total_for(self, examples: float, batch_size: int) -> int:
         """Return the total number of examples to train on, given the examples per epoch."""
         epochs = self.config.epochs
-        if "epochs" in fitted_keys(self.config):  # not whole ones, with which a newcomer could shorten the run
+        # These epochs may be fractional. With whole epochs, a joining site could shorten the run.
+        if "epochs" in fitted_keys(self.config):
             epochs = fitted_epochs(epochs, examples, batch_size)
         steps = self.fixed_steps or round_steps(epochs * (examples / batch_size), self.config.round_up_steps)
         return steps * batch_size
@@ -111,9 +119,9 @@ def make_island_program(
     Args:
       config: of the run.
       workers: a mesh of one worker, or 1.
-      task: the config's, if it has been made already.
+      task: the config's task, if it has been built already.
       run_batch_size: the examples in one of `config.steps`, if `config.batch_size` was changed for this island alone.
-      is_pooled_length: whether `config.epochs` are of all sites' data, and not of this island's.
+      is_pooled_length: whether `config.epochs` counts passes over all sites' data, and not only this island's.
 
     Raises:
       ValueError: for settings that do not fit together.
@@ -179,6 +187,7 @@ def make_island_program(
                 part=(slice(0, 1), slice(rows.first + begin, rows.first + end)),
                 num_threads=config.dataset.num_threads,
             )
+        # An island without a slice of the shared batch shuffles the data by its own seed.
         shuffled = alone.copy_and_resolve_references()
         shuffled.seed = seed_of(life)
         return train_batches(shuffled, train_set, program.batch_part)
@@ -256,7 +265,7 @@ def initial_reference(made: IslandProgram, first: TrainState) -> dict[str, jax.A
 
 
 def is_seeded(made: IslandProgram) -> bool:
-    """Whether some first parameters come from the seed, such as new adapters or a new head."""
+    """Whether some parameters are initialized randomly, such as new adapters or a new head."""
     return len(_pretrained(made)) < len(made.program.leaves)
 
 

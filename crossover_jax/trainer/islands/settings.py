@@ -15,11 +15,14 @@ from crossover_jax.islands.protocol.heads import is_island
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.islands.objective import BOUNDS
 
-WAIT = 5  # times `patience`
+WAIT = 5  # the default of `wait`, as a multiple of `patience`
 
 
 class Settings(NamedTuple):
-    """The settings of one island that are not in the config."""
+    """The settings of one island that are not in the config.
+
+    `trainer.train_island` documents most of these fields.
+    """
 
     roster: islands.Roster
     name: str
@@ -29,7 +32,7 @@ class Settings(NamedTuple):
     found: bool | None = None
     patience: float = 60.0
     timeout: float = 10.0
-    pace: float = 0.0  # seconds
+    pace: float = 0.0  # the minimum seconds per step, to simulate a slower accelerator
     step_log: str | None = None
     transport: Transport | None = None  # None: TCP, by `bind`, `tls` and `timeout`
     wait: float = 0.0  # seconds, for a missing island

@@ -1,4 +1,9 @@
-"""Compares each site's planned share of training with its actual share, and warns of shortfalls."""
+"""Compares each site's planned share of training with its actual share, and warns of shortfalls.
+
+A site is a group of islands with the same data. `clock` counts the examples that all islands have trained on, and the
+run ends when it reaches `total`. `tick` is the position in DiLoCo's schedule, whose period is `every` ticks. Shares are
+measured over intervals of the run, called stretches.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -6,12 +11,12 @@ from typing import NamedTuple
 from crossover_jax.trainer.islands import objective
 from crossover_jax.trainer.islands.objective import Member
 
-Held = Mapping[str, float]  # the samples that the model holds, by island
-STRETCHES = 9  # of a run, in each of which shares are measured
-SHORTEST_STRETCH = 4  # periods: a site's work arrives once in each
-LASTING_GAP = 0.5  # of its planned share, below which a site is named at once
-FINAL_GAP = 0.85  # and below which it is named at the end
-LATE = 2 / 3  # of the run; the steps after that may not undo what an absence has done
+Held = Mapping[str, float]  # by island: how many of its examples have reached the global parameters
+STRETCHES = 9  # per run
+SHORTEST_STRETCH = 4  # in periods, since a site's updates arrive only once per period
+LASTING_GAP = 0.5  # a site below this fraction of its planned share causes a warning at once
+FINAL_GAP = 0.85  # a site below this fraction causes a warning at the end of the run
+LATE = 2 / 3  # after this fraction of the run, too few steps may be left to make up for an absence
 
 
 class Share(NamedTuple):
@@ -53,10 +58,10 @@ class ShareWatch:
     def __init__(self, weighting: str, every: int):
         self._weighting = weighting
         self._shortest_ticks = SHORTEST_STRETCH * every
-        self._marked_at: tuple[float, int] | None = None  # the clock and the tick
-        self._away_at: dict[str, float] = {}  # the clock, by island
-        self._warned_sites: set[str] = set()  # sites whose gap lasts
-        self._marks: list[tuple[float, int, Held]] = []  # the clock, the tick, and what was held then
+        self._marked_at: tuple[float, int] | None = None  # (clock, tick) at the start of the current stretch
+        self._away_at: dict[str, float] = {}  # by island: the clock at its latest absence
+        self._warned_sites: set[str] = set()  # sites that fell short at the last measurement
+        self._marks: list[tuple[float, int, Held]] = []  # (clock, tick, held) at the start of each stretch
 
     def note_absence(self, names: Iterable[str], clock: float) -> None:
         """Record that these islands were absent at this point of the run."""
@@ -71,7 +76,7 @@ class ShareWatch:
         if clock < last_clock + total / STRETCHES or tick < last_tick + self._shortest_ticks:
             return []
         self._marked_at = clock, tick
-        # Late changes count later, so only a gap that outlasts two of the shortest stretches is one.
+        # Delayed updates still count when they arrive, so measure over at least two of the shortest stretches.
         earlier = [then for _, at, then in self._marks if at <= tick - 2 * self._shortest_ticks]
         shares = compute_shares(members, held, self._weighting, earlier[-1]) if earlier else []
         self._marks.append((clock, tick, held))

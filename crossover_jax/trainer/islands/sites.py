@@ -2,6 +2,13 @@
 
 A site is a group of islands with the same data, and an epoch covers the data of all sites. The running islands of a
 site split each of its batches in the order of their names, so a single one reads all of the site's data.
+
+The clock counts the examples that all islands have trained on. The census is the table of statistics that islands
+publish to each other, and a `Member` is one island's entry. A site is missing while all its islands are absent, and
+dropped once that has lasted `wait` seconds. Goodput is the fraction of an island's examples that reach DiLoCo's global
+parameters.
+
+The training loop calls `Sites.begin` once, and then `after_step` and `refresh` for every step.
 """
 
 import math
@@ -27,17 +34,21 @@ from crossover_jax.trainer.reporting.window import Metrics
 from crossover_jax.trainer.settings.length import warn_of_few_examples
 from crossover_jax.trainer.settings.sites import fitted_keys
 
-# An island joins again if it has missed this share of the run in one stall, and at least so many global batches.
+# An island rejoins if it has missed, in one stall, both this fraction of the run and this number of global batches.
 LARGEST_LAG = 0.25
 FEWEST_MISSED = 8
-PLANNED_PATIENCES = 5  # after which the others go on at their own pace, also if they would wait for longer
-# A speed is a mean over so many seconds, or steps if those take longer.
+# After this multiple of `patience`, an absent site no longer sets the others' step rate, even if `wait` is longer.
+PLANNED_PATIENCES = 5
+# The step time is a moving average over this many seconds or this many steps, whichever is longer.
 TIMED_SECONDS = 30.0
 TIMED_STEPS = 20
 
 
 class Turn(NamedTuple):
-    """The plan for an island's next step, which is the same on all its hosts."""
+    """The plan for an island's next step, which is the same on all its hosts.
+
+    All fields are floats, also the counts and booleans, because hosts broadcast the plan as one array.
+    """
 
     total: float  # the clock at which the run ends
     epoch: float  # examples of all sites
@@ -46,9 +57,9 @@ class Turn(NamedTuple):
     weight: float  # of this island in averages
     weight_limit: float
     pause: float  # seconds after the step
-    first_row: float  # of this island, in each batch of its site
-    site_batch: float
-    site_trained: float  # examples
+    first_row: float  # the index of this island's first example in each batch of its site
+    site_batch: float  # the summed batch sizes of the site's running islands
+    site_trained: float  # examples that the site has trained on
     is_weighted: float  # whether sites are balanced against each other
     is_waiting: float
 
@@ -60,10 +71,10 @@ class Sites:
 
     Args:
       made: the island's program.
-      island: whose census, weight and `max_lag` it keeps current.
+      island: the connection to the peers. This class updates its census, weight and `max_lag`.
       weight: the user's factor for this island's data.
       wait: seconds to wait for a missing island.
-      record: of the checkpoint that the island resumes; empty without one.
+      record: the metadata of the checkpoint that the island resumes; empty without one.
       expected: names that the roster lists.
       now: the time in seconds.
       say: prints a line.
@@ -91,10 +102,11 @@ class Sites:
         self._now = now
         self._say = say
         self._normalization = Normalization(made.config)
-        self._algorithm: islands.Diloco | None = made.exchange.get("algorithm")
+        self._algorithm: islands.Diloco | None = made.exchange.get("algorithm")  # None with gossip
         self._share_watch = ShareWatch(made.config.weighting, self._algorithm.every if self._algorithm else 1)
         self._extra_statistics: dict[str, float] = {}  # published to the peers
-        # With gossip, a pause counts in an island's speed instead, so that the pace makes up for it later.
+        # Only DiLoCo waits for paused sites. With gossip, a pause lowers the island's measured speed, and the balancing
+        # of step rates makes up for it later.
         self._waits_for_pauses = self._algorithm is not None and made.config.weighting != "speed"
         self._num_steps = 0
         self._lives: set[str] = set()  # "name@incarnation" of each start of an island
@@ -111,9 +123,9 @@ class Sites:
         self._gathers_until = -math.inf  # the deadline for peers to arrive before the first step
         self._is_from_checkpoint = False
         self._stepped_at: float | None = None
-        self._untimed_since: dict[str, float] = {}  # peers that have not told a speed while this island steps
+        self._untimed_since: dict[str, float] = {}  # by peer: since when it has been present without a step time
         self._stepped_clock = 0.0
-        self._clock_per_step = 0.0  # by how much all islands advanced it during this one's last step
+        self._clock_per_step = 0.0  # how far the clock advanced during this island's last step
         self._timed_steps = 0.0
         self._timed_seconds = 0.0
         self._last_lines: dict[str, str] = {}  # the last line on each topic
@@ -129,7 +141,7 @@ class Sites:
 
     @property
     def epochs(self) -> float:
-        """How often this site's data have really been read."""
+        """The number of passes that this site has made over its data, including repetitions."""
         return self.turn.site_trained / self._member.examples
 
     @property
@@ -204,6 +216,7 @@ class Sites:
     def measured(self, status: Mapping[str, Any]) -> dict[str, float]:
         """Return this island's goodput and actual share of training as metrics. Only DiLoCo has them."""
         members, held, name = self._members(), status.get("work", {}), self._island.name
+        # Treat each island as a site of its own, to get shares by island.
         own_sites = {each: member._replace(site=each) for each, member in members.items()}
         shares = compute_shares(own_sites, held, self._made.config.weighting)
         actual_share = next((share.actual for share in shares if share.site == name), None)
@@ -226,7 +239,8 @@ class Sites:
             silent = [name for name, member in members.items() if self._pauses.is_silent(member.site, self.turn.total)]
             away = [*self._find_missing(members, 0.0), *self._restarted(), *silent]
             self._share_watch.note_absence(away, self._island.clock)
-            # All wait or none, also one that has restarted and seen fewer pauses. It would take the others' share.
+            # If one island waits for a paused site, all must. A restarted island has seen fewer pauses, and would
+            # otherwise train on and take the others' share.
             do_others_wait = any(member.waiting for member in planned if not member.absence)
             is_waiting |= is_too_long or (do_others_wait and any(member.paused for member in planned))
         self.turn = _broadcast_from_first_host(self._plan_turn(members, dropped, is_waiting))
@@ -265,7 +279,7 @@ class Sites:
         members = objective.parse_members(self._island.census.entries()) | {self._island.name: self._member}
         for name, since in self._untimed_since.items():
             if name in members and not members[name].step_seconds and self._member.step_seconds:
-                # It tells its speed after two steps, so these take at least as long as they have so far.
+                # A peer reports its step time after two steps, so a step takes at least half the time waited so far.
                 seconds = max(self._member.step_seconds, (self._now() - since) / 2)
                 members[name] = members[name]._replace(step_seconds=seconds)
         return dict(sorted(members.items()))
@@ -309,6 +323,7 @@ class Sites:
         )
 
     def _batch_size(self, members: Mapping[str, Member]) -> int:
+        """Return the global batch size that the learning-rate schedule assumes."""
         return self._made.batch_size_for([member.batch_size for member in members.values()])
 
     def _total_examples(self, members: Mapping[str, Member], missing: Collection[str]) -> float:
@@ -334,7 +349,7 @@ class Sites:
         return {name for name in names if any(life.startswith(f"{name}@") for life in known)}
 
     def _find_missing(self, members: Mapping[str, Member], seconds: float) -> list[str]:
-        """The islands whose data nobody has read for more than so many seconds."""
+        """List the islands whose whole site has been absent for more than `seconds`."""
         if self._made.config.weighting == "speed":
             return []
         served = {member.site for member in members.values() if member.absence <= seconds}
@@ -367,7 +382,7 @@ class Sites:
 
     def _is_gathering(self, members: Mapping[str, Member]) -> bool:
         """Whether the first step must wait for other islands."""
-        if self._gathers_until == -math.inf:
+        if self._gathers_until == -math.inf:  # the initial wait is over, or has not begun
             return False
         awaited = self._describe_awaited(members)
         if awaited and self._now() < self._gathers_until:
@@ -380,7 +395,7 @@ class Sites:
 
     def _describe_awaited(self, members: Mapping[str, Member]) -> str:
         """Describe which islands the first step still waits for, or return an empty string."""
-        if self._island.clock:
+        if self._island.clock:  # the run has already begun
             peers = self._island.census.entries().values()
             if any(peer.figures.get("islands", 0) > len(members) for peer in peers if not peer.absence):
                 return "news of all islands"  # the run's length depends on them
@@ -446,5 +461,5 @@ def _broadcast_from_first_host(turn: Turn) -> Turn:
     """
     if jax.process_count() == 1:
         return turn
-    words = np.array([turn], np.float64).view(np.uint32)  # JAX would narrow 64 bits
+    words = np.array([turn], np.float64).view(np.uint32)  # JAX would cast float64 to float32
     return Turn(*np.asarray(processes.fetch(words))[0].view(np.float64).tolist())

@@ -1,7 +1,7 @@
 """Measures how far one site's BatchNorm statistics are from those of the averaged model.
 
-Each island does so at the end of a run of several sites, also for a user's task. If the gap is large, the run and its
-export warn.
+A site is a group of islands with the same data. At the end of a run with several sites, each island measures this
+distance, also for a user's task. A large distance causes a warning in the run and in its export.
 """
 
 from typing import Any

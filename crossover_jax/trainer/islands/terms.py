@@ -1,4 +1,4 @@
-"""What sites must agree on before they exchange: whatever gives their data, or their parameters, a meaning."""
+"""The settings that two islands must share to connect ("terms"), such as classes, tokenizer and frozen weights."""
 
 import json
 from typing import Any
@@ -18,7 +18,7 @@ def connection_terms(config: ConfigDict, task: Task) -> dict[str, str]:
     """
     terms = {f"--config.{key}": str(config[key]) for key in keys_with(scope="terms")}
     terms |= {f"--config.{key}": str(value) for key, value in data_settings(config, task).items()}
-    if fitted_keys(config):  # else the terms stay those of version 0.4
+    if fitted_keys(config):  # omitted otherwise, to stay compatible with islands of version 0.4
         terms["--config.fitted"] = config.fitted
     if config.lora.rank is not None:
         terms["--config.lora.alpha"] = f"{config.lora.alpha or 2 * config.lora.rank:g}"

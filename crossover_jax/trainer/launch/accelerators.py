@@ -20,6 +20,7 @@ def divide(islands: int, environment: Mapping[str, str]) -> list[dict[str, str]]
         if each := len(gpus) // islands:
             _warn_of_idle(each * islands, len(gpus), "GPUs", f"take a number of islands that divides {len(gpus)}")
             return [{"CUDA_VISIBLE_DEVICES": ",".join(gpus[i * each : (i + 1) * each])} for i in range(islands)]
+        # There are more islands than GPUs, so islands share a GPU and divide its memory.
         fraction = {}
         if not any(name in environment for name in MEMORY_SETTINGS):
             fraction = {MEMORY_SETTINGS[0]: f"{JAX_FRACTION / math.ceil(islands / len(gpus)):.3g}"}

@@ -1,4 +1,4 @@
-"""What the launcher says before it starts anything: it always takes CPUs, and several virtual devices by default."""
+"""The launcher's start-up message: `launch` uses only CPUs, by default as several virtual devices."""
 
 import glob
 import os

@@ -1,4 +1,8 @@
-"""What return codes tell: which process is to blame, whether a restart may help, and how to say so."""
+"""Interprets return codes: which process caused a failure, whether a restart may help, and how to describe it.
+
+As in `subprocess`, a negative code is the signal that killed the process. `failed` and `blamed` map process indices to
+return codes.
+"""
 
 import signal
 import sys

@@ -48,7 +48,7 @@ def replace_flags(flags: Sequence[str], new: Mapping[str, str]) -> list[str]:
     words = iter(flags)
     for word in words:
         if parse_flag_name(word) in new:
-            _value(word, words)  # goes with its flag
+            _value(word, words)  # consume the old value too
         else:
             kept.append(word)
     return [*kept, *(f"--{name}={value}" for name, value in new.items())]
@@ -68,6 +68,6 @@ def _with_flagfiles(flags: Sequence[str], opened: Sequence[pathlib.Path] = ()) -
             yield word
             continue
         path = pathlib.Path(_value(word, words) or "").expanduser()
-        if path.is_file() and path not in opened:  # else the processes say what is wrong with it
+        if path.is_file() and path not in opened:  # the child processes report a bad flagfile
             lines = [line.strip() for line in path.read_text(errors="replace").splitlines()]
             yield from _with_flagfiles(lines, [*opened, path])

@@ -1,4 +1,4 @@
-"""Runs islands, and starts one again while the others go on. It needs the standard library only."""
+"""Runs islands, and restarts a killed one while the others continue. It needs only the standard library."""
 
 import collections
 import contextlib

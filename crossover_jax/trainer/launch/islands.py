@@ -45,8 +45,8 @@ def island_flags(flags: Sequence[str], name: str, islands: int) -> list[str]:
 def default_roster(workdir: str) -> str:
     """Return the folder in which islands find each other: in the workdir, or locally if that is a bucket.
 
-    In a bucket no island could found the run. The roster knows whether the run has begun or ended, so the same URL
-    gives the same folder at every launch.
+    With a roster in a bucket, no island could start a new run. The folder records whether the run has begun or ended,
+    so the same URL must give the same folder at every launch.
 
     >>> default_roster("runs/a")
     'runs/a/roster'

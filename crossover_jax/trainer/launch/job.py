@@ -34,7 +34,10 @@ class Job(NamedTuple):
 def command(
     flags: Sequence[str], port: int, num_processes: int, process_id: int, *, program: Sequence[str] = PROGRAM
 ) -> list[str]:
-    """Build the command line of one process of a job. A single one joins nobody, not even other Slurm tasks."""
+    """Build the command line of one process of a job.
+
+    A job of one process turns distributed JAX off, so that it does not connect to other Slurm tasks.
+    """
     loop = "island" if is_island(flags) else "train"
     if num_processes == 1:
         return [*program, loop, *flags, "--distributed=no"]
@@ -43,8 +46,8 @@ def command(
 
 
 def environment(devices: int) -> dict[str, str]:
-    """Return the environment of a child process with so many CPU devices and this process's import path."""
-    # Of all places, only the first depends on how Python was started: it is the clone, if that is not installed.
+    """Return the environment of a child process with `devices` CPU devices and this process's import path."""
+    # Only `sys.path[0]` depends on how Python was started. It is the repository if the package is not installed.
     places = [os.path.abspath(sys.path[0])]
     if os.environ.get("PYTHONPATH"):
         places.append(os.environ["PYTHONPATH"])

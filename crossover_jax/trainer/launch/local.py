@@ -5,8 +5,8 @@
     crossover-jax launch --islands 4 --restarts 3 -- --workdir=runs/islands
     crossover-jax launch --islands 2 --restarts 3 --roster=runs/roster -- python train.py
 
-Its flags and help are `commands.tools.LAUNCH`. One job is run by `restarts`, islands by `islands`, and a command by
-`members`, which needs no extra.
+Its flags and help are `commands.tools.LAUNCH`. `restarts.py` runs a single job, and `islands.py` the trainer's islands.
+`members.py` runs a user's own command as islands, and needs no optional dependencies.
 """
 
 import argparse
@@ -44,7 +44,7 @@ def main(argv: Sequence[str], *, program: Sequence[str] = PROGRAM) -> int:
         shape = read_shape(job) if args.shrink else None
         with _with_workdir(job, args.islands) as job:
             for line in announcement(job, args.islands):
-                print(f"launch: {line}", flush=True)  # not by `say`: a run without trouble leaves stderr empty
+                print(f"launch: {line}", flush=True)  # `say` writes to stderr, which a healthy run leaves empty
             if args.islands:
                 from crossover_jax.trainer.launch.islands import run_islands  # needs the extra `trainer`
 
@@ -88,7 +88,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 @contextlib.contextmanager
 def _with_workdir(job: Job, islands: int) -> Iterator[Job]:
     """Give the job a --workdir if it has none, so that a restart resumes it and does not begin a new run."""
-    is_one_island = not islands and is_island(job.flags)  # which takes a folder by its name
+    is_one_island = not islands and is_island(job.flags)  # a single island derives its folder from its name
     if is_one_island or find_flag_value(job.flags, "workdir") is not None:
         yield job
         return

@@ -18,7 +18,7 @@ def run_members(
 ) -> int:
     """Run a user's command once for each island, with restarts, and return the exit code.
 
-    With a number of `devices`, each island has so many on the CPU. Otherwise it gets a share of the accelerators.
+    If `devices` is given, each island gets that many CPU devices. Otherwise it gets a share of the accelerators.
     """
     shared = {**os.environ, f"{PREFIX}ROSTER": roster, f"{PREFIX}COUNT": str(islands)}
     if not os.environ.get(f"{PREFIX}KEYS"):

@@ -1,7 +1,7 @@
-"""What a worker of Ray Train tells Ray and asks of it, without making the training wait.
+"""Reports metrics and checkpoints to Ray Train, and polls it for preemption notices, without stalling training.
 
-Each of these calls is a barrier of all workers, and Ray takes one report every two seconds. So a worker talks to Ray
-only every few seconds, after a step that process 0 has named in advance.
+Each call to Ray is a barrier of all workers, and Ray accepts one report every two seconds. So workers contact Ray only
+every few seconds (a "look"), after a step that process 0 has chosen in advance.
 """
 
 import time
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from ray.train import Checkpoint
 
 LOOK_SECONDS = 2  # between two looks for a notice of preemption, which may come only 30 s ahead
-REPORT_SECONDS = 5  # after which a record without an evaluation is reported
-DELIVERY_SECONDS = 30  # for which a worker that fails waits for Ray to take its reports
+REPORT_SECONDS = 5  # the minimum time between reports of training metrics; evaluations are reported at once
+DELIVERY_SECONDS = 30  # how long a failing worker waits for Ray to receive its reports
 
 
 class Reporter:
@@ -27,7 +27,8 @@ class Reporter:
         import ray.train
 
         storage = ray.train.get_context().get_storage()
-        # Not a step's own folder: Ray refuses to resume once a checkpoint that it knows has been deleted.
+        # Report the whole workdir as the checkpoint. A step's folder is deleted later, and Ray would then refuse to
+        # resume.
         self._checkpoint = ray.train.Checkpoint(f"{storage.experiment_fs_path}/{folder}", storage.storage_filesystem)
         self._users_hook = on_step
         self.records: list[Row] = []
@@ -90,7 +91,7 @@ class Reporter:
 
         now = time.monotonic()
         at_this_pace = int(self._steps_since_look * LOOK_SECONDS / max(now - self._looked_at, 1e-6))
-        # It only doubles: the first steps are dispatched faster than they are computed.
+        # The interval at most doubles, because the first steps are dispatched faster than they are computed.
         num_steps = max(1, min(at_this_pace, 2 * self._steps_since_look))
         plan = (num_steps, now - self._reported_at >= REPORT_SECONDS)
         self._steps_between_looks, is_report_due = ray.train.collective.broadcast_from_rank_zero(plan)
@@ -102,7 +103,7 @@ class Reporter:
         """Send metrics and an optional checkpoint to Ray, without blocking."""
         import ray.train
 
-        # Only in this mode does a report wait for Ray in another thread. Nothing is to be uploaded, or deleted.
+        # Only ASYNC mode waits for Ray in a background thread. The files are in place, so the upload does nothing.
         ray.train.report(
             metrics,
             checkpoint,

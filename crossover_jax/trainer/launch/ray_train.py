@@ -66,7 +66,7 @@ def ray_trainer(
         raise ValueError(f"`ray_trainer` needs the extra `ray` ({error}): pip install 'crossover_jax[ray]'.") from error
     run_config = run_config or RunConfig()
     workdir = _find_workdir(run_config)
-    # A pickled config keeps only their names.
+    # A pickled config keeps only the names of the user's objects, so the objects are pickled separately.
     keys = ("task", "algorithm", "optimizer")
     objects = {key: config[key].target for key in keys if isinstance(config.get(key), ObjectName)}
     directory = os.getcwd()
@@ -111,7 +111,8 @@ def _find_workdir(run_config: "RunConfig") -> RunPath:
 def _join_on_cpus() -> None:
     """Initialize distributed JAX among Ray's CPU workers.
 
-    Ray joins JAX's processes only on GPUs and TPUs. A single one joins too, so that JAX tells it of SIGTERM.
+    Ray does this only on GPUs and TPUs. A single worker needs it too, because JAX's distributed runtime reports
+    SIGTERM.
     """
     import ray.train.collective
 
@@ -127,7 +128,7 @@ def _join_on_cpus() -> None:
 def _take_reserved_gpus() -> None:
     """Restrict this process to the GPUs that Ray has reserved for it.
 
-    Ray shows each worker the node's first GPUs, whichever it has reserved for it. Call this before JAX starts.
+    Ray makes the node's first GPUs visible to each worker, even if it has reserved others. Call this before JAX starts.
     """
     import ray
 
@@ -143,13 +144,14 @@ def _train_and_report(config: ml_collections.ConfigDict, workdir: RunPath, optio
     except Exception as error:
         have_all_stopped = isinstance(error, processes.Preempted) and error.__cause__ is None
         if reporter.has_notice or (have_all_stopped and reporter.look_for_notice()):
-            # An error would count towards `max_failures`. One that has another cause recurs after the restart.
+            # Block until Ray restarts the run, since raising would count towards `max_failures`. An error that the
+            # preemption did not cause will recur after the restart.
             processes.say(f"waiting for Ray to restart the run without the node that it loses, after: {error}")
             threading.Event().wait()
         reporter.wait_for_delivery()
         raise
     reporter.flush()
-    # An earlier start may have died before its report.
+    # An earlier attempt may have saved the last checkpoint and died before reporting it.
     if not reporter.has_saved and (steps := checkpoints.steps(workdir)):
         if not reporter.records and (record := row_at(workdir, steps[-1])):
             reporter.records.append(record)

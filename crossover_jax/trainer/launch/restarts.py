@@ -1,4 +1,4 @@
-"""Runs one job, and starts all of it again after a failure that may pass."""
+"""Runs one job, and restarts all its processes after a transient failure."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""Users' commands, each with all the processes that it starts. It needs the standard library only."""
+"""Runs users' commands in POSIX sessions, so that signals reach their children. It needs only the standard library."""
 
 import math
 import os
@@ -9,12 +9,13 @@ from typing import Any
 
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
-# Its input ends when the launcher dies, even by SIGKILL.
+# A shell script that kills the process group $0 once its stdin closes. That happens when the launcher dies, even by
+# SIGKILL.
 WATCHDOG = 'read -r line; kill -s KILL -- "-$0"'
 
 
 class Sessions(ProcessGroup):
-    """Each command has a session of its own, as under `torchrun`. So a signal reaches a program behind a script."""
+    """Starts each command in its own session, as `torchrun` does, so that signals get past wrapper scripts."""
 
     interrupt = signal.SIGINT  # a program may save in `except KeyboardInterrupt`
 
@@ -37,7 +38,7 @@ class Sessions(ProcessGroup):
     def poll(self, *, grace: float = math.inf) -> bool:
         """Return whether all commands have ended, and if so kill the processes that they left behind."""
         has_ended = super().poll(grace=grace)
-        # A script dies of a signal at once, while its program may still save.
+        # A wrapper script dies of a signal at once, while its child may still be saving. Signal 0 tests for survivors.
         if not has_ended or (self._is_stopping and any(_signal_group(group, 0) for group in self._watchdogs)):
             return False
         self.kill()

@@ -52,7 +52,7 @@ def with_batch_of_run(shape: Shape, job: Job) -> Shape:
 def resize_job(job: Job, shape: Shape) -> Job:
     """Return the job that resumes the same run with the processes and workers of `shape`."""
     new = {"config.num_workers": str(shape.workers), "resume_workers": "overlap"}
-    if find_flag_value(job.flags, "num_workers") is not None:  # two spellings must agree
+    if find_flag_value(job.flags, "num_workers") is not None:  # --num_workers and --config.num_workers must agree
         new["num_workers"] = str(shape.workers)
     return job._replace(processes=shape.processes, flags=replace_flags(job.flags, new))
 

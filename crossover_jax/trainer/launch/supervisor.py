@@ -27,8 +27,8 @@ if os.getppid() == int(sys.argv[1]):
 class ProcessGroup:
     """Child processes that end together: none outlives the `with` block or, on Linux, the thread that started it.
 
-    `processes` has them in the order of their start. `first_failures` has the return codes of those that failed first,
-    by that index: several if they failed between two polls.
+    `processes` lists the children in the order of their start. `first_failures` maps the index of the first child that
+    failed to its return code. It has several entries if several children failed between two polls.
 
     >>> with ProcessGroup() as group:
     ...     sleeper = group.start(["sleep", "600"])

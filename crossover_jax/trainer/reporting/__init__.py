@@ -1,1 +1,1 @@
-"""What a run tells: progress, metrics, curves, reports."""
+"""A run's output: progress, metrics, curves and reports."""

@@ -1,4 +1,4 @@
-"""Evaluates the model before training, and collects what the warnings at a run's end must know of its task."""
+"""Evaluates the model before training, and collects the facts that the end-of-run warnings depend on."""
 
 import math
 from typing import Any

@@ -1,4 +1,4 @@
-"""Writes what an export says about its model: the model card, and the record of its training."""
+"""Writes an export's model card and its training.json. A record is a checkpoint's JSON metadata."""
 
 import json
 import pathlib
@@ -42,6 +42,7 @@ def builtin_card(record: Record, dataset: data.Dataset, summary: str) -> str:
         config=given_config(record),
         algorithm=for_markdown(given_config(record)["algorithm"]),
         summary=summary,
+        # Only image datasets have a `mean`.
         usage=USAGE.format(inputs="images" if dataset.mean else "tokens", shape=(1, *dataset.image_shape)),
         with_orbax=WITH_ORBAX,
         call=call,
@@ -74,7 +75,7 @@ def how_to_call(dataset: data.Dataset) -> tuple[str, str]:
     'logits = model((images / 255 - np.float32([0.286])) / np.float32([0.353]))'
     """
     shape = ", ".join(map(str, dataset.image_shape))
-    if not dataset.mean:
+    if not dataset.mean:  # only image datasets have a mean for normalization
         return "logits = model(tokens)", f"`tokens` are bytes of text, `[batch, {shape}]`, as they are."
     mean, std = list(dataset.mean), list(dataset.std)
     return (
@@ -114,5 +115,8 @@ def recorded_config(record: Record) -> dict[str, Any]:
 
 
 def given_config(record: Record) -> dict[str, Any]:
-    """Return the run's config as its user gave it; an island's program records another, of a single worker."""
+    """Return the run's config as the user gave it.
+
+    An island's checkpoint stores that under "given", beside the single-worker config that the island ran.
+    """
     return record["config"].get("given") or recorded_config(record)

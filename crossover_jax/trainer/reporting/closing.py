@@ -1,4 +1,4 @@
-"""The table and the warnings with which a run ends."""
+"""Prints the results table and the warnings at the end of a run. A row is one line of metrics.jsonl."""
 
 import os
 
@@ -21,7 +21,7 @@ def results(
 ) -> dict[str, str]:
     """Build the table of final results of a run on a mesh.
 
-    `row_length` is the tokens of an example, if only some of them are trained.
+    `row_length` is the sequence length of a language model, whose loss may cover only some of the tokens.
     """
     has_peers = config.num_workers > 1
     lines = {"algorithm": f"{config.algorithm}, {config.num_workers} workers"} if has_peers else {}

@@ -1,6 +1,7 @@
-"""The figure that compares arms or runs. A page, a PDF and an image all show this one drawing.
+"""Draws the figure that compares runs or a sweep's arms, for HTML, PDF and image output alike.
 
-Each metric has a row of panels: against steps, against bytes sent, and at the step that is kept.
+An arm is one combination of settings, trained with several seeds. Each metric has a row of three panels: its curve
+against steps, its curve against bytes sent, and its final value. `unit` is the key of the quantity on the x axis.
 """
 
 import contextlib
@@ -32,8 +33,8 @@ MARKERS = "os^DvPX*"
 MAX_SERIES = len(MARKERS)
 DASHES = ((), (4, 1.5), (1, 1.3), (5, 1.3, 1, 1.3), (8, 2), (2, 2), (4, 1.2, 1, 1.2, 1, 1.2), (1, 3))
 UNITS = {"step": "step", EXCHANGED: "MB sent by a worker"}
-NUM_MARKERS = 5  # on a line, about
-LOG_RATIO = 20  # of the largest value to the smallest, from which an axis is logarithmic
+NUM_MARKERS = 5  # approximate number per line
+LOG_RATIO = 20  # an axis is logarithmic if its largest value exceeds its smallest by this factor
 LEGEND_CHARACTERS, HANDLE_CHARACTERS = 105, 12  # the widths of a row of the legend, and of a line in it
 STYLE = {
     "font.size": 8,
@@ -57,7 +58,7 @@ class Series(NamedTuple):
 
     name: str
     curves: Sequence[Sequence[Row]]  # the `evaluations` of each seed
-    kept: Sequence[Row] = ()  # of each seed, the evaluation of the model that it keeps; by default the last
+    kept: Sequence[Row] = ()  # each seed's result, if early stopping chose it; by default its last evaluation
     algorithm: str | None = None  # which decides the colour
 
     @property
@@ -159,6 +160,7 @@ def _kept_step(group: Sequence[Series]) -> str:
 
 
 def _draw_curves(axes: Axes, group: Sequence[Series], metric: str, unit: str) -> None:
+    """Plot each series' mean over its seeds, with a band from the lowest to the highest seed."""
     all_means = []
     for index, series in enumerate(group):
         places, values = _columns(series, metric, unit)
@@ -232,6 +234,6 @@ def _fit_axis(axes: Axes, values: Sequence[float], metric: str, margin: float = 
 
 
 def _label_plainly(axis: Axis) -> None:
-    """Label a logarithmic axis with plain numbers, since math text is turned off for the sake of names."""
+    """Label a logarithmic axis with plain numbers. Math text is turned off, since it would garble run names."""
     axis.set_major_formatter("{x:g}")
     axis.set_minor_formatter(ticker.NullFormatter())

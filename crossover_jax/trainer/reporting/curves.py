@@ -1,4 +1,7 @@
-"""A run's curves.png: metrics, loss and consensus distance; for bytes of text, bits per byte and that distance."""
+"""Draws a run's curves.png from the rows of its metrics.jsonl.
+
+It shows metrics, loss and consensus distance. For a byte-level language model, bits per byte replace metrics and loss.
+"""
 
 import math
 import pathlib
@@ -56,6 +59,7 @@ def _labels(has_peers: bool) -> tuple[str, str]:
 
 
 def _plot_metric(axes: Any, rows: list[Row], name: str, has_peers: bool) -> None:
+    """Plot a held-out metric of the averaged model, with the workers' mean and range."""
     scale, unit = (100, ", %") if name == "accuracy" else (1, "")
     epoch, low = _column(rows, f"eval/workers/{name}_min")
     _, high = _column(rows, f"eval/workers/{name}_max")

@@ -1,4 +1,4 @@
-"""A run's evaluations under plain names, as tables and figures that compare runs take them."""
+"""Extracts a run's evaluations from the rows of metrics.jsonl, for the tables and plots that compare runs."""
 
 from collections.abc import Sequence
 
@@ -8,14 +8,15 @@ from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.reporting.report import evaluated
 
 MEGABYTES = "megabytes_sent"  # by a worker, in all
-EXCHANGED = "megabytes_exchanged"  # the algorithm's share of these, which does not depend on how often a run evaluates
+# The part of that traffic which the algorithm sends. It does not depend on how often a run evaluates.
+EXCHANGED = "megabytes_exchanged"
 TRAFFIC_METRICS = ("wire_bytes_per_step", "busiest_wire_bytes_per_step")
 
 
 def evaluations(rows: Sequence[Row], best: str) -> list[Row]:
     """Extract the step and metrics of each evaluation from a run's records.
 
-    Plain names are the averaged model's. `best` is `Task.best`.
+    "eval/mean/loss" becomes "loss", and "eval/workers/loss" becomes "workers_loss". `best` is `Task.best`.
     """
     scores = ("bits_per_byte", best.removeprefix("-"))  # `Task.scores` have no prefix in a row
     evaluated_rows = []
@@ -33,7 +34,7 @@ def evaluations(rows: Sequence[Row], best: str) -> list[Row]:
 def megabytes(rows: Sequence[Row], purpose: str = "total") -> list[float]:
     """Return the cumulative megabytes that a worker has sent at each logged step.
 
-    Records without a total tell only the bytes of the exchange.
+    For rows without a `sent_bytes/` counter, this sums `wire_bytes_per_step`, which covers only the exchange.
     """
     steps = np.diff([row["step"] for row in rows], prepend=0)
     exchanged = np.cumsum(steps * [row["wire_bytes_per_step"] for row in rows]).tolist()

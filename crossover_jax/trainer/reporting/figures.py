@@ -1,4 +1,7 @@
-"""Computes the held-out metrics of a stored model, one model on a device at a time, or reads those of its run."""
+"""Computes the held-out metrics of a stored model, or reads them from its run's metrics.jsonl.
+
+Only one model is on the device at a time. `Figures` is the tuple of metrics that `export` returns.
+"""
 
 import contextlib
 import math
@@ -66,6 +69,7 @@ class HeldOut:
     def _batches(self) -> Generator[PyTree, None, None]:
         """Yield the batches of the held-out data."""
         examples = self._task.eval_data
+        # If an example's loss depends on its batch, padding would change it, so the last batch is smaller instead.
         is_whole = self._task.couples_examples
         for span, size in (
             split_off_last_batch(len(examples), self._batch_size) if is_whole else [(None, self._batch_size)]
@@ -107,7 +111,7 @@ def mean_metrics(row: Row) -> Row:
 def make_figures(step: int, metrics: Row, row: Row, computed: Row, consensus_distance: float) -> Figures:
     """Combine the metrics of an exported model with those of its workers, for the model card.
 
-    `metrics` may be empty. The workers' are those in the run's `row`, or else the `computed` ones, if any.
+    `metrics` may be empty. The workers' metrics come from the logged `row` if it has them, and else from `computed`.
     """
     if "eval/workers/loss" in row:
         workers, source = row, f"from the run's `{METRICS}`"

@@ -1,4 +1,4 @@
-"""The formats of a report, among which the suffix of its file chooses."""
+"""Renders reports as CSV, LaTeX, PDF or images. The suffix of the output file selects the format."""
 
 import csv
 import io
@@ -16,7 +16,8 @@ SUFFIXES = (HTML, PDF, ".svg", ".png", CSV, LATEX)
 LATEX_CHARACTERS = {
     **{character: f"\\{character}" for character in "#$%&_{}"},
     **{character: f"${character}$" for character in "<>|"},
-    **{character: f"{{{character}}}" for character in "[*"},  # at the start of a row, options of the line break
+    # At the start of a row, LaTeX would read these as options of the preceding line break.
+    **{character: f"{{{character}}}" for character in "[*"},
     "\\": r"\textbackslash{}",
     "~": r"\textasciitilde{}",
     "^": r"\textasciicircum{}",

@@ -14,7 +14,7 @@ import crossover_jax as cj
 from crossover_jax.trainer.core.algorithms import make_algorithm
 
 PyTree = Any
-LAYERS, ROWS = 12, 70  # 840 rows: as many as most numbers of segments divide
+LAYERS, ROWS = 12, 70  # 840 rows in all, which most segment counts divide evenly
 STEPS = 512  # steps in which to look for exchanges
 
 
@@ -32,24 +32,27 @@ def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
     Every worker starts with a different vector, and the algorithm mixes them at learning rate zero. Raises `ValueError`
     for config keys that do not fit together.
     """
-    if config.algorithm == "allreduce":  # it sends only gradients, and warns of workers that begin apart
+    if config.algorithm == "allreduce":  # AllReduce sends only gradients, and would warn of unequal workers
         return []
     n = config.num_workers
     worker_params = {f"layer{i}/kernel": jnp.zeros((ROWS, n)) for i in range(LAYERS)}
     config = config.copy_and_resolve_references()
-    config.differences = None  # they change only the rounding, and need workers that begin equal
+    config.differences = None  # weight deltas change only the rounding, and need workers that start equal
     if config.algorithm == "diloco":  # the mean itself, without rounding or a longer outer step
         config.diloco.update(wire="float32", learning_rate=1.0, momentum=0.0, isotropic=False, delay=0)
-    algorithm = make_algorithm(config, optax.adam(0.0), worker_params)  # with all momenta that may travel
+    # Adam has both moments, which some algorithms exchange too.
+    algorithm = make_algorithm(config, optax.adam(0.0), worker_params)
 
     def exchange(params: PyTree, step: jax.Array) -> PyTree:
         """Apply one update with zero gradients, which only mixes the parameters."""
         zeros = jax.tree.map(jnp.zeros_like, params)
-        # A shared reference must start equal on all workers, as must DiLoCo's φ; `outer` starts from a worker's own.
+        # The reference weights for deltas and DiLoCo's slow weights must start equal on all workers, so they start from
+        # zeros. The algorithm `outer` starts from each worker's own parameters.
         is_relative = config.algorithm == "crossover" and config.crossover.renew_every is not None
         state = algorithm.init(zeros if is_relative or config.algorithm == "diloco" else params)
         return algorithm.update(zeros, state, params, step)[0]
 
+    # Worker i starts with the i-th unit vector, so after mixing it holds row i of the mixing matrix.
     one_hot_params = jax.tree.map(lambda x: jnp.broadcast_to(jnp.eye(n)[:, None], (n, *x.shape)), worker_params)
     mix = cj.per_worker(exchange, n, replicated=["step"], donate=False)
     layers = ((step, [np.mean(x, 1) for x in jax.tree.leaves(mix(one_hot_params, step))]) for step in range(STEPS))

@@ -33,8 +33,8 @@ class Progress:
 
     def tick(self, steps: int) -> None:
         """Count steps, and report them if a minute has passed."""
-        steps = min(steps, self._num_steps - self._step)  # the clock of islands may pass the end
-        if steps <= 0:  # an island's step is only a part of one of the run
+        steps = min(steps, self._num_steps - self._step)  # islands together may overshoot the run's length
+        if steps <= 0:  # one island's step may not complete a global batch
             return
         self._step += steps
         self._bar.update(steps)

@@ -53,7 +53,7 @@ class Unwritten(Exception):
 
 
 class Events:
-    """A file for TensorBoard. A row is on disk when `add` returns, because a killed process keeps nothing else.
+    """Writes a TensorBoard event file, flushing each row so that it survives if the process is killed.
 
     (`tensorboardX.SummaryWriter` writes through a queue, and would lose rows that metrics.jsonl has.)
     """
@@ -82,8 +82,9 @@ class Events:
 class Log:
     """Shows progress, and writes each row of metrics at once. Without a `workdir` it only collects the rows.
 
-    The run goes on after `first_step`, and has made `progress` of its `num_steps`. If it `rewinds`, the rows up to step
-    `last_row` are its own and later ones are dropped. Otherwise the file stays as it is, and `rows` has the new ones.
+    Training resumes after `first_step`, and the progress bar starts at `progress` of `num_steps`. With `rewinds`, the
+    stored rows up to step `last_row` are loaded into `rows`, and later ones are deleted from the file. Otherwise the
+    file keeps all its rows, and `rows` holds only the new ones.
     """
 
     def __init__(
@@ -111,7 +112,8 @@ class Log:
                 if rewinds:
                     self.rows = read_rows(workdir, last_row)
                     rewrite(workdir / METRICS, "".join(json.dumps(row) + "\n" for row in self.rows))
-                rewrite(workdir / STATUS, json.dumps(self._status))  # after the rows: its readers then see this run's
+                # Write the status last, so that a reader who sees it finds no rows of abandoned steps.
+                rewrite(workdir / STATUS, json.dumps(self._status))
                 self._events = Events(workdir, last_row)
             except OSError as error:
                 raise Unwritten(f"`workdir` must have room for metrics, got {workdir}: {error.strerror}.") from None
@@ -134,15 +136,14 @@ class Log:
         if "eval/mean/loss" in row:
             self._progress.write(_format_evaluation(row, self._has_peers))
         numbers = {TAGS.get(name, name): value for name, value in row.items() if isinstance(value, int | float)}
-        with warn_on_write_error(
-            EVENTS
-        ):  # first, so that a process that dies in between leaves no row that TensorBoard lacks
+        # Write to TensorBoard first, so that a crash leaves no row in metrics.jsonl that TensorBoard lacks.
+        with warn_on_write_error(EVENTS):
             self._events.add(numbers)
         if self._wandb is not None:
             self._wandb.add(numbers)
         self._unwritten += json.dumps(row) + "\n"
         with warn_on_write_error(METRICS):
-            self.retry()  # if the disk is full, the next row or checkpoint does
+            self.retry()  # if the disk is full, the next row or checkpoint tries again
         self._status["step"] = row["step"]
         with warn_on_write_error(STATUS):
             rewrite(self._workdir / STATUS, json.dumps(self._status))
@@ -192,7 +193,7 @@ def _format_evaluation(row: Row, has_peers: bool) -> str:
     if "bits_per_byte" not in row and name != "loss":
         parts.append(f"held-out loss {row['eval/mean/loss']:.4f}")
     label = "held-out loss" if name == "loss" else name
-    if "life" in row:
+    if "life" in row:  # only islands log this, as "name@incarnation"
         parts.append(f"{label} of {row['life'].rpartition('@')[0]} {row[f'eval/mean/{name}']:.4f}")
     elif not has_peers:
         parts.append(f"{label} {row[f'eval/mean/{name}']:.4f}")

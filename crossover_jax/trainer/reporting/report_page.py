@@ -3,6 +3,9 @@
     crossover-jax report runs/a runs/b --out report.html
 
 A run in progress is shown up to its latest row. A folder may also be an island's, or hold those of several islands.
+
+`read_runs` loads the folders, and `page` joins the sections that the other functions render. A row is one line of
+metrics.jsonl. Only islands log "clock" (the examples of all islands) and "life" (an ID for each start of an island).
 """
 
 import argparse
@@ -115,7 +118,8 @@ def read_run(workdir: RunPath, name: str, copy: pathlib.Path | None = None) -> R
     config = recorded_config(workdir, files)
     status = json.loads((files / STATUS).read_text()) if (files / STATUS).is_file() else {}
     history = History.from_json(status.get("history"))
-    if "clock" in rows[-1]:  # an island that restarts counts some of its steps again
+    # This is an island. It repeats step numbers after a restart, so keep all its rows.
+    if "clock" in rows[-1]:
         return Run(name, list(all_rows(files)), config.get("given", config), None, history)
     return Run(name, migrated_rows(rows, config), config, status.get("num_steps"), history, read_partition(files))
 
@@ -151,6 +155,7 @@ def names_of(workdirs: Sequence[RunPath]) -> list[str]:
 
 def page(runs: Sequence[Run]) -> str:
     """Render the HTML report of runs. Raises `ValueError` for a mixture of text and image runs."""
+    # Only islands log "clock".
     islands, meshes = ([run for run in runs if ("clock" in run.rows[-1]) == wanted] for wanted in (True, False))
     of_text = {is_of_text(run) for run in meshes}
     if len(of_text) > 1:
@@ -307,8 +312,9 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
         score, sent = loss, lines("eval/mean/loss", "sent")
         if "eval/mean/accuracy" in keys and not of_text:
             score, sent = ACCURACY, lines("eval/mean/accuracy", "sent", 100.0)
-    sent = [curve for curve in sent if any(curve.x)]  # without workers that send nothing
+    sent = [curve for curve in sent if any(curve.x)]  # omit the runs that send nothing
 
+    # Each chart is (title, caption, curves, x-axis label, options of `svg.chart`).
     figures: list[tuple[str, str, list[Line], str, dict[str, bool]]] = []
     for name in report.evaluated(keys):
         if name != "loss":
@@ -332,6 +338,7 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
         ),
     ]
     if not any(run.has_peers for run in runs):
+        # With single workers, drop the charts of consensus and traffic, and shorten the captions.
         captions = {loss: "thick: held-out data; thin: training", rate.replace("_", " "): "without evaluations"}
         figures = [
             (name, captions.get(name, "held-out data"), curves, unit, scales)
@@ -511,10 +518,12 @@ def settings(runs: Sequence[Run]) -> str:
 
 
 def told_value(config: Mapping[str, Any], key: str) -> str:
+    """Format a config value for a table cell, which is empty if the key is missing."""
     return str(config[key]) if key in config else ""
 
 
 def told_number(value: float | None) -> str:
+    """Format a number for a table cell, which is empty for None."""
     return "" if value is None else f"{value:.6g}"
 
 
@@ -536,7 +545,7 @@ def files_of(runs: Sequence[Run], name: str) -> dict[str, bytes]:
     suffix = formats.choose_format(name)
     if suffix == formats.HTML:
         return {name: page(runs).encode()}
-    if any("clock" in run.rows[-1] for run in runs):
+    if any("clock" in run.rows[-1] for run in runs):  # only islands log "clock"
         raise ValueError(f"`--out` must end with .html for islands, which have no other report, got {name}.")
     if suffix in (formats.CSV, formats.LATEX):
         write = formats.as_csv if suffix == formats.CSV else formats.as_latex

@@ -1,4 +1,4 @@
-"""What the model card of any task says: how the model was trained, and how good it is."""
+"""Writes the parts of a model card that all tasks share: how the model was trained, and its metrics."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -63,14 +63,15 @@ class Figures(NamedTuple):
     accuracy: float | None  # None for a task without this metric
     loss: float  # NaN if the model was not evaluated
     workers: Row  # with the keys of metrics.jsonl
-    source: str  # where their metrics come from
+    source: str  # where the workers' metrics come from
     metrics: Row  # the loss and all metrics, by name
 
 
 def format_summary(record: Record, what: str, figures: Figures, statistics: str) -> str:
     """Write the Markdown section of a model card about the training and the metrics.
 
-    `what` says whose model it is, and `statistics` where its state comes from.
+    `record` is the checkpoint's metadata. `what` begins the first sentence, as in "The model of one worker".
+    `statistics` is the text after the table, such as where the BatchNorm statistics come from.
     """
     config = card.given_config(record)
     has_peers = record["num_workers"] > 1

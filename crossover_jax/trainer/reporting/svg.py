@@ -57,7 +57,7 @@ def chart(
         _draw_axes(axes, unit, from_zero, is_log)
         if is_percent:
             limit_to_percent(axes)
-        text = as_svg(figure, label).replace(NAMESPACES, "")  # HTML knows both
+        text = as_svg(figure, label).replace(NAMESPACES, "")  # inline SVG needs no namespaces
     for name, colour in STAND_INS.items():
         text = text.replace(colour, f"var(--{name})")
     return text
@@ -92,6 +92,7 @@ def _draw_line(axes: Axes, line: Line) -> None:
 
 
 def _draw_axes(axes: Axes, unit: str, from_zero: bool, is_log: bool) -> None:
+    """Set a chart's scales, ticks, x label and grid."""
     axes.set_xlim(left=0)
     axes.locator_params(nbins=6, steps=[1, 2, 2.5, 5, 10])
     if is_log:
@@ -112,7 +113,7 @@ def _draw_axes(axes: Axes, unit: str, from_zero: bool, is_log: bool) -> None:
 
 
 def limit_to_percent(axes: Axes) -> None:
-    """Ends the y axis near 0 and 100: matplotlib would give a constant 100 % ticks up to 104."""
+    """Limit the y axis to about 0 to 100. For a constant 100 %, matplotlib would draw ticks up to 104."""
     if 0 <= axes.dataLim.ymin <= axes.dataLim.ymax <= 100:  # a task's own accuracy may have another range
         low, high = np.clip(axes.get_ylim(), 0, 100)
         margin = 0.03 * (high - low)

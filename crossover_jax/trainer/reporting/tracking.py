@@ -29,10 +29,10 @@ class Wandb:
             own.write_text(secrets.token_hex(4))
         names = {"project": project, "name": name, "notes": notes, "id": own.read_text(), "resume": "allow"}
         self._problem = ""
-        self._run = self._try(library().init, **names, dir=str(workdir), config=config)  # None if it is away
+        self._run = self._try(library().init, **names, dir=str(workdir), config=config)  # None on failure
         if self._run is not None:
-            # The service drops a row whose own step is below the last one, as after a resume or a rollback. So ours is
-            # a value like any other, and the axis of all charts.
+            # W&B drops a row whose built-in step goes backwards, as after a resume or a rollback. So the step is logged
+            # as an ordinary metric, and made the x axis of all charts.
             self._try(self._run.define_metric, "*", step_metric="step")
 
     def add(self, row: Row) -> None:
@@ -48,7 +48,7 @@ class Wandb:
         """Call a function of `wandb`, and turn any exception into a warning."""
         try:
             return call(*args, **keys)
-        except Exception as error:  # from a service and its library, on which no run may depend
+        except Exception as error:  # a failure of W&B must never end the run
             problem = f"WARNING: Weights & Biases takes nothing, the run goes on: {type(error).__name__}: {error}"
             if problem != self._problem:
                 processes.say(problem)

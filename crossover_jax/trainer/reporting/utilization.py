@@ -1,4 +1,4 @@
-"""How much of its accelerators a run uses: their memory, and their peak rate of matrix operations."""
+"""Measures a run's peak device memory and model FLOPs utilization (MFU)."""
 
 from functools import partial
 from typing import Any
@@ -14,7 +14,7 @@ from crossover_jax.trainer.tasks.loss import training_loss
 from crossover_jax.trainer.tasks.variables import first_variables, to_shape_dtype
 
 PyTree = Any
-# Of dense 16-bit products, by the kind of device.
+# For dense 16-bit matmuls, by the kind of device.
 PEAK_TERAFLOPS = {gpu.device_kind: gpu.teraflops for gpu in GPUS.values()} | {
     "NVIDIA A100-PCIE-40GB": 312,
     "NVIDIA A100 80GB PCIe": 312,
@@ -59,7 +59,8 @@ class Utilization:
 def model_flops(task: Task, examples: int) -> float:
     """Count the matmul FLOPs of a forward and backward pass without rematerialization; 0 if unknown."""
     batch = task.train_data.shapes(examples)
-    if model := get_language_model(task):  # its loops skip what is masked, which no trace shows
+    # Use a formula for language models: their loops skip masked blocks, which a jaxpr does not show.
+    if model := get_language_model(task):
         if task.unit != "token" or "tokens" not in batch:  # a user's loss may call the model any number of times
             return 0.0
         sequence = batch["tokens"].shape[1]
@@ -71,5 +72,6 @@ def model_flops(task: Task, examples: int) -> float:
     frozen = jax.tree.map(to_shape_dtype, task.frozen)
     key = jax.eval_shape(jax.random.key, 0)
     forward = operations(partial(training_loss, task), params, state, batch, key, frozen, axes={"worker": 1})
-    # Each product has one more for the gradient of its input, and unless they are frozen one for that of its weights.
+    # For each matmul, the backward pass has one for the input's gradient, and one for the weights' unless they are
+    # frozen.
     return forward * (3 if frozen is None else 2)

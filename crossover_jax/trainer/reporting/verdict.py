@@ -1,4 +1,8 @@
-"""Compares a run's evaluations, to track its best model and to warn of overfitting, lack of progress and the like."""
+"""Compares a run's evaluations, to track its best model and to warn of overfitting, lack of progress and the like.
+
+`History.add` records each evaluation and runs the `_diagnose_*` checks. `figures` are one model's held-out metrics, and
+`before` holds those of the initial model. The gain is the drop in held-out loss since then.
+"""
 
 import dataclasses
 import math
@@ -6,13 +10,15 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 Figures = Mapping[str, float]  # the held-out loss, metrics and scores of one model, by name
-LEAST_GAIN = 0.005  # of the starting model's loss
-WORSE = 0.05  # of the best loss
-MUCH_WORSE = 0.25  # of the workers' own loss
-NEGLIGIBLE = 0.02  # of what training has gained: a loss near zero may double without any harm
+LEAST_GAIN = 0.005  # training must lower the initial loss by this fraction to count as an improvement
+WORSE = 0.05  # the relative increase of a loss that counts as worse
+MUCH_WORSE = 0.25  # the relative increase that counts as much worse
+NEGLIGIBLE = 0.02  # increases below this fraction of the gain are ignored: a loss near zero may double harmlessly
 SETTLING_STEPS = 300  # after which a running average with flax's momentum of 0.99 has forgotten its start
 LARGE_GAP = 0.2  # standard deviations; the noise of a running mean over batches of eight is below 0.1
-STILL_GAINING = 0.1  # of all gain, in a run's second half. A cosine schedule has 0.18 of its area there.
+# A run is still improving fast if its second half brings this fraction of the gain. For comparison, a cosine schedule
+# has 0.18 of its area there.
+STILL_GAINING = 0.1
 
 
 class Evaluation(NamedTuple):
@@ -27,14 +33,14 @@ class Criteria(NamedTuple):
 
     best: str  # `Task.best`
     num_held_out: int  # examples
-    exchange_advice: str  # how this run's workers come to agree more
+    exchange_advice: str  # advice on how to make the workers communicate more
     chance_loss: float = math.inf  # of a classifier that guesses
-    has_batch_norm: bool = False  # of a user's, whose momentum may be too high for a short run
-    ends_with_mean: bool = False  # this evaluation of an island is of the mean of several
+    has_batch_norm: bool = False  # a user's model has BatchNorm, whose momentum may be too high for a short run
+    ends_with_mean: bool = False  # an island is evaluating the final average of several islands
     statistics_gap: float = 0.0  # between BatchNorm's statistics at this site and in that mean, in standard deviations
-    norm_advice: str = ""  # how this model does without the statistics of batches
-    has_state: bool = False  # of a user's model, which no exchange makes equal
-    averages_gradients: bool = False  # so workers differ only in what their losses write
+    norm_advice: str = ""  # advice on how to replace or freeze BatchNorm
+    has_state: bool = False  # a user's model has mutable state, which workers do not exchange
+    averages_gradients: bool = False  # AllReduce: workers differ only in variables that the loss function changes
 
     @property
     def metric(self) -> str:
@@ -67,7 +73,7 @@ class History:
     last: Evaluation | None = None
     is_best_saved: bool = True
     num_stale: int = 0  # evaluations since the score last improved
-    warnings: list[str] = dataclasses.field(default_factory=list)  # about the last one
+    warnings: list[str] = dataclasses.field(default_factory=list)  # about the last evaluation
     recent_losses: list[list[float]] = dataclasses.field(default_factory=list)  # [step, loss] in the run's second half
 
     @classmethod
@@ -82,8 +88,9 @@ class History:
 
     def add(self, evaluation: Evaluation, criteria: Criteria) -> None:
         """Record an evaluation, and update the best one, the counter for early stopping and the warnings."""
-        comparable = evaluation  # with the best one
-        if criteria.ends_with_mean and self.last is not None:  # until now, an island has evaluated its own model
+        comparable = evaluation  # the evaluation to compare with the best one
+        # An island's earlier evaluations were of its own model, so the final average is not comparable with them.
+        if criteria.ends_with_mean and self.last is not None:
             comparable = self.last
             evaluation = evaluation._replace(workers_loss=self.last.figures["loss"])
         self.last = evaluation
@@ -99,7 +106,7 @@ class History:
         if goodness > best_goodness or (goodness == best_goodness and evaluation.figures["loss"] < best_loss):
             self.best = evaluation
             self.is_best_saved = True
-        # Each would also cause the later ones, whose advice would then mislead.
+        # Report only the first problem. It would also trigger the later checks, whose advice would then mislead.
         warning = (
             _diagnose_site_statistics(criteria)
             or _diagnose_average(self.before, evaluation, criteria)
@@ -211,7 +218,8 @@ def _diagnose_overfitting(
         facts += " Even that one did not improve on the starting model."
     if last.train_loss < best.train_loss:
         return f"the model has overfitted: {facts} For a new run, lower --epochs or --steps, or add data."
-    if criteria.ends_with_mean:  # a site's own model suits its own data best, before it has come close to the others
+    # Early on, an island's model fits its local data best. Losing that as the islands converge is expected.
+    if criteria.ends_with_mean:
         return None
     return f"the model has become worse, on its training data too: {facts} For a new run, lower --lr."
 

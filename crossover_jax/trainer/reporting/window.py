@@ -1,4 +1,7 @@
-"""The metrics of the steps since the last row, which stay on the devices until they are needed."""
+"""Accumulates training metrics over a window: the steps between two logged rows of metrics.jsonl.
+
+The metrics stay on the devices until they are needed, so that copying them does not stall training.
+"""
 
 import time
 from collections.abc import Sequence
@@ -13,7 +16,7 @@ from crossover_jax.trainer.core.step import fetch
 from crossover_jax.trainer.tasks.loss import WEIGHT
 
 Metrics = dict[str, jax.Array]
-FOR_ERRORS = ("bad_leaves", "first_bad", "update")  # metrics that no row shows
+FOR_ERRORS = ("bad_leaves", "first_bad", "update")  # used only to explain a divergence, and never logged
 
 
 class Summary(NamedTuple):
@@ -23,7 +26,7 @@ class Summary(NamedTuple):
     steps_per_second: float
 
     def row(self, dtype: DTypeLike = np.float64) -> dict[str, float]:
-        """Average the training loss, metrics and gradient norm over all workers and steps, the former by weight.
+        """Average the training metrics over workers and steps, weighting all but the gradient norm by `Loss.weight`.
 
         >>> Summary({"loss": [1.0, 5.0], "weight": [0.5, 2.5], "grad_norm": [1.0, 2.0]}, 1.0).row()
         {'train/grad_norm': 1.5, 'train/loss': 2.0}
@@ -34,9 +37,10 @@ class Summary(NamedTuple):
 
 
 class Window:
-    """Collects metrics behind `step`, and the seconds spent. With the `state` of an earlier start, it continues that.
+    """Collects the metrics and the durations of the steps after `step`.
 
-    `leaves` are the names of the parameters, for the error about a gradient that is not finite.
+    `state` is the result of `Window.state` from a checkpoint, to continue an unfinished window. `leaves` are the names
+    of the parameters, for the error about a gradient that is not finite.
     """
 
     def __init__(self, step: int, leaves: Sequence[str], state: dict[str, Any] | None = None):
@@ -52,7 +56,8 @@ class Window:
 
     def add(self, metrics: Metrics) -> None:
         """Queue the metrics that a training step has returned, without copying them to the host."""
-        # Wait one call late: the device always has the next one queued, and at most two calls' batches wait.
+        # Block on the previous step only. The device then always has a step queued, and holds at most two steps'
+        # batches.
         jax.block_until_ready(self._unread[-1:])
         self._unread.append(metrics)
 
@@ -61,7 +66,7 @@ class Window:
         if not self._unread:
             return
         unread: list[Metrics] = list(self._unread)
-        if jax.process_count() > 1:  # each array is gathered by a program of its own, for which all processes wait
+        if jax.process_count() > 1:  # stack first, since gathering each array costs a blocking collective
             unread = [_stacked(unread)]
         fetched = fetch(self._last_read + 1, unread, self._leaves)
         self._unread = []

@@ -1,7 +1,8 @@
 """Trains a grid of settings with several seeds, and compares the results.
 
-An arm is one combination of settings, and a cell is one run of an arm. A `grid` is expanded to `arms` and a `plan` of
-`cells`. The `runner` trains them; `results` and `page` show them.
+An arm is one combination of settings, and a cell is one run of an arm.
 
-An arm's `folders` are found by its settings and its `inputs`, which its cells `watch`.
+`grid.py` parses the request, `arms.py` expands it to a plan, and `plan.py` lists the plan's cells. `runner.py` trains
+them, and `results.py` and `page.py` report on them. `folders.py` reuses an arm's folder while its settings and input
+files are unchanged. `inputs.py` and `watch.py` track those files.
 """

@@ -1,4 +1,4 @@
-"""Refuses an arm that cannot run, as far as that is known without its devices, its model and its examples."""
+"""Validates one combination of a sweep's settings (an arm), as far as possible without devices, model or data."""
 
 import contextlib
 import glob
@@ -27,13 +27,13 @@ from crossover_jax.trainer.settings.sizes import fill_sizes
 from crossover_jax.trainer.settings.stored import NEW_RUN
 from crossover_jax.trainer.sweep.inputs import data_paths
 
-# With layers so large, only the config can keep an algorithm from being built.
+# These layers are large enough for every algorithm, so a failure to build one must be due to the config.
 MOCK_MODEL = {f"layer{index}": jax.ShapeDtypeStruct((4096, 4096), "float32") for index in range(8)}
 
 
 def check_arm(config: ConfigDict) -> None:
     """Check a sweep's config without training, and raise the `ValueError` with which its runs would fail."""
-    # The cells give the warnings, and the standard output may be a list of commands.
+    # Stay silent: the runs repeat these warnings, and with --commands stdout must hold only commands.
     with silence(), warnings.catch_warnings(action="ignore"), contextlib.redirect_stdout(sys.stderr):
         config = fill_sizes(with_config_rules(config), num_hosts=1, devices_per_host=1)
         choose_optimizer(config, config.num_workers, NEW_RUN)
@@ -51,7 +51,7 @@ def check_arm(config: ConfigDict) -> None:
 def _check_algorithm(config: ConfigDict) -> None:
     """Check that the algorithm can be built, by tracing its `init` on a mock model."""
     config = config.copy_and_resolve_references()
-    config.differences = None  # which depend on the task
+    config.differences = None  # weight deltas depend on the task, which is not loaded here
     needs_real_model = config.optimizer == "muon" or config.relative_steps or user_code.is_user_code(config.optimizer)
     optimizer = optax.adam(0.0) if needs_real_model else make_optimizer(config, num_steps=1)
     jax.eval_shape(make_algorithm(config, optimizer, MOCK_MODEL).init, MOCK_MODEL)
@@ -72,7 +72,8 @@ def _check_sizes(config: ConfigDict) -> None:
 def _check_data(config: ConfigDict) -> None:
     """Check that the relative paths of the data exist.
 
-    An absolute path may be on the disks of the machines that a scheduler picks. A task may mean anything by one.
+    Absolute paths are skipped, since they may exist only on the machines that a scheduler picks. So are the paths of a
+    user's task, which may interpret them in any way.
     """
     for path in map(os.path.expanduser, data_paths(as_json(config)) if config.task is None else []):
         if not (os.path.isabs(path) or os.path.exists(path) or glob.glob(path, recursive=True)):

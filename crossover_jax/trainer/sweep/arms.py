@@ -1,4 +1,8 @@
-"""Expands a grid to the arms of a plan, and refuses what is wrong with them before anything is trained."""
+"""Expands a sweep's grid to a plan, and validates it before anything is trained.
+
+An axis is a config key with the values to try. An arm is one combination of settings, and a cell is one run of an arm.
+An arm's baseline is the arm that it is compared with. A key is "read" if it has an effect on the arm.
+"""
 
 import itertools
 import json
@@ -27,7 +31,7 @@ NUM_SEEDS = 3
 FIRST_TUNING_SEED = 1000
 CURVE_KEY, CURVE_POINTS = "min_evaluations", 20
 CURVE_FLAG = f"--config.{CURVE_KEY}={CURVE_POINTS}"
-NAMING_KEYS = ("algorithm", "optimizer")  # whose values name an arm by themselves
+NAMING_KEYS = ("algorithm", "optimizer")  # an arm's name shows only the values of these keys, without "key="
 
 
 def make_plan(grid: Grid) -> Plan:
@@ -58,9 +62,10 @@ def make_plan(grid: Grid) -> Plan:
         unread_keys -= settings.keys()
         labels = [_label(key, settings[key], axes) for key in axes if key in settings]
         name = " ".join([arm_name, *labels]).strip() or "all"
-        # Arms that differ only in the first thing that varies are compared with the first of them.
+        # Group the arms that differ only in their named arm or, without named arms, in the first axis. The first arm of
+        # each group is its baseline.
         baseline = baselines.setdefault(repr(choices if grid.arms else choices[1:]), name)
-        if name not in arms:  # else it differs from an earlier one only in keys that it does not read
+        if name not in arms:  # a repeated name differs only in keys that have no effect on this arm
             settings = make_settings(((key, Word(text)) for key, text in settings.items()), values)
             arms[name] = _make_arm(grid, base, name, settings, grid.baselines.get(name, baseline))
     if unread_keys:
@@ -128,7 +133,8 @@ def _make_arm(grid: Grid, base: str | None, name: str, settings: Settings, basel
     """Check one combination of settings, and return it as an arm with its flags and folder."""
     config = load_settings(base, settings)
     is_whole = config.inner.fsdp == config.inner.tensor == 1
-    if config.simulate == "auto" and "simulate" not in settings and is_whole:  # the other devices are for other cells
+    # Simulate the workers of an unsharded model on one device, which leaves the other devices to other cells.
+    if config.simulate == "auto" and "simulate" not in settings and is_whole:
         settings = settings | {"simulate": "yes"}
         config = load_settings(base, settings)
     is_tuned = bool(grid.rates) and LEARNING_RATE not in settings
@@ -195,7 +201,7 @@ def _flags(settings: Settings) -> list[str]:
 def _digest(config: ConfigDict) -> str:
     """Hash an arm's values, the keys that the user has set, and the preset, all of which decide how it trains.
 
-    Keys that a release adds leave it alone.
+    Default values are left out, so keys that a later release adds do not change the hash.
     """
     values = {key: value for key, value in as_json(config).items() if value != DEFAULTS.get(key, ...)}
     given = given_values(config)

@@ -1,4 +1,7 @@
-"""A cell of a sweep is an ordinary run. Its folder tells how far it is, whoever has trained it."""
+"""Reads the progress and results of a cell, which is one run of a sweep.
+
+All of it comes from the run's folder, so it does not matter whether the sweep or a scheduler has trained the run.
+"""
 
 import json
 import pathlib
@@ -54,12 +57,14 @@ class Cell(NamedTuple):
         best = (self.status().get("history") or {}).get("best")
         if not best or not self.has_early_stopping():
             return rows[-1]
+        # `best` is an `Evaluation` stored as a list, whose first item is the step.
         return next((row for row in rows if row["step"] == best[0]), rows[-1])
 
     def has_early_stopping(self) -> bool:
         return self.config().get("early_stopping") is not None
 
     def printed_lines(self) -> list[str]:
+        """Read the lines that the run has written to stdout and stderr."""
         return self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
 
     def error(self) -> str:
@@ -72,7 +77,7 @@ def read_json(path: pathlib.Path) -> dict[str, Any]:
     """Read a JSON file of a run, or return {} if it is missing or damaged."""
     try:
         return json.loads(path.read_text())
-    except (FileNotFoundError, ValueError):  # the latter after a power cut; the next start writes it again
+    except (FileNotFoundError, ValueError):  # a power cut may leave invalid JSON; the next start rewrites it
         return {}
 
 

@@ -1,4 +1,8 @@
-"""Finds the folder in which an arm's cells are, or are to be: one with its settings whose inputs have not changed."""
+"""Chooses the folder for each arm of a sweep. An arm is one combination of settings, and its runs are cells.
+
+A folder's name contains a digest of the arm's settings. An existing folder is reused, with its results, if the digest
+matches and the files that its runs have read are unchanged.
+"""
 
 import json
 import os
@@ -18,7 +22,8 @@ RUNS = pathlib.Path("runs")
 
 
 def default_workdir(plan: Plan) -> pathlib.Path:
-    """Return the folder in runs/ of the unnamed sweep that has most of these arms, or else a new one."""
+    """Return the folder runs/sweep-DIGEST that already holds most of these arms, or else a new one."""
+    # Two digests per arm: the current one at even indices, and that of version 0.6 at odd ones.
     digests = [digest for arm in plan.arms for digest in (arm.digest, _digest_of_format_1(arm))]
     counts = {
         path: sum(bool(_list_folders(path, digest)) for digest in digests) for path in sorted(RUNS.glob("sweep-*"))
@@ -51,7 +56,8 @@ def _in_stored_folder(arm: Arm, workdir: pathlib.Path) -> Arm | None:
     for folder in _list_folders(workdir, arm.digest):
         if not InputRecord(folder).changed_paths():
             return arm._replace(folder=folder.name)
-    old_flags = [flag for flag in arm.flags if flag != CURVE_FLAG]  # with which version 0.6 began its cells
+    # Fall back to the folders of version 0.6, which used another digest and did not pass `CURVE_FLAG`.
+    old_flags = [flag for flag in arm.flags if flag != CURVE_FLAG]
     cell_keys = {"seed", *parse_settings(arm.validation_flags)[1], *([LEARNING_RATE] if arm.is_tuned else [])}
     for folder in _list_folders(workdir, _digest_of_format_1(arm)):
         record = InputRecord(folder)

@@ -1,9 +1,10 @@
 """Runs a program again and again, each time in a fork of a process that has already imported its libraries.
 
-The trainer's imports take as long as a short cell trains. multiprocessing's own fork server is one for the whole
-process, with one environment, and it imports the caller's main module again.
+Importing the trainer takes as long as a short run of a sweep. multiprocessing's fork server does not fit: there is only
+one per process, with one environment, and it imports the caller's main module again.
 
-On macOS each instance is a fresh interpreter: system libraries, such as the one that looks up proxies, crash in a fork.
+An instance is one execution of the program. On macOS each instance is a fresh interpreter, because system libraries,
+such as the one that looks up proxies, crash in a fork.
 """
 
 import contextlib
@@ -42,7 +43,7 @@ class ForkServer:
             self._connection.close()
             self._launch()
         try:
-            self._connection.recv()  # it is ready
+            self._connection.recv()  # wait for the server's "ready"
         except EOFError:
             raise OSError(f"the process that starts cells has ended with the code {self._server.wait()}.") from None
         self._connection.send([*self._program.arguments, *arguments])
@@ -98,7 +99,7 @@ def _serve(client: connection.Connection) -> None:
     for name in preloaded:
         with contextlib.suppress(ImportError):  # an instance that needs it will say so in its output
             importlib.import_module(name)
-    gc.freeze()  # collections would copy the pages of these objects
+    gc.freeze()  # garbage collection in a fork would trigger copy-on-write for these objects
     gc.enable()
     while True:
         client.send("ready")
@@ -106,7 +107,8 @@ def _serve(client: connection.Connection) -> None:
         pid = os.fork()
         if pid == 0:
             client.send(os.getpid())
-            # Never closed, so the client learns of the end even if the server is killed.
+            # The instance keeps this descriptor open, so the client sees EOF only when the instance has ended, even if
+            # the server is killed.
             os.set_inheritable(os.dup(client.fileno()), is_fresh)
             return _run(module, arguments, output, is_fresh)
         os.close(output)

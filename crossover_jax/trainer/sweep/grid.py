@@ -1,4 +1,8 @@
-"""Parses a sweep's file and flags into a `Grid`. Every value is held as the text of a flag of `train`."""
+"""Parses a sweep's file and flags into a `Grid`. Every value is held as the text of a flag of `train`.
+
+An arm is a named set of settings, and an axis is a config key with the values to try. An `origin` argument says where a
+value came from, for error messages.
+"""
 
 import argparse
 import dataclasses
@@ -24,13 +28,15 @@ class Grid:
     """The settings that a sweep compares: each of `arms` with each combination of `axes`."""
 
     base: str | None = None  # the value of --config
-    bases: dict[str, str | None] = dataclasses.field(default_factory=dict)  # by arm, of a stored plan
+    bases: dict[str, str | None] = dataclasses.field(default_factory=dict)  # each arm's --config in a stored plan
     shared: Settings = dataclasses.field(default_factory=dict)
     arms: dict[str, Settings] = dataclasses.field(default_factory=dict)
-    baselines: dict[str, str] = dataclasses.field(default_factory=dict)  # by arm, where they are not the first arm
-    axes: dict[str, list[Settings]] = dataclasses.field(default_factory=dict)  # one key may imply another, as --data
+    # The arm that each arm is compared with, if that is not the first one.
+    baselines: dict[str, str] = dataclasses.field(default_factory=dict)
+    # Each choice of an axis is a dict, because a flag such as --data sets several keys.
+    axes: dict[str, list[Settings]] = dataclasses.field(default_factory=dict)
     num_seeds: int | None = None
-    rates: list[float] = dataclasses.field(default_factory=list)  # from which each arm's learning rate is chosen
+    rates: list[float] = dataclasses.field(default_factory=list)  # the learning rates to tune over
     num_tuning_seeds: int = 1
     validation: Settings = dataclasses.field(default_factory=dict)  # of tuning runs only
 

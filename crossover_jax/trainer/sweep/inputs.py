@@ -1,4 +1,7 @@
-"""The files that an arm's cells read, with their digests. The first digest of a file holds for all cells of the arm.
+"""Records digests of the files that a sweep's runs read, to detect results that are out of date.
+
+An arm is one combination of settings, and its runs are cells. All cells of an arm must see a file as it was first
+recorded. A digest hashes an input's content. A stamp hashes only sizes and times, as a quick test for changes.
 
 ARM/sweep-inputs.jsonl has a JSON object on each line. Cells on many machines append to it, and no line ever changes.
 """
@@ -32,7 +35,11 @@ LIBRARY_FOLDERS = tuple(
 
 
 class Input(NamedTuple):
-    """A file, folder or pattern by its `content`, a folder by its `listing`, or a config file by its `values`."""
+    """A path that a run depends on, and which aspect of it is hashed.
+
+    `kind` is "content" for the bytes of a file, folder or glob pattern, "listing" for the names in a folder, and
+    "values" for a parsed config file.
+    """
 
     path: str  # as `portable` gives it
     kind: Literal["content", "listing", "values"] = "content"
@@ -46,7 +53,7 @@ class InputRecord:
         self.header: dict[str, Any] = {}
         self.entries: dict[Input, dict[str, Any]] = {}
         self.outputs: set[str] = set()  # files that cells write themselves, and so are no inputs
-        self.versions: list[dict[str, str]] = []  # with which cells were started
+        self.versions: list[dict[str, str]] = []  # the package versions with which cells were started
         self._num_read_bytes = 0
         self._read_new_lines()
 
@@ -73,7 +80,7 @@ class InputRecord:
         if entry is None or source.path in self.outputs:
             return False
         paths = self._files(source, directory)
-        if not paths:  # one outside of the project may be on the disks of other machines only
+        if not paths:  # a missing absolute path is no change, since it may exist only on other machines
             return not os.path.isabs(source.path)
         if entry["stamp"] is not None and entry["stamp"] == _stamp(paths):
             return False
@@ -91,6 +98,7 @@ class InputRecord:
         return sorted(path for path in paths if os.path.abspath(path) not in outputs)
 
     def _read_new_lines(self) -> None:
+        """Load the complete lines that any process has appended to the log since the last read."""
         start = self._num_read_bytes
         with contextlib.suppress(FileNotFoundError), open(self.file, "rb") as file:
             file.seek(start)
@@ -120,7 +128,7 @@ def named_inputs(base: str | None, values: Mapping[str, Any]) -> list[Input]:
     if values["model.name"] not in models.MODELS:
         names += [values["model.name"], values["model.base"]]
     names += data_paths(values)
-    # A folder among the user's own options may as well be one for results.
+    # Of the user's own options, only files count as inputs. A folder might be meant for results.
     options = [value for key, value in values.items() if key not in DEFAULTS and isinstance(value, str)]
     names += [option for option in options if os.path.isfile(os.path.expanduser(option))]
     inputs = [Input(portable(name)) for name in names if name and "://" not in name]
@@ -176,7 +184,8 @@ def _files_below(path: str, parents: Collection[str]) -> Iterator[str]:
 def _stamp(paths: Sequence[str]) -> str | None:
     """Hash the sizes and modification times of files.
 
-    Equal stamps spare reading the files. None while a further edit could leave their times as they are.
+    If the stamp is unchanged, the files need not be read. Returns None for files that changed so recently that another
+    edit could get the same timestamp.
     """
     statuses = [os.stat(path) if os.path.exists(path) else os.lstat(path) for path in paths]
     if any(time.time() - status.st_ctime < CLOCK_SECONDS for status in statuses):

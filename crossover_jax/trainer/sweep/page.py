@@ -1,4 +1,7 @@
-"""The report of a sweep: an HTML page with its tables and its figure beside it, or one of these alone."""
+"""Writes a sweep's report: an HTML page with CSV and PDF files beside it, or a single table or figure.
+
+An arm is one combination of settings, and a cell is one run of an arm.
+"""
 
 import html
 import math
@@ -75,7 +78,7 @@ def _page(
         body += ["<h2>Curves</h2>", _as_html(figures, "curves")]
     if figures and (further := [metric for metric in others if metric not in ("loss", *TRAFFIC_METRICS)]):
         body.append(_details("other metrics", _as_html(_figures(results, further), "other metrics")))
-    # A partition depends on the seed, so the first one stands for all.
+    # The partition of the data depends on the seed. Show only that of the first seed.
     first_cells = [result.cells[sweep.plan.seeds[0]] for result in results.values() if result.cells]
     body.append(report_page.classes({cell.name: report_page.read_partition(cell.workdir) for cell in first_cells}))
     body += [_tuning(sweep, results), _cells(sweep, results)]
@@ -98,6 +101,7 @@ def _figures(results: Mapping[str, Result], metrics: Sequence[str]) -> list[Figu
 
 
 def _read_algorithm(result: Result) -> str | None:
+    """Read the name of an arm's algorithm from a finished run's config, or return None without one."""
     return next((result.cells[seed].config().get("algorithm") for seed in result.curves), None)
 
 

@@ -1,9 +1,11 @@
-"""The cells of a sweep: first those that choose each arm's learning rate, then the final ones.
+"""Stores a sweep's plan, and lists its runs: first those that tune learning rates, then the final ones.
 
 WORKDIR/sweep.json           the plan, as the latest command has made it
-WORKDIR/pending.json         a later plan of --commands, which would hide results while its own cells are missing
+WORKDIR/pending.json         a newer plan from --commands, which takes over only once all its cells have ended
 WORKDIR/ARM-DIGEST/seed0/    an ordinary run. The digest is of its settings. Once a file that it has read has changed,
                              the arm gets ARM-DIGEST-2, and so on.
+
+An arm is one combination of settings, a cell is one run of an arm, and a rate is a learning rate.
 """
 
 import itertools
@@ -30,10 +32,10 @@ class Arm(NamedTuple):
     name: str
     flags: list[str]  # of `train`
     digest: str
-    folder: str  # in the sweep's
+    folder: str  # relative to the sweep's folder
     baseline: str  # the arm that it is paired with, or itself
     is_tuned: bool
-    validation_flags: list[str]  # empty if tuning has no other data than the final cells' held-out ones
+    validation_flags: list[str]  # empty if tuning must use the same held-out data as the final cells
     is_simulated: bool  # else a cell takes all devices
 
 
@@ -44,7 +46,7 @@ class Plan(NamedTuple):
     seeds: list[int]
     rates: list[float]  # ascending
     tuning_seeds: list[int]
-    tunes_by_last_score: bool = False  # also with early stopping, as plans of version 0.7 do
+    tunes_by_last_score: bool = False  # True in plans of version 0.7, whose tuning ignores early stopping
 
 
 class Sweep(NamedTuple):

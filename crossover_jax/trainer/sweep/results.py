@@ -1,4 +1,8 @@
-"""The numbers of a sweep: each arm's means over its seeds, and its paired differences to its baseline."""
+"""Summarizes a sweep: each arm's mean metrics over its seeds, and its paired differences to its baseline.
+
+An arm is one combination of settings, and a cell is one run of an arm. The baseline is the arm that it is compared
+with.
+"""
 
 import collections
 import math
@@ -18,11 +22,11 @@ class Result(NamedTuple):
     """The runs and metrics that one arm has so far."""
 
     arm: Arm
-    rate: float | None  # that tuning has chosen
+    rate: float | None  # the learning rate that tuning has chosen
     cells: dict[int, Cell]  # the final ones, by seed
-    states: dict[int, str]  # of all its seeds
-    curves: dict[int, list[Row]]  # of the finished seeds: the `figures` of each evaluation
-    kept: dict[int, Row]  # likewise, of the model that each seed keeps
+    states: dict[int, str]  # by seed: "finished", "diverged", "failed" or "missing"
+    curves: dict[int, list[Row]]  # by finished seed: the metrics of each evaluation
+    kept: dict[int, Row]  # by finished seed: the metrics of the last model, or with early stopping the best
 
     def final(self, metric: str) -> dict[int, float]:
         """Return the final value of a metric for each finished seed."""
@@ -47,12 +51,15 @@ def read_state(cell: Cell) -> str:
 
 
 def figures(cell: Cell) -> list[Row]:
-    """Read the step and metrics of each evaluation of a finished run. Plain names are the averaged model's."""
+    """Read the step and metrics of each evaluation of a finished run."""
     return evaluations(cell.rows(), cell.status()["best"])
 
 
 def metrics_at(curve: Sequence[Row], step: int) -> Row:
-    """Return the metrics at `step`, with the bytes sent in the whole run, which were needed to choose it."""
+    """Return the metrics at `step`, but with the bytes sent in the whole run.
+
+    Finding the best step took the whole run, so all of its traffic counts.
+    """
     row = next((row for row in curve if row["step"] == step), curve[-1])
     return row | {name: curve[-1][name] for name in (MEGABYTES, EXCHANGED)}
 

@@ -1,4 +1,7 @@
-"""Trains cells side by side, each by `crossover-jax train` in a process of its own."""
+"""Trains a sweep's runs (cells) in parallel, each by `crossover-jax train` in a process of its own.
+
+A slot is the part of this machine that one cell uses, such as a GPU. Each slot has a fork server that starts its cells.
+"""
 
 import contextlib
 import fcntl
@@ -132,7 +135,7 @@ class _Job:
     def _start(self) -> None:
         """Clear the run's log and start its training process."""
         workdir = self._cell.workdir
-        if not checkpoints.steps(workdir):  # it begins again, and `train` would not write over its rows
+        if not checkpoints.steps(workdir):  # the run starts over, and `train` refuses to overwrite old metrics
             (workdir / METRICS).unlink(missing_ok=True)
         self._log.truncate(0)
         self._server.start([*self._cell.flags, f"--workdir={workdir}", "--distributed=no"], self._log)
@@ -140,9 +143,11 @@ class _Job:
 
 
 def _try_lock(file: IO[str]) -> bool:
+    """Lock a file without blocking, and return False if another process holds the lock."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:  # any other comes from a file system without locks, of which `train` warns
+    # Errors other than `BlockingIOError` mean that the file system has no locks, of which `train` warns.
+    except OSError as error:
         return not isinstance(error, BlockingIOError)
     return True
 

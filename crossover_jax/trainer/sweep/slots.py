@@ -1,4 +1,4 @@
-"""Divides this machine among the cells that train at the same time."""
+"""Divides this machine's devices among the runs of a sweep (cells) that train at the same time."""
 
 import os
 import subprocess
@@ -27,8 +27,8 @@ def slots_of_machine(num_jobs: int | None = None, *, is_simulated: bool = True) 
 
     `num_jobs` sets their number, up to that of the accelerators. Raises `ValueError`.
 
-    Unless it `is_simulated`, a cell takes all devices. No cell is bound to its core: XLA splits sums by the cores that
-    it sees, so the cell would round unlike `train`.
+    With `is_simulated`, a cell simulates its workers on one device. Otherwise it takes all devices. Cells are not
+    pinned to cores: XLA splits sums by the number of visible cores, so they would round differently from `train`.
     """
     backend, num_devices = _find_devices()
     if backend == "cpu":

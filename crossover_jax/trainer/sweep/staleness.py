@@ -1,4 +1,9 @@
-"""Names the cells whose results may not be those of the commands beside them. It runs none of the user's code."""
+"""Finds the runs of a sweep whose results may be out of date, without running any of the user's code.
+
+An arm is one combination of settings, and a cell is one run of an arm. A cell is stale if its command would now use
+other files, settings or defaults. It is "unwatched" if it was trained by version 0.6, which did not record its input
+files.
+"""
 
 import collections
 import os
@@ -64,7 +69,7 @@ def differing_keys(workdir: pathlib.Path, flags: Sequence[str]) -> list[str]:
     if origins is None or any(map(is_old_key, settings)):  # an old key is recorded under other names
         return []
     originals = {key: entry.get("replaced", entry) for key, entry in origins.items() if key in DEFAULTS}
-    # A greater depth is that of a config file.
+    # Keep the values that the user set by flags. Entries with a `depth` above 0 come from a config file.
     stored = {
         key: typed(key, entry.get("value"))
         for key, entry in originals.items()
@@ -81,7 +86,7 @@ def _outdated_keys(cell: Cell) -> list[str]:
     origins = read_json(cell.workdir / ORIGINS).get("keys", {})
     keys = [key for key in KEYS.values() if stored and key.for_new_runs is not ABSENT and not key.unmet_readers(values)]
     names = [key.name for key in keys if values[key.name] < key.for_new_runs]
-    # The roles of our own models' weights decide the same decay as their names did.
+    # For built-in models, `roles_by_use` leaves weight decay unchanged. It matters only for Muon or a user's task.
     if stored and not values["roles_by_use"] and (values["optimizer"] == "muon" or values["task"] is not None):
         names.append("roles_by_use")
     return [name for name in names if origins.get(name, {}).get("origin") != "user"]

@@ -1,6 +1,8 @@
-"""In the process of a cell: records what the user's code reads, and stops if the arm's other cells read otherwise.
+"""Records the files that a sweep's run reads, and stops the run if one has changed.
 
-Python's audit events tell of every module and file that is opened through Python, whichever library opens it.
+An arm is one combination of settings, and all its runs (cells) must see the same code and data. This module runs in
+each cell's process. It uses Python's audit events, which report every module and file that any library opens through
+Python.
 """
 
 import contextlib
@@ -84,7 +86,7 @@ class _Watcher:
             record.add(source)
         for source in list(record.entries):
             self._require_unchanged(source)
-        for name, module in list(sys.modules.items()):  # a config file may have imported some
+        for name, module in list(sys.modules.items()):  # record modules that are already imported, as by a config file
             path = vars(module).get("__file__") if inspect.ismodule(module) and name != "__main__" else None
             if isinstance(path, str) and path.endswith(".py") and not path.startswith(self._ignored_prefixes):
                 self._check(Input(portable(path)), 0)
@@ -130,7 +132,8 @@ class _Watcher:
                 self._check(folder, status.st_mtime_ns)
         elif path.endswith(".py"):  # only its import counts, not the lines that a traceback reads later
             self._check(source, 0)
-        elif source in self._record.entries or (not is_new and _is_called_by_user()):  # a new one is this run's own
+        # A file that was modified since the run began counts as the run's own output, unless it is a known input.
+        elif source in self._record.entries or (not is_new and _is_called_by_user()):
             self._check(source, status.st_mtime_ns)
 
     def _notice_listing(self, path: str) -> None:
@@ -161,6 +164,7 @@ class _Watcher:
             self._checked.add((source, modified))
 
     def _require_unchanged(self, source: Input) -> None:
+        """Raise `ValueError` if an input file differs from the digest recorded for this arm."""
         if self._record.has_changed(source, self._directory):
             raise ValueError(
                 f"{source.path} must stay as it was when this cell's arm began, but it has changed: undo that, or run "
@@ -169,7 +173,7 @@ class _Watcher:
 
 
 def _is_called_by_user() -> bool:
-    """Whether the user's code is on the stack, and no import nearer to its top, which lists and reads for itself."""
+    """Return whether the current file access comes from the user's code, and not from the import system."""
     for frame, _ in traceback.walk_stack(None):
         name = frame.f_code.co_filename
         if name.startswith("<frozen importlib"):
