@@ -217,8 +217,8 @@ def _export(
     row = row_at(workdir, record["step"])
     recalibrates = _should_recalibrate(record, config, task, stored, request)
     # The logged metrics describe only the workers' mean with its original BatchNorm statistics.
-    is_runs_model = request.worker is None and request.gather is None and not recalibrates
-    metrics = mean_metrics(row) if is_runs_model else {}
+    is_logged_model = request.worker is None and request.gather is None and not recalibrates
+    metrics = mean_metrics(row) if is_logged_model else {}
     evaluates = _should_evaluate(config, task, stored, request.evaluate, has_figures=bool(metrics))
     if evaluates or recalibrates:
         try:
@@ -230,27 +230,31 @@ def _export(
             evaluates = False
 
     held_out = HeldOut(config, task, stored.shapes.params) if task is not None and evaluates else None
-    is_replica = record.get(single_replica.KEY)
-    has_other_models = not is_replica and (stored.num_workers > 1 or not is_runs_model)
-    computed = {}
+    is_single_replica = record.get(single_replica.KEY)
+    has_other_models = not is_single_replica and (stored.num_workers > 1 or not is_logged_model)
+    worker_metrics = {}
     if held_out is not None and has_other_models and "eval/workers/loss" not in row:
         # Evaluate the workers first, so that their models are freed before the mean is read.
-        computed = held_out.workers_row(stored)
+        worker_metrics = held_out.workers_row(stored)
     model = _read_model(stored, record, request)
     # Recalibrate BatchNorm, and keep the new statistics only if they score no worse on the held-out data.
-    statistics = _describe_kept_statistics(model, config, task, request.worker)
+    batch_norm_note = _describe_kept_statistics(model, config, task, request.worker)
     if task is not None and recalibrates:
         if recalibrated := _recalibrate_batch_norm(model, task, stored.shapes.params, config, request.examples):
-            judge = held_out or HeldOut(config, _sample_eval_data(task, config, request.examples), stored.shapes.params)
-            old, new = (_metrics_if_finite(judge, candidate) for candidate in (model, recalibrated[0]))
-            del judge
-            if objection := _objection(task, old, new):
+            evaluator = held_out or HeldOut(
+                config, _sample_eval_data(task, config, request.examples), stored.shapes.params
+            )
+            old_metrics, new_metrics = (
+                _metrics_if_finite(evaluator, candidate) for candidate in (model, recalibrated[0])
+            )
+            del evaluator
+            if objection := _objection(task, old_metrics, new_metrics):
                 processes.say(f"note: {objection}")
-                statistics += f" {objection}"
+                batch_norm_note += f" {objection}"
             else:
-                model, statistics = recalibrated
+                model, batch_norm_note = recalibrated
             if evaluates:
-                metrics = old if objection else new
+                metrics = old_metrics if objection else new_metrics
             elif objection and request.worker is None and request.gather is None:
                 metrics = mean_metrics(row)
         else:
@@ -258,11 +262,11 @@ def _export(
     if held_out is not None:
         if not (recalibrates and metrics):
             metrics = held_out.metrics(model)
-        if not is_replica:
-            computed = computed or workers_row([metrics])
+        if not is_single_replica:
+            worker_metrics = worker_metrics or workers_row([metrics])
         del held_out  # frees its copy of the frozen weights
-    distance = row.get("consensus_distance", math.nan) if is_replica else model.consensus_distance
-    figures = make_figures(record["step"], metrics, row, computed, distance)
+    distance = row.get("consensus_distance", math.nan) if is_single_replica else model.consensus_distance
+    figures = make_figures(record["step"], metrics, row, worker_metrics, distance)
     if caveat := _describe_metrics_caveat(request, evaluates, bool(metrics)):
         how = "--evaluate=yes" if stored_run.is_available(config.task) else "Passing `task=`"
         processes.say(caveat if evaluates else f"{caveat} {how} evaluates it here.")
@@ -272,7 +276,7 @@ def _export(
     warnings = history.warnings_for(record["step"], figures.loss) if request.worker is None else []
     for warning in warnings:
         processes.say(f"WARNING: {warning}")
-    remarks = f"{statistics} {caveat}".strip() + verdict_text(history.before, figures.metrics, warnings)
+    remarks = f"{batch_norm_note} {caveat}".strip() + verdict_text(history.before, figures.metrics, warnings)
     _publish(out, record, task, model, figures, remarks, request)
     return figures
 
@@ -366,10 +370,10 @@ def _recalibrate_batch_norm(
     """Recompute BatchNorm's statistics on training examples, and return the model and a sentence for its card."""
     train_set = task.train_data
     examples = min(examples, len(train_set))
-    recalibrate, most_rows = models.recalibrate, BATCH
+    recalibrate, max_batch_size = models.recalibrate, BATCH
     if tasks.get_task_kind(config).is_user_code:  # a user's examples may be very large
-        recalibrate, most_rows = task_statistics.recalibrate, min(BATCH, config.batch_size // config.num_workers)
-    number = -(-examples // most_rows)
+        recalibrate, max_batch_size = task_statistics.recalibrate, min(BATCH, config.batch_size // config.num_workers)
+    number = -(-examples // max_batch_size)
     size = examples // number
     batches = data.train_batches(train_set, batch_size=size, num_workers=1, seed=config.seed, augment=False)
     params = jax.device_put(cast_like(model.params, shapes))
@@ -381,8 +385,8 @@ def _recalibrate_batch_norm(
         return terms.state.state if isinstance(terms.state, Variables) else terms.state
 
     with contextlib.closing(batches):
-        of_one_worker = (jax.tree.map(lambda x: x[0], batch) for batch in itertools.islice(batches, number))
-        state = recalibrate(forward, model.state, enumerate(of_one_worker))
+        worker_batches = (jax.tree.map(lambda x: x[0], batch) for batch in itertools.islice(batches, number))
+        state = recalibrate(forward, model.state, enumerate(worker_batches))
     if state is None:
         return None
     split = f"`{train_set.split}`" if isinstance(train_set, data.Dataset) else "the training data"
@@ -441,8 +445,12 @@ def _describe_model(record: Record, request: _Request) -> str:
         return "The average of the models of all islands"
     if record["num_workers"] == 1:
         return "The model of one worker"
-    of = f"{record['num_workers']} workers"
-    return f"The average of the models of {of}" if request.worker is None else f"Worker {request.worker}, one of {of},"
+    workers = f"{record['num_workers']} workers"
+    return (
+        f"The average of the models of {workers}"
+        if request.worker is None
+        else f"Worker {request.worker}, one of {workers},"
+    )
 
 
 def _publish(

@@ -73,15 +73,15 @@ def load(
     dtype = dtype or language.default_dtype()
     root = run_path("MODEL", name)
     if checkpoints.steps(root):
-        another_run = ValueError(
+        wrong_kind_error = ValueError(
             f"`MODEL` must be a run of a language model on --data, got {name}, which is another run."
         )
         if not _may_be_language_model(root):
-            raise another_run
+            raise wrong_kind_error
         with contextlib.redirect_stdout(sys.stderr):  # a user's task may print, and stdout is for the answer
             _, task, variables = read_model(name, step or "last", base=base, no_user_code=no_user_code)
         if not isinstance(task, language.LanguageTask):
-            raise another_run
+            raise wrong_kind_error
         model = dataclasses.replace(task.model, dtype=dtype, remat=False, kernel="blockwise")
         if _choose_quantization(quantize, model.quantize) != model.quantize:
             if model.lora is None:
@@ -172,16 +172,18 @@ def decode_incrementally(tokenizer: Tokenizer, prompt: Sequence[int], tokens: It
     """Decode `tokens` as they arrive, and yield the text in whole characters, without the stop token."""
     ids = list(prompt)  # decoding without the prompt could drop the space before the first new token
     text = tokenizer.decode(ids, skip_special_tokens=True)
-    shown = len(text)
+    num_yielded = len(text)
     for token in tokens:
         if token not in tokenizer.eos_ids:
             ids.append(token)
             text = tokenizer.decode(ids, skip_special_tokens=True)
-        whole = len(text.rstrip("\N{REPLACEMENT CHARACTER}"))  # the rest of that character may be in the next token
-        if whole > shown:
-            yield text[shown:whole]
-            shown = whole
-    yield text[shown:]
+        num_complete = len(
+            text.rstrip("\N{REPLACEMENT CHARACTER}")
+        )  # the rest of that character may be in the next token
+        if num_complete > num_yielded:
+            yield text[num_yielded:num_complete]
+            num_yielded = num_complete
+    yield text[num_yielded:]
 
 
 def resolve_sampling(generation: Mapping[str, Any], args: argparse.Namespace) -> Sampling:

@@ -316,12 +316,12 @@ def starting_point(run: Run, made: IslandProgram, resume: Resume) -> tuple[Start
 
     It never holds two states at once.
     """
-    first = made.init()
-    reference = initial_reference(made, first)
+    initial = made.init()
+    reference = initial_reference(made, initial)
     if not checkpoints.steps(run.storage.root):
-        return Start(first), reference
-    shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=leaf.sharding), first)
-    del first
+        return Start(initial), reference
+    shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=leaf.sharding), initial)
+    del initial
     start = restore_island(run.storage.root, made.record, shapes, resume)
     if start.clock is None:  # all checkpoints are damaged
         start = start._replace(state=made.init())

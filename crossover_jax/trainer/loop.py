@@ -263,8 +263,8 @@ class Loop:
         """Repair DiLoCo's slow weights if they differ between workers, and at the last step reset outliers."""
         if self._checked_step != position.step:
             self._checked_step = position.step
-            if mended := repair_shared_weights(position.step, state):
-                self._repaired_state, num_bytes = mended
+            if repaired := repair_shared_weights(position.step, state):
+                self._repaired_state, num_bytes = repaired
                 self._sent_bytes.update(evaluation=num_bytes)
             if position.is_last:
                 self._repaired_state = reset_outliers(position.step, self.latest(state)) or self._repaired_state
@@ -309,8 +309,8 @@ class Loop:
     def _add_evaluation_to_history(self, position: Position, scores: Row, train_loss: float) -> None:
         criteria = self._job.criteria
         workers_loss = scores.get("eval/workers/loss")
-        figures = extract_metrics(scores, criteria.metric)
-        self.history.add(Evaluation(position.step, figures, train_loss, workers_loss), criteria)
+        metrics = extract_metrics(scores, criteria.metric)
+        self.history.add(Evaluation(position.step, metrics, train_loss, workers_loss), criteria)
         self.log.set_history(self.history.as_json())
 
     def _maybe_save(self, position: Position, state: TrainState, scores: Row | None) -> None:

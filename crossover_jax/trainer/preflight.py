@@ -254,13 +254,18 @@ def cores_for_input(
     chips = max(Counter(device.process_index for device in devices).values())
     share = max(chips, config.inner.tensor) / len(devices)  # all chips along "tensor" need the same examples
     per_second = config.batch_size * share / step_time
-    found = {"chips_per_host": chips, "examples_per_second": per_second, "examples_per_core_second": None, "cores": 1}
+    estimate = {
+        "chips_per_host": chips,
+        "examples_per_second": per_second,
+        "examples_per_core_second": None,
+        "cores": 1,
+    }
     # Only image datasets have a `mean`. Those without `pad` are too large for memory, and are decoded on the fly.
     if dataset.mean and dataset.pad is None:
         height, width, _ = dataset.image_shape
         per_core = images_per_core_second((height, width))
-        found |= {"examples_per_core_second": per_core, "cores": math.ceil(per_second / per_core)}
-    return found
+        estimate |= {"examples_per_core_second": per_core, "cores": math.ceil(per_second / per_core)}
+    return estimate
 
 
 def devices_of_flags() -> list[jax.Device]:

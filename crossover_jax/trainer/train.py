@@ -136,21 +136,23 @@ def train(
     with Run(config, options) as run:
         with run.setting_up(workdir):
             announce(devices)
-            resumes = "" if config.checkpoint.every is None else f"; --workdir={for_shell(workdir)} resumes it"
-            processes.say(f"this run is in {workdir}{resumes}")
+            resume_hint = "" if config.checkpoint.every is None else f"; --workdir={for_shell(workdir)} resumes it"
+            processes.say(f"this run is in {workdir}{resume_hint}")
             run.config, task, workers, cluster = settle_config(run, devices)
             job = set_up_on_cores(run.config, task, workers)
             warn_of_single_queue(job.step)
             check_step(job.step, run.config, task, cluster)
             resume = resume._replace(allow=[*resume.allow, *open_layout(config), *automatic_muon_keys(run.config)])
             start = starting_point(run, job, resume)
-        many = f"{jax.process_count()} processes, {jax.device_count()} devices, " if jax.process_count() > 1 else ""
+        cluster_text = (
+            f"{jax.process_count()} processes, {jax.device_count()} devices, " if jax.process_count() > 1 else ""
+        )
         has_stopped = History.from_json(start.history).is_exhausted(run.config.early_stopping)
         is_complete = (start.step == job.num_steps or has_stopped) and not start.is_evaluation_due
         work = f"{job.num_steps - start.step} steps" + (f" after step {start.step}" if start.step else "")
         if is_complete:
             work = f"is already complete at step {start.step}"
-        processes.say(f"{many}set up in {run.setup_seconds:.0f} s; training {work}")
+        processes.say(f"{cluster_text}set up in {run.setup_seconds:.0f} s; training {work}")
         if is_complete and continuation.warn_of_unused_changes(
             start, run.storage.root, tasks.get_task_kind(run.config)
         ):

@@ -77,32 +77,32 @@ def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]
     source = None
     overrides = []
     others = []
-    left = list(words)
-    while left:
-        word = left.pop(0)
+    remaining = list(words)
+    while remaining:
+        word = remaining.pop(0)
         # First, the plain flags that stand for config keys, such as --lr.
-        short = re.fullmatch(r"--?([\w-]+)(?:=(.*))?", word, re.DOTALL)
-        if short is not None and (name := "--" + short[1].replace("-", "_")) in PLAIN_FLAGS:
-            value = short[2]
-            if value is None and left and not left[0].startswith("--"):
-                value = left.pop(0)
+        plain_match = re.fullmatch(r"--?([\w-]+)(?:=(.*))?", word, re.DOTALL)
+        if plain_match is not None and (name := "--" + plain_match[1].replace("-", "_")) in PLAIN_FLAGS:
+            value = plain_match[2]
+            if value is None and remaining and not remaining[0].startswith("--"):
+                value = remaining.pop(0)
             if not value:
                 raise flags.Error(f"{name} must have a value, as in {name}=VALUE.")
             overrides.append((name, Word(value)))
             continue
         # Then --config, --config.KEY and --noconfig.KEY. The last form needs a key, and takes no value.
-        found = re.fullmatch(r"--?(no)?config(?:\.([^=]+))?(?:=(.*))?", word, re.DOTALL)
-        if found is None or (found[1] and (found[2] is None or found[3] is not None)):
+        config_match = re.fullmatch(r"--?(no)?config(?:\.([^=]+))?(?:=(.*))?", word, re.DOTALL)
+        if config_match is None or (config_match[1] and (config_match[2] is None or config_match[3] is not None)):
             others.append(word)
             continue
-        is_negated, key, value = found.groups()
+        is_negated, key, value = config_match.groups()
         if is_negated:
             value = "false"
         elif value is None:
-            has_value = bool(left) and not re.match(r"--|-[a-z]", left[0])
+            has_value = bool(remaining) and not re.match(r"--|-[a-z]", remaining[0])
             name = (key or "").replace("-", "_")
             if has_value and not isinstance(defaults.get(name), bool):
-                value = left.pop(0)
+                value = remaining.pop(0)
             elif key is not None and isinstance(defaults.get(name, False), bool):
                 value = "true"
             else:

@@ -164,7 +164,7 @@ class IslandJob:
 
     def row(self, position: Position, summary: Summary) -> Row:
         """Build one row of `metrics.jsonl` from training metrics, step times and network statistics."""
-        whole, exchange = np.array(self._seconds or [(0.0, 0.0)]).T
+        step_seconds, exchange_seconds = np.array(self._seconds or [(0.0, 0.0)]).T
         self._seconds = []
         status = self.island.status()
         sent_bytes = self._sent_bytes()
@@ -179,9 +179,9 @@ class IslandJob:
             "participation": status["exchanged"] / max(status["due"], 1),
             "islands": 1 + len(status["members"]),
             "distance": status["distance"],
-            "step_seconds": float(np.median(whole)),
-            "step_seconds_p99": float(np.quantile(whole, 0.99)),
-            "exchange_seconds": float(np.median(exchange)),
+            "step_seconds": float(np.median(step_seconds)),
+            "step_seconds_p99": float(np.quantile(step_seconds, 0.99)),
+            "exchange_seconds": float(np.median(exchange_seconds)),
             **({"period": status["period"], "refused_changes": status["resets"]} if "period" in status else {}),
             **self.sites.measured(status),
             "errors": status["errors"],

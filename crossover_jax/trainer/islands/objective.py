@@ -56,12 +56,12 @@ def parse_members(entries: Mapping[str, Entry]) -> dict[str, Member]:
     members = {}
     for name, entry in entries.items():
         if all(low <= entry.figures.get(key, -1) <= high for key, (low, high) in BOUNDS.items()):
-            figures = {
+            statistics = {
                 key: entry.figures[key]
                 for key in (*BOUNDS, "goodput", "resets", PAUSED, "waiting")
                 if key in entry.figures
             }
-            members[name] = Member(entry.label, absence=entry.absence, **figures)
+            members[name] = Member(entry.label, absence=entry.absence, **statistics)
     return members
 
 
@@ -91,17 +91,18 @@ def compute_pace(member: Member, present: Collection[Member], weighting: str) ->
     """
     if weighting == "speed":
         return Pace(member.batch_size, member.weight * member.batch_size, 0.0)
-    usual = _default_step_seconds(present)
+    default_seconds = _default_step_seconds(present)
     sites = by_site(present)
     epoch_seconds = {
-        site: islands[0].examples / sum(island.batch_size / (island.step_seconds or usual) for island in islands)
+        site: islands[0].examples
+        / sum(island.batch_size / (island.step_seconds or default_seconds) for island in islands)
         for site, islands in sites.items()
     }
     slowest = max(epoch_seconds, key=epoch_seconds.__getitem__)
     utilization = epoch_seconds[member.site] / epoch_seconds[slowest]
-    seconds = member.step_seconds or usual
-    beat = min(island.step_seconds or usual for island in sites[slowest])
-    period = max(seconds, min(beat, seconds / utilization, seconds + LONGEST_PAUSE))
+    seconds = member.step_seconds or default_seconds
+    target_seconds = min(island.step_seconds or default_seconds for island in sites[slowest])
+    period = max(seconds, min(target_seconds, seconds / utilization, seconds + LONGEST_PAUSE))
     delivered = member.batch_size * utilization * (period / seconds)
     return Pace(delivered, sample_weight(member, weighting) * delivered, period - seconds)
 
@@ -113,10 +114,10 @@ def sample_weight(member: Member, weighting: str) -> float:
 
 def planned_share(member: Member, present: Collection[Member], weighting: str) -> float:
     """Return an island's fraction of the global loss among the islands that are `present`."""
-    usual = _default_step_seconds(present)
+    default_seconds = _default_step_seconds(present)
 
     def speed(island: Member) -> float:
-        return island.batch_size / (island.step_seconds or usual)
+        return island.batch_size / (island.step_seconds or default_seconds)
 
     site_speeds = {site: sum(map(speed, islands)) for site, islands in by_site(present).items()}
 

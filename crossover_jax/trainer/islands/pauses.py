@@ -40,21 +40,25 @@ class Pauses:
 
     def is_too_long(self, present: Collection[Member], clock: float, total: float, now: float) -> bool:
         """Update the examples that paused sites have missed, and return whether to wait for one of them."""
-        began, self._began, awaited = self._began, {}, []
-        for site, alike in objective.by_site(present).items():
-            trained = sum(member.trained for member in alike)
-            is_paused = all(member.paused for member in alike)
-            if site in began and not is_paused:
+        paused_before, self._began, awaited = self._began, {}, []
+        for site, site_members in objective.by_site(present).items():
+            trained = sum(member.trained for member in site_members)
+            is_paused = all(member.paused for member in site_members)
+            if site in paused_before and not is_paused:
                 self._deficits[site] += self._missed[site]
             # Restart the count if the site is new, has made a step, or has just ended a pause.
-            if site not in self._last_steps or self._last_steps[site][0] != trained or (site in began) > is_paused:
+            if (
+                site not in self._last_steps
+                or self._last_steps[site][0] != trained
+                or (site in paused_before) > is_paused
+            ):
                 self._last_steps[site] = trained, clock
             # Count from the site's last step, because the news of a pause arrives some steps late.
-            share = sum(objective.planned_share(member, present, self._weighting) for member in alike)
+            share = sum(objective.planned_share(member, present, self._weighting) for member in site_members)
             self._missed[site] = share * (clock - self._last_steps[site][1])
             if is_paused:
-                self._began[site] = began.get(site, now)
-                is_cut_off = min(member.absence for member in alike) > self._patience and share <= DOMINANT
+                self._began[site] = paused_before.get(site, now)
+                is_cut_off = min(member.absence for member in site_members) > self._patience and share <= DOMINANT
                 if now < self._began[site] + self._wait and not is_cut_off:
                     awaited.append(site)
         return any(self._deficits[x] + self._missed[x] > LARGEST_DEFICIT * (total - clock) > 0 for x in awaited)

@@ -132,17 +132,17 @@ def make_island_program(
     check_island_settings(config)
     task = task or tasks.make_task(config)
     train_set = task.train_data
-    given = config.copy_and_resolve_references()
-    given.batch_size = batch_size = run_batch_size or config.batch_size
-    num_steps = count_steps(given, train_set)
+    run_config = config.copy_and_resolve_references()
+    run_config.batch_size = batch_size = run_batch_size or config.batch_size
+    num_steps = count_steps(run_config, train_set)
     schedule_for = functools.lru_cache(8)(lambda steps: jax.jit(_schedule(config, steps)))
-    alone = single_island_config(config)
+    island_config = single_island_config(config)
 
     # The optimizer knows how many islands share the batch, which `gossip_adamw` reads. Its learning rate is an argument
     # of the step, because it follows the run's clock and not this island's own steps.
     def programmed(rate: jax.Array | float = 0.0, seed: jax.Array | None = None) -> Program:
         return build_program(
-            alone, task, workers, num_steps, seed=seed, optimizer=optimizer_at(config, rate, task.roles)
+            island_config, task, workers, num_steps, seed=seed, optimizer=optimizer_at(config, rate, task.roles)
         )
 
     program = programmed()
@@ -159,7 +159,7 @@ def make_island_program(
     def compile_ahead() -> jax.stages.Compiled:
         nonlocal compiled
         state = cj.abstract_copies(program.shapes, workers, specs=program.specs)
-        batch = abstract_batch(alone, train_set, workers)
+        batch = abstract_batch(island_config, train_set, workers)
         compiled = jitted.lower(state, batch, program.place_step(0), np.float32(0), np.int32(0), frozen).compile()
         evaluator.compile(state)
         rate(0.0)
@@ -174,9 +174,9 @@ def make_island_program(
 
     def batches(life: str, examples: float, rows: Rows | None = None) -> grain.DatasetIterator:
         if rows is None and (index := batch_slice_index(life.rpartition("@")[0], config.num_workers)) is not None:
-            rows = Rows(index * alone.batch_size, config.num_workers * alone.batch_size)
+            rows = Rows(index * island_config.batch_size, config.num_workers * island_config.batch_size)
         if rows is not None:  # like a worker of a mesh, so that islands do not share examples
-            begin, end, _ = program.batch_part((1, alone.batch_size))[1].indices(alone.batch_size)
+            begin, end, _ = program.batch_part((1, island_config.batch_size))[1].indices(island_config.batch_size)
             return data.train_batches(
                 train_set,
                 batch_size=rows.batch_size,
@@ -188,7 +188,7 @@ def make_island_program(
                 num_threads=config.dataset.num_threads,
             )
         # An island without a slice of the shared batch shuffles the data by its own seed.
-        shuffled = alone.copy_and_resolve_references()
+        shuffled = island_config.copy_and_resolve_references()
         shuffled.seed = seed_of(life)
         return train_batches(shuffled, train_set, program.batch_part)
 
@@ -204,11 +204,11 @@ def make_island_program(
         rate=rate,
         batches=batches,
         evaluate=evaluator,
-        examples=alone.batch_size,
+        examples=island_config.batch_size,
         total=num_steps * batch_size,
         steps_per_epoch=len(train_set) / batch_size,
         exchange=exchange_arguments(config),
-        record=as_json(alone) | {"given": as_json(given), "data": tasks.digests(task)},
+        record=as_json(island_config) | {"given": as_json(run_config), "data": tasks.digests(task)},
         batch_size=batch_size,
         fixed_steps=config.steps if is_pooled_length else num_steps,
         compile=compile_ahead,
@@ -291,5 +291,5 @@ def batch_slice_index(name: str, count: int) -> int | None:
     [3, 2, None, None]
     """
     digits = re.search(r"[0-9]+$", name)
-    own = int(digits[0]) if digits else ord(name) - ord("a") if re.fullmatch("[a-z]", name) else count
-    return own if own < count else None
+    index = int(digits[0]) if digits else ord(name) - ord("a") if re.fullmatch("[a-z]", name) else count
+    return index if index < count else None

@@ -45,9 +45,9 @@ def compute_shares(members: Mapping[str, Member], held: Held, weighting: str, si
     }
     total = sum(work.values())
     shares = []
-    for site, alike in objective.by_site(members.values()).items() if total else ():
+    for site, site_members in objective.by_site(members.values()).items() if total else ():
         names = [name for name, member in members.items() if member.site == site]
-        planned = sum(objective.planned_share(member, members.values(), weighting) for member in alike)
+        planned = sum(objective.planned_share(member, members.values(), weighting) for member in site_members)
         shares.append(Share(names, planned, sum(work[name] for name in names) / total))
     return shares
 
@@ -77,12 +77,12 @@ class ShareWatch:
             return []
         self._marked_at = clock, tick
         # Delayed updates still count when they arrive, so measure over at least two of the shortest stretches.
-        earlier = [then for _, at, then in self._marks if at <= tick - 2 * self._shortest_ticks]
+        earlier = [held_then for _, mark_tick, held_then in self._marks if mark_tick <= tick - 2 * self._shortest_ticks]
         shares = compute_shares(members, held, self._weighting, earlier[-1]) if earlier else []
         self._marks.append((clock, tick, held))
         short = [share for share in shares if share.actual < LASTING_GAP * share.planned]
-        named, self._warned_sites = self._warned_sites, {share.site for share in short}
-        new = [share for share in short if share.site not in named and self._weighting != "speed"]
+        warned_before, self._warned_sites = self._warned_sites, {share.site for share in short}
+        new = [share for share in short if share.site not in warned_before and self._weighting != "speed"]
         return [_warning(share, "lately", members) for share in new]
 
     def summary(self, total: float, members: Mapping[str, Member], held: Held) -> list[str]:
@@ -90,13 +90,13 @@ class ShareWatch:
 
         The last third weighs most in the final model.
         """
-        whole = compute_shares(members, held, self._weighting)
-        told = "; ".join(f"{share.site} {share.actual:.1%} (planned {share.planned:.1%})" for share in whole)
-        lines = [f"shares of the model's work: {told}"] if whole else []
-        earlier = [then for clock, _, then in self._marks if 0 < clock <= LATE * total]
+        overall = compute_shares(members, held, self._weighting)
+        shares_text = "; ".join(f"{share.site} {share.actual:.1%} (planned {share.planned:.1%})" for share in overall)
+        lines = [f"shares of the model's work: {shares_text}"] if overall else []
+        earlier = [held_then for clock, _, held_then in self._marks if 0 < clock <= LATE * total]
         late = compute_shares(members, held, self._weighting, earlier[-1]) if earlier else []
         warnings = {}
-        for when, shares in (("in the last third of the run", late), ("in this run", whole)):
+        for when, shares in (("in the last third of the run", late), ("in this run", overall)):
             short = [share for share in shares if share.actual < FINAL_GAP * share.planned]
             warnings |= {share.site: _warning(share, when, members) for share in short}
         if away := [name for name, clock in sorted(self._away_at.items()) if clock > LATE * total]:

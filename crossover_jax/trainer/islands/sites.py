@@ -181,9 +181,9 @@ class Sites:
             self.interrupt()
         if self._stepped_at is not None:
             seconds = max(now - self._stepped_at - self.turn.pause, 1e-6)
-            keep = 1 - min(seconds / TIMED_SECONDS, 1 / TIMED_STEPS)
-            self._timed_steps = keep * self._timed_steps + 1
-            self._timed_seconds = keep * self._timed_seconds + seconds
+            decay = 1 - min(seconds / TIMED_SECONDS, 1 / TIMED_STEPS)
+            self._timed_steps = decay * self._timed_steps + 1
+            self._timed_seconds = decay * self._timed_seconds + seconds
             longest = objective.BOUNDS["step_seconds"][1]
             member = member._replace(step_seconds=min(self._timed_seconds / self._timed_steps, longest))
         self._member = member
@@ -220,8 +220,8 @@ class Sites:
         own_sites = {each: member._replace(site=each) for each, member in members.items()}
         shares = compute_shares(own_sites, held, self._made.config.weighting)
         actual_share = next((share.actual for share in shares if share.site == name), None)
-        figures = {"actual_share": actual_share, "goodput": status.get("goodput")}
-        return {key: round(value, 4) for key, value in figures.items() if value is not None}
+        metrics = {"actual_share": actual_share, "goodput": status.get("goodput")}
+        return {key: round(value, 4) for key, value in metrics.items() if value is not None}
 
     def interrupt(self) -> None:
         """Exclude the time since the last step from the measurement of this island's speed."""
@@ -262,10 +262,10 @@ class Sites:
         if len(sites) == 1:
             return "\n".join(lines)
         parts = []
-        for site, alike in sites.items():
+        for site, site_members in sites.items():
             names = [name for name, member in members.items() if member.site == site]
-            read = sum(member.trained for member in alike) / alike[0].examples
-            counted = self._count_delivered(names) / alike[0].examples
+            read = sum(member.trained for member in site_members) / site_members[0].examples
+            counted = self._count_delivered(names) / site_members[0].examples
             parts.append(f"{'+'.join(names)} read {read:.2f}, counted as {counted:.2f}")
         lines.append(f"epochs of each site's data: {'; '.join(parts)}")
         return "\n".join(lines + self._share_watch.summary(self.turn.total, members, status.get("work", {})))
@@ -300,10 +300,10 @@ class Sites:
     def _plan_turn(self, members: Mapping[str, Member], dropped: Collection[str], is_waiting: bool) -> Turn:
         """Compute the run length, averaging weight, pause and batch slice for the next step."""
         present = self._balanced_members(members)
-        alike = [name for name, member in members.items() if member.site == self._member.site]
-        readers = sort_island_names([name for name in alike if not members[name].absence])
+        site_islands = [name for name, member in members.items() if member.site == self._member.site]
+        readers = sort_island_names([name for name in site_islands if not members[name].absence])
         batch_sizes = [int(members[name].batch_size) for name in readers]
-        is_one_site = len(alike) == len(members)
+        is_one_site = len(site_islands) == len(members)
         pace = self.pace(self._member, present)
         self.share = objective.planned_share(self._member, present, self._made.config.weighting)
         total = self._total_examples(members, dropped)
@@ -317,7 +317,7 @@ class Sites:
             pause=pace.pause,
             first_row=sum(batch_sizes[: readers.index(self._island.name)]),
             site_batch=sum(batch_sizes),
-            site_trained=self._island.clock if is_one_site else sum(members[name].trained for name in alike),
+            site_trained=self._island.clock if is_one_site else sum(members[name].trained for name in site_islands),
             is_weighted=not is_one_site and self._made.config.weighting != "speed",
             is_waiting=is_waiting,
         )
@@ -352,13 +352,13 @@ class Sites:
         """List the islands whose whole site has been absent for more than `seconds`."""
         if self._made.config.weighting == "speed":
             return []
-        served = {member.site for member in members.values() if member.absence <= seconds}
-        return [name for name, member in members.items() if member.site not in served]
+        active_sites = {member.site for member in members.values() if member.absence <= seconds}
+        return [name for name, member in members.items() if member.site not in active_sites]
 
     def _weight_limit(self, total: float) -> float:
         """Return the cap on this island's gossip weight, which tightens near the end of the run."""
         peers = [peer.figures for peer in self._island.census.entries().values() if not peer.absence]
-        weights_per_share = [figures["weight_per_share"] for figures in peers if figures.get("weight_per_share")]
+        weights_per_share = [stats["weight_per_share"] for stats in peers if stats.get("weight_per_share")]
         if not weights_per_share or self._clock_per_step <= 0 or self._algorithm is not None:
             return math.inf
         steps_left = (total - self._island.clock) / self._clock_per_step
@@ -372,11 +372,11 @@ class Sites:
 
     def _tell(self, members: Mapping[str, Member]) -> None:
         """Publish this island's data size, speed and progress to its peers."""
-        figures = {key: getattr(self._member, key) for key in objective.BOUNDS}
-        figures |= {"share": round(self.share, 6), "epochs": round(self.epochs, 4), "islands": len(members)}
+        statistics = {key: getattr(self._member, key) for key in objective.BOUNDS}
+        statistics |= {"share": round(self.share, 6), "epochs": round(self.epochs, 4), "islands": len(members)}
         if self._member.step_seconds:  # until then, its weight is a guess
-            figures["weight_per_share"] = min(self.turn.weight * self._normalization.factor / self.share, HEAVIEST)
-        self._island.census.tell(figures | self._extra_statistics)
+            statistics["weight_per_share"] = min(self.turn.weight * self._normalization.factor / self.share, HEAVIEST)
+        self._island.census.tell(statistics | self._extra_statistics)
 
     # Waiting
 

@@ -17,9 +17,11 @@ def divide(islands: int, environment: Mapping[str, str]) -> list[dict[str, str]]
     if islands == 1 or environment.get("JAX_PLATFORMS") == "cpu":
         return [{}] * islands
     if gpus := _visible_devices(environment.get("CUDA_VISIBLE_DEVICES"), GPUS):
-        if each := len(gpus) // islands:
-            _warn_of_idle(each * islands, len(gpus), "GPUs", f"take a number of islands that divides {len(gpus)}")
-            return [{"CUDA_VISIBLE_DEVICES": ",".join(gpus[i * each : (i + 1) * each])} for i in range(islands)]
+        if per_island := len(gpus) // islands:
+            _warn_of_idle(per_island * islands, len(gpus), "GPUs", f"take a number of islands that divides {len(gpus)}")
+            return [
+                {"CUDA_VISIBLE_DEVICES": ",".join(gpus[i * per_island : (i + 1) * per_island])} for i in range(islands)
+            ]
         # There are more islands than GPUs, so islands share a GPU and divide its memory.
         fraction = {}
         if not any(name in environment for name in MEMORY_SETTINGS):

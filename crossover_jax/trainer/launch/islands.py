@@ -32,14 +32,14 @@ def island_flags(flags: Sequence[str], name: str, islands: int) -> list[str]:
     ['--roster=here', '--workdir=gs://bucket/run/b', '--name=b', '--config.num_workers=2', '--plain_text']
     """
     workdir = _workdir(flags)
-    own = {"workdir": os.path.join(workdir, name), "name": name}  # pathlib would take a slash from "gs://"
+    overrides = {"workdir": os.path.join(workdir, name), "name": name}  # pathlib would take a slash from "gs://"
     if find_flag_value(flags, "roster") is None:
-        own["roster"] = default_roster(workdir)
+        overrides["roster"] = default_roster(workdir)
     if find_flag_value(flags, "num_workers") is None and find_flag_value(flags, "config.num_workers") is None:
-        own["config.num_workers"] = str(islands)
+        overrides["config.num_workers"] = str(islands)
     if find_flag_value(flags, "keys") is None:
-        return [*replace_flags(flags, own), "--plain_text"]
-    return replace_flags(flags, own)
+        return [*replace_flags(flags, overrides), "--plain_text"]
+    return replace_flags(flags, overrides)
 
 
 def default_roster(workdir: str) -> str:

@@ -38,22 +38,22 @@ def command(
 
     A job of one process turns distributed JAX off, so that it does not connect to other Slurm tasks.
     """
-    loop = "island" if is_island(flags) else "train"
+    subcommand = "island" if is_island(flags) else "train"
     if num_processes == 1:
-        return [*program, loop, *flags, "--distributed=no"]
-    by_hand = [f"--coordinator=localhost:{port}", f"--num_processes={num_processes}", f"--process_id={process_id}"]
-    return [*program, loop, *flags, *by_hand]
+        return [*program, subcommand, *flags, "--distributed=no"]
+    join_flags = [f"--coordinator=localhost:{port}", f"--num_processes={num_processes}", f"--process_id={process_id}"]
+    return [*program, subcommand, *flags, *join_flags]
 
 
 def environment(devices: int) -> dict[str, str]:
     """Return the environment of a child process with `devices` CPU devices and this process's import path."""
     # Only `sys.path[0]` depends on how Python was started. It is the repository if the package is not installed.
-    places = [os.path.abspath(sys.path[0])]
+    import_paths = [os.path.abspath(sys.path[0])]
     if os.environ.get("PYTHONPATH"):
-        places.append(os.environ["PYTHONPATH"])
+        import_paths.append(os.environ["PYTHONPATH"])
     return {
         **os.environ,
-        "PYTHONPATH": os.pathsep.join(places),
+        "PYTHONPATH": os.pathsep.join(import_paths),
         "JAX_PLATFORMS": "cpu",
         "JAX_NUM_CPU_DEVICES": str(devices),
     }

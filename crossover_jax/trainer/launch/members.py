@@ -26,14 +26,14 @@ def run_members(
     if devices:
         shared |= {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices)}
     try:
-        parts = accelerators.divide(islands, shared)
+        device_envs = accelerators.divide(islands, shared)
     except ValueError as error:
         refuse(f"error: {error}")
 
     def start(index: int, name: str, group: ProcessGroup) -> None:
-        if parts[index]:
-            say(f"island {name} gets {' '.join(map('='.join, parts[index].items()))}")
-        group.start(command, env=shared | parts[index] | {f"{PREFIX}INDEX": str(index), f"{PREFIX}NAME": name})
+        if device_envs[index]:
+            say(f"island {name} gets {' '.join(map('='.join, device_envs[index].items()))}")
+        group.start(command, env=shared | device_envs[index] | {f"{PREFIX}INDEX": str(index), f"{PREFIX}NAME": name})
 
     return keep_running(start, islands, restarts=restarts, grace=grace, group_type=Sessions)
 

@@ -79,17 +79,17 @@ def explain_misfit(shape: Shape, processes: int) -> str:
     >>> explain_misfit(Shape(4, 2, devices=2, batch_size=256, eval_batch_size=1024), 3)
     '3 processes would be 1.5 workers'
     """
-    workers, part = divmod(shape.workers * processes, shape.processes)
+    workers, remainder = divmod(shape.workers * processes, shape.processes)
     reason = f"{format_count(processes, 'process')} would be {shape.workers * processes / shape.processes:g} workers"
-    if part:
+    if remainder:
         return reason
     if shape.batch_size % (workers * shape.micro_batches):
         times = f" times {shape.micro_batches} micro-batches" if shape.micro_batches > 1 else ""
         return f"{reason}, which{times} do not divide the batch of {shape.batch_size}"
-    sharing = processes * shape.devices // shape.tensor
+    num_batch_shards = processes * shape.devices // shape.tensor
     for size in (shape.batch_size, shape.eval_batch_size):
-        if size % sharing:
-            return f"{reason} of {sharing} devices, which do not divide the batch of {size}"
+        if size % num_batch_shards:
+            return f"{reason} of {num_batch_shards} devices, which do not divide the batch of {size}"
     return ""
 
 

@@ -33,18 +33,18 @@ def with_baseline(start: Start, evaluator: Evaluator, task: Task) -> Start:
     except Diverged as error:
         processes.say(f"the starting model has no metrics: {error}", shown=False)
         return start
-    figures = extract_metrics(row, metric)
-    if task.scores is not None and metric not in figures:
+    metrics = extract_metrics(row, metric)
+    if task.scores is not None and metric not in metrics:
         try:
-            scores = task.scores(figures)
+            scores = task.scores(metrics)
         except (ValueError, KeyError) as error:  # such as a precision without any positives
             log_traceback(error)
             processes.say(f"the starting model has no {metric}", shown=False)
         else:
             require_best_among(task, [*(key.removeprefix("eval/mean/") for key in row), *scores])
-            figures = extract_metrics({name: float(score) for name, score in scores.items()} | row, metric)
-    processes.say(f"before training, held out: {', '.join(f'{name} {x:.4f}' for name, x in figures.items())}")
-    return start._replace(history=History(before=figures).as_json())
+            metrics = extract_metrics({name: float(score) for name, score in scores.items()} | row, metric)
+    processes.say(f"before training, held out: {', '.join(f'{name} {x:.4f}' for name, x in metrics.items())}")
+    return start._replace(history=History(before=metrics).as_json())
 
 
 def make_criteria(

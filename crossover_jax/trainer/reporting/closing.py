@@ -45,11 +45,11 @@ def results(
 
 def held_out_lines(row: Row, history: History, *, has_peers: bool) -> dict[str, str]:
     """Format each held-out metric before and after training, as lines of the final table."""
-    figures = extract_metrics(row, "bits_per_byte")
+    metrics = extract_metrics(row, "bits_per_byte")
     if history.last is not None and history.last.step == row["step"]:
-        figures |= history.last.figures
+        metrics |= history.last.figures
     lines = {}
-    for name, value in figures.items():
+    for name, value in metrics.items():
         label = "bits per byte" if name == "bits_per_byte" else name
         if history.before is not None and name in history.before:
             lines[f"{label}, before training"] = f"{history.before[name]:.4f}"

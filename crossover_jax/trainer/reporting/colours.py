@@ -30,6 +30,6 @@ def assign_colours(algorithms: Sequence[str | None]) -> list[int]:
     >>> assign_colours(["allreduce", "mine.py:make", "crossover", "crossover"])
     [2, 1, 0, 3]
     """
-    own = {name: index for index, name in enumerate(ALGORITHM_COLOURS) if name in algorithms}
-    unused = itertools.cycle(sorted(range(len(COLOURS)), key=lambda index: index in own.values()))
-    return [own.pop(name) if name in own else next(unused) for name in algorithms]
+    reserved = {name: index for index, name in enumerate(ALGORITHM_COLOURS) if name in algorithms}
+    unused = itertools.cycle(sorted(range(len(COLOURS)), key=lambda index: index in reserved.values()))
+    return [reserved.pop(name) if name in reserved else next(unused) for name in algorithms]

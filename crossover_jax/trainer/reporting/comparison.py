@@ -163,15 +163,15 @@ def _draw_curves(axes: Axes, group: Sequence[Series], metric: str, unit: str) ->
     """Plot each series' mean over its seeds, with a band from the lowest to the highest seed."""
     all_means = []
     for index, series in enumerate(group):
-        places, values = _columns(series, metric, unit)
-        if not places.size:
+        xs, values = _columns(series, metric, unit)
+        if not xs.size:
             continue
         style = _line_style(group, index)
-        stride = max(1, len(places) // NUM_MARKERS)
+        stride = max(1, len(xs) // NUM_MARKERS)
         first_marker = index * stride // len(group)  # lines that coincide get their markers at different places
-        axes.plot(places, values.mean(0), markevery=(first_marker, stride), **style)
+        axes.plot(xs, values.mean(0), markevery=(first_marker, stride), **style)
         if len(values) > 1:
-            axes.fill_between(places, values.min(0), values.max(0), color=style["color"], alpha=0.14, linewidth=0)
+            axes.fill_between(xs, values.min(0), values.max(0), color=style["color"], alpha=0.14, linewidth=0)
         all_means += list(values.mean(0))
     _fit_axis(axes, all_means, metric)
 
@@ -210,8 +210,8 @@ def _columns(
     """Return the x values and each seed's metric, at the steps at which all seeds were evaluated."""
     seeds = [{row["step"]: row for row in curve if metric in row} for curve in series.curves]
     steps = sorted(set.intersection(*map(set, seeds))) if seeds else []
-    places = [np.mean([rows[step][unit] for rows in seeds]) for step in steps]
-    return np.array(places), scale(metric) * np.array([[rows[step][metric] for step in steps] for rows in seeds])
+    xs = [np.mean([rows[step][unit] for rows in seeds]) for step in steps]
+    return np.array(xs), scale(metric) * np.array([[rows[step][metric] for step in steps] for rows in seeds])
 
 
 def _fit_axis(axes: Axes, values: Sequence[float], metric: str, margin: float = 0.06) -> None:

@@ -23,11 +23,11 @@ MOST_METRICS = 2  # `crossover-jax report` draws all
 
 def draw_curves(rows: list[Row], path: str | pathlib.Path, title: str, has_peers: bool = True) -> None:
     """Plot a run's metrics, loss and consensus distance, and save them as a PNG."""
-    of_bytes = any("bits_per_byte" in row for row in rows)
+    is_byte_level = any("bits_per_byte" in row for row in rows)
     # A user's matplotlibrc may ask for TeX, to which an underscore in a name is an error.
     with matplotlib.rc_context({"text.usetex": False}), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing from")
-        (text_curves if of_bytes else image_curves)(rows, title, has_peers).savefig(path, dpi=110)
+        (text_curves if is_byte_level else image_curves)(rows, title, has_peers).savefig(path, dpi=110)
 
 
 def image_curves(rows: list[Row], title: str, has_peers: bool = True) -> Figure:
@@ -111,8 +111,8 @@ def _plot(
     axes: Any, rows: list[Row], name: str, label: str, *, x: str = "epoch", scale: float = 1.0, **style: Any
 ) -> None:
     """Plot one logged metric against epochs or steps."""
-    places, value = _column(rows, name, x)
-    axes.plot(places, scale * value, label=label, **style)
+    xs, values = _column(rows, name, x)
+    axes.plot(xs, scale * values, label=label, **style)
 
 
 def _column(rows: list[Row], name: str, x: str = "epoch") -> tuple[np.ndarray, np.ndarray]:

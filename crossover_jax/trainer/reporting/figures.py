@@ -53,11 +53,11 @@ class HeldOut:
         placed = Variables(jax.device_put(model.params), jax.device_put(model.state), self._frozen)
         num_batches = math.ceil(len(self._task.eval_data) / self._batch_size)
         with contextlib.closing(self._batches()) as batches:
-            shown = tqdm(batches, "evaluating", num_batches, leave=False, delay=5, disable=None)
-            parts = [jax.device_get(self._totals(placed, *batch)) for batch in shown]
+            progress_bar = tqdm(batches, "evaluating", num_batches, leave=False, delay=5, disable=None)
+            batch_sums = [jax.device_get(self._totals(placed, *batch)) for batch in progress_bar]
         for leaf in jax.tree.leaves(placed.params):  # JAX would let go of their memory only at its next call
             leaf.delete()
-        means = reduce_sums(jax.tree.map(lambda *terms: np.array(terms, np.float64), *parts)).means()
+        means = reduce_sums(jax.tree.map(lambda *terms: np.array(terms, np.float64), *batch_sums)).means()
         if not math.isfinite(means["loss"]):
             raise Diverged(f"the model's evaluation loss is {means['loss']}: name another --step, or one of --workers.")
         return means
@@ -70,9 +70,9 @@ class HeldOut:
         """Yield the batches of the held-out data."""
         examples = self._task.eval_data
         # If an example's loss depends on its batch, padding would change it, so the last batch is smaller instead.
-        is_whole = self._task.couples_examples
+        is_unpadded = self._task.couples_examples
         for span, size in (
-            split_off_last_batch(len(examples), self._batch_size) if is_whole else [(None, self._batch_size)]
+            split_off_last_batch(len(examples), self._batch_size) if is_unpadded else [(None, self._batch_size)]
         ):
             read = data.masked_batches if span is None else partial(whole_batches, span=span)
             batches = read(examples, batch_size=size, rows=np.arange(size), num_threads=self._num_threads)

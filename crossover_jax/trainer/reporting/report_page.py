@@ -101,9 +101,9 @@ def read_runs(folders: Sequence[RunPath]) -> list[Run]:
         copies = []
         for folder in folders:
             copy = stack.enter_context(local_copy(folder))
-            for found in workdirs_in(copy):
-                workdirs.append(folder.joinpath(*found.relative_to(copy).parts))
-                copies.append(found)
+            for run_folder in workdirs_in(copy):
+                workdirs.append(folder.joinpath(*run_folder.relative_to(copy).parts))
+                copies.append(run_folder)
         return list(map(read_run, workdirs, names_of(workdirs), copies))
 
 
@@ -407,16 +407,16 @@ def lives(run: Run) -> list[list[Row]]:
 
 def island_results(runs: Sequence[Run]) -> str:
     """Render the HTML table of each island's latest metrics, which are those of its own model."""
-    known = {"clock": "global sample count", "train/loss": "training loss", "participation": "participation"}
-    known |= {"eval/mean/accuracy": "accuracy", "eval/mean/loss": "held-out loss", "bits_per_byte": "bits per byte"}
-    known |= {"share": "share of the objective", "actual_share": "actual share", "goodput": "goodput"}
-    known |= {"refused_changes": "refused changes", "own_epochs": "epochs of its own data"}
-    known |= {"sent_bytes/total": "bytes sent", "checkpoint_bytes": "bytes of a checkpoint"}
+    labels = {"clock": "global sample count", "train/loss": "training loss", "participation": "participation"}
+    labels |= {"eval/mean/accuracy": "accuracy", "eval/mean/loss": "held-out loss", "bits_per_byte": "bits per byte"}
+    labels |= {"share": "share of the objective", "actual_share": "actual share", "goodput": "goodput"}
+    labels |= {"refused_changes": "refused changes", "own_epochs": "epochs of its own data"}
+    labels |= {"sent_bytes/total": "bytes sent", "checkpoint_bytes": "bytes of a checkpoint"}
     latest = {run.name: {key: value for row in run.rows for key, value in row.items()} for run in runs}
     for run in runs:
         latest[run.name] |= {f"before/{name}": value for name, value in run.before.items()}
-    known |= {"before/accuracy": "accuracy before training", "before/loss": "held-out loss before training"}
-    names = {key: name for key, name in known.items() if any(key in values for values in latest.values())}
+    labels |= {"before/accuracy": "accuracy before training", "before/loss": "held-out loss before training"}
+    names = {key: name for key, name in labels.items() if any(key in values for values in latest.values())}
     rows = [
         (run.name, str(len(lives(run))), *(told_number(latest[run.name].get(key)) for key in names)) for run in runs
     ]

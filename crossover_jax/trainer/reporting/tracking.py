@@ -24,10 +24,10 @@ class Wandb:
     """Sends the rows that metrics.jsonl and TensorBoard get. If that fails, it logs a warning and the run continues."""
 
     def __init__(self, workdir: pathlib.Path, config: dict[str, Any], *, project: str, name: str, notes: str):
-        own = workdir / WANDB_ID
-        if not own.exists():
-            own.write_text(secrets.token_hex(4))
-        names = {"project": project, "name": name, "notes": notes, "id": own.read_text(), "resume": "allow"}
+        id_file = workdir / WANDB_ID
+        if not id_file.exists():
+            id_file.write_text(secrets.token_hex(4))
+        names = {"project": project, "name": name, "notes": notes, "id": id_file.read_text(), "resume": "allow"}
         self._problem = ""
         self._run = self._try(library().init, **names, dir=str(workdir), config=config)  # None on failure
         if self._run is not None:

@@ -132,9 +132,9 @@ def _require_distinct_keys(grid: Grid) -> None:
 def _make_arm(grid: Grid, base: str | None, name: str, settings: Settings, baseline: str) -> Arm:
     """Check one combination of settings, and return it as an arm with its flags and folder."""
     config = load_settings(base, settings)
-    is_whole = config.inner.fsdp == config.inner.tensor == 1
+    is_unsharded = config.inner.fsdp == config.inner.tensor == 1
     # Simulate the workers of an unsharded model on one device, which leaves the other devices to other cells.
-    if config.simulate == "auto" and "simulate" not in settings and is_whole:
+    if config.simulate == "auto" and "simulate" not in settings and is_unsharded:
         settings = settings | {"simulate": "yes"}
         config = load_settings(base, settings)
     is_tuned = bool(grid.rates) and LEARNING_RATE not in settings

@@ -61,8 +61,8 @@ def _in_stored_folder(arm: Arm, workdir: pathlib.Path) -> Arm | None:
     cell_keys = {"seed", *parse_settings(arm.validation_flags)[1], *([LEARNING_RATE] if arm.is_tuned else [])}
     for folder in _list_folders(workdir, _digest_of_format_1(arm)):
         record = InputRecord(folder)
-        is_of_arm = not any(set(differing_keys(cell, old_flags)) - cell_keys for cell in _cells_in(folder))
-        if is_of_arm and record.header.get("digest", arm.digest) == arm.digest and not record.changed_paths():
+        matches_arm = not any(set(differing_keys(cell, old_flags)) - cell_keys for cell in _cells_in(folder))
+        if matches_arm and record.header.get("digest", arm.digest) == arm.digest and not record.changed_paths():
             return arm._replace(folder=folder.name, flags=old_flags)
     return None
 

@@ -54,7 +54,7 @@ def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slo
     jobs: dict[int, _Job] = {}
     servers: dict[int, ForkServer] = {}
     started: set[Cell] = set()
-    said_warnings: set[str] = set()
+    shown_warnings: set[str] = set()
     num_ended = 0
     bar_format = "{percentage:3.0f}%|{bar}| {desc} [{elapsed}<{remaining}]"
     with _signals_as_interrupt(), tqdm(bar_format=bar_format, smoothing=0, leave=False, disable=None) as bar:
@@ -75,7 +75,7 @@ def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slo
                 num_ended += 1
                 lines = [
                     f"{num_ended}/{bar.total} {_describe_ending(ending)}",
-                    *_new_warnings(ending.cell, said_warnings),
+                    *_new_warnings(ending.cell, shown_warnings),
                 ]
                 bar.write(for_terminal("\n    ".join(lines)))
                 sys.stdout.flush()
