@@ -1,4 +1,7 @@
-"""Reads YAML within limits: with aliases, ten lines can stand for a billion values, or for themselves."""
+"""Reads YAML with limits on size and depth.
+
+With aliases, ten lines of YAML can expand to a billion values, or refer to themselves without end.
+"""
 
 from typing import Any
 
@@ -19,7 +22,7 @@ class BoundedLoader(yaml.SafeLoader):
         except RecursionError:
             raise yaml.MarkedYAMLError(problem=TOO_DEEP) from None
         nodes: list[tuple[Any, int]] = [(root, 0)]
-        for node, depth in nodes:  # which grow meanwhile
+        for node, depth in nodes:  # breadth-first: the loop appends each node's children to the list
             if isinstance(node, yaml.SequenceNode):
                 nodes += [(element, depth + 1) for element in node.value]
             elif isinstance(node, yaml.MappingNode):

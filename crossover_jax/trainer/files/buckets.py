@@ -24,7 +24,8 @@ class BucketError(Exception):
 def call_with_retries(path: RunPath, request: Callable[[], T], patience: float | None = None) -> T:
     """Call `request`, and retry it for `patience` seconds while the bucket of `path` does not answer.
 
-    Raises `BucketError`. `FileNotFoundError` is an answer, and is passed on.
+    Raises `BucketError`. `FileNotFoundError` is re-raised without a retry, because it shows that the bucket has
+    answered.
     """
     logging.getLogger("gcsfs").setLevel(logging.CRITICAL)  # it logs a traceback for each error that it raises
     deadline = time.monotonic() + (PATIENCE if patience is None else patience)
@@ -34,7 +35,7 @@ def call_with_retries(path: RunPath, request: Callable[[], T], patience: float |
             return request()
         except (FileNotFoundError, BucketError):
             raise
-        except Exception as error:  # gcsfs, aiohttp, requests and Google's libraries each have their own
+        except Exception as error:  # gcsfs, aiohttp, requests and Google's libraries raise different types
             reason = f"{type(error).__name__}: {(str(error).splitlines() or [''])[0][:300]}"
             if not _is_outage(error):
                 raise BucketError(
@@ -67,7 +68,8 @@ def list_folder(folder: RunPath) -> list[RunPath]:
         found = call_with_retries(folder, lambda: list(folder.iterdir()))
     except FileNotFoundError:
         return []
-    return [child for child in found if child.name and child != folder]  # an object may stand for the folder itself
+    # The listing may include a placeholder object for the folder itself.
+    return [child for child in found if child.name and child != folder]
 
 
 def copy_folder(source: RunPath, target: RunPath) -> None:
@@ -112,7 +114,7 @@ def upload_large(source: pathlib.Path, target: RunPath) -> None:
 
 
 def write(target: RunPath, content: bytes, patience: float | None = None) -> None:
-    """Create or replace an object."""
+    """Create or replace a file in a bucket, retrying for `patience` seconds during an outage."""
     try:
         call_with_retries(target, lambda: target.write_bytes(content), patience)
     except FileNotFoundError:

@@ -1,7 +1,8 @@
-"""Caches data and models from a bucket on this host's disk. Read in place, each example would cost a request.
+"""Caches data and models from a bucket on the local disk, so that reading an example needs no request.
 
-In the cache folder, `objects/BUCKET/NAME` is the copy of an object, and `versions/BUCKET/NAME` says of which version.
-The latter is written last, so a copy that was interrupted never counts.
+An "object" is a file in a bucket. In the cache folder, `objects/BUCKET/NAME` is its local copy, and
+`versions/BUCKET/NAME` records which version was copied. The version file is written last, so an interrupted download is
+never mistaken for a complete one.
 """
 
 import base64
@@ -120,7 +121,7 @@ def upload(paths: Sequence[pathlib.Path], url: RunPath) -> None:
 def staging(url: RunPath, name: str) -> Iterator[pathlib.Path]:
     """Provide a local folder in which to prepare a data set for upload to `url`.
 
-    It outlives an error, so that only the upload repeats.
+    The folder is kept after an error, so that the next attempt needs to repeat only the upload.
     """
     path = folder() / "staging" / _strip_url_scheme(url) / name
     yield path
@@ -128,7 +129,7 @@ def staging(url: RunPath, name: str) -> Iterator[pathlib.Path]:
 
 
 def _gcs_filesystem() -> Any:
-    import fsspec  # of the extra `gcs`, which `run_path` has looked for
+    import fsspec  # `run_path` has already checked that the extra `gcs` is installed
 
     return fsspec.filesystem("gcs")
 
@@ -145,7 +146,7 @@ def _run_listing(url: RunPath, request: Callable[[], dict[str, dict[str, Any]]])
         return []
     found = []
     for name, info in listing.items():
-        # Neither objects that stand for folders, nor names that would lead out of the cache folder.
+        # Skip placeholder objects for folders, and names that would lead out of the cache folder.
         if info["type"] == "file" and {"", ".", ".."}.isdisjoint(name.split("/")):
             found.append(Object(name, int(info["size"]), str(info.get("generation")), info.get("crc32c")))
     return found
@@ -173,7 +174,10 @@ def _is_cached(wanted: Object) -> bool:
 
 @contextlib.contextmanager
 def file_lock(path: pathlib.Path, activity: str) -> Iterator[None]:
-    """Hold the lock at `path`. `activity` completes "waiting for another process that"."""
+    """Hold an exclusive lock on the file `path`, waiting for it if necessary.
+
+    If the lock is taken, this prints "waiting for another process that <activity>".
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     with open(path, "w") as lock:
         try:
@@ -188,9 +192,9 @@ def _download_missing(url: RunPath, missing: Sequence[Object], scratch: pathlib.
     """Check that the disk has room, and download these objects in parallel."""
     if not missing:
         return
-    shutil.rmtree(scratch, ignore_errors=True)  # what a killed process has left
+    shutil.rmtree(scratch, ignore_errors=True)  # partial downloads of a killed process
     scratch.mkdir()
-    for each in missing:  # outdated copies make room
+    for each in missing:  # delete outdated copies before measuring the free space
         _version_file(each).unlink(missing_ok=True)
         _cached_file(each).unlink(missing_ok=True)
     needed = sum(each.size for each in missing)
@@ -227,7 +231,7 @@ def _download_one(
             checksum.update(chunk)
             advance(len(chunk))
         file.flush()
-        os.fsync(file.fileno())  # a machine that is preempted loses what its disk has not got
+        os.fsync(file.fileno())  # a preempted machine loses writes that have not reached its disk
     if wanted.crc32c not in (None, base64.b64encode(checksum.digest()).decode()):
         raise DataMissing(changed)
     _cached_file(wanted).parent.mkdir(parents=True, exist_ok=True)
@@ -253,7 +257,10 @@ def _run_in_threads(
 
 @contextlib.contextmanager
 def progress(title: str, num_bytes: int) -> Iterator[Callable[[int], None]]:
-    """Show a progress bar of bytes, and yield a thread-safe function that advances it. A log gets two a minute."""
+    """Show a progress bar that counts bytes, and yield a thread-safe function that advances it.
+
+    If stderr is not a terminal, the bar is printed only twice a minute.
+    """
     print(one_line(title), file=sys.stderr, flush=True)
     interval = 0.1 if sys.stderr.isatty() else 30.0
     lock = threading.Lock()

@@ -1,10 +1,10 @@
-"""JAX's persistent compilation cache for a run whose user has set none: bounded, private, and checked for damage.
+"""Sets up JAX's persistent compilation cache in a private folder, with a size limit and checksums.
 
 For each program JAX writes KEY-cache and then KEY-atime. It never replaces an entry that a killed process left half
 written, and with zstd it does not notice a flipped bit. So we add KEY-crc32, and delete entries that do not match it.
 
-`JAX_ENABLE_COMPILATION_CACHE=false` turns it off. A folder in `JAX_COMPILATION_CACHE_DIR` gets neither our size limit
-nor our checksums.
+`JAX_ENABLE_COMPILATION_CACHE=false` turns the cache off. If the user names a folder in `JAX_COMPILATION_CACHE_DIR`, it
+is used without our size limit and checksums.
 """
 
 import contextlib
@@ -26,12 +26,12 @@ from crossover_jax.trainer.files.sharing import is_shared
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.processes.join import keep_xla_caches_off_buckets
 
-MAX_BYTES = 2**28  # every start reads them all
-MAX_ENTRIES = 500  # JAX looks at them all for each one that it writes
+MAX_BYTES = 2**28  # every start of a run reads the whole cache to verify its checksums
+MAX_ENTRIES = 500  # JAX scans all entries each time it writes one
 LOCK_SECONDS = 3
 DIRECTORY = "jax_compilation_cache_dir"
 IS_ENABLED = "jax_enable_compilation_cache"
-DEFAULTS = {  # JAX's value of an option, and ours
+DEFAULTS = {  # option name -> (JAX's default, our default)
     "jax_compilation_cache_max_size": (-1, MAX_BYTES),
     "jax_persistent_cache_min_compile_time_secs": (1.0, 0.04),  # a single operation compiles faster than it is stored
     # XLA's own caches have neither a bound nor checksums.
@@ -42,7 +42,10 @@ CPU_FIELDS = ("model name", "flags", "CPU part", "Features")  # of x86, and of A
 
 
 def use_compilation_cache() -> pathlib.Path | None:
-    """Use a cache where that is safe, until the `changes.scope` ends. Returns its folder if it is ours."""
+    """Enable the compilation cache where that is safe, until the current `changes.scope` ends.
+
+    Returns the folder that we manage, or None if the cache is off or the user has configured it.
+    """
     changes.undo_later(reset_cache)  # JAX reads its options only once
     processes.avoid_cache_on_cpus()
     keep_xla_caches_off_buckets()
@@ -57,16 +60,19 @@ def use_compilation_cache() -> pathlib.Path | None:
 
 
 def turn_off_unless_shared() -> None:
-    """Turn the user's cache off unless all processes have the same. All must call this, before they compile a model.
+    """Turn the user's compilation cache off unless all processes share its folder.
 
-    Only process 0 writes the cache. If it alone found the step there, the others would wait for its share of XLA's
-    autotuning on GPUs, for a day and without an error.
+    All processes must call this before they compile a model.
+
+    Only process 0 writes the cache. If only that process found the compiled step in the cache, the others would wait
+    for its share of XLA's autotuning on GPUs, for a day and without an error.
     """
     if jax.process_count() == 1:
         return
     directory = (jax.config.values[IS_ENABLED] and jax.config.values[DIRECTORY]) or ""
     is_url = "://" in directory
-    # Hosts may mount one folder under different paths, but a bucket has one name.
+    # Compare buckets by the hash of their URL. For a local folder, compare only whether one is set, because hosts may
+    # mount the same folder under different paths.
     kind = zlib.crc32(directory.encode()) if is_url else int(bool(directory))
     kinds = processes.fetch(np.array([kind], np.uint32))
     if len(set(kinds.tolist())) == 1 and (is_url or not directory or is_shared(pathlib.Path(directory))):
@@ -110,7 +116,7 @@ def _open_folder() -> pathlib.Path | None:
         with _cache_lock(folder):
             _delete_old(folder)
             _delete_damaged(folder)
-    except (OSError, RuntimeError) as error:  # the latter without a home folder, or on a file system without locks
+    except (OSError, RuntimeError) as error:  # `RuntimeError`: no home folder, or a file system without locks
         processes.say(f"compiled programs are not kept ({error}); {cache.VARIABLE} names another folder for them")
         return None
     return folder
@@ -148,7 +154,7 @@ def _delete_old(folder: pathlib.Path) -> None:
     """Evict the least recently used entries beyond `MAX_ENTRIES`."""
     by_last_use = sorted(folder.glob("*-atime"), key=lambda path: int.from_bytes(path.read_bytes(), "little"))
     for access_time in by_last_use[:-MAX_ENTRIES]:
-        access_time.unlink()  # the rest of its entry then counts as damaged
+        access_time.unlink()  # `_delete_damaged` then removes the entry's other files
 
 
 def _delete_damaged(folder: pathlib.Path) -> None:

@@ -1,4 +1,4 @@
-"""Rows of results in CSV files. Each run appends its own.
+"""Reads and appends rows of results in CSV files that several runs share.
 
 A process may be killed while it writes. Earlier rows survive, and an unfinished line is ignored.
 """
@@ -13,9 +13,11 @@ Row = dict[str, Any]
 
 
 def read(path: pathlib.Path, parse: Callable[[str], Any] | None = None) -> list[Row]:
-    """Read a CSV file's complete rows. `parse` (default: `number`) converts all cells but names and digests.
+    """Read the complete rows of a CSV file as dicts.
 
-    Empty if the file does not exist.
+    `parse` (default: `number`) converts each cell, except in the text columns "arm" and "made_with".
+
+    The result is empty if the file does not exist.
     """
     if not path.exists():
         return []
@@ -24,6 +26,7 @@ def read(path: pathlib.Path, parse: Callable[[str], Any] | None = None) -> list[
     return [
         {name: text if name in ("arm", "made_with") else (parse or number)(text) for name, text in row.items()}
         for row in csv.DictReader(whole)
+        # `DictReader` uses None as the key of surplus cells, and as the value of missing ones.
         if None not in row and None not in row.values()
     ]
 
@@ -61,7 +64,7 @@ def append(path: pathlib.Path, rows: Sequence[Mapping[str, Any]], columns: Seque
             writer.writerows(rows)
     except (OSError, ValueError):
         if path.exists():
-            os.truncate(path, size)  # some rows of a run would pass for all of them
+            os.truncate(path, size)  # undo a partial write, which would look like the run's complete results
         raise
 
 

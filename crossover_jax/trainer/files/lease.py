@@ -1,7 +1,8 @@
-"""The lock of a run in a bucket: an object that its holder keeps rewriting, and that a killed run loses.
+"""Locks a run's folder in a bucket with a lease: a lock file that expires unless its holder keeps rewriting it.
 
-Every write names the generation of the object that it replaces, so of several writers one succeeds. No clocks are
-compared: a process that finds the object watches it, and takes it over if it has not changed for `LEASE` seconds.
+A "generation" is Cloud Storage's version number of an object. Every write is conditional on the generation that it
+replaces, so only one of several concurrent writers succeeds. No clocks are compared: a process that finds the object
+watches it, and takes it over if it has not changed for `LEASE` seconds.
 """
 
 import contextlib
@@ -27,6 +28,8 @@ TIMEOUT = 10.0  # seconds for one request
 
 
 class _Holder(NamedTuple):
+    """The current version of the lock file, and the identity of the process that wrote it (`about`)."""
+
     generation: int
     about: dict[str, Any]
 
@@ -35,7 +38,7 @@ class Lease:
     """The lock at `path`. It must be renewed well within `LEASE` seconds."""
 
     def __init__(self, path: RunPath):
-        from google.cloud import storage  # epath cannot write on a condition
+        from google.cloud import storage  # epath has no conditional writes
 
         bucket, _, name = str(path).removeprefix("gs://").partition("/")
         self._path = path
@@ -74,7 +77,7 @@ class Lease:
             )
 
     def release(self, patience: float = 0.0) -> None:
-        """Remove the lock if it is still ours. If the bucket is away for `patience` seconds, it runs out."""
+        """Delete the lock if it is still ours. If the bucket is down for `patience` seconds, let the lock expire."""
         blob = self._bucket.blob(self._name)
         delete = partial(blob.delete, if_generation_match=self._generation, retry=None, timeout=TIMEOUT)
         with contextlib.suppress(Exception):
@@ -82,12 +85,14 @@ class Lease:
 
     def _has_ended(self, holder: _Holder) -> bool:
         """Whether the holder has died or let go. Takes `LEASE` seconds if it has died on another host."""
+        # "pids" names a PID namespace. If the holder shares ours, we can check its process directly.
         is_here = self._about["pids"] is not None and holder.about.get("pids") == self._about["pids"]
         if is_here and not _process_exists(holder.about["pid"]):
             return True
         processes.say(f"{self._path.parent} is locked: waiting up to {LEASE:g} s for a sign of life from its holder")
         unchanged = 0.0
-        while unchanged < LEASE:  # counts pauses only: while the bucket is away, a living holder cannot write either
+        # Count only the sleeps, not the retries: during an outage, a live holder cannot renew its lock either.
+        while unchanged < LEASE:
             time.sleep(LEASE / 30)
             unchanged += LEASE / 30
             now = buckets.call_with_retries(self._path, self._read)
@@ -146,6 +151,6 @@ def _process_exists(pid: int) -> bool:
         os.kill(pid, 0)
     except ProcessLookupError:
         return False
-    except PermissionError:  # of another user
+    except PermissionError:  # the process exists, but belongs to another user
         return True
     return True

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
-LAST = "README.md"  # a bucket cannot rename a folder: there it is complete when it has this file
-IN_MEMORY = 2**26  # bytes of a file that is uploaded in one request
+LAST = "README.md"  # uploaded last to mark the folder as complete, because a bucket cannot rename folders
+IN_MEMORY = 2**26  # files up to this size in bytes are uploaded from memory, in one request
 
 
 def check_vacant(out: RunPath) -> None:
@@ -65,6 +65,6 @@ def _upload(folder: pathlib.Path, out: RunPath) -> None:
             else:
                 buckets.write(target, path.read_bytes())
     except BaseException:
-        with contextlib.suppress(Exception):  # the first error says more
+        with contextlib.suppress(Exception):  # a failed clean-up must not hide the original error
             buckets.delete_folder(out, patience=0.0)
         raise

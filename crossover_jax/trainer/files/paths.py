@@ -1,4 +1,4 @@
-"""Where files may be: on file systems of this machine, including mounted ones, or in Google Cloud Storage."""
+"""Parses path arguments, which may name local or mounted files, or files in Google Cloud Storage."""
 
 import importlib.util
 import os
@@ -67,5 +67,6 @@ def _disable_listing_cache() -> None:
     options = fsspec.config.conf.setdefault("gcs", {})
     if options.get("use_listings_cache", True):
         options["use_listings_cache"] = False
-        # etils keeps its first client, which the caller or JAX's cache may have made. It has no public way to drop it.
+        # etils caches its first client, which the caller or JAX's compilation cache may have created with the old
+        # options. There is no public API to reset it.
         backend.fsspec_backend._get_filesystem.cache_clear()

@@ -11,11 +11,11 @@ from crossover_jax.trainer import processes
 
 
 def is_shared(folder: pathlib.Path) -> bool:
-    """Whether all processes see in their `folder` what process 0 writes into its own. All must call this."""
+    """Test with a marker file whether all processes see the same `folder`. All processes must call this."""
     # A new name each time: NFS remembers for a minute that a file was missing.
     mark = folder / f"shared.{processes.fetch(np.array([secrets.randbits(32)], np.uint32))[0]}"
     if processes.is_first():
-        with contextlib.suppress(OSError):  # then nobody sees it
+        with contextlib.suppress(OSError):  # without a marker, the folder counts as not shared
             folder.mkdir(parents=True, exist_ok=True)
             mark.touch()
     processes.barrier()

@@ -2,7 +2,7 @@
 
 Metrics, events and logs grow line by line, and a bucket cannot append. So they are always written to a folder of this
 machine, `local`. On a disk that is the run's folder itself. For a bucket it is a temporary one, whose files are
-uploaded whenever they have changed. Checkpoints go to `root` directly.
+uploaded whenever they have changed. Checkpoints are written directly to `root`, the folder that the user named.
 """
 
 import contextlib
@@ -22,11 +22,12 @@ from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 from crossover_jax.trainer.files.workdir import METRICS, WANDB_ID
 
 LOCK = "lock"
-LAST_PATIENCE = 10.0  # seconds for a request at the end of a run: enough for a rate limit, and within a notice
+# Seconds to retry a request at the end of a run: longer than a rate limit, shorter than a preemption notice.
+LAST_PATIENCE = 10.0
 
 
 class Storage(Protocol):
-    """The folder of a run, as one of its processes has it."""
+    """One process's access to the folder of a run."""
 
     @property
     def root(self) -> RunPath:
@@ -37,7 +38,7 @@ class Storage(Protocol):
         """The local folder into which this process writes logs and metrics."""
 
     def lock(self) -> None:
-        """Lock the run's folder and fetch its earlier metrics. Only the first process does. Raises `ValueError`."""
+        """Lock the run's folder and fetch its earlier metrics. Only process 0 calls this. Raises `ValueError`."""
 
     def start(self) -> None:
         """Begin to write to `root`, now that the run is known to have the lock."""
@@ -67,6 +68,7 @@ class Disk:
             root.mkdir(parents=True, exist_ok=True)
 
     def lock(self) -> None:
+        """Take an exclusive file lock on the run's folder, and check that checkpoints can be written there."""
         with self._explain_write_errors():
             self._lock = open(self.root / LOCK, "w")  # noqa: SIM115  # until `close`
         try:
@@ -79,7 +81,8 @@ class Disk:
         except OSError as error:  # a file system without locks
             processes.say(f"WARNING: two runs on {self.root} would not notice each other: {error.strerror}")
         with self._explain_write_errors():
-            (self.root / METRICS).touch()  # by one process only: of several mounts that write an object, one succeeds
+            # Only process 0 creates this file: if several hosts write one object of a mounted bucket, all but one fail.
+            (self.root / METRICS).touch()
         self._require_renames()
 
     def start(self) -> None:
@@ -136,6 +139,7 @@ class Bucket:
         self._download(processes.log_name())
 
     def lock(self) -> None:
+        """Acquire the lease, and download the run's earlier metrics and Weights & Biases id."""
         own = lease.Lease(self.root / LOCK)
         own.acquire()
         self._lease = own
@@ -149,10 +153,12 @@ class Bucket:
         self._thread.start()
 
     def sync(self) -> None:
+        """Upload the metrics file now, if this process holds the lock."""
         if self._lease is not None:
             self._upload([self.local / METRICS])
 
     def close(self) -> None:
+        """Stop the upload thread, upload the remaining changes, and release the lock."""
         self._closing.set()
         patience = min(LAST_PATIENCE, buckets.PATIENCE)
         try:
@@ -176,7 +182,7 @@ class Bucket:
 
     def _upload_regularly(self) -> None:
         while not self._closing.wait(lease.LEASE / 6):
-            with contextlib.suppress(BucketError):  # the next turn tries again, and `sync` raises what lasts
+            with contextlib.suppress(BucketError):  # the next iteration retries, and `sync` reports a lasting error
                 self._upload(self._files_to_upload(), patience=0.0)
 
     def _files_to_upload(self) -> list[pathlib.Path]:

@@ -18,9 +18,9 @@ CONFIG = "config.json"
 ORIGINS = "origins.json"
 PARTITION = "partition.json"
 STATUS = "status.json"
-FINISHED, DIVERGED = "finished", "diverged"  # the `outcome` in the status of a run that has one
+FINISHED, DIVERGED = "finished", "diverged"  # values of "outcome" in status.json
 WANDB_ID = "wandb_id"  # a resumed run continues the same run of Weights & Biases
-SEGMENT_METRIC_PREFIX = "eval/consensus/"  # how the key of a segment's consensus distance begins
+SEGMENT_METRIC_PREFIX = "eval/consensus/"  # prefix of the metrics with each segment's consensus distance
 
 
 @contextlib.contextmanager
@@ -58,7 +58,10 @@ def read_rows(workdir: RunPath, last_step: int) -> list[Row]:
 
 
 def append(path: pathlib.Path, text: str) -> None:
-    """Append all of `text` or nothing. It is on disk when this returns, so no checkpoint is newer than its rows."""
+    """Append `text` to a file, or leave the file unchanged after an error.
+
+    The text is flushed to disk before this returns, so a checkpoint is never ahead of the logged metrics.
+    """
     size = path.stat().st_size
     try:
         with open(path, "a") as file:
@@ -87,7 +90,10 @@ def rewrite(path: pathlib.Path, text: str) -> None:
 
 
 def record_outcome(workdir: pathlib.Path, outcome: str, best: str) -> None:
-    """Write to status.json how the run has ended, and its `Task.best`. The next start of the run drops both."""
+    """Write to status.json whether the run finished or diverged, and the name of its `Task.best` metric.
+
+    The next start of the run removes both fields.
+    """
     if processes.is_first():
         with warn_on_write_error(STATUS):
             status = json.loads((workdir / STATUS).read_text())

@@ -1,1 +1,1 @@
-"""What the trainer knows about accelerators: those of a run, and those that it only compiles for."""
+"""Describes and configures accelerators, both real ones and compile-only ones for planning a run."""

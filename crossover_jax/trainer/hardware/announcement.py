@@ -13,7 +13,10 @@ from crossover_jax.trainer.processes.join import has_accelerator
 
 
 def announce(devices: Sequence[jax.Device]) -> None:
-    """Say which devices the run has. It waits for no other process."""
+    """Print the run's devices, and warn of an idle accelerator or of conflicting CUDA plugins.
+
+    This does not wait for other processes.
+    """
     processes.say(f"devices: {describe(devices)}")
     if devices[0].platform == "cpu" and has_accelerator():
         advice = advice_if_idle()

@@ -26,8 +26,8 @@ class Cluster(NamedTuple):
     device_kind: str
     num_hosts: int
     devices_per_host: int
-    pool_bytes: int | None  # of the device that has least; None: unknown, as on CPUs
-    is_island: bool = False  # the devices are one worker, and the others are elsewhere
+    pool_bytes: int | None  # size of JAX's smallest per-device memory pool; None if unknown, as on CPUs
+    is_island: bool = False  # these devices form one worker, and the other workers run as separate jobs
     num_slices: int = 1  # of TPUs
 
     @property
@@ -65,12 +65,15 @@ def survey(devices: Sequence[jax.Device], *, is_island: bool = False) -> Cluster
     """Gather the hosts and device memory of the running job into a `Cluster`. All processes must call this."""
     local_devices = [device for device in devices if device.process_index == jax.process_index()]
     pool_bytes = min(memory.memory_stats(device).get("bytes_limit", 0) for device in local_devices)
+    # One row per process: its pool size in MiB, then two integers that identify its host.
     reports = processes.fetch(np.array([[pool_bytes // MIB, *_host_identity()]], np.int32))
     cluster = summarize_devices(devices, int(reports[:, 0].min()) * MIB or None, is_island=is_island)
-    if cluster.target.platform == "cpu" and not was_launched():  # as under `launch`, where a process plays a host
+    # Without Slurm or MPI, each CPU process simulates a host, as under the `launch` command.
+    if cluster.target.platform == "cpu" and not was_launched():
         return cluster
     processes_by_host = collections.Counter(map(tuple, reports[:, 1:].tolist()))
-    if len(set(processes_by_host.values())) > 1:  # workers must be equally large
+    # Workers must be equally large, so if hosts run different numbers of processes, count each process as a host.
+    if len(set(processes_by_host.values())) > 1:
         return cluster
     return cluster._replace(num_hosts=len(processes_by_host), devices_per_host=len(devices) // len(processes_by_host))
 

@@ -16,6 +16,8 @@ class NoCompiler(RuntimeError):
 
 
 class _Multiprocessor(NamedTuple):
+    """The resources of one streaming multiprocessor (SM) of a GPU."""
+
     float32_units: int
     threads: int
     shared_memory_kib: int
@@ -66,8 +68,8 @@ def tpu_devices(topology: str, num_slices: int = 1) -> list[jax.Device]:
 def attention_options(device: jax.Device) -> dict[str, Any]:
     """Return the XLA options that cuDNN's attention needs if `device` is a compile-only GPU.
 
-    With JAX 0.12, XLA otherwise asks cuDNN to build the kernel, and fails. The options also take convolutions away from
-    cuDNN, so they are only for language models.
+    With JAX 0.12, XLA otherwise asks cuDNN to build the kernel, and fails. The options also stop XLA from using cuDNN
+    for convolutions, so use them only for language models.
     """
     if device.platform != "gpu" or device in jax.devices() or jax.__version_info__ < (0, 11):
         return {}

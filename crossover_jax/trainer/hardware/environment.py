@@ -24,7 +24,7 @@ def prepare_gpus() -> None:
 
 
 def warn_of_single_queue(step: jax.stages.Compiled) -> None:
-    """Warn if the step sends messages on a stream of their own, but CUDA puts all streams into one queue."""
+    """Warn if CUDA_DEVICE_MAX_CONNECTIONS=1 may keep the step from overlapping communication with compute."""
     if os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS") == "1" and STREAM_ATTRIBUTE in (step.as_text() or ""):
         say(
             "WARNING: CUDA_DEVICE_MAX_CONNECTIONS=1 gives each GPU one queue, in which compute may wait behind the "

@@ -1,4 +1,4 @@
-"""The GPUs that the trainer knows by name."""
+"""Lists the specifications of known GPUs, and parses topologies such as "h100:4x8"."""
 
 import re
 from typing import NamedTuple
@@ -12,10 +12,10 @@ class Gpu(NamedTuple):
     device_kind: str  # as the driver and JAX call it
     compute_capability: tuple[int, int]
     memory_gib: float  # what CUDA can allocate: less than the nominal size, by the driver's share and error correction
-    teraflops: int  # of dense 16-bit products that accumulate in float32
+    teraflops: int  # for dense 16-bit matmuls with float32 accumulation
     multiprocessors: int
     clock_ghz: float
-    gigabytes_per_second: int  # of its memory
+    gigabytes_per_second: int  # memory bandwidth
     l2_cache_mib: int
 
     @property

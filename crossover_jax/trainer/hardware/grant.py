@@ -1,4 +1,7 @@
-"""Checks that a job uses the accelerators that it was given. On CPUs it would hold them idle until its time is up."""
+"""Checks that JAX has found the accelerators that a scheduler granted to this job.
+
+A job that silently fell back to the CPU would keep them idle until its time limit.
+"""
 
 import os
 import sys
@@ -12,12 +15,13 @@ from crossover_jax.trainer.processes.join import has_accelerator, slurm_gpus
 def require_granted_accelerators() -> None:
     """Raise `ValueError` if the job has accelerators and JAX has none, unless the user has asked for the CPU.
 
-    It waits for no other process: those that have found their devices may be waiting for this one's.
+    This must not wait for other processes: those that have found their devices may already be waiting for this process.
     """
     platforms = jax.config.values["jax_platforms"] or jax.config.values["jax_platform_name"] or ""
     if platforms.startswith("cpu"):
         return
-    if platforms == f"{os.environ.get('JAX_PLATFORMS')},cpu":  # importing `islands` has added that, not the user
+    # ",cpu" was added by importing `islands`, not by the user.
+    if platforms == f"{os.environ.get('JAX_PLATFORMS')},cpu":
         platforms = platforms.removesuffix(",cpu")
     grant = f"JAX_PLATFORMS is {platforms}" if platforms and "cpu" not in platforms else _describe_grant()
     if grant is None:
@@ -26,7 +30,7 @@ def require_granted_accelerators() -> None:
     try:
         if jax.default_backend() != "cpu":
             return
-    except (RuntimeError, AssertionError) as error:  # the latter if JAX has skipped every platform
+    except (RuntimeError, AssertionError) as error:  # JAX raises `AssertionError` if it has skipped every platform
         cause = f" JAX says: {error}" if str(error) else ""
     raise ValueError(
         f"{grant}, but the JAX of {sys.executable} finds no GPU or TPU: {INSTALL}. To train on CPUs all the same, "

@@ -1,4 +1,7 @@
-"""Sizes JAX's pool of device memory, and computes how much of it arrays and programs need."""
+"""Sizes JAX's pool of device memory, and computes how much of it arrays and programs need.
+
+The "pool" is the part of a device's memory that JAX's allocator reserves.
+"""
 
 import math
 import os
@@ -15,12 +18,17 @@ from crossover_jax.trainer.processes import changes
 
 PyTree = Any
 FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")  # JAX refuses both at once
-POOL_FRACTION = 0.9  # of a GPU; CUDA's context, its kernels and NCCL's buffers need the rest
-USABLE = 0.9  # of the pool: a program's temporaries are one block, which the gaps between arrays do not hold
+POOL_FRACTION = 0.9  # fraction of GPU memory; CUDA's context, its kernels and NCCL's buffers need the rest
+# The fraction of the pool that a run may plan to use. The rest allows for fragmentation: a program's temporaries need
+# one contiguous block.
+USABLE = 0.9
 
 
 def enlarge_pool() -> None:
-    """Let JAX take `POOL_FRACTION` of each GPU instead of 0.75, unless the user has chosen. Call it before JAX runs."""
+    """Raise JAX's share of GPU memory from 0.75 to `POOL_FRACTION`, unless the user has set it.
+
+    Call this before JAX starts.
+    """
     if not is_pool_chosen():
         changes.add_variable(FRACTION_VARIABLES[0], str(POOL_FRACTION))
 
@@ -34,7 +42,7 @@ def is_pool_chosen() -> bool:
 def pool_fraction() -> float:
     """Return the fraction of GPU memory that JAX will take, by the environment or our default.
 
-    Raises `ValueError` if that is no number.
+    Raises `ValueError` if the environment variable is not a positive number.
     """
     for name in FRACTION_VARIABLES:
         if text := os.environ.get(name):
@@ -87,10 +95,11 @@ def num_bytes(tree: PyTree) -> int:
 
 
 def bytes_per_chip(tree: PyTree) -> int:
-    """Return the bytes of these arrays or shapes on one device. A leaf without a sharding counts in full."""
+    """Return the size in bytes of one device's shards of a pytree. A leaf without a sharding counts in full."""
     total = 0
     for leaf in jax.tree.leaves(tree):
-        sharding = getattr(leaf, "sharding", None)  # an island's φ is in its hosts' memory
+        # An island's global parameters are in host memory, without a sharding.
+        sharding = getattr(leaf, "sharding", None)
         shape = leaf.shape if sharding is None else sharding.shard_shape(leaf.shape)
         total += math.prod(shape) * leaf.dtype.itemsize
     return total

@@ -1,4 +1,4 @@
-"""The devices that the flags of `preflight` name: this machine's, or some that are only compiled for."""
+"""Selects the local or compile-only devices for which the `preflight` command compiles."""
 
 import contextlib
 import glob
@@ -22,11 +22,12 @@ def select_devices(
 
     Args:
       platform: "cpu", "gpu" or "tpu". None: that of the topology, else this machine's GPUs, else TPUs.
-      topology: of GPUs or TPUs that need not be here.
-      num_slices: of TPUs.
-      num_devices: how many of this machine's. None: all GPUs, or `num_cpu_devices`.
-      num_cpu_devices: what the config needs.
+      topology: the GPUs or TPUs to compile for, such as "h100:4x8". This machine need not have them.
+      num_slices: the number of TPU slices.
+      num_devices: how many local devices to use. None: all GPUs, or `num_cpu_devices`.
+      num_cpu_devices: the number of CPU devices that the config needs.
     """
+    # A topology that does not begin with a TPU's name, such as "v5e", describes GPUs.
     if topology is not None and not re.match(r"v\d[a-z]*\b|v\d\w*lite|tpu", topology, re.IGNORECASE):
         if platform not in (None, "gpu") or num_slices != 1 or num_devices is not None:
             raise ValueError(
@@ -37,6 +38,7 @@ def select_devices(
         return compile_only.gpu_devices(topology)
     if platform is None:
         platform = "gpu" if topology is None and num_slices == 1 and glob.glob("/dev/nvidia[0-9]*") else "tpu"
+    # Warn of flags that do not apply: --num_devices on TPUs, and the TPU flags on other platforms.
     unread = {"--topology": topology is not None, "--num_slices": num_slices != 1}
     for flag, is_given in ({"--num_devices": num_devices is not None} if platform == "tpu" else unread).items():
         if is_given:
@@ -58,7 +60,7 @@ def select_devices(
 
 def _local_gpus() -> list[jax.Device]:
     memory.enlarge_pool()
-    os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")  # a run may be using them
+    os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")  # a training run may be using the GPUs
     try:
         return jax.devices("gpu")
     except RuntimeError:

@@ -1,4 +1,4 @@
-"""Sets XLA's watchdogs, which abort a process whose program on a GPU does not end. By default it waits for ever."""
+"""Sets XLA's timeouts that abort a process whose GPU program hangs. By default, XLA waits for ever."""
 
 import os
 
@@ -7,7 +7,8 @@ import jaxlib.version
 from crossover_jax.trainer.processes import changes
 
 WATCHDOG = "CROSSOVER_JAX_WATCHDOG"  # seconds; the launch files for GPUs set it
-# Each flag, and the oldest jaxlib known to have it. An unknown flag aborts the process, so no launch file names them.
+# Each XLA flag, with the oldest jaxlib known to support it. An unknown flag aborts the process, so launch files set
+# `WATCHDOG` instead of the flags.
 FLAGS = {
     "xla_gpu_execution_terminate_timeout": (0, 10, 2),  # while the host connects to peers and queues the kernels
     "xla_gpu_device_execution_terminate_timeout": (0, 12, 1),  # until the GPU has run them

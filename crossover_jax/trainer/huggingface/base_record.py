@@ -1,7 +1,7 @@
-"""What an exported adapter records of the base that it was trained on, beyond the name that peft's config has.
+"""Records in an exported LoRA adapter which base model it was trained on. peft's config has only the model's name.
 
-It stands in the header of the adapter's weights: peft warns of unknown fields in its config, and a file of its own
-would be lost in a copy, or outlive weights that peft has saved anew.
+The record is stored in the safetensors header of the adapter's weights. In the config, peft would warn of unknown
+fields. A separate file could be lost in a copy, or become stale when peft saves new weights.
 """
 
 import pathlib
@@ -16,12 +16,12 @@ PREFIX = "crossover_jax.base_"
 class BaseRecord(NamedTuple):
     """The base model that an adapter was trained on.
 
-    All fields are None for an adapter of another program.
+    All fields are None for an adapter that another program wrote.
     """
 
     quantize: str | None = None
     digest: str | None = None  # `tensors.sample_digest` of its weights
-    ignore: str | None = None  # the fields of its config.json that were left out, with commas
+    ignore: str | None = None  # comma-separated names of the ignored fields of its config.json
 
     def as_metadata(self) -> dict[str, str]:
         """Convert the record to entries for a safetensors header."""

@@ -31,7 +31,7 @@ TOKENIZER_FILES = (
     "additional_chat_templates/*.jinja",
 )
 SENTENCEPIECE = "tokenizer.model"  # we do not read it, but converters such as Ollama's do
-# Repositories also hold the same weights for other frameworks, often several times.
+# Download only these files and the safetensors: repositories often hold more copies of the weights in other formats.
 SMALL_FILES = (
     CONFIG,
     INDEX,
@@ -89,7 +89,11 @@ def at_revision(name: str, revision: str | None) -> str:
 
 
 def any_config(name: str) -> pathlib.Path | None:
-    """Return a model's config.json to tell its kind, from any cached commit so that the Hub need not be asked."""
+    """Return the path of a model's config.json, preferring a cached copy even if it is outdated.
+
+    That is enough to identify the kind of model, and saves a request to the Hub. Returns None if there is no such file,
+    as for an adapter.
+    """
     if is_on_hub(name):
         require_extra()
         repository_name, _, revision = name.partition("@")
@@ -123,7 +127,7 @@ def model_folder(name: str, *, weights: bool = True) -> pathlib.Path:
         wanted += weight_files(folder)
     if weights and (folder / ADAPTER_CONFIG).is_file():
         wanted.append(ADAPTER_WEIGHTS)
-    return _fetch(name, wanted) if wanted else folder  # whoever reads the weights says which are missing
+    return _fetch(name, wanted) if wanted else folder  # missing files are reported when the weights are read
 
 
 def has_whole_model(name: str) -> bool:
@@ -185,6 +189,7 @@ def _fetch(name: str, patterns: Sequence[str]) -> pathlib.Path:
 
 
 def _copy_from_bucket(name: str, patterns: Sequence[str]) -> pathlib.Path:
+    """Download a model's files that match the patterns from a bucket, and return their cache folder."""
     url = run_path("--model", name)
     prefix = f"{url}/".removeprefix("gs://")
     objects = {each.name.removeprefix(prefix): each for each in cache.list_objects(url) if each.name.startswith(prefix)}
@@ -193,7 +198,8 @@ def _copy_from_bucket(name: str, patterns: Sequence[str]) -> pathlib.Path:
     cache.download(url, [objects[file] for file in _filter_by_patterns(objects, patterns)])
     folder = cache.cached_path(url)
     copies = [path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()]
-    for file in set(copies) - set(objects):  # of a model that had this name before: readers would take them
+    # Delete stale files of an earlier model at this URL, which would otherwise be loaded.
+    for file in set(copies) - set(objects):
         (folder / file).unlink(missing_ok=True)
     return folder
 

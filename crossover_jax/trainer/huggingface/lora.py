@@ -21,7 +21,7 @@ HARMLESS = (
     "qalora_group_size",
     "runtime_config",
 )
-# Fields that say where peft put adapters, by names, patterns and exceptions. The tensors tell what came of it.
+# Fields that select the layers to adapt. We ignore them, and infer the adapted layers from the tensors' names.
 PLACEMENT = ("target_modules", "exclude_modules", "layers_to_transform", "layers_pattern")
 TENSOR = re.compile(
     r"(?P<stack>base_model\.model\.model\.layers)\.\d+\.(?P<rest>\w+\.(?P<target>\w+)\.lora_[AB]\.weight)"
@@ -67,7 +67,10 @@ def find_base_model(name: str, chosen: str | None = None) -> str | None:
 
 @contextlib.contextmanager
 def explain_base_errors(adapter: str) -> Iterator[None]:
-    """Add advice to errors about an adapter's base model, which is often a 4-bit copy or its author's folder."""
+    """Add advice on naming another base model to any `ValueError` in the block.
+
+    An adapter's config often names an unusable base: a 4-bit copy, or a folder on its author's machine.
+    """
     try:
         yield
     except ValueError as error:
@@ -92,6 +95,7 @@ def read_adapter(name: str) -> tuple[Lora, dict[str, tensors.Stored]]:
     if config.switch("use_rslora", False):
         alpha *= math.sqrt(rank)
     config.skip((*HARMLESS, *PLACEMENT, "base_model_name_or_path", "revision"))
+    # Accept unknown fields that are switched off or empty.
     config.skip([field for field, value in values.items() if value is False or value in ({}, [])])
     config.refuse_unread(MERGE)
 

@@ -16,11 +16,14 @@ from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 from crossover_jax.trainer.models.language import architecture
 from crossover_jax.trainer.models.language.architecture import Architecture
 
-# A tokenizer may have a few, as Gemma 3's has for images. Text that uses one is refused.
+# A tokenizer may have a few tokens beyond the embedding table, as Gemma 3's has for images. Text that uses such a token
+# is refused.
 MAX_TOKENS_WITHOUT_EMBEDDING = 8
 
 
 class Adapter(NamedTuple):
+    """A LoRA adapter in peft's format: its settings, lazy tensors, name, and the record of its base model."""
+
     lora: lora.Lora
     tensors: Mapping[str, Lazy]
     name: str
@@ -29,7 +32,10 @@ class Adapter(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Pretrained:
-    """A model's files. For an adapter, all but `tokenizer`, `generation` and `adapter` are those of its base."""
+    """An opened model: its config, tokenizer and lazy tensors.
+
+    For an adapter, all fields except `tokenizer`, `generation` and `adapter` describe its base model.
+    """
 
     name: str  # an absolute path, a folder in a bucket, or a name on the Hub
     revision: str | None  # the commit on the Hub
@@ -80,14 +86,15 @@ def open_model(
 ) -> Pretrained:
     """Open a model or peft adapter from a folder or the Hub. Raises `ValueError` for what is not implemented.
 
-    The fields `ignore` of config.json are left out. A JSON file as `name`, or `from_scratch`, leaves the weights out.
-    Without `with_weights` none are downloaded, and `stored` is empty unless they are there. `base` and
-    `base_revision` replace those that an adapter names.
+    `ignore` lists fields of config.json to drop. The model starts from random weights if `from_scratch` is set, or if
+    `name` is a JSON file. With `with_weights=False`, no weights are downloaded, and `stored` is empty unless they are
+    already on disk. `base` and `base_revision` override the base model in an adapter's config.
     """
     hub.require_extra()
     if hub.is_local(name) and pathlib.Path(name).expanduser().is_file():
         from_scratch = True
     base = None if from_scratch else lora.find_base_model(name, base)
+    # Only an adapter has a base model. The rest of this function handles adapters.
     if base is None:
         return _open_base_model(name, ignore, from_scratch, with_weights)
 
@@ -134,7 +141,8 @@ def _open_base_model(name: str, ignore: Collection[str], from_scratch: bool, wit
     if path is None or not path.is_file():
         raise ValueError(f"{name} must hold a {hub.CONFIG}, as a model of Hugging Face does: name the model's folder.")
     fields = {key: value for key, value in hub.read_json(path).items() if key not in ignore}
-    shape = architecture.read(fields, str(path) if is_local else f"{hub.CONFIG} of {name}")  # before the download
+    # Parse the config first, so that an unsupported model is refused before its weights are downloaded.
+    shape = architecture.read(fields, str(path) if is_local else f"{hub.CONFIG} of {name}")
 
     if from_scratch:
         stored = None

@@ -1,4 +1,4 @@
-"""A base model's tensors as lazy leaves that are quantized while they are read, one matrix at a time."""
+"""Quantizes a base model's weights lazily, one matrix at a time, while they are read."""
 
 import concurrent.futures
 import dataclasses
@@ -11,7 +11,7 @@ from crossover_jax.trainer.huggingface.tensors import Lazy, Slices
 from crossover_jax.trainer.models.language import quantization
 from crossover_jax.trainer.models.language.lora import LINEAR
 
-VALUES_AT_ONCE = 2**18  # for each thread; they stay in the processor's cache
+VALUES_AT_ONCE = 2**18  # values per task of a thread; few enough to stay in the CPU's cache
 
 
 @dataclasses.dataclass(eq=False)
@@ -24,6 +24,7 @@ class _ByRows(Lazy):
     dtype: np.dtype
 
     def read(self, index: Slices) -> np.ndarray:
+        """Read the selected rows in full, apply `function` to them in threads, and then select the columns."""
         rows, columns = index
         matrix = self.matrix[rows]
         step = max(1, VALUES_AT_ONCE // matrix.shape[1])

@@ -1,7 +1,7 @@
 """Downloads a Hub model or data set at one commit, with few requests and with retries during an outage.
 
-One request gives a revision's commit and the names of its files. These names are kept beside the Hub's cache, so a
-commit whose files are there needs no request, and a snapshot that lacks some is never taken for a whole one.
+One request gives a revision's commit and the names of its files. This file list is saved in the Hub's cache folder. So
+a fully downloaded commit needs no further request, and a partial download is never mistaken for a complete one.
 """
 
 import contextlib
@@ -115,7 +115,7 @@ def _request_snapshot(repository: str, revision: str, kind: Kind) -> Snapshot:
     name = repository if revision == "main" else f"{repository}@{revision}"
     try:
         info: Any = _call_with_retries(request, f"the {NOUNS[kind]} {name}", retries=None if cached is None else 1)
-    except ValueError as error:  # also a refusal: a job may lack the token with which the cache was filled
+    except ValueError as error:  # includes denied access: a job may lack the token that filled the cache
         if cached is None:
             raise
         cause = _summarize_error(error.__cause__ or error)
@@ -127,14 +127,14 @@ def _request_snapshot(repository: str, revision: str, kind: Kind) -> Snapshot:
     if revision != result.commit:
         _try_write_atomically(
             _cache_folder(repository, kind) / "refs" / revision, result.commit
-        )  # where the Hub's client looks too
+        )  # huggingface_hub reads this file too
     return result
 
 
 def _find_cached_snapshot(repository: str, revision: str, kind: Kind) -> Snapshot | None:
     """Return a revision's snapshot from the cache, or None.
 
-    If another program fetched the model, the snapshot has only the files that it took.
+    If another program fetched the model, the snapshot has only the files that it downloaded.
     """
     from huggingface_hub import constants
 
@@ -142,7 +142,8 @@ def _find_cached_snapshot(repository: str, revision: str, kind: Kind) -> Snapsho
     if folder is None or not folder.is_dir():
         return None
     listed = _read_cached_listing(repository, folder.name, kind)
-    if listed is not None or kind == "dataset":  # nobody would notice a missing file of a data set
+    # A data set needs the saved file list, because a missing file would go unnoticed.
+    if listed is not None or kind == "dataset":
         return listed
     if not constants.HF_HUB_OFFLINE and not any(folder.glob("*.safetensors")):
         return None
@@ -197,7 +198,8 @@ def _call_with_retries(request: Callable[[], T], what: str, retries: int | None 
             raise ValueError(_explain_hub_error(error, what)) from error
         if attempt == 0:
             _warn(f"waiting for the Hub to serve {what}: {_summarize_error(error)}")
-        time.sleep(pauses[attempt] * random.SystemRandom().uniform(1, 1.25))  # or all hosts would ask again at once
+        # Add jitter, so that the hosts do not all retry at once.
+        time.sleep(pauses[attempt] * random.SystemRandom().uniform(1, 1.25))
         attempt += 1
 
 

@@ -17,7 +17,7 @@ from crossover_jax.trainer.limits import MAX_LAYERS
 from crossover_jax.trainer.models.resnet import BasicBlock, Bottleneck, OriginalBottleneck, ResNet, Stem
 
 PyTree = Any
-TIMM = {  # the architectures of timm that are those of torchvision: blocks, and their numbers
+TIMM = {  # timm's ResNets that match torchvision's: name -> (block type, blocks per stage)
     "resnet18": ("basic", (2, 2, 2, 2)),
     "resnet34": ("basic", (3, 4, 6, 3)),
     "resnet26": ("bottleneck", (2, 2, 2, 2)),
@@ -26,7 +26,7 @@ TIMM = {  # the architectures of timm that are those of torchvision: blocks, and
     "resnet152": ("bottleneck", (3, 8, 36, 3)),
 }
 LEAVES = {"kernel": "weight", "scale": "weight", "bias": "bias", "mean": "running_mean", "var": "running_var"}
-COUNTER = "num_batches_tracked"  # of PyTorch's BatchNorm, which does not read it with a fixed momentum
+COUNTER = "num_batches_tracked"  # a buffer of PyTorch's BatchNorm, which is unused with a fixed momentum
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -45,6 +45,7 @@ class Architecture:
     def build(
         self, *, num_classes: int, rngs: nnx.Rngs, norm: str = "batch", bn_groups: int = 1, dtype: DTypeLike = "float32"
     ) -> ResNet:
+        """Create a ResNet of this architecture with random weights."""
         block: type[BasicBlock] | type[Bottleneck] = BasicBlock
         if self.layer_type == "bottleneck":
             block = OriginalBottleneck if self.downsample_in_bottleneck else Bottleneck
@@ -77,6 +78,7 @@ def parse_architecture(name: str, config: Mapping[str, Any]) -> Architecture:
     found = Architecture(**fields)
     num_stages = len(found.depths) if _are_positive_integers(found.depths) else 0
     multiple = 4 if found.layer_type == "bottleneck" else 1
+    # For each field: whether it is valid, and the requirement to quote in the error.
     requirements = {
         "num_channels": (found.num_channels in (1, 3), "1 or 3"),
         "embedding_size": (_are_positive_integers([found.embedding_size]), "a positive integer"),
@@ -146,7 +148,7 @@ def read_weights(folder: pathlib.Path, like: PyTree, *, of_timm: bool) -> PyTree
 
 
 def write(folder: pathlib.Path, architecture: Architecture, classes: Sequence[str], weights: PyTree) -> None:
-    """Write the config and `weights`, `(params, state)`, of a `ResNetForImageClassification`."""
+    """Save a ResNet as transformers' `ResNetForImageClassification`. `weights` is `(params, state)`."""
     named = {}
     for path, leaf in jax.tree.leaves_with_path(weights):
         name = _name_in_transformers(jax.tree_util.keystr(path[1:], simple=True, separator="/"))

@@ -12,8 +12,8 @@ from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.models.preprocessing import Preprocessing
 
 FILE = "preprocessor_config.json"
-CONVNEXT_CROPS_BELOW = 384  # from this size on, that processor resizes the whole image
-DEFAULTS = {  # of the processors that are implemented; those of ResNets are nearly always ConvNext's
+CONVNEXT_CROPS_BELOW = 384  # from this size on, ConvNext's processor resizes the whole image without cropping
+DEFAULTS = {  # default settings of each supported processor; ResNets nearly always use ConvNext's
     "ConvNext": {"size": 384, "crop_pct": 0.875, "resample": 3, "image_mean": 0.5, "image_std": 0.5},
     "ViT": {"size": 224, "resample": 2, "image_mean": 0.5, "image_std": 0.5},
     "Bit": {
@@ -83,7 +83,10 @@ def read_timm_config(name: str, config: Mapping[str, Any]) -> Preprocessing:
 
 
 def write(folder: pathlib.Path, preprocessing: Preprocessing) -> None:
-    """Write the config of a processor that does `preprocessing`: that of ConvNext if it can, as is usual."""
+    """Write a preprocessor_config.json that is equivalent to `preprocessing`.
+
+    It names ConvNext's processor where possible, as most ResNets do, and otherwise ViT's or BiT's.
+    """
     fields = {
         "do_resize": True,
         "resample": int(Image.Resampling[preprocessing.resample.upper()]),

@@ -1,4 +1,4 @@
-"""Jinja's sandbox with what transformers adds to the language, and a budget of time and text for each rendering."""
+"""Runs chat templates in Jinja's sandbox, with the extensions of transformers and limits on time and output size."""
 
 import json
 import time
@@ -18,13 +18,14 @@ from crossover_jax.trainer.limits import MAX_RENDER_SECONDS, MAX_RENDERED, OverB
 DICT_ATTRIBUTES = frozenset(dir(dict))
 STEPS = 64  # budget checks between two readings of the clock
 SEQUENCES = (str, list, tuple)
-MAX_BITS = 2**14  # of a number; Python prints none that is longer
+MAX_BITS = 2**14  # largest size of an integer; Python refuses to print longer ones
 
 
 class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
-    """For one template, which is in the file `origin`.
+    """The Jinja environment of one chat template. `origin` names the template's file in error messages.
 
-    It has short cuts for `message.role`, `loop.first` and the like, whose checks take most of a rendering's time.
+    It has fast paths for attributes such as `message.role` and `loop.first`, because Jinja's safety checks for them
+    would take most of the rendering time.
     """
 
     intercepted_binops = frozenset(("*", "**"))
@@ -55,7 +56,7 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
     def render(self, template: jinja2.Template, variables: dict[str, Any]) -> str:
         """Render a template within the limits on time and size.
 
-        Raises `OverBudget`, and whatever the template does.
+        Raises `OverBudget`, or any error that the template raises.
         """
         self._num_steps = 0
         # `Template.render` would merge the globals again for each call, which takes longer than a short chat does.
@@ -84,6 +85,7 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         return super().call_binop(context, operator, left, right)
 
     def getattr(self, obj: Any, attribute: str) -> Any:
+        """Look up an attribute for a template, skipping the safety checks for dict keys and loop counters."""
         if type(obj) is dict and attribute not in DICT_ATTRIBUTES:
             return obj[attribute] if attribute in obj else self.undefined(obj=obj, name=attribute)
         if type(obj) is jinja2.runtime.LoopContext and attribute in ("first", "last", "index", "index0"):
@@ -100,7 +102,7 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         if type(value) in SEQUENCES and len(value) > MAX_RENDERED:
             raise self._make_length_error()
         self._num_steps += 1
-        if self._num_steps == STEPS:  # most renderings end before, and never ask the clock
+        if self._num_steps == STEPS:  # start the timer only now, so that short renderings never read the clock
             self._deadline = time.thread_time() + MAX_RENDER_SECONDS
         elif self._num_steps % STEPS == 0 and time.thread_time() > self._deadline:
             raise self._make_budget_error(f"{MAX_RENDER_SECONDS} seconds")
@@ -117,11 +119,16 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
 
 
 class _GenerationTags(jinja2.ext.Extension):
-    """`{% generation %}…{% endgeneration %}` prints its body between two variables, which are usually undefined."""
+    """Implements `{% generation %}…{% endgeneration %}`, with which a template marks the assistant's text.
+
+    The body is printed between the variables `generation_open` and `generation_close`. They are undefined, and print
+    nothing, unless the caller sets them to markers in order to locate the body.
+    """
 
     tags: ClassVar[set[str]] = {"generation"}  # pyrefly: ignore  # Jinja declares it for instances
 
     def parse(self, parser: jinja2.parser.Parser) -> nodes.Node:
+        """Parse a `generation` block, and surround its body with the two marker variables."""
         line = next(parser.stream).lineno
         body = parser.parse_statements(("name:endgeneration",), drop_needle=True)
         opening = nodes.Output([nodes.Name("generation_open", "load")])

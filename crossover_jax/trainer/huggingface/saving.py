@@ -1,7 +1,7 @@
 """Writes a trained language model as a folder that transformers loads, or an adapter as one that peft loads.
 
-Weights are float32 unless a narrower dtype is asked for: bfloat16 has three digits, and fine-tuning often
-changes only the fourth. Configs have the spellings of transformers 4 and 5, because other programs read either.
+Weights are float32 unless a narrower dtype is asked for: bfloat16 has three significant digits, and fine-tuning often
+changes only the fourth. Configs have the field names of both transformers 4 and 5, because other programs read either.
 """
 
 import json
@@ -51,7 +51,8 @@ def write_model(
 ) -> None:
     """Write a model's weights, config, tokenizer and card as a folder that transformers loads.
 
-    `named` has all tensors of a model like `source`. `summary` and `has_chats` tell how it was trained.
+    `named` maps tensor names to the trained weights, and `source` is the model that training started from. `summary`
+    describes the run on the card, and `has_chats` says whether the training data had conversations.
     """
     dtype = dtype or "float32"
     wanted = jnp.dtype(dtype)
@@ -74,7 +75,7 @@ def rope_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
     {'rope_theta': 100000.0, 'rope_scaling': None, 'rope_parameters': {'rope_type': 'default', 'rope_theta': 100000.0}}
     """
     parameters = fields.get("rope_parameters") or {}
-    if fields.get("model_type") == "gemma3_text":  # each kind of layer has its own
+    if fields.get("model_type") == "gemma3_text":  # full and sliding attention layers have separate RoPE settings
         full = {**(parameters.get(FULL) or {"rope_type": "default"}), **(fields.get("rope_scaling") or {})}
         full = _completed_rope(full, fields.get("rope_theta") or 1_000_000.0)
         sliding = _completed_rope(parameters.get(SLIDING) or {}, fields.get("rope_local_base_freq") or 10_000.0)
@@ -82,7 +83,8 @@ def rope_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
     else:
         full = _completed_rope(fields.get("rope_scaling") or parameters, fields.get("rope_theta") or 10_000.0)
         original = fields.get("original_max_position_embeddings")
-        if original and full["rope_type"] in ("llama3", "yarn"):  # it comes first, but version 4 does not look there
+        # The top-level field takes precedence, but transformers 4 reads only the nested one.
+        if original and full["rope_type"] in ("llama3", "yarn"):
             full["original_max_position_embeddings"] = original
         further = {"rope_parameters": full}
     scaling = {name: value for name, value in full.items() if name != "rope_theta"}
@@ -111,7 +113,8 @@ def write_adapter(
 ) -> None:
     """Write a LoRA adapter, with its tokenizer and card, as a folder that peft loads.
 
-    `named` has the tensors of an adapter for `source`, which was held in the format `quantize`.
+    `named` maps tensor names to the adapter's weights. `source` is the base model, and `quantize` is the base model's
+    quantization format during training.
     """
     digest = tensors.sample_digest(source.stored) if source.stored else None  # an export need not download its base
     record = BaseRecord(quantize, digest, ",".join(source.ignored))
@@ -127,16 +130,19 @@ def write_adapter(
 def _write_companions(folder: pathlib.Path, source: Pretrained, has_chats: bool) -> None:
     """Write the tokenizer and the generation config beside the weights."""
     source.tokenizer.save(folder)
-    if source.stored is None and not has_chats:  # with a template, tools would chat with a model that never saw a chat
+    # A model trained from scratch on plain text gets no chat template, or tools would treat it as a chat model.
+    if source.stored is None and not has_chats:
         (folder / "chat_template.jinja").unlink(missing_ok=True)
     generation = {name: value for name, value in source.generation.items() if name != "_from_model_config"}
-    generation["eos_token_id"] = list(source.tokenizer.stop_ids(is_chat=has_chats))  # with the one that training taught
+    # After training on chats, the stop tokens include the end-of-turn token.
+    generation["eos_token_id"] = list(source.tokenizer.stop_ids(is_chat=has_chats))
     hub.write_json(folder / hub.GENERATION_CONFIG, generation)
 
 
 def _write_card(
     folder: pathlib.Path, source: Pretrained, library: str, loading: str, summary: str, has_chats: bool
 ) -> None:
+    """Write the model card, README.md, with the code that loads and prompts the model."""
     metadata = [f"library_name: {library}", "pipeline_tag: text-generation", "tags:", "- crossover_jax"]
     if source.stored is None:
         title = f"A {source.fields['model_type']} model, trained from scratch"

@@ -1,6 +1,11 @@
-"""A model's chat template: it renders messages as transformers does, and finds the assistant's turns in the result.
+"""Renders conversations with a model's chat template, as transformers does, and locates the assistant's turns.
 
-Templates are programs of strangers, so they run in Jinja's sandbox.
+A "turn" is one assistant message, identified by its index in the conversation. Its "span" is its range of characters in
+the rendered text. `Template.spans` uses the template's `{% generation %}` tags if it has them. Otherwise it renders the
+conversation up to the start and the end of each turn, and measures these prefixes. That takes quadratic time, so a long
+chat is processed in "excerpts": shortened conversations of a few turns each.
+
+Templates are untrusted code, so they run in Jinja's sandbox.
 """
 
 import bisect
@@ -16,8 +21,8 @@ Message = Mapping[str, Any]
 OPEN = "\ufdd0"
 CLOSE = "\ufdd1"
 PLACEHOLDER = "\ufdd2"
-REASONING = ("reasoning_content", "thinking", "reasoning")  # names of one field of a message
-EXCERPT_TURNS = 4  # that are found in one excerpt of a long chat
+REASONING = ("reasoning_content", "thinking", "reasoning")  # alternative names of a message's reasoning field
+EXCERPT_TURNS = 4  # turns to locate per excerpt of a long chat
 SPACES = re.compile(r"\s*")
 
 
@@ -29,7 +34,7 @@ class Span(NamedTuple):
 
 
 class TemplateError(ValueError):
-    """The template cannot render a conversation. The message is a clause, for callers who know the row."""
+    """The template cannot render a conversation. Callers add the record's location to the message."""
 
 
 class Template:
@@ -39,9 +44,9 @@ class Template:
       source: its Jinja text.
       variables: the tokenizer's named tokens, such as `bos_token`.
       eos_tokens: the tokens at which generation stops.
-      special_tokens: all that may end a turn.
-      date: the day that it is told. None: the present moment.
-      origin: the file that has it.
+      special_tokens: all special tokens, any of which may end a turn.
+      date: the date that the template's `strftime_now` formats. None: now.
+      origin: the name of the template's file, for error messages.
     """
 
     def __init__(
@@ -67,7 +72,8 @@ class Template:
         self._variables = {
             **environment.globals,
             "raise_exception": raise_exception,
-            "strftime_now": (date or datetime.datetime.now()).strftime,  # the same for renderings that are compared
+            # Fix the time once, so that renderings can be compared.
+            "strftime_now": (date or datetime.datetime.now()).strftime,
             "tools": None,
             "documents": None,
             **variables,
@@ -120,6 +126,7 @@ class Template:
             return [self._extend_to_end_of_turn(text, tagged[turn]) for turn in turns]
         if not by_excerpts or len(turns) <= 2 * EXCERPT_TURNS:
             return [self._find_span(text, messages, turn, options) for turn in turns]
+        # A long chat: locate a few turns per excerpt, and use the whole chat only where an excerpt renders differently.
         spans: list[Span] = []
         num_misses = 0
         for first, numbers in _excerpts(messages, turns):
@@ -130,7 +137,8 @@ class Template:
                 spans += in_excerpt
                 continue
             num_misses += 1
-            if num_misses > 2 and len(messages) > MAX_ENTANGLED_MESSAGES:  # the first and the last may be special
+            # Allow two misses, because templates may treat the first and the last excerpt specially.
+            if num_misses > 2 and len(messages) > MAX_ENTANGLED_MESSAGES:
                 raise TemplateError(
                     f"a chat must have at most {MAX_ENTANGLED_MESSAGES:,} messages where the chat template makes each "
                     f"turn depend on distant ones, got {len(messages):,}: split it, or add generation tags"
@@ -148,7 +156,8 @@ class Template:
     ) -> list[Span]:
         """Locate turns in a long chat by rendering only an excerpt; empty if the excerpt renders differently.
 
-        `anchor` is the known span of the first turn, which is not returned. Without it, both texts begin alike.
+        `anchor` is the known span of the first turn, which is not returned. It aligns the excerpt with `text`. If it is
+        None, the two are aligned at their starts.
         """
         try:
             short_text = self.render(excerpt, False, options)
@@ -169,6 +178,7 @@ class Template:
             return {}
         marked = self.render(messages, False, {**options, "generation_open": OPEN, "generation_close": CLOSE})
         marks = re.finditer(f"[{OPEN}{CLOSE}]", marked)
+        # Subtracting the number of earlier markers gives offsets in the text without markers.
         places = [mark.start() - earlier for earlier, mark in enumerate(marks)]
         turns = [turn for turn, message in enumerate(messages) if message["role"] == "assistant"]
         if len(places) != 2 * len(turns) or marked.replace(OPEN, "").replace(CLOSE, "") != text:
@@ -213,6 +223,7 @@ class Template:
         before, placeholder, after = self.render(other, False, options).partition(PLACEHOLDER)
         if not placeholder or not text.endswith(after):
             raise TemplateError(f"the model's chat template does not show where message {turn + 1} begins and ends")
+        # The turn starts where the common prefix of the two renderings ends.
         shared = bisect.bisect(range(1, len(before) + 1), False, key=lambda size: not text.startswith(before[:size]))
         return Span(shared, len(text) - len(after))
 
@@ -245,12 +256,14 @@ class Template:
 def _excerpts(messages: Sequence[Message], turns: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
     """Split a long chat into excerpts; yield for each an offset into `turns` and its messages' numbers.
 
-    Each has a few turns and the one before, and what templates treat specially: the start, the last question and the
-    end. It is cut only before answers, so that roles still alternate and calls keep their results.
+    An excerpt holds a few turns, the turn before them, and the messages that templates treat specially: the first one,
+    the last user message and the last one. Cuts fall only before assistant messages, so that roles still alternate and
+    tool calls keep their results.
     """
     cuts = [0, *(number for number, message in enumerate(messages) if message["role"] == "assistant"), len(messages)]
 
     def around(first: int, last: int) -> range:
+        """Return the message indices from `first` to `last`, extended to the nearest cut on each side."""
         return range(cuts[bisect.bisect(cuts, first) - 1], cuts[bisect.bisect(cuts, last)])
 
     question = max((number for number, message in enumerate(messages) if message["role"] == "user"), default=0)

@@ -1,4 +1,8 @@
-"""The tensors of safetensors files as lazy leaves: they have `shape` and `dtype`, and indexing reads just a part."""
+"""Reads and writes safetensors files.
+
+Tensors are opened as `Lazy` arrays, which have a `shape` and a `dtype`, and read only the slice that is indexed.
+Casting, transposing and stacking them is lazy too.
+"""
 
 import dataclasses
 import hashlib
@@ -22,7 +26,7 @@ DTYPES = {
     "I32": np.dtype(np.int32),
     "BOOL": np.dtype(np.bool_),
 }
-SHARD_BYTES = 2 * 2**30  # of a written file; one is in memory at a time
+SHARD_BYTES = 2 * 2**30  # size limit of a written shard; one shard is in memory at a time
 
 Slices = tuple[slice, ...]
 
@@ -71,9 +75,10 @@ class Stored(Lazy):
     dtype: np.dtype
 
     def read(self, index: Slices) -> np.ndarray:
+        """Read a slice of the tensor from its safetensors file."""
         import safetensors
 
-        # The file is mapped for each read alone: pages that stay mapped count as the process's memory.
+        # Reopen the file for each read, because pages that stay mapped count towards the process's memory.
         with safetensors.safe_open(self.path, framework="numpy") as file:
             if _slice_shape(index) == self.shape:
                 return file.get_tensor(self.name)
@@ -82,7 +87,7 @@ class Stored(Lazy):
 
 @dataclasses.dataclass(eq=False)
 class Zeros(Lazy):
-    """A tensor that no file has."""
+    """A lazy tensor of zeros."""
 
     shape: tuple[int, ...]
     dtype: np.dtype
@@ -98,6 +103,7 @@ class _Converted(Lazy):
     dtype: np.dtype
 
     def read(self, index: Slices) -> np.ndarray:
+        """Read a slice of the source and cast it to `dtype`. Raises `ValueError` if a value overflows."""
         values = self.source.read(index)
         try:
             with np.errstate(over="raise"):
@@ -116,6 +122,7 @@ class _Transposed(Lazy):
     dtype: np.dtype
 
     def read(self, index: Slices) -> np.ndarray:
+        """Read the corresponding slice of the source, and transpose it."""
         in_source = tuple(index[self.axes.index(axis)] for axis in range(self.ndim))
         return np.ascontiguousarray(self.source.read(in_source).transpose(self.axes))
 
@@ -127,6 +134,7 @@ class _Stacked(Lazy):
     dtype: np.dtype
 
     def read(self, index: Slices) -> np.ndarray:
+        """Read a slice from each source that the first axis selects, and stack the slices."""
         stacked = np.empty(_slice_shape(index), self.dtype)
         for row, source in enumerate(self.sources[index[0]]):
             stacked[row] = source.read(index[1:])
@@ -187,16 +195,17 @@ def sample_digest(tensors: Mapping[str, Stored]) -> str:
     """Hash the first row of each projection, which tells models apart quickly however their files are split."""
     hashed = hashlib.sha256()
     for name in sorted(tensors):
-        if name.endswith("proj.weight"):  # whether a file has a tied head or buffers is up to its writer
+        if name.endswith("proj.weight"):  # skip tied heads and buffers, which only some programs save
             hashed.update(tensors[name][:1].astype(jnp.bfloat16).tobytes())
     return hashed.hexdigest()[:16]
 
 
 def _sha256(path: pathlib.Path) -> str:
-    # One link only: the Hub's blob may itself be a link, to a file that is named by another hash.
+    """Return the SHA-256 of a file's contents, taking it from the blob's name if the file is in the Hub's cache."""
+    # Follow only one symlink: the Hub's blob may itself link to a file that is named by another hash.
     target = path.readlink() if path.is_symlink() else path
     if target.parent.name == "blobs" and re.fullmatch("[0-9a-f]{64}", target.name):
-        return target.name  # the Hub's cache names large files so, which saves reading gigabytes
+        return target.name  # the Hub's cache names large files by their SHA-256, which saves reading gigabytes
     with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
@@ -210,7 +219,7 @@ def read_metadata(path: pathlib.Path) -> dict[str, str]:
 
 
 def write_file(path: pathlib.Path, tensors: Mapping[str, Any], metadata: Mapping[str, str] | None = None) -> None:
-    """Write arrays or lazy leaves as PyTorch's libraries expect them."""
+    """Write arrays or lazy tensors to one safetensors file that PyTorch's libraries can load."""
     import safetensors.numpy
 
     arrays = {name: np.asarray(tensor, order="C") for name, tensor in tensors.items()}

@@ -1,4 +1,7 @@
-"""A model's tokenizer and chat templates, from the files that transformers reads, and with the same token ids."""
+"""Loads a model's tokenizer and chat templates, and produces the same token ids as transformers does.
+
+The "backend" is the `tokenizers` library. Both its version 1 and earlier versions are supported.
+"""
 
 import datetime
 import functools
@@ -18,7 +21,7 @@ from crossover_jax.trainer.processes.identity import digest
 
 Ids = Int[np.ndarray, "tokens"]
 JOINED = 32  # documents per string in `encode_documents`
-FEW_PLACES = 7  # in a text, up to which tokenizing all before each is the quickest way to their tokens
+FEW_PLACES = 7  # for up to this many offsets in a text, it is fastest to tokenize the whole prefix before each
 TOKEN_FLAGS = ("single_word", "lstrip", "rstrip", "normalized", "special")
 BYTES_EOS = "<|endoftext|>"
 BYTES_TEMPLATE = (
@@ -31,12 +34,12 @@ class Tokenizer:
     """A model's tokenizer with its chat templates, made by `load` or `of_bytes`.
 
     Attributes:
-      vocab_size: more than the largest id.
+      vocab_size: the largest id plus one.
       bos_ids: what the tokenizer puts before a text; often nothing.
       eos_id: the token that ends a document.
       eos_ids: all tokens at which its configs stop generation.
       has_template: whether it has a chat template.
-      prints_date: whether a template asks for the day, as Llama 3.2's does.
+      prints_date: whether a template prints the current date, as Llama 3.2's does.
       digest: identifies the tokenizer and its templates.
     """
 
@@ -83,7 +86,10 @@ class Tokenizer:
 
     @functools.cached_property
     def always_adds_space(self) -> bool:
-        """Return whether it puts a space even before a text that begins with one, as Mistral 7B's first file does."""
+        """Whether the tokenizer prepends a space even to a text that begins with one.
+
+        The first release of Mistral 7B's tokenizer does so.
+        """
         word, spaced, twice = (ids.tolist() for ids in self.encode_batch(["the", " the", "the the"]))
         return twice == word + word and spaced != word
 
@@ -124,7 +130,7 @@ class Tokenizer:
     def stop_ids(self, *, is_chat: bool) -> tuple[int, ...]:
         """Return the tokens that stop generation: `eos_ids` and, in a chat, the end of a turn.
 
-        The configs of Qwen's base models do not name the latter.
+        The configs of Qwen's base models do not list the end-of-turn token.
         """
         if not is_chat or self.end_of_turn_id is None:
             return self.eos_ids
@@ -135,7 +141,7 @@ class Tokenizer:
         """Return the special token that follows an assistant's answer, if one does."""
         try:
             token = self.template({}).end_of_turn()
-        except TemplateError:  # it wants more than a question and an answer
+        except TemplateError:  # the template cannot render a plain question and answer
             return None
         return None if token is None else self._backend.token_to_id(token)
 
@@ -161,7 +167,10 @@ class Tokenizer:
         return Tokenizer(files, model_config, stop_ids)
 
     def save(self, folder: pathlib.Path) -> None:
-        """Write tokenizer and templates, so that tokenizer.json alone gives the ids of training to whoever reads it."""
+        """Save the tokenizer and its chat templates to `folder`.
+
+        tokenizer.json is rewritten so that any program that reads only this file gets the token ids used in training.
+        """
         config = _tokenizer_config(self._files)
         fields = tokenizer_classes.apply_class_rules(
             json.loads(self._files["tokenizer.json"]), self._class_name, config
@@ -183,19 +192,20 @@ class Tokenizer:
 
     def encode_batch(self, texts: Sequence[str]) -> list[Ids]:
         """Tokenize texts on all cores, without adding special tokens."""
-        # Version 1 of tokenizers computes no offsets; before, that takes another method.
+        # Avoid computing offsets. Before version 1 of tokenizers, that requires `encode_batch_fast`.
         encode = getattr(self._backend, "encode_batch_fast", self._backend.encode_batch)
         return [_ids_to_numpy(encoding) for encoding in encode(list(texts), add_special_tokens=False)]
 
     def encode_documents(self, texts: Sequence[str]) -> tuple[Ids, Int[np.ndarray, "texts"]]:
         """Tokenize texts into one array, each between BOS and EOS, and return it with their end offsets."""
         if self._can_join:
-            # Fetching the ids of a short text takes longer than finding them, so several texts go in as one.
+            # Fast path: join several texts into one, because fetching a short text's ids takes longer than tokenizing
+            # it.
             groups = (texts[first : first + JOINED] for first in range(0, len(texts), JOINED))
             ids = np.concatenate(self.encode_batch([self._join_with_special_tokens(group) for group in groups]))
             stops = np.flatnonzero(ids == self.eos_id) + 1
             has_one_bos_each = not self.bos_ids or np.count_nonzero(ids == self.bos_ids[0]) == len(texts)
-            if len(stops) == len(texts) and has_one_bos_each:  # otherwise a text has such tokens of its own
+            if len(stops) == len(texts) and has_one_bos_each:  # otherwise a text itself contains BOS or EOS
                 return ids, stops
         documents = [self.with_eos(self.with_bos(ids)) for ids in self.encode_batch(texts)]
         return np.concatenate(documents), np.cumsum([len(ids) for ids in documents])
@@ -219,6 +229,7 @@ class Tokenizer:
         """
         stops = self._bytes_per_token.take(ids).cumsum()
         keeps_bytes = self._is_byte_level or self._class_name == "GemmaTokenizer"
+        # If tokenizing has kept the text's bytes, its UTF-8 offsets can be used directly.
         is_verbatim = keeps_bytes and len(ids) > 0 and stops[-1] == len(text.encode())
         places = sorted({0, *itertools.chain(*spans)})
         if is_verbatim:
@@ -236,10 +247,12 @@ class Tokenizer:
         """Convert character offsets to byte offsets in the normalized text, which has `total` bytes."""
 
         def width(start: int, stop: int) -> int:
+            """Return the total length in bytes of the tokens of `text[start:stop]`."""
             return int(self._bytes_per_token[self.encode(text[start:stop], add_special_tokens=False)].sum())
 
         if len(places) > FEW_PLACES:
-            # What a part adds to the part before it. A space that the tokenizer puts before a text cancels out.
+            # Fast path: measure each piece between two offsets by how many bytes it adds to the preceding piece. Any
+            # space that the tokenizer prepends cancels out in this difference.
             parts = zip([0, *places], places, [*places[1:], len(text)], strict=False)
             added = (width(before, stop) - width(before, start) for before, start, stop in parts)
             *widths, whole = itertools.accumulate(added, initial=0)
@@ -249,6 +262,7 @@ class Tokenizer:
 
     @functools.cached_property
     def _added_tokens(self) -> dict[int, Any]:
+        """Return the tokens added to the base vocabulary, by id, in any version of tokenizers."""
         if hasattr(self._backend, "added_tokens"):
             return self._backend.added_tokens
         return self._backend.get_added_tokens_decoder()

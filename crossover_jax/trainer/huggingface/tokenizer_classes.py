@@ -1,7 +1,7 @@
 """Rewrites a tokenizer.json as transformers 5 does, so that an exported model gets the same token ids there.
 
-For most classes it keeps the vocabulary and the merges, and replaces how text is normalized and split by the rules of
-the class. This matters: SmolLM2's file splits off digits first, its class GPT2Tokenizer does not.
+For most tokenizer classes, transformers keeps the file's vocabulary and merges, but uses the class's own normalizer and
+pre-tokenizer. This can change the ids: SmolLM2's file splits off digits first, but its class GPT2Tokenizer does not.
 """
 
 import json
@@ -30,7 +30,8 @@ def class_name(config: Fields, model_config: Fields) -> str:
     model_type = model_config.get("model_type")
     if model_type == "qwen2" or (model_type == "qwen3" and not declared):
         return "Qwen2Tokenizer"
-    if model_type in ("mistral", "ministral"):  # their files say LlamaTokenizer, and are taken as they are
+    # Their configs name LlamaTokenizer, but transformers uses their tokenizer.json unchanged.
+    if model_type in ("mistral", "ministral"):
         return "TokenizersBackend"
     if model_type == "gemma3_text" and not declared:
         return "GemmaTokenizer"
@@ -63,8 +64,10 @@ def portable_config(config: Fields, fields: Fields) -> Fields:
     """Build a tokenizer_config.json with which transformers 4 and 5 load this tokenizer.json unchanged."""
     portable = {key: value for key, value in config.items() if key not in ("auto_map", "add_prefix_space", "backend")}
     portable["tokenizer_class"] = "PreTrainedTokenizerFast"
-    portable["model_input_names"] = ["input_ids", "attention_mask"]  # version 4 would add one that `generate` refuses
-    if '"add_prefix_space": true' in json.dumps(fields.get("pre_tokenizer")):  # version 4 overrides the file's
+    # By default, transformers 4 adds a further model input that `generate` refuses.
+    portable["model_input_names"] = ["input_ids", "attention_mask"]
+    # In transformers 4, the config overrides this setting of tokenizer.json.
+    if '"add_prefix_space": true' in json.dumps(fields.get("pre_tokenizer")):
         portable["add_prefix_space"] = True
     if isinstance(portable.get("extra_special_tokens"), list):  # version 4 takes only a dict under this name
         portable["additional_special_tokens"] = portable.pop("extra_special_tokens")
@@ -76,6 +79,7 @@ def portable_config(config: Fields, fields: Fields) -> Fields:
 
 
 def _make_gpt2_fields(model: Fields, config: Fields) -> Fields:
+    """Return the fields of tokenizer.json that transformers' GPT2Tokenizer overrides."""
     byte_level = _make_byte_level_fields(config, use_regex=True)
     return {
         "model": _make_bpe_fields(model, byte_fallback=False),
@@ -86,6 +90,7 @@ def _make_gpt2_fields(model: Fields, config: Fields) -> Fields:
 
 
 def _make_qwen2_fields(model: Fields, config: Fields) -> Fields:
+    """Return the fields of tokenizer.json that transformers' Qwen2Tokenizer overrides."""
     byte_level = _make_byte_level_fields(config, use_regex=False)
     split = {"type": "Split", "pattern": {"Regex": QWEN2_WORDS}, "behavior": "Isolated", "invert": False}
     return {
@@ -97,6 +102,7 @@ def _make_qwen2_fields(model: Fields, config: Fields) -> Fields:
 
 
 def _make_llama_fields(model: Fields, config: Fields) -> Fields:
+    """Return the fields of tokenizer.json that transformers' LlamaTokenizer overrides."""
     decoders = list(SENTENCEPIECE_DECODERS)
     scheme = "never"
     if config.get("add_prefix_space") is not False:
@@ -111,6 +117,7 @@ def _make_llama_fields(model: Fields, config: Fields) -> Fields:
 
 
 def _make_gemma_fields(model: Fields) -> Fields:
+    """Return the fields of tokenizer.json that transformers' GemmaTokenizer overrides."""
     return {
         "model": {**_make_bpe_fields(model, byte_fallback=True), "unk_token": "<unk>", "fuse_unk": True},
         "normalizer": {"type": "Replace", "pattern": {"String": " "}, "content": "▁"},
@@ -125,9 +132,11 @@ def _make_gemma_fields(model: Fields) -> Fields:
 
 
 def _make_bpe_fields(model: Fields, *, byte_fallback: bool) -> Fields:
+    """Build the "model" section of tokenizer.json from only the vocabulary and the merges."""
     return {"type": "BPE", "vocab": model["vocab"], "merges": model["merges"], "byte_fallback": byte_fallback}
 
 
 def _make_byte_level_fields(config: Fields, *, use_regex: bool) -> Fields:
+    """Build a ByteLevel pre-tokenizer or decoder for tokenizer.json."""
     add_prefix_space = bool(config.get("add_prefix_space"))
     return {"type": "ByteLevel", "add_prefix_space": add_prefix_space, "trim_offsets": True, "use_regex": use_regex}

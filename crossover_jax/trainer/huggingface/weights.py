@@ -14,7 +14,7 @@ PyTree = Any
 EMBEDDING = "model.embed_tokens.weight"
 HEAD = "lm_head.weight"
 PEFT_PREFIX = "base_model.model."  # begins the names in an adapter's file
-ROWS_AT_ONCE = 8192  # of two embeddings that are compared
+ROWS_AT_ONCE = 8192  # rows to read at a time when comparing the embedding with the head
 
 
 def tensor_name(path: tuple[str, ...], layer: int | None = None) -> str:
@@ -99,6 +99,7 @@ def drop_tied_head(named: Mapping[str, Lazy], source: str) -> dict[str, Lazy]:
 
 
 def _are_equal(one: Lazy, other: Lazy) -> bool:
+    """Whether two lazy matrices have equal values. They are read a block of rows at a time."""
     if one.shape != other.shape or one.ndim != 2:
         return False
     blocks = (slice(first, first + ROWS_AT_ONCE) for first in range(0, one.shape[0], ROWS_AT_ONCE))
@@ -117,6 +118,7 @@ class _Merged(Lazy):
     dtype: np.dtype
 
     def read(self, index: tensors.Slices) -> np.ndarray:
+        """Read a slice of the base weight, and add the same slice of the LoRA update, in float32."""
         rows, columns = index
         change = self.b[rows].astype(np.float32) @ self.a[:, columns].astype(np.float32)
         return self.weight.read(index).astype(np.float32) + np.float32(self.scale) * change

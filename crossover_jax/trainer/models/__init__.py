@@ -26,7 +26,7 @@ from crossover_jax.trainer.models.segments import fine as fine
 
 PyTree = Any
 HEAD = "fc"  # the last layer of every classifier
-WEIGHTS = 0x57E16475  # separates the weights' key from the keys that step and worker fold from `seed`
+WEIGHTS = 0x57E16475  # folded into the seed, so that the initialization key differs from the keys of steps and workers
 
 MODELS: dict[str, Callable[..., nnx.Module]] = {
     "mlp": mlp,
@@ -59,7 +59,8 @@ def build(
 def weights_key(seed: int | jax.Array) -> jax.Array:
     """Derive the random key that initializes the weights from a seed.
 
-    It is a separate stream: drawn from the same bits, the first step's dropout masks would correlate with the weights.
+    The key is separate from the training keys. Otherwise the first step's dropout masks would correlate with the
+    weights.
     """
     return jax.random.fold_in(jax.random.key(seed), WEIGHTS)
 
@@ -102,9 +103,9 @@ def apply(
 def annotations(graphdef: nnx.GraphDef, params: PyTree, model_state: PyTree) -> PyTree | None:
     """Return the PartitionSpecs with which a model annotates its parameters, or None if it has none.
 
-    A tree like `params` of PartitionSpecs over the axes "fsdp" and "tensor". P() replicates a parameter on every
-    device. The specs leave out the axis of workers, which comes first. The mesh need not have both axes, and the axes
-    need not divide the sizes. The arguments are those of `apply`; shapes can replace arrays.
+    The result is a tree like `params` of PartitionSpecs over the axes "fsdp" and "tensor". P() replicates a parameter
+    on every device. The specs leave out the axis of workers, which comes first. The mesh need not have both axes, and
+    the axes need not divide the sizes. The arguments are those of `apply`; shapes can replace arrays.
     """
     model = nnx.merge(graphdef, params, model_state, copy=True)
     specs = nnx.to_pure_dict(nnx.get_partition_spec(nnx.state(model, nnx.Param)))
@@ -120,11 +121,11 @@ def recalibrate(
     """Recompute BatchNorm's running statistics over all `batches` combined, and return the new model state.
 
     `forward` maps model state and images `[batch, height, width, channels]` to the state after a training step. All
-    `batches` must have one size; they count equally and compile once. Variances are the mean of the batches' plus the
-    variance of their means. No worker ever ran the average of the workers' parameters, so no worker's statistics fit
-    it. Evaluation uses the average of the workers' running statistics by default; this function is exact but more
-    expensive. A model without BatchNorm gets its empty state back. Raises `ValueError` without batches.
-    `momentum` is that of all statistics, or a tree with that of each.
+    `batches` must have one size; they count equally and compile once. Each variance is the mean of the batch variances
+    plus the variance of the batch means. Recalibration helps because no worker ever ran the averaged parameters, so no
+    worker's statistics match them. Evaluation uses the average of the workers' running statistics by default; this
+    function is exact but more expensive. A model without BatchNorm gets its empty state back. Raises `ValueError`
+    without batches. `momentum` is BatchNorm's momentum: one number, or a tree with a value for each statistic.
 
     Reference: Wu and Johnson, Rethinking "Batch" in BatchNorm, arXiv:2105.07576, section 3 (PreciseBN).
     """

@@ -15,7 +15,9 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 from jax.typing import DTypeLike
 
-UNROLLED_LAYERS = 4  # so few compile quickly, and on CPUs a scan's copies of activations take a quarter of the step
+# Unroll up to this many layers. They compile quickly, and on CPUs a scan spends a quarter of the step copying
+# activations.
+UNROLLED_LAYERS = 4
 
 
 class Decoder(nnx.Module):
@@ -78,7 +80,8 @@ class Decoder(nnx.Module):
         del train, key
         # Inside a scan, the compiler does not merge repeated computations, so `remat` needs no barriers.
         one = jax.checkpoint(layer, prevent_cse=False) if self.remat else layer
-        # A matrix product: the compiler can shard it as annotated, but fails for a lookup sharded along both axes.
+        # Embed by a one-hot matmul. XLA can shard that as annotated, but fails on a lookup in a table that is sharded
+        # along both axes.
         embedding = self.embedding[...].astype(self.dtype)
         x = jax.nn.one_hot(x, len(embedding), dtype=self.dtype) @ embedding
         stack = {name: p[...] for name, p in self.layers.items()}
@@ -92,7 +95,7 @@ def layer(x: jax.Array, p: dict[str, jax.Array]) -> jax.Array:
     """Apply one layer to `x` `[batch, sequence, width]`: x + attention(norm(x)), then x + mlp(norm(x))."""
     p = {name: value if name.endswith("norm") else value.astype(x.dtype) for name, value in p.items()}
     batch, sequence, width = x.shape
-    # With one axis of tokens, XLA:CPU transposes no activations for the gradients of the weights.
+    # Flatten batch and sequence, so that XLA:CPU need not transpose activations for the weight gradients.
     x = split_by_examples(x).reshape(-1, width)
     y = rms_norm(x, p["attention_norm"])
     by_heads = (batch, sequence, *p["query"].shape[1:])
@@ -105,9 +108,10 @@ def layer(x: jax.Array, p: dict[str, jax.Array]) -> jax.Array:
 
 
 def split_by_examples(x: jax.Array) -> jax.Array:
-    """Shard the examples of `x` over all devices of a worker except those of "tensor", if their number divides them.
+    """Shard the batch axis of `x` over the worker's mesh axes except "tensor", if it divides evenly.
 
-    Otherwise the compiler splits sums along "fsdp", like the parameters, and sends activations.
+    Otherwise the compiler shards the matmuls' contracting dimension over "fsdp", like the parameters, and communicates
+    activations.
     """
     mesh = jax.sharding.get_abstract_mesh()
     axes = tuple(name for name in mesh.axis_names if name not in (*mesh.manual_axes, "tensor"))

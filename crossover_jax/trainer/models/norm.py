@@ -106,7 +106,7 @@ class GroupNorm(nnx.Module):
     def _group_means(self, x: jax.Array) -> jax.Array:
         """Average each example over its positions and each group of features, as `[batch, 1, ..., features]`.
 
-        Positions come first, because CPUs are slow with a last axis of a few values.
+        Positions are averaged first, because CPUs are slow with a last axis of a few values.
         """
         feature_means = x.mean(tuple(range(1, x.ndim - 1)), keepdims=True)
         grouped = feature_means.reshape(len(x), self.groups, -1)

@@ -14,10 +14,11 @@ FILTERS = ("nearest", "box", "bilinear", "hamming", "bicubic", "lanczos")
 class Preprocessing:
     """How an image of any size becomes the model's input of `height` × `width` pixels.
 
-    The image is resized so that its shorter side is `shorter_side`, and its centre is cut out. With None, all of it is
-    resized to the input, whatever its aspect ratio. `resample` names a filter of Pillow. `mean` and `std` are per
-    channel, of pixels scaled to [0, 1]; one channel is grey, and three are RGB. `pixel_range` has the values of black
-    and white in images of more than 8 bits; with None, those that are usual for each file's type. Raises `ValueError`.
+    The image is resized so that its shorter side is `shorter_side`, and its centre is cut out. If `shorter_side` is
+    None, the whole image is resized to the input size, whatever its aspect ratio. `resample` names a filter of Pillow.
+    `mean` and `std` are per channel, of pixels scaled to [0, 1]; one channel is grey, and three are RGB. `pixel_range`
+    has the values of black and white in images of more than 8 bits; None selects the usual range of each file's type.
+    Raises `ValueError`.
     """
 
     height: int

@@ -1,8 +1,8 @@
 """Assigns parameters to segments, the paper's "chromosomes", by their module paths.
 
 A name is the path of a leaf in the parameters, joined by '/': `jax.tree_util.keystr(path, simple=True, separator="/")`,
-such as 'layer1/0/conv1/kernel'. Both functions return a segment's label. Leaves with equal labels travel together; they
-are adjacent in JAX's order of leaves.
+such as 'layer1/0/conv1/kernel'. Both functions return a segment's label. Leaves with equal labels are sent to the same
+peer; they are adjacent in JAX's order of leaves.
 """
 
 

@@ -1,4 +1,4 @@
-"""Running many processes: how they find each other, agree before the first step, and end together.
+"""Coordinates the processes of a run: joining them, comparing their settings, logging, and stopping them together.
 
 Processes agree on `should_stop` by a collective, because JAX's service for SIGTERM fires only once in a process. Ray's
 checkpoint is the whole workdir, because Ray refuses to resume once a folder that it knows has been deleted.

@@ -1,4 +1,4 @@
-"""Says what a process is busy with, once that has taken a few seconds."""
+"""Logs progress messages during slow operations."""
 
 import contextlib
 import threading
@@ -15,13 +15,17 @@ INTERVAL = 60.0  # seconds between later lines
 
 @contextlib.contextmanager
 def busy_with(activity: str, *, is_routine: bool = False) -> Iterator[None]:
-    """Log the `activity` if the block takes a few seconds, and every minute. A routine one waits a whole minute."""
+    """Log `activity` if the block takes more than a few seconds, and then once a minute.
+
+    With `is_routine`, the first message comes only after a minute.
+    """
     has_ended = threading.Event()
     began = time.perf_counter()
 
     def write(line: str) -> None:
-        # Above a progress bar. To make its lock, tqdm would import in this thread. While the block imports
-        # tensorflow_datasets, which makes all threads' imports lazy, that fails and leaves the lock taken for ever.
+        # Print above any progress bar, without tqdm's lock. Creating that lock imports a module. If the main thread is
+        # importing tensorflow_datasets, which makes the imports of all threads lazy, that import fails and the lock is
+        # never released.
         with contextlib.suppress(OSError), tqdm.external_write_mode(nolock=True):
             say(line)
 

@@ -21,11 +21,11 @@ class Disagreement(Exception):
 
 @contextlib.contextmanager
 def agreement() -> Iterator[dict[str, Any]]:
-    """Collect what must be equal on all processes. At the end of the block all of them continue, or none does.
+    """Yield a dict for settings, and check at the end of the block that they are equal on all processes.
 
     The block fills the dict with named values and prepares the run. An exception in it ends all processes. Code in the
-    block must not wait for another process, because the reports are the first messages. Raises `Disagreement`, naming
-    each field that differs, with its value on each process.
+    block must not wait for another process, because a process that fails skips ahead to the all-gather at the end of
+    the block. Raises `Disagreement`, naming each field that differs, with its value on each process.
     """
     fields: dict[str, Any] = {}
     try:
@@ -51,7 +51,8 @@ def gather_errors(error: Exception | None) -> str:
 def any_process(flag: bool, *, after: Any = None) -> bool:
     """Whether `flag` is true on any process. All processes must call this.
 
-    Several first wait for the arrays `after`: on CPUs, the collectives of two programs could get mixed up.
+    With several processes, this first waits until the arrays in `after` are ready. On CPUs, the collectives of two
+    concurrent programs could otherwise get mixed up.
     """
     if jax.process_count() == 1:
         return flag
@@ -95,7 +96,10 @@ def _format_process_indices(indices: list[int]) -> str:
 
 
 def _gather(fields: dict[str, Any]) -> list[dict[str, str]]:
-    """All-gather each process's fields, with digests in place of long values. They are sent only if any differ."""
+    """All-gather each process's fields (its "report"), with long values abbreviated.
+
+    The processes first compare hashes, and send the full reports only if these differ.
+    """
     if jax.process_count() == 1:
         return [fields]
     short = {name: _abbreviate(str(value), name) for name, value in fields.items()}

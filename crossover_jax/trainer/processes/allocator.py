@@ -8,6 +8,7 @@ import ctypes
 import os
 import platform
 
+# Parameter numbers of `mallopt`, from malloc.h.
 M_TRIM_THRESHOLD, M_MMAP_MAX, M_ARENA_MAX = -1, -4, -8
 KEPT_BYTES = 2**31 - 1  # free memory beyond this goes back to the system
 
@@ -15,9 +16,9 @@ _has_one_arena = False
 
 
 def use_one_arena() -> None:
-    """Limit glibc's malloc to one arena, because those of threads can keep no block of more than 64 MiB.
+    """Limit glibc's malloc to the main arena, because per-thread arenas cannot keep blocks over 64 MiB.
 
-    Call this before JAX starts its threads. It leaves an allocator alone that the user has set up.
+    Call this before JAX starts its threads. It does nothing if the user has configured malloc.
     """
     global _has_one_arena
     is_set_up = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)

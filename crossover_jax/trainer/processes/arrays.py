@@ -1,4 +1,4 @@
-"""Arrays that span many processes: placed without communication, and fetched whole."""
+"""Converts between numpy arrays and global JAX arrays that span several processes."""
 
 import collections
 import math
@@ -34,6 +34,7 @@ def fetch(tree: PyTree) -> PyTree:
     leaves, structure = jax.tree.flatten(tree)
     fetched = {}
     for places in _group_small_arrays(leaves):
+        # A group of several arrays is packed into one all-gather. A single array is gathered as it is.
         group = [leaves[place] for place in places]
         with jax.transfer_guard_device_to_host("allow"):  # this transfer is intended
             whole = multihost_utils.process_allgather(_pack_arrays(group) if group[1:] else group[0], tiled=True)

@@ -22,7 +22,10 @@ def suspend() -> Iterator[None]:
 
 
 def restore() -> contextlib.AbstractContextManager:
-    """Return a context that sets the caller's mesh again for a user's code. A mesh that it sets ends with it."""
+    """Return a context that reinstates the caller's mesh while user code runs.
+
+    If that code sets another mesh, the change ends with the context.
+    """
     return jax.set_mesh(_get_caller_mesh())
 
 

@@ -12,7 +12,7 @@ import jax
 from crossover_jax.trainer.processes import caller_mesh
 
 _lock = threading.RLock()
-_open_scopes: list[object] = []  # they nest, and overlap where islands train in threads
+_open_scopes: list[object] = []  # scopes can nest, and overlap if several islands train in threads
 _undo = contextlib.ExitStack()
 
 
@@ -20,7 +20,7 @@ _undo = contextlib.ExitStack()
 def scope(*, undo: bool = True) -> Iterator[None]:
     """Open a scope for changes to process-wide settings, which are undone when the last open scope ends.
 
-    A command owns its process, and keeps them by `undo=False`.
+    A command-line program owns its process, so it passes `undo=False` to keep the changes.
     """
     token = object()
     with _lock:
@@ -38,7 +38,7 @@ def scope(*, undo: bool = True) -> Iterator[None]:
 
 
 def undo_later(callback: Callable[..., object], *args: Any) -> None:
-    """Register a callback that undoes a global change when the last scope ends. Outside of any, the change stays."""
+    """Register a callback that undoes a global change when the last scope ends. Does nothing outside a scope."""
     with _lock:
         if _open_scopes:
             _undo.callback(callback, *args)

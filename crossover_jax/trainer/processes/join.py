@@ -1,4 +1,4 @@
-"""How a process joins the others of a run, and how it leaves them."""
+"""Selects JAX's platform, joins the processes of a run by `jax.distributed`, and exits without deadlock."""
 
 import glob
 import importlib.util
@@ -17,7 +17,7 @@ from crossover_jax.trainer.processes.spare_devices import spare_devices
 from crossover_jax.trainer.quoting import for_terminal
 
 SLURM_GPUS = ("SLURM_GPUS_ON_NODE", "SLURM_STEP_GPUS", "SLURM_JOB_GPUS")  # a count, and lists of ids
-TPU_START_SECONDS = 60  # after which JAX, too, suspects that other hosts are missing
+TPU_START_SECONDS = 60  # JAX itself warns of missing hosts after this time
 
 
 def has_accelerator() -> bool:
@@ -65,7 +65,10 @@ def share_accelerator() -> None:
 
 
 def require_whole_tpu_slice() -> None:
-    """Raise `RuntimeError` on one of a slice's many hosts, where the TPU runtime would wait for the others for ever."""
+    """Raise `RuntimeError` if this process runs alone on one host of a multi-host TPU slice.
+
+    The TPU runtime would wait for the other hosts for ever.
+    """
     platforms = jax.config.values["jax_platforms"] or "tpu"
     if "tpu" not in platforms or jax.distributed.is_initialized():
         return
@@ -73,7 +76,7 @@ def require_whole_tpu_slice() -> None:
         raise RuntimeError("this is one of several hosts of a TPU slice.")
     if importlib.util.find_spec("libtpu") is None or not any(map(glob.glob, TPUS)):
         return
-    try:  # in a process of its own, because the wait cannot be interrupted
+    try:  # start the TPU in a subprocess, because the wait cannot be interrupted
         start = [sys.executable, "-c", "import jax; jax.devices()"]
         subprocess.run(start, capture_output=True, timeout=TPU_START_SECONDS)
     except subprocess.TimeoutExpired:
@@ -84,7 +87,10 @@ def require_whole_tpu_slice() -> None:
 
 
 def require_joined() -> None:
-    """Raise `ValueError` if only the runtime of TPUs has joined the hosts. orbax needs JAX's coordinator to save."""
+    """Raise `ValueError` if the run has several processes, but `jax.distributed` is not initialized.
+
+    The TPU runtime can join hosts by itself, but orbax needs JAX's coordinator to save checkpoints.
+    """
     if jax.process_count() > 1 and not jax.distributed.is_initialized():
         raise ValueError(
             f"the {jax.process_count()} processes of this run must be joined by `jax.distributed` to save checkpoints: "
@@ -128,7 +134,8 @@ def join(
             coordinator,
             num_processes,
             process_id,
-            cluster_detection_method=None if missing else "deactivate",  # Slurm's would give each process only one GPU
+            # With explicit flags, skip JAX's Slurm detection, which would give each process only one GPU.
+            cluster_detection_method=None if missing else "deactivate",
             initialization_timeout=initialization_timeout,
             heartbeat_timeout_seconds=heartbeat_timeout,
             shutdown_timeout_seconds=heartbeat_timeout,
@@ -150,9 +157,9 @@ def keep_xla_caches_off_buckets() -> None:
 def avoid_cache_on_cpus() -> None:
     """Turn JAX's compilation cache off if this run has several CPU devices. Call it before the first compilation.
 
-    XLA:CPU orders collectives by a resource that they all use. In a program that is read from the cache, those inside a
-    loop or conditional get another one (jaxlib 0.10.2), so they can meet the wrong partner, and hang or abort. A run on
-    spare devices looks at its own step instead: see `planning.cores`.
+    XLA:CPU orders collectives by a resource that they all use. In a program that is read from the cache, collectives
+    inside a loop or conditional get a different resource (jaxlib 0.10.2), so they can meet the wrong partner, and hang
+    or abort. A run on spare (virtual) CPU devices decides by inspecting its step instead: see `planning.cores`.
     """
     if jax.default_backend() == "cpu" and jax.device_count() > 1 and not spare_devices():
         changes.set_jax_option("jax_enable_compilation_cache", False)
@@ -193,7 +200,7 @@ def was_launched() -> bool:
 
 
 def leave(code: int | str) -> NoReturn:
-    """Like `sys.exit`, but one of many processes ends at once: a regular exit could deadlock with the others."""
+    """Exit like `sys.exit`. With several processes, skip Python's shutdown, which could deadlock."""
     if isinstance(code, str):
         code = for_terminal(code)
     if jax.process_count() == 1:

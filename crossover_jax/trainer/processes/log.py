@@ -52,6 +52,7 @@ def log_to(workdir: pathlib.Path) -> None:
         logger.addHandler(handler)
     if jax.process_count() > 1:
         sys.stdout.flush()
+        # Keep a handle on the terminal, and redirect stdout's file descriptor, which native code uses, to the log.
         terminal = os.fdopen(os.dup(sys.stdout.fileno()), "w", buffering=1)
         changes.undo_later(_restore_output, sys.stdout, terminal)
         with open(path, "a") as log:
@@ -60,7 +61,7 @@ def log_to(workdir: pathlib.Path) -> None:
             sys.stdout = terminal
         else:
             sys.stdout.reconfigure(line_buffering=True)  # pyrefly: ignore  # otherwise SIGKILL would lose buffered text
-    # On TPUs the runtime numbers the processes, whatever the numbers of their hosts.
+    # Log the host's name, because on TPUs the process index need not match the host's number.
     who = f"process {jax.process_index()} of {jax.process_count()}"
     say(f"{who}, {jax.local_device_count()} devices, on {socket.gethostname()}", shown=False)
 

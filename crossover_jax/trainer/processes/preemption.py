@@ -1,4 +1,7 @@
-"""SIGTERM and Ctrl-C end all processes of a run at the same point: after a step, in an evaluation, in set-up.
+"""Stops all processes of a run at the same point after SIGTERM or Ctrl-C.
+
+A signal normally only records a request, which the training loop checks by `Preemption.poll`. During "set-up" (reading
+data and compiling) there is nothing to save, so the run stops as soon as it can.
 
 An evaluation stops at its next batch, and the next start repeats it.
 """
@@ -21,8 +24,8 @@ from crossover_jax.trainer.processes.arrays import fetch
 from crossover_jax.trainer.processes.log import is_first, say
 
 PREEMPTED = 75  # exit code, EX_TEMPFAIL: start the same command again
-POLL = 0.1  # seconds between two looks for a signal during set-up
-GRACE = 5.0  # seconds that a set-up has after the signal to end by itself
+POLL = 0.1  # seconds between checks for a signal during set-up
+GRACE = 5.0  # seconds between a signal during set-up and a forced exit
 IN_SET_UP = "ended by SIGTERM during set-up: nothing is lost, the same command goes on."
 
 
@@ -41,19 +44,19 @@ class _Interrupt(KeyboardInterrupt):
 class Preemption:
     """Inside this context, SIGTERM asks all processes to end at the same point.
 
-    A second SIGTERM ends a single process at once. With many, JAX's coordination service receives the signals as soon
-    as the processes have joined, and agrees on the point. Further signals then do nothing, because the first one of a
-    process may come after those of the others.
+    A second SIGTERM ends a single process at once. With several processes, JAX's coordination service receives the
+    signals as soon as the processes have joined, and agrees on the point. Further signals then do nothing, because one
+    process may get its first signal later than the others.
 
     Ctrl-C does what SIGTERM does. During set-up, and the second time, it raises a plain `KeyboardInterrupt`.
-    After set-up, so does the caller's `should_stop`, if it returns True on any process.
+    After set-up, the caller's `should_stop` also stops the run, if it returns True on any process.
     """
 
-    _calls = 0  # that have asked JAX, in all runs of this process
+    _calls = 0  # calls of `reached_preemption_sync_point` so far, over all runs in this process
 
     def __init__(self, should_stop: Callable[[], bool] | None = None) -> None:
         self._should_stop = should_stop
-        self._polls_should_stop = should_stop is not None  # after set-up: whether any process has one
+        self._polls_should_stop = should_stop is not None  # after set-up, true if any process has a `should_stop`
         self._is_stopped_by_caller = False
         self._is_stop_requested = False
         self._handles_sigterm = False
@@ -94,10 +97,14 @@ class Preemption:
         return Interrupted(message) if self._is_ctrl_c else Preempted(message)
 
     def reached(self) -> bool:
-        """Whether the run must end here. All processes must call this equally often, and get True at the same call."""
+        """Whether a signal has requested a stop, and all processes have agreed to stop at this call.
+
+        All processes must call this equally often.
+        """
         has_service = jax.distributed.is_initialized() and jax.config.values["jax_enable_preemption_service"]
         if has_service and not self._handles_sigterm and not self._is_stop_requested:
-            # JAX agrees on the number after the highest that a process has named, and waits for exactly this one.
+            # JAX picks the highest count that any process has passed, plus one, as the stopping point. Every process
+            # must then pass exactly that count, so none may be skipped.
             Preemption._calls += 1
             self._is_stop_requested = multihost_utils.reached_preemption_sync_point(Preemption._calls)
         return self._is_stop_requested
@@ -128,7 +135,7 @@ class Preemption:
         except _Interrupt:
             raise Preempted(IN_SET_UP) from None
         except Exception as error:
-            if self._is_stop_requested:  # the error is that of a peer which has exited
+            if self._is_stop_requested:  # the error was caused by a peer that has already exited
                 raise Preempted(IN_SET_UP) from error
             raise
         self._synchronize_call_counts()
@@ -142,7 +149,7 @@ class Preemption:
             raise KeyboardInterrupt
         self._is_ctrl_c = True
         if jax.process_count() > 1:
-            os.kill(os.getpid(), signal.SIGTERM)  # JAX's service listens only for this one
+            os.kill(os.getpid(), signal.SIGTERM)  # JAX's preemption service listens only for SIGTERM
         else:
             self._is_stop_requested = True
         with contextlib.suppress(OSError):  # not by `print`, which the signal may have interrupted
@@ -159,7 +166,7 @@ class Preemption:
     def _watch_for_sigterm(self) -> Iterator[None]:
         """Watch for SIGTERM from a thread, and exit the process if the block does not end soon after it.
 
-        Python runs a signal's handler only once the main thread is in Python.
+        A thread is needed because Python cannot run a signal handler while the main thread is in native code.
         """
         has_ended = threading.Event()
         signals, notified = socket.socketpair()
@@ -176,7 +183,7 @@ class Preemption:
             while not has_signal():
                 if has_ended.wait(POLL):
                     return
-            # The first process goes last: it has the coordination service, without which the others abort.
+            # Process 0 exits last, because it hosts the coordination service, without which the others abort.
             if not has_ended.wait(2 * GRACE if is_first() and jax.process_count() > 1 else GRACE):
                 say(IN_SET_UP)
                 logging.shutdown()

@@ -1,7 +1,8 @@
-"""Virtual devices for the cores of a CPU. XLA's own threads gain little on the small operations of one worker.
+"""Adds virtual CPU devices, so that simulated workers can run on separate cores.
 
-JAX makes them only when it starts, so the command asks for them before it knows whether its run will gain. They are
-spare: the run is planned for one device, and so its sizes do not depend on the cores of the machine.
+XLA's own threads gain little on the small operations of one worker. JAX creates devices only at start-up, so the
+command requests them before it knows whether the run will benefit. They are called "spare" because the run is still
+planned for one device, which keeps its sizes independent of the machine's number of cores.
 """
 
 import contextlib

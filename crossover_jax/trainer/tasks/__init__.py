@@ -1,4 +1,8 @@
-"""The task that a config names: a user's, or one of ours."""
+"""Builds the `Task` that a config describes: its model, loss and data.
+
+`kinds.py` selects the builder: `builtin.py` for named data sets, `own.py` for a user's task, and `images/` or
+`language.py` for the files in --data.
+"""
 
 import os
 import pathlib
@@ -17,7 +21,7 @@ def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> T
 
     Raises `ValueError` and `data.DataMissing`.
 
-    Without data, none are read where the model does not depend on them.
+    With `with_data=False`, the data is not read unless building the model needs it.
     """
     return with_roles(get_task_kind(config).make(config, with_data=with_data), config)
 

@@ -1,7 +1,8 @@
 """Finds BatchNorm's running statistics in the state of a user's task, and computes them anew for a trained model.
 
 A task does not say what momentum its layers have, so that is measured: a training step maps a statistic s to
-m·s + (1 − m)·b, where b is the batch's. State that does not behave so is left as it is.
+m·s + (1 − m)·b, where m is the momentum and b is the batch's statistic. State that does not follow this rule is left
+unchanged.
 """
 
 import itertools
@@ -16,7 +17,7 @@ from crossover_jax.trainer.tasks.variables import by_name
 
 PyTree = Any
 Layers = dict[str, dict[str, str]]  # for each layer, the names of the leaves that are its "mean" and its "var"
-PROBE = 2.0**20  # a statistic so large that the batch's does not round the momentum
+PROBE = 2.0**20  # the value of s for measuring m; large, so that rounding errors in the batch's term are negligible
 
 
 def find_layers(state: PyTree) -> Layers:
@@ -41,7 +42,7 @@ def recalibrate(forward: Callable[[PyTree, PyTree], PyTree], state: PyTree, batc
     step = jax.jit(forward)
     old = by_name(state)
     new = by_name(jax.device_get(step(state, first_batch)))
-    layers = {  # without frozen ones, whose statistics the layers above depend on
+    layers = {  # skip frozen layers, which a step leaves unchanged: later layers depend on their stored statistics
         layer: names
         for layer, names in find_layers(state).items()
         if any(np.any(old[name] != new[name]) for name in names.values())
@@ -72,5 +73,6 @@ def recalibrate(forward: Callable[[PyTree, PyTree], PyTree], state: PyTree, batc
 
 
 def _is_running_average(old: np.ndarray, new: np.ndarray, from_zero: np.ndarray, momentum: np.ndarray) -> bool:
+    """Whether one step changed a statistic from `old` to `new` as an exponential moving average would."""
     is_affine = np.allclose(new, momentum * old + from_zero, rtol=1e-4, atol=1e-5 * np.abs(new).max())
     return bool(is_affine and np.all((momentum >= 0) & (momentum < 1 - 1e-5)))

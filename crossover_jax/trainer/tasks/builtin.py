@@ -74,7 +74,7 @@ def task_on(config: ml_collections.ConfigDict, train_set: data.Dataset, eval_set
     shape = {"num_classes": train_set.num_classes, "image_shape": train_set.image_shape}
     name, options = config.model.name, dict(config.model.options)
 
-    @partial(jax.jit, inline=True)  # set-up asks for its shapes several times, and this keeps the trace
+    @partial(jax.jit, inline=True)  # jit caches the trace, because set-up evaluates these shapes several times
     def build(key: jax.Array) -> tuple[Any, PyTree, PyTree]:
         return models.build_from(name, key=key, **shape, **options)
 
@@ -106,6 +106,7 @@ def make_apply(graphdef: Any, dataset: data.Dataset) -> Callable:
     """
 
     def apply(params, model_state, image, *, train, key=None):
+        # `dataset.mean` is empty for text.
         image = normalised(image, dataset.mean, dataset.std) if dataset.mean else image
         return models.apply(graphdef, params, model_state, image, train=train, key=key)
 

@@ -1,4 +1,8 @@
-"""Validates a task by tracing it, before anything is compiled, and infers the fields that it leaves unset."""
+"""Validates a task by tracing it, before anything is compiled, and infers the fields that it leaves unset.
+
+`complete_task` is the entry point. `version` is `config.task_version`, which is 3 for new runs. The branches for lower
+versions let runs from earlier releases resume with their old behaviour, and warn where that is wrong.
+"""
 
 import contextlib
 import dataclasses
@@ -69,6 +73,7 @@ def complete_task(task: Task, rows: int, seed: int = 0, version: int = 3) -> Tas
         )
     if task.scores is None:  # otherwise the first evaluation checks this
         require_best_among(task, ["loss", *(terms.metrics or {})])
+    # A loss returns `Variables` as its state only if it may also write to trained or frozen parameters.
     if not isinstance(terms.state, Variables):
         return task
     written = written_names(trace, variables, new)
@@ -87,11 +92,13 @@ def with_coupling(task: Task, batch_size: int, *, num_workers: int, version: int
 
     @functools.cache
     def traced(rows: int) -> tuple[Program, list[bool]]:
+        """Return the evaluation loss's jaxpr for a batch of `rows`, and which of its inputs are used."""
         return without_dead_code(_trace_loss(task, variables, task.eval_data.shapes(rows), train=False)[0])
 
+    # Detect coupling by comparing the jaxprs for two batch sizes.
     degree = Coupling.POSSIBLE
     sizes = max(batch_size, 2), max(batch_size, 2) + 1
-    with contextlib.suppress(ValueError):  # from a loss that takes only some sizes
+    with contextlib.suppress(ValueError):  # raised by a loss that accepts only certain batch sizes
         (first, is_used), (second, _) = map(traced, sizes)
         # A loss that uses its key, the last input, may draw noise that depends on an example's place in the batch.
         degree = max(detect_coupling(first, second, sizes), Coupling.POSSIBLE if is_used[-1] else Coupling.NONE)
@@ -103,6 +110,7 @@ def with_coupling(task: Task, batch_size: int, *, num_workers: int, version: int
         processes.say(
             'note: the loss couples examples; in training, those of one worker, unless it gathers over "worker"'
         )
+    # A coupled loss is evaluated without padding, so it must also accept the size of the last batch.
     for _, size in split_off_last_batch(len(task.eval_data), batch_size):
         try:
             traced(size)
@@ -152,6 +160,7 @@ def _warn_of_fixed_noise(jaxpr: Program) -> None:
 
 
 def _check_variables(variables: Variables) -> None:
+    """Raise `ValueError` if there are no parameters, one is not floating-point, or a variable is a random key."""
     if not jax.tree.leaves(variables.params):
         raise ValueError("the task's `init` must make at least one parameter, got none.")
     for name, leaf in by_name(variables).items():
@@ -168,6 +177,7 @@ def _check_variables(variables: Variables) -> None:
 
 
 def _check_pretrained(pretrained: Variables | None, variables: Variables) -> None:
+    """Raise `ValueError` unless each pretrained leaf matches a variable of `init` in name and shape."""
     if pretrained is None:
         return
     if not isinstance(pretrained, Variables):
@@ -193,6 +203,7 @@ def _check_state(before: Variables, after: Variables) -> None:
     old, new = ({name: f"{x.dtype}{list(x.shape)}" for name, x in by_name(tree).items()} for tree in (before, after))
     for name in {**old, **new}:
         part, _, path = name.partition("/")
+        # Unlike the state, written parameters may be absent or have another dtype. Only their shapes are compared.
         is_allowed = part != "state" and (name not in new or old.get(name, "").endswith(new[name].partition("[")[2]))
         if old.get(name) != new.get(name) and not is_allowed:
             raise ValueError(
@@ -210,7 +221,7 @@ def _estimate_mean_weight(task: Task, variables: Variables, rows: int, seed: int
         return weight.reshape(rows, -1).sum(1, dtype=jnp.float32)
 
     trace = jax.make_jaxpr(weights)(variables, task.train_data.shapes(rows), jax.eval_shape(jax.random.key, 0))
-    program, is_used = without_dead_code(trace)  # which drops the model, so that its weights need not be read
+    program, is_used = without_dead_code(trace)  # this usually removes the model, so that its weights need not be read
     needed = {name: leaf for name, leaf in itertools.compress(by_name(variables).items(), is_used)}
     if needed and version < 3:
         processes.say(

@@ -1,6 +1,7 @@
-"""Digests of what a user's task computes, by which a resume or an export notices that its code has changed.
+"""Hashes what a user's task computes, so that a resume or an export can detect that its code has changed.
 
-Functions are traced instead of read, so a change counts wherever it is: in a helper, a closure or a notebook's cell.
+The hashes cover jaxprs rather than source code, so a change is detected wherever it is: in a helper, a closure or a
+notebook's cell.
 
 A mismatch only warns, because another version of JAX may trace the same code differently. Edits to `Task.scores` and
 `Task.export` are not detected.
@@ -24,8 +25,8 @@ from crossover_jax.trainer.tasks.variables import first_variables, to_shape_dtyp
 
 PyTree = Any
 Fingerprint = Mapping[str, Any]
-AUGMENTED = 8  # examples that show what augmentation does
-MOST_BYTES = 2**26  # that are read of one array; of a larger one, evenly spaced rows
+AUGMENTED = 8  # augmented examples to hash, in order to detect changes in `preprocess`
+MOST_BYTES = 2**26  # most bytes to hash per array; a larger array is sampled at evenly spaced rows
 
 
 def compute_fingerprint(task: Task, rows: int, *, augments: bool) -> Fingerprint:
@@ -45,7 +46,8 @@ def compute_fingerprint(task: Task, rows: int, *, augments: bool) -> Fingerprint
         "classes": digest(repr(list(task.classes)).encode()),
     }
     for name, split in {"train_data": task.train_data, "eval_data": task.eval_data}.items():
-        if isinstance(split, Examples):  # its own digest has only a sample, and misses a few corrected labels
+        # The split's own digest covers only a sample, and would miss a few corrected labels.
+        if isinstance(split, Examples):
             fields[name] = _hash_arrays(split.columns)
     train_data = task.train_data
     if augments and isinstance(train_data, Examples) and train_data.has_preprocess and not train_data.is_random:
@@ -56,6 +58,7 @@ def compute_fingerprint(task: Task, rows: int, *, augments: bool) -> Fingerprint
 
 
 def changed_fields(before: Fingerprint, now: Fingerprint) -> list[str]:
+    """List the fields of a task whose hashes differ between two fingerprints."""
     return [name for name, value in now["fields"].items() if before["fields"].get(name, value) != value]
 
 
@@ -71,7 +74,7 @@ def describe_change(name: str, fields: list[str], before: Fingerprint, now: Fing
 def hash_function(function: Callable, *arguments: PyTree) -> str:
     """Hash a function's jaxpr and the constants that it closes over."""
     traced = jax.make_jaxpr(function)(*arguments)
-    # Addresses and places in the source differ between two starts of one program.
+    # Remove memory addresses and source locations, which can differ between two starts of the same program.
     text = re.sub(r"0x[0-9a-f]+| at \S+:\d+", "", str(traced))
     return digest(text.encode(), _hash_arrays(list(_constants(traced))).encode())
 

@@ -1,4 +1,4 @@
-"""Gives a loss that was written for another training loop the axes that it names, or says what to change in it."""
+"""Binds the axis names used by a loss that was written for another training loop, and explains its mesh errors."""
 
 import contextvars
 import re
@@ -19,9 +19,10 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.task import Loss, LossFunction, Variables
 
 PyTree = Any
-# `config.task_version` while a user's loss runs. The loss of `nnx_task` may lie inside any wrapper of the user's.
+# Holds `config.task_version` while a user's loss runs. It is a context variable, because the loss of `nnx_task`, which
+# reads it, may be nested inside the user's own wrappers.
 VERSION = contextvars.ContextVar("task_version", default=3)
-# For errors of JAX and Flax whose own advice does not hold inside the trainer.
+# Maps patterns in JAX's and Flax's errors to our advice, for cases where theirs does not apply inside the trainer.
 ADVICE = {
     r"mesh passed to shard_map": (
         "the model names a mesh object, but a worker has its own devices: leave `mesh=` out of `jax.shard_map`, and "
@@ -48,8 +49,9 @@ def bind_loss_axes(
 
     Raises `ValueError` for a name whose meaning the user must give in `axes`.
 
-    All axes but "worker" and its aliases have size 1, as has "worker" outside of a step. Their names are found from
-    JAX's errors for unbound axes.
+    The axis names are discovered by calling the loss, binding each name that JAX reports as unbound, and trying again.
+    These "local" axes get size 1. Only "worker" and its aliases span the workers, and outside of a training step they
+    have size 1 too.
     """
     aliases = [name for name, role in axes.items() if role == "worker"]
     known_names = set(axes)
@@ -87,11 +89,12 @@ def bind_loss_axes(
 def _check_local_axis(call: Callable[[], Any], name: str, names: list[str], version: int) -> None:
     """Refuse or report a collective over an undeclared axis, which would not reach the other workers."""
     users = find_axis_users(jax.make_jaxpr(call, axis_env=[(each, 1) for each in names])(), name)
+    # Source locations of the collectives outside of BatchNorm. [""] means that the location is unknown.
     places = [f" at {line}" for calls, line in users.items() if "BatchNorm" not in calls] if users else [""]
     mapping = f'`axes={{"{name}": "worker"}}`'
     if not places:
         processes.say(f"note: BatchNorm's axis {name!r} is one worker's batch; the task's {mapping} takes all workers'")
-    elif version < 3:
+    elif version < 3:  # a run from an earlier release keeps its behaviour, and only gets a warning
         processes.say(
             f"WARNING: the collective over {name!r}{places[0]} stays inside each worker, as it has since this run "
             f"began. With the task's {mapping}, it reaches all workers."

@@ -2,7 +2,7 @@
 
 In a worker with several axes, XLA's partitioner aborts the process on indexing along a sharded dimension.
 
-Tensor parallelism leads there in most models: by an embedding, and by picking the label's logit.
+With tensor parallelism, most models do that in the embedding lookup and when they select the label's logit.
 """
 
 from typing import Any
@@ -20,7 +20,10 @@ PyTree = Any
 
 
 def with_local_gathers(loss: LossFunction) -> LossFunction:
-    """Wrap a loss so that, if tensor parallelism joins another axis, indexed arrays are sharded only by batch."""
+    """Wrap a loss so that its gathers never index a sharded dimension.
+
+    The loss is rewritten only if the worker's mesh has "tensor" and at least one other axis.
+    """
 
     def rewritten(variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
         axes = jax.sharding.get_abstract_mesh().auto_axes

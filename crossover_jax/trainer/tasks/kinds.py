@@ -1,4 +1,6 @@
-"""One record for each kind of task. Code outside of this folder reads its fields, and never compares kinds.
+"""Defines the four kinds of task: built-in, the user's own, images and language.
+
+Each is a `Kind` record. Code outside of this folder reads its fields, and never compares kinds.
 
 The modules of images and of language models are imported only when needed: they are slow to load, or need an extra.
 """
@@ -29,8 +31,8 @@ class Kind(NamedTuple):
     Attributes:
       name: for messages and tables.
       preset: the shipped config that a run without --config starts from.
-      make: `make(config, with_data=...)` gives the checked task.
-      planned: the config's language task without data, by which a layout is chosen; None if it has no such model.
+      make: `make(config, with_data=...)` builds and validates the task.
+      planned: builds the language task without data, to plan the sharding; returns None for other models.
       inspect: `inspect(config, examples, sheet)` describes the data, and returns the number of training examples.
       example_unit: what a batch counts, in the plural.
       data_settings: the config values that a task took from its data. Islands must agree on them.
@@ -38,7 +40,7 @@ class Kind(NamedTuple):
       has_head: whether the model is a classifier, whose last layer is `models.HEAD`.
       is_user_code: whether a user's function makes the task, and gives the keys of model and data their meaning.
       has_named_data: whether the data set is one of ours, whose shapes are known without reading it.
-      needs_data: whether the shapes of the variables depend on the data, so that an export must read these.
+      needs_data: whether the shapes of the variables depend on the data, so that an export must read the data.
       is_language_model: whether the config alone describes a language model, whose weights can stay unread.
     """
 
@@ -74,16 +76,16 @@ def kind_of_model(name: str, revision: str | None = None) -> Kind:
     if name in models.MODELS:
         return LANGUAGE if name == "decoder" else IMAGES
     path = hub.any_config(hub.at_revision(name, revision))
-    if path is None:  # such as an adapter, of which the language models know more
+    if path is None:  # probably a LoRA adapter, which the language model's loader handles
         return LANGUAGE
     model_type = hub.read_json(path).get("model_type")
     return IMAGES if model_type in (None, "resnet") else LANGUAGE  # our own exports have no such key
 
 
 def without_user_task(config: ConfigDict) -> ConfigDict:
-    """Return the config of the model that a user's task is built around.
+    """Return a copy of the config without the user's task, which describes only the underlying model.
 
-    Another loss leaves its variables as they are.
+    A user's loss does not change which variables that model has.
     """
     config = config.copy_and_resolve_references()
     config.update_from_flattened_dict({"task": None, "dataset.name": FILES, "label_smoothing": 0.0})
@@ -123,6 +125,7 @@ def _make_user_task(config: ConfigDict, *, with_data: bool) -> Task:
 
 def _plan_user_task(config: ConfigDict) -> Task | None:
     """Return the language model's task to plan the sharding of a user's task, which may be slow to build, or None."""
+    # Only a name on the Hub or a folder can be a pretrained language model.
     if "/" in config.model.name or os.path.isdir(config.model.name):
         model_config = without_user_task(config)
         with contextlib.suppress(ValueError):  # a user's task may mean anything by --model

@@ -1,4 +1,7 @@
-"""Next-token prediction on --data with a language model of Hugging Face, or with `decoder`: in full or by LoRA."""
+"""Builds the task of next-token prediction on --data, for training all weights or LoRA adapters.
+
+The model is one from Hugging Face, or the built-in `decoder`.
+"""
 
 import dataclasses
 import json
@@ -73,13 +76,14 @@ def language_task(
         _require_data(config.dataset, train_data, eval_data)
     model = model_of(config)
     stored = model.stored_variables()
-    if not config.narrow_reference:  # the reference of differences has the dtype of the pretrained leaves
+    # Weight deltas are taken against a reference that has the dtype of these pretrained leaves.
+    if not config.narrow_reference:
         stored = stored._replace(params=as_dtype(stored.params, np.float32))
     if with_data or target.is_planning():
         model = _with_kernel(model, config.dataset.sequence)
     graphdef, _, _ = model.abstract()
 
-    @partial(jax.jit, inline=True)  # set-up asks for its shapes many times, and this keeps the trace
+    @partial(jax.jit, inline=True)  # jit caches the trace, because set-up evaluates these shapes many times
     def init(key: jax.Array) -> Variables:
         _, random_weights, adapters = model.build(key)
         return Variables(random_weights if model.lora is None else adapters)
@@ -99,7 +103,7 @@ def language_task(
         specs=_specs(model, config.inner.fsdp, config.inner.tensor),
         export=partial(export_files, model, has_chats=True),
     )
-    if loss is None:  # another loss need not count tokens, or be a logarithm
+    if loss is None:  # a custom loss need not be per token or a log-likelihood, so it gets no perplexity
         task = dataclasses.replace(task, unit="token", scores=_perplexity)
     if not with_data:
         return task
@@ -153,6 +157,7 @@ def _refuse_unread(config: ml_collections.ConfigDict, *, has_own_loss: bool) -> 
 
 
 def _require_data(dataset: ml_collections.ConfigDict, train_data: Any, eval_data: Any) -> None:
+    """Raise `ValueError` unless both `train_data` and `eval_data` are given, or neither is and --data is set."""
     if (train_data is None) != (eval_data is None):
         raise ValueError("`train_data` and `eval_data` must be given together, got one of them: hold a part out.")
     if train_data is None and dataset.data_dir is None:
@@ -162,10 +167,14 @@ def _require_data(dataset: ml_collections.ConfigDict, train_data: Any, eval_data
 def _with_text(
     model: LanguageModel, dataset: ml_collections.ConfigDict, *, checks_end_of_turn: bool
 ) -> tuple[LanguageModel, Packed, Packed]:
-    """Load the training and held-out text, and return them after the model, whose chat template may change."""
+    """Load and tokenize the text, and return `(model, training data, held-out data)`.
+
+    With LoRA, the returned model's chat template may have another end-of-turn token: see `untrained_tokens`.
+    """
     source = model.source
     load = partial(documents.load_dataset, dataset, vocab_size=source.architecture.vocab_size)
-    if model.lora is None or not source.stored:  # the head is trained, or has not been downloaded
+    # The checks for untrained tokens below apply only to a frozen head whose weights have been downloaded.
+    if model.lora is None or not source.stored:
         return model, *load(source.tokenizer)
     head = untrained_tokens.FrozenHead(source)
     tokenizer = source.tokenizer
@@ -204,7 +213,7 @@ def _with_kernel(model: LanguageModel, sequence: int) -> LanguageModel:
 
 
 def _perplexity(means: Mapping[str, float]) -> dict[str, float]:
-    return {"perplexity": math.exp(min(means["loss"], 700))}  # a float holds no more
+    return {"perplexity": math.exp(min(means["loss"], 700))}  # capped to avoid overflow
 
 
 def export_files(model: LanguageModel, trained: Trained, *, has_chats: bool) -> None:

@@ -1,4 +1,7 @@
-"""The language model that a config describes: its files, its options, and its variables as lazy leaves."""
+"""Opens the language model that a config describes, with its options and its weights.
+
+The weights are "lazy leaves": arrays that are read from their files only when they are indexed.
+"""
 
 import dataclasses
 import difflib
@@ -22,7 +25,8 @@ from crossover_jax.trainer.task import Variables
 
 PyTree = Any
 DTYPES = ("float32", "bfloat16")
-DECODER = {"num_layers": 4, "width": 128, "num_heads": 4, "mlp_width": 384}  # its options, with their defaults
+# Options of the built-in "decoder", with their defaults.
+DECODER = {"num_layers": 4, "width": 128, "num_heads": 4, "mlp_width": 384}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -34,10 +38,11 @@ class LanguageModel:
     dtype: str
     remat: bool
     quantize: str | None = None  # the format of the frozen base
-    attention: str = "auto"  # the option; `kernel` is what came of it
+    attention: str = "auto"  # the user's option; `kernel` is the kernel that was chosen for it
     kernel: str = "blockwise"
     is_for_gpu: bool = False
-    merged_format: str | None = None  # without `lora`: the base is rounded to it before the source's adapter is merged
+    # For full fine-tuning from an adapter: the quantization format to which the base is rounded before merging.
+    merged_format: str | None = None
 
     def build(self, key: jax.Array) -> tuple[nnx.GraphDef, PyTree, PyTree]:
         """Initialize the model, and return its graph definition, random weights and new LoRA adapters."""
@@ -84,14 +89,14 @@ class LanguageModel:
 
         def frozen(path: tuple, leaf: Any) -> Any:
             dtype = self.storage_dtype(path, leaf)
-            # A CPU would convert the whole of a narrower base at every step, and hold both.
+            # On a CPU, widen the base once. Otherwise every step would convert all of it, and hold both copies.
             is_widened = target.current().platform == "cpu" and self.dtype == "float32"
             return as_dtype(leaf, dtype) if is_widened or dtype.itemsize < leaf.dtype.itemsize else leaf
 
         return Variables(as_dtype(adapters, np.float32), frozen=jax.tree.map_with_path(frozen, base))
 
     def storage_dtype(self, path: tuple, leaf: Any) -> np.dtype:
-        """Return the dtype in which the model reads a leaf. Holding it so changes no result."""
+        """Return the dtype to which the model casts a weight, so that storing it in this dtype changes no result."""
         name = path[-1].key
         if name in ("codes", "scales"):
             return leaf.dtype
@@ -151,7 +156,7 @@ def model_of(config: ml_collections.ConfigDict) -> LanguageModel:
     _check_option_names(options, ["dtype", "remat", "attention", *further_options], name)
     dtype = _read_choice_option(options, "dtype", DTYPES) or default_dtype()
     attention = _read_choice_option(options, "attention", kernel_choice.OPTIONS) or "auto"
-    # Accelerators run out of memory before they run out of time.
+    # Rematerialize by default on accelerators, where memory is scarcer than compute.
     remat = _read_bool_option(options, "remat", target.current().platform != "cpu")
     quantize = _read_choice_option(options, "quantize", quantization.FORMATS)
     if quantize is not None and config.lora.rank is None:
@@ -234,6 +239,7 @@ def _resolve_lora(settings: ml_collections.ConfigDict, source: Pretrained) -> Lo
     targets = lora.parse_targets(settings.targets, "`config.lora.targets`")
     if source.adapter is None:
         return Lora(settings.rank, float(settings.alpha or 2 * settings.rank), targets)
+    # An existing adapter is trained further, so the config must not contradict its settings.
     given = source.adapter.lora
     if (
         settings.rank != given.rank
@@ -248,6 +254,7 @@ def _resolve_lora(settings: ml_collections.ConfigDict, source: Pretrained) -> Lo
 
 
 def _check_option_names(options: Mapping[str, Any], known: list[str], model: str) -> None:
+    """Raise `ValueError` for an unknown model option, and suggest the closest known one."""
     for name in options:
         if name not in known:
             near = difflib.get_close_matches(name, known, n=1)

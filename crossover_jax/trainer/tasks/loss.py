@@ -1,4 +1,7 @@
-"""Reduces a task's per-example losses to the mean that is differentiated."""
+"""Reduces a task's per-example losses to the mean that is differentiated.
+
+A "term" is one element of the unreduced loss: that of an example, or of one of its tokens.
+"""
 
 from typing import Any
 
@@ -8,7 +11,7 @@ import jax.numpy as jnp
 from crossover_jax.trainer.task import Loss, LossFunction, Task, Variables
 
 PyTree = Any
-WEIGHT = "weight"  # in a step's metrics: the batch's weight over the expected one
+WEIGHT = "weight"  # name of the metric: the batch's total loss weight, divided by its expected total
 # The step has metrics of its own by these names.
 RESERVED = ("loss", WEIGHT, "grad_norm", "bad_leaves", "first_bad", "update", "learning_rate")
 
@@ -66,7 +69,10 @@ def training_loss(
 
 
 def weighted_sum(values: jax.Array, weight: jax.Array) -> jax.Array:
-    """Sum `values` times `weight`, ignoring terms of zero weight even if NaN. Counts stay exact integers."""
+    """Sum `values` times `weight`, ignoring terms of zero weight even if they are NaN.
+
+    If both arrays are boolean, the result is an exact integer count.
+    """
     if values.dtype != bool:
         values = values.astype(jnp.float32)
     if weight.dtype != bool:

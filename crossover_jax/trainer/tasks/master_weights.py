@@ -1,4 +1,7 @@
-"""Trains parameters of 16 bits in float32. In bfloat16, an update below 0.2 % of its weight is rounded away."""
+"""Keeps float32 master weights for a task with 16-bit parameters.
+
+In bfloat16, an update below 0.2 % of its weight would be rounded away.
+"""
 
 import dataclasses
 from functools import partial
@@ -14,7 +17,7 @@ PyTree = Any
 
 
 class _NarrowLoss(NamedTuple):
-    """A user's loss, which is given parameters in the dtypes that the user's `init` has made."""
+    """Wraps a user's loss, and casts the master weights to the model's original dtypes before each call."""
 
     loss: LossFunction
     shapes: PyTree
@@ -25,6 +28,7 @@ class _NarrowLoss(NamedTuple):
 
     def __call__(self, variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
         terms = self.loss(variables._replace(params=self.narrowed(variables.params)), batch, key=key, train=train)
+        # The state is a `Variables` only if the loss has written to parameters: see `writes.py`.
         if not isinstance(terms, Loss) or not isinstance(terms.state, Variables):
             return terms
         masters = by_name(variables.params)  # a value that the loss writes back unchanged keeps its low bits

@@ -1,8 +1,8 @@
-"""Runs model code that was written for a mesh of its own inside a worker, whose mesh has other axes or does not exist.
+"""Lets model code that was written for its own mesh run inside a worker, which has another mesh or none.
 
-The code is traced under its own axis names, each of size 1. That is its program for one device, in which sharding
-constraints, `out_sharding` and `shard_map` change no value. It is replayed without them, and the compiler partitions it
-by the specs of the weights and the batch, as it does any other task.
+The code is traced under its own axis names, each of size 1. The result is a single-device jaxpr, in which sharding
+constraints, `out_sharding` and `shard_map` change no value. That jaxpr is then evaluated ("replayed") without these
+operations, and the compiler partitions it by the specs of the weights and the batch, as it does any other task.
 """
 
 import contextlib
@@ -65,7 +65,8 @@ def _use_abstract_mesh(mesh: AbstractMesh) -> Iterator[None]:
     with (
         jax.sharding.use_abstract_mesh(NO_MESH),  # JAX refuses to go straight to a mesh of another size
         jax.sharding.use_abstract_mesh(mesh),
-        jax.remove_size_one_mesh_axis_from_type(bool(mesh.explicit_axes)),  # so no array's type needs a spec
+        # Keep the mesh's axes out of the arrays' types, so that no array needs a PartitionSpec.
+        jax.remove_size_one_mesh_axis_from_type(bool(mesh.explicit_axes)),
     ):
         yield
 
@@ -125,7 +126,8 @@ def _parameter(value: Any, equation: Equation, mesh: AbstractMesh | None) -> Any
 def _with_derivative(equation: Equation, mesh: AbstractMesh) -> Callable:
     """Wrap an equation in a `custom_vjp` that traces its derivative rule under the model's mesh.
 
-    Such rules are the model's code too, and are traced only later.
+    A custom derivative rule is model code too and may need the mesh, but JAX traces it only later, when it
+    differentiates.
     """
 
     def forward(*operands: Any) -> list[Any]:

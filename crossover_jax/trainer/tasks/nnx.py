@@ -1,4 +1,9 @@
-"""A task from a module of flax.nnx."""
+"""Turns a Flax NNX module and its loss into a `Task`.
+
+`nnx_task` splits the module into a graph definition and plain dicts of variables. The task's loss merges them into a
+module at each call, runs the user's loss, and returns the variables that it changed. `VERSION` is
+`config.task_version`: 3 for new runs, and lower for runs from earlier releases, which keep their old behaviour.
+"""
 
 import dataclasses
 import functools
@@ -21,7 +26,8 @@ from crossover_jax.trainer.tasks.sharding import AnnotatedTask, axis_roles
 from crossover_jax.trainer.tasks.variables import by_name, hash_tree, to_shape_dtype
 
 PyTree = Any
-# What a module changes by itself and keeps. Its random streams are drawn anew for each step instead.
+# Selects the mutable state, such as BatchNorm's statistics. Random streams are excluded, because each step reseeds
+# them.
 STATE = nnx.Not(nnx.Any(nnx.Param, nnx.RngState, nnx.Intermediate))
 MODES = ("deterministic", "use_running_average")  # the attributes that `train()` and `eval()` set
 
@@ -30,11 +36,13 @@ MODES = ("deterministic", "use_running_average")  # the attributes that `train()
 class ModuleTask(AnnotatedTask):
     __name__ = "Task"  # what checkpoints call a task that was passed as an object
 
-    trains_lora_base: bool = False  # without the user having asked for it
-    layers_in_eval_mode: tuple[str, ...] = ()  # as the user has built them
+    trains_lora_base: bool = False  # the module has LoRA adapters, but without `wrt` its base is trained too
+    layers_in_eval_mode: tuple[str, ...] = ()  # layers that the user built in evaluation mode
 
 
 class _Parts(NamedTuple):
+    """A module split into its graph, trained and frozen parameters, mutable state and random streams."""
+
     graphdef: nnx.GraphDef
     params: nnx.State
     frozen: nnx.State
@@ -94,7 +102,7 @@ def nnx_task(
         model_fields["frozen"] = jax.tree.map(_widen_sub_byte_dtype, frozen)
     adapters, base = nnx.split_state(parts.params, nnx.LoRAParam, ...)
     annotated = parts._replace(params=nnx.get_partition_spec(parts.params), frozen=nnx.get_partition_spec(parts.frozen))
-    axis_roles(axes)  # refuses a mistake in the caller's own line
+    axis_roles(axes)  # validate `axes` now, so that the traceback points to the caller's line
     modes = _get_attributes(nnx.merge(*parts)).items()
     return ModuleTask(
         loss=_make_functional_loss(loss, parts, trained, mesh),
@@ -108,6 +116,7 @@ def nnx_task(
 
 
 def _build_module(make_model: Callable[..., nnx.Module], key: jax.Array) -> nnx.Module:
+    """Call a module's constructor with `nnx.Rngs(key)`, passed in whichever way its signature accepts."""
     rngs = nnx.Rngs(key)
     with nnx.use_eager_sharding(False):  # the trainer places the variables
         for args, kwargs in [((rngs,), {}), ((), {"rngs": rngs}), ((), {})]:
@@ -156,6 +165,7 @@ def _get_attributes(model: nnx.Module) -> dict[tuple[str, str], Any]:
 
 
 def _set_attributes(model: nnx.Module, attributes: Mapping[tuple[str, str], Any]) -> None:
+    """Set Python attributes on a module's layers, given as `{(layer path, attribute name): value}`."""
     layers = {".".join(["model", *map(str, path)]): layer for path, layer in nnx.iter_modules(model)}
     for (path, name), value in attributes.items():
         setattr(layers[path], name, value)
@@ -174,7 +184,7 @@ def _trace_module(make_model: Callable[..., nnx.Module], mesh: AbstractMesh) -> 
 def _make_weight_fields(variables: Variables) -> dict[str, Any]:
     """Turn a built module's weights into the task's `init`, `pretrained` and `frozen`.
 
-    As constants of `init`, they would be compiled into the program.
+    `init` returns only zeros, because weights that it closed over would be compiled into the program as constants.
     """
     for name, leaf in by_name(variables).items():
         if isinstance(leaf, jax.ShapeDtypeStruct):
@@ -229,6 +239,7 @@ def _make_functional_loss(loss: Callable, parts: _Parts, trained: Any, mesh: Abs
         frozen = jax.tree.map(jnp.asarray, variables.frozen, frozen_dtypes) if frozen_dtypes else {}
         # Copy, because flax does not allow changing variables at another trace level than the one that created them.
         model = nnx.merge(graphdef, variables.params, frozen, variables.state, _reseed(streams, key), copy=True)
+        # Layers that were built in evaluation mode must stay in it after `model.train()`.
         given_modes = {place: True for place, value in _get_attributes(model).items() if place[1] in MODES and value}
         _set_attributes(model, attributes)
         if train:
@@ -241,12 +252,13 @@ def _make_functional_loss(loss: Callable, parts: _Parts, trained: Any, mesh: Abs
         result = loss(model, batch, **arguments)
         changes.update({place: x for place, x in _get_attributes(model).items() if old_attributes.get(place, x) != x})
         if not isinstance(result, Loss | jax.Array):
-            return result  # the trainer says what is wrong with it
+            return result  # `loss_terms` reports the wrong type
 
         def is_changed(path: tuple, node: Any) -> bool:
             leaves = by_name(nnx.from_flat_state({path: node}))
             return any(old_params.get(name, leaf) is not leaf for name, leaf in leaves.items())
 
+        # In the order of `Variables`: changed trained parameters, all state, and changed frozen parameters.
         parts = nnx.state(model, nnx.All(trained, is_changed), nnx.All(STATE, nnx.Not(trained)), is_changed)
         new = Variables(*map(nnx.to_pure_dict, parts))
         terms = result if isinstance(result, Loss) else Loss(result)
@@ -260,7 +272,9 @@ def _make_functional_loss(loss: Callable, parts: _Parts, trained: Any, mesh: Abs
         second_changes: dict = {}
         with nnx.use_eager_sharding(False):
             result = step({}, first_changes)(variables, batch, key)
-            if train and first_changes and VERSION.get() > 2:  # in a plain loop, the next step would see them
+            # The loss has changed Python attributes. A plain loop would pass them to the next step, but a compiled step
+            # cannot. So trace a second step with these changes, and require that it behaves like the first.
+            if train and first_changes and VERSION.get() > 2:
                 steps = step({}, {}), step(first_changes, second_changes)
                 first, second = (hash_function(each, variables, batch, key) for each in steps)
                 if first != second or not second_changes.items() <= first_changes.items():

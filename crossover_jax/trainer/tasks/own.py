@@ -1,4 +1,8 @@
-"""A task of the user's, from `--task=FILE:FUNCTION` or from Python."""
+"""Loads a user's task, from `--task=FILE:FUNCTION` or from Python, and adapts it to the trainer.
+
+`config.task_version` is 3 for new runs. The branches for lower versions keep the behaviour of runs that an earlier
+release began.
+"""
 
 import dataclasses
 import inspect
@@ -70,7 +74,8 @@ def _load(config: ml_collections.ConfigDict) -> Task:
     elif not isinstance(task, Task):
         raise ValueError(f"`task` must be a `Task`, a function that returns one, or FILE:FUNCTION, got {task!r}.")
     elif get_language_model(task) is None and (flags := _flags_for_the_task(config)):
-        # No mistake if the task was made from this config, as that of a language model always is.
+        # This is only a note, because the user may have built the task from this config. A language task always is
+        # built so.
         processes.say(f"note: the task is given as an object, so the trainer itself does not read {', '.join(flags)}")
     if task.train_data is None or task.eval_data is None:
         raise ValueError(f"{origin} must give `train_data` and `eval_data`, got None: hold a part out.")
@@ -86,6 +91,7 @@ def _adapt_loss(task: Task, config: ml_collections.ConfigDict) -> Task:
         else:
             processes.say(f"WARNING: built in evaluation mode, but in training mode since this run began: {names}.")
     loss = bind_loss_axes(task.loss, task.axes or {}, num_workers=config.num_workers, version=config.task_version)
+    # Our language models already avoid gathers along sharded dimensions.
     is_for_workers = get_language_model(task) is not None
     return dataclasses.replace(task, loss=loss if is_for_workers else with_local_gathers(loss))
 
@@ -100,8 +106,9 @@ def _with_error_locations(task: Task) -> Task:
 
 
 def _flags_for_the_task(config: ml_collections.ConfigDict) -> list[str]:
-    """Return the settings that were changed, and that only a task can read."""
-    unset_options = ({}, fashion_mnist.get_config().model.options.to_dict())  # which is the config without a name
+    """List the model and data flags that the user has set, which have no effect unless the task reads them."""
+    # The options of fashion_mnist count as unset, because it is the default config.
+    unset_options = ({}, fashion_mnist.get_config().model.options.to_dict())
     unchanged = default.get_config()
     given = {
         "--model": config.model.name != unchanged.model.name,
@@ -111,6 +118,7 @@ def _flags_for_the_task(config: ml_collections.ConfigDict) -> list[str]:
         "--config.label_smoothing": config.label_smoothing != 0,
         "--config.model.options": config.model.options.to_dict() not in unset_options,
     }
-    for key in ("train_split", "held_out", "sequence", "columns", "encoding"):  # launch files set `data_dir`
+    # `data_dir` is not checked, because launch files set it.
+    for key in ("train_split", "held_out", "sequence", "columns", "encoding"):
         given[f"--config.dataset.{key}"] = config.dataset[key] != unchanged.dataset[key]
     return [flag for flag, is_given in given.items() if is_given]

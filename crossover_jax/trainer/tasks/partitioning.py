@@ -20,7 +20,7 @@ with epy.lazy_imports():  # only --data needs the readers of images
 
 
 CHUNK = 256  # examples that are read at once for their labels
-MAX_COUNTS = 2**24  # workers times classes
+MAX_COUNTS = 2**24  # limit on the number of workers times the number of classes
 
 
 def make_partition(config: ml_collections.ConfigDict, task: Task) -> Partition | None:
@@ -62,6 +62,7 @@ def write_partition(workdir: pathlib.Path, partition: Partition, task: Task) -> 
 
 
 def _read_labels(task: Task, refusal: str) -> np.ndarray:
+    """Read the class label of every training example. `refusal` begins the error message if there are none."""
     examples, name = task.train_data, str(task.label)
     shapes = by_name(examples.shapes(1))
     if name not in shapes or shapes[name].size != 1:
@@ -69,7 +70,8 @@ def _read_labels(task: Task, refusal: str) -> np.ndarray:
         arrays = ", ".join(f"{key!r} {list(shape.shape[1:])}" for key, shape in shapes.items())
         advice = f"name it, as in `Task(label={scalars[-1]!r})`" if scalars else "add one, and name it in `Task.label`"
         raise ValueError(f"{refusal} one class for each example, as {name!r}, but they hold {arrays}: {advice}.")
-    if name == "label" and isinstance(examples, Dataset | image_split.Images):  # these need not decode their images
+    # These data sets can give their labels without decoding any image.
+    if name == "label" and isinstance(examples, Dataset | image_split.Images):
         return examples.labels()
     chunks = np.split(np.arange(len(examples)), range(CHUNK, len(examples), CHUNK))
     return np.concatenate([by_name(stack_columns(examples.read(places, None)))[name].ravel() for places in chunks])

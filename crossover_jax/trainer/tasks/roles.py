@@ -30,14 +30,14 @@ OVERRIDE = re.compile(
 def with_roles(task: Task, config: ConfigDict) -> Task:
     """Set each parameter's role, such as matrix or embedding, from its use in the loss and from overrides.
 
-    A run that tells roles by the parameters' names gets None.
+    Without `config.roles_by_use`, `Task.roles` is set to None, and roles are inferred from the parameters' names.
     """
     with recording_reads():  # so that these reads of the config do not count as the task's
         if not config.roles_by_use:
             return dataclasses.replace(task, roles=None)
         overrides = parse_overrides(config.roles)
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
-        # Without data it is a language model, of which only the layout is planned.
+        # Only a language task that is built to plan its sharding has no data.
         batch = batch_shapes(rows, config.dataset.sequence) if task.train_data is None else task.train_data.shapes(rows)
 
     def loss(variables: Variables, batch: PyTree, key: jax.Array) -> jax.Array:
@@ -48,6 +48,7 @@ def with_roles(task: Task, config: ConfigDict) -> Task:
     )
     program, positions = trace_loss(loss, variables, (batch, jax.eval_shape(jax.random.key, 0)))
     stored = basis(config).roles
+    # None marks a run of release 0.7, which stored no roles. Derive them again by that release's rules.
     if stored is None:
         found = dict(enumerate(first_roles_by_use.roles_of_arguments(program, len(positions))))
     else:
@@ -64,7 +65,7 @@ def with_roles(task: Task, config: ConfigDict) -> Task:
 def stored_roles(record: Mapping[str, Any]) -> Mapping[str, Any] | None:
     """Return the parameter roles in a checkpoint's record, as JSON.
 
-    None is for a run of version 0.7, whose rules must derive them again.
+    Returns None for a run of release 0.7, which used roles without storing them. Its rules must derive them again.
     """
     roles = record.get("model", {}).get("roles")
     settings = record["config"].get("given", record["config"])
@@ -76,7 +77,8 @@ def stored_roles(record: Mapping[str, Any]) -> Mapping[str, Any] | None:
 def _keep_stored_roles(roles: Mapping[str, cj.Role], stored: Mapping[str, Sequence[Any]]) -> dict[str, cj.Role]:
     """Replace parameter roles by those that the run began with, and report differences.
 
-    The optimizer's state and its decay follow the roles, so another loss or a later release must not change them.
+    The optimizer's state and the weight decay depend on the roles, so another loss or a later release must not change
+    them.
     """
     kept = {name: cj.Role(kind, tuple(inputs), tuple(outputs)) for name, (kind, inputs, outputs) in stored.items()}
     if changed := [name for name, role in roles.items() if kept.get(name, role) != role]:

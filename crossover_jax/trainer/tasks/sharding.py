@@ -14,13 +14,13 @@ from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.workers.specs import fsdp_specs
 
 PyTree = Any
-Roles = Mapping[str, str | None]  # for a model's axis names, the worker's
+Roles = Mapping[str, str | None]  # maps a model's axis names to the worker's
 ROLES = {"fsdp": "fsdp", "data": "fsdp", "dp": "fsdp", "tensor": "tensor", "model": "tensor", "tp": "tensor"}
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class AnnotatedTask(Task):
-    """A task whose model says how its weights are sharded. `specs` take precedence."""
+    """A task whose model has sharding annotations. `Task.specs` overrides them if it is set."""
 
     annotations: Variables | None  # a spec for each trained and frozen leaf
     shapes: Variables  # of these leaves
@@ -60,7 +60,7 @@ def axis_roles(axes: Roles | None) -> Roles:
 def with_worker_axes(task: Task, version: int) -> Task:
     """Rename the axes in a task's `specs` to the worker's. With `config.task_version` 1, names stay as they are."""
     specs = task.specs
-    if specs is not None and not isinstance(specs, Variables):  # those of a whole model
+    if specs is not None and not isinstance(specs, Variables):  # a bare tree of specs describes the whole model
         specs = Variables(specs, frozen=specs if isinstance(task, AnnotatedTask) else None)
     if version > 1:
         specs = rename_axes(specs, axis_roles(task.axes))
@@ -87,6 +87,7 @@ def rename_axes(specs: PyTree, roles: Roles) -> PyTree:
 
 
 def axis_names(specs: PyTree) -> list[str]:
+    """List the mesh axis names that occur in a tree of PartitionSpecs."""
     return sorted({name for spec in jax.tree.leaves(specs) for name in jax.tree.leaves(tuple(spec))})
 
 

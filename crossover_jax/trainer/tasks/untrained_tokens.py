@@ -1,7 +1,8 @@
-"""Finds tokens that LoRA cannot learn to produce, and ends a chat's turns with one that it can.
+"""Finds tokens that LoRA cannot learn to produce, and replaces a chat's end-of-turn token if it is one of them.
 
-Pretraining treats all tokens that it never sees alike, so their rows in the head end up nearly equal. A frozen head
-then cannot prefer one of them. Base models often have such a token at the end of their chat template's turns.
+Pretraining treats all tokens that it never sees alike, so their rows in the head (the output projection) end up nearly
+equal. A frozen head then cannot prefer one of them. Base models often have such a token at the end of their chat
+template's turns.
 """
 
 import numpy as np
@@ -12,11 +13,11 @@ from crossover_jax.trainer.huggingface import weights
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 
-COLUMNS = 64  # of the head, which tell rows apart as well as all of them do
+COLUMNS = 64  # columns of the head to read; they are enough to tell its rows apart
 # Rows count as equal within this fraction of a typical row's distance from the mean. SmolLM2's unseen tokens are below
 # 0.001, and its end of turn is at 0.2.
 NEAR = 0.03
-SAMPLE = 256  # sequences in which targets are looked for
+SAMPLE = 256  # training sequences to search for untrained target tokens
 
 
 class FrozenHead:

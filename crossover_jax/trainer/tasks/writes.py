@@ -1,4 +1,8 @@
-"""Keeps what a loss writes to parameters. Frozen ones that it writes, such as a target network, become state."""
+"""Supports a loss that assigns to parameters, by carrying the new values over to the next step.
+
+Such a loss returns `Variables` in `Loss.state`. Frozen parameters that it writes, such as a target network, are moved
+into the model state. Leaves are named by paths that begin with "params", "state" or "frozen".
+"""
 
 import dataclasses
 from typing import Any
@@ -17,6 +21,7 @@ PyTree = Any
 def written_names(program: Program, variables: Variables, new: Variables) -> list[str]:
     """List the parameters that a loss changes. Its `program` takes `variables` first, and returns `new` last."""
     positions = {name: position for position, name in enumerate(by_name(variables))}
+    # An output is unchanged if it is a copy of its own input. `new` comes last, so match the outputs from the end.
     sources = copied_arguments(program)[::-1]
     pairs = zip(reversed(by_name(new)), sources, strict=False)
     return sorted(name for name, source in pairs if source != positions[name] and not name.startswith("state"))
@@ -26,6 +31,7 @@ def with_writes(task: Task, written: list[str]) -> Task:
     """Wrap a task so that the loss's changes to the `written` parameters are kept; frozen ones become state."""
     if any(name.startswith("params") for name in written):
         task = dataclasses.replace(task, writes_params=True)
+    # The paths of the frozen leaves that move into the state.
     moved = set()
     if any(name.startswith("frozen") for name in written):
         if not isinstance(task.frozen, dict):
@@ -34,6 +40,7 @@ def with_writes(task: Task, written: list[str]) -> Task:
         moved = {path for path, leaf in leaves if by_name(unflatten_dict({("frozen", *path): leaf})).keys() & written}
 
     def loss(variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
+        """Call the task's loss with the moved leaves back in `frozen`, and collect what it writes."""
         given = variables
         if moved:
             state, frozen = _partition(variables.state, moved)
@@ -52,6 +59,7 @@ def with_writes(task: Task, written: list[str]) -> Task:
     frozen, initial = _partition(task.frozen, moved)
 
     def init(key: jax.Array) -> Variables:
+        """Initialize the task, with zeros in the state for the moved leaves. `pretrained` has their values."""
         made = task.init(key)
         params, state, _ = made if isinstance(made, Variables) else Variables(made)
         return Variables(

@@ -40,7 +40,7 @@ GENERATION = """
     output_scores remove_invalid_values repetition_penalty return_dict_in_generate sep_token_id suppress_tokens
     temperature top_k top_p typical_p unk_token_id
 """
-# Where null is a value of its own. Elsewhere it stands for the default.
+# In these fields, null has a meaning of its own. In all others, null selects the default.
 NULLABLE = ("num_key_value_heads", "pad_token_id", "sliding_window")
 # Fields that change the mathematics, with the one value that is implemented.
 FIXED = {
@@ -74,7 +74,8 @@ class Architecture:
     pad_token_id: int | None  # looking this token up gives its embedding no gradient
     attention_scale: float  # multiplies the scores
     rope: Rope
-    windows: tuple[int | None, ...]  # of each layer: how many tokens a query sees, itself included; None: all
+    # Each layer's sliding window in tokens, including the query itself; None means full attention.
+    windows: tuple[int | None, ...]
     # What only some families have:
     sliding_rope: Rope | None = None  # replaces `rope` in layers with a window
     qkv_bias: bool = False
@@ -155,7 +156,7 @@ def _refuse_other_models(config: Fields, family: Family) -> None:
         config.refuse("quantization_config", "absent", "use the model that was quantized")
     if config.get("auto_map"):
         config.refuse("auto_map", "absent", "a model's own code is never run")
-    # Families that are read alike, as Mistral and Ministral, name each other's classes.
+    # Families that share a config reader, such as Mistral and Ministral, may name each other's model classes.
     accepted = [str([other.model_class]).lower() for other in FAMILIES.values() if other.read is family.read]
     if str(config.get("architectures", [family.model_class])).lower() not in accepted:
         config.refuse("architectures", f'["{family.model_class}"]', "no other head is implemented")

@@ -1,4 +1,7 @@
-"""Causal attention with grouped heads, inside documents and sliding windows."""
+"""Computes causal grouped-query attention, masked to each token's document and sliding window.
+
+A "row" is one sequence of the batch. It may pack several documents, which `segments` tells apart by an id per token.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -19,11 +22,11 @@ KERNELS: dict[str, Callable[..., jax.Array]] = {
 
 
 class Visible(NamedTuple):
-    """Which keys a query sees: those of its segment up to itself, and no more than `window`."""
+    """The attention mask: a query sees itself and the earlier tokens of its document, at most `window` in all."""
 
     segments: jax.Array | None  # `[rows, sequence]`; None: one document
     window: int | None  # None: no limit
-    start: jax.Array | None  # the place of the first query among the keys of a cache; None: there is no cache
+    start: jax.Array | None  # position of the first query in the KV cache; None without a cache
 
 
 def attend(
@@ -58,7 +61,7 @@ def attend(
     arguments = (queries, keys, values, segments)
     specs = (by_heads, by_heads, by_heads, by_rows)
     if dropout and key is not None:
-        # A key for each row and head, so that sharding does not change which weights are dropped.
+        # Use one random key per row and head, so that sharding does not change the dropout mask.
         function = partial(blockwise.attend, dropout=dropout, is_for_gpu=kernel == "blockwise_gpu")
         arguments = (*arguments, jax.random.key_data(jax.random.split(key, (rows, key_heads))))
         specs = (*specs, by_heads)

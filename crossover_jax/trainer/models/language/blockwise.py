@@ -3,8 +3,9 @@
 The forward pass keeps a running softmax, and the backward pass computes each block's weights again. Both skip the
 blocks after a query, before its window and before its document.
 
-A GPU waits for the host in each turn of a loop whose length depends on the data. So there the loops of a short row have
-fixed lengths, whatever its documents, and those of a long one take several blocks in a turn.
+A "row" is one packed sequence, and `segments` holds each token's document id. `i` indexes query blocks, and `j` key
+blocks. A GPU synchronizes with the host in each iteration of a loop whose trip count depends on the data. So on GPUs,
+short rows use static trip counts, and long rows process several key blocks per iteration (a "turn").
 
 Reference: Dao, FlashAttention-2, arXiv:2307.08691, algorithms 1 and 2.
 """
@@ -23,14 +24,14 @@ from jax.ad_checkpoint import checkpoint_name
 
 from crossover_jax.trainer.models.language.products import float32_einsum
 
-# Small blocks skip more, and large ones make faster products.
+# Block sizes in tokens. Small blocks skip more masked work, and large ones make faster matmuls.
 MIN_BLOCK = 128
 MAX_BLOCK = 512
-BLOCKS_PER_ROW = 4  # between these two sizes
-FEW_BLOCKS = 4  # of a short row
+BLOCKS_PER_ROW = 4  # the target number of blocks, as far as the two size limits allow
+FEW_BLOCKS = 4  # on GPUs, rows of up to this many blocks use static trip counts
 BLOCKS_PER_TURN = 8
 MASKED = -1e30  # finite, because a block may hide all of its keys from a query
-RESIDUAL = "attention"  # names what a policy of `jax.checkpoint` stores to save the forward pass
+RESIDUAL = "attention"  # checkpoint name of the outputs; saving them avoids recomputing the forward pass
 
 
 class Settings(NamedTuple):
@@ -45,14 +46,15 @@ class Settings(NamedTuple):
 class Blocks(NamedTuple):
     """The inputs of attention, cut into blocks along the sequence.
 
-    The heads of queries that share a head of keys lie one after the other, so that they make one product.
+    The `group` query heads that share a key-value head are concatenated along the token axis, so that one matmul serves
+    them all. `size` is the number of tokens per block.
     """
 
     queries: jax.Array  # `[blocks, rows, heads of keys, group * size, head_dim]`
     keys: jax.Array  # `[blocks, rows, heads of keys, size, head_dim]`
     values: jax.Array
     segments: jax.Array  # `[blocks, rows, size]`
-    dropout_keys: jax.Array | None  # their data, `[rows, heads of keys, ...]`
+    dropout_keys: jax.Array | None  # raw data of random keys, `[rows, heads of keys, ...]`
 
 
 def attend(
@@ -72,7 +74,7 @@ def attend(
     key_heads = keys.shape[1]
     count = math.ceil(length / np.clip(length / BLOCKS_PER_ROW, MIN_BLOCK, MAX_BLOCK))
     size = 8 * math.ceil(length / count / 8)  # tensor cores need multiples of eight
-    padding = (0, count * size - length)  # it comes last, so no query sees it
+    padding = (0, count * size - length)  # the causal mask hides padding at the end
 
     def in_blocks(x: jax.Array) -> jax.Array:
         x = jnp.pad(x, ((0, 0), (0, 0), padding, (0, 0))).reshape(rows, key_heads, -1, count, size, head_dim)
@@ -95,6 +97,7 @@ def _forward(settings: Settings, blocks: Blocks) -> tuple[jax.Array, tuple]:
 
     def query_block(_: None, i: Any, first: Any, queries: jax.Array) -> tuple[None, tuple]:
         def add_key_block(j: jax.Array, running: tuple) -> tuple:
+            # Per query: the largest score so far, the softmax denominator, and the unnormalized output.
             old_peak, total, output = running
             scores = _scores(settings, blocks, queries, i, j)
             peak = jnp.maximum(old_peak, scores.max(-1))
@@ -161,6 +164,7 @@ def _over_query_blocks(
     count = len(firsts)
     if not settings.is_for_gpu or count > FEW_BLOCKS:
         return lax.scan(lambda carry, parts: body(carry, *parts), carry, (jnp.arange(count), firsts, arrays))
+    # A short row on a GPU: unroll the loop, and ignore document boundaries so that all loop bounds are static.
     results = []
     for i in range(count):
         first = max(0, i + 1 - _most_key_blocks(settings, blocks))
@@ -198,7 +202,8 @@ def first_key_blocks(segments: jax.Array, window: int | None) -> jax.Array:
     [0, 0, 1, 3]
     """
     count, _, size = segments.shape
-    ranks = (segments - 1).astype(jnp.uint32)  # padding is 0 and comes last: now ranks rise along a packed row
+    # The padding id 0 wraps around to the largest value, so that ranks never decrease along a packed row.
+    ranks = (segments - 1).astype(jnp.uint32)
     lowest = ranks.min(-1)
     highest = ranks.max(-1)
     overlaps = (lowest[:, None] <= highest[None]) & (lowest[None] <= highest[:, None])
@@ -210,7 +215,7 @@ def first_key_blocks(segments: jax.Array, window: int | None) -> jax.Array:
 
 @jax.custom_batching.custom_vmap
 def _least_of_workers(firsts: jax.Array) -> jax.Array:
-    """Return `firsts`, or under `vmap` its minimum over the simulated workers.
+    """Under `vmap`, take the minimum of the first key block indices over all workers; otherwise do nothing.
 
     Simulated workers share their loops' bounds. Otherwise `vmap` would copy all gradients at every block.
     """

@@ -4,8 +4,9 @@ A token's loss depends on its own hidden state alone. So the forward pass comput
 logits, and the backward pass only scales it. Logits are computed again just for the gradient of the head, which the
 compiler drops if the head is frozen.
 
-The compiler leaves a collective in the loop that needs it. So a sharded head is gathered before the loops, and each
-device sums its own part of the head's gradient until they have ended.
+The "head" is the output projection. XLA does not hoist collectives out of loops. So a sharded head is all-gathered
+before the loops over chunks, and each device accumulates its own partial gradient of the head, which is summed over
+devices after the loop. In einsums, d is devices, t tokens, v vocabulary and w width.
 """
 
 from functools import partial
@@ -18,15 +19,16 @@ from crossover_jax.trainer.models.language import sharding
 from crossover_jax.trainer.models.language.products import float32_einsum
 from crossover_jax.trainer.models.language.sharding import join_chunks, split_into_chunks
 
-CHUNK_TOKENS = 256  # on each device; fewer would make the products slower
+CHUNK_TOKENS = 256  # tokens per chunk and device; fewer would make the matmuls slower
 
 
 def cross_entropy(
     hidden: jax.Array, head: jax.Array, labels: jax.Array, soft_cap: float | None = None
 ) -> tuple[jax.Array, jax.Array]:
-    """Return float32 losses `[rows, sequence]` of the logits `hidden @ head.T`, and 1 where the label's is largest.
+    """Return each token's cross-entropy and top-1 accuracy (0 or 1), both as float32 `[rows, sequence]`.
 
-    `hidden` is `[rows, sequence, width]` and `head` `[vocabulary, width]`. Logits are `apply_soft_cap` by `soft_cap`.
+    `hidden` is `[rows, sequence, width]` and `head` `[vocabulary, width]`. The logits are `hidden @ head.T`,
+    soft-capped unless `soft_cap` is None.
     """
     return _cross_entropy(soft_cap, hidden, head, labels)
 
@@ -69,7 +71,8 @@ def _backward(soft_cap: float | None, saved: tuple, cotangents: tuple) -> tuple[
         totals += float32_einsum("dtv,dtw->dvw", weighted, states)
         return sharding.constrain(totals, row_axes, vocabulary_axes), None
 
-    # Each chunk reads and writes the whole gradient, so its logits may as well take a quarter of that memory.
+    # Each chunk reads and writes the head's whole gradient, so fewer chunks are faster. Let a chunk's logits take a
+    # quarter as much memory as that gradient.
     size = max(CHUNK_TOKENS, head.shape[1] // 4)
     chunks = (split_into_chunks(hidden, size), split_into_chunks(labels, size), split_into_chunks(weights, size))
     totals, _ = lax.scan(add, jnp.zeros((sharding.num_devices(row_axes), *head.shape), jnp.float32), chunks)
@@ -91,7 +94,8 @@ def _score_chunk(
     peak = apply_soft_cap(largest, soft_cap)
     exponentials = jnp.exp(logits - peak)
     total = exponentials.sum(-1, keepdims=True)
-    # These read the logits unshifted: otherwise XLA for CPUs fuses the shift into the product, at half the speed.
+    # The next two lines use the logits without subtracting their maximum. Otherwise XLA:CPU fuses the subtraction into
+    # the matmul, which halves its speed.
     loss = jnp.log(total[..., 0]) + (peak[..., 0] - jnp.where(is_label, logits, 0).sum(-1))
     correct = jnp.where(products == largest, tokens, len(matrix)).min(-1) == labels  # argmax, but vectorized on CPUs
     logit_grads = exponentials / total - is_label

@@ -12,7 +12,7 @@ def look_up(table: jax.Array, tokens: jax.Array, dtype: DTypeLike) -> jax.Array:
     """Compute `table[tokens]` in `dtype`, for a table `[vocabulary, width]` and tokens `[rows, sequence]`.
 
     Inside a worker, XLA's partitioner aborts on a lookup in a sharded table. So each device looks the tokens up in its
-    own part, and only the results travel.
+    own shard, and only the resulting embeddings are communicated.
     """
     vocabulary, width = table.shape
     vocabulary_axes = sharding.dividing_axes(vocabulary, ["tensor"])
@@ -21,6 +21,7 @@ def look_up(table: jax.Array, tokens: jax.Array, dtype: DTypeLike) -> jax.Array:
         return table[tokens].astype(dtype)
 
     def in_part(part: jax.Array, first_token: jax.Array, tokens: jax.Array) -> jax.Array:
+        """Look tokens up in the shard that starts at `first_token`. Tokens of other shards get zeros."""
         places = tokens - first_token[0]
         is_here = (places >= 0) & (places < len(part))
         return jnp.where(is_here[..., None], part[places].astype(dtype), 0)[None]

@@ -19,9 +19,9 @@ class Family:
     """A model family, such as Llama, as transformers defines it.
 
     Attributes:
-      model_class: the name of its class there.
+      model_class: the name of its model class in transformers.
       defaults: the values of absent fields. Sizes have no other default, so no family gets another's by mistake.
-      read: gives the rest of an `Architecture`'s fields, from a config and those fields that all families share.
+      read: `read(config, shared)` returns the family-specific fields of `Architecture`, given the common ones.
       activation_field: the field that names the activation of the MLP.
     """
 
@@ -98,7 +98,7 @@ def _read_gemma3(config: Fields, shared: Mapping[str, Any]) -> dict[str, Any]:
 def _read_gemma3_ropes(config: Fields, shared: Mapping[str, Any]) -> dict[str, rope.Rope]:
     """Read Gemma 3's two rotary embeddings, for layers of full and of sliding attention.
 
-    In the older spelling, `rope_scaling` is for those of full attention alone.
+    In the older config format, `rope_scaling` applies only to the layers with full attention.
     """
     by_kind = config.nested("rope_parameters")
     full = {"rope_theta": config.positive("rope_theta", 1_000_000.0), "rope_type": "default"}

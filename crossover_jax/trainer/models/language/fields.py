@@ -1,4 +1,4 @@
-"""Reads the fields of a JSON config one by one, so that those which nobody has read can be refused."""
+"""Reads and validates the fields of a JSON config, and tracks which were read, so that unknown ones can be refused."""
 
 import json
 import math
@@ -9,7 +9,7 @@ from crossover_jax.trainer.limits import MAX_WIDTH
 
 
 class Fields:
-    """A reader of a JSON object, which errors call `source`. A field that is null counts as absent."""
+    """A validating reader of a JSON object. `source` names it in errors. A null field counts as absent."""
 
     def __init__(self, values: Mapping[str, Any], source: str):
         self.values = values

@@ -11,13 +11,16 @@ from crossover_jax._jaxpr.cudnn import assuming_cudnn
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax.trainer.models.language.blockwise import RESIDUAL
 
-SPLASH_BLOCKS = (512, 256, 128)  # the first that divides a row is taken
+SPLASH_BLOCKS = (512, 256, 128)  # block sizes; the first one that divides the padded sequence length is used
 
 
 def cudnn(
     queries: jax.Array, keys: jax.Array, values: jax.Array, segments: jax.Array, *, scale: float, window: int | None
 ) -> jax.Array:
-    """Compute causal attention with cuDNN. JAX can tell it of documents only by a mask of length² for each row."""
+    """Compute causal attention with cuDNN's fused kernel.
+
+    JAX can pass document boundaries to cuDNN only as a dense `[length, length]` mask for each sequence.
+    """
 
     def kernel(queries: jax.Array, keys: jax.Array, values: jax.Array, segments: jax.Array) -> jax.Array:
         mask = segments[:, :, None] == segments[:, None, :]
@@ -44,7 +47,7 @@ def _worker_by_worker(kernel: Callable[..., jax.Array]) -> Callable[..., jax.Arr
         return jax.vjp(partial(kernel, segments=segments), queries, keys, values)
 
     def forward(*arrays: jax.Array) -> tuple:
-        # The loop runs a traced program: tracing again would give a pullback that is another pytree.
+        # Trace once and loop over the jaxpr, because each new trace gives the pullback a different pytree structure.
         program, shapes = jax.make_jaxpr(with_pullback, return_shape=True)(*arrays)
         return jax.tree.structure(shapes).unflatten(sequential_vmap(as_function(program))(*arrays))
 

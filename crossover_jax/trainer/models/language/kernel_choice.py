@@ -17,12 +17,12 @@ OPTIONS = ("auto", "blockwise", "cudnn", "splash")
 FUSED = {"gpu": "cudnn", "tpu": "splash"}
 CUDNN_MAX_LENGTH = 8192  # its mask then takes 128 MiB for each row
 CHECKED_MAX_LENGTH = 8192
-TOLERANCE = 0.03  # of the norm of an error, relative to that of the result; bfloat16 alone makes about 0.005
+TOLERANCE = 0.03  # largest relative error in L2 norm; bfloat16's rounding alone causes about 0.005
 
 
 class Choice(NamedTuple):
     kernel: str
-    reason: str = ""  # why it is not the platform's fused kernel
+    reason: str = ""  # why the platform's fused kernel was rejected, if it was
 
 
 def choose(
@@ -106,7 +106,8 @@ def _summarize_error(error: Exception) -> str:
 def cudnn_time_ratio(architecture: Architecture, dtype: str, length: int) -> float:
     """Measure the time of cuDNN's forward and backward pass on this device, relative to the blockwise kernel.
 
-    No choice depends on it: all processes, and a resumed run, must take the same kernel.
+    The timing is only reported and never selects a kernel, because all processes, and a resumed run, must take the same
+    kernel.
     """
     inputs = jax.device_put(_trial_inputs(architecture, dtype, length))
 
@@ -126,7 +127,8 @@ def _trial_inputs(architecture: Architecture, dtype: str, length: int) -> tuple[
         rng.standard_normal((2, count, length, architecture.head_dim), np.float32).astype(jnp.dtype(dtype))
         for count in (heads, key_heads, key_heads, heads)
     ]
-    segments = np.ones((2, length), np.int32)  # one long document; and two short ones with padding
+    # The first sequence is one document, and the second has two documents followed by padding.
+    segments = np.ones((2, length), np.int32)
     segments[1, length // 3 :] = 2
     segments[1, length - length // 5 :] = 0
     return arrays, segments

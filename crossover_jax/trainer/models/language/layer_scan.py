@@ -1,4 +1,7 @@
-"""Scans a stack of layers whose kinds repeat in periods, so that each compiled layer knows its kind.
+"""Runs `lax.scan` over stacked layers that differ in a static setting, such as their sliding window.
+
+That setting is a layer's "kind". If all kinds are equal, one plain scan suffices. Otherwise an outer scan runs over the
+repetitions ("periods") of the pattern of kinds, and inner scans run over consecutive layers of equal kind.
 
 Parameters keep their one leading axis of layers, whatever the periods are.
 """
@@ -36,10 +39,13 @@ def scan_layers(
 
         return lax.scan(checkpointed(any_layer), state, (layers, jnp.arange(len(kinds))))[0]
 
+    # The weights are read from `stacks`. Their gradients flow into `sinks`, which the scans carry: see `_take`.
     sinks, structure = jax.tree.flatten(layers)
     stacks = lax.stop_gradient(sinks)
 
     def equal_layers(carry: tuple, numbers: jax.Array, kind: Any) -> tuple:
+        """Scan over the layers with these indices, which all have the same kind."""
+
         def run_layer(carry: tuple, number: jax.Array) -> tuple[tuple, None]:
             state, sinks = carry
             taken = [_take(stack, sink, number) for stack, sink in zip(stacks, sinks, strict=True)]
@@ -49,6 +55,7 @@ def scan_layers(
         return lax.scan(checkpointed(run_layer), carry, numbers)[0]
 
     def one_period(carry: tuple, first: jax.Array | int, length: int = period) -> tuple[tuple, None]:
+        """Apply the first `length` layers of the period that starts at layer `first`."""
         for kind, places in itertools.groupby(range(length), key=lambda place: kinds[place]):
             carry = equal_layers(carry, first + jnp.array(list(places)), kind)
         return carry, None
@@ -70,7 +77,10 @@ def find_period(kinds: Sequence[Any]) -> int:
 
 @jax.custom_vjp
 def _take(stack: jax.Array, sink: jax.Array, number: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Return `stack[number]`, whose gradient is written in place into that of `sink`, whose value is never read.
+    """Select one layer's weights, `stack[number]`, with a backward pass that writes their gradient in place.
+
+    `sink` has the shape of `stack` and is returned unchanged. Its value is never read, but its cotangent collects the
+    gradients of all layers.
 
     Slicing the stack into periods would copy the model. Plain indexing would add a whole model's gradient per layer.
     """

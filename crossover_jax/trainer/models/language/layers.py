@@ -18,10 +18,10 @@ from crossover_jax.trainer.models.language.architecture import ACTIVATIONS, Arch
 from crossover_jax.trainer.models.language.attention import Visible, attend
 from crossover_jax.trainer.models.language.lora import Lora
 
-PRODUCT = "product"  # names the activations that are stored for the gradient without `remat`
-# With `remat`, a device takes so many tokens at a time through the MLP.
-MLP_TOKENS = 8192  # each chunk may need collectives, and adds to the gradient of the weights
-FROZEN_MLP_TOKENS = 1024  # for frozen weights on one device
+PRODUCT = "product"  # checkpoint name of the matmul outputs, which are saved for the backward pass without `remat`
+# With `remat`, the MLP runs on chunks of at most this many tokens per device.
+MLP_TOKENS = 8192  # large, because each chunk may need collectives and must accumulate weight gradients
+FROZEN_MLP_TOKENS = 1024  # frozen weights on one device have neither cost
 
 
 class Cache(NamedTuple):
@@ -80,12 +80,13 @@ class Linear(nnx.Module):
             self.lora_B = nnx.LoRAParam(jnp.zeros((outputs, lora.rank), jnp.float32))
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        # As matrices: a gradient that sums over two axes makes CPUs copy its operand transposed, a fifth of a step.
+        # Flatten to 2-D. If the gradient contracts two axes, XLA:CPU makes a transposed copy, which takes a fifth of a
+        # step.
         tokens = x.reshape(-1, x.shape[-1])
         if self.lora_scale is None:
             y = tokens @ self._matrix(x.dtype).T
         else:
-            # Without barriers, XLA for GPUs copies W to join it with A, and again with B for the gradient.
+            # Without barriers, XLA:GPU copies W to concatenate it with A, and again with B in the backward pass.
             y = lax.optimization_barrier(lax.optimization_barrier(tokens) @ self._matrix(x.dtype).T)
         if self.bias is not None:
             y += self.bias[...].astype(x.dtype)[None]
@@ -99,7 +100,7 @@ class Linear(nnx.Module):
         """Return the weight matrix in `dtype`; a frozen one is all-gathered and, if need be, dequantized."""
         if self.quantize is None:
             matrix = self.weight[...].astype(dtype)
-            # A trained one is left to the compiler, because its gradient would be made whole too.
+            # Leave a trained matrix to the compiler: gathering it here would also replicate its gradient.
             return sharding.gather_matrix(matrix, self.name) if self.is_frozen else matrix
         codes = sharding.gather_matrix(self.codes[...], self.name)
         scales = sharding.gather_matrix(self.scales[...], self.name)
@@ -192,6 +193,7 @@ class Layer(nnx.Module):
         return x + _in_chunks(self._feed_forward, x, FROZEN_MLP_TOKENS if is_only_read else MLP_TOKENS), cache
 
     def _feed_forward(self, x: jax.Array) -> jax.Array:
+        """Apply the MLP with its input norm and, if the architecture has one, its output norm."""
         norm = partial(apply_norm, self.architecture)
         if self.architecture.output_norms:
             return norm(self.mlp(norm(x, self.pre_feedforward_layernorm)), self.post_feedforward_layernorm)
@@ -201,7 +203,7 @@ class Layer(nnx.Module):
 def _in_chunks(function: Callable[[jax.Array], jax.Array], x: jax.Array, max_tokens: int) -> jax.Array:
     """Apply a per-token function to chunks of tokens, each of which is recomputed in the backward pass.
 
-    At the end of a layer that is computed again anyway, that adds no operations.
+    This costs no extra FLOPs if the function comes last in a layer that is rematerialized anyway.
     """
     chunks = sharding.split_into_chunks(x, max_tokens)
     if len(chunks) == 1:

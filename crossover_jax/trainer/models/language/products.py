@@ -10,7 +10,8 @@ from jax import lax
 def float32_einsum(subscripts: str, left: jax.Array, right: jax.Array) -> jax.Array:
     """Compute an einsum of two arrays with a float32 result.
 
-    On CPUs the factors are widened first, which gives the same: there XLA lacks this matmul for some layouts.
+    XLA:CPU lacks this mixed-precision matmul for some layouts, so there the operands are first cast to float32, which
+    gives the same result.
     """
     einsum = partial(jnp.einsum, subscripts, preferred_element_type=jnp.float32)
     if left.dtype == jnp.float32:

@@ -52,7 +52,10 @@ def shapes(kind: str, rows: int, columns: int) -> dict[str, jax.ShapeDtypeStruct
 
 
 def scale_dtype(kind: str, matrix_dtype: np.dtype) -> np.dtype:
-    """Return the narrowest dtype that holds the scales exactly: one of nf4 is a value of the matrix itself."""
+    """Return the narrowest dtype that holds the quantization scales exactly.
+
+    An nf4 scale is the magnitude of one of the matrix's values, so a 16-bit matrix needs only 16-bit scales.
+    """
     return matrix_dtype if kind == "nf4" and matrix_dtype.itemsize == 2 else np.dtype(np.float32)
 
 
@@ -89,8 +92,9 @@ def dequantize(kind: str, codes: jax.Array, scales: jax.Array, columns: int, dty
         return (codes * scales).astype(dtype)
     halves = codes[..., None] >> np.array([[[4, 0]]], np.uint8)
     halves = halves.reshape(*scales.shape, NF4_BLOCK)
-    # Each bit halves the candidates. Unlike a lookup, that is vectorized and can be sharded on every device.
-    # The first choice is a product: JAX would expand constants of `where` before the layers' loop, and keep them.
+    # Decode each 4-bit code by a binary tree of selections, one level per bit. Unlike a table lookup, this is
+    # vectorized and can be sharded on every platform. The first level multiplies instead of using `where`, whose
+    # constants JAX would broadcast to full size before the scan over layers, and keep in memory.
     is_odd = (halves & 1).astype(jnp.float32)
     levels = [is_odd * odd + (1 - is_odd) * even for even, odd in NF4_LEVELS.reshape(-1, 2)]
     for bit in (2, 4, 8):

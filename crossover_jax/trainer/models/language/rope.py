@@ -1,4 +1,4 @@
-"""Rotary position embeddings: their frequencies from a config.json, in both spellings, and the rotation.
+"""Reads the settings of rotary position embeddings (RoPE) from a config.json, and applies the rotation.
 
 References: Su et al., RoFormer, arXiv:2104.09864; Peng et al., YaRN, arXiv:2309.00071, section 3.
 """
@@ -41,7 +41,7 @@ def read(config: Fields, head_dim: int, max_positions: int) -> Rope:
     amplitude = 1.0
     if kind != "default":
         factor = parameters.positive("factor", max_positions / original if kind == "yarn" else None)
-        kept = np.zeros_like(frequencies)  # the share of each frequency that is not slowed down
+        kept = np.zeros_like(frequencies)  # per frequency, 1 leaves it unchanged and 0 divides it by `factor`
         if kind == "llama3":
             kept = _kept_by_llama3(parameters, frequencies, original)
         if kind == "yarn":
@@ -66,6 +66,7 @@ def _kept_by_yarn(parameters: Fields, theta: float, head_dim: int, original: int
     """Return the share of each frequency that YaRN leaves unscaled."""
 
     def pair_with(turns: float) -> float:
+        """Return the fractional index of the feature pair that rotates `turns` times in the original context."""
         return head_dim * math.log(original / (turns * 2 * math.pi)) / (2 * math.log(theta))
 
     if theta <= 1:

@@ -12,7 +12,8 @@ import numpy as np
 from crossover_jax.trainer.models.language.causal_lm import Cache, CausalLM
 
 PROMPT_BLOCK = 64  # tokens of a prompt per call; bounds the memory of attention
-FIRST_CAPACITY = 256  # of the cache, which doubles when it is full: each token attends to all of it
+# Initial length of the KV cache, which doubles when full. It starts small, because attention reads the whole cache.
+FIRST_CAPACITY = 256
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -65,7 +66,7 @@ def generate(
 @partial(jax.jit, donate_argnames="cache")
 def _extend(model: CausalLM, tokens: jax.Array, start: jax.Array, last: jax.Array, cache: Cache) -> tuple:
     """Append tokens to the KV cache, and return the logits at index `last` with the new cache."""
-    # Without the model's own constraints, which need its mesh, XLA moves sharded weights for each token.
+    # Set the mesh so that the model's sharding constraints apply. Otherwise XLA moves the weights for each token.
     mesh = jax.typeof(model.head).sharding.mesh
     with jax.sharding.use_abstract_mesh(mesh) if mesh.size > 1 else contextlib.nullcontext():
         hidden, cache = model.extend(tokens, start, cache)

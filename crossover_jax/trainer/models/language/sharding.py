@@ -1,7 +1,8 @@
 """Shards a language model's weights and activations over the devices of a worker.
 
 "tensor" splits heads, the inner width of the MLP and the vocabulary (Shoeybi et al., Megatron-LM, arXiv:1909.08053,
-section 3). "fsdp" splits the weights until a product needs them. All axes but "tensor" split the rows of a batch.
+section 3). "fsdp" shards the weights, which are all-gathered for each matmul. All axes but "tensor" split the sequences
+("rows") of a batch.
 """
 
 import math
@@ -40,8 +41,8 @@ def specs(tree: PyTree, *, fsdp: int, tensor: int) -> PyTree:
 def frozen_specs(tree: PyTree, *, fsdp: int, tensor: int) -> PyTree:
     """Return the PartitionSpecs of frozen weights, in which "fsdp" splits the rows of each gathered matrix.
 
-    To gather columns, XLA for GPUs keeps a transposed copy of all layers. Rows are also what a process can read from a
-    file, and quantize, without the rest.
+    If columns were sharded, XLA:GPU would keep a transposed copy of all layers to gather them. Sharding rows also lets
+    each process read and quantize its shard without the rest of the matrix.
     """
 
     def spec(path: tuple, leaf: Any, trained_spec: P) -> P:
@@ -84,7 +85,7 @@ def dividing_axes(size: int, names: Sequence[str]) -> Axes:
 
 
 def row_axes(rows: int) -> Axes:
-    """Return the mesh axes over which a batch of so many rows is sharded."""
+    """Return the mesh axes over which a batch of `rows` sequences is sharded."""
     return dividing_axes(rows, [name for name in inner_axes() if name != "tensor"])
 
 

@@ -1,4 +1,4 @@
-"""The kind of device that a model is made for: this process's own, or one that a run is only planned for."""
+"""Tracks the kind of device that models are built for: the local one, or another one while a run is planned."""
 
 import contextlib
 import contextvars
@@ -31,7 +31,8 @@ _planned: contextvars.ContextVar[Target | None] = contextvars.ContextVar("planne
 def planning(target: Target) -> Iterator[None]:
     """Return a context in which language tasks get abstract weights, to be compiled for `target` but not run.
 
-    It is a context and no argument, so that it reaches through a user's function that calls `language_task`.
+    This is a context manager rather than an argument, so that it also applies inside a user's function that calls
+    `language_task`.
     """
     token = _planned.set(target)
     try:

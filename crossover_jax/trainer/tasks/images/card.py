@@ -1,4 +1,4 @@
-"""The model card of an exported classifier: its classes, its input, and the lines that use it."""
+"""Writes the model card of an exported classifier: its classes, its input format, and example code."""
 
 from collections.abc import Sequence
 
@@ -80,6 +80,7 @@ MAX_CLASSES = 20  # listed on a card
 def text(name: str, classifier: Classifier, classes: Sequence[str], summary: str) -> str:
     """Return the README.md of a classifier trained from --model=`name`, with the `summary` of its training."""
     preprocessing = classifier.preprocessing
+    # A string names a built-in model, which is exported with orbax. Others have the format of transformers.
     if isinstance(classifier.architecture, str):
         metadata = ""
         without_us = WITH_ORBAX

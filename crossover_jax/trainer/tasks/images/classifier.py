@@ -22,8 +22,9 @@ SIZE = "image_size"  # the option that all classifiers have
 class Weights(NamedTuple):
     """A trained classifier's class names, and a function that reads its weights."""
 
-    classes: Sequence[str]  # of its head, in their order; none if they are not known
-    read: Callable[[tuple[PyTree, PyTree]], tuple[PyTree, PyTree]]  # the leaves of `(params, state)` of these shapes
+    classes: Sequence[str]  # class names in the order of the logits; empty if unknown
+    # Maps the shapes of `(params, state)` to their stored values.
+    read: Callable[[tuple[PyTree, PyTree]], tuple[PyTree, PyTree]]
 
 
 @dataclasses.dataclass(frozen=True)

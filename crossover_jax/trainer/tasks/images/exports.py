@@ -1,4 +1,6 @@
-"""The files of an exported classifier. One that came from the Hub has the Hub's format; one of ours has these:
+"""Writes and reads exported image classifiers.
+
+A model from the Hub is exported in the Hub's format. The export of a built-in model has these files:
 
     model         orbax: nested dicts "params" and "model_state" of numpy arrays
     config.json   the architecture and its options, the names of the classes, and the preprocessing
@@ -23,7 +25,7 @@ from crossover_jax.trainer.tasks.images import card
 from crossover_jax.trainer.tasks.images.classifier import HEAD, NAMES, Classifier, Weights, list_model_options
 
 PyTree = Any
-DEVICE_OPTIONS = ("dtype", "bn_groups")  # options that suit one run's devices, and are not passed on
+DEVICE_OPTIONS = ("dtype", "bn_groups")  # these depend on a run's devices, and are dropped on loading
 BUILT_IN_CLASSES = {
     "fashion_mnist": "T-shirt/top,Trouser,Pullover,Dress,Coat,Sandal,Shirt,Sneaker,Bag,Ankle boot",
     "mnist": "0,1,2,3,4,5,6,7,8,9",
@@ -60,12 +62,13 @@ def is_export(config: Mapping[str, Any]) -> bool:
 
 def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
     """Load the exported classifier that `config` describes. Raises `ValueError` for other models, and for damage."""
+    # Without "preprocessing", config.json is the config of a run on a built-in data set.
     description = config if "preprocessing" in config else _describe_built_in(folder, config)
     try:
         name = description["architecture"]
         classes = [str(each) for each in description["classes"]]
         options = {option: value for option, value in description["options"].items() if option not in DEVICE_OPTIONS}
-        if options.get("norm") == "frozen":  # which suited that run
+        if options.get("norm") == "frozen":  # freezing BatchNorm was a choice of that run, not part of the model
             del options["norm"]
         fields = description["preprocessing"]
         preprocessing = Preprocessing(**fields | {"mean": tuple(fields["mean"]), "std": tuple(fields["std"])})
@@ -79,6 +82,7 @@ def read(folder: pathlib.Path, config: Mapping[str, Any]) -> Classifier:
 
     def read_weights(like: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
         params, state = read_variables(folder, name, *classifier.shapes(len(classes))[1:])
+        # The caller leaves the head out of `like` if it trains a new one.
         if HEAD not in like[0]:
             del params[HEAD]
         return params, state
@@ -90,7 +94,7 @@ def make_preprocessing(dataset: data.Dataset) -> Preprocessing:
     """Return the resizing and normalization with which a named data set is evaluated."""
     height, width, _ = dataset.image_shape
     shorter_side = height if height == width else None
-    if dataset.pad is None:  # `augment.central_crop`
+    if dataset.pad is None:  # data sets without padding, such as ImageNet, use `augment.central_crop`
         shorter_side = round(height * 256 / 224)
     return Preprocessing(height=height, width=width, shorter_side=shorter_side, mean=dataset.mean, std=dataset.std)
 

@@ -29,7 +29,7 @@ SOFTWARE = "crossover-jax inspect"  # marks a sheet, so that no other file is ev
 
 
 def inspect_images(config: ml_collections.ConfigDict, sheet: pathlib.Path) -> int:
-    """Print what a run would read, and write examples to the PNG `sheet`. Returns the number for training."""
+    """Print a report on the images, save examples to the PNG `sheet`, and return the training set's size."""
     if sheet.exists() and not _is_sheet(sheet):
         raise ValueError(f"`--sheet` must be a new file or an earlier sheet, got {sheet}: name another.")
     classifier, data = classifier_and_data(config)

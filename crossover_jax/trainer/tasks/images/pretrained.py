@@ -16,7 +16,8 @@ from crossover_jax.trainer.tasks.images import exports
 from crossover_jax.trainer.tasks.images.classifier import NAMES, SIZE, Classifier, Weights, list_model_options
 
 PyTree = Any
-WITHOUT_WEIGHTS = ("dtype", "bn_groups", "norm", "dropout")  # the options that can keep the meaning of the weights
+# Options that may change without invalidating trained weights.
+WITHOUT_WEIGHTS = ("dtype", "bn_groups", "norm", "dropout")
 
 
 def find(name: str, options: Mapping[str, Any]) -> Classifier:
@@ -32,7 +33,7 @@ def find(name: str, options: Mapping[str, Any]) -> Classifier:
         return _open_hub_resnet(name, config).with_options(name, options, [SIZE, "dtype", "bn_groups", "norm"])
     classifier = exports.read(hub.model_folder(name, weights=False), config)
     allowed = [option for option in list_model_options(str(classifier.architecture)) if option in WITHOUT_WEIGHTS]
-    if classifier.architecture != "mlp":  # whose first layer has a weight for each pixel
+    if classifier.architecture != "mlp":  # an MLP has weights for each pixel, so its image size is fixed
         allowed.append(SIZE)
     return classifier.with_options(name, options, allowed)
 

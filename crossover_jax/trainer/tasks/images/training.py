@@ -32,7 +32,7 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
             f"`config.dataset.sequence` must stay {unchanged.sequence} for {name}, a model of images, got "
             f"{config.dataset.sequence}: the size of images is `config.model.options.image_size`."
         )
-    # The model first, so that a mistake in it does not wait for the check of all images.
+    # Check the model first, so that a mistake in it is reported before the slow scan of all images.
     if name in NAMES:
         classifier = make_untrained(name, options)
     else:
@@ -56,6 +56,7 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
         **splits,
     )
     if name in NAMES:
+        # Now that the images' shape is known, fit the built-in model's input to it.
         classifier = make_untrained(name, options, found.shape)
     chosen_range = loading.choose_pixel_range(found, given_range, classifier.preprocessing.pixel_range)
     preprocessing = dataclasses.replace(classifier.preprocessing, pixel_range=chosen_range)
@@ -105,7 +106,10 @@ def with_export(task: Task, config: ml_collections.ConfigDict) -> Task:
 
 
 def shared_settings(task: Task) -> dict[str, str | None]:
-    """Return the config values that give other images this task's classes and pixel range; none for other tasks."""
+    """Return an image task's classes and pixel range as config values, so that other islands can use the same.
+
+    The result is empty for other tasks.
+    """
     if not isinstance(task.train_data, images.Images):
         return {}
     ends = task.train_data.preprocessing.pixel_range
@@ -122,12 +126,13 @@ def fixed_norm(config: ml_collections.ConfigDict) -> str | None:
         return None
     if name in NAMES:
         return "group" if make_untrained(name, {}).has_batch_norm else None
-    with silence():  # the task says the same
+    with silence():  # building the task prints the same messages
         classifier = pretrained.find(hub.at_revision(name, config.model.revision), {})
     return "frozen" if classifier.has_batch_norm else None
 
 
 def _init_variables(classifier: Classifier, classes: Sequence[str], key: jax.Array) -> Variables:
+    """Initialize a classifier at random, with a head of zeros if the other layers will be pretrained."""
     _, params, state = classifier.build(len(classes), key)
     if classifier.weights is not None:  # the gradients of a random head would disturb what the layers have learned
         params[HEAD] = jax.tree.map(jnp.zeros_like, params[HEAD])
