@@ -1,4 +1,12 @@
-"""How exchange and optimizer are combined: `Algorithm`, in the spirit of `optax.GradientTransformation`."""
+"""Defines `Algorithm`, which combines an optax optimizer with communication between workers.
+
+A mix is a function `(params, step) -> params` that averages a worker's parameters with those of its peers. Start at
+`mix_after`, which mixes after each optimizer step. `mix_during`, `mix_with_momentum` and `mix_relative` are its
+variants, and `as_optax` turns an algorithm back into an optax optimizer.
+
+In formulas, x are the parameters, u is the optimizer's update, and W is the mixing matrix. Calls to `marks` declare the
+state that `per_worker` must keep equal on all workers, even if the user's loop resets or restores one worker.
+"""
 
 import contextvars
 import functools
@@ -42,20 +50,23 @@ from crossover_jax.exchange.mixing import AnyMix, Mix, as_mix, average, every
 from crossover_jax.exchange.packing import select_sent_leaves
 
 Optimizer = optax.GradientTransformation
-# Names of squared gradients in the states of optax' optimizers: a step is divided by their root.
+# The fields in which optax's optimizers keep squared gradients. Updates are divided by their square root.
 SECOND_MOMENT_NAMES = ("nu", "exp_avg_sq", "sum_of_squares", "e_g")
 CANNOT_OVERLAP = (
     "`mix` compiles to a conditional, so `{}` hides nothing of it: mix after the step, or use a mix without one "
     "(`by_size`, and a pool whose size divides the number of segments; not `every`)."
 )
-# The count of `as_optax` beside a step of the caller's, and the trace that it belongs to.
+# If the caller passes `step=` to the `update` of `as_optax`: the state's own step count, and its JAX trace.
 _COUNT: contextvars.ContextVar[tuple[Any, Any]] = contextvars.ContextVar("count", default=(None, None))
 
 
 def age_of_state(step: Step) -> Step:
-    """Return a step count that is 0 in a state's first update, under `as_optax` also if steps begin later."""
+    """Return a step counter that is 0 in the first update of a newly initialized state.
+
+    That is normally `step`. Under `as_optax` it is the state's own count, since the caller's steps may begin above 0.
+    """
     count, trace = _COUNT.get()
-    if count is not None and trace == current_trace():  # the cache of an inner `jit` would keep it
+    if count is not None and trace == current_trace():  # an inner `jit` would cache the outer trace's count
         return count
     return marks.mark_successors(step, first_step_in_program(step))
 
@@ -89,7 +100,7 @@ class Algorithm(NamedTuple("Functions", [("init", Callable), ("update", Callable
     __slots__ = ()
 
     def __new__(cls, init: Callable, update: Callable, model: Callable = identity_model) -> "Algorithm":
-        # The fields of another algorithm are wrapped already, as they are in a copy.
+        # Functions that come from another `Algorithm`, as in a copy, are already wrapped.
         if not isinstance(init, _SkipConstants):
             init = _SkipConstants(init)
         if not (isinstance(update, _SkipFrozenLeaves) and update.init is init):
@@ -142,11 +153,11 @@ class _SkipFrozenLeaves:
         self, grads: PyTree, state: PyTree, params: PyTree, step: Step, extra: dict[str, Any]
     ) -> tuple[PyTree, PyTree]:
         """Update the parameters that have a gradient, and merge them and their state back with the frozen ones."""
-        grads = jax.tree.map(  # a None may stand for a whole layer
+        grads = jax.tree.map(  # a single None may replace the gradients of a whole layer
             lambda g, x: jax.tree.map(lambda _: None, x) if g is None else g, grads, params, is_leaf=is_none
         )
         trained = _drop_frozen(params, grads)
-        # The state may have been made from more than what is trained: `update` gets its part, by the leaves' paths.
+        # The state may also cover frozen parameters. Select the leaves of the trained ones by their paths.
         by_path = dict(jax.tree.leaves_with_path(state))
         part = jax.tree.map_with_path(lambda path, _: by_path.get(path), jax.eval_shape(self.init, trained))
         trained, part = self.update(grads, part, trained, step, **extra)
@@ -339,7 +350,8 @@ def _map_momenta(function: Callable[[PyTree], PyTree], state: PyTree, params: Py
     """Apply `function` to each subtree of an optimizer's state that has the shapes of the parameters."""
     is_momentum = match_shapes(params)
 
-    def is_leaf(node: PyTree) -> bool:  # the first two belong to one worker, whatever the shapes in them
+    # A worker's previous gradient and its count of skipped updates are never mixed, even if their shapes match.
+    def is_leaf(node: PyTree) -> bool:
         return is_own_gradient(node) or is_track_finite_state(node) or is_momentum(node)
 
     return jax.tree.map(lambda x: function(x) if is_momentum(x) else x, state, is_leaf=is_leaf)
@@ -423,7 +435,7 @@ def mix_relative(
         return params, cast_like_reference(mean(params, step), reference)
 
     def init(params):
-        # A renewal replaces the whole tree. Without one, leaves that are not sent need no copy.
+        # A renewal replaces the whole reference. Without renewals, only the exchanged leaves need one.
         kept = select_sent_leaves(params, mix.leaves) if renew_every is None else params
         return RelativeState(init_optimizer(params), make_reference(kept, reference_dtype))
 

@@ -1,4 +1,7 @@
-"""DiLoCo: outer steps on the workers' mean pseudo-gradient, which is quantized with error feedback."""
+"""DiLoCo: outer steps on the workers' mean pseudo-gradient, which is quantized with error feedback.
+
+This file validates the arguments and connects the inner and outer steps. The outer step itself is in `diloco_steps`.
+"""
 
 from typing import Any, NamedTuple
 
@@ -21,12 +24,12 @@ from crossover_jax.exchange.packing import Leaves, select_sent_leaves
 from crossover_jax.exchange.quantized_allreduce import Owners
 from crossover_jax.exchange.wire import FEEDBACK_WIRES, SIGN_BITS, Wire, check_wire
 
-LARGEST_DECAY = 0.95  # in one or two bits; on quadratic losses, 0.97 diverges
-LEAST_DELAYS = 4  # in a streamed period: the steps of the delay are overwritten
+LARGEST_DECAY = 0.95  # the largest `error_decay` for 1- and 2-bit wires; on quadratic losses, 0.97 diverges
+LEAST_DELAYS = 4  # streaming overwrites `delay` of `every` inner steps, so `every / delay` should be at least this
 
 
 class ErrorFeedbackState(NamedTuple):
-    error: PyTree  # what this worker's messages have left out, like φ; None if it has nothing to keep
+    error: PyTree  # this worker's quantization error, shaped like the slow weights; None if none is kept
 
 
 class UnfilteredFeedbackState(ErrorFeedbackState):
@@ -74,9 +77,9 @@ def diloco(
     must begin with the same parameters. They all decode the same mean, so φ has the same bits on all of them.
     In the papers' terms, a change φ − θ is a pseudo-gradient, and a segment is a fragment (docs/diloco.md).
 
-    Each of n workers owns 1/n of the values. It gets that part of all changes, and sends its mean to all. So it sends
-    2 (n − 1)/n quantized models per outer step. The state has φ, the outer optimizer's state, and with error feedback
-    or `stream` one more model.
+    Each of n workers owns 1/n of the values. It receives that shard of every worker's pseudo-gradient, and sends the
+    shard's mean to all. So it sends 2 (n − 1)/n quantized models per outer step. The state has φ, the outer optimizer's
+    state, and with error feedback or `stream` one more model.
 
     With `stream`, each of `every` segments has a part of every leaf. The change of segment t mod `every` is taken after
     step t, and its outer step overwrites that segment of θ after step t + `delay`. So a step has one all-to-all and one
@@ -183,9 +186,10 @@ def diloco(
     def update(grads: PyTree, state: OuterState, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, OuterState]:
         for name in all_axes(axis):
             check_axis(name)
-        if axis is None:  # groups may differ
+        if axis is None:  # with an `axis`, separate groups of workers may start from different weights
             must_begin_equal(state.slow)
-        # A reset worker is judged by a single step. So an earlier reset would let a lasting fault into the means.
+        # A worker is reset at once only if it exceeds the outlier bound `every` times. After a reset its
+        # pseudo-gradient covers a single step, so with a lower threshold a lasting fault would pass the outlier test.
         owners = Owners(all_axes(axis), Wire(wire, keeps_zeros=keep_zeros), specs, far_off=every)
         outer_step = OuterStep(owners, optimizer, error_decay, refuse_outliers, has_history=step >= 2 * every)
 

@@ -1,6 +1,11 @@
 """The outer step of `diloco`, blocking and streamed: compute pseudo-gradients, average them, and apply the mean.
 
-θ are a worker's own (fast) weights and φ the shared (slow) weights. A change is the pseudo-gradient φ − θ.
+θ are a worker's own (fast) weights and φ the shared (slow) weights. A change is the pseudo-gradient φ − θ. Each worker
+is the owner of one shard of the values: `Owners.scatter` averages each shard on its owner, and `Owners.gather` sends
+the means to all workers.
+
+Streaming splits the model into segments. In each step, the pseudo-gradient of the leaving segment is scattered, and the
+mean of the arriving segment is gathered and applied.
 """
 
 from functools import partial
@@ -32,7 +37,7 @@ class OuterValues(NamedTuple):
 
     fast: PyTree  # θ
     slow: PyTree  # φ
-    error: PyTree
+    error: PyTree  # the quantization error that is added to the next pseudo-gradient, or None
     optimizer_state: PyTree
 
 
@@ -77,6 +82,7 @@ class OuterStep(NamedTuple):
         squares = sums_by_device(
             leaf_squared_norms, lists, broadcast_specs(self.owners.specs, slow), self.owners.axes[0]
         )
+        # The momentum's norm is reported as infinite if there is no momentum, or if it has too little history.
         is_known = jnp.array([[True, True, False]]) | (momentum is not None and self.has_history)
         return jnp.where(is_known, squares, jnp.inf)
 
@@ -84,14 +90,16 @@ class OuterStep(NamedTuple):
 class StreamedOuterStep:
     """One step of Streaming DiLoCo: a segment is sent to its owners, and the mean of an earlier one arrives.
 
-    In between, a mean waits in its owner's error buffer. So streaming adds nothing to the state.
+    Between scatter and gather, a mean is stored in its owner's error buffer. So streaming adds nothing to the state.
 
-    The mean overwrites the work of the delay. That costs all segments the same only if every step has an update. So
-    with `keeps_work`, a segment of θ restarts from φ when it leaves, and later takes the step that φ takes.
+    The outer step overwrites the inner updates that a segment got during the delay. All segments lose equally much only
+    if every step has an update, which is not so with gradient accumulation. For that case there is `keeps_work`: a
+    segment of θ is reset to φ when it is sent, and later gets the same outer update as φ.
     """
 
     def __init__(self, whole: OuterStep, step: Step, every: int, delay: int, keeps_work: bool):
         def segment_due_after(earlier_step: Step) -> jax.Array:
+            """Return the index of the segment whose turn follows `earlier_step`, or −1 before the first step."""
             return jnp.where(earlier_step < 0, -1, earlier_step % every)
 
         self._whole = whole
@@ -100,13 +108,14 @@ class StreamedOuterStep:
         self._keeps_work = keeps_work
         self._leaving = segment_due_after(step - min(self._delay, 1))
         self._arriving = segment_due_after(step - self._delay)
-        self._read: tuple[PyTree, PyTree, jax.Array | None] | None = None
+        self._read: tuple[PyTree, PyTree, jax.Array | None] | None = None  # the result of `_read_leaving`
 
     def before_inner_step(self, grads: PyTree, params: PyTree, values: OuterValues) -> tuple[PyTree, PyTree]:
         """Read the outgoing pseudo-gradient, and return the `grads` and `params` to use in the inner update."""
         if not self._delay:
             return grads, params
-        # What is overwritten must wait until it has been read. Otherwise XLA:GPU reads from a copy of all of it.
+        # The barriers make the inner update wait until the segment has been read. Otherwise XLA:GPU would copy all the
+        # weights, to read from the copy.
         read = self._read_leaving(*add_barrier((values.fast, values.slow, values.optimizer_state)))
         params, self._read = add_barrier((params, read))
         return add_barrier((grads, params))
@@ -142,7 +151,8 @@ class StreamedOuterStep:
         stepped, slow, state = apply_mean_to_segment(self._whole.optimizer, mean, slow, state, segments, self._arriving)
         state = add_refusals(state, jnp.where(self._leaving < 0, 0, num_refused))
         fast = segments.write(fast, self._arriving, stepped if old is None else _add_local_progress(stepped, *old))
-        if squares is not None:  # the other segments of such a worker would spoil each one that is overwritten
+        # Reset an extreme outlier entirely. Its other segments would corrupt each segment that was reset alone.
+        if squares is not None:
             fast, slow = add_barrier((fast, slow))  # fused with the reset, their writes would not be in place
             fast = jax.tree.map(partial(jnp.where, is_far_off), slow, fast)
         return OuterValues(fast, slow, error, state)
@@ -153,7 +163,8 @@ class StreamedOuterStep:
         Returns θ, φ, and the arriving segments of φ and θ.
         """
         read = self._segments.read
-        # The numbers too: XLA:GPU fuses reads that share a mask, and the messages would wait for the gradient.
+        # The segment indices pass the barrier too. Otherwise XLA:GPU would fuse the reads that share a mask, and the
+        # messages would wait for the gradient.
         fast, slow, leaving, arriving = add_barrier((fast, slow, self._leaving, self._arriving))
         fast, segment = add_barrier((fast, _add_local_progress(read(slow, leaving), before, read(fast, leaving))))
         fast = add_barrier(self._segments.write(fast, leaving, segment))

@@ -1,4 +1,8 @@
-"""Averages the workers into the final model, without DiLoCo's outliers. This sees the values of all workers."""
+"""Averages the workers into the final model, leaving out DiLoCo's outliers.
+
+Arrays here have a leading axis of workers. Fast weights are a worker's own parameters, and slow weights φ are those
+that all workers share. An outlier is a worker whose pseudo-gradient, slow minus fast, is not finite or far too large.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -33,9 +37,9 @@ from crossover_jax.exchange import changes
 class OutlierReport(NamedTuple):
     """The workers whose pseudo-gradients an outer step would reject, or accept although they are unusually large."""
 
-    outliers: tuple[int, ...] = ()  # the workers that it would refuse
-    suspects: tuple[int, ...] = ()  # those that it would accept, although they are far above their peers
-    num_refused: int = 0  # by earlier outer steps, if they were counted
+    outliers: tuple[int, ...] = ()  # workers that would be rejected
+    suspects: tuple[int, ...] = ()  # workers that would be accepted, although their norms are far above their peers'
+    num_refused: int = 0  # rejections by earlier outer steps, if `count_refusals` counted them
 
     def warning(self, setting: str) -> str:
         """Return a warning about outliers, or "" without any. `setting` is how the user turns rejection off."""
@@ -60,9 +64,10 @@ class OutlierReport(NamedTuple):
 def final_model(params: PyTree, state: PyTree) -> PyTree:
     """Average the workers' parameters into the model to evaluate and keep, leaving out outliers of `diloco`.
 
-    Unless it has just taken a blocking outer step, a worker of `diloco` holds steps that nobody has judged yet. One
-    that is an outlier by the rule of `refuse_outliers` counts as φ here, and a warning names it. Its leaves outside of
-    φ, such as BatchNorm statistics, are left out. It also warns of the refusals that `count_refusals` has counted.
+    Unless it has just taken a blocking outer step, a worker of `diloco` has updates that no outlier test has seen. If
+    it fails the test of `refuse_outliers`, the slow weights φ replace its parameters in the mean, and a warning names
+    it. Its leaves outside of φ, such as BatchNorm statistics, are left out. The warning also reports the earlier
+    rejections that `count_refusals` has counted.
     All processes must call this, outside of `jit`.
 
     Args:
@@ -116,7 +121,10 @@ def find_outliers(params: PyTree, state: OuterState) -> OutlierReport:
 
 
 def reset_workers(tree: PyTree, slow: PyTree, workers: Sequence[int]) -> PyTree:
-    """Reset these workers to the slow weights, and in leaves without any to the mean of the other workers."""
+    """Reset the given workers' parameters to the slow weights.
+
+    Leaves without slow weights, such as BatchNorm statistics, are set to the mean of the other workers.
+    """
     shared = _leaves_by_name(slow)
 
     def reset(name: str, leaf: Array) -> Array:
@@ -145,7 +153,7 @@ def _judge(fast: list[Array], slow: PyTree, optimizer_state: PyTree) -> tuple[Ar
     leaves = jax.tree.leaves(slow)
     momentum = jax.tree.leaves(find_outer_momentum(optimizer_state, slow)) or list(map(jnp.zeros_like, leaves))
     change_norms, *shared_norms = jnp.sqrt(map_and_stack(_squared_norms, fast, leaves, momentum).sum(0))
-    weight_norm, momentum_norm = map(jnp.median, shared_norms)  # groups may differ in these
+    weight_norm, momentum_norm = map(jnp.median, shared_norms)  # these may differ between groups of workers
     counters = filter(is_refusals_state, jax.tree.leaves(optimizer_state, is_leaf=is_refusals_state))
     return (
         changes.accept_by_norm(change_norms, weight_norm, jnp.where(momentum_norm > 0, momentum_norm, jnp.inf)),

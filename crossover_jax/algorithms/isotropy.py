@@ -10,7 +10,7 @@ import optax
 
 from crossover_jax._base.leaves import PyTree, widened
 
-MatrixAxes = tuple[int | Sequence[int], int | Sequence[int]]  # of inputs and of outputs; further axes stack matrices
+MatrixAxes = tuple[int | Sequence[int], int | Sequence[int]]  # input axes and output axes; others are batch axes
 
 
 def equalize_singular_values(
@@ -61,7 +61,7 @@ def _equalize_leaf(leaf: jax.Array, axes: MatrixAxes | None, keep_zeros: bool) -
     if keep_zeros:
         is_kept = singular_values > max(matrices.shape[1:]) * float(jnp.finfo(mean.dtype).eps) * singular_values[:, :1]
         mean = mean / jnp.maximum(is_kept.mean(-1, dtype=mean.dtype), 1 / is_kept.shape[1])
-        # Rounding leaks into rows and columns of zeros, and the next outer step would raise that too.
+        # Rounding makes all-zero rows and columns slightly nonzero, and the next outer step would amplify that.
         left = jnp.where(is_kept[:, None] & jnp.any(matrices != 0, axis=2, keepdims=True), left, 0)
         right = jnp.where(jnp.any(matrices != 0, axis=1, keepdims=True), right, 0)
     equal = mean[:, None, None].astype(left.dtype) * (left @ right)

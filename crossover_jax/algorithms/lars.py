@@ -1,4 +1,8 @@
-"""LARS for workers with different gradients: trust ratios from own norms, averaged ones, or the mean gradient's."""
+"""The LARS optimizer, which scales each layer's gradient by a trust ratio: about weight norm over gradient norm.
+
+`lars` uses a worker's own norms, or their average over the workers. `gossip_lars` estimates the norm of the workers'
+mean gradient without communication.
+"""
 
 import itertools
 from collections.abc import Callable
@@ -16,7 +20,7 @@ from crossover_jax._base.promotion import with_standard_promotion
 
 ScalarOrSchedule = float | jax.Array | optax.Schedule
 Mask = Callable[[PyTree], PyTree]  # params -> which leaves have a trust ratio and weight decay
-COSINE_DECAY = 0.7  # of its moving average
+COSINE_DECAY = 0.7  # for the moving average of the cosine between consecutive gradients
 
 
 class TrustRatioState(NamedTuple):
@@ -122,7 +126,7 @@ def gossip_lars(
     at_least(1, num_workers=num_workers)
 
     def init(params: PyTree) -> GossipTrustRatioState:
-        # flax would shard a scalar in a parameter's place like the parameter, so the scalars have a tuple of their own.
+        # In a tree like the parameters, Flax would shard each scalar like its parameter. So the cosines are a tuple.
         cosines = tuple(jnp.ones((), jnp.float32) for _ in _select_leaves(params, params, mask))
         return GossipTrustRatioState(jnp.zeros((), jnp.int32), cosines, OwnGradient(optax.tree.zeros_like(params)))
 

@@ -1,4 +1,4 @@
-"""Puts new weights into a running state. Like `final_model`, this knows what each algorithm keeps of the old ones."""
+"""Loads new weights into a running training state, including the copies of the weights that algorithms keep."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -19,7 +19,8 @@ from crossover_jax.algorithms.push_sum import PushSumState
 from crossover_jax.algorithms.sending_ahead import AheadState
 from crossover_jax.backends.placement import broadcast_like
 
-# The fields of each state that are copies of the weights, and those that are still to be sent.
+# Field names by state type. `COPIES` hold copies of the weights, and are overwritten. `UNSENT` hold values that would
+# be added to the next message, and are zeroed.
 COPIES = {OuterState: ("slow",), RelativeOuterState: ("slow", "reference"), RelativeState: ("reference",)}
 UNSENT = {ErrorFeedbackState: ("error",), UnfilteredFeedbackState: ("error",), AheadState: ("last_update",)}
 
@@ -27,9 +28,9 @@ UNSENT = {ErrorFeedbackState: ("error",), UnfilteredFeedbackState: ("error",), A
 def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | None = None) -> tuple[PyTree, PyTree]:
     """Load new weights into all workers' parameters, and into the copies that the algorithm's state keeps.
 
-    Replacing only the parameters is wrong for outer steps, which would take the difference for something learned, and
-    multiply it. This also sets their φ, the reference of weight deltas, and the divisors of push-sum. It drops what is
-    still to be sent of the old weights. Step counts and the optimizers' states stay, as in a loop without workers: for
+    Replacing only the parameters is wrong for outer steps, which would treat the jump as a pseudo-gradient and amplify
+    it. So this also sets the slow weights φ, the reference of weight deltas, and the weights of push-sum. It zeroes
+    error feedback and predicted updates. Step counts and the optimizers' states stay, as in a loop without workers: for
     a fresh optimizer, or one that keeps weights of its own, take `copies((weights, tx.init(weights)), workers)`.
 
     It is a pure function: call it between steps, inside `jit`, or inside a worker's step. All processes must call it.
@@ -57,6 +58,7 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
     _check_weights(new, old, is_in_step=any(map(is_bound, STEP_CONTEXT.get().axes if axis is None else [axis])))
 
     def replace_leaves(tree: PyTree, get_value: Callable[[str], Any]) -> PyTree:
+        """Fill each leaf of `tree` that is being loaded with `get_value(name)`."""
         names, leaves, treedef = flatten(tree)
         if missing := _float_leaves_by_name(tree).keys() - old.keys():
             raise ValueError(
@@ -87,7 +89,7 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
 
 
 def _warn_of_several_algorithms(state: PyTree, weights: dict[str, Any]) -> None:
-    """Warn if two algorithms keep a copy of a leaf. Its name cannot tell which of them trains these parameters."""
+    """Warn if several algorithms in `state` keep a copy of the same leaf, since all of them get the new weights."""
     nodes = jax.tree.leaves(state, is_leaf=lambda node: type(node) in COPIES)
     copies = [getattr(node, COPIES[type(node)][0]) for node in nodes if type(node) in COPIES]
     counts = Counter(name for copy in copies for name in _float_leaves_by_name(copy) if name in weights)
@@ -100,7 +102,7 @@ def _warn_of_several_algorithms(state: PyTree, weights: dict[str, Any]) -> None:
 
 
 def _warn_of_master_weights(state: PyTree, params: dict[str, Any]) -> None:
-    """Warn if the user's own part of the state has a leaf like a parameter, but in a wider dtype."""
+    """Warn if the user's state seems to hold master weights: leaves like the parameters, but in a wider dtype."""
 
     def is_library_state(node: Any) -> bool:
         package = type(node).__module__.partition(".")[0]

@@ -1,8 +1,9 @@
 """Makes the empty Flax NNX Variables that `optax.partition` leaves in its state acceptable to Tunix.
 
-Checkpoints name these Variables, so they must stay. But Tunix asks each for the dtype of its value, and maps it
-together with its PartitionSpec, which fits no empty node but None. Only Flax's hooks can give both, and Flax warns that
-they are deprecated. So a program that has not imported Tunix keeps the plain state. Orbax stores both forms alike.
+Checkpoints refer to these Variables by name, so they cannot be removed. Tunix needs two things of each: its value must
+have a dtype, and it must be tree-mappable with a PartitionSpec, which among empty nodes only None is. Only Flax's
+Variable hooks can provide both, and Flax warns that they are deprecated. So the state is adapted only if the program
+has imported Tunix. Orbax stores both forms alike.
 """
 
 import sys
@@ -14,7 +15,7 @@ import optax
 
 from crossover_jax._base.leaves import PyTree, is_masked, is_variable
 
-ANNOTATIONS = ("out_sharding", "optimizer_sharding", "sharding_names")  # the last in earlier releases of Flax
+ANNOTATIONS = ("out_sharding", "optimizer_sharding", "sharding_names")  # earlier Flax releases use the last name
 
 
 class _Masked(optax.MaskedNode):

@@ -1,4 +1,7 @@
-"""Muon for any model: hidden matrices take orthogonal steps, and all other weights those of AdamW."""
+"""The Muon optimizer for any model: orthogonalized updates for hidden matrices, and AdamW for all other weights.
+
+A weight's role, from `weight_roles`, says whether it is a hidden matrix, and which axes are its inputs and outputs.
+"""
 
 import math
 from collections.abc import Collection
@@ -16,12 +19,13 @@ from crossover_jax.algorithms.orthogonalization import orthogonalize
 from crossover_jax.algorithms.roles import MATRIX_KINDS, Role, Roles, check_roles, decay_mask, get_role, map_roles
 
 ADAM_RMS = 0.2  # the usual root mean square of AdamW's steps, at a learning rate of 1
-# The defaults: the rate times the width, and the rate times the decay times the steps.
+# By default, learning rate × model width = `RATE_TIMES_WIDTH`, and learning rate × weight decay × steps =
+# `TOTAL_DECAY`.
 RATE_TIMES_WIDTH = 1.25
 TOTAL_DECAY = 1.5
 HIGHEST_RATE = 0.02
 HIGHEST_DECAY = 0.3
-MOST_GOSSIP_WORKERS = 32  # the rate was not measured with more, and grows no further
+MOST_GOSSIP_WORKERS = 32  # the learning rate stops growing here, since it was not measured with more workers
 NO_MATRIX = (
     "`roles` has no hidden matrix among the trained weights, so Muon leaves them all to AdamW: if the model has one, "
     "pass `overrides={NAME: 'matrix'}` to `weight_roles`."
@@ -80,7 +84,7 @@ def muon(
 
     def init(params: PyTree) -> optax.OptState:
         state, weights = optimizer.init(params), _pair_with_roles(params, roles)
-        if weights and not has_warned and not _has_matrix([role for _, role in weights]):  # all of them are frozen
+        if weights and not has_warned and not _has_matrix([role for _, role in weights]):  # the matrices are frozen
             warn_caller(NO_MATRIX)
         if problem := _detect_worker_axis(weights):
             warn_caller(problem)
@@ -170,7 +174,7 @@ def muon_defaults(
         if not _has_matrix([role for _, role in weights]):
             for name, leaf in zip(*flatten(drop_static_leaves(params))[:2], strict=True):
                 if travels(leaf):
-                    get_role(name, leaf, roles)  # refuses the roles of another tree
+                    get_role(name, leaf, roles)  # raises if the roles belong to another parameter tree
             warn_caller(f"{NO_MATRIX} The learning rate {HIGHEST_RATE} does not follow from its width.")
         if problem := _detect_worker_axis(weights):
             raise ValueError(problem)
@@ -206,7 +210,7 @@ def _has_matrix(roles: Collection[Role]) -> bool:
 def _detect_worker_axis(weights: Collection[tuple[Any, Role]]) -> str | None:
     """Return an error message if the weights seem to have a leading axis of workers, else None.
 
-    They do if all leaves begin with the same axis, and no role names the last one.
+    That is assumed if all leaves have the same leading size, and no matrix's role includes the matrix's last axis.
     """
     matrices = [(x, role) for x, role in weights if role.kind in MATRIX_KINDS]
     is_shifted = all(np.ndim(x) - 1 not in (*role.inputs, *role.outputs) for x, role in matrices)

@@ -1,4 +1,7 @@
-"""Adapters for the calls of algorithms as version 0.1 spelled them: see `accepts_old_calls`."""
+"""Translates calls of algorithms from the signatures of version 0.1 to the current ones.
+
+`accepts_old_calls` passes each adapter the current function as `today`, followed by the caller's arguments.
+"""
 
 from typing import Any
 

@@ -1,4 +1,8 @@
-"""Adapters for the calls of `presets` as version 0.1 spelled them: see `accepts_old_calls`."""
+"""Translates calls of `presets` from the signatures of version 0.1 to the current ones.
+
+`accepts_old_calls` passes each adapter the current function as `today`, then `presets.crossover`, and then the caller's
+arguments.
+"""
 
 import math
 from typing import Any
@@ -13,7 +17,7 @@ from crossover_jax.exchange import mixing
 from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.mixing import Mix
 
-ORDERS = ("during", "local_steps", "rounds", "momentum_rounds", "renew")  # keywords of `crossover_sgd`
+ORDERS = ("during", "local_steps", "rounds", "momentum_rounds", "renew")  # deprecated keywords of `crossover_sgd`
 
 
 def crossover_sgd(
@@ -41,7 +45,7 @@ def _fallback_pool(num_workers: int, options: dict[str, Any]) -> topology.Pool |
         topology.advised_pool_size(num_workers, cut.num_segments)
     except ValueError as error:
         pool = topology.latin(num_workers, pool_size(num_workers, cut), options.get("seed", 0))
-        # No `DeprecationWarning`, which Python mostly hides: this one costs accuracy.
+        # This pool costs accuracy, so the warning is no `DeprecationWarning`, which Python hides by default.
         warn_caller(f"{error} As in version 0.1, the pool has size {pool.num_rounds}, and mixes slowly.")
         return pool
     return None
@@ -100,7 +104,8 @@ def crossover_sgd_phases(
 def pool_size(num_workers: int, cut: Cut | None = None) -> int:
     """Return the number of permutations that version 0.1 used by default.
 
-    About 2 log2 n shifts, at least 8, at most n − 1; for equal segments their largest divisor up to that.
+    That is about 2 log2 n, at least 8 and at most n − 1. If `cut` has equal segments, it is lowered to a divisor of
+    their number.
 
     >>> pool_size(64), pool_size(64, Cut(26))
     (12, 2)

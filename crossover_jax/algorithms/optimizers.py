@@ -93,7 +93,7 @@ def invalidate_cached_loss(state: PyTree) -> PyTree:
 def match_shapes(params: PyTree) -> Callable[[PyTree], bool]:
     """Return a predicate for subtrees that have the shapes of `params`, apart from masked or absent leaves."""
 
-    def is_absent(x: Any) -> bool:  # it may stand for several parameters
+    def is_absent(x: Any) -> bool:  # one such node may replace a whole subtree of parameters
         return x is None or is_masked(x)
 
     def has_same_shape(x: Any, parameter: Any) -> bool | None:
@@ -116,10 +116,10 @@ def apply_if_finite(
 
     Returns `(onto + updates, new)`, or `(onto, old)` if `updates` or `sent` are not finite or overflow.
 
-    With it an algorithm keeps one worker's bad step from all others. `new` and `old` are the optimizer's state after
-    and before. The updates are added to `onto`, by default `params`; `sent` is the part of `new` that travels too.
-    Counters and the scale of `reduce_on_plateau` always come from `new`, so that schedules continue, alike everywhere.
-    The state of `track_finite`, wherever it is in `new`, records whether the update was applied.
+    This keeps one worker's NaN from spreading to its peers. `new` and `old` are the optimizer's state after and before
+    its update. `onto` defaults to `params`, and `sent` is any part of `new` that peers also receive. Counters and the
+    scale of `reduce_on_plateau` always come from `new`, so that schedules advance equally on all workers. The state of
+    `track_finite`, wherever it is in `new`, records whether the update was applied.
     Raises `ValueError` if an update has not the shape of its parameter.
 
     >>> x, momentum = apply_if_finite(jnp.ones(2), jnp.array([0.5, jnp.nan]), new=jnp.ones(2), old=jnp.zeros(2))
@@ -130,7 +130,7 @@ def apply_if_finite(
     # Do not check `onto`: the check would wait for the exchange, which could then not overlap with the gradient.
     checked = [_values_to_check(x, u) for x, u in zip(jax.tree.leaves(params), jax.tree.leaves(updates), strict=True)]
     checked = [x for x in (*checked, *jax.tree.leaves(sent)) if travels(x)]
-    ok = all_finite(checked)  # for the whole worker: no optimizer means to update only some of the layers
+    ok = all_finite(checked)  # one decision for all leaves: no optimizer expects only some layers to be updated
     return _select_state(ok, optax.apply_updates(onto, updates), onto), _select_state(ok, new, old)
 
 
@@ -143,6 +143,7 @@ def _values_to_check(x: Any, update: Any) -> Any:
 
 
 def _check_shape(x: Any, other: Any) -> None:
+    """Raise `ValueError` unless a parameter and its update or state have the same shape."""
     if jnp.shape(x) != jnp.shape(other):
         raise ValueError(
             f"updates and state must have the shape of their parameter, {jnp.shape(x)}, got {jnp.shape(other)}: make "
@@ -161,7 +162,7 @@ def _select_state(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
             return TrackFiniteState(last_finite=ok, total_notfinite=total)
         if is_accumulator(x):
             x = type(x)(*(_select_state(ok, *fields) for fields in zip(x, y, strict=True)))
-            is_used = x.mini_step == 0  # also if its update was not finite
+            is_used = x.mini_step == 0  # clear the accumulated gradients even if their update was skipped
             return x._replace(acc_grads=jax.tree.map(lambda g: jnp.where(is_used, 0, g), x.acc_grads))
         is_counter = is_schedule(x) or not (travels(x) or getattr(x, "dtype", None) == jnp.bool_)
         return x if is_counter else jnp.where(ok, x, y)
@@ -181,10 +182,14 @@ def difference(new: jax.Array, old: jax.Array) -> jax.Array:
 
 
 def as_optimizer(optimizer: Any, argument: str = "optimizer") -> optax.GradientTransformationExtraArgs:
-    """Make an optax optimizer accept extra arguments. Raises `ValueError` if it is none, or contains `as_optax`."""
-    if not hasattr(optimizer, "init") or hasattr(optimizer, "model"):  # as an `Algorithm` has
+    """Validate an optax optimizer, and make its `update` accept extra keyword arguments.
+
+    Raises `ValueError` for anything but an optimizer. Its `init` raises it if the optimizer contains `as_optax`.
+    """
+    if not hasattr(optimizer, "init") or hasattr(optimizer, "model"):  # only an `Algorithm` has `model`
         raise ValueError(f"`{argument}` must be one of optax, as `optax.adam(1e-3)`, got {type(optimizer).__name__}.")
-    if isinstance(getattr(optimizer.update, "__self__", None), optax.MultiSteps):  # it takes them, but does not say so
+    # `MultiSteps` accepts extra arguments, but its type does not declare that.
+    if isinstance(getattr(optimizer.update, "__self__", None), optax.MultiSteps):
         optimizer = optax.GradientTransformationExtraArgs(optimizer.init, optimizer.update)
     optimizer = optax.with_extra_args_support(optimizer)
 
@@ -239,20 +244,19 @@ def find_parameter_copies(optimizer: Any, params: PyTree) -> list[str]:
     copied = [i for i, depends in enumerate(depends_on_arguments(open_jaxpr(init_program))) if depends]
     if not copied:
         return []
-    goes_back = contains_node(
-        state, match_class_names("COCOBState", "MadgradState")
-    )  # to x₀ + f(own gradients), undoing exchanges
+    # These optimizers compute x₀ + f(own gradients) from their initial copy x₀, which undoes every exchange.
+    goes_back = contains_node(state, match_class_names("COCOBState", "MadgradState"))
     try:
         step = jax.make_jaxpr(lambda state, g, x: optimizer.update(g, state, x, value=0.0)[1])(state, like, like)
-    except Exception:  # it needs more than gradients, or an axis: assume that it moves what it keeps
+    except Exception:  # `update` needs more arguments or a bound axis: assume that all copies change
         moved = copied
     else:
-        changed = depends_on_arguments(
-            open_jaxpr(step), first=len(init_program.out_avals)
-        )  # on gradients or parameters
-        moved = [i for i in copied if goes_back or changed[i]]  # else it only remembers the first ones
+        # Find the leaves of the new state that depend on the gradients or the parameters.
+        changed = depends_on_arguments(open_jaxpr(step), first=len(init_program.out_avals))
+        # The other copies only store the initial parameters, which is harmless.
+        moved = [i for i in copied if goes_back or changed[i]]
     names, leaves, _ = flatten(state)
-    # Values merely computed from the parameters have other shapes, or none, as a norm and perhaps a parameter too.
+    # A true copy has a parameter's shape. Scalars may be norms, so they count only if all parameters are scalars.
     shapes = {x.shape for x in jax.tree.leaves(like)}
     shapes = shapes - {()} or shapes
     return [names[i] for i in moved if travels(leaves[i]) and leaves[i].shape in shapes]

@@ -1,7 +1,8 @@
-"""Newton-Schulz on all hidden matrices of a worker, each on one of its devices.
+"""Orthogonalizes Muon's matrices by Newton-Schulz iteration, dividing them among a worker's devices.
 
-The iteration multiplies a matrix by itself, so the compiler would gather a sharded one for each of 15 matmuls. Instead,
-matrices of one shape form a stack, and an all-to-all gives each device whole matrices of it. A second one returns them.
+The iteration multiplies a matrix by itself, so the compiler would gather a sharded matrix for each of 15 matmuls.
+Instead, matrices of one shape are stacked, and an all-to-all gives each device some whole matrices. A second all-to-all
+restores the original sharding.
 """
 
 import math
@@ -19,7 +20,7 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax._base.leaves import widened
 from crossover_jax.algorithms.roles import Role
 
-BYTES_AT_A_TIME = 1 << 28  # of matrices on a device; the iteration needs about four times that
+BYTES_AT_A_TIME = 1 << 28  # the size of one device's batch of matrices; the iteration needs about four times that
 COEFFICIENTS, NUM_ITERATIONS = (3.4445, -4.7750, 2.0315), 5  # optax's, from Jordan et al.
 
 
@@ -29,7 +30,7 @@ def orthogonalize(leaves: Sequence[jax.Array], roles: Sequence[Role], *, bfloat1
     With `bfloat16`, real matrices travel between devices and are multiplied in that dtype.
     """
     mesh = jax.sharding.get_abstract_mesh()
-    if mesh.explicit_axes:  # whose types cannot follow a sharded leaf through reshapes
+    if mesh.explicit_axes:  # explicit sharding cannot be propagated through these reshapes, so use auto axes
         specs = [jax.typeof(leaf).sharding.spec for leaf in leaves]
         function = partial(orthogonalize, roles=roles, bfloat16=bfloat16)
         on_automatic_axes: Any = jax.sharding.auto_axes(function, axes=mesh.explicit_axes, out_sharding=specs)
@@ -64,7 +65,7 @@ def _group_leaves(leaves: Sequence[Any], roles: Sequence[Role]) -> list[list[int
 
 
 def _plan_batches(num_matrices: int, matrix_bytes: int, num_devices: int) -> tuple[int, int]:
-    """Return in how many batches a stack of matrices is orthogonalized, and a device's matrices in each.
+    """Split a stack into batches of bounded memory, and return `(number of batches, matrices per device)`.
 
     >>> _plan_batches(30, 1 << 20, num_devices=8), _plan_batches(30, 1 << 28, num_devices=8)
     ((1, 4), (4, 1))

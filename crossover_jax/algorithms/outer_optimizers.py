@@ -12,8 +12,8 @@ from crossover_jax._jaxpr.reading import Equation, bodies, equations
 from crossover_jax.algorithms.optimizers import apply_if_finite, is_track_finite_state, match_shapes
 from crossover_jax.exchange.segments import Segments
 
-PROBE_SIZE = 101  # of the leaves on which an optimizer is traced, by which its equations on them are known
-# These keep the shape of an array, but a result depends on other elements.
+PROBE_SIZE = 101  # an unusual leading size for traced leaves, by which their equations are recognized in the jaxpr
+# Primitives that keep an array's shape, but are not elementwise.
 COUPLING = ("sort", "rev", "cumsum", "cumprod", "cummax", "cummin", "cumlogsumexp", "gather", "dot_general", "fft")
 
 
@@ -68,7 +68,7 @@ def apply_mean(
 ) -> tuple[PyTree, PyTree]:
     """Step the slow weights by the outer optimizer on the mean pseudo-gradient, unless that step is not finite.
 
-    Returns them and the optimizer's next state. The trees may be one segment.
+    Returns the new slow weights and the optimizer's new state. The trees may hold the whole model or one segment.
     """
     updates, new = optimizer.update(jax.tree.map(lambda x, like: x.astype(like.dtype), mean, slow), state, slow)
     return apply_if_finite(slow, updates, new, state)
@@ -84,7 +84,8 @@ def apply_mean_to_segment(
 ) -> tuple[PyTree, PyTree, PyTree]:
     """Take the outer step on one segment, and return that segment, all slow weights, and the optimizer's state.
 
-    Counters advance after the last segment, so each segment's step sees the number of its own earlier steps.
+    `number` is the segment's index, or −1 for none. The optimizer's counters advance only after the last segment, so
+    that they count the outer steps of each segment.
     """
     has_shapes = match_shapes(slow)
 
@@ -130,7 +131,7 @@ def check_elementwise(optimizer: optax.GradientTransformation, slow: PyTree) -> 
 
 def _couples_values(equation: Equation) -> bool:
     """Whether a jaxpr equation combines different elements of a parameter, and so is not elementwise."""
-    # Checks for NaN reduce flags. They may as well look at a segment.
+    # Only floating-point operands count. Checks for NaN reduce booleans, and work on a single segment too.
     operands = [var.aval for var in equation.invars if travels(var.aval) and var.aval.shape[:1] == (PROBE_SIZE,)]
     if not operands or bodies(equation):
         return False

@@ -1,4 +1,8 @@
-"""Two optimizers: an inner one at every step, and an outer one whenever the workers exchange."""
+"""Trains with an inner optimizer at every step, and an outer optimizer whenever the workers communicate.
+
+The inner optimizer updates the fast weights θ, which are the model's parameters. The outer optimizer updates the slow
+weights φ, with φ − θ as its gradient. `outer` works with any mix, and `diloco` shares the helpers below it.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -31,7 +35,7 @@ from crossover_jax.exchange.packing import Leaves, select_sent_leaves
 
 class OuterState(NamedTuple):
     inner: PyTree
-    slow: PyTree  # φ, the parameters after the last outer step, of the leaves that travel
+    slow: PyTree  # φ: the exchanged parameters, as the last outer step left them
     outer: PyTree
 
 
@@ -118,6 +122,7 @@ def outer(
         return mix(slow, count), None
 
     def outer_step(carried, count):
+        """Apply the outer optimizer and mix with peers. `count` is the number of earlier outer steps."""
         fast, slow, state, reference = carried
         sent = slow
         if has_marks:
@@ -132,7 +137,7 @@ def outer(
         else:
             stepped, new = apply_if_finite(slow, updates, new, state)
             stepped, reference = exchange(stepped, reference, count)
-        if mix.stays is None:
+        if mix.stays is None:  # the mix sends every element; a streamed mix sends only some
             return stepped, stepped, new, reference
         stays = mix.stays(slow, count)
         fast = _keep_unsent(stays, fast, stepped)
@@ -163,9 +168,10 @@ def outer(
 def follow_loaded_weights(
     update: Callable, leaves: Leaves, is_under_way: Callable[[Step], bool] = lambda step: False
 ) -> Callable:
-    """Wrap `update` with marks by which the slow weights φ follow parameters that a loop has loaded or edited.
+    """Wrap `update` so that the slow weights φ pick up parameters that the user's loop has loaded or edited.
 
-    While φ `is_under_way` in a period, the step must not write it, or its exchange would wait for the loop.
+    `is_under_way(step)` says whether an overlapped exchange of φ is in flight inside a `period`. The step must not
+    write φ then, or that exchange would have to wait for the loop of inner steps.
     """
 
     def update_with_marks(grads: PyTree, state: Any, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:

@@ -1,6 +1,11 @@
 """Ready-made algorithms and exchanges: Crossover-SGD, SGP, D-PSGD, AllReduce and local SGD.
 
-`axis` and `specs` mean the same as in `gossip`: the axis of the workers, and how leaves lie inside a worker.
+Workers split the model into segments (the `cut`) and average each segment with peers. A `pool` lists the possible
+rounds, each of which says who receives from whom. A `table` assigns a round to each segment at each step, and the
+`wire` is the number format of messages. In formulas, x are the parameters, u is the optimizer's update, and W is the
+mixing matrix.
+
+As in `gossip`, `axis` is the mesh axis of the workers, and `specs` say how leaves are sharded inside a worker.
 """
 
 import dataclasses
@@ -108,7 +113,7 @@ def crossover(
         )
         stream = 1
     at_least(1, stream=stream, peers=peers)
-    peers = min(peers, max(1, num_workers - 1))  # a run may go on with fewer workers
+    peers = min(peers, max(1, num_workers - 1))  # a run may resume with fewer workers
     has_own_routes = not (pool is None and cut is None and table is None)
     if all_pairs and has_own_routes:
         raise ValueError("`all_pairs` must be False beside a `pool`, `cut` or `table`, got True: it chooses all three.")
@@ -130,7 +135,7 @@ def _complete_pool(pool: Pool | None, num_workers: int, peers: int, cut: Cut | N
         segments = cut.num_segments if cut is not None and cut.is_equal else None
         size = advised_pool_size(num_workers, segments)
         pool = latin(num_workers, max(size, peers), seed)
-        if size < peers:  # a round needs more shifts than the cut allows rounds
+        if size < peers:  # merge `peers` distinct shifts into each round, then keep only `size` rounds
             pool = pool.with_peers(peers)
             return Pool(pool.receive_from[:size], pool.share[:size])
     check_pool(pool)
@@ -214,7 +219,8 @@ def crossover_sgd(
     chooses_routes = overlap and pool is None and cut is None and table is None
     if all_pairs is None:
         all_pairs = chooses_routes and in_flight is None and num_workers <= dense.MAX_ALL_PAIRS_WORKERS
-    if chooses_routes and not all_pairs and peers == stream == 1:  # this order needs faster mixing than random shifts
+    # Overlapped gossip needs a topology that mixes faster than random shifts do.
+    if chooses_routes and not all_pairs and peers == stream == 1:
         pool, table = exponential(num_workers), rotate
     mix = crossover(
         num_workers,
@@ -471,7 +477,7 @@ def allreduce_sgd(
         return state
 
     def update(grads, state, params, step, **extra):
-        if axis is None:  # groups may differ
+        if axis is None:  # with an `axis`, separate groups of workers may start from different weights
             must_begin_equal(params)
         updates, new = optimizer.update(mean(grads, step), state, params, **extra)
         return apply_if_finite(params, updates, new, state)

@@ -51,8 +51,8 @@ def push_sum(
     weights are exact with every `wire`, and every wire keeps the mass. Arguments are those of `gossip`. `model` divides
     all floating-point leaves: pass it only those that are trained. Raises `ValueError` if the pool does not keep mass.
 
-    `by_size` and `by_rows` cut each device's part of a worker, and the weights fit only these parts. To go on with
-    another number of devices per worker, use `whole` or `by_module`.
+    `by_size` and `by_rows` split each device's shard into segments, so the push-sum weights are valid only for that
+    sharding. To resume with another number of devices per worker, use `whole` or `by_module`.
 
     Every worker computes all weights, so messages contain none. At each step workers also share their own weights,
     `[segments, workers]` numbers: if a loop restores one worker's state, its peers continue with the restored weight.
@@ -87,7 +87,7 @@ def push_sum(
         updates, new = optimizer.update(grads, state.optimizer, debiased_params(params, state), **extra)
         params, new = apply_if_finite(params, updates, new, state.optimizer)
         axis_name = axis_or_default(axis)
-        # Column i from worker i itself: what its peers hold is too new if its state was restored.
+        # Take each worker's weights from that worker. If its state was restored, its peers' copies are too recent.
         weights = vary(lax.all_gather(state.weights[:, lax.axis_index(axis_name)], axis_name, axis=1), axis_name)
         return mix(params, step), PushSumState(new, _mix_weights(weights, pool, row_at(table, jnp.asarray(step))))
 

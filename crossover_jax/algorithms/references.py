@@ -1,4 +1,7 @@
-"""Weight deltas from a reference that all workers share, which quantization rounds more finely than whole weights."""
+"""Exchanges weight deltas from a shared reference, since they lose less to quantization than whole weights do.
+
+The reference is a copy of the parameters that is equal on all workers, usually the initial weights.
+"""
 
 from typing import Any
 
@@ -13,7 +16,7 @@ from crossover_jax.exchange.mixing import Mix
 
 
 def check_reference_dtype(dtype: DTypeLike | None, *, relative: bool = True) -> None:
-    """Raise `ValueError` unless `dtype` is None, or a floating-point dtype for a reference that exists."""
+    """Raise `ValueError` if `reference_dtype` is given without `relative`, or is not a floating-point dtype."""
     if dtype is None:
         return
     if not relative:
@@ -57,9 +60,9 @@ def _saturating_cast(x: jax.Array, dtype: DTypeLike) -> jax.Array:
 def mix_weight_deltas(mix: Mix, params: PyTree, reference: PyTree, step: Step) -> tuple[PyTree, PyTree]:
     """Mix the parameters' deltas from the reference with peers, and return the new parameters and reference.
 
-    The parameters become x + (W d − d) for d = x − r. The reference follows a mean that `mix` gives to all workers.
-
-    The reference may be None for leaves that `mix` does not send.
+    The parameters x become x + (W d − d), with the deltas d = x − reference and the mixing matrix W. If `mix` gives all
+    workers the mean delta (`with_mean`), that mean is added to the reference. The reference may be None for leaves that
+    `mix` does not send.
     """
 
     def subtract_reference(x: Any, r: Any) -> Any:

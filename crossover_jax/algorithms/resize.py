@@ -90,11 +90,13 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
                 f"leaf {name!r} must have a leading axis of {matrix.shape[1]} workers, the columns of `matrix`, got "
                 f"shape {np.shape(leaf)}: stack it with `copies`, or make the matrix for as many."
             )
-    # The largest share first: sums start from its worker, and values that cannot be averaged come from it.
+    # For each new worker, list the old workers that it is made from, by falling weight. The first is the base of the
+    # weighted sum, and supplies the values that cannot be averaged.
     sources = np.argsort(-np.abs(matrix), axis=1, kind="stable")[:, : (matrix != 0).sum(1).max()]
-    earlier = np.tril(sources[:, :1] == sources[:, 0], -1).sum(1)  # earlier new workers with the same first source
+    # Number the new workers that have the same first source, so that their random keys can be made different.
+    earlier = np.tril(sources[:, :1] == sources[:, 0], -1).sum(1)
     shares = np.take_along_axis(matrix, sources, 1)
-    with without_set_mesh(), jax.transfer_guard_host_to_device("allow"):  # of the matrix
+    with without_set_mesh(), jax.transfer_guard_host_to_device("allow"):  # allows the matrix's transfer
         resized = _combine_workers(to_auto_axes(tree), sources.T, shares.T, earlier)
     return reshard_like_sources(resized, tree)
 
@@ -103,7 +105,8 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
 def _combine_workers(tree: PyTree, sources: jax.Array, shares: jax.Array, earlier: jax.Array) -> PyTree:
     """Compute each new worker as a weighted sum of old workers.
 
-    Worker j becomes Σ_k shares[k, j]·(worker sources[k, j]), where the first source takes what is left to 1.
+    Worker j becomes Σ_k shares[k, j]·(worker sources[k, j]). The first source's weight is 1 minus the others.
+    `earlier[j]` counts the new workers before j that have the same first source.
 
     This is a loop of gathers. A matrix product would hold n models on each device, and one diverged worker would spoil
     all others, because zero times infinity is NaN.
@@ -125,7 +128,7 @@ def _combine_workers(tree: PyTree, sources: jax.Array, shares: jax.Array, earlie
 
     def resize_non_float(x):
         if is_key(x, leading=1):
-            # The purpose is the new number of workers: with that of `copies`, one could get an old key again.
+            # Fold in the new number of workers too. The `purpose` that `copies` uses could reproduce an old key.
             return jax.vmap(partial(fold_in, purpose=len(earlier)))(x[sources[0]], earlier)
         if x.ndim == 1 and jnp.issubdtype(x.dtype, jnp.integer):
             return jnp.broadcast_to(x.max(), sources.shape[1:])
@@ -134,7 +137,7 @@ def _combine_workers(tree: PyTree, sources: jax.Array, shares: jax.Array, earlie
     def resize_push_sum_weights(w):
         if w.shape[2:] != w.shape[:1]:
             raise ValueError(f"push-sum weights must be [n, segments, n], got {w.shape}: stack them with `copies`.")
-        own = jnp.diagonal(w, axis1=0, axis2=2)  # [segments, n]: what each worker says of itself
+        own = jnp.diagonal(w, axis1=0, axis2=2)  # [segments, n]: each worker's copy of its own weights
         return jnp.broadcast_to(weighted_sum(own.T).T, (sources.shape[1], w.shape[1], sources.shape[1]))
 
     def merge_finite_trackers(tracker):

@@ -1,4 +1,8 @@
-"""The roles of a model's weights, and what optimizers ask of them: which leaves decay, and how each is a matrix."""
+"""Assigns each weight of a model a role, from which optimizers derive weight-decay masks and matrix axes.
+
+A role has a kind: "matrix" (a hidden layer), "head" (an output layer), "table" (an embedding), "elementwise" (such as a
+bias) or "unknown". The first three also have input and output axes.
+"""
 
 import fnmatch
 import typing
@@ -27,9 +31,9 @@ def weight_roles(
 ) -> dict[str, Role]:
     """Classify each weight (hidden matrix, head, embedding table, ...) by how `loss(params, *args)` uses it.
 
-    Nothing is computed, so shapes may stand for arrays. A weight that enters an operation which cannot be looked into,
-    such as a kernel, is "unknown", and a warning names it. Another names the heads that may be hidden layers, since a
-    nonlinear function and a matrix outside of `params` follow them.
+    The loss is only traced, so `jax.ShapeDtypeStruct`s may replace arrays. A weight that enters an opaque operation,
+    such as a custom kernel, is "unknown", and a warning names it. Another warning names the heads that may really be
+    hidden layers, because a nonlinearity and a matrix outside of `params` follow them.
 
     Args:
       loss: any function of the model and a batch.
@@ -54,7 +58,8 @@ def weight_roles(
     """
     program, positions = trace_loss(loss, params, args, axes)
     found = classify_weights(program, list(positions.values()))
-    if buffers := _find_buffers(params):  # they have roles, but are no layers to the parameters
+    # Buffers get roles too, but must not count as layers when the parameters are classified.
+    if buffers := _find_buffers(params):
         without_buffers = classify_weights(program, [i for name, i in positions.items() if name not in buffers])
         found = without_buffers._replace(roles=found.roles | without_buffers.roles)
     leaves = dict(zip(*flatten(params)[:2], strict=True))
@@ -86,9 +91,8 @@ def trace_loss(
     """Trace a loss, and return its jaxpr and, by name, the position of each parameter among its arguments."""
     names, _, _ = flatten(params)
     leaves, treedef = jax.tree.flatten((params, args))
-    array_indices = [
-        i for i, leaf in enumerate(leaves) if hasattr(leaf, "shape")
-    ]  # a module of Equinox holds functions too
+    # Trace only arrays: an Equinox module also has functions as leaves.
+    array_indices = [i for i, leaf in enumerate(leaves) if hasattr(leaf, "shape")]
 
     def flat_loss(*arrays: jax.Array) -> list[jax.Array]:
         traced = dict(zip(array_indices, arrays, strict=True))

@@ -1,11 +1,12 @@
 """Predicts the optimizer's update for `crossover_sgd(..., overlap=True)`.
 
-An overlapped exchange leaves before the update is known, so it carries a prediction of the update instead.
+An overlapped exchange starts before this step's update u is known, so it sends the parameters x plus a prediction:
 
     y = x + a u',   x <- x + u + (W y − y)
 
-u' is the previous update. If a u' were u, this would be the blocking order, W (x + u). Whatever a worker predicts, the
-workers' W y − y sum to zero, so their mean moves only by their updates.
+u' is the previous update, a is the prediction factor, and W is the mixing matrix. A perfect prediction, a u' = u, gives
+the same result as mixing after the update, W (x + u). The terms W y − y always sum to zero over the workers, so a wrong
+prediction does not move their mean.
 """
 
 from functools import partial
@@ -23,18 +24,18 @@ from crossover_jax.exchange.mixing import Mix
 from crossover_jax.exchange.packing import Leaves, select_sent_leaves
 from crossover_jax.exchange.rounds import Rounds
 
-# a is this multiple of the correlation between successive updates, so it vanishes for an optimizer without momentum.
-# It exceeds 1 because a worker keeps a share of what it sends, and momentum goes on moving it in the same direction.
+# The prediction factor is `LEAD` times the correlation between successive updates, so it vanishes without momentum.
+# `LEAD` exceeds 1 because a worker keeps a share of what it sends, and momentum keeps moving it in the same direction.
 LEAD = 1.2
 CORRELATION_DECAY = 0.9
-# Below this correlation, updates alternate in sign, and a falls with it, to −½ at the least. On a quadratic, that
-# doubles the largest learning rate at which plain SGD keeps the workers together, which then is AllReduce's.
+# Below this correlation, updates alternate in sign, and the prediction factor turns negative, down to −½. On a
+# quadratic loss, that doubles the largest stable learning rate of plain SGD, to that of AllReduce.
 ALTERNATING = -0.5
 
 
 class AheadState(NamedTuple):
     optimizer: PyTree
-    last_update: PyTree  # of the leaves that are sent; a prediction needs no more than bfloat16
+    last_update: PyTree  # only for the exchanged leaves, in bfloat16, which is precise enough for a prediction
     correlation: jax.Array  # shape=(), dtype=float32: a moving average of the cosine between successive updates
 
 

@@ -1,4 +1,4 @@
-"""Small random projections of gradients, by which an optimizer compares successive ones without a copy of the model."""
+"""Computes sketches, small random projections of gradients, to compare successive gradients without storing them."""
 
 import math
 
@@ -8,11 +8,11 @@ import numpy as np
 from jax.sharding import PartitionSpec as P
 
 SKETCH_SIZE = 4096  # the most values in the sketch of a leaf
-MAX_LENGTH = 64  # of one of its axes, which bounds the operations for each value of the leaf
+MAX_LENGTH = 64  # the longest axis of a sketch, which bounds the FLOPs per element of the leaf
 
 
 def sketch_shape(shape: tuple[int, ...]) -> tuple[int, ...]:
-    """Shorten the longest axes of a leaf until it has at most `SKETCH_SIZE` values.
+    """Return the shape of a leaf's sketch: its longest axes are shortened until it has at most `SKETCH_SIZE` values.
 
     >>> sketch_shape((3, 3, 256, 512)), sketch_shape((10,))
     ((3, 3, 21, 21), (10,))
@@ -24,16 +24,16 @@ def sketch_shape(shape: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def sketch_leaf(leaf: jax.Array) -> jax.Array:
-    """Fold each axis of a leaf onto a few buckets, with fixed random signs. That keeps inner products in expectation.
+    """Compress an array by a fixed random projection that preserves inner products in expectation.
 
-    Each fold is a contraction, so under any sharding, devices only add their partial sums. A strided sample would make
-    them exchange shards, and would miss the few rows of an embedding that have a gradient.
+    Each axis is shortened by a matmul, so under any sharding, devices only add their partial sums. A strided sample
+    would make them exchange shards, and would miss the few rows of an embedding that have a gradient.
     """
     dtype = jnp.complex64 if jnp.iscomplexobj(leaf) else jnp.float32
     sketch, shape = jnp.asarray(leaf, dtype), sketch_shape(jnp.shape(leaf))
     if not sketch.size:
         return jnp.zeros(shape, dtype)
-    for axis in np.argsort(sketch.shape, kind="stable")[::-1].tolist():  # the longest first, which leaves the least
+    for axis in np.argsort(sketch.shape, kind="stable")[::-1].tolist():  # longest first: it shrinks the most
         sketch = _fold_axis(sketch, axis, shape[axis])
     return sketch
 

@@ -1,4 +1,4 @@
-"""How a command and its flags are declared. Help screens, argparse's parsers and absl's flags are made from this."""
+"""Defines `Command` and `Flag`, from which help screens, argparse parsers and absl flags are generated."""
 
 import os
 from collections.abc import Callable
@@ -9,7 +9,7 @@ class Flag(NamedTuple):
     """One argument of a command."""
 
     name: str  # "--plain_text", or without dashes a positional argument
-    metavar: str  # stands for the value in the help; empty for a switch
+    metavar: str  # the value's placeholder in the help; empty for a boolean flag
     help: str
     type: Callable[[str], Any] = str  # `bool` makes a switch, `list` a list with commas
     default: Any = None
@@ -18,8 +18,8 @@ class Flag(NamedTuple):
     required: bool = False
     is_rare: bool = False  # --help only names it, --helpfull explains it
     is_repeated: bool = False  # its value is the list of all that were given, or None
-    keys: tuple[str, ...] = ()  # of a plain flag: the config key that it sets, or its names in a `group`
-    group: str = ""  # "optimizer" or "algorithm": the key is an option of the one that the run uses
+    keys: tuple[str, ...] = ()  # for a shorthand such as --lr: the config key that it sets, or its names in a `group`
+    group: str = ""  # "optimizer" or "algorithm" if the key is an option of the run's optimizer or algorithm
 
     @property
     def is_positional(self) -> bool:

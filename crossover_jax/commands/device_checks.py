@@ -1,6 +1,8 @@
 """Check, on your own devices, whether exchanges are correct and how long they take.
 
-Each kind of exchange is compared with numpy, and with `plan` for a link that is measured by messages of two sizes.
+An exchange is one step's gossip or all-reduce. `examine` measures the link between workers, and then compares each kind
+of exchange with numpy's result and with the time that `plan` predicts. It returns a report, which the functions from
+`findings` on turn into text.
 """
 
 import re
@@ -27,10 +29,11 @@ from crossover_jax.exchange.mixing import Mix, average, gossip, is_channels, mak
 from crossover_jax.topology import Pool
 from crossover_jax.workers.step import per_worker
 
-Report = dict[str, Any]  # plain data
+Report = dict[str, Any]  # JSON-serializable
+# The HLO operations that are counted in a compiled exchange. The first three are forms of a permute.
 COUNTED = ("collective-permute", "collective-permute-start", "send", "conditional", "all-gather", "all-reduce")
 LEAST_MEGABYTES = 0.5
-LONGEST_MESSAGE = 0.1  # seconds; `examine` sends over a hundred
+LONGEST_MESSAGE = 0.1  # in seconds; short, because `examine` sends over a hundred messages
 
 
 class Kind(NamedTuple):
@@ -55,7 +58,7 @@ class Kind(NamedTuple):
         return None
 
     def planned(self, elements: int, link: plan.Link, n: int) -> float:
-        """Predict the seconds of this exchange for a model of so many elements."""
+        """Predict the seconds that this exchange takes among `n` workers, for a model with `elements` parameters."""
         size = elements * plan.BYTES[self.wire] * (self.pool.num_peers if self.pool else 1)
         return plan.gossip_seconds(size, link) if self.pool else plan.allreduce_seconds(size, n, link)
 
@@ -67,7 +70,7 @@ class Kind(NamedTuple):
     def expected(self, x: np.ndarray, step: int, devices: int) -> np.ndarray:
         """Compute in numpy what this exchange should make of `x`, `[workers, elements]`.
 
-        Each device of a worker cuts its own part.
+        Each of a worker's `devices` splits its own shard into segments.
         """
         if not self.pool:
             return np.broadcast_to(x.mean(0), x.shape)
@@ -110,7 +113,7 @@ class Trial(NamedTuple):
     """Compiles, checks and times exchanges on a mesh. All processes must run the same ones in the same order."""
 
     mesh: Mesh
-    turns: int
+    turns: int  # repetitions of each timing
 
     @property
     def num_workers(self) -> int:
@@ -140,11 +143,13 @@ class Trial(NamedTuple):
 
     def link(self, megabytes: float, num_hosts: int) -> plan.Link:
         """Measure the bandwidth and latency between workers by timing a small and a large message."""
-        shift = max(1, self.num_workers // num_hosts) % self.num_workers or 1  # a host away, where there are several
+        # Send to a worker on the next host, if there are several hosts.
+        shift = max(1, self.num_workers // num_hosts) % self.num_workers or 1
         kind = Kind(
             "permute", Pool.from_peers((np.arange(self.num_workers)[None, None] - shift) % self.num_workers, 0.5)
         )
-        sizes = np.cumsum([self.size(kind, size) for size in (megabytes / 64, megabytes)]).tolist()  # never equal
+        # The cumulative sum makes the two sizes differ even after rounding.
+        sizes = np.cumsum([self.size(kind, size) for size in (megabytes / 64, megabytes)]).tolist()
         small, large = (self.time_call(*self.compile_step(kind.mix(), (size,))) for size in sizes)
         rate = 4 * (sizes[1] - sizes[0]) / max(large - small, 1e-9)
         return plan.Link(rate, max(0.0, small - 4 * sizes[0] / rate))
@@ -163,7 +168,7 @@ class Trial(NamedTuple):
         text = run.as_text() or ""
         return {
             "name": kind.name,
-            "error": off.max().item(),  # NaN is the largest
+            "error": off.max().item(),  # NaN if any error is NaN
             "worker": off.argmax().item(),
             "allowed": kind.allowed,
             "seconds": self.time_call(run, state),
@@ -189,7 +194,8 @@ def examine(
     """Check and time each kind of exchange on a mesh, and report the results with its layout and link.
 
     The larger messages have `megabytes` MB.
-    `begin_stage` is told what comes next. All processes must call it alike. Raises `ValueError` for only one worker.
+    `begin_stage` is called with the name of each stage. All processes must call `examine` with the same arguments.
+    Raises `ValueError` for only one worker.
 
     >>> report = examine(jax.make_mesh((2,), ("worker",)), megabytes=0.1, turns=1)
     >>> max(found["error"] for found in report["exchanges"]) < 0.02
@@ -255,7 +261,7 @@ def advice(report: Report) -> Iterator[str]:
     hosts, workers, exchanges = report["hosts"], report["workers"], report["exchanges"]
     if len(hosts) > len(set(hosts)) == 1:
         yield f"all {len(hosts)} processes are on {hosts[0]}, and no link is between them: start some on another host"
-    tpu = report["platform"] == "tpu"  # a worker should not leave its slice, elsewhere its host
+    tpu = report["platform"] == "tpu"  # links are fast inside a TPU slice, and otherwise inside a host
     homes = [{slice_ if tpu else hosts[process] for _, process, slice_ in worker} for worker in workers]
     if split := [i for i, own in enumerate(homes) if len(own) > 1]:
         yield f"workers {split} span slow links, which carry their gradients too: pass more `--workers`"

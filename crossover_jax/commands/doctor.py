@@ -1,4 +1,8 @@
-"""`doctor`: checks that training works on these devices, and whether communication overlaps with compute."""
+"""`doctor`: checks that training works on these devices, and whether communication overlaps with compute.
+
+`run` starts JAX and builds the mesh, and `examine` lists the checks. Each check returns an `Outcome`, which `Checkup`
+adds to the report.
+"""
 
 import argparse
 import collections
@@ -37,9 +41,9 @@ from crossover_jax.workers.mesh import make_mesh
 NUM_SIMULATED = 4  # workers on a single device
 MEGABYTES, MEGABYTES_WITHOUT_LINK = 32.0, 1.0
 LONGEST_TIMEOUT = 86_400
-SAME_VERSIONS = ("crossover_jax", "jax", "jaxlib", "optax")
+SAME_VERSIONS = ("crossover_jax", "jax", "jaxlib", "optax")  # packages that must match on all processes
 
-ResumeCheck = Callable[[str], Outcome]  # the trainer's, which gets an empty folder
+ResumeCheck = Callable[[str], Outcome]  # supplied by the trainer; its argument is an empty folder
 
 
 def run(args: argparse.Namespace, check_resume: ResumeCheck) -> int:
@@ -61,9 +65,10 @@ def run(args: argparse.Namespace, check_resume: ResumeCheck) -> int:
 def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume: ResumeCheck) -> None:
     """Run the checks of communication, step times, training and checkpoints on a mesh.
 
-    The decoder trains with a worker on each device, which the CPU can simulate.
+    The training checks use one worker per device, because the CPU can simulate that layout as a reference.
     """
-    jax.config.update("jax_enable_compilation_cache", False)  # with several CPU devices or hosts, a hit can hang
+    # With several CPU devices or hosts, a program from the compilation cache can hang.
+    jax.config.update("jax_enable_compilation_cache", False)
     report, devices = checkup.report, list(mesh.devices.flat)
     workers = make_mesh(len(devices), devices=devices) if len(devices) > 1 else NUM_SIMULATED
     sharded_workers = mesh if len(devices) > 1 else NUM_SIMULATED
@@ -125,6 +130,7 @@ def _is_distributed(args: argparse.Namespace) -> bool:
 
 
 def _check_flags(args: argparse.Namespace) -> None:
+    """Raise `ValueError` for flags of `doctor` that are out of range or do not fit together."""
     require("megabytes", args.megabytes, args.megabytes is None or 0 < args.megabytes < float("inf"), "be positive")
     require("timeout", args.timeout, 0 < args.timeout <= LONGEST_TIMEOUT, "be positive, and at most a day")
     require("devices", args.devices, args.devices is None or args.devices > 0, "be positive")
@@ -146,23 +152,26 @@ def _start_jax(args: argparse.Namespace, checkup: Checkup) -> Outcome:
         jax.config.update("jax_num_cpu_devices", args.devices)
     if _is_distributed(args):
         checkup.begin_stage("joining the other processes")
-        jax.config.update("jax_cpu_collectives_implementation", "gloo")  # of CPU devices; others have their own
-        later = int(args.timeout) + 2 * GRACE_SECONDS  # JAX's own time-outs abort the process without our table
+        jax.config.update("jax_cpu_collectives_implementation", "gloo")  # affects only CPU devices
+        # Our time-out must fire first, because JAX's would abort the process without a report.
+        later = int(args.timeout) + 2 * GRACE_SECONDS
         is_all_given = None not in (args.coordinator, args.processes, args.process)
         jax.distributed.initialize(
             args.coordinator,
             args.processes,
             args.process,
-            cluster_detection_method="deactivate" if is_all_given else None,  # Slurm's gives a process only one GPU
+            # JAX's detection of Slurm would give each process only one GPU.
+            cluster_detection_method="deactivate" if is_all_given else None,
             initialization_timeout=later,
             heartbeat_timeout_seconds=2 * later,
         )
     checkup.begin_stage("starting JAX")
-    checkup.process, checkup.has_peers = jax.process_index(), jax.process_count() > 1  # also on a slice of TPUs
+    # Ask JAX, since a TPU slice may have several processes without any flag.
+    checkup.process, checkup.has_peers = jax.process_index(), jax.process_count() > 1
     report["platform"] = jax.default_backend()
     report["versions"] |= machine.runtime()
     if checkup.has_peers and report["platform"] == "cpu":
-        # With jaxlib 0.12.1, collectives meet only if their programs were traced from the same files and lines.
+        # With jaxlib 0.12.1, the processes' collectives match only if their programs have the same source locations.
         jax.config.update("jax_traceback_in_locations_limit", 0)
     checkup.begin_stage("the first message")
     report["hosts"] = hosts.from_each_process(socket.gethostname())
@@ -175,7 +184,7 @@ def _start_jax(args: argparse.Namespace, checkup: Checkup) -> Outcome:
 
 
 def choose_num_workers(devices: Sequence[jax.Device], host_names: Sequence[str]) -> int:
-    """Choose a worker per TPU slice or host, or on one host as many sharded workers as fit.
+    """Choose the default number of workers: one per TPU slice or host, or on one host as many sharded ones as fit.
 
     `host_names` has the name of each process's host.
     """
@@ -211,6 +220,6 @@ def _resume(check_resume: ResumeCheck, workdir: str | None, is_one_machine: bool
     if workdir is None and not is_one_machine:
         return Outcome("skipped", "needs `--workdir`, a folder that all hosts mount")
     with tempfile.TemporaryDirectory(prefix="doctor-", dir=workdir, ignore_cleanup_errors=True) as own:
-        outcome = check_resume(hosts.from_each_process(own)[0])
-        hosts.from_each_process(None)  # the folder stays until all have closed their files
+        outcome = check_resume(hosts.from_each_process(own)[0])  # all processes use the folder of process 0
+        hosts.from_each_process(None)  # a barrier: keep the folder until all processes have closed their files
     return outcome

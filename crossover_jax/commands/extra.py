@@ -6,7 +6,7 @@ import importlib.util
 import re
 import sys
 
-# Packages of the extra that nothing in the core brings along.
+# The extra's packages that the core library's dependencies do not install.
 PACKAGES = (
     "flax",
     "grain",
@@ -18,16 +18,16 @@ PACKAGES = (
     "tqdm",
     "yaml",
 )
-JAX_BOUND = (0, 12, 2)  # as in pyproject.toml
-LAST_FLAX_WITH_BOUND = (0, 12, 12)
+JAX_BOUND = (0, 12, 2)  # the first JAX version that the extra excludes, as in pyproject.toml
+LAST_FLAX_WITH_BOUND = (0, 12, 12)  # Flax up to this version cannot be imported with such a JAX
 
 
 def missing_trainer(feature: str) -> str | None:
     """Return an error message if the trainer lacks a package or cannot run on this system or JAX, else None.
 
-    Packages are looked for, not imported: one that is there but broken shows its own traceback later.
+    Packages are located, not imported. One that is installed but broken shows its own traceback later.
     """
-    if importlib.util.find_spec("fcntl") is None:  # by which runs and caches are locked
+    if importlib.util.find_spec("fcntl") is None:  # needed to lock runs and caches
         return f"`{feature}` needs Linux, macOS or WSL, got {sys.platform}: on Windows, run it inside WSL."
     missing = [name for name in PACKAGES if importlib.util.find_spec(name) is None]
     if not missing:

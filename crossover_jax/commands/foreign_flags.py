@@ -1,6 +1,6 @@
-"""What to write instead of the flags of other trainers: torchvision, timm, SGP and Hugging Face.
+"""Suggests our equivalents for the flags of other trainers: torchvision, timm, SGP and Hugging Face.
 
-They are not accepted as aliases, because many count in other units.
+Those flags are not accepted as aliases, because many of them use other units.
 """
 
 import difflib
@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS, format_flag
 
+# Our config key -> other trainers' names for it, separated by spaces.
 _NAMES_BY_KEY = {
     "schedule.learning_rate": "lr learning_rate base_lr max_lr peak_lr",
     "schedule.warmup": "warmup_steps warmup_ratio warmup_epochs lr_warmup_epochs num_warmup_steps",
@@ -37,6 +38,7 @@ _NAMES_BY_KEY = {
     "dataset.sequence": "seq_len max_length max_seq_length block_size",
     "dataset.num_threads": "j num_dataloader_workers dataloader_num_workers preprocessing_num_workers",
 }
+# Our config key -> a note on its meaning, which is appended to the suggestion.
 _REMARKS = {
     "schedule.warmup": ", a fraction of all steps",
     "schedule.cosine.end": ", a fraction of --lr",
@@ -44,6 +46,7 @@ _REMARKS = {
     "batch_size": ", of all workers together",
     "eval_every": ", in epochs",
 }
+# A complete suggestion -> the other trainers' flags that get it.
 _NAMES_BY_ADVICE = {
     "--workdir": "output_dir output out_dir checkpoint_dir save_dir log_dir logdir",
     "--workdir=DIR with the run's other flags: a run in DIR is resumed": "resume resume_from_checkpoint start_epoch",

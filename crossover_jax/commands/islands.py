@@ -1,4 +1,7 @@
-"""`islands` and `islands keys`: one view of all islands of a run, and their keys."""
+"""Runs the commands `islands`, which shows the status of a run's islands, and `islands keys`, which makes TLS keys.
+
+An island is a separate training job that exchanges weights with others. The roster says where to reach them.
+"""
 
 import argparse
 import json

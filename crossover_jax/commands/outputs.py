@@ -1,4 +1,4 @@
-"""Checks the paths of the files that commands write."""
+"""Prepares the output files of commands, and keeps other output away from stdout."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""Reads a command line as its command declares it."""
+"""Parses a command's arguments (`words`) with argparse, according to its `Command` declaration."""
 
 import argparse
 import itertools
@@ -32,7 +32,7 @@ def parse(command: Command, words: Sequence[str], fail: Callable[[str], NoReturn
 def _advise_on_flag(command: Command, word: str) -> str:
     """Return what to write instead of an unknown flag, if the command takes the flags of `train`."""
     name = word.partition("=")[0].lstrip("-").replace("-", "_")
-    if any(flag.keys for flag in command.flags):
+    if any(flag.keys for flag in command.flags):  # the command has flags that set config keys, such as --lr
         return advise_on_foreign_name(name)
     if any(flag.name == "train_flags" for flag in command.flags):
         return "; flags of `train` go behind --"
@@ -40,7 +40,7 @@ def _advise_on_flag(command: Command, word: str) -> str:
 
 
 def exit_after_help(command: Command, words: Sequence[str]) -> None:
-    """If the words ask for help, print it and end the process."""
+    """Print the command's help and exit, if the arguments include a help flag."""
     own = set(_before_separator(words))
     if own & {"-h", "-help", "--help", "--helpshort", "--helpfull"}:
         print(screen(command, is_full="--helpfull" in own))

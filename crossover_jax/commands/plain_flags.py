@@ -1,8 +1,11 @@
-"""The table of plain flags, such as `--lr`, which stand for config keys on every command that takes a config."""
+"""Declares the plain flags: shorthands for config keys, such as `--lr` for `--config.schedule.learning_rate`.
+
+Every command that takes a config accepts them.
+"""
 
 from crossover_jax.commands.declaration import Flag, path
 
-# The defaults are those of the default config, and serve only the help.
+# The defaults here are only shown in the help. They repeat the values of the default config.
 _TABLE = (
     Flag(
         "--algorithm",

@@ -48,10 +48,10 @@ def run(args: argparse.Namespace) -> str:
     _check_flags(args)
     workload = _make_workload(args)
     sections = []
-    if args.compute_ms:  # else there is nothing to compare an exchange with
+    if args.compute_ms:  # the advice compares communication with compute, so it needs a compute time
         sections.append(_format_advice(workload, args, from_scratch=False))
         from_scratch = _recommend(workload, args, from_scratch=True)
-        if from_scratch.take != _recommend(workload, args, from_scratch=False).take:
+        if from_scratch.take != _recommend(workload, args, from_scratch=False).take:  # `take` is the advised code
             optimizer = "Muon" if from_scratch.is_diloco else "AdamW or Muon"
             text = _format_advice(workload, args, from_scratch=True)
             sections.append(f"To train from scratch, with {optimizer} as `opt`:\n{text}")
@@ -62,6 +62,7 @@ def run(args: argparse.Namespace) -> str:
 
 
 def _check_flags(args: argparse.Namespace) -> None:
+    """Raise `ValueError` for flags of `plan` that are out of range or do not fit together."""
     require("chips", args.chips, args.chips is not None or args.ici_gbps is None, "be given with `--ici-gbps`")
     for name in ("params", "workers", "dcn_gbps", "chips", "tokens", "micro_batches", "steps", "evaluations"):
         value = getattr(args, name)
@@ -180,6 +181,7 @@ def _format_seconds(seconds: float) -> str:
 def _format_bandwidth_range(pays: tuple[float, float] | None) -> str:
     if pays is None:
         return "at no rate"
+    # A bound at an end of the searched bandwidths means that the range is open on that side.
     low, high = (None if rate in plan.RATES[[0, -1]] else f"{8 * rate / 1e9:.3g} Gbit/s" for rate in pays)
     if low and high:
         return f"on links from {low} to {high}"

@@ -1,4 +1,4 @@
-"""The help screens."""
+"""Formats the `--help` text of the program and of each command."""
 
 import textwrap
 from collections.abc import Iterable, Sequence

@@ -1,4 +1,4 @@
-"""The command `sweep`."""
+"""Declares the flags and help of the command `sweep`."""
 
 from crossover_jax.commands import training
 from crossover_jax.commands.declaration import Command, Flag, path, switch

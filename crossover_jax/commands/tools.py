@@ -1,4 +1,7 @@
-"""Declares the commands without a config whose code is imported only when they run."""
+"""Declares the flags and help of `launch`, `eval`, `export`, `doctor` and other commands that take no config.
+
+Their implementations are elsewhere, and are imported only when they run.
+"""
 
 from collections.abc import Sequence
 
@@ -36,7 +39,7 @@ LAUNCH = Command(
 
 
 def has_command(words: Sequence[str]) -> bool:
-    """Return whether a command follows `--` in the words of `launch`, and not the trainer's flags.
+    """Return whether the arguments of `launch` have a program to run after `--`, instead of the trainer's flags.
 
     >>> has_command(["--islands=2", "--", "python", "train.py"]), has_command(["--", "--config", "lm"])
     (True, False)

@@ -1,10 +1,10 @@
-"""The commands that take a config: `train`, `island` and `preflight`. The trainer makes absl's flags of these."""
+"""Declares the commands `train`, `island` and `preflight`. The trainer generates its absl flags from them."""
 
 from crossover_jax.commands import sites
 from crossover_jax.commands.declaration import Command, Flag, path, switch
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS, list_plain_flags
 
-# The parser of configs and absl define these; they stand here for the help.
+# The config parser and absl define these three flags. They are declared here only for the help.
 CONFIG = Flag("--config", "NAME|FILE", "a shipped config (lm, imagenet, ...) or a .py, .yaml, .toml or .json")
 CONFIG_KEY = Flag("--config.KEY", "VALUE", "set any key of the config, as in --config.crossover.wire=int8")
 VERBOSITY = Flag("--verbosity", "N", "1 adds the traceback to an error, and what libraries log", is_rare=True)

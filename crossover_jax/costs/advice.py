@@ -5,30 +5,31 @@ from typing import NamedTuple
 from crossover_jax.costs.transfers import ALL_BYTES, BYTES, INT2_BYTES
 from crossover_jax.topology.dense import needs_all_pairs
 
-TRAINER_OVERLAPS = "  # overlapped by the trainer"  # in a loop of your own, `allreduce_sgd` blocks
+# Appended to the recommended code, because `allreduce_sgd` does not overlap in a user's own loop.
+TRAINER_OVERLAPS = "  # overlapped by the trainer"
 
 
 class _AdviceFields(NamedTuple):
-    take: str  # the code to write
-    gossiping: int  # how many workers gossip; 1: none, all average their gradients
-    members: int  # of each gossiping worker
-    wire: str
-    step: float  # seconds
+    take: str  # the Python expression that builds the algorithm
+    gossiping: int  # the number of workers that gossip; 1 means AllReduce
+    members: int  # the workers that average their gradients within each gossiping group
+    wire: str  # the number format of messages
+    step: float  # the predicted step time in seconds
     reason: str
 
 
 class Advice(_AdviceFields):
     """A recommended algorithm, with its predicted step time and the reason.
 
-    Programs unpack it into its six fields, so the settings of the exchange are attributes.
+    Users unpack this tuple into six fields, so further settings are attributes and not fields.
     """
 
     rounds: int  # exchanges per step
-    stream: int  # each step sends one of so many parts of the model
+    stream: int  # each step sends 1/stream of the model
     every: int | None  # inner steps per outer step; None without outer steps
     overlaps: bool  # whether messages travel during the gradient, not after the update
     is_diloco: bool  # whether outer steps take the mean of all workers, and do not gossip
-    peers: int  # that get each segment at once
+    peers: int  # the number of workers that get each segment at once
     ahead: bool  # whether messages carry a prediction of the update
 
     @classmethod
@@ -54,7 +55,7 @@ class Advice(_AdviceFields):
         'mix_after(opt, crossover(8, wire="int4", stream=4))'
         """
         mix = _mix_code(gossiping, wire, rounds, stream, all_pairs=overlaps and needs_all_pairs(gossiping))
-        if gossiping == 1:
+        if gossiping == 1:  # AllReduce
             take = "allreduce_sgd(opt)" if wire == "float32" else f'allreduce_sgd(opt, wire="{wire}")'
             if overlaps:
                 take += TRAINER_OVERLAPS
@@ -90,8 +91,9 @@ def _mix_code(workers: int, wire: str, rounds: int, parts: int, *, all_pairs: bo
 def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evaluations: int) -> dict[str, float]:
     """Predict the bytes that a worker sends in a whole training run, by purpose.
 
-    The last of the `evaluations` takes an exact mean. On a narrow wire the others take it from differences in int8.
-    AllReduce needs none, and `diloco` only the last, if it streams or the run ends between two outer steps.
+    Each evaluation averages the workers' models. The last one does so in float32. If gossip is quantized, the earlier
+    ones send int8 deltas. AllReduce needs no such average. `diloco` needs only the last, and only if it streams or the
+    run ends between two outer steps.
 
     >>> sent_in_a_run(100, 4, Advice.of(4, "float32", step=1.0, reason=""), steps=10, evaluations=3)
     {'exchange': 4000.0, 'evaluations': 1200.0, 'last mean': 600.0}
@@ -104,7 +106,7 @@ def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evalu
         if advice.stream > 1:
             num_means = steps / advice.stream
         return {"exchange": num_means * ring * INT2_BYTES, "evaluations": 0.0, "last mean": last_mean}
-    if advice.gossiping == 1:
+    if advice.gossiping == 1:  # AllReduce
         return {"exchange": steps * ring * BYTES[advice.wire], "evaluations": 0.0, "last mean": 0.0}
     models = advice.rounds * advice.peers / advice.stream
     exchange = steps // (advice.every or 1) * models * ALL_BYTES[advice.wire] * params

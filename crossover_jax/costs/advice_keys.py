@@ -1,4 +1,4 @@
-"""Translates an advice into the trainer's config keys: those that `plan` prints, and that `--link` sets."""
+"""Translates a recommended algorithm into the trainer's config keys, which `plan` prints and `--link` sets."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ from crossover_jax.costs.plan import Advice, default_peers
 
 def name_algorithm(advice: Advice) -> str:
     """Return the trainer's name for the advised algorithm."""
-    if advice.gossiping == 1:
+    if advice.gossiping == 1:  # no gossip: all workers form one group
         return "allreduce"
     if advice.is_diloco:
         return "diloco"
@@ -37,12 +37,13 @@ def translate_advice(advice: Advice, algorithm: str) -> dict[str, Any]:
         own = {"every": advice.every, "stream": advice.stream > 1}
     elif algorithm == "outer" and advice.every is not None:
         own = {"every": advice.every, "wire": wire}
-    elif algorithm == "crossover":  # also at their defaults, since shipped configs have other values
+    elif algorithm == "crossover":  # set default values too, since the shipped configs override them
         own = {"wire": wire, "rounds": advice.rounds, "stream": advice.stream, "during": advice.overlaps}
         if advice.ahead:
             own |= {"peers": advice.peers, "ahead": True}
     keys = {f"{algorithm}.{key}": value for key, value in own.items()}
-    # int4 is too coarse for whole weights, and beside so small an exchange exact evaluations would send most.
+    # Send weight deltas: int4 is too coarse for whole weights, and exact averages for evaluation would dominate the
+    # traffic of so small an exchange.
     if (advice.stream > 1 or advice.every is not None) and not advice.is_diloco:
         keys["differences"] = True
     return keys

@@ -1,4 +1,8 @@
-"""Fits the latency and the effective bandwidth of a network to measured step times."""
+"""Fits the latency and the effective bandwidth of a network to measured step times.
+
+Each measurement is a row of a CSV file. An exchange is modelled to take `latency × sequential messages + slowdown ×
+payload / nominal bandwidth` seconds.
+"""
 
 import csv
 import os
@@ -18,7 +22,7 @@ class Fit(NamedTuple):
     """The fitted latency and slowdown, which all hosts' links share."""
 
     latency: float  # seconds that a message waits
-    slowdown: float  # of a transfer at the nominal rate
+    slowdown: float  # the actual transfer time divided by that at the nominal bandwidth
 
     def predict(self, rows: Sequence[Row]) -> np.ndarray:
         """Predict the step time of each measurement, in seconds."""
@@ -29,9 +33,8 @@ class Fit(NamedTuple):
     def errors(self, rows: Sequence[Row]) -> tuple[float, float]:
         """Return the median relative errors of the predicted step times and exchange times.
 
-        Steps that send nothing are left out.
-
-        An exchange that comes after the gradient takes the step's time minus its given compute.
+        Steps that send nothing are left out. Exchange times are known only for blocking exchanges, as the step time
+        minus the compute time.
         """
         predicted, measured, compute = self.predict(rows), _column(rows, "step_s"), _column(rows, "compute_s")
         sends = _column(rows, "payload_bytes") > 0
@@ -43,14 +46,14 @@ class Fit(NamedTuple):
 def fit(rows: Sequence[Row]) -> Fit:
     """Fit the links' latency and slowdown to measured step times.
 
-    Least squares of relative errors, over the steps whose exchange comes after the gradient: beside the gradient, its
-    time does not show. Neither value is below 0. Raises `ValueError` if the measurements do not tell the two apart:
-    they need exchanges of several sizes or link rates.
+    This is a non-negative least-squares fit of relative errors. It uses only blocking exchanges, because compute hides
+    the time of overlapped ones. Raises `ValueError` if the measurements cannot separate latency from bandwidth, which
+    takes several message sizes or link rates.
     """
     cost, measured = _make_cost_matrix(rows), _column(rows, "step_s")
     used = ~_is_overlapped(rows) & (cost[:, 1] > 0)
     relative = cost[used] / measured[used][:, None]
-    # One column counts messages, the other seconds. Without a common scale the rank would see the larger one only.
+    # One column counts messages and the other seconds. Normalize them, or the rank test would ignore the smaller one.
     if np.linalg.matrix_rank(relative / relative.max(0, initial=1e-300)) < 2:
         raise ValueError(
             "the measurements must have exchanges after the gradient, of several sizes or rates, to tell latency from "
@@ -134,6 +137,6 @@ def _median_error(predicted: np.ndarray, measured: np.ndarray) -> float:
 def _solve_not_negative(a: np.ndarray, b: np.ndarray) -> np.ndarray:
     """Solve a x = b for two non-negative unknowns by least squares."""
     both, *_ = np.linalg.lstsq(a, b, rcond=None)
-    # With two unknowns the constraint leaves three cases: neither is 0, or one of them.
+    # Either the unconstrained solution is non-negative, or one of the two unknowns is 0.
     alone = [np.where(np.arange(2) == i, max(0.0, a[:, i] @ b / (a[:, i] @ a[:, i])), 0.0) for i in (0, 1)]
     return both if (both >= 0).all() else min(alone, key=lambda x: float(np.sum((a @ x - b) ** 2)))

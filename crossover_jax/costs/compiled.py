@@ -1,7 +1,10 @@
 """Reads a program's collectives and their bytes from its compiled HLO (`compiled.as_text()`).
 
-Only this text shows the collectives that the partitioner inserts for sharding inside a worker, the order in which
-everything runs, and what became of messages between slices. `traced` reads what a program asks for.
+Only the HLO shows the collectives that the partitioner inserts for sharding inside a worker, the execution order, and
+how messages between TPU slices are lowered. The module `traced` counts collectives in the jaxpr instead.
+
+The main function is `traffic`. It expands each collective into messages (source, target, bytes), and sums them by link:
+ICI inside a TPU slice or a host, and DCN between them. The functions below it parse XLA's notations.
 """
 
 import collections
@@ -50,7 +53,7 @@ _RING = {  # bytes that each of g members sends, in units of the operation's res
     "reduce-scatter": lambda g: g - 1,
     "all-to-all": lambda g: (g - 1) / g,
 }
-_SENT = {  # the same between slices, in units of the operand, which their text shows
+_SENT = {  # likewise for collectives between TPU slices, but in units of the operand, since their HLO shows that
     "ALL_REDUCE": lambda g: 2 * (g - 1) / g,
     "ALL_GATHER": lambda g: g - 1,
     "REDUCE_SCATTER": lambda g: (g - 1) / g,
@@ -113,7 +116,7 @@ def in_flight(text: str) -> int | None:
     >>> in_flight("\\n".join(["ENTRY", " s = (u8[1,8]{1,0}, u8[4,8]{1,0}) all-gather-start(x)", loop]))
     40
     """
-    buffers: dict[str, dict[str, int]] = {}  # by name, of each start that is not done yet
+    buffers: dict[str, dict[str, int]] = {}  # for each unfinished collective, the sizes of its buffers by name
     most_bytes = None
     for line in text[text.index("ENTRY") :].splitlines():
         if line.startswith("}"):
@@ -121,7 +124,8 @@ def in_flight(text: str) -> int | None:
         if not (match := _OPERATION.match(line)):
             continue
         name, result, operation, operands = match.groups()
-        size = sum(_count_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(result) if shape)  # skip contexts
+        # Scalars in the result are the context of an asynchronous operation, not buffers.
+        size = sum(_count_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(result) if shape)
         if operation == "while":
             alive = {key: size for own in buffers.values() for key, size in own.items()}
             most_bytes = max(most_bytes or 0, sum(alive.values()))
@@ -141,11 +145,11 @@ class Traffic(NamedTuple):
     """All collectives of one kind over the same mesh axes and links: their number, and the most that a chip sends."""
 
     operation: str
-    axes: tuple[str, ...]  # along which sender and receiver differ
+    axes: tuple[str, ...]  # the mesh axes along which sender and receiver differ
     link: str  # "DCN" between TPU slices, or between hosts of other devices; else "ICI"
     count: int
     bytes_per_chip: float
-    bytes_per_worker: float  # that leave the worker, of the worker that sends most
+    bytes_per_worker: float  # the most bytes that any worker sends to other workers
 
 
 def traffic(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> list[Traffic]:
@@ -171,14 +175,14 @@ def traffic(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> li
     names = np.array(mesh.axis_names)
     counts: collections.Counter = collections.Counter()
     sent: dict = collections.defaultdict(lambda: np.zeros(mesh.size))
-    left: dict = collections.defaultdict(lambda: np.zeros(mesh.size))  # of each worker, by its number
+    left: dict = collections.defaultdict(lambda: np.zeros(mesh.size))  # indexed by worker
     for operation, edges, times in _parse_messages(text, list(mesh.devices.flat)):
         if not edges:
             continue
         source, target, num_bytes = (np.array(column) for column in zip(*edges, strict=True))
         crosses = places.mesh[source] != places.mesh[target]
         crosses = np.column_stack([crosses, places.slice[source] != places.slice[target]])
-        # At 16,384 chips there are half a million messages: a loop over them takes seconds, one over kinds does not.
+        # Loop over kinds of links, not over messages: 16,384 chips send half a million, which would take seconds.
         kinds, kind_indices = np.unique(crosses, axis=0, return_inverse=True)
         for i, (*differs, over_dcn) in enumerate(kinds.tolist()):
             kind = (operation, tuple(names[differs].tolist()), "DCN" if over_dcn else "ICI")
@@ -245,7 +249,7 @@ def _parse_messages(text: str, devices: list[jax.Device]) -> Iterator[tuple[str,
 
 
 def _permuted_bytes(match: re.Match, sizes: list[int]) -> int:
-    """Return the bytes of a permute's message.
+    """Return the size in bytes of a collective-permute's message.
 
     The GPU compiler combines permutes, so it may be a tuple of arrays.
     """
@@ -316,7 +320,7 @@ def _count_line_runs(text: str) -> Iterator[tuple[str, int]]:
             bodies[name] = []
         bodies[name].append(line)
         name = "" if line.startswith("}") else name
-    # Loops nest, so a line runs as often as all loops around it together: ask the callers of its computation.
+    # Build the call graph. A line's run count is the product of the trip counts of all loops around it.
     callers = collections.defaultdict(list)
     for caller, lines in bodies.items():
         for line in lines:
@@ -339,7 +343,7 @@ def _count_line_runs(text: str) -> Iterator[tuple[str, int]]:
 def trip_count(line: str, bodies: dict[str, list[str]]) -> int:
     """Return the number of iterations of an HLO loop, or 1 if it is unknown.
 
-    It is what XLA notes, or else the bound with which the loop's condition compares a counter.
+    This is XLA's `known_trip_count`, or else the constant with which the loop's condition compares its counter.
     """
     if match := re.search(r'"known_trip_count":\{"n":"(\d+)"\}', line):
         return int(match[1])
@@ -383,7 +387,7 @@ def replica_groups(line: str, num_devices: int) -> list[list[int]]:
 def _groups_along_axes(match: re.Match) -> list[list[int]]:
     """Expand replica groups that are written as axes of a mesh into lists of devices.
 
-    "'x':(2)4" is a part of the axis x: the factor 4 that follows a factor 2.
+    "'x':(2)4" is a sub-axis: the middle axis if x is reshaped to (2, 4, -1).
     """
     sizes = {name: int(size) for name, size in re.findall(r"'([^']+)'=(\d+)", match["sizes"])}
     shape, order, ids = ([int(x) for x in re.findall(r"\d+", match[name] or "")] for name in ("shape", "order", "ids"))

@@ -1,4 +1,9 @@
-"""Measures from a step's compiled HLO how much compute overlaps with its messages between workers."""
+"""Measures from a step's compiled HLO how much compute overlaps with its messages between workers.
+
+`Program` parses the HLO, `Replay` walks through its schedule, and `overlap` summarizes the counts. A message is a
+collective between workers, as opposed to one inside a worker, such as FSDP's all-gather. It is in flight from its
+"-start" instruction to its "-done". It is dependent if its input needs the result of a matmul.
+"""
 
 import functools
 import re
@@ -20,13 +25,13 @@ class Overlap(NamedTuple):
     Compute is counted in matrix operations: matmuls, convolutions and fused attentions, each as often as it runs.
     """
 
-    share: float  # of the matrix operations, during which some message is in flight
+    share: float  # the fraction of matrix operations during which some message is in flight
     messages: int  # collectives between workers
-    dependent: int  # of these, those that need the result of a matrix operation, and so wait for the gradient
+    dependent: int  # messages that need the result of a matrix operation, and so wait for the gradient
     least_share: float  # the share of the message that overlaps least
-    byte_share: float = 0.0  # of the bytes between workers; a message in flight for half of the operations counts half
-    queued: int = 0  # messages for which the gradient waits, because it launches a collective behind them
-    own_permutes: int = 0  # that the model launches while a message is in flight
+    byte_share: float = 0.0  # the mean of the messages' shares, weighted by their bytes
+    queued: int = 0  # messages that block the gradient, because one of its collectives queues behind them
+    own_permutes: int = 0  # permutes inside a worker that start while a message is in flight
 
 
 class Instruction(NamedTuple):
@@ -43,11 +48,11 @@ def overlap(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> Ov
 
     Returns None if it has no matrix operation, or sends nothing between workers.
 
-    A schedule tells what may run at once, not how long it takes. XLA:CPU decides at run time, so its share is 0.
-    On GPUs, a collective starts only when all earlier ones have started, and messages run one after the other. So from
-    a worker's next own collective on, only the last message counts as in flight.
+    The schedule shows what may run concurrently, not how long it takes. XLA:CPU schedules at run time, so its share is
+    0. On GPUs, a collective starts only when all earlier ones have started, and messages run one after the other. So
+    once a collective inside the worker starts, only the latest message still counts as in flight.
 
-    An all-reduce of a part of the gradient counts whole, and not as dependent, if any matmul runs beside it.
+    The all-reduce of a gradient bucket counts as fully overlapped, and not as dependent, if any matmul runs during it.
 
     Args:
       text: `compiled.as_text()` of a step.
@@ -61,7 +66,7 @@ def overlap(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> Ov
     spans, sizes = replay.spans, replay.sizes
     if not total or not spans:
         return None
-    # A part of the gradient cannot leave before it is computed, so it counts whole if it travels beside the next part.
+    # A gradient bucket cannot be sent before it is computed. So overlap with later compute counts as full overlap.
     buckets = {name for name in replay.gradient_sums if spans[name]}
     shares = {name: 1.0 if name in buckets else span / total for name, span in spans.items()}
     return Overlap(
@@ -81,11 +86,12 @@ class Replay:
     def __init__(self, program: "Program", mesh: Mesh, axis: str | tuple[str, ...]):
         self._program, self._mesh, self._axis = program, mesh, axis
         self._has_launch_order = mesh.devices.flat[0].platform == "gpu"
-        self.in_flight: dict[str, bool] = {}  # in the order of their launches: whether each is a permute
+        self.in_flight: dict[str, bool] = {}  # message name -> whether it is a permute, in launch order
         self.spans: dict[str, int] = {}  # by message: the matmuls during which it is in flight
         self.sizes: dict[str, float] = {}  # by message: the bytes that leave a worker
         self.gradient_sums: list[str] = []  # the all-reduces that need the result of a matmul
-        self.matmuls_before_waits: list[int] = []
+        self.matmuls_before_waits: list[int] = []  # for each message that blocked compute, the matmuls done by then
+        # `matmuls` counts all matmuls so far, and `covered` those that ran while a message was in flight.
         self.matmuls = self.covered = self.dependent = self.own_permutes = 0
 
     def run(self, computation: str, runs: int = 1, has_dependent_arguments: bool = False) -> None:
@@ -121,7 +127,7 @@ class Replay:
             self.sizes[start.name] = runs * num_bytes
             if start.operation.endswith(("-start", "send")):
                 self.in_flight[start.name] = is_permute
-        elif self._has_launch_order and self.in_flight:
+        elif self._has_launch_order and self.in_flight:  # a collective inside the worker queues behind the messages
             self.own_permutes += is_permute
             *awaited, last = self.in_flight
             if is_permute and self.in_flight[last]:  # all permutes share a communicator, which runs one at a time

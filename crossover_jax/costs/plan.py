@@ -1,5 +1,9 @@
 """Recommends an algorithm and a wire format for a model, a step time and a link.
 
+Start at `recommend`. In all functions, `params` is the number of parameters, `compute` the seconds of a step without
+communication, and `inside` the seconds to average gradients inside a worker. `work` is `compute + inside`. A wire
+format is the number format of messages.
+
 As `crossover_jax.plan`, it also exports the predictions of `transfers` and `step_times`, on which the advice rests.
 """
 
@@ -76,13 +80,14 @@ __all__ = [
     "where_it_pays",
 ]
 
-DILOCO_EVERY = 20  # steps; the default of `diloco`, which won on validation text: experiments/studies/README.md
+DILOCO_EVERY = 20  # the default period of `diloco`, with the best validation loss: experiments/studies/README.md
 DILOCO_DELAY = 2  # steps after which a streamed mean arrives, by default
-DOUBLED = 2.0  # and a step may become so many times as long where sending less costs accuracy
-TIE = 1.01  # the streamed `diloco` needs less memory, so it may take so many times as long as the blocking one
-MANY = 32  # from so many workers on, one exchange per step costs accuracy: experiments/paper/README.md
+DOUBLED = 2.0  # the accepted slowdown of a step where sending less would cost accuracy
+TIE = 1.01  # the accepted slowdown of streamed `diloco` against blocking, since streaming needs less memory
+MANY = 32  # with this many workers or more, one exchange per step costs accuracy: experiments/paper/README.md
 MULTI_GOSSIP_ROUNDS = 3
-STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))  # no study sends a smaller part: docs/results.md
+# Pairs (wire, k) that send 1/k of the model per step. No study has tested a smaller part: docs/results.md.
+STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))
 
 
 def default_peers(num_workers: int) -> int:
@@ -102,7 +107,7 @@ class _Gossip(NamedTuple):
     wire: str
     rounds: int = 1
     stream: int = 1
-    max_slowdown: float = HIDDEN  # of a step; beyond it, the next choice is taken
+    max_slowdown: float = HIDDEN  # if step time / compute time exceeds this, the next candidate is tried
     peers: int = 1
     ahead: bool = False
 
@@ -115,7 +120,7 @@ def _list_gossip_choices(workers: int, *, overlap: bool, from_scratch: bool) -> 
 
     docs/algorithms.md has the thresholds.
     """
-    if overlap:  # of several rounds, only the first would hide
+    if overlap:  # use several peers at once, since only the first of several rounds would overlap
         most_accurate = _Gossip("int8", peers=default_peers(workers), ahead=True)
     else:
         most_accurate = _Gossip("int8", MULTI_GOSSIP_ROUNDS)
@@ -143,11 +148,13 @@ def recommend(
 ) -> Advice:
     """Recommend the most accurate algorithm whose communication adds at most 5 % to a step.
 
-    AllReduce comes first, in float32 and then in bfloat16. Else workers gossip, on as wide a wire as possible; from 32
-    workers on, with three peers in int8 before all others. If none of these fits, each step sends a part of the model
-    in int8, down to a quarter in int4, which may double the step. On still slower links all workers take outer steps,
-    so often that they double the step. Sending less saves no latency, so an earlier choice is taken instead if its
-    step is within 5 % both of that advice's and of a step with an empty message.
+    The first choice is AllReduce, in float32 and then in bfloat16. Next is gossip in the most precise format that fits;
+    from 32 workers on, three peers in int8 are tried first. Then each step sends only a part of the model in int8, down
+    to a quarter in int4, which may double the step time. On still slower links, workers take outer steps, with a period
+    at which communication takes as long as compute.
+
+    Sending less saves no latency. So an earlier choice wins if its step time is within 5 % both of the selected
+    choice's and of a step with an empty message.
 
     Pass `micro_batches` for a run of the trainer, which can overlap AllReduce with the last of them. That form then
     comes between blocking AllReduce and gossip. `advised` makes the algorithm of any other advice.
@@ -219,7 +226,7 @@ def _prefer_accuracy(advice: Advice, candidates: Sequence[Advice], work: float, 
     """Replace `advice` by a more accurate candidate if latency makes that nearly as fast."""
     waiting = gossip_seconds(0.0, link)
     with_empty_message = max(work, waiting) if overlap else work + waiting
-    # Within 5 % of the advice alone, a choice could add 10 % to a step by its bytes.
+    # The advice may itself add 5 % to a step. Comparing only with it would let a candidate's bytes add 10 %.
     longest = HIDDEN * min(advice.step, with_empty_message)
     return next((each for each in candidates if each == advice or each.step <= longest), advice)
 
@@ -254,11 +261,11 @@ def for_diloco(
 ) -> Advice:
     """Recommend how often DiLoCo should synchronize on this link, and whether it should stream.
 
-    It averages in int2 after 20 steps (10 from 32 workers on), or after so many more that a mean takes no longer than
-    they do.
+    The period is 20 steps, or 10 from 32 workers on. It is lengthened until the int2 average takes no longer than the
+    period's compute.
 
-    It streams unless that is slower: with `overlap`, as on GPUs and TPUs, if the latencies outlast a step, and without
-    it if they add 1 %. `every` and `stream` overrule these choices.
+    Streaming pays the latency at every step, and is chosen unless it is over 1 % slower than blocking. With `overlap`,
+    as on GPUs and TPUs, that happens only if the latencies outlast a step. `every` and `stream` override these choices.
 
     >>> link = Link(rate=1.25e6, latency=0.01)
     >>> [for_diloco(25.6e6, 8, 0.2, link, overlap=overlap).take for overlap in (False, True)]

@@ -8,11 +8,12 @@ from typing import Any
 
 import jax
 
-# Events are named after their operations, but on GPUs after their kernels. NCCL permutes and all-to-alls by SendRecv.
+# Events have the name of their HLO operation, or on GPUs of their kernel. NCCL's kernel for permutes and all-to-alls is
+# SendRecv.
 MESSAGE = re.compile(r"%?(ppermute|collective-permute|all[-_]to[-_]all|send|recv|nccl\w*SendRecv)")
 # Other collectives, such as FSDP's gathers or a barrier, count neither as gossip nor as compute.
 COLLECTIVE = re.compile(r"%?(all[-_]|psum|reduce[-_]scatter|nccl)")
-CONTROL_FLOW = re.compile(r"%?(while|conditional)\b")  # its event spans its whole body, with all waits in it
+CONTROL_FLOW = re.compile(r"%?(while|conditional)\b")  # ignored: such an event spans its body, including waits
 Span = tuple[float, float]  # start and end
 
 
@@ -30,7 +31,8 @@ def waiting_share(profile: Any) -> float | None:
     messages, compute = collections.defaultdict(list), collections.defaultdict(list)  # spans, by device
     for plane in profile.planes:
         events = [(line.name, event, dict(event.stats)) for line in plane.lines for event in line.events]
-        # On CPUs an operation may go on in other threads. Its end is then an event of its own, linked by a number.
+        # On CPUs, an operation may finish in another thread. Its end is then a separate event, whose consumer ID "_c"
+        # equals the operation's producer ID "_p".
         ends = {stats.get("_c"): event.end_ns for _, event, stats in events if event.name.startswith("end: ")}
         for line, event, stats in events:
             if "hlo_op" not in stats and line != "XLA Ops":

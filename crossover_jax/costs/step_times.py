@@ -1,5 +1,9 @@
 """Predicts the step time of each algorithm on a given link.
 
+A `Way` is the prediction for one algorithm. In all functions, `params` is the number of parameters, `compute` the
+seconds of a step without communication, and `inside` the seconds to average gradients inside a worker. `work` is
+`compute + inside`. "during" in an algorithm's name means that it communicates while the gradient is computed.
+
 A message counts as hidden behind compute only if our programs, compiled for GPUs, overlap it.
 """
 
@@ -20,14 +24,15 @@ from crossover_jax.costs.transfers import (
 )
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS
 
-BACKWARD = 2 / 3  # of a gradient's time, in which gradients of the last layers can already travel
+BACKWARD = 2 / 3  # the backward pass's fraction of the compute; only then can gradients already be sent
 IDEAL_ALLREDUCE = "allreduce, beside the backward pass"  # a lower bound for any trainer, which none reaches
 OVERLAPPED_ALLREDUCE = "allreduce, overlapped"  # the trainer's `allreduce.overlap`
-OVERLAPPING_SHARE = 0.9  # of its bytes, compiled for a decoder of 8B: the embedding and the first layer stay exposed
-ALLREDUCE_BUCKETS = 32  # it sends layer by layer, and each message pays the latency; that decoder has so many layers
-OVERLAP_PEERS = 3  # at once, in int8
-HIDDEN = 1.05  # an exchange counts as hidden if it makes a step at most so many times as long
-RATES = np.geomspace(1e3, 1e14, 2201)  # bytes per second
+# The fraction of AllReduce's bytes that overlap in a compiled 8B decoder: all but the embedding and the first layer.
+OVERLAPPING_SHARE = 0.9
+ALLREDUCE_BUCKETS = 32  # overlapped AllReduce pays the latency once per layer, and that decoder has 32
+OVERLAP_PEERS = 3  # the peers to which overlapped gossip sends int8 messages at once
+HIDDEN = 1.05  # an exchange counts as hidden if it slows a step down by at most this factor
+RATES = np.geomspace(1e3, 1e14, 2201)  # the bandwidths that searches try, in bytes per second
 
 
 class Way(NamedTuple):
@@ -43,8 +48,8 @@ class Way(NamedTuple):
 def _overlapped_gossip_step(work: float, transfer: float, workers: int, can_queue: bool = True) -> float:
     """Predict the seconds of a step whose gossip overlaps with its compute.
 
-    Too many workers for one all-to-all send permutes, which queue. Compute waits for all but the last of these, and
-    that one is too small a share to count.
+    With too many workers for one all-to-all, gossip uses permutes, which run one after another. Compute waits for all
+    but the last of them, so the overlap is negligible.
     """
     return work + transfer if can_queue and workers > MAX_ALL_PAIRS_WORKERS else max(work, transfer)
 
@@ -99,7 +104,7 @@ def ways(
         raise ValueError(f"`compute` must not be negative, got {compute:g}.")
     if micro_batches < 1:
         raise ValueError(f"`micro_batches` must be at least 1, got {micro_batches}.")
-    # Transfers beside the backward pass can start when it starts.
+    # Gradients can be sent only after the forward pass.
     forward = (1 - BACKWARD) * compute
     predictions, work = [], compute + inside
     for wire in ("float32", "bfloat16"):
@@ -164,7 +169,8 @@ def where_it_pays(
 ) -> tuple[float, float] | None:
     """Find the range of bandwidths in which overlapped gossip saves at least 5 % of AllReduce's step time.
 
-    Bandwidths are in bytes per second, and None means at none. An end of `RATES` stands for all bandwidths beyond it.
+    Returns `(lowest, highest)` in bytes per second, or None if gossip never saves that much. A bound at an end of
+    `RATES` means that the range is open on that side.
     Both send float32, and AllReduce takes the faster of its blocking and overlapped forms. With two workers both
     send the same, so neither pays off on slow links.
     """
@@ -175,7 +181,7 @@ def where_it_pays(
         by_name = {way.name: way.step for way in predictions if way.wire == "float32"}
         return by_name["crossover, during"] < 0.95 * min(by_name["allreduce"], by_name[OVERLAPPED_ALLREDUCE])
 
-    # Found by trying: steps are maxima of sums, and a formula would need a case for each order of their terms.
+    # Search a grid. Step times are maxima of sums, so a closed formula would need many cases.
     rates = [rate for rate in RATES.tolist() if saves(rate)]
     return (rates[0], rates[-1]) if rates else None
 
@@ -199,8 +205,8 @@ def slowest_link_for_diloco(
 class Groups(NamedTuple):
     """The predicted times of groups that average gradients among their members and gossip with other groups."""
 
-    gossiping: int
-    members: int
+    gossiping: int  # the number of groups
+    members: int  # workers per group
     averaging: float  # seconds, among members
     step: float  # seconds
 
@@ -210,7 +216,7 @@ def groups(
 ) -> list[Groups]:
     """Predict step times for groups of workers that average gradients inside and gossip with each other.
 
-    Both use the same links.
+    Averaging and gossip use the same links.
 
     One entry for each number of members that divides `workers`. Each member sends its part of the group's model, `each`
     bytes per parameter in each of the `rounds`; then the members gather the whole. Only the first round overlaps
@@ -218,7 +224,7 @@ def groups(
     """
     predictions = []
     for members in (m for m in range(workers // 2, 0, -1) if workers % m == 0):
-        averaging = allreduce_seconds(4 * params, members, link)  # 0 for one
+        averaging = allreduce_seconds(4 * params, members, link)  # 0 for a single member
         gathering = averaging / 2
         one_round = gossip_seconds(each * params / members, link)
         step = _overlapped_gossip_step(compute + inside, one_round, workers // members)

@@ -18,8 +18,9 @@ _FREE = ("axis_index", "pvary")  # primitives that name an axis but send nothing
 def wire_bytes(function: Callable[..., Any], *args: Any, axis: str = "worker", num_workers: int) -> float:
     """Count the bytes that one worker sends over `axis` in one call of `function`, averaged over the workers.
 
-    A permute counts its message for each pair that is not a fixed point, an all-reduce 2 (n − 1)/n times its operand,
-    as on a ring. A Python integer as `step` saves `gossip` a conditional. Unknown collectives: `ValueError`.
+    A permute counts its message once for each pair of different workers. An all-reduce counts 2 (n − 1)/n times its
+    operand, as on a ring. If `step` is a Python integer, `gossip` is traced without a conditional. Raises `ValueError`
+    for an unknown collective.
 
     >>> import jax.numpy as jnp
     >>> from crossover_jax.exchange.mixing import average

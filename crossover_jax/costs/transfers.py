@@ -7,9 +7,9 @@ An exchange costs the latency α for each message that waits for another, and it
 import math
 from typing import NamedTuple
 
-BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 65 / 64}  # per parameter; int8 has a scale for every 256
-ALL_BYTES = {**BYTES, "int4": 33 / 64}  # outer steps and parts of a model may also travel in int4
-INT2_BYTES = 17 / 64  # only the mean of `diloco` does in int2
+BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 65 / 64}  # per parameter; int8 adds a scale per 256 values
+ALL_BYTES = {**BYTES, "int4": 33 / 64}  # outer steps and streamed gossip may also send int4
+INT2_BYTES = 17 / 64  # only `diloco` sends int2
 
 
 class Link(NamedTuple):

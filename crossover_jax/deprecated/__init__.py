@@ -9,7 +9,7 @@ other spellings when `crossover_jax` is imported:
 * `advice`: the settings of an `Advice` that has only its six fields.
 * `old_modules/`: modules that are gone.
 
-`roles_by_name` and `first_roles_by_use` have the rules by which stored runs tell their matrices. They and the other
+`roles_by_name` and `first_roles_by_use` have the rules by which older runs chose Muon's matrices. They and the other
 files serve the trainer and the command line, which import them when they run.
 """
 

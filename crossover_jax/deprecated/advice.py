@@ -1,4 +1,7 @@
-"""Recovers the settings of an `Advice` that was unpickled, or built from only its six fields."""
+"""Recovers the settings of an `Advice` that was unpickled, or built from only its six fields.
+
+The settings are parsed from the field `take`, a Python expression such as `diloco(opt, every=20)`.
+"""
 
 import re
 from typing import Any
@@ -19,6 +22,7 @@ def setting_from_code(advice: Advice, name: str) -> Any:
 
     every = number_after("every=")
     streams = "stream=True" in advice.take
+    # `gossiping == 1` means AllReduce. Gossip at every step overlaps with compute unless it uses `mix_after`.
     gossips_during = advice.gossiping > 1 and every is None and not advice.take.startswith("mix_after")
     settings = {
         "rounds": MULTI_GOSSIP_ROUNDS if "multi_gossip(" in advice.take else number_after("repeat(") or 1,

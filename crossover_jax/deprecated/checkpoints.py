@@ -1,8 +1,10 @@
 """Converts checkpoints of earlier formats to the current one. The trainer reads and checks the files.
 
-Format 1 (version 0.1) has that version's config keys, and an optimizer's state without anything around it.
-Format 2 (version 0.2) has a chain around it, which ends in a `Note` where today's ends in a `TrackFiniteState`.
-Nothing else in a state differs: parameters, statistics and moments are taken as they are.
+The current optimizer state is an optax chain that ends in a tracker, the `TrackFiniteState` that counts skipped
+updates. Format 2 (version 0.2) has a `Note` in place of the tracker. Format 1 (version 0.1) has the bare optimizer
+state without a chain, and that version's config keys. Parameters, statistics and moments are the same in all formats.
+
+A record is a checkpoint's metadata, and a row holds the metrics of one logged step.
 """
 
 import math
@@ -30,14 +32,14 @@ class Note(NamedTuple):
 def migrated_record(record: Record, defaults: Mapping[str, Any], rows: Callable[[], Iterable[Record]]) -> Record:
     """Convert an old checkpoint's metadata to the current keys and meanings.
 
-    Its format, leaves and checksums still describe the files.
+    The entries for format, leaves and checksums stay unchanged, since they describe the stored files.
 
     `defaults` are today's config values by dotted names, and `rows` reads the run's metrics.
     """
     if record["format"] == 1:
         record = _from_format_1(record, defaults, rows)
     config = _completed(record["config"], defaults)
-    if "given" in config:  # of an island
+    if "given" in config:  # an island's checkpoint has a second config under this key
         config["given"] = _completed(config["given"], defaults)
     return record | {"config": config}
 
@@ -68,6 +70,7 @@ def stored_like(like: PyTree, number: int, is_tracker: Callable[[Any], bool]) ->
     """
 
     def stored(node: Any) -> Any:
+        """Convert the state of the optimizer chain to its old structure, and leave other nodes unchanged."""
         if not _is_chain(node, is_tracker):
             return node
         *before, tracker = node
@@ -86,6 +89,7 @@ def migrated_state(stored: PyTree, like: PyTree, number: int, is_tracker: Callab
     """
 
     def migrated(node: Any, found: Any) -> Any:
+        """Convert the restored node `found` to the structure of the current `node`."""
         if not _is_chain(node, is_tracker):
             return found
         *before, tracker = node
@@ -119,7 +123,7 @@ def _from_format_1(record: Record, defaults: Mapping[str, Any], rows: Callable[[
     config |= config_keys.changed_meanings(config, defaults)
     best = record["best"]
     if config["dataset.name"] == "text":
-        # A digest has its split's name in it: text[train]:112:0a1b2c.
+        # The data's digest contains the split's name, as in text[train]:112:0a1b2c, so rename the split there too.
         config["data"] = re.sub(r"(?<=text\[).*?(?=\]:\d+:)", lambda name: config_keys.text_split(name[0]), old["data"])
         best = _best_by_bits(best, rows)
     rest = {key: value for key, value in record.items() if key != "made"}
@@ -129,7 +133,7 @@ def _from_format_1(record: Record, defaults: Mapping[str, Any], rows: Callable[[
 def _best_by_bits(best: list | None, rows: Callable[[], Iterable[Record]]) -> list | None:
     """Convert a language model's stored best score from accuracy to negative bits per byte.
 
-    Format 1 scored a model of text by its accuracy, which no score of today, minus the bits per byte, would beat.
+    `best` is `[step, score]`. Current scores are negative, so none would ever beat an accuracy from format 1.
     """
     if best is None:
         return None
@@ -137,4 +141,4 @@ def _best_by_bits(best: list | None, rows: Callable[[], Iterable[Record]]) -> li
     for row in rows():
         if row["step"] == step and "eval/mean/loss" in row:
             return [step, -row["eval/mean/loss"] / math.log(2)]
-    return [step, -8.0]  # its row is lost: count it as a guess
+    return [step, -8.0]  # that step's metrics are lost, so assume random guessing: 8 bits per byte

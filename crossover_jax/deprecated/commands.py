@@ -1,4 +1,4 @@
-"""Runs the command lines of version 0.1 that no current command declares."""
+"""Runs `plan --fit` and `plan --check`, the calibration commands of version 0.1."""
 
 import argparse
 import os

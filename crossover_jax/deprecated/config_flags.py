@@ -1,4 +1,4 @@
-"""Command lines written for version 0.1: `--config.algorithm.name=sgp`, `--config.steps=0`."""
+"""Supports config flags written for version 0.1, such as `--config.algorithm.name=sgp` and `--config.steps=0`."""
 
 import sys
 from collections.abc import Mapping, Sequence
@@ -23,7 +23,7 @@ def is_old_key(key: str) -> bool:
 
 
 def set_old_keys(config: configs.WithOldKeys, words: Mapping[str, str]) -> None:
-    """Set keys of version 0.1 to the values that `words` spell. Raises `ValueError` for a wrong key or value."""
+    """Parse command-line values and set them under their version 0.1 keys. Raises `ValueError` for a wrong one."""
     for key, word in words.items():
         try:
             parser = PARSERS[type(config_keys.DEFAULTS.get(key, ""))]
@@ -44,6 +44,7 @@ def tell_todays_flags(before: Mapping[str, object], config: ml_collections.Confi
 def todays_changes(allowed: Sequence[str], *, resizes_old_config: bool) -> list[str]:
     """Translate the keys of `--allow_config_change` from version 0.1 to their current names."""
     keys = config_keys.todays_keys(allowed)
-    if resizes_old_config:  # it followed the number of workers, and translation wrote it down
+    # The translation derives the pool size from the number of workers, so resizing an old run may change it.
+    if resizes_old_config:
         keys.append("crossover.pool_size")
     return keys

@@ -1,7 +1,8 @@
-"""The config keys of version 0.1, and what they are in today's keys. All values here are flat, by dotted names.
+"""Translates config keys between version 0.1 (`old`) and the current version (`new`).
 
-Version 0.1 had one group `algorithm` and one group `optimizer`, each with a `name` and the keys of all choices. It
-wrote 0 for "none", and ignored the keys that a run did not read.
+Configs here are flat dicts with dotted keys, and a group is a key's prefix. Version 0.1 had the groups `algorithm` and
+`optimizer`, each with a `name` and the options of all choices. Now each choice has its own group: `algorithm.peers`
+became `sgp.peers`. Version 0.1 also wrote 0 for None, and ignored the keys that a run did not use.
 """
 
 import math
@@ -11,6 +12,7 @@ from typing import Any
 
 Values = Mapping[str, Any]
 
+# The keys of both groups in version 0.1, with their defaults.
 DEFAULTS: Values = {
     "algorithm.name": "crossover",
     "algorithm.during": False,
@@ -90,6 +92,7 @@ ABLATIONS: Mapping[str, Values] = {
     "crossover_no_segments": {"crossover_paper.segments": 1},
     "crossover_neither": {"crossover_paper.load_balanced": False, "crossover_paper.segments": 1},
 }
+# The algorithms and optimizers that version 0.1 had.
 NAMES = {
     "algorithm": {"alone", "allreduce", "local_sgd", "d_psgd", "sgp", "crossover", "crossover_phases"}
     | {"crossover_paper", *ABLATIONS},
@@ -100,7 +103,9 @@ SPLITS = ("dataset.train_split", "dataset.eval_split")
 
 
 def translated(old: Values) -> dict[str, Any]:
-    """Today's keys for a value of every key in `DEFAULTS`. The groups that are not chosen have their defaults.
+    """Translate version 0.1's algorithm and optimizer settings to the current config keys.
+
+    `old` must have every key of `DEFAULTS`. The groups of unselected algorithms and optimizers get their defaults.
 
     >>> new = translated({**DEFAULTS, "algorithm.name": "sgp", "algorithm.peers": 2, "algorithm.rounds": 3})
     >>> new["algorithm"], new["sgp.peers"], new["crossover.rounds"]
@@ -123,7 +128,9 @@ def translated(old: Values) -> dict[str, Any]:
 
 
 def old_values(new: Values, remembered: Values) -> dict[str, Any]:
-    """What version 0.1 would have in its keys for today's config. `remembered` has those that the config does not read.
+    """Translate a current config back to the keys of version 0.1.
+
+    `remembered` has the old keys that were set earlier. It supplies the values that the current config does not use.
 
     >>> old_values(translated(DEFAULTS) | {"optimizer": "lars", "lars.momentum": 0.96}, {})["optimizer.momentum"]
     0.96
@@ -142,7 +149,7 @@ def old_values(new: Values, remembered: Values) -> dict[str, Any]:
 
 
 def require_key(key: str, old: Values) -> None:
-    """Raise `KeyError` unless version 0.1 had `key`, and the algorithm or optimizer in `old` that it would apply to."""
+    """Raise `KeyError` unless version 0.1 had this config key, and also the selected algorithm or optimizer."""
     choice, _, own = key.partition(".")
     name = old[f"{choice}.name"]
     is_shared = own == "name" or any(new.startswith("schedule.") and SOURCES[new] == key for new in SOURCES)
@@ -154,14 +161,14 @@ def require_key(key: str, old: Values) -> None:
 
 
 def has_old_values(new: Values) -> bool:
-    """Whether a config with today's keys has a value that only version 0.1 took."""
+    """Return whether a config uses 0 to mean None, as only version 0.1 did."""
     return any(new.get(key) == 0 for key in ZERO_FOR_NONE)
 
 
 def changed_meanings(new: Values, defaults: Values) -> dict[str, Any]:
-    """The values to replace in a config of version 0.1 whose keys are translated, so that it means what it meant."""
+    """Return the value changes that make a version 0.1 config behave as it did, once its keys are translated."""
     changes: dict[str, Any] = {key: None for key in ZERO_FOR_NONE if new[key] == 0}
-    unread = []
+    unread = []  # keys that version 0.1 ignored in such a run; they are reset to their defaults
     if not new["checkpoint.every"]:
         unread += ["checkpoint.keep", "on_nan"]  # without a checkpoint to return to, a run stopped
     if not new["checkpoint.every"] or new["on_nan"] != "rollback":
@@ -179,14 +186,16 @@ def changed_meanings(new: Values, defaults: Values) -> dict[str, Any]:
 
 
 def unread_epochs(new: Values, defaults: Values) -> dict[str, Any]:
-    """The configs of version 0.1 that give `steps` have 0 `epochs`, where today's have the default."""
+    """Return an update that restores the default `epochs`, if an old config sets `steps` and has 0 `epochs`."""
     if new["steps"] and new["epochs"] == 0:
         return {"epochs": defaults["epochs"]}
     return {}
 
 
 def text_split(split: str) -> str:
-    """Today's name for a split of text. "train" was nine tenths of the bytes, because there was no "validation".
+    """Translate the name of a text data split from version 0.1 to the current name.
+
+    That version had no "validation" split, so its "train" was nine tenths of the bytes.
 
     >>> text_split("train"), text_split("train[:50%]+test")
     ('train+validation', 'trainval[:50%]+test')
@@ -196,7 +205,7 @@ def text_split(split: str) -> str:
 
 
 def todays_keys(keys: Iterable[str]) -> list[str]:
-    """`keys`, with each one of version 0.1 replaced by all of today's keys whose values it can change.
+    """Replace each config key of version 0.1 by all the current keys that it can affect.
 
     >>> todays_keys(["steps", "algorithm.local_steps"])
     ['steps', 'crossover.local_steps', 'local_sgd.local_steps']
@@ -218,7 +227,7 @@ def todays_keys(keys: Iterable[str]) -> list[str]:
 
 
 def _pool(num_workers: int, cut: str, segments: int | None) -> dict[str, int]:
-    """The pool that version 0.1 chose for a given cut. Today's choice fits the pool to the segments in another way."""
+    """Return the config values that reproduce version 0.1's gossip pool size, since the current default differs."""
     usual = max(1, min(num_workers - 1, max(8, math.ceil(2 * math.log2(max(1, num_workers))))))
     if cut == "rows":
         segments = segments or 8
@@ -230,6 +239,7 @@ def _pool(num_workers: int, cut: str, segments: int | None) -> dict[str, int]:
 
 
 def _groups_read(algorithm: str, optimizer: str, decay: str) -> set[str]:
+    """Return the config groups that a run with these choices uses. The top level is ""."""
     return {"", algorithm, optimizer, "schedule", f"schedule.{decay}"}
 
 

@@ -1,4 +1,9 @@
-"""Configs written for version 0.1, whether from scratch or by changing a shipped one. Only the trainer imports this."""
+"""Keeps config files that were written for version 0.1 working. Only the trainer imports this.
+
+In version 0.1, `config.algorithm` and `config.optimizer` were nested configs (groups) with a `name` and options. Now
+they are strings. `WithOldKeys` accepts both forms while a file edits a shipped config, and `upgraded` converts a
+finished config. The mapping between old and current keys is in `config_keys`.
+"""
 
 import copy
 from collections.abc import Mapping
@@ -8,7 +13,7 @@ import ml_collections
 
 from crossover_jax.deprecated import config_keys, warn
 
-CHOICES = ("algorithm", "optimizer")
+CHOICES = ("algorithm", "optimizer")  # groups in version 0.1, strings now
 
 
 class WithOldKeys(ml_collections.ConfigDict):
@@ -17,7 +22,9 @@ class WithOldKeys(ml_collections.ConfigDict):
     `config.algorithm = "sgp"` and `config.algorithm.name = "sgp"` do the same. Only today's keys are stored.
     """
 
-    _old: dict[str, Any]  # all keys of version 0.1 once one of them is set: a later choice may read them
+    # Empty until an old key is set, and then the values of all old keys. An algorithm or optimizer that is selected
+    # later may need them.
+    _old: dict[str, Any]
 
     def __init__(self, *args: Any, **kwargs: Any):
         object.__setattr__(self, "_old", {})
@@ -68,6 +75,7 @@ class WithOldKeys(ml_collections.ConfigDict):
         super().update_from_flattened_dict(rest, strip_prefix)
 
     def _is_name(self, key: str) -> bool:
+        """Return whether `key` is "algorithm" or "optimizer" and holds a string, not a group of version 0.1."""
         return key in CHOICES and key in self and isinstance(self[key], str)
 
 
@@ -75,7 +83,7 @@ Config = WithOldKeys  # the name in pickles of version 0.3
 
 
 class Suggestion(ml_collections.FieldReference):
-    """A value that was left open, in pickles of version 0.4."""
+    """A default that the trainer may replace while it `is_open`. Needed to unpickle configs of version 0.4."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
@@ -83,6 +91,7 @@ class Suggestion(ml_collections.FieldReference):
 
 
 def suggested_keys(config: ml_collections.ConfigDict) -> list[str]:
+    """Return the dotted keys that a config pickled by version 0.4 left for the trainer to choose."""
     keys = []
     for name, field in config.items(preserve_field_references=True):
         if isinstance(field, ml_collections.ConfigDict):
@@ -93,7 +102,7 @@ def suggested_keys(config: ml_collections.ConfigDict) -> list[str]:
 
 
 class _Name(str):
-    """The name of a config's algorithm or optimizer, which also acts as the group that version 0.1 had there."""
+    """The string in `config.algorithm` or `config.optimizer`, whose attributes get and set the keys of version 0.1."""
 
     _config: WithOldKeys
     _choice: str
@@ -132,7 +141,7 @@ class _Name(str):
 
 
 def flat(config: ml_collections.ConfigDict, prefix: str = "") -> dict[str, Any]:
-    """A config's values by their dotted names."""
+    """Flatten a nested config into a dict with dotted keys."""
     found = {}
     for key, value in config.items():
         if isinstance(value, ml_collections.ConfigDict):
@@ -143,7 +152,7 @@ def flat(config: ml_collections.ConfigDict, prefix: str = "") -> dict[str, Any]:
 
 
 def old_values(config: WithOldKeys) -> dict[str, Any]:
-    """The values that the keys of version 0.1 have in `config`."""
+    """Return a config's algorithm and optimizer settings under their keys of version 0.1."""
     return config_keys.old_values(flat(config), config._old)
 
 
@@ -159,7 +168,7 @@ def set_old(config: WithOldKeys, key: str, value: Any) -> None:
 
 
 def with_todays_keys(config: ml_collections.ConfigDict, defaults: WithOldKeys) -> WithOldKeys:
-    """A copy of `config` that has all of today's keys, those that it lacks from `defaults`, and takes the old ones."""
+    """Copy a config, translate its version 0.1 groups to current keys, and fill in missing keys from `defaults`."""
     new = type(defaults)(copy.deepcopy(config))
     new.unlock()
     if isinstance(config, WithOldKeys):
@@ -171,7 +180,7 @@ def with_todays_keys(config: ml_collections.ConfigDict, defaults: WithOldKeys) -
             del new[choice]
     _complete(new, copy.deepcopy(defaults))
     for key, value in old.items():
-        if key in config_keys.DEFAULTS:  # nothing read any other
+        if key in config_keys.DEFAULTS:  # version 0.1 ignored all other keys
             set_old(new, key, value)
     if config.is_locked:
         new.lock()
@@ -186,7 +195,7 @@ def is_old(config: ml_collections.ConfigDict) -> bool:
 
 
 def upgraded(config: ml_collections.ConfigDict, defaults: WithOldKeys) -> ml_collections.ConfigDict:
-    """The config that means today what `config` meant in an earlier version. One of today is returned as it is."""
+    """Convert a config of an earlier version to an equivalent current one. A current config is returned unchanged."""
     if not flat(defaults).keys() <= flat(config).keys():
         config = with_todays_keys(config, defaults)
     if is_old(config):
@@ -200,6 +209,7 @@ def upgraded(config: ml_collections.ConfigDict, defaults: WithOldKeys) -> ml_col
 
 
 def _complete(config: ml_collections.ConfigDict, defaults: ml_collections.ConfigDict) -> None:
+    """Add the keys that `config` lacks from `defaults`, recursively and in place."""
     for key, value in defaults.items(preserve_field_references=True):
         if key not in config:
             config[key] = value

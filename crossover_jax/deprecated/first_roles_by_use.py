@@ -1,9 +1,10 @@
 """Classifies weights as matrices, embeddings or heads by their use in a jaxpr, as version 0.7 did.
 
-Its runs recorded no roles, so these rules must never change.
+Runs of that version did not store their weights' roles, and need them to resume. So these rules must never change.
 
-A weight is followed until it meets an activation. Indexing makes it a table. A matmul or a convolution makes it a
-matrix, and a matrix whose result reaches no other matrix is a head.
+Each weight is tracked through the jaxpr until it is combined with an activation, a value that depends on the data. A
+weight that is indexed is an embedding table. One that enters a matmul or a convolution is a matrix, and a matrix whose
+result reaches no other matrix is a head. A `View` records how an intermediate array's axes map to those of a weight.
 """
 
 import contextlib
@@ -19,15 +20,15 @@ from crossover_jax._jaxpr.roles import Kind, Role
 from crossover_jax._jaxpr.views import COPIES, NO_AXES, Axes, View, follow_gather, follow_operation, whole_view
 
 _PRODUCTS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
-# A weight that only meets these is elementwise, as in a penalty on its norm.
+# Prefixes of reductions and comparisons. A weight that enters only these, as in a norm penalty, stays elementwise.
 _SUMMARIES = ("reduce_", "arg", "cum", "eq", "ne", "lt", "le", "gt", "ge", "is_finite")
 
 
 class _Value(NamedTuple):
     """An abstract value in a jaxpr: the weights that it derives from, and whether it depends on data."""
 
-    views: frozenset[View] = frozenset()  # the weights that it still is
-    passed: frozenset[int] = frozenset()  # the matrices that it has come through
+    views: frozenset[View] = frozenset()  # the weights of which this value is a view
+    passed: frozenset[int] = frozenset()  # the argument indices of the matrices that were applied to produce it
     is_activation: bool = False
     is_one_hot: bool = False
 
@@ -36,7 +37,7 @@ def roles_of_arguments(program: Program, num_weights: int) -> list[Role]:
     """Classify a jaxpr's first `num_weights` arguments as matrices, embeddings or heads. The others are data."""
     arguments = open_jaxpr(program).invars
     weights = [_Value(frozenset({whole_view(i, len(_shape(x)))})) for i, x in enumerate(arguments[:num_weights])]
-    # Random keys are no data: a weight with noise stays a weight.
+    # Random keys do not count as data, so a weight with added noise is not mistaken for an activation.
     data = [_Value(is_activation=not is_key(x.aval)) for x in arguments[num_weights:]]
     uses = _Uses()
     uses.of_program(program, [*weights, *data])
@@ -47,13 +48,14 @@ class _Uses:
     """An abstract interpreter of jaxprs that records how each weight is used."""
 
     def __init__(self) -> None:
+        # Weights are identified by their index among the jaxpr's arguments.
         self.tables: dict[int, Role] = {}
-        self.matrices: dict[int, Role] = {}  # by their first product with an activation
-        self.factors: dict[int, Role] = {}  # of products among weights, as in an adapter that is merged
-        self.experts: set[int] = set()  # what is looked up in them is a matrix
-        self.feeding: set[int] = set()
-        self.lost: set[int] = set()
-        self._results: dict[tuple, list[_Value]] = {}  # nested loops repeat their bodies
+        self.matrices: dict[int, Role] = {}  # the axes are those of the first product with an activation
+        self.factors: dict[int, Role] = {}  # weights multiplied with other weights, as in a merged LoRA adapter
+        self.experts: set[int] = set()  # indexed weights whose selected slices are used as matrices
+        self.feeding: set[int] = set()  # matrices whose results reach another matrix, so they are not heads
+        self.lost: set[int] = set()  # weights that could not be tracked through some operation
+        self._results: dict[tuple, list[_Value]] = {}  # a cache, since nested loops interpret their bodies repeatedly
 
     def role(self, argument: int) -> Role:
         """Classify one weight as an embedding table, matrix, head or elementwise by its recorded uses."""
@@ -114,7 +116,7 @@ class _Uses:
         array, *indices = operands
         before, after = _shape(equation.invars[0]), _shape(equation.outvars[0])
         is_gather = equation.primitive.name == "gather"
-        # One index that no data decide takes a layer from a stack.
+        # A single index that does not depend on data selects a layer from a stack, and is no embedding lookup.
         is_lookup = any(x.is_activation for x in indices) or math.prod(_shape(equation.invars[1])[:-1]) > 1
         views = set()
         for view in array.views:
@@ -138,13 +140,13 @@ class _Uses:
                 axes = view.along(inputs), view.along(outputs)
                 if (view.is_looked_up or view.is_modulated) and not other.is_activation:
                     continue  # embedded tokens or positions enter a layer
-                if view.is_modulated:
+                if view.is_modulated:  # the weight was combined elementwise with an activation
                     if axes[0] - COPIES and axes[1] - COPIES:
                         self.lost.add(view.argument)
                 elif other.is_one_hot and not view.is_looked_up:
                     self._note(self.tables, view, "table", *axes)
                 elif view.argument in self.tables and not view.is_looked_up:
-                    continue  # tied to the head, and still a table
+                    continue  # an embedding that is tied to the head remains a table
                 elif self._note(self.factors if is_among_weights else self.matrices, view, "matrix", *axes):
                     passed.add(view.argument)
                     if view.is_looked_up:
@@ -202,7 +204,7 @@ def _dimensions(equation: Equation, side: int) -> tuple[list[int], list[int]]:
 
 def _called_program(equation: Equation) -> Program | None:
     """Return the jaxpr that an equation calls with its own operands and results, or None."""
-    with contextlib.suppress(ValueError):  # it cannot be looked into, so its weights are unknown
+    with contextlib.suppress(ValueError):  # for an opaque primitive, whose weights become "unknown"
         programs = bodies(equation)
         if len(programs) == 1:
             body = open_jaxpr(programs[0])
@@ -241,6 +243,7 @@ def _shape(variable: Any) -> tuple[int, ...]:
 
 
 def _size(variable: Any) -> int:
+    """Return the number of elements of a jaxpr variable."""
     return math.prod(_shape(variable))
 
 

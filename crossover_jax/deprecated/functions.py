@@ -1,4 +1,4 @@
-"""Functions of version 0.1 that have no successor of the same signature. `names` says in which module each was."""
+"""Keeps the functions of version 0.1 that have no direct replacement. `names` exposes them at their old paths."""
 
 from collections.abc import Callable
 

@@ -5,7 +5,7 @@ import sys
 
 PACKAGE = "crossover_jax"
 
-# Today's folder -> the modules in it that were at the top, under the same name.
+# Current folder -> its modules that used to be at the package's top level, under the same name.
 FOLDERS = {
     "_base": "axes checks leaves promotion",
     "_jaxpr": "guard",
@@ -23,7 +23,7 @@ MOVED = {name: f"{folder}.{name}" for folder, names in FOLDERS.items() for name 
     "steps": "exchange.intervals",
     "text": "_base.text_tables",
 }
-# A module whose path is now that of a folder -> the module in it that has its names.
+# An old module whose path is now a folder -> the module in that folder that has the old module's contents.
 REPLACED = {"algorithms": "algorithms.algorithm", "workers": "workers.step"}
 
 
@@ -31,4 +31,4 @@ def install() -> None:
     """Register each old module path as an alias of the current module, for imports, pickles and attributes."""
     for old, new in MOVED.items():
         module = sys.modules[f"{PACKAGE}.{old}"] = importlib.import_module(f"{PACKAGE}.{new}")
-        vars(sys.modules[PACKAGE]).setdefault(old, module)  # `lars`, `copies` and others name functions there
+        vars(sys.modules[PACKAGE]).setdefault(old, module)  # must not replace functions such as `lars` or `copies`

@@ -1,4 +1,8 @@
-"""Old paths of modules, and of names in them. Importing one gives today's object, and `python -m` runs that."""
+"""Installs import hooks that keep the old paths of moved modules, and of moved names, working.
+
+`MOVED` lists the modules and `NAMES` the names. After `install`, importing an old path gives the current module, and
+`python -m` runs it.
+"""
 
 import importlib
 import importlib.abc
@@ -12,7 +16,7 @@ from typing import Any
 
 from crossover_jax.deprecated import warn
 
-# Old path -> today's. A package takes its modules along.
+# Old path -> current path. The entry for a package also covers its submodules.
 MOVED = {
     "experiments.processes": "crossover_jax.trainer.processes",
     "experiments.models": "crossover_jax.trainer.models",
@@ -102,7 +106,7 @@ MOVED = {
     "crossover_jax._jaxpr.pauses": "crossover_jax._jaxpr.accumulation",
     "crossover_jax.exchange.owners": "crossover_jax.exchange.quantized_allreduce",
 }
-# A folder of `islands` -> the modules in it that were beside it, up to version 0.6.
+# A subfolder of `islands` -> its modules that were directly in `islands` up to version 0.6.
 ISLANDS_FOLDERS = {
     "network": "keys roster stream transport validity",
     "protocol": "clock heads layout lineage links",
@@ -120,7 +124,10 @@ MOVED |= {f"crossover_jax.islands.{name}": path for name, path in ISLANDS_MODULE
 
 
 def _in(module: str, names: str = "", **renamed: str) -> dict[str, str]:
-    """Today's paths of `names`, separated by spaces, and of `old="new"`, all of which are in `module`."""
+    """Map old names to their current dotted paths in `module`.
+
+    `names` lists the unchanged names, separated by spaces. Renamed ones are passed as `old="new"`.
+    """
     todays = {name: name for name in names.split()} | renamed
     return {old: f"{module}.{new}" for old, new in todays.items()}
 
@@ -177,7 +184,7 @@ NAMES = {
 
 
 def new_path(name: str) -> str | None:
-    """Today's path of the module that was called `name`; None if it has not moved.
+    """Return the current import path of the module that was called `name`, or None if it has not moved.
 
     >>> new_path("experiments.data.prepare"), new_path("experiments.sweep")
     ('crossover_jax.trainer.data.prepare', None)
@@ -189,10 +196,10 @@ def new_path(name: str) -> str | None:
 
 
 def _forward_names(old: str, module: ModuleType) -> None:
-    """Let `module` serve the names that it had under the path `old`."""
+    """Give `module` a `__getattr__` that resolves, with a warning, the names that have moved out of the path `old`."""
     if old not in NAMES:
         return
-    under_another_path = vars(module).get("__getattr__")
+    under_another_path = vars(module).get("__getattr__")  # set if the module has another old path too
 
     def forwarded(name: str) -> Any:
         if name not in NAMES[old]:
@@ -206,7 +213,7 @@ def _forward_names(old: str, module: ModuleType) -> None:
 
 
 class _WithOldNames(importlib.machinery.SourceFileLoader):
-    """Loads a module that is where it was, but has lost names."""
+    """Loads a module that has not moved itself, and forwards the names that have moved out of it."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
@@ -241,20 +248,21 @@ class _Forwarder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         assert module.__spec__ is not None
         old, new = module.__name__, module.__spec__.loader_state
         importlib.import_module(new)
-        # Importing a submodule binds its name in the package again, which would replace a function of that name.
+        # Alias the loaded submodules too. Importing one by its old path would set it as an attribute of the package
+        # again, and so replace any function of the same name.
         for name in [name for name in sys.modules if name == new or name.startswith(f"{new}.")]:
             alias = old + name.removeprefix(new)
             sys.modules[alias] = sys.modules[name]
             _forward_names(alias, sys.modules[name])
 
     def get_code(self, fullname: str) -> CodeType:
-        """What `python -m` runs."""
+        """Return the code that `python -m` runs for an old path, which runs the current module."""
         source = f"import runpy; runpy.run_module({new_path(fullname)!r}, run_name='__main__', alter_sys=True)"
         return compile(source, fullname, "exec")
 
 
 class _OutsideOfAClone(importlib.abc.MetaPathFinder):
-    """Finds the packages above the old paths, empty, where no folder `experiments` is found."""
+    """Provides empty parent packages for the old paths, since only a clone has the folder `experiments`."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -266,7 +274,10 @@ class _OutsideOfAClone(importlib.abc.MetaPathFinder):
 
 
 def install(package: str = "experiments") -> None:
-    """Serve the old paths in `package` from now on. Each has its own finder: users may have an `experiments` too."""
+    """Install the import hook for the old module paths in `package`.
+
+    Each package gets its own hook, because users may have an unrelated package named `experiments`.
+    """
     if not any(isinstance(finder, _Forwarder) and finder.package == package for finder in sys.meta_path):
         sys.meta_path.insert(0, _Forwarder(package))
         if package == "experiments":

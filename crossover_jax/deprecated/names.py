@@ -16,7 +16,7 @@ IN_TOPOLOGY = (
     "symmetric"
 )
 
-# Module -> old name -> today's. All paths are inside the package, which itself is "".
+# Module -> old name -> current path. Paths are relative to the package, and "" is the package itself.
 MOVED = {
     "": {
         "average_grads": "allreduce_sgd",
@@ -67,14 +67,14 @@ MOVED = {
         "worker": "one_worker",
     },
 }
-# What else a released package had imported, so that it was an attribute and came with `import *`.
+# Other names that earlier releases imported in `__init__`, and so exposed as attributes and through `import *`.
 IMPORTED = {
     "forms": f"{PACKAGE}.forms",
     "inner": f"{PACKAGE}.inner",
     "sys": "sys",
     "Any": "typing:Any",
 }
-NEW_FOLDERS = ("backends", "costs", "exchange")  # `import *` must not replace a program's own names by them
+NEW_FOLDERS = ("backends", "costs", "exchange")  # left out of `import *`, where they could shadow a user's names
 
 
 def install() -> None:

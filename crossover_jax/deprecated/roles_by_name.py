@@ -1,4 +1,8 @@
-"""Builds the Muon of runs from before version 0.7, which classifies weights by their names and shapes."""
+"""Builds the Muon of runs from before version 0.7, which classifies weights by their names and shapes.
+
+Muon updates the hidden matrices: all matrices but embeddings and output heads. `chosen_matrices` selects them, and
+`**choice` are its arguments `version`, `include` and `exclude`.
+"""
 
 import re
 from collections.abc import Mapping
@@ -16,11 +20,11 @@ Names = tuple[str, ...]  # the path of a leaf
 Shapes = Mapping[Names, tuple[int, ...]]
 
 EMBEDDING = re.compile(r".*embed.*|(.*_)?(emb|wte|wpe|pos|token)(_.*)?")
-VECTOR = re.compile(r".*(norm|bias|scale).*|b\d*|ln(_.*|\d*)|gamma|beta")  # stacked, these have two axes
+VECTOR = re.compile(r".*(norm|bias|scale).*|b\d*|ln(_.*|\d*)|gamma|beta")  # 2-D if layers are stacked
 HEAD = re.compile(r"(.*_)?(head|classifier|logits|readout)(_.*|\d*)")
-OUTER_HEAD = re.compile(r"fc|(w_)?(out|output|final|last)(_.*)?")  # inside a block, these are hidden layers
+OUTER_HEAD = re.compile(r"fc|(w_)?(out|output|final|last)(_.*)?")  # heads only at the outermost level
 PROJECTIONS_TO_HEADS = ("query", "key", "value")
-LARGEST_WINDOW = 16  # of a filter
+LARGEST_WINDOW = 16  # the largest kernel size that is taken for a convolution's
 
 
 def muon(rate: Any, *, beta: float, b2: float, weight_decay: float, **choice: Any) -> optax.GradientTransformation:
@@ -40,9 +44,8 @@ def matrices(params: PyTree) -> PyTree:
 
     def is_matrix(path: tuple, x: jax.Array) -> bool:
         name = jax.tree_util.keystr(path, simple=True, separator="/")
-        return x.ndim > 1 and not name.endswith(
-            ("norm", "bias", "scale")
-        )  # of scanned layers these are [layers, width]
+        # In scanned layers, biases and scales have two axes too: [layers, width].
+        return x.ndim > 1 and not name.endswith(("norm", "bias", "scale"))
 
     return jax.tree_util.tree_map_with_path(is_matrix, params)
 
@@ -54,7 +57,8 @@ def unit_steps(beta: float, b2: float, **choice: Any) -> optax.GradientTransform
     """
 
     def muon_for(params: PyTree) -> optax.GradientTransformation:
-        axes = chosen_matrices(params, **choice)  # of the whole model: optax would ask again for Muon's part alone
+        # Classify the whole model once. optax would call a function again with only Muon's leaves.
+        axes = chosen_matrices(params, **choice)
         return optax.contrib.muon(
             1.0, beta=beta, adam_b2=b2, muon_weight_dimension_numbers=lambda _: axes, consistent_rms=0.2
         )
@@ -115,7 +119,8 @@ def matrices_of_layers(params: PyTree) -> PyTree:
         name = jax.tree_util.keystr(path, simple=True, separator="/")
         if not name.startswith("layers/") or x.ndim < 3:
             return None
-        first_of_output = x.ndim - 1 if name.endswith("out") else 2  # heads take two axes, after or before the width
+        # Attention uses two axes, [heads, head size]. They are inputs of "out", and outputs of the other projections.
+        first_of_output = x.ndim - 1 if name.endswith("out") else 2
         return MuonDimensionNumbers(tuple(range(1, first_of_output)), tuple(range(first_of_output, x.ndim)))
 
     return jax.tree_util.tree_map_with_path(axes, params)
@@ -137,7 +142,7 @@ def _has(names: Names, pattern: re.Pattern) -> bool:
 
 
 def _layer(names: Names) -> Names:
-    """Return the path of the module that holds a leaf, or the leaf's own if that says more than `kernel`."""
+    """Return the path of a weight's layer, by dropping a generic last name such as `kernel`."""
     return names[:-1] if names[-1] in ("kernel", "weight", "embedding", "w") and len(names) > 1 else names
 
 
@@ -154,6 +159,7 @@ def _outer_layers(shapes: Shapes) -> set[Names]:
     dense = [names for names in dense if not names[-1].lower().startswith("lora")]
 
     def lateness(names: Names) -> tuple[int, bool, str]:
+        """Return a sort key that is largest for the dense layer most likely to be the model's last."""
         feeds_another = any(shapes[other][0] == shapes[names][1] for other in dense if other != names)
         return -len(names), not feeds_another, _in_natural_order(names)
 
@@ -189,9 +195,9 @@ def _axes(names: Names, shapes: Shapes) -> MuonDimensionNumbers:
         num_outputs = 2
     elif layer == "out" and _has_heads(shapes.get(query, ())):
         num_inputs = 2
-    elif bias and bias == (*shape[: len(bias) - 1], shape[-1]):  # its leading axes are those of the stack
+    elif bias and bias == (*shape[: len(bias) - 1], shape[-1]):  # the bias's leading axes stack layers
         num_inputs = max(1, len(shape) - len(bias))
-    elif len(shape) >= 4 and shape[-4] == shape[-3] <= LARGEST_WINDOW:
+    elif len(shape) >= 4 and shape[-4] == shape[-3] <= LARGEST_WINDOW:  # a convolution: [height, width, in, out]
         num_inputs = 3
     elif "conv" in layer.lower():
         num_inputs = len(shape) - 1

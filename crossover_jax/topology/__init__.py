@@ -1,6 +1,6 @@
-"""Who receives from whom, and when: numpy only, the same on every host.
+"""Gossip topologies, which say who receives from whom at each step. They use only numpy, and are equal on all hosts.
 
-It imports `_base`, of which it takes only the checks of arguments.
+Start at `pool`. This package imports only the argument checks of `_base`.
 """
 # ruff: noqa: F401  # imported for callers
 

@@ -1,4 +1,8 @@
-"""A load-balanced random pool whose rounds, taken together, send equally much between all pairs of workers."""
+"""Draws a random gossip topology whose rounds, taken together, send equally much between all pairs of workers.
+
+In each round, worker i receives from the workers i XOR m for some masks m, if the numbers of workers and peers allow
+it. Otherwise it receives from the workers i − s (mod n) for some shifts s.
+"""
 
 import functools
 import math
@@ -11,10 +15,10 @@ from crossover_jax.topology.graphs import ring, strided
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.random import advised_pool_size
 
-# Up to here, overlapped gossip takes `all_pairs` by default. Each worker then has a connection to every other, and
-# NCCL splits an all-to-all with too many connections into kernels that queue.
+# Overlapped gossip uses `all_pairs` by default up to this many workers. Each worker then has a connection to every
+# other, and NCCL splits an all-to-all with too many connections into kernels that run one after another.
 MAX_ALL_PAIRS_WORKERS = 128
-SWAPS_PER_SHIFT = 40  # that the search tries
+SWAPS_PER_SHIFT = 40  # the length of the local search in `_search_shifts`
 
 
 def all_pairs(num_workers: int, peers: int = 1, seed: int = 0) -> Pool:
@@ -58,8 +62,9 @@ def needs_all_pairs(num_workers: int, peers: int = 1) -> bool:
 def _draw_masks(num_workers: int, peers: int, seed: int) -> Int[np.ndarray, "rounds peers"]:
     """Draw masks m such that worker i averages with the workers i XOR m, for n = 2**k.
 
-    A shift register of maximal period visits every mask once, and any k successive states are linearly independent.
-    So averaging along k of them gives the exact mean, as on a hypercube. A round takes the span of the next states.
+    The masks are the states of a linear-feedback shift register of maximal period. It visits every mask once, and any k
+    successive states are linearly independent. So averaging along k of them gives the exact mean, as on a hypercube.
+    Each round uses all XOR combinations of the next log2(peers + 1) states.
     """
     rng = np.random.default_rng([seed, num_workers, peers])
     states: list[int] = []
@@ -86,6 +91,7 @@ def _search_shifts(num_workers: int, peers: int, seed: int) -> Int[np.ndarray, "
     eigenvalues = np.exp(2j * np.pi * np.outer(np.arange(num_workers), frequencies) / num_workers)  # of each shift
 
     def squared_gains(rounds: np.ndarray) -> np.ndarray:
+        """Return the factor by which each round scales the variance of each Fourier mode of the workers' values."""
         return np.abs((1 + eigenvalues[rounds].sum(1)) / (peers + 1)) ** 2
 
     gains = squared_gains(shifts)
@@ -96,7 +102,8 @@ def _search_shifts(num_workers: int, peers: int, seed: int) -> Int[np.ndarray, "
         new_shifts.flat[positions] = shifts.flat[positions[::-1]]
         new_gains[rounds] = squared_gains(new_shifts[rounds])
         starts = np.unique((rounds[:, None] - np.arange(horizon)) % len(shifts))
-        windows = (starts + np.arange(horizon)[:, None]) % len(shifts)  # those that the swap changes
+        # Score only the windows of `horizon` successive rounds that contain a swapped shift.
+        windows = (starts + np.arange(horizon)[:, None]) % len(shifts)
         # Without the margin, rounding would decide ties, and hosts might end with different pools.
         if _remaining_variance(new_gains[windows]) < _remaining_variance(gains[windows]) - 1e-9:
             shifts, gains = new_shifts, new_gains

@@ -14,10 +14,12 @@ from crossover_jax.topology.random import advised_pool_size
 def describe(pool: Pool, *, hosts: int = 1, slices: int = 1) -> dict[str, Any]:
     """Report how fast a topology mixes, and how many messages leave workers, hosts and slices, as plain data.
 
-    "at random" draws every round uniformly from the pool (`shuffle`, `sample`); "in turn" takes them in order
-    (`rotate`, `cycle`). "Rounds to a tenth" is about the worst disagreement. In turn, it is measured; at random, it is
-    the number of rounds after which the mean square is at most a hundredth. None: more than were tried. Messages are
-    even if in every round all workers (hosts, slices) send equally many.
+    Mixing is reported for two orders of the pool's rounds: "at random" draws them uniformly (`shuffle`, `sample`), and
+    "in turn" takes them in order (`rotate`, `cycle`).
+
+    "rounds_to_a_tenth" counts the rounds that shrink the worst-case disagreement between workers tenfold, or is None if
+    that was not reached. In turn, it is computed exactly. At random, the mean square must fall to a hundredth. Messages
+    are "even" if in every round all workers (or hosts, or slices) send equally many.
 
     >>> from crossover_jax.topology import exponential
     >>> describe(exponential(8))["exact_after"]
@@ -27,9 +29,9 @@ def describe(pool: Pool, *, hosts: int = 1, slices: int = 1) -> dict[str, Any]:
     hears = (pool.share[:, 1:] > 0) & (pool.receive_from != np.arange(pool.num_workers))
     peers = int(hears.sum(1).max())
     left = spectral.decay(pool, range(pool.num_rounds))
-    # `worst` is for squares, so a tenth is a hundredth here. t independent rounds leave worst**t on average.
+    # t independent rounds leave worst**t of the squared disagreement on average, so the target is 0.1² = 0.01.
     at_random = math.ceil(math.log(0.01) / math.log(max(worst, 0.01))) if worst < 1 - 1e-9 else None
-    # After a shift, one multiplication gives what is left; other rounds need a singular value of all rounds so far.
+    # Cyclic shifts cost one multiplication per round. Other topologies need a singular value per round, so try fewer.
     tried = 10_000 if spectral.modes(pool) is not None else 100
     in_turn = spectral.rounds_until(pool, itertools.islice(itertools.cycle(range(pool.num_rounds)), tried))
     return {
@@ -48,7 +50,7 @@ def describe(pool: Pool, *, hosts: int = 1, slices: int = 1) -> dict[str, Any]:
             for gamma in (0.9, 0.99)
             if pool.keeps_agreement
         },
-        # Exact up to rounding: what float64 leaves of 1 after as many averages as there are rounds.
+        # The average counts as exact if only float64's rounding error remains.
         "exact_after": next((t for t, share in enumerate(left, start=1) if share < 1e-12), None),
         "messages": {
             sender: {"min": int(sent.min()), "max": int(sent.max()), "even": bool((sent == sent[:, :1]).all())}
@@ -92,8 +94,10 @@ def draw(name: str, pool: Pool, hosts: int, slices: int) -> Any:
     picture = figure.Figure(figsize=(13, 4.2), layout="constrained")
     links_plot, decay_plot, load_plot = picture.subplots(1, 3)
     n, rounds = pool.num_workers, np.arange(pool.num_rounds)
+    # For each link: its round p, its peer slot k, its receiver i and its sender j.
     p, k, i = np.nonzero((pool.share[:, 1:] > 0) & (pool.receive_from != np.arange(n)))
     j = pool.receive_from[p, k, i]
+    # Track which workers hold a share of worker 0's value before each round.
     news = np.stack(list(itertools.accumulate(rounds, lambda x, p: pool.apply(p, x), initial=np.eye(n)[0])))
     colors, ends = np.where(news[p, j] > 0, "tab:blue", "lightgray"), np.stack([p, j, p + 1, i], 1).reshape(-1, 2, 2)
     links_plot.add_collection(collections.LineCollection(ends.tolist(), colors=colors, linewidths=0.8))

@@ -1,4 +1,8 @@
-"""Reads a graph as people save it: a mixing matrix, an adjacency matrix or an edge list, as text or `.npy`."""
+"""Reads a gossip topology from a text or `.npy` file with a mixing matrix, an adjacency matrix or an edge list.
+
+`_parse_graph_file` splits text into cells, tries them as a square matrix, and otherwise reads them as an edge list.
+Most other helpers recognize the headers, index columns and separators that spreadsheets, pandas and networkx write.
+"""
 
 import ast
 import codecs
@@ -17,11 +21,12 @@ from crossover_jax.topology.matrices import MAX_WORKERS, ROUNDING, as_rounds, es
 from crossover_jax.topology.pool import Pool
 
 MAX_BYTES = 2**28
+# Column names that are recognized in the header of an edge list.
 SOURCES = ("source", "src", "from", "u", "i", "node1", "sender")
 TARGETS = ("target", "dst", "to", "v", "j", "node2", "receiver", "destination")
 WEIGHTS = ("weight", "weights", "w")
 SPREADSHEET_ERROR = r"#(?:N/A|NAME\?|(?:DIV/0|NULL|NUM|REF|VALUE)!)"
-COMMENT = rf"(?:^| )(?!{SPREADSHEET_ERROR})#|```"  # and not a colour among the attributes of an edge
+COMMENT = rf"(?:^| )(?!{SPREADSHEET_ERROR})#|```"  # does not match a colour such as '#ff0000' in attributes
 FORMATS = "a square matrix, or an edge list with two workers on each line"
 
 
@@ -36,7 +41,7 @@ class Graph(NamedTuple):
     """The matrix that a graph file holds, and how it was read."""
 
     matrix: np.ndarray  # one or a stack, of mixing weights or of 0 and 1
-    header: str = ""  # in words, what was skipped above the numbers; empty for .npy
+    header: str = ""  # a description of the skipped header, for messages; empty for .npy
     is_edge_list: bool = False
 
 
@@ -64,7 +69,7 @@ def read(path: str | os.PathLike, num_workers: int) -> Pool:
 def read_with_summary(path: str | os.PathLike, num_workers: int) -> tuple[Pool, str]:
     """Read a topology from a file, and also return a line that says how the file was understood.
 
-    A file cannot tell a direction or a header by itself.
+    Headers and the direction of links have to be guessed, so the summary lets the user check the guess.
     """
     file = pathlib.Path(path).expanduser()
     try:
@@ -166,6 +171,7 @@ def _split_into_cells(text: str) -> list[Line]:
     # networkx writes attributes as a dict, and the nodes of a grid as tuples. Both hold commas and spaces.
     group = r"\{.*\}|\([^()]*\)"
     bare = [re.sub(rf'{group}|"[^"]*"', "x", line) for line in texts.values()]
+    # The separator is the first candidate that occurs in most lines, outside of brackets and quotes.
     separator = next((mark for mark in ";\t|," if 2 * sum(mark in line for line in bare) > len(bare)), None)
     lines = []
     for number, line in texts.items():
@@ -204,7 +210,7 @@ def _parse_matrix(lines: list[Line]) -> Float[np.ndarray, "workers workers"] | N
     width = len(lines[-1].cells)
     if any(map(_edge_columns, lines)):
         return None
-    for size in (width, width - 1):
+    for size in (width, width - 1):  # without, and then with, a first column of row names
         above, body = lines[:-size], lines[-size:]
         if size < 2 or len(body) < size or any(len(line.cells) != width for line in body):
             continue
@@ -224,7 +230,8 @@ def _parse_matrix(lines: list[Line]) -> Float[np.ndarray, "workers workers"] | N
             return np.array(values)[:, [column_names.index(name) for name in row_names]]
         if row_names in counts or all(_parse_number(name) is None for name in row_names):
             return np.array(values)
-    if width > 3 + (not lines[0].cells[0]):  # edges may follow the index of a data frame, whose header is empty
+    # An edge list has at most three columns, plus perhaps a pandas index, whose header cell is empty.
+    if width > 3 + (not lines[0].cells[0]):
         raise ValueError(_describe_table_error(lines))
     return None
 
@@ -232,7 +239,7 @@ def _parse_matrix(lines: list[Line]) -> Float[np.ndarray, "workers workers"] | N
 def _require_ascending(column_names: list[str]) -> None:
     """Raise `ValueError` if the numbered columns of a matrix are out of order.
 
-    Rows without names may belong to numbered columns by their place or by their number.
+    If the rows have no names, it is unclear whether they follow the columns' positions or their numbers.
     """
     is_numbered = len({re.sub(r"\d+", "0", name) for name in column_names}) == 1
     if is_numbered and column_names != sorted(column_names, key=_natural_order):
@@ -257,7 +264,7 @@ def _describe_table_error(lines: list[Line]) -> str:
 def _could_be_edges(square: np.ndarray) -> bool:
     """Return whether a small square array is really an edge list.
 
-    Two or three edges can form a square too, but then it has the number of a third worker, and no weight is 2.
+    Two or three edges can form a square array too. It then has a worker index of 2 or more, which cannot be a weight.
     """
     return len(square) <= 3 and square.dtype.kind in "iuf" and bool((square >= 2).any())
 
@@ -277,7 +284,8 @@ def _strip_header(lines: list[Line]) -> list[Line]:
     has_numbers = _parse_number(lines[-1].cells[0]) is not None
     for place, line in enumerate(lines):
         columns = _edge_columns(line)
-        if columns and (has_numbers or len(line.cells[columns[0]]) > 1):  # u and v may be nodes
+        # If nodes have names, a line of single letters such as "u v" may be an edge and not a header.
+        if columns and (has_numbers or len(line.cells[columns[0]]) > 1):
             body = lines[place + 1 :]
             return [Line(number, [cells[i] if i < len(cells) else "" for i in columns]) for number, cells in body]
     while len(lines) > 1 and _is_header(lines[0], lines[-1]):

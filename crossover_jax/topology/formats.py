@@ -1,4 +1,4 @@
-"""Names the formats of graphs that `files.read` does not take, and says how to convert them."""
+"""Recognizes graph file formats that `files.read` does not support, and tells the user how to convert them."""
 
 import pathlib
 import re
@@ -11,7 +11,7 @@ class Format(NamedTuple):
     name: str
     signature: bytes  # a regular expression for the beginning of a file
     suffixes: tuple[str, ...]
-    array: str  # Python that makes a matrix or an edge list of such a file
+    array: str  # Python code that loads such a file as a matrix or an edge list
 
 
 def _matrix_code(code: str) -> str:

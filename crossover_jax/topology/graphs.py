@@ -1,6 +1,7 @@
-"""Deterministic pools: they depend only on their arguments, nothing is random.
+"""Builds deterministic gossip topologies: ring, torus, star, exponential, hypercube, complete and Base-(k+1).
 
-All raise `ValueError` for fewer than one worker or peer.
+Each is a `Pool`, a list of communication rounds with a mixing matrix W each. A pass takes every round once. All
+builders raise `ValueError` for fewer than one worker or peer. Everything from `_Round` on serves only `base`.
 """
 
 import itertools
@@ -45,7 +46,7 @@ def torus(num_workers: int) -> Pool:
             f"`num_workers` of a torus must be rows times columns, got the prime {num_workers}: use a ring."
         )
     grid = np.arange(num_workers).reshape(rows, -1)
-    # Along a side of two, both neighbours are one worker.
+    # If a side has length 2, both neighbours along it are the same worker, so it needs only one shift.
     shifts = [(shift, side) for side, size in enumerate(grid.shape) for shift in (1, -1)[: size - 1]] or [(0, 0)]
     receive_from = np.stack([np.roll(grid, shift, side).ravel() for shift, side in shifts])
     return Pool.from_peers(receive_from[None], 1 / (len(shifts) + 1))
@@ -169,7 +170,7 @@ def _circulant(num_workers: int, hops: list[list[int]]) -> Pool:
 
 
 class _Round:
-    """A round under construction: nobody sends until disjoint sets of workers get something to do."""
+    """A mutable gossip round. It starts without links, which are then added for disjoint sets of workers."""
 
     def __init__(self, num_workers: int, peers: int):
         self.receive_from = np.tile(np.arange(num_workers), (peers, 1))
@@ -183,7 +184,7 @@ class _Round:
         j %= len(factors)
         size = factors[j]
         cliques = workers.reshape(-1, size, math.prod(factors[:j])).swapaxes(1, 2).reshape(-1, size)
-        # Each receives from all others. As peers are permutations, they are the size − 1 rotations of the clique.
+        # In a clique, each worker receives from all others. That takes size − 1 permutations, the clique's rotations.
         for shift in range(1, size):
             self.receive_from[shift - 1, cliques] = np.roll(cliques, shift, axis=1)
             self.share[shift - 1, cliques] = 1 / size
@@ -201,7 +202,7 @@ class _Round:
 def _factorize(number: int, largest: int) -> tuple[list[int], int]:
     """Return the factors of `number` from 2 to `largest`, in ascending order, and the quotient that remains."""
     factors = []
-    # Large factors first: each one is a round, and 6 = 2 · 3 takes one with five peers instead of two.
+    # Each factor costs a round, so prefer large ones: with five peers, 6 takes one round where 2 · 3 would take two.
     for factor in range(largest, 1, -1):
         while number % factor == 0:
             factors.append(factor)
@@ -223,10 +224,10 @@ def _hyper_hypercube(num_workers: int, factors: list[int], peers: int, *, first:
 def _split_into_blocks(workers: Int[np.ndarray, "workers"], base: int) -> list[Int[np.ndarray, "parts size"]]:
     """Split the workers into one block for each nonzero digit of their count in this base, largest first.
 
-    The digit is the number of the block's parts.
+    The digit d at position k gives a block of d parts with base**k workers each.
     """
     blocks, size = [], 1
-    # The last block first: what is left after each is a multiple of the next power of `base`.
+    # Split off the smallest block first. The number of remaining workers is then a multiple of the next power.
     while workers.size:
         parts = workers.size // size % base
         workers, block = np.split(workers, [workers.size - parts * size])
@@ -239,10 +240,11 @@ def _split_into_blocks(workers: Int[np.ndarray, "workers"], base: int) -> list[I
 def _simple_base(num_workers: int, peers: int) -> list[_Round]:
     """Build the rounds of the Simple Base-(k+1) graph (Takezawa et al., Algorithm 2).
 
-    Every block averages; each passes down to all later ones; every part of a block averages.
+    The workers are split into blocks of equal parts (`_split_into_blocks`). Each block averages internally, then
+    exchanges with all later blocks, and finally averages within each of its parts.
     """
     factors, rest = _factorize(num_workers, peers + 1)
-    if rest == 1:  # n is a product of small numbers, and one digit after the other is exact
+    if rest == 1:  # n has only small factors, so one round per factor averages exactly
         return _hyper_hypercube(num_workers, factors, peers)
     blocks = _split_into_blocks(np.arange(num_workers), peers + 1)
     whole = [_factorize(block.size, peers + 1)[0] for block in blocks]
@@ -252,9 +254,9 @@ def _simple_base(num_workers: int, peers: int) -> list[_Round]:
     for j, round_ in enumerate(first):
         for block, factors in zip(blocks, whole, strict=True):
             round_.average(block.ravel(), factors, j)
-    # Then one block after another exchanges with all later workers. After that, the mean over the later workers is that
-    # of all workers. So is the mean over each part of the block, though its workers have different values: averaging
-    # inside the parts, beside the rounds that follow, is enough.
+    # Then one block after another exchanges with all later workers. After that, the later workers' mean equals the
+    # global mean, and so does the mean of each part of the block. So the block only needs to average within its parts,
+    # which it does during the following rounds.
     second = [_Round(num_workers, peers) for _ in range(len(within[0]) + 1)]
     for m, round_ in enumerate(second):
         for l, block in enumerate(blocks):
@@ -267,8 +269,9 @@ def _simple_base(num_workers: int, peers: int) -> list[_Round]:
 
 def _pass_down(round_: _Round, block: Int[np.ndarray, "parts size"], later: Int[np.ndarray, "later"]) -> None:
     """Link each `later` worker with one worker of each part of a block, so that it gets the average of both groups."""
-    # The whole block holds its average b. So a later worker takes b with the block's share of both, in equal parts from
-    # each part. A part has at least as many workers as come later, because its size is a higher power.
+    # All workers of the block hold the block's average. A later worker weights that by the block's fraction of both
+    # groups, split equally among the parts. Each part has enough partners, since its size is a higher power of the
+    # base.
     weight = block.size / (block.size + len(later)) / len(block)
     for k, part in enumerate(block):
         partners = part[: len(later)]

@@ -40,11 +40,12 @@ def as_rounds(matrix: ArrayLike) -> Float[np.ndarray, "pool workers workers"]:
     rounds = _as_square_matrix("matrix", matrix, ranks=(2, 3))
     rounds = rounds.reshape(-1, *rounds.shape[-2:])
     diagonal = np.arange(rounds.shape[1])
-    rounds[(rounds < 0) & (rounds > -1e-12)] = 0  # what float64 leaves of 1 minus the other weights
+    rounds[(rounds < 0) & (rounds > -1e-12)] = 0  # float64's rounding error in 1 minus the other weights
     for p, i, j in np.argwhere(~np.isfinite(rounds) | (rounds < 0))[:1]:
         raise ValueError(f"weights must be finite and not negative, got {rounds[p, i, j]} in row {i}, column {j}.")
     for weights in rounds:
-        if np.abs(weights.sum(1) - 1).max() <= ROUNDING:  # or every step would scale the model
+        # Make the rows sum to exactly 1. Otherwise every step would rescale the model.
+        if np.abs(weights.sum(1) - 1).max() <= ROUNDING:
             weights[diagonal, diagonal] = 0
             weights /= np.maximum(weights.sum(1, keepdims=True), 1)
             left = 1 - weights.sum(1)
@@ -67,9 +68,10 @@ def estimate_rounding(weights: np.ndarray) -> float:
 
 
 def restore_sums(weights: Float[np.ndarray, "workers workers"]) -> Float[np.ndarray, "workers workers"]:
-    """Rescale a mixing matrix whose columns, and perhaps rows, miss the sum 1 only by rounding. Others stay.
+    """Rescale a mixing matrix whose weights were rounded, so that its columns, and if possible its rows, sum to 1.
 
-    Scaling adds no link, and a symmetric matrix stays symmetric.
+    A matrix whose sums are off by more than rounding is returned unchanged. Scaling adds no link, and a symmetric
+    matrix stays symmetric.
 
     >>> restore_sums(np.full((3, 3), 0.33))[0].round(6)
     array([0.333333, 0.333333, 0.333333])
@@ -108,8 +110,9 @@ def require_consensus(rounds: Float[np.ndarray, "pool workers workers"]) -> None
             f"the weights lose the workers' mean: each column must sum to 1, got {sums[p, j]:.6g} for column {j}"
             f"{f' of matrix {p}' if len(rounds) > 1 else ''}; {advice}."
         )
-    # Who has heard of whom after all rounds. Their union would not do: a later round may undo what an earlier one sent.
-    links = rounds > ROUNDING  # a smaller weight may be what rounding has left of 0, and moves next to nothing
+    # Find whose values reach whom through the product of all rounds. The union of their links would not do, since a
+    # later round may undo what an earlier one sent.
+    links = rounds > ROUNDING  # smaller weights may be rounding errors, and mix next to nothing
     hears = functools.reduce(lambda heard, later: later.astype(np.float32) @ heard > 0, links)
     graph = "the graph" if len(rounds) == 1 else f"the product of the {len(rounds)} rounds"
     if (links != (rounds > 0)).any():

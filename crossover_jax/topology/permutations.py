@@ -1,4 +1,4 @@
-"""Splits the messages of a graph into as few permutations as there can be."""
+"""Splits the links of a graph into the fewest possible permutations, each of which becomes one `ppermute`."""
 
 import collections
 
@@ -13,9 +13,9 @@ def split_into_permutations(
 
     Worker i receives from j at least once wherever `hears[i, j]`, whose diagonal is False.
 
-    `num_peers` must be at least the most messages that one worker sends or receives. That many suffice, by Kőnig's
-    theorem: a bipartite graph with equal degrees is a union of perfect matchings. Degrees are made equal by fixed
-    points, which send nothing. Only a worker that sends and receives unequally many needs messages to fill up.
+    `num_peers` must be at least the graph's largest in-degree or out-degree. That many suffice, by Kőnig's theorem: a
+    regular bipartite graph is a union of perfect matchings. The graph is made regular by self-loops, which send
+    nothing. Dummy messages are needed only for workers whose in-degree and out-degree differ.
 
     >>> path = np.array([[0, 1, 0], [1, 0, 1], [0, 1, 0]], bool)
     >>> sorted(split_into_permutations(path, 2).tolist())

@@ -1,4 +1,4 @@
-"""`Pool`: who receives from whom, as data."""
+"""Defines `Pool`, the data structure of a gossip topology: who receives from whom, and with which weight."""
 
 import dataclasses
 
@@ -93,7 +93,7 @@ class Pool:
         for p, unsent in enumerate(rounds):
             for k, sources in enumerate([workers, *receive_from[p]]):
                 share[p, k] = unsent[workers, sources]
-                unsent[workers, sources] = 0  # a pair that comes again only fills up its permutation
+                unsent[workers, sources] = 0  # if this link occurs again, it is a dummy message with weight 0
         return cls(receive_from, share)
 
     @property
@@ -142,7 +142,7 @@ class Pool:
 
     def transpose(self) -> "Pool":
         """Return the pool with transposed mixing matrices, in which every link is reversed."""
-        # The worker that sent to i receives from i, with the same share: permutation and shares are inverted.
+        # If j sent to i, then j now receives from i with the same weight. So invert each permutation.
         backward = np.argsort(self.receive_from, axis=-1)
         pushed = np.take_along_axis(self.share[:, 1:], backward, axis=-1)
         return Pool(backward, np.concatenate([self.share[:, :1], pushed], axis=1))

@@ -1,4 +1,7 @@
-"""Random pools: load-balanced random permutations, and `pull`, which is not balanced.
+"""Draws random gossip topologies. In all but `pull`, each worker sends and receives one message per round.
+
+A topology is a `Pool` of P = `pool_size` rounds for n workers, and W is a round's mixing matrix. In a shift, every
+worker sends to the worker a fixed distance ahead. The default topology, `latin`, consists of shifts.
 
 All draws come from `np.random.default_rng([seed, num_workers, pool_size])`: every host draws the same pool without a
 message. For a single worker every pool is one round without messages. Sizes below 1 raise `ValueError`.
@@ -37,11 +40,11 @@ def latin(num_workers: int, pool_size: int, seed: int = 0, *, tries: int = 40, s
             f"{'' if swaps else ' that swap none'}, got {pool_size}."
         )
     rng = np.random.default_rng([seed, num_workers, pool_size])
-    # A single draw of few shifts often leaves some direction of disagreement slow. Choosing costs one FFT of all draws.
+    # Few random shifts often mix slowly in some direction. So draw many sets, and score all of them with one FFT.
     draws = np.stack([possible[rng.choice(len(possible), pool_size, replace=False)] for _ in range(tries)])
     taken = np.zeros((tries, num_workers))
     np.put_along_axis(taken, draws, 1.0, axis=1)
-    # W of a shift has |λ_f|² = ½(1 + cos 2πf s/n): directions differ by the sum of these cosines over a draw.
+    # A shift s has eigenvalues |λ_f|² = ½(1 + cos 2πf s/n). Keep the draw whose largest sum of cosines is smallest.
     shifts = draws[np.argmin(np.fft.rfft(taken)[:, 1:].real.max(1))]
     return Pool.from_peers((np.arange(num_workers) - shifts[:, None, None]) % num_workers, 0.5)
 
@@ -82,9 +85,9 @@ def _divisor_near(wanted: int, most: int, number: int) -> int | None:
 
     It is the largest from `wanted` / 2 to `wanted`, or else the smallest up to twice `wanted`.
     """
-    # Below half, some direction of disagreement hardly shrinks: one shift for 64 workers leaves 0.998 of it per round.
+    # A pool below half the wanted size hardly mixes: with 64 workers, one shift leaves 0.998 of some disagreement.
     smaller = range(wanted, (wanted - 1) // 2, -1)
-    # Above, a pool mixes no worse, but a program of more channels sends more and smaller messages.
+    # A larger pool mixes no worse, but sends more and smaller messages.
     larger = range(wanted + 1, min(2 * wanted, most) + 1)
     return next((size for size in itertools.chain(smaller, larger) if number % size == 0), None)
 
@@ -92,7 +95,7 @@ def _divisor_near(wanted: int, most: int, number: int) -> int | None:
 def symmetric(num_workers: int, pool_size: int, slices: int, *, seed: int = 0) -> Pool:
     """Draw random permutations without fixed points that have the same pattern in every TPU slice.
 
-    Moving all slices by one changes nothing.
+    The permutations are invariant under a cyclic shift of the slices.
 
     `(slice, local)` receives from `(slice + d[local], π[local])`: every slice sends equally many messages out, and the
     permutation compiles without a branch per slice. Raises `ValueError` when `slices` does not divide `num_workers`.
@@ -142,9 +145,10 @@ def derangements(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
 def pull(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
     """Draw a topology without load balancing: each worker averages with an independently chosen random other one.
 
-    Popular workers send several copies, unpopular ones none: rows of W sum to 1, columns do not, and the average
-    drifts. The pool has K permutations, with share 0 where nothing is wanted; K is the most copies that a worker sends
-    in a round. K models per worker are sent here, one under MPI. `transpose()` is the push that keeps the sum.
+    A worker that several others choose sends several copies, and one that nobody chooses sends none. So the rows of W
+    sum to 1 but its columns do not, and the average drifts. If the busiest worker sends K copies, each round has K
+    permutations, padded with messages of weight 0. A worker thus sends up to K models here, where MPI would send one on
+    average. `transpose()` gives the push variant, which keeps the sum.
 
     >>> pool = pull(8, pool_size=4)
     >>> pool.keeps_agreement, pool.keeps_mass
@@ -154,10 +158,10 @@ def pull(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
     if num_workers == 1:
         return ring(1)
     rng = np.random.default_rng([seed, num_workers, pool_size])
-    # A uniform number below n − 1, raised by one from the worker's own number on, is uniform among the others.
+    # Draw uniformly among the other workers: take a number below n − 1, and skip the worker's own index.
     other = rng.integers(num_workers - 1, size=(pool_size, num_workers))
     wanted = other + (other >= np.arange(num_workers))
-    # Of the workers that want the same one, the k-th gets it in permutation k: each permutation asks it only once.
+    # The k-th worker that chose a sender is served in permutation k, so that no permutation uses a sender twice.
     copy = np.stack([_rank_among_equals(row) for row in wanted])
     heard = copy[:, None] == np.arange(copy.max() + 1)[:, None]
     receive_from = [
@@ -168,7 +172,7 @@ def pull(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
 
 def _draw_symmetric(rng: np.random.Generator, slices: int, size: int) -> Int[np.ndarray, "workers"]:
     """Draw a uniform permutation without fixed points that has the same pattern in every TPU slice."""
-    # Rejection keeps the law exactly uniform, and at least one draw of e has no fixed point, whatever the size.
+    # Rejection sampling is exactly uniform. It takes only about e ≈ 2.7 draws, whatever the size.
     while True:
         local, distance = rng.permutation(size), rng.integers(slices, size=size)
         if ((local != np.arange(size)) | (distance != 0)).all():
@@ -177,18 +181,18 @@ def _draw_symmetric(rng: np.random.Generator, slices: int, size: int) -> Int[np.
 
 def _choose_in_turn(rng: np.random.Generator, num_workers: int) -> Int[np.ndarray, "workers"]:
     """Draw a permutation without fixed points, in which each worker in turn picks a sender that is still free."""
-    # A list without gaps, and each number's place in it, make a choice as fast for 16,384 workers as for 8.
+    # Removing from `free` by swapping with its last entry takes constant time, which matters for 16,384 workers.
     free, chosen = list(range(num_workers)), []
-    place = list(range(num_workers))  # place[j] is where j stands in `free`, −1 once taken
+    place = list(range(num_workers))  # each worker's index in `free`, or −1 once it is taken
     for i, u in enumerate(rng.random(num_workers).tolist()):
         last = free[-1]
         if i == num_workers - 2 and place[-1] >= 0:  # else the last worker might be left with itself
             choice = num_workers - 1
         else:
-            # Uniform among all free workers except this one: drawn without the last, which stands in for this one.
+            # Draw uniformly among the free workers except i: leave out the last entry, and use it if i is drawn.
             choice = free[int(u * (len(free) - (place[i] >= 0)))]
             choice = last if choice == i else choice
-        free[place[choice]], place[last] = last, place[choice]  # closes the gap of the choice
+        free[place[choice]], place[last] = last, place[choice]  # move the last entry into the gap
         free.pop()
         place[choice] = -1
         chosen.append(choice)
@@ -208,8 +212,8 @@ def _complete_permutation(
     """Extend the `wanted` entries of `source` to a full permutation, with as few extra messages as possible."""
     everyone = np.arange(len(source))
     result = np.where(wanted, source, -1)
-    # A worker that neither receives nor sends keeps itself: no message. A worker that only sends must receive too:
-    # it gets one of the workers that send nothing, which are equally many, and that message has share 0.
+    # A worker that neither receives nor sends maps to itself, which sends no message. A worker that only sends gets a
+    # dummy message of weight 0 from a worker that only receives. There are equally many of both.
     idle = np.setdiff1d(everyone[~wanted], source[wanted])
     result[idle] = idle
     result[result < 0] = np.setdiff1d(everyone, result)

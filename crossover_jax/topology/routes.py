@@ -7,11 +7,11 @@ import numpy as np
 
 
 class Route(NamedTuple):
-    """One permute of devices, in which each sends the messages of equally many of its workers."""
+    """One `ppermute` between devices, in which every device sends the same number of its workers' messages."""
 
-    receive_from: np.ndarray  # [devices]
-    senders: np.ndarray  # [devices, messages]: whose messages a device sends, by their places on it
-    receivers: np.ndarray  # [devices, messages]: who gets those that a device receives
+    receive_from: np.ndarray  # [devices]: each device's source device
+    senders: np.ndarray  # [devices, messages]: the index of each message's sender among its device's workers
+    receivers: np.ndarray  # [devices, messages]: the index of each message's receiver among its device's workers
 
     @property
     def is_local(self) -> bool:
@@ -32,7 +32,7 @@ def plan_routes(sources: Sequence[int], num_devices: int) -> list[Route]:
     """
     per_device = len(sources) // num_devices
     devices = np.arange(num_devices)
-    # For each receiving and sending device, the places of receiver and sender of each message.
+    # Indexed by [receiving device][sending device]: the local indices (receiver, sender) of each message.
     waiting: list[list[list[tuple[int, int]]]] = [[[] for _ in devices] for _ in devices]
     for receiver, sender in enumerate(sources):
         waiting[receiver // per_device][sender // per_device].append((receiver % per_device, sender % per_device))

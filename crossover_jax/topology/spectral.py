@@ -1,7 +1,10 @@
 """Computes how fast a pool mixes, and how many messages that takes.
 
-The disagreement of a state x is (I − J) x, J = 11ᵀ/n. Pools of shifts are solved by Fourier transform, pools of few
-workers by dense matrices, and all others without a matrix, so that 16,384 workers work as well as 8.
+A pool is a gossip topology for n workers, and W is the mixing matrix of one of its rounds. The disagreement of the
+workers' values x is their deviation from the mean, (I − J) x with J = 11ᵀ/n.
+
+There are three methods, so that 16,384 workers work as well as 8: a Fourier transform if all rounds are cyclic shifts
+(`modes`), dense matrices for few workers, and otherwise matrix-free iteration or sampling.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -13,7 +16,7 @@ from jaxtyping import Complex, Float, Int
 from crossover_jax.topology.pool import Pool
 
 Rounds = Iterable[int | np.integer]
-_DENSE = 128  # workers up to which a matrix is cheaper than avoiding it
+_DENSE = 128  # up to this many workers, dense matrices are faster than matrix-free methods
 
 
 class Contraction(NamedTuple):
@@ -57,8 +60,8 @@ def contraction(pool: Pool) -> Contraction:
     if (eigenvalues := modes(pool)) is not None:
         squares = (np.abs(eigenvalues[:, 1:]) ** 2).mean(0)
         return Contraction(float(squares.max()), float(squares.mean()))
-    # All rounds stacked are one tall matrix A with |A d|² = Σ_p |W_p d|², so that worst is its largest singular value,
-    # squared, over the number of rounds. Its eigenvalue problem would need E[WᵀW], which is dense.
+    # Stacking all rounds gives a tall matrix A with |A d|² = Σ_p |W_p d|². The worst contraction is the square of A's
+    # largest singular value, divided by the number of rounds. This avoids forming the dense matrix E[WᵀW].
     back, rounds = pool.transpose(), range(pool.num_rounds)
     worst = _largest_singular_value(
         lambda x: np.stack([_subtract_mean(pool.apply(p, x)) for p in rounds]),
@@ -152,12 +155,12 @@ def effective_neighbors(pool: Pool, gamma: float = 0.9, *, in_turn: bool = False
         raise ValueError("`pool` must keep agreement (rows of every W sum to 1); `pool.transpose()` may.")
     if not 0 <= gamma < 1:
         raise ValueError(f"`gamma` must be in [0, 1), got {gamma}.")
-    # The series is summed until what is left of it is small, or until a term repeats: then disagreement no longer falls
-    # (the pool does not connect its workers), and the rest is a geometric series.
+    # Sum the series until its tail is negligible, or until a term repeats. A repeat means that the disagreement no
+    # longer falls, as in a disconnected topology, and then the tail is a geometric series.
     total, rest, before = 0.0, 0.0, np.inf
     for t, left in enumerate(_disagreement_left(pool, in_turn)):
         total += gamma**t * left
-        rest = gamma ** (t + 1) * left / (1 - gamma)  # of the series, if nothing changes any more
+        rest = gamma ** (t + 1) * left / (1 - gamma)  # assumes that the disagreement stays constant
         if rest <= 1e-9 * (total + 1) or abs(left - before) <= 1e-12 * left:
             break
         before = left
@@ -176,6 +179,7 @@ def messages(pool: Pool, hosts: int = 1, slices: int = 1) -> Messages:
     """
 
     def leaving(name: str, groups: int) -> Int[np.ndarray, "pool groups"]:
+        """Count the messages that leave each of `groups` equal groups of workers in each round."""
         if groups < 1 or pool.num_workers % groups:
             raise ValueError(f"`{name}` must divide the number of workers, got {groups} for {pool.num_workers}.")
         group = np.arange(pool.num_workers) * groups // pool.num_workers
@@ -243,7 +247,7 @@ def _largest_singular_value(
     projected = np.zeros((steps, steps))
     for j in range(steps):
         image = backward(forward(basis[j]))
-        for _ in range(2):  # once leaves rounding errors that grow into copies of the largest eigenvalue
+        for _ in range(2):  # orthogonalize twice: after one pass, rounding errors grow into spurious eigenvalues
             overlap = basis[: j + 1] @ image
             projected[j, : j + 1] += overlap
             image = image - overlap @ basis[: j + 1]
@@ -264,10 +268,11 @@ def _disagreement_left(pool: Pool, in_turn: bool) -> Iterator[float]:
     """
     eigenvalues = modes(pool)
     if eigenvalues is None and pool.num_workers > _DENSE:
-        yield from _sample_disagreement_left(pool, in_turn)
+        yield from _sample_disagreement_left(pool, in_turn)  # never ends
     back, gains = pool.transpose(), None if eigenvalues is None else np.abs(eigenvalues[:, 1:]) ** 2
     disagreement = _subtract_mean(np.eye(pool.num_workers)) if gains is None else 1.0
-    # gram[p] is E (W_t…W_1)ᵀ(W_t…W_1) with round p first: W_pᵀ (what follows) W_p, by its eigenvalues for shifts.
+    # gram[p] is E (W_t…W_1)ᵀ(W_t…W_1) for sequences that start with round p. It equals W_pᵀ G W_p, where G is the Gram
+    # matrix of the following rounds. For cyclic shifts, only its eigenvalues are stored.
     gram = np.array([np.eye(pool.num_workers)] * pool.num_rounds) if gains is None else np.ones_like(gains)
     while True:
         follows = np.roll(gram, -1, axis=0) if in_turn else np.broadcast_to(gram.mean(0), gram.shape)
@@ -280,7 +285,7 @@ def _disagreement_left(pool: Pool, in_turn: bool) -> Iterator[float]:
 
 def _sample_disagreement_left(pool: Pool, in_turn: bool, probes: int = 64) -> Iterator[float]:
     """Estimate the workers' squared disagreement after 1, 2, … rounds, by mixing random vectors."""
-    # E|M (I−J)|²_F is what M leaves, on average, of white noise. A phase drawn for each probe stands for all phases.
+    # E|M (I−J)|²_F is the expected squared norm of M times centred white noise. Each probe starts at a random round.
     rng = np.random.default_rng(0)
     states = [_subtract_mean(x) for x in rng.standard_normal((probes, pool.num_workers))]
     scale = (pool.num_workers - 1) / sum(x @ x for x in states)

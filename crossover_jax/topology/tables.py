@@ -1,6 +1,10 @@
-"""Tables: row `t mod period` says which round of the pool each segment takes at step `t`; −1: it is not sent.
+"""Builds tables, which schedule the gossip round that each segment of the model takes at each step.
 
-Numpy draws them: the same on every host, in every JAX version and after every resume. Sizes below 1: `ValueError`.
+`table[t % period, s]` is the index, in the pool of P rounds, of the round that segment `s` takes at step `t`. An entry
+of −1 means that the segment is not sent.
+
+Tables are drawn with numpy, so they are the same on every host, in every JAX version and after every resume. Sizes
+below 1 raise `ValueError`.
 """
 
 import numpy as np
@@ -76,7 +80,7 @@ def stream(num_segments: int, pool_size: int, every: int, *, period: int = 1024,
     """
     at_least(1, num_segments=num_segments, pool_size=pool_size, every=every, period=period)
     rng = np.random.default_rng([seed, num_segments, pool_size])
-    # A period that `every` does not divide would give some segment two turns at its end, or none.
+    # Round the period up. Otherwise segments would be sent at uneven intervals where the table wraps around.
     passes = -(-period // every)
     table = np.full((passes * every, num_segments), -1, np.int32)
     for phase in range(min(every, num_segments)):
@@ -88,7 +92,7 @@ def stream(num_segments: int, pool_size: int, every: int, *, period: int = 1024,
 
 def _draw_balanced_rows(rng: np.random.Generator, period: int, num_segments: int, pool_size: int) -> Table:
     """Draw random assignments of gossip rounds to segments, each using all rounds equally often, up to one."""
-    # Rows that list all rounds in random orders, one order after the other, use them equally often up to one.
+    # Concatenating random permutations of all rounds keeps their counts within one of each other.
     passes = -(-num_segments // pool_size)
     orders = rng.permuted(np.tile(np.arange(pool_size, dtype=np.int32), (period, passes, 1)), axis=-1)
     return rng.permuted(orders.reshape(period, -1)[:, :num_segments], axis=-1)

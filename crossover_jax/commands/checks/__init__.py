@@ -1,1 +1,1 @@
-"""The checks of `doctor`. `checkup` runs them and keeps the time; those of exchanges are in `device_checks`."""
+"""The checks of `doctor`, which `checkup` runs with a time-out. The checks of exchanges are in `device_checks`."""

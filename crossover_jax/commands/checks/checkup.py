@@ -21,7 +21,8 @@ GRACE_SECONDS = 10  # for printing, after a time-out
 class Checkup:
     """A context manager that runs checks with a time-out and collects their results in `report`.
 
-    `report` is what `--out` gets. A check, or each stage of one, has `timeout` seconds.
+    `report` is written to the file `out` as JSON. Each check, or each stage of one, may take `timeout` seconds.
+    `has_peers` says whether other processes run the same checks.
     """
 
     def __init__(self, timeout: float, out: pathlib.Path | None, process: int = 0, *, has_peers: bool = False):
@@ -30,7 +31,7 @@ class Checkup:
         self.has_peers = has_peers
         self._timeout = timeout
         self._out = out
-        self._terminal = sys.stdout  # a check may have redirected it when its time is up
+        self._terminal = sys.stdout  # saved, because a check may have redirected stdout when it times out
         self._name = ""
         self._began = time.perf_counter()
         self._timer: threading.Timer | None = None
@@ -60,7 +61,7 @@ class Checkup:
             first_line = str(error).strip().partition("\n")[0][:300].rstrip(".")
             advice = "see the traceback, and the output of the other processes" if self.has_peers else REPORT_IT
             outcome = Outcome("FAILED", type(error).__name__, f"{first_line}: {advice}")
-            if is_needed or self.has_peers:  # the others are in a collective that this process has left
+            if is_needed or self.has_peers:  # the peers wait in a collective that this process has left
                 self._abort(outcome)
         self._record_outcome(outcome)
 
@@ -70,7 +71,7 @@ class Checkup:
         self._timer = threading.Timer(self._timeout, self._time_out, [stage])
         self._timer.daemon = True
         self._timer.start()
-        # Native code that hangs with the interpreter's lock would hold the timer up too.
+        # As a fallback: native code that hangs while holding the GIL would block the timer's thread too.
         faulthandler.dump_traceback_later(self._timeout + GRACE_SECONDS, exit=True, file=2)
 
     def finish(self) -> int:

@@ -1,6 +1,7 @@
 """Checks that DiLoCo's two-bit messages arrive unchanged.
 
-The check of training must tolerate flipped codes, but this one finds a single one.
+A code is the two bits to which a value is quantized. The training check must tolerate codes that rounding flips, but
+this check detects a single corrupted code.
 """
 
 import jax
@@ -14,8 +15,8 @@ from crossover_jax.workers.mesh import Workers, axis_sizes
 from crossover_jax.workers.state import split
 from crossover_jax.workers.step import per_worker
 
-SIZE = 4096  # of a change
-ALLOWED = 0.05  # in a sum of standard normal values, whose codes are 0.9 apart or more
+SIZE = 4096  # elements in each worker's random vector
+ALLOWED = 0.05  # the tolerance for a sum of standard normal values, whose quantization levels are at least 0.9 apart
 
 
 def mean_and_error(change: jax.Array) -> tuple[jax.Array, ...]:
@@ -28,7 +29,8 @@ def mean_and_error(change: jax.Array) -> tuple[jax.Array, ...]:
 def check(workers: Workers) -> Outcome:
     """Check that no two-bit value is corrupted while the workers average random vectors.
 
-    However a device rounds, the mean and all errors add up to the changes, unless a code changes on its way.
+    However a device rounds, n × mean + the sum of the quantization errors equals the sum of the inputs. Only a code
+    that is corrupted in transit breaks this identity.
     """
     (n,) = axis_sizes(workers, "worker")
     changes = np.random.default_rng(0).standard_normal((n, SIZE), np.float32)

@@ -1,6 +1,6 @@
 """Defines the one-layer decoder and the synthetic text on which `doctor` checks training.
 
-Few leaves keep compilation short.
+The hidden matrices are stacked into one array, which keeps compilation short.
 """
 
 import jax
@@ -36,7 +36,8 @@ def initial_params(width: int) -> Params:
 def tokens(step: int, num_workers: int, rows: int) -> np.ndarray:
     """Generate one step's synthetic batch of tokens, `[workers × rows, SEQUENCE + 1]`.
 
-    Each worker's text has a stride of its own, so a message from the wrong peer changes the result.
+    Each token is the previous one plus a stride: usually 1, and otherwise a value that depends on the worker. Workers
+    thus have different data, so a message from the wrong peer changes the result.
     """
     rng = np.random.default_rng(step)
     shape = (num_workers, rows, SEQUENCE + 1)

@@ -1,4 +1,4 @@
-"""Checks this machine's software and devices, and that all processes have the same."""
+"""Checks this machine's software and devices, and that all processes use the same versions and flags."""
 
 import collections
 import glob
@@ -47,7 +47,7 @@ def _nvidia_driver() -> str | None:
         done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     except OSError:
         return None
-    return done.stdout.strip().partition("\n")[0]  # or why the driver does not answer
+    return done.stdout.strip().partition("\n")[0]  # if the driver fails, this is its error message
 
 
 def runtime() -> dict[str, str]:

@@ -1,6 +1,10 @@
 """Checks that an island's outer optimizer step gives the same bits on this host's devices as on its CPU.
 
-Islands stay together only if all get the same bits.
+Islands are separate jobs that train one model by DiLoCo. Each applies the outer step to its own copy of the shared
+(slow) weights, so any difference in rounding makes them drift apart.
+
+`run` quantizes a pseudo-gradient (the change) to two-bit codes, and takes outer steps with the islands' own programs.
+These work on one segment of the weights at a time, whose parts are spread over the devices.
 """
 
 from collections.abc import Sequence
@@ -19,10 +23,13 @@ from crossover_jax.islands.outer.programs import Programs
 from crossover_jax.islands.outer.segments import SHORTEST_ROW, Segmentation
 from crossover_jax.islands.outer.settings import Diloco
 
-SETTINGS = Diloco(every=2, delay=1, learning_rate=0.7, momentum=0.9)  # unlike the defaults, their products are rounded
-MEANS = (0, 1, 1)  # of the outer steps, in units of the change. Zero leaves momenta near the subnormal range
+# Unlike with the defaults, multiplying by this learning rate and momentum causes rounding.
+SETTINGS = Diloco(every=2, delay=1, learning_rate=0.7, momentum=0.9)
+# Each outer step's mean pseudo-gradient, as a multiple of `Inputs.change`. The 0 keeps momenta nearly subnormal.
+MEANS = (0, 1, 1)
 SMALL_CHANGE = 2.0**-8
-ALLOWED = SMALL_CHANGE / 4  # beside numpy, for a momentum in bfloat16; any wrong code does 25 times as much
+# The tolerance against numpy. It allows for momentum in bfloat16; a wrong code causes an error 25 times as large.
+ALLOWED = SMALL_CHANGE / 4
 
 
 class Inputs(NamedTuple):
@@ -36,7 +43,7 @@ class Inputs(NamedTuple):
 def make_inputs(num_devices: int) -> Inputs:
     """Draw random weights, momentum and a pseudo-gradient, with one shard for each device.
 
-    Two bits hold the pseudo-gradient exactly, so any device must find the same codes.
+    The pseudo-gradient is exactly representable in two bits, so every device must quantize it to the same codes.
     """
     rng = np.random.default_rng(0)
     shape = (num_devices * 2 * SETTINGS.every * SHORTEST_ROW // BLOCK, BLOCK)
@@ -75,7 +82,7 @@ def run(inputs: Inputs, sharding: NamedSharding | None) -> dict[str, np.ndarray]
     flags, overwrite = for_each_part((1, Feedback.DROP), np.uint8), for_each_part(Write(0.0, 1.0), np.float32)
     found: dict[str, list[np.ndarray]] = {"codes": [], "outer momentum": [], "shared weights": [], "checksums": []}
     for segment in np.arange(SETTINGS.every, dtype=np.int32):
-        # CPU devices would run these at once, and mix up their collectives.
+        # Wait for each read. CPU devices would run them concurrently, and mix up their collectives.
         slow, momentum, fast = (jax.block_until_ready(programs.read(x, segment)) for x in leaves)
         values, _ = programs.begin(slow, momentum)
         messages, error = programs.encode(values, fast, for_each_part(1, np.float32))

@@ -1,4 +1,8 @@
-"""Compares steps of overlapped Crossover between sharded workers with numpy's: x + u + (W y − y), for y = x + a u'."""
+"""Checks steps of overlapped Crossover-SGD on sharded workers against a numpy reference.
+
+A step should give x + u + (W y − y), where x are the weights, u is the update, and W is the mixing matrix. The message
+y is x plus a multiple of the previous update (see `algorithms.sending_ahead`).
+"""
 
 import math
 from typing import Any
@@ -24,7 +28,7 @@ from crossover_jax.workers.state import copies
 
 WIDTH, ROWS, NUM_STEPS = 64, 4, 3
 LEARNING_RATE, CORRELATION = 0.5, 0.5  # so large that a lost update or prediction exceeds the tolerance
-ALLOWED = 0.05  # as a share of the largest weight, for messages in int8 and matmuls in bfloat16
+ALLOWED = 0.05  # the tolerance, relative to the largest weight; it allows for int8 messages and bfloat16 matmuls
 
 
 def make_algorithm(optimizer: optax.GradientTransformation, model: Model) -> Algorithm:
@@ -37,7 +41,7 @@ def make_blocking_algorithm(optimizer: optax.GradientTransformation, model: Mode
     mix = crossover(**_exchange_arguments(model))
 
     def exchange(weights: jax.Array, step: Step) -> jax.Array:
-        # In this context it chooses the overlapped form's collective, so that their times compare.
+        # Inside `beside_gradient`, the mix uses the same collective as with overlap, so the times are comparable.
         return beside_gradient(lambda weights: mix(weights, step), weights, updates=weights)
 
     return mix_after(optimizer, exchange)
@@ -64,7 +68,7 @@ def check(workers: Mesh | int) -> Outcome:
     """Check that steps of overlapped Crossover give numpy's weights, up to rounding."""
     model = make_model(workers)
     errors = measure_errors(model)
-    error, worker = errors.max(), errors.argmax()  # NaN is the largest
+    error, worker = errors.max(), errors.argmax()  # both select a NaN if there is one
     found = f"weights {error:.2%} off numpy's, on {model.num_workers} workers of {model.num_shards} device(s)"
     if error <= ALLOWED:
         return Outcome("ok", found)
@@ -75,7 +79,7 @@ def check(workers: Mesh | int) -> Outcome:
 def measure_errors(model: Model) -> np.ndarray:
     """Run steps of overlapped Crossover, and return each worker's largest deviation from numpy.
 
-    It is a share of the largest weight.
+    The deviation is relative to the largest weight.
 
     Each step starts from new random weights, because workers that have come to agree would hide a wrong peer.
     """

@@ -1,4 +1,4 @@
-"""An MLP that communicates as a large model does under FSDP: a loop over the layers gathers each of them in turn."""
+"""Defines the MLP that `doctor` checks and times. Like a large model under FSDP, it all-gathers one layer at a time."""
 
 from typing import Any, NamedTuple
 
@@ -28,7 +28,7 @@ class Model(NamedTuple):
 
     workers: Mesh | int
     width: int  # a multiple of `num_shards`
-    rows: int  # of a micro-batch, on each device
+    rows: int  # examples per micro-batch and device
     micro_batches: int = 1
 
     @property
@@ -95,7 +95,8 @@ class Model(NamedTuple):
             gradient = jax.grad(self._compute_loss)(weights, scale * batch)
             return self._constrain(total + gradient, self.weight_spec), None
 
-        scales = jnp.linspace(1, 2, self.micro_batches, dtype=jnp.float32)  # XLA could compute equal batches only once
+        # Scale each micro-batch differently. Otherwise XLA could compute the gradient only once.
+        scales = jnp.linspace(1, 2, self.micro_batches, dtype=jnp.float32)
         return lax.scan(accumulate, jnp.zeros_like(weights), scales)[0] / self.micro_batches
 
     def _compute_loss(self, weights: jax.Array, batch: jax.Array) -> jax.Array:

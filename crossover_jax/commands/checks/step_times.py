@@ -1,4 +1,7 @@
-"""Times steps of the sharded model with and without an exchange. All take SGD, so one step without serves them all."""
+"""Times training steps of a sharded MLP under each algorithm, to measure the cost of communication.
+
+All algorithms use SGD, so they share one baseline without communication, `ALONE`. Start at `measure`.
+"""
 
 import math
 import time
@@ -21,8 +24,9 @@ from crossover_jax.costs import plan, profiles
 
 DILOCO, PERIOD = "streamed diloco", 8
 OPTIMIZER = optax.sgd(1e-6)  # the weights stay far from subnormal numbers, which are slow
-CPU_ROWS, ACCELERATOR_ROWS = 32, 2048  # with few, an accelerator would wait for the host to launch its kernels
-LONGEST_TRANSFER = 0.25  # seconds, of the default model's messages
+# Examples per device. With a small batch, an accelerator would wait for the host to launch its kernels.
+CPU_ROWS, ACCELERATOR_ROWS = 32, 2048
+LONGEST_TRANSFER = 0.25  # the default model is shrunk until a step's messages take at most this many seconds
 MOST_MICRO_BATCHES = 1024
 
 
@@ -36,21 +40,21 @@ class Program:
         self.time_step()  # compiles, and connects the devices
 
     def time_step(self) -> float:
-        """Return the seconds of a step on the slowest process. The processes meet at its end, and go on together."""
+        """Run one step, and return its seconds on the slowest process. This also synchronizes the processes."""
         began = time.perf_counter()
         self._state = jax.block_until_ready(self._step(self._state, self._batch, np.int32(PERIOD)))
         return hosts.find_maximum(time.perf_counter() - began)
 
 
 def limit_megabytes(megabytes: float, num_workers: int, link: plan.Link | None) -> float:
-    """Shrink a model whose steps would take long on this link."""
+    """Cap the model's size in MB, so that a step's messages take at most `LONGEST_TRANSFER` seconds on this link."""
     if link is None:
         return megabytes
     return min(megabytes, LONGEST_TRANSFER * link.rate / _count_sent_bytes(1.0, num_workers))
 
 
 def make_model(workers: Mesh | int, megabytes: float, platform: str) -> Model:
-    """Make a model of about `megabytes`."""
+    """Make an MLP whose float32 weights take about `megabytes` MB."""
     unit = math.lcm(32, count_shards(workers))
     width = unit * max(1, round(math.sqrt(megabytes * 1e6 / 4 / NUM_LAYERS) / unit))
     return Model(workers, width, CPU_ROWS if platform == "cpu" else ACCELERATOR_ROWS)
@@ -78,7 +82,7 @@ def measure(model: Model, link: plan.Link | None, profile: str | None, begin_sta
         begin_stage(name)
         programs[name] = Program(model, algorithm, batch)
     seconds: dict[str, list[float]] = {name: [] for name in programs}
-    for turn in range(TURNS):  # in turns, so that a change in the machine's load meets all programs alike
+    for turn in range(TURNS):  # interleave the programs, so that changes in the machine's load affect all alike
         begin_stage(f"timed step {turn + 1}")
         for name, program in programs.items():
             seconds[name].append(program.time_step())
@@ -92,7 +96,8 @@ def measure(model: Model, link: plan.Link | None, profile: str | None, begin_sta
 def summarize(seconds: Mapping[str, list[float]], *, has_link: bool) -> Report:
     """Turn the timed steps into the report's median times and its verdict on overlap.
 
-    Simulated workers have no link, and get no verdict.
+    For each algorithm, "both" is the time of a step with compute and communication. "beside" repeats the entry of
+    overlapped Crossover. Simulated workers have no link, so their "beside" and "verdict" are None.
     """
     medians = {name: float(np.median(turns)) for name, turns in seconds.items()}
     steps: dict[str, dict[str, Any]] = {
@@ -113,7 +118,7 @@ def _count_sent_bytes(megabytes: float, num_workers: int) -> float:
 
 
 def _lengthen_step(model: Model, algorithm: Algorithm, batch: jax.Array, transfer: float) -> tuple[Model, Program]:
-    """Add micro-batches until the compute could cover a `transfer` of so many seconds."""
+    """Add micro-batches until a step computes for longer than the `transfer` seconds that its messages take."""
     while True:
         program = Program(model, algorithm, batch)
         compute = min(program.time_step() for _ in range(3))
@@ -127,7 +132,7 @@ def _profile_waiting(program: Program, folder: str) -> float | None:
     """Record some steps, and read from the profile how long this process's devices only waited for messages."""
     folder = f"{folder}/process{jax.process_index()}"
     with jax.profiler.trace(folder):
-        hosts.from_each_process(None)  # or the first message waits for the last profiler's start
+        hosts.from_each_process(None)  # a barrier, or the first message would wait for the slowest profiler to start
         for _ in range(3):
             program.time_step()
     return profiles.waiting_share(profiles.read_newest(folder))

@@ -53,7 +53,7 @@ def _format_steps(report: Report) -> str:
         ratio = median / statistics.median(report["step_seconds"][ALONE])
         rows.append([f"overlapped {name}" if name == OVERLAPPED else name, *times, f"{ratio:.2f}"])
     table = _format_table(("step", "median", "fastest", "slowest", "relative"), rows)
-    if "waiting" not in (report["beside"] or {}):
+    if "waiting" not in (report["beside"] or {}):  # "beside" describes overlapped Crossover; `--profile` adds "waiting"
         return table
     share = report["beside"]["waiting"]
     seen = "no permute was found" if share is None else f"devices only wait for {100 * share:.0f} % of their time"

@@ -1,4 +1,4 @@
-"""Trains the decoder on the devices, and compares it with workers that the CPU simulates.
+"""Trains a tiny decoder on the devices, and compares the result with the same run simulated on the CPU.
 
 Each device is one worker, whatever `--workers` says. A single device simulates four.
 """
@@ -21,17 +21,17 @@ from crossover_jax.workers.state import copies, split
 from crossover_jax.workers.step import per_worker
 
 WIDTH, ROWS, NUM_STEPS, PERIOD = 32, 16, 18, 8
-MOST_LOSS = 0.9  # at the last step, as a share of the first
+MOST_LOSS = 0.9  # the last loss must be at most this fraction of the first
 
 
 class Method(NamedTuple):
     """An algorithm and optimizer to check, with the tolerance for its weights."""
 
     name: str
-    make_algorithm: Callable[[optax.GradientTransformation, int], Algorithm]  # of an optimizer, for so many workers
+    make_algorithm: Callable[[optax.GradientTransformation, int], Algorithm]  # (optimizer, num_workers)
     optimizer: optax.GradientTransformation
-    # The distance of a worker's weights from the CPU's, as a share of the way that they have come. It allows for
-    # products of bfloat16, as on TPUs. These flip some of diloco's two-bit codes, which then differ by a whole level.
+    # The tolerated distance from the CPU's weights, relative to how far training has moved them. It allows for bfloat16
+    # matmuls, as on TPUs, which round some of DiLoCo's two-bit values to another quantization level.
     allowed: float
 
 
@@ -52,8 +52,8 @@ class Trained(NamedTuple):
     """The weights and losses of a short training run."""
 
     initial: np.ndarray  # `[workers, parameters]`
-    weights: np.ndarray  # likewise, at the end
-    slow: np.ndarray | None  # φ, likewise
+    weights: np.ndarray  # the final weights, in the same shape
+    slow: np.ndarray | None  # DiLoCo's final shared weights, in the same shape
     losses: np.ndarray  # `[steps, workers]`
 
 
@@ -125,7 +125,7 @@ def compare(trained: Trained, expected: Trained, allowed: float) -> Outcome:
     way = np.linalg.norm(expected.weights - expected.initial, axis=1)
     errors = np.linalg.norm(trained.weights - expected.weights, axis=1) / way
     first, last = trained.losses[[0, -1]].mean(1)
-    error, worker = errors.max(), errors.argmax()  # NaN is the largest
+    error, worker = errors.max(), errors.argmax()  # both select a NaN if there is one
     found = f"loss {first:.3f} to {last:.3f} (CPU {expected.losses[-1].mean():.3f}), weights {error:.2%} off"
     if not error <= allowed:
         cause = f"the weights of worker {worker} are {error:.1%} off the CPU's, where rounding explains {allowed:.0%}"

@@ -1,6 +1,7 @@
 """Decides from the times of steps whether the exchange overlaps, and which flags to train with.
 
-The exchange's time is what it adds to a step that waits for it. The hidden share is how much of that overlap saves.
+The exchange's time is that of a step with blocking gossip minus that of a step without communication. The hidden share
+is the fraction of this time that overlapped gossip saves.
 """
 
 from collections.abc import Mapping, Sequence
@@ -9,10 +10,11 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 ALONE, ALLREDUCE, BLOCKING, OVERLAPPED = "no exchange", "AllReduce", "blocking Crossover", "Crossover"
-TURNS = 9  # in each, every program takes one step
-LEAST_EXCHANGE = 0.1  # as a share of the compute; two compilations of the same compute may differ by nearly as much
-LEAST_HIDDEN = 0.5
-ALLREDUCE_MARGIN = 1.05  # an exact mean is worth a slightly longer step
+TURNS = 9  # timed steps per algorithm
+# The shortest measurable exchange, as a fraction of compute. Two compilations of one step may differ by nearly as much.
+LEAST_EXCHANGE = 0.1
+LEAST_HIDDEN = 0.5  # the share that overlap must save for the verdict "hidden"
+ALLREDUCE_MARGIN = 1.05  # AllReduce's exact mean is worth a step that is longer by this factor
 
 
 class Verdict(NamedTuple):
@@ -21,8 +23,8 @@ class Verdict(NamedTuple):
     overlap: Literal["hidden", "not hidden", "unknown"]
     reason: str
     exchange: float  # seconds
-    hidden: float | None  # the share of them, if it is known
-    flags: str  # of `train`
+    hidden: float | None  # the fraction of `exchange` that overlap saves, if known
+    flags: str  # the recommended flags for `train`
 
 
 def decide(seconds: Mapping[str, Sequence[float]]) -> Verdict:
@@ -61,6 +63,6 @@ def _judge_overlap(compute: np.ndarray, exchange: np.ndarray, saved: np.ndarray)
 def _is_significant(holds: np.ndarray) -> bool:
     """Return whether a condition held in all timed repetitions but at most one.
 
-    This is a sign test: what is as likely as not holds in eight of nine with a probability of 2 %.
+    This is a sign test: a fair coin shows heads in at least eight of nine tosses with a probability of 2 %.
     """
     return bool(holds.sum() >= TURNS - 1)

@@ -1,4 +1,4 @@
-"""`crossover_jax.doctor` up to version 0.5: today `crossover_jax.commands.device_checks`."""
+"""Makes `crossover_jax.doctor`, the path up to version 0.5, an alias of `crossover_jax.commands.device_checks`."""
 
 import sys
 

@@ -1,4 +1,7 @@
-"""`crossover_jax.forms` of version 0.1: today `exchange.lowering`, which takes a `Wire` in place of its name."""
+"""Keeps `crossover_jax.forms` of version 0.1 working, by wrapping `exchange.lowering`.
+
+The old functions take the name of a wire format, such as "int8", where the current ones need a `Wire` object.
+"""
 
 from jax import Array
 

@@ -1,4 +1,4 @@
-"""`crossover_jax.inner` of version 0.1: today `crossover_jax.exchange.shards`."""
+"""Keeps `crossover_jax.inner` of version 0.1 working, by wrapping `exchange.shards`."""
 
 from collections.abc import Sequence
 from typing import Any
