@@ -158,12 +158,14 @@ class _SkipFrozenLeaves:
         )
         trained = _drop_frozen(params, grads)
         # The state may also cover frozen parameters. Select the leaves of the trained ones by their paths.
-        by_path = dict(jax.tree.leaves_with_path(state))
-        part = jax.tree.map_with_path(lambda path, _: by_path.get(path), jax.eval_shape(self.init, trained))
-        trained, part = self.update(grads, part, trained, step, **extra)
-        by_path.update(jax.tree.leaves_with_path(part))
+        state_by_path = dict(jax.tree.leaves_with_path(state))
+        trained_state = jax.tree.map_with_path(
+            lambda path, _: state_by_path.get(path), jax.eval_shape(self.init, trained)
+        )
+        trained, trained_state = self.update(grads, trained_state, trained, step, **extra)
+        state_by_path.update(jax.tree.leaves_with_path(trained_state))
         params = jax.tree.map(lambda new, old: old if new is None else new, trained, params, is_leaf=is_none)
-        return params, jax.tree.map_with_path(lambda path, _: by_path[path], state)
+        return params, jax.tree.map_with_path(lambda path, _: state_by_path[path], state)
 
 
 def _drop_frozen(params: PyTree, grads: PyTree) -> PyTree:
@@ -199,8 +201,8 @@ def mix_after(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
     optimizer, mix = as_optimizer(optimizer), as_mix(mix)
 
     def update(grads, state, params, step, **extra):
-        updates, new = optimizer.update(grads, state, params, **extra)
-        params, state = apply_if_finite(params, updates, new, state)
+        updates, new_state = optimizer.update(grads, state, params, **extra)
+        params, state = apply_if_finite(params, updates, new_state, state)
         return mix(params, step), state
 
     return Algorithm(make_checked_init(optimizer), update)
@@ -264,9 +266,9 @@ def _update_with_overlap(
     Returns the parameters, the optimizer's state, and the other results.
     """
     grads, unmixed = add_barrier((pin_layouts(grads), params))
-    updates, new = optimizer.update(grads, state, unmixed, **extra)
+    updates, new_state = optimizer.update(grads, state, unmixed, **extra)
     mixed, *other_results = beside_gradient(exchange, params, *others, updates=updates)
-    return *apply_if_finite(unmixed, updates, new, state, onto=mixed), *other_results
+    return *apply_if_finite(unmixed, updates, new_state, state, onto=mixed), *other_results
 
 
 def _update_with_prediction(
@@ -321,8 +323,8 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
                 "use `mix_after`."
             )
         coarse = set(momentum_mix.wires) - {None, "float32", "bfloat16"}
-        squares = (optax.tree.get_all_with_path(state, name) for name in SECOND_MOMENT_NAMES)
-        if coarse and (any(squares) or contains_node(state, match_class_names("ScaleByAdanState"))):
+        second_moments = (optax.tree.get_all_with_path(state, name) for name in SECOND_MOMENT_NAMES)
+        if coarse and (any(second_moments) or contains_node(state, match_class_names("ScaleByAdanState"))):
             raise ValueError(
                 f"`momentum_mix` must keep the optimizer's small second moments, but {coarse.pop()!r} rounds them to "
                 'zero, and steps would explode: pass `crossover(n, wire="bfloat16")` for it.'
@@ -330,8 +332,8 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
         return state
 
     def update(grads, state, params, step, **extra):
-        updates, new = optimizer.update(grads, state, params, **extra)
-        params, state = apply_if_finite(params, updates, new, state, sent=_find_momenta(new, params))
+        updates, new_state = optimizer.update(grads, state, params, **extra)
+        params, state = apply_if_finite(params, updates, new_state, state, sent=_find_momenta(new_state, params))
         in_turn = InTurn(not (mix.can_overlap and momentum_mix.can_overlap))
         state = _map_momenta(lambda x: in_turn(momentum_mix, x, step), state, params)
         return in_turn(mix, params, step), state
@@ -341,9 +343,9 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
 
 def _find_momenta(state: PyTree, params: PyTree) -> list[PyTree]:
     """Return the subtrees of an optimizer's state that have the shapes of the parameters."""
-    found = []
-    _map_momenta(found.append, state, params)
-    return found
+    momenta = []
+    _map_momenta(momenta.append, state, params)
+    return momenta
 
 
 def _map_momenta(function: Callable[[PyTree], PyTree], state: PyTree, params: PyTree) -> PyTree:
@@ -516,19 +518,19 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
     def update(updates, state, params=None, *, step=None, **extra):
         if params is None:
             raise ValueError("`params` must be passed to `update`, as `tx.update(grads, state, params)`, got None.")
-        is_counted = step is None
+        uses_own_count = step is None
         step = marks.max_over_workers(state.count) if step is None else step
         with (
-            set_temporarily(marks.ALWAYS_COMPARES, is_counted and marks.ARE_NEEDED.get()),
-            set_temporarily(_COUNT, (None if is_counted else state.count, current_trace())),
+            set_temporarily(marks.ALWAYS_COMPARES, uses_own_count and marks.ARE_NEEDED.get()),
+            set_temporarily(_COUNT, (None if uses_own_count else state.count, current_trace())),
         ):
-            new, inner = algorithm.update(updates, state.algorithm, params, step, **extra)
+            new_params, algorithm_state = algorithm.update(updates, state.algorithm, params, step, **extra)
         count = jnp.maximum(state.count, jnp.asarray(step, jnp.int32)) + 1
-        if is_counted:
+        if uses_own_count:
             count = marks.mark_successors(count, state.count)
         if contains_node(updates, is_none) and not isinstance(params, optax.LookaheadParams):
-            new, params = _drop_frozen(new, updates), _drop_frozen(params, updates)
-        return jax.tree.map(_compute_update, new, params), CountedState(inner, count)
+            new_params, params = _drop_frozen(new_params, updates), _drop_frozen(params, updates)
+        return jax.tree.map(_compute_update, new_params, params), CountedState(algorithm_state, count)
 
     return optax.GradientTransformationExtraArgs(init, update)
 

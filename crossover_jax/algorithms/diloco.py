@@ -162,8 +162,8 @@ def diloco(
     check_axis_and_leaves(axis, leaves)
     if outer_optimizer is None:
         outer_optimizer = optax.sgd(1.0, momentum=0.5, nesterov=True)
-    optimizer, local = as_optimizer(outer_optimizer, "outer_optimizer"), as_inner(inner)
-    has_error = stream or (wire not in (None, "float32") and error_decay > 0)
+    optimizer, inner_algorithm = as_optimizer(outer_optimizer, "outer_optimizer"), as_inner(inner)
+    has_error_buffer = stream or (wire not in (None, "float32") and error_decay > 0)
     has_marks = marks.ARE_NEEDED.get()
 
     def mark_shared(values: OuterValues) -> OuterValues:
@@ -180,8 +180,8 @@ def diloco(
         if stream:
             outer_optimizers.check_elementwise(optimizer, slow)
         feedback_type = ErrorFeedbackState if refuse_outliers else UnfilteredFeedbackState
-        feedback = feedback_type(optax.tree.zeros_like(slow) if has_error else None)
-        return OuterState(local.init(params), slow, (feedback, optimizer_state))
+        feedback = feedback_type(optax.tree.zeros_like(slow) if has_error_buffer else None)
+        return OuterState(inner_algorithm.init(params), slow, (feedback, optimizer_state))
 
     def update(grads: PyTree, state: OuterState, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, OuterState]:
         for name in all_axes(axis):
@@ -194,21 +194,21 @@ def diloco(
         outer_step = OuterStep(owners, optimizer, error_decay, refuse_outliers, has_history=step >= 2 * every)
 
         def inner_step(inner_state: PyTree) -> tuple[PyTree, PyTree]:
-            return local.update(grads, inner_state, params, step, **extra)
+            return inner_algorithm.update(grads, inner_state, params, step, **extra)
 
         feedback, optimizer_state = state.outer
         values = OuterValues(None, state.slow, feedback.error, optimizer_state)
         if stream:
             values = mark_shared(values)
-            lag = delay if owners.num_workers > 1 else 0
-            keeps_work = lag > 0 and updates_in_some_calls(inner_step, state.inner)
-            if not keeps_work and every < LEAST_DELAYS * lag:
+            actual_delay = delay if owners.num_workers > 1 else 0
+            keeps_work = actual_delay > 0 and updates_in_some_calls(inner_step, state.inner)
+            if not keeps_work and every < LEAST_DELAYS * actual_delay:
                 warn_caller(
                     f"`every` should be at least {LEAST_DELAYS * delay} with `stream=True` and `delay` = {delay}, got "
                     f"{every}: {delay / every:.0%} of the inner steps are overwritten. Raise it, lower `delay`, or "
                     "pass `stream=False`."
                 )
-            outer_step = StreamedOuterStep(outer_step, same_on_all_workers(step), every, lag, keeps_work)
+            outer_step = StreamedOuterStep(outer_step, same_on_all_workers(step), every, actual_delay, keeps_work)
             grads, params = outer_step.before_inner_step(
                 grads, params, values._replace(fast=select_sent_leaves(params, leaves))
             )
@@ -219,9 +219,9 @@ def diloco(
         else:
             values = apply_every(every, step, lambda x, _: outer_step(mark_shared(x)), values, axis)
         params = jax.tree.map(lambda x, y: x if y is None else y, params, values.fast)
-        stepped = (
+        new_outer_state = (
             marks.mark_successors(values.optimizer_state, optimizer_state) if has_marks else values.optimizer_state
         )
-        return params, OuterState(inner_state, values.slow, (feedback._replace(error=values.error), stepped))
+        return params, OuterState(inner_state, values.slow, (feedback._replace(error=values.error), new_outer_state))
 
     return Algorithm(init, follow_loaded_weights(update, leaves) if has_marks else update)

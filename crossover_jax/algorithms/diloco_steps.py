@@ -71,8 +71,8 @@ class OuterStep(NamedTuple):
     def squares(self, fast: PyTree, slow: PyTree, optimizer_state: PyTree) -> jax.Array | None:
         """Return the squared norms of pseudo-gradient, weights and momentum for outlier detection, if it is on."""
         momentum = find_outer_momentum(optimizer_state, slow)
-        lists = [jax.tree.leaves(tree) for tree in (fast, slow, slow if momentum is None else momentum)]
-        if not self.refuses_outliers or not lists[0]:
+        leaf_lists = [jax.tree.leaves(tree) for tree in (fast, slow, slow if momentum is None else momentum)]
+        if not self.refuses_outliers or not leaf_lists[0]:
             return None
 
         def leaf_squared_norms(fast: jax.Array, slow: jax.Array, momentum: jax.Array) -> jax.Array:
@@ -80,7 +80,7 @@ class OuterStep(NamedTuple):
             return jnp.stack([jnp.square(jnp.abs(x).astype(jnp.float32)).sum() for x in arrays])
 
         squares = sums_by_device(
-            leaf_squared_norms, lists, broadcast_specs(self.owners.specs, slow), self.owners.axes[0]
+            leaf_squared_norms, leaf_lists, broadcast_specs(self.owners.specs, slow), self.owners.axes[0]
         )
         # The momentum's norm is reported as infinite if there is no momentum, or if it has too little history.
         is_known = jnp.array([[True, True, False]]) | (momentum is not None and self.has_history)
@@ -124,33 +124,39 @@ class StreamedOuterStep:
         """Send one segment's pseudo-gradient, and apply the outer optimizer to the segment whose mean arrives."""
         fast, slow, error, state = values
         owners, segments = self._whole.owners, self._segments
-        change, before, squares = self._read or self._read_leaving(fast, slow, state)
+        change, fast_before, squares = self._read or self._read_leaving(fast, slow, state)
         change = jax.tree.map(zero_nonfinite, self._whole.with_feedback(change, segments.read(error, self._leaving)))
-        waiting = jax.tree.map(_upcast, segments.read(error, self._arriving))
-        error, change, waiting = add_barrier((error, change, waiting))
+        pending_mean = jax.tree.map(_upcast, segments.read(error, self._arriving))
+        error, change, pending_mean = add_barrier((error, change, pending_mean))
 
         run_overlapped = partial(beside_gradient, updates=fast)
         if self._delay > 1 and needs_single_collective():
-            (left, num_refused, is_far_off), (mean, rest) = run_overlapped(
-                owners.scatter_and_gather, change, waiting, squares
+            (scattered, num_refused, is_far_off), (mean, remaining_error) = run_overlapped(
+                owners.scatter_and_gather, change, pending_mean, squares
             )
-            error = segments.write(error, self._leaving, left)
+            error = segments.write(error, self._leaving, scattered)
         elif self._delay > 1:
-            left, num_refused, is_far_off = run_overlapped(owners.scatter, change, squares)
-            error = segments.write(error, self._leaving, left)
-            mean, rest = run_overlapped(owners.gather, waiting)
+            scattered, num_refused, is_far_off = run_overlapped(owners.scatter, change, squares)
+            error = segments.write(error, self._leaving, scattered)
+            mean, remaining_error = run_overlapped(owners.gather, pending_mean)
         else:  # the segment that leaves is the one that arrives
             scatter = partial(run_overlapped, owners.scatter) if self._delay else owners.scatter
-            left, num_refused, is_far_off = scatter(change, squares)
-            mean, rest = owners.gather(left)
-        error = segments.write(error, self._arriving, rest)
+            scattered, num_refused, is_far_off = scatter(change, squares)
+            mean, remaining_error = owners.gather(scattered)
+        error = segments.write(error, self._arriving, remaining_error)
 
-        old = None
+        old_segments = None
         if self._keeps_work:
-            fast, slow, old = self._restart_leaving(fast, slow, before)
-        stepped, slow, state = apply_mean_to_segment(self._whole.optimizer, mean, slow, state, segments, self._arriving)
+            fast, slow, old_segments = self._restart_leaving(fast, slow, fast_before)
+        new_slow_segment, slow, state = apply_mean_to_segment(
+            self._whole.optimizer, mean, slow, state, segments, self._arriving
+        )
         state = add_refusals(state, jnp.where(self._leaving < 0, 0, num_refused))
-        fast = segments.write(fast, self._arriving, stepped if old is None else _add_local_progress(stepped, *old))
+        fast = segments.write(
+            fast,
+            self._arriving,
+            new_slow_segment if old_segments is None else _add_local_progress(new_slow_segment, *old_segments),
+        )
         # Reset an extreme outlier entirely. Its other segments would corrupt each segment that was reset alone.
         if squares is not None:
             fast, slow = add_barrier((fast, slow))  # fused with the reset, their writes would not be in place

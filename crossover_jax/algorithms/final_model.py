@@ -125,16 +125,16 @@ def reset_workers(tree: PyTree, slow: PyTree, workers: Sequence[int]) -> PyTree:
 
     Leaves without slow weights, such as BatchNorm statistics, are set to the mean of the other workers.
     """
-    shared = _leaves_by_name(slow)
+    slow_by_name = _leaves_by_name(slow)
 
     def reset(name: str, leaf: Array) -> Array:
         is_reset = np.isin(np.arange(len(leaf)), workers).reshape(-1, *[1] * (leaf.ndim - 1))
-        if name in shared:
-            return jnp.where(is_reset, shared[name], leaf)
+        if name in slow_by_name:
+            return jnp.where(is_reset, slow_by_name[name], leaf)
         if not travels(leaf) or is_reset.all():
             return leaf
-        others = leaf.astype(widened(leaf.dtype)).mean(0, keepdims=True, where=~is_reset)
-        return jnp.where(is_reset, others.astype(leaf.dtype), leaf)
+        mean_of_others = leaf.astype(widened(leaf.dtype)).mean(0, keepdims=True, where=~is_reset)
+        return jnp.where(is_reset, mean_of_others.astype(leaf.dtype), leaf)
 
     names, leaves, treedef = flatten(tree)
     return treedef.unflatten(map(reset, names, leaves))

@@ -64,5 +64,5 @@ def _equalize_leaf(leaf: jax.Array, axes: MatrixAxes | None, keep_zeros: bool) -
         # Rounding makes all-zero rows and columns slightly nonzero, and the next outer step would amplify that.
         left = jnp.where(is_kept[:, None] & jnp.any(matrices != 0, axis=2, keepdims=True), left, 0)
         right = jnp.where(jnp.any(matrices != 0, axis=1, keepdims=True), right, 0)
-    equal = mean[:, None, None].astype(left.dtype) * (left @ right)
-    return jnp.moveaxis(equal.reshape(moved.shape), last_axes, inputs + outputs).astype(leaf.dtype)
+    equalized = mean[:, None, None].astype(left.dtype) * (left @ right)
+    return jnp.moveaxis(equalized.reshape(moved.shape), last_axes, inputs + outputs).astype(leaf.dtype)

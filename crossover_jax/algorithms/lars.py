@@ -132,10 +132,10 @@ def gossip_lars(
 
     def update(updates: PyTree, state: Any, params: PyTree = None) -> tuple[PyTree, GossipTrustRatioState]:
         check_num_workers(num_workers)
-        weights, grads, lasts = (_select_leaves(tree, params, mask) for tree in (params, updates, state.last.tree))
-        cosines = tuple(map(_update_cosine_average, state.cosines, grads, lasts))
-        shares = [jnp.sqrt(1 / num_workers + (1 - 1 / num_workers) * jnp.abs(cosine)) for cosine in cosines]
-        norms = [(_norm(w), share * _norm(g)) for w, g, share in zip(weights, grads, shares, strict=True)]
+        weights, grads, last_grads = (_select_leaves(tree, params, mask) for tree in (params, updates, state.last.tree))
+        cosines = tuple(map(_update_cosine_average, state.cosines, grads, last_grads))
+        norm_ratios = [jnp.sqrt(1 / num_workers + (1 - 1 / num_workers) * jnp.abs(cosine)) for cosine in cosines]
+        norms = [(_norm(w), ratio * _norm(g)) for w, g, ratio in zip(weights, grads, norm_ratios, strict=True)]
         decay = weight_decay(state.count) if callable(weight_decay) else weight_decay
         new = GossipTrustRatioState(jnp.asarray(optax.safe_increment(state.count)), cosines, OwnGradient(updates))
         return _apply_trust_ratios(updates, params, mask, norms, coefficient, decay, eps), new
@@ -208,8 +208,8 @@ def _apply_trust_ratios(
     """
     grads, treedef = jax.tree.flatten(updates)
     weights = treedef.flatten_up_to(params)
-    places = itertools.compress(range(len(grads)), treedef.flatten_up_to(mask(params)))
-    for i, (weight_norm, grad_norm) in zip(places, norms, strict=True):
+    masked_indices = itertools.compress(range(len(grads)), treedef.flatten_up_to(mask(params)))
+    for i, (weight_norm, grad_norm) in zip(masked_indices, norms, strict=True):
         ratio = coefficient * weight_norm / (grad_norm + decay * weight_norm + eps)
         ratio = jnp.where((weight_norm == 0) | (grad_norm == 0), 1, ratio)
         grads[i] = (ratio * (grads[i] + decay * weights[i])).astype(grads[i].dtype)
@@ -218,9 +218,9 @@ def _apply_trust_ratios(
 
 def _update_cosine_average(average: jax.Array, grad: jax.Array, last: jax.Array) -> jax.Array:
     """Update the moving average of the cosine between consecutive gradients, unless one is zero (the first step)."""
-    lengths = _norm(grad) * _norm(last)
-    cosine = jnp.sum(grad.astype(jnp.float32) * last.astype(jnp.float32)) / lengths
-    return jnp.where(lengths > 0, COSINE_DECAY * average + (1 - COSINE_DECAY) * cosine, average)
+    norm_product = _norm(grad) * _norm(last)
+    cosine = jnp.sum(grad.astype(jnp.float32) * last.astype(jnp.float32)) / norm_product
+    return jnp.where(norm_product > 0, COSINE_DECAY * average + (1 - COSINE_DECAY) * cosine, average)
 
 
 def _norm(leaf: jax.Array) -> jax.Array:

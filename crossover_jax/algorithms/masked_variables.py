@@ -32,10 +32,10 @@ def adapt_to_tunix(partition: optax.GradientTransformationExtraArgs) -> optax.Gr
     def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> tuple[PyTree, optax.OptState]:
         if "tunix" not in sys.modules:
             return partition.update(updates, state, params, **extra)
-        leaves, given = jax.tree.flatten(state)
-        plain = jax.tree.structure(jax.eval_shape(partition.init, updates))
-        updates, state = partition.update(updates, plain.unflatten(leaves), params, **extra)
-        return updates, given.unflatten(jax.tree.leaves(state))
+        leaves, input_treedef = jax.tree.flatten(state)
+        plain_treedef = jax.tree.structure(jax.eval_shape(partition.init, updates))
+        updates, state = partition.update(updates, plain_treedef.unflatten(leaves), params, **extra)
+        return updates, input_treedef.unflatten(jax.tree.leaves(state))
 
     return optax.GradientTransformationExtraArgs(init, update)
 

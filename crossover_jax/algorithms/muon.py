@@ -185,13 +185,13 @@ def muon_defaults(
 
 def default_rate(params: PyTree, roles: Roles, gossip_workers: int = 1) -> float:
     """Derive Muon's peak learning rate from the model's width, without the checks of `muon_defaults`."""
-    sizes = sorted(
+    widths_and_sizes = sorted(
         (min(_matrix_shape(x, role)), x.size) for x, role in _pair_with_roles(params, roles) if role.kind == "matrix"
     )
-    if not sizes:
+    if not widths_and_sizes:
         return HIGHEST_RATE
-    ends = np.cumsum([size for _, size in sizes])
-    width, _ = sizes[np.searchsorted(ends, ends[-1] / 2)]
+    cumulative_sizes = np.cumsum([size for _, size in widths_and_sizes])
+    width, _ = widths_and_sizes[np.searchsorted(cumulative_sizes, cumulative_sizes[-1] / 2)]
     # Each gossiping worker orthogonalizes its own noisy momentum, so the mean of n steps is up to √n times too short.
     gossip_factor = math.sqrt(min(gossip_workers, MOST_GOSSIP_WORKERS))
     return _round_to_two_digits(min(RATE_TIMES_WIDTH / width, HIGHEST_RATE) * gossip_factor)

@@ -26,14 +26,14 @@ def crossover_sgd(
     """Call `crossover_sgd`, translating the deprecated keywords of version 0.1."""
     if options.get("pool") is None and (pool := _fallback_pool(num_workers, options)) is not None:
         options["pool"] = pool
-    order = {key: options.pop(key) for key in ORDERS if key in options}
-    if not order:
+    old_keywords = {key: options.pop(key) for key in ORDERS if key in options}
+    if not old_keywords:
         return today(optimizer, num_workers, **options)
     warn(
         f"`crossover_sgd` with any of {', '.join(ORDERS)} is of version 0.1: compose `crossover(n)` with `mix_during`, "
         "`every`, `repeat`, `mix_with_momentum` and `mix_relative`."
     )
-    return _compose_from_old_keywords(optimizer, crossover(num_workers, **options), **order)
+    return _compose_from_old_keywords(optimizer, crossover(num_workers, **options), **old_keywords)
 
 
 def _fallback_pool(num_workers: int, options: dict[str, Any]) -> topology.Pool | None:

@@ -101,10 +101,10 @@ def match_shapes(params: PyTree) -> Callable[[PyTree], bool]:
 
     def has_parameter_shapes(x: PyTree) -> bool:
         try:
-            parts = jax.tree.leaves(jax.tree.map(has_same_shape, x, params, is_leaf=is_absent))
+            matches = jax.tree.leaves(jax.tree.map(has_same_shape, x, params, is_leaf=is_absent))
         except (TypeError, ValueError):
             return False
-        return bool(parts) and all(parts)
+        return bool(matches) and all(matches)
 
     return has_parameter_shapes
 
@@ -162,8 +162,8 @@ def _select_state(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
             return TrackFiniteState(last_finite=ok, total_notfinite=total)
         if is_accumulator(x):
             x = type(x)(*(_select_state(ok, *fields) for fields in zip(x, y, strict=True)))
-            is_used = x.mini_step == 0  # clear the accumulated gradients even if their update was skipped
-            return x._replace(acc_grads=jax.tree.map(lambda g: jnp.where(is_used, 0, g), x.acc_grads))
+            ends_accumulation = x.mini_step == 0  # clear the accumulated gradients even if their update was skipped
+            return x._replace(acc_grads=jax.tree.map(lambda g: jnp.where(ends_accumulation, 0, g), x.acc_grads))
         is_counter = is_schedule(x) or not (travels(x) or getattr(x, "dtype", None) == jnp.bool_)
         return x if is_counter else jnp.where(ok, x, y)
 
@@ -210,9 +210,9 @@ def make_checked_init(optimizer: optax.GradientTransformation) -> Callable[[PyTr
 
     def init(params: PyTree) -> PyTree:
         state = optimizer.init(params)
-        if kept := find_parameter_copies(optimizer, params):
+        if copies := find_parameter_copies(optimizer, params):
             raise ValueError(
-                f"`optimizer` must not move parameters of its own, which would not travel, but {kept[0]!r} of its "
+                f"`optimizer` must not move parameters of its own, which would not travel, but {copies[0]!r} of its "
                 "state begins as the parameters: use `mix_with_momentum`, by which it travels too. For SAM set "
                 "`opaque_mode=True`, and keep a moving average outside of the optimizer."
             )
@@ -241,22 +241,24 @@ def find_parameter_copies(optimizer: Any, params: PyTree) -> list[str]:
     """Return the names of the leaves of an optimizer's or algorithm's state that start as parameters and then move."""
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params)
     init_program, state = jax.make_jaxpr(optimizer.init, return_shape=True)(like)
-    copied = [i for i, depends in enumerate(depends_on_arguments(open_jaxpr(init_program))) if depends]
-    if not copied:
+    copy_indices = [i for i, depends in enumerate(depends_on_arguments(open_jaxpr(init_program))) if depends]
+    if not copy_indices:
         return []
     # These optimizers compute x₀ + f(own gradients) from their initial copy x₀, which undoes every exchange.
-    goes_back = contains_node(state, match_class_names("COCOBState", "MadgradState"))
+    undoes_exchanges = contains_node(state, match_class_names("COCOBState", "MadgradState"))
     try:
-        step = jax.make_jaxpr(lambda state, g, x: optimizer.update(g, state, x, value=0.0)[1])(state, like, like)
+        update_program = jax.make_jaxpr(lambda state, g, x: optimizer.update(g, state, x, value=0.0)[1])(
+            state, like, like
+        )
     except Exception:  # `update` needs more arguments or a bound axis: assume that all copies change
-        moved = copied
+        changing_indices = copy_indices
     else:
         # Find the leaves of the new state that depend on the gradients or the parameters.
-        changed = depends_on_arguments(open_jaxpr(step), first=len(init_program.out_avals))
+        changed = depends_on_arguments(open_jaxpr(update_program), first=len(init_program.out_avals))
         # The other copies only store the initial parameters, which is harmless.
-        moved = [i for i in copied if goes_back or changed[i]]
+        changing_indices = [i for i in copy_indices if undoes_exchanges or changed[i]]
     names, leaves, _ = flatten(state)
     # A true copy has a parameter's shape. Scalars may be norms, so they count only if all parameters are scalars.
     shapes = {x.shape for x in jax.tree.leaves(like)}
     shapes = shapes - {()} or shapes
-    return [names[i] for i in moved if travels(leaves[i]) and leaves[i].shape in shapes]
+    return [names[i] for i in changing_indices if travels(leaves[i]) and leaves[i].shape in shapes]

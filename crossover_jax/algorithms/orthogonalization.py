@@ -36,21 +36,21 @@ def orthogonalize(leaves: Sequence[jax.Array], roles: Sequence[Role], *, bfloat1
         on_automatic_axes: Any = jax.sharding.auto_axes(function, axes=mesh.explicit_axes, out_sharding=specs)
         return on_automatic_axes(leaves)
     results = {}
-    for places in _group_leaves(leaves, roles):
-        equal = _orthogonalize_group([leaves[i] for i in places], roles[places[0]], bfloat16)
-        results.update(zip(places, equal, strict=True))
+    for indices in _group_leaves(leaves, roles):
+        orthogonalized = _orthogonalize_group([leaves[i] for i in indices], roles[indices[0]], bfloat16)
+        results.update(zip(indices, orthogonalized, strict=True))
     return [results[i] for i in range(len(leaves))]
 
 
 def temporary_bytes(leaves: Sequence[Any], roles: Sequence[Role], num_devices: int, num_shards: int) -> float:
     """Estimate a device's memory for orthogonalizing the largest stack: its shard before and after, and scratch."""
     sizes = [0.0]
-    for places in _group_leaves(leaves, roles):
-        leaf, role = leaves[places[0]], roles[places[0]]
+    for indices in _group_leaves(leaves, roles):
+        leaf, role = leaves[indices[0]], roles[indices[0]]
         matrix_size = max(1, math.prod(leaf.shape[axis] for axis in (*role.inputs, *role.outputs)))
         matrix_bytes = matrix_size * widened(leaf.dtype).itemsize
         num_batches, per_device = _plan_batches(
-            max(1, len(places) * leaf.size // matrix_size), matrix_bytes, num_devices
+            max(1, len(indices) * leaf.size // matrix_size), matrix_bytes, num_devices
         )
         sizes.append(per_device * matrix_bytes * (2 * num_batches * num_devices / num_shards + 4))
     return max(sizes)
@@ -107,16 +107,16 @@ def _orthogonalize_group(leaves: list[jax.Array], role: Role, bfloat16: bool) ->
 def _orthogonalize_stack(stack: jax.Array, num_inputs: int, iterate: Callable[[jax.Array], jax.Array]) -> jax.Array:
     """Reshard a stack so that each device has whole matrices, orthogonalize them, and reshard it back."""
     mesh = jax.sharding.get_abstract_mesh()
-    is_shared = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)
+    has_several_devices = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)
 
     def constrain_sharding(x: jax.Array, spec: P) -> jax.Array:
-        return lax.with_sharding_constraint(x, spec) if is_shared else x
+        return lax.with_sharding_constraint(x, spec) if has_several_devices else x
 
-    as_weights = P(None, *[P.UNCONSTRAINED] * (stack.ndim - 1))
-    whole = constrain_sharding(constrain_sharding(stack, as_weights), P(mesh.auto_axes))
+    weight_spec = P(None, *[P.UNCONSTRAINED] * (stack.ndim - 1))
+    whole = constrain_sharding(constrain_sharding(stack, weight_spec), P(mesh.auto_axes))
     matrices = whole.reshape(len(stack), num_inputs, -1).astype(widened(stack.dtype))
     whole = jax.vmap(iterate)(matrices).astype(stack.dtype).reshape(stack.shape)
-    return constrain_sharding(constrain_sharding(whole, P(mesh.auto_axes)), as_weights)
+    return constrain_sharding(constrain_sharding(whole, P(mesh.auto_axes)), weight_spec)
 
 
 def _newton_schulz(matrix: jax.Array) -> jax.Array:

@@ -101,11 +101,13 @@ def apply_mean_to_segment(
     def write(old: PyTree, new: PyTree) -> PyTree:
         if is_momentum(old):
             return segments.write(old, number, new)
-        is_taken = number >= 0 if is_track_finite_state(old) else number == segments.num_segments - 1
-        return jax.tree.map(lambda x, y: jnp.where(is_taken, y, x), old, new)
+        advances = number >= 0 if is_track_finite_state(old) else number == segments.num_segments - 1
+        return jax.tree.map(lambda x, y: jnp.where(advances, y, x), old, new)
 
-    stepped, new = apply_mean(optimizer, mean, segments.read(slow, number), jax.tree.map(read, state, is_leaf=is_leaf))
-    return stepped, segments.write(slow, number, stepped), jax.tree.map(write, state, new, is_leaf=is_leaf)
+    new_segment, new = apply_mean(
+        optimizer, mean, segments.read(slow, number), jax.tree.map(read, state, is_leaf=is_leaf)
+    )
+    return new_segment, segments.write(slow, number, new_segment), jax.tree.map(write, state, new, is_leaf=is_leaf)
 
 
 def check_deterministic(state: PyTree) -> None:

@@ -129,20 +129,20 @@ def outer(
             reference = marks.require_equal(reference, all_axes(mix.axis))
         if overlap:
             fast, slow = add_barrier((fast, slow))
-        delta = jax.tree.map(lambda x, y: difference(x, y).astype(x.dtype), slow, fast)
-        updates, new = outer_optimizer.update(delta, state, slow)
+        pseudo_gradient = jax.tree.map(lambda x, y: difference(x, y).astype(x.dtype), slow, fast)
+        updates, new_state = outer_optimizer.update(pseudo_gradient, state, slow)
         if overlap:
             mixed, reference = beside_gradient(partial(exchange, count=count), sent, reference, updates=updates)
-            stepped, new = apply_if_finite(slow, updates, new, state, onto=mixed)
+            stepped, new_state = apply_if_finite(slow, updates, new_state, state, onto=mixed)
         else:
-            stepped, new = apply_if_finite(slow, updates, new, state)
+            stepped, new_state = apply_if_finite(slow, updates, new_state, state)
             stepped, reference = exchange(stepped, reference, count)
         if mix.stays is None:  # the mix sends every element; a streamed mix sends only some
-            return stepped, stepped, new, reference
-        stays = mix.stays(slow, count)
-        fast = _keep_unsent(stays, fast, stepped)
-        slow = _keep_unsent(stays, slow, stepped)
-        return fast, slow, _keep_unsent_momenta(stays, state, new), reference
+            return stepped, stepped, new_state, reference
+        is_unsent = mix.stays(slow, count)
+        fast = _keep_unsent(is_unsent, fast, stepped)
+        slow = _keep_unsent(is_unsent, slow, stepped)
+        return fast, slow, _keep_unsent_momenta(is_unsent, state, new_state), reference
 
     def update(grads, state, params, step, **extra):
         params, stepped = inner_algorithm.update(grads, state.inner, params, step, **extra)

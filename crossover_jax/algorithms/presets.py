@@ -114,10 +114,10 @@ def crossover(
         stream = 1
     at_least(1, stream=stream, peers=peers)
     peers = min(peers, max(1, num_workers - 1))  # a run may resume with fewer workers
-    has_own_routes = not (pool is None and cut is None and table is None)
-    if all_pairs and has_own_routes:
+    has_custom_topology = not (pool is None and cut is None and table is None)
+    if all_pairs and has_custom_topology:
         raise ValueError("`all_pairs` must be False beside a `pool`, `cut` or `table`, got True: it chooses all three.")
-    if all_pairs or (peers > 1 and stream == 1 and not has_own_routes):
+    if all_pairs or (peers > 1 and stream == 1 and not has_custom_topology):
         pool = dense.all_pairs(num_workers, peers, seed) if all_pairs else strided(num_workers, peers)
         table = rotate if stream == 1 else None
     else:

@@ -96,10 +96,10 @@ def push_sum(
 
 def _mix_weights(weights: Array, pool: Pool, row: Array) -> Array:
     """Return all workers' push-sum weights after a round: w[s] <- pool.matrix(row[s]) w[s]; −1 changes nothing."""
-    own, *others = jnp.moveaxis(jnp.asarray(pool.share, weights.dtype)[row], 1, 0)
-    pushed = own * weights
-    for k, part in enumerate(others):
-        pushed = pushed + part * jnp.take_along_axis(weights, jnp.asarray(pool.receive_from)[row, k], axis=1)
+    own_share, *peer_shares = jnp.moveaxis(jnp.asarray(pool.share, weights.dtype)[row], 1, 0)
+    pushed = own_share * weights
+    for k, share in enumerate(peer_shares):
+        pushed = pushed + share * jnp.take_along_axis(weights, jnp.asarray(pool.receive_from)[row, k], axis=1)
     return jnp.where(row[:, None] < 0, weights, pushed)
 
 

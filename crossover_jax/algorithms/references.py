@@ -83,12 +83,12 @@ def mix_weight_deltas(mix: Mix, params: PyTree, reference: PyTree, step: Step) -
             return moved.astype(r.dtype)
         return _saturating_cast(moved, r.dtype)
 
-    differences = jax.tree.map(subtract_reference, params, reference)
+    deltas = jax.tree.map(subtract_reference, params, reference)
     if mix.with_mean is None:
-        return jax.tree.map(add_mixed_delta, params, reference, differences, mix(differences, step)), reference
-    mixed, mean = mix.with_mean(differences, step)
-    followed = jax.tree.map(move_reference, params, reference, mean)
-    return jax.tree.map(add_mixed_delta, params, reference, differences, mixed), followed
+        return jax.tree.map(add_mixed_delta, params, reference, deltas, mix(deltas, step)), reference
+    mixed, mean = mix.with_mean(deltas, step)
+    new_reference = jax.tree.map(move_reference, params, reference, mean)
+    return jax.tree.map(add_mixed_delta, params, reference, deltas, mixed), new_reference
 
 
 def _add_change(x: jax.Array, before: Any, after: jax.Array) -> jax.Array:

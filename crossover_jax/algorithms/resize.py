@@ -94,10 +94,10 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
     # weighted sum, and supplies the values that cannot be averaged.
     sources = np.argsort(-np.abs(matrix), axis=1, kind="stable")[:, : (matrix != 0).sum(1).max()]
     # Number the new workers that have the same first source, so that their random keys can be made different.
-    earlier = np.tril(sources[:, :1] == sources[:, 0], -1).sum(1)
+    copy_indices = np.tril(sources[:, :1] == sources[:, 0], -1).sum(1)
     shares = np.take_along_axis(matrix, sources, 1)
     with without_set_mesh(), jax.transfer_guard_host_to_device("allow"):  # allows the matrix's transfer
-        resized = _combine_workers(to_auto_axes(tree), sources.T, shares.T, earlier)
+        resized = _combine_workers(to_auto_axes(tree), sources.T, shares.T, copy_indices)
     return reshard_like_sources(resized, tree)
 
 
@@ -116,12 +116,12 @@ def _combine_workers(tree: PyTree, sources: jax.Array, shares: jax.Array, earlie
     def weighted_sum(x):
         wide = widened(x.dtype)
         first = x[sources[0]]
-        parts = shares.reshape(*shares.shape, *[1] * (x.ndim - 1)).astype(wide)
+        weights = shares.reshape(*shares.shape, *[1] * (x.ndim - 1)).astype(wide)
 
         def add_source(k, total):
             source, base = x[sources[k]].astype(wide), first.astype(wide)
-            adds_nothing = (parts[k] == 0) | (source == base)  # also for equal infinities
-            return total + parts[k] * jnp.where(adds_nothing, 0, source - base)
+            adds_nothing = (weights[k] == 0) | (source == base)  # also for equal infinities
+            return total + weights[k] * jnp.where(adds_nothing, 0, source - base)
 
         change = lax.fori_loop(1, len(sources), add_source, jnp.zeros_like(first, wide))
         return jnp.where(change == 0, first, (first.astype(wide) + change).astype(x.dtype))  # −0 + 0 would be +0
@@ -141,10 +141,10 @@ def _combine_workers(tree: PyTree, sources: jax.Array, shares: jax.Array, earlie
         return jnp.broadcast_to(weighted_sum(own.T).T, (sources.shape[1], w.shape[1], sources.shape[1]))
 
     def merge_finite_trackers(tracker):
-        takes_part = shares != 0
+        is_source = shares != 0
         return TrackFiniteState(
-            last_finite=jnp.all(tracker.last_finite[sources], axis=0, where=takes_part),
-            total_notfinite=jnp.max(tracker.total_notfinite[sources], axis=0, where=takes_part, initial=0),
+            last_finite=jnp.all(tracker.last_finite[sources], axis=0, where=is_source),
+            total_notfinite=jnp.max(tracker.total_notfinite[sources], axis=0, where=is_source, initial=0),
         )
 
     def resize_node(node):
@@ -167,5 +167,9 @@ def _replicate_worker_axis(x: jax.Array) -> jax.Array:
 
     Inside the caller's `jit`, axes may be Explicit, and JAX refuses to gather along those.
     """
-    at = jax.typeof(x).sharding
-    return x if at.spec[0] is None else jax.sharding.reshard(x, at.update(spec=jax.P(None, *at.spec[1:])))
+    sharding = jax.typeof(x).sharding
+    return (
+        x
+        if sharding.spec[0] is None
+        else jax.sharding.reshard(x, sharding.update(spec=jax.P(None, *sharding.spec[1:])))
+    )

@@ -57,13 +57,13 @@ def weight_roles(
     Role(kind='matrix', inputs=(0,), outputs=(1,))
     """
     program, positions = trace_loss(loss, params, args, axes)
-    found = classify_weights(program, list(positions.values()))
+    analysis = classify_weights(program, list(positions.values()))
     # Buffers get roles too, but must not count as layers when the parameters are classified.
     if buffers := _find_buffers(params):
         without_buffers = classify_weights(program, [i for name, i in positions.items() if name not in buffers])
-        found = without_buffers._replace(roles=found.roles | without_buffers.roles)
+        analysis = without_buffers._replace(roles=analysis.roles | without_buffers.roles)
     leaves = dict(zip(*flatten(params)[:2], strict=True))
-    roles = {name: found.roles[i] for name, i in positions.items() if travels(leaves[name])}
+    roles = {name: analysis.roles[i] for name, i in positions.items() if travels(leaves[name])}
     roles = override_roles(roles, params, overrides or {}, "overrides")
     roles = {name: get_role(name, leaves[name], roles) for name in roles}
     if unknown := [name for name, role in roles.items() if role.kind == "unknown"]:
@@ -71,13 +71,13 @@ def weight_roles(
             f"the loss does not show what it does with {', '.join(unknown)}, so Muon leaves them to AdamW, and they "
             f"decay if they have two axes: to choose, pass `overrides={{{unknown[0]!r}: Role(kind, inputs, outputs)}}`."
         )
-    chosen = {name for pattern in overrides or {} for name in match_names(roles, pattern, "overrides")}
-    if doubtful := [name for name in roles if positions[name] in found.doubtful_heads and name not in chosen]:
+    overridden = {name for pattern in overrides or {} for name in match_names(roles, pattern, "overrides")}
+    if doubtful := [name for name in roles if positions[name] in analysis.doubtful_heads and name not in overridden]:
         warn_caller(
             f"only matrices outside of `params` follow {', '.join(doubtful)}, so Muon leaves them to AdamW as heads: "
             f"if those are frozen layers, pass `overrides={{{doubtful[0]!r}: 'matrix'}}`, and otherwise 'head'."
         )
-    if doubtful := [name for name in roles if positions[name] in found.doubtful_queries and name not in chosen]:
+    if doubtful := [name for name in roles if positions[name] in analysis.doubtful_queries and name not in overridden]:
         warn_caller(
             f"Muon takes {', '.join(doubtful)} for factors of a matrix, but they may be learned queries: if so, pass "
             f"`overrides={{{doubtful[0]!r}: 'elementwise'}}`, and otherwise 'matrix'."

@@ -61,13 +61,13 @@ def update_correlation(state: PyTree) -> jax.Array:
     >>> update_correlation(cj.copies(algorithm.init(jnp.zeros(3)), 2)).tolist()
     [0.0, 0.0]
     """
-    found = list(filter(is_ahead_state, jax.tree.leaves(state, is_leaf=is_ahead_state)))
-    if len(found) != 1:
+    states = list(filter(is_ahead_state, jax.tree.leaves(state, is_leaf=is_ahead_state)))
+    if len(states) != 1:
         raise ValueError(
-            f"`state` must hold the state of one `crossover_sgd(..., overlap=True)`, got {len(found)}: pass that "
+            f"`state` must hold the state of one `crossover_sgd(..., overlap=True)`, got {len(states)}: pass that "
             "optimizer's state. For other algorithms, watch `consensus_distance`."
         )
-    (correlation,) = jax.tree.leaves(found[0].correlation)  # flax.nnx wraps it in a variable
+    (correlation,) = jax.tree.leaves(states[0].correlation)  # flax.nnx wraps it in a variable
     return correlation
 
 

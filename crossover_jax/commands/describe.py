@@ -44,10 +44,10 @@ def run(args: argparse.Namespace) -> str:
 
 def _make_topology(args: argparse.Namespace) -> topology.Pool:
     """Build the topology that the flags name, after checking its options and its size."""
-    taken = option_names(args.name)
+    accepted = option_names(args.name)
     given = {name: getattr(args, name) for name in ("peers", "seed", "pool_size") if getattr(args, name) is not None}
     for name, value in given.items():
-        if name not in taken:
+        if name not in accepted:
             raise ValueError(f"{args.name!r} takes no `--{name.replace('_', '-')}`, got {value}.")
     if args.workers > MAX_WORKERS:
         raise ValueError(f"`--workers` must be at most {MAX_WORKERS}, got {args.workers}.")

@@ -131,8 +131,8 @@ class Trial(NamedTuple):
 
     def compile_step(self, step: Callable, *shapes: tuple[int, ...]) -> tuple[jax.stages.Compiled, list[jax.Array]]:
         """Compile a step for all workers, and return it with inputs of these shapes."""
-        at = NamedSharding(self.mesh, P("worker"))
-        state = jax.jit(lambda: [jnp.ones((self.num_workers, *shape)) for shape in shapes], out_shardings=at)()
+        sharding = NamedSharding(self.mesh, P("worker"))
+        state = jax.jit(lambda: [jnp.ones((self.num_workers, *shape)) for shape in shapes], out_shardings=sharding)()
         run = per_worker(step, self.mesh, replicated=(1,))
         return run.lower(state, self.place(np.int32(0))).compile(), state
 
@@ -157,19 +157,19 @@ class Trial(NamedTuple):
     def examine(self, kind: Kind, megabytes: float, link: plan.Link) -> Report:
         """Check one exchange against numpy, time it, and count the collectives in its compiled program."""
         small, large = self.size(kind, 0.0), self.size(kind, megabytes)
-        x, off = np.random.default_rng(0).random((self.num_workers, small), np.float32), np.zeros(self.num_workers)
+        x, errors = np.random.default_rng(0).random((self.num_workers, small), np.float32), np.zeros(self.num_workers)
         distance = jax.jit(_largest_errors, out_shardings=NamedSharding(self.mesh, P()))
         run, _ = self.compile_step(kind.mix(), (small,))
         for step in (0, 1):
-            wanted = kind.expected(x, step, self.mesh.size // self.num_workers).astype(np.float32)
-            got = run([self.place(x)], self.place(np.int32(step)))
-            off = np.maximum(off, distance(*got, self.place(wanted)))
+            expected = kind.expected(x, step, self.mesh.size // self.num_workers).astype(np.float32)
+            actual = run([self.place(x)], self.place(np.int32(step)))
+            errors = np.maximum(errors, distance(*actual, self.place(expected)))
         run, state = self.compile_step(kind.mix(), (large,))
         text = run.as_text() or ""
         return {
             "name": kind.name,
-            "error": off.max().item(),  # NaN if any error is NaN
-            "worker": off.argmax().item(),
+            "error": errors.max().item(),  # NaN if any error is NaN
+            "worker": errors.argmax().item(),
             "allowed": kind.allowed,
             "seconds": self.time_call(run, state),
             "planned": kind.planned(large, link, self.num_workers),
@@ -223,10 +223,15 @@ def examine_simulated(device: jax.Device, num_workers: int) -> Report:
     for kind in kinds(num_workers):
         x = np.random.default_rng(0).random((num_workers, 1024 * kind.cut.num_segments), np.float32)
         run = per_worker(kind.mix(), num_workers, replicated=(1,))
-        got = [np.asarray(run(jax.device_put(x, device), np.int32(step))) for step in (0, 1)]
-        off = np.abs([got[step] - kind.expected(x, step, 1) for step in (0, 1)]).max((0, 2))
-        found = {"name": kind.name, "error": off.max().item(), "worker": off.argmax().item(), "allowed": kind.allowed}
-        exchanges.append(found | dict.fromkeys(("seconds", "planned", "permutes", "compiled")))
+        actual = [np.asarray(run(jax.device_put(x, device), np.int32(step))) for step in (0, 1)]
+        errors = np.abs([actual[step] - kind.expected(x, step, 1) for step in (0, 1)]).max((0, 2))
+        result = {
+            "name": kind.name,
+            "error": errors.max().item(),
+            "worker": errors.argmax().item(),
+            "allowed": kind.allowed,
+        }
+        exchanges.append(result | dict.fromkeys(("seconds", "planned", "permutes", "compiled")))
     return _describe_layout([[device]] * num_workers) | {"link": None, "exchanges": exchanges}
 
 
@@ -249,11 +254,11 @@ def findings(report: Report) -> Iterator[str]:
 
 def faults(report: Report) -> Iterator[str]:
     """Yield a sentence for each exchange whose result differs from numpy's."""
-    for x in report["exchanges"]:
-        if not x["error"] <= x["allowed"]:  # NaN is wrong too
-            _, process, _ = report["workers"][x["worker"]][0]
-            where = f"worker {x['worker']}, process {process} on {report['hosts'][process]}"
-            yield f"`{x['name']}` is {x['error']:.2g} off its matrices at {where}"
+    for exchange in report["exchanges"]:
+        if not exchange["error"] <= exchange["allowed"]:  # NaN is wrong too
+            _, process, _ = report["workers"][exchange["worker"]][0]
+            where = f"worker {exchange['worker']}, process {process} on {report['hosts'][process]}"
+            yield f"`{exchange['name']}` is {exchange['error']:.2g} off its matrices at {where}"
 
 
 def advice(report: Report) -> Iterator[str]:
@@ -261,21 +266,21 @@ def advice(report: Report) -> Iterator[str]:
     hosts, workers, exchanges = report["hosts"], report["workers"], report["exchanges"]
     if len(hosts) > len(set(hosts)) == 1:
         yield f"all {len(hosts)} processes are on {hosts[0]}, and no link is between them: start some on another host"
-    tpu = report["platform"] == "tpu"  # links are fast inside a TPU slice, and otherwise inside a host
-    homes = [{slice_ if tpu else hosts[process] for _, process, slice_ in worker} for worker in workers]
-    if split := [i for i, own in enumerate(homes) if len(own) > 1]:
+    is_tpu = report["platform"] == "tpu"  # links are fast inside a TPU slice, and otherwise inside a host
+    locations = [{slice_ if is_tpu else hosts[process] for _, process, slice_ in worker} for worker in workers]
+    if split := [i for i, location in enumerate(locations) if len(location) > 1]:
         yield f"workers {split} span slow links, which carry their gradients too: pass more `--workers`"
     for x in exchanges:
-        name, found, times = f"`{x['name']}`", x["compiled"], x["seconds"] / x["planned"]
-        gathers = found["all-gather"] + found["all-reduce"] if len(workers[0]) == 1 else 0
-        if x["permutes"] is not None and (_count_permutes(x) < x["permutes"] or found["conditional"] or gathers):
-            yield f"{name} should be {x['permutes']} permutes alone, but is {found}: put this into a bug report"
+        name, counts, slowdown = f"`{x['name']}`", x["compiled"], x["seconds"] / x["planned"]
+        gathers = counts["all-gather"] + counts["all-reduce"] if len(workers[0]) == 1 else 0
+        if x["permutes"] is not None and (_count_permutes(x) < x["permutes"] or counts["conditional"] or gathers):
+            yield f"{name} should be {x['permutes']} permutes alone, but is {counts}: put this into a bug report"
         if "int8" in x["name"]:
-            if (times := x["seconds"] / exchanges[0]["seconds"]) > 1:
-                yield f"{name} takes {times:.1f} times as long as float32 on this link: leave `wire` out"
-        elif times > 1.5:
+            if (slowdown := x["seconds"] / exchanges[0]["seconds"]) > 1:
+                yield f"{name} takes {slowdown:.1f} times as long as float32 on this link: leave `wire` out"
+        elif slowdown > 1.5:
             advice = "try `in_flight=1`" if x["name"] == "crossover" else "plan with what was measured"
-            yield f"{name} takes {times:.1f} times what `plan` expects: {advice}"
+            yield f"{name} takes {slowdown:.1f} times what `plan` expects: {advice}"
 
 
 def _count_permutes(x: Report) -> int:
@@ -285,21 +290,21 @@ def _count_permutes(x: Report) -> int:
 
 def as_text(report: Report) -> str:
     """Format the report's measurements, problems and next command as text."""
-    said = "\n".join(f"* {text}." for text in findings(report)) or "All is well."
-    return f"{measurements(report)}\n\n{said}\n\n{what_to_take(report)}"
+    problems = "\n".join(f"* {text}." for text in findings(report)) or "All is well."
+    return f"{measurements(report)}\n\n{problems}\n\n{what_to_take(report)}"
 
 
 def measurements(report: Report) -> str:
     """Format the measured link, and a table of each exchange's error and time."""
     rows = [
         (
-            x["name"],
-            f"{x['error']:.1g}",
-            f"{1e3 * x['seconds']:.3g} ms",
-            f"{1e3 * x['planned']:.3g} ms",
-            _count_permutes(x),
+            exchange["name"],
+            f"{exchange['error']:.1g}",
+            f"{1e3 * exchange['seconds']:.3g} ms",
+            f"{1e3 * exchange['planned']:.3g} ms",
+            _count_permutes(exchange),
         )
-        for x in report["exchanges"]
+        for exchange in report["exchanges"]
     ]
     gbps, us = _format_link(report)
     table = as_table(("exchange", "error", "measured", "plan", "permutes"), rows)

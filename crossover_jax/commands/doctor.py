@@ -154,7 +154,7 @@ def _start_jax(args: argparse.Namespace, checkup: Checkup) -> Outcome:
         checkup.begin_stage("joining the other processes")
         jax.config.update("jax_cpu_collectives_implementation", "gloo")  # affects only CPU devices
         # Our time-out must fire first, because JAX's would abort the process without a report.
-        later = int(args.timeout) + 2 * GRACE_SECONDS
+        jax_timeout = int(args.timeout) + 2 * GRACE_SECONDS
         is_all_given = None not in (args.coordinator, args.processes, args.process)
         jax.distributed.initialize(
             args.coordinator,
@@ -162,8 +162,8 @@ def _start_jax(args: argparse.Namespace, checkup: Checkup) -> Outcome:
             args.process,
             # JAX's detection of Slurm would give each process only one GPU.
             cluster_detection_method="deactivate" if is_all_given else None,
-            initialization_timeout=later,
-            heartbeat_timeout_seconds=2 * later,
+            initialization_timeout=jax_timeout,
+            heartbeat_timeout_seconds=2 * jax_timeout,
         )
     checkup.begin_stage("starting JAX")
     # Ask JAX, since a TPU slice may have several processes without any flag.
@@ -203,12 +203,12 @@ def choose_num_workers(devices: Sequence[jax.Device], host_names: Sequence[str])
 
 def _make_checked_mesh(num_workers: int | None, host_names: Sequence[str]) -> Mesh:
     """Make the mesh of all devices, with the given or a suitable number of workers."""
-    found = jax.device_count()
+    num_devices = jax.device_count()
     workers = choose_num_workers(jax.devices(), host_names) if num_workers is None else num_workers
-    fits = workers > 0 and found % workers == 0
-    require("workers", workers, fits, f"divide the number of devices, {found} (`--devices` makes virtual ones)")
-    require("workers", workers, workers > 1 or found == 1, "be at least 2 where there are several devices")
-    return make_mesh(workers, {INNER_AXIS: found // workers} if workers < found else None)
+    fits = workers > 0 and num_devices % workers == 0
+    require("workers", workers, fits, f"divide the number of devices, {num_devices} (`--devices` makes virtual ones)")
+    require("workers", workers, workers > 1 or num_devices == 1, "be at least 2 where there are several devices")
+    return make_mesh(workers, {INNER_AXIS: num_devices // workers} if workers < num_devices else None)
 
 
 def _resume(check_resume: ResumeCheck, workdir: str | None, is_one_machine: bool) -> Outcome:
@@ -219,7 +219,7 @@ def _resume(check_resume: ResumeCheck, workdir: str | None, is_one_machine: bool
         return Outcome("skipped", "needs `--distributed`")
     if workdir is None and not is_one_machine:
         return Outcome("skipped", "needs `--workdir`, a folder that all hosts mount")
-    with tempfile.TemporaryDirectory(prefix="doctor-", dir=workdir, ignore_cleanup_errors=True) as own:
-        outcome = check_resume(hosts.from_each_process(own)[0])  # all processes use the folder of process 0
+    with tempfile.TemporaryDirectory(prefix="doctor-", dir=workdir, ignore_cleanup_errors=True) as folder:
+        outcome = check_resume(hosts.from_each_process(folder)[0])  # all processes use the folder of process 0
         hosts.from_each_process(None)  # a barrier: keep the folder until all processes have closed their files
     return outcome

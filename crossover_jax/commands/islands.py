@@ -28,12 +28,12 @@ def run_view(args: argparse.Namespace) -> str:
         raise ValueError(f"ROSTER must be a directory, or else addresses, got {args.roster!r}, which is not there.")
     if sys.stdout.isatty() and not args.json:
         return view.watch(lambda: view.as_text(view.overview(view.ask(roster, tls))), args.every)
-    found = view.overview(view.ask(roster, tls))
-    return json.dumps(found, indent=2) if args.json else view.as_text(found)
+    overview = view.overview(view.ask(roster, tls))
+    return json.dumps(overview, indent=2) if args.json else view.as_text(overview)
 
 
 def run_keys(args: argparse.Namespace) -> str:
     """Create TLS keys for the named islands, and return a table of the files that each needs."""
-    made = keys.make_keys(args.directory, args.names, days=args.days)
-    rows = [(name, f"ca.crt, {name}.crt, {name}.key", f"{ends:%Y-%m-%d}") for name, ends in made.items()]
+    expiry_dates = keys.make_keys(args.directory, args.names, days=args.days)
+    rows = [(name, f"ca.crt, {name}.crt, {name}.key", f"{expiry:%Y-%m-%d}") for name, expiry in expiry_dates.items()]
     return as_table(("name", f"needs from {args.directory}", "until"), rows)

@@ -41,9 +41,9 @@ def _advise_on_flag(command: Command, word: str) -> str:
 
 def exit_after_help(command: Command, words: Sequence[str]) -> None:
     """Print the command's help and exit, if the arguments include a help flag."""
-    own = set(_before_separator(words))
-    if own & {"-h", "-help", "--help", "--helpshort", "--helpfull"}:
-        print(screen(command, is_full="--helpfull" in own))
+    own_words = set(_before_separator(words))
+    if own_words & {"-h", "-help", "--help", "--helpshort", "--helpfull"}:
+        print(screen(command, is_full="--helpfull" in own_words))
         sys.exit(0)
 
 
@@ -55,14 +55,14 @@ def normalize_spelling(words: Sequence[str], names: Iterable[str]) -> list[str]:
     ['--plain_text', '--pool-size=a_b', '--config.num-workers=2']
     """
     declared = {_with_hyphens(name): name for name in names if "." not in name}  # the trainer respells config keys
-    own = _before_separator(words)
-    found = []
-    for word in own:
+    own_words = _before_separator(words)
+    normalized = []
+    for word in own_words:
         name, equals, value = word.partition("=")
         if name.startswith("--"):
             name = declared.get(_with_hyphens(name), name)
-        found.append(name + equals + value)
-    return [*found, *words[len(own) :]]
+        normalized.append(name + equals + value)
+    return [*normalized, *words[len(own_words) :]]
 
 
 def require(flag: str, value: float | None, holds: bool, requirement: str) -> None:

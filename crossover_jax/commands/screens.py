@@ -48,8 +48,8 @@ def _usage(command: Command) -> str:
     words += [_format_flag(flag) for flag in command.flags if flag.is_positional or flag.required]
     if any(not flag.is_positional and not flag.required for flag in command.flags):
         # What follows `--` belongs to another program, so our flags come before it.
-        place = len(words) - 1 if words[-1].startswith("[-- ") else len(words)
-        words.insert(place, "[FLAGS]")
+        index = len(words) - 1 if words[-1].startswith("[-- ") else len(words)
+        words.insert(index, "[FLAGS]")
     return f"usage: {' '.join(words)}"
 
 

@@ -44,8 +44,8 @@ def has_command(words: Sequence[str]) -> bool:
     >>> has_command(["--islands=2", "--", "python", "train.py"]), has_command(["--", "--config", "lm"])
     (True, False)
     """
-    behind = words[words.index("--") + 1 :] if "--" in words else []
-    return bool(behind) and not behind[0].startswith("-")
+    trailing = words[words.index("--") + 1 :] if "--" in words else []
+    return bool(trailing) and not trailing[0].startswith("-")
 
 
 LAUNCH_FILES = Command(

@@ -98,17 +98,21 @@ def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evalu
     >>> sent_in_a_run(100, 4, Advice.of(4, "float32", step=1.0, reason=""), steps=10, evaluations=3)
     {'exchange': 4000.0, 'evaluations': 1200.0, 'last mean': 600.0}
     """
-    peers = workers if advice.gossiping == 1 else advice.gossiping
-    ring = 2 * (peers - 1) / peers * params
+    group_size = workers if advice.gossiping == 1 else advice.gossiping
+    allreduce_values = 2 * (group_size - 1) / group_size * params
     if advice.is_diloco:
         num_means, steps_left = divmod(steps, advice.every or 1)
-        last_mean = ring * BYTES["float32"] if steps_left or advice.stream > 1 else 0.0
+        last_mean = allreduce_values * BYTES["float32"] if steps_left or advice.stream > 1 else 0.0
         if advice.stream > 1:
             num_means = steps / advice.stream
-        return {"exchange": num_means * ring * INT2_BYTES, "evaluations": 0.0, "last mean": last_mean}
+        return {"exchange": num_means * allreduce_values * INT2_BYTES, "evaluations": 0.0, "last mean": last_mean}
     if advice.gossiping == 1:  # AllReduce
-        return {"exchange": steps * ring * BYTES[advice.wire], "evaluations": 0.0, "last mean": 0.0}
+        return {"exchange": steps * allreduce_values * BYTES[advice.wire], "evaluations": 0.0, "last mean": 0.0}
     models = advice.rounds * advice.peers / advice.stream
     exchange = steps // (advice.every or 1) * models * ALL_BYTES[advice.wire] * params
-    early = ring * BYTES["float32" if advice.wire == "float32" else "int8"]
-    return {"exchange": exchange, "evaluations": (evaluations - 1) * early, "last mean": ring * BYTES["float32"]}
+    bytes_per_evaluation = allreduce_values * BYTES["float32" if advice.wire == "float32" else "int8"]
+    return {
+        "exchange": exchange,
+        "evaluations": (evaluations - 1) * bytes_per_evaluation,
+        "last mean": allreduce_values * BYTES["float32"],
+    }

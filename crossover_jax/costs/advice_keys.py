@@ -25,23 +25,23 @@ def translate_advice(advice: Advice, algorithm: str) -> dict[str, Any]:
     {'outer.every': 9, 'outer.wire': 'int8', 'differences': True}
     """
     wire = None if advice.wire == "float32" else advice.wire
-    own: dict[str, Any] = {}
+    options: dict[str, Any] = {}
     if algorithm == "allreduce":
         if wire is not None:
-            own["wire"] = wire
+            options["wire"] = wire
         if advice.overlaps:
-            own["overlap"] = True
+            options["overlap"] = True
     elif algorithm == "crossover_overlap" and advice.peers != default_peers(advice.gossiping):
-        own = {"peers": advice.peers}
+        options = {"peers": advice.peers}
     elif algorithm == "diloco":
-        own = {"every": advice.every, "stream": advice.stream > 1}
+        options = {"every": advice.every, "stream": advice.stream > 1}
     elif algorithm == "outer" and advice.every is not None:
-        own = {"every": advice.every, "wire": wire}
+        options = {"every": advice.every, "wire": wire}
     elif algorithm == "crossover":  # set default values too, since the shipped configs override them
-        own = {"wire": wire, "rounds": advice.rounds, "stream": advice.stream, "during": advice.overlaps}
+        options = {"wire": wire, "rounds": advice.rounds, "stream": advice.stream, "during": advice.overlaps}
         if advice.ahead:
-            own |= {"peers": advice.peers, "ahead": True}
-    keys = {f"{algorithm}.{key}": value for key, value in own.items()}
+            options |= {"peers": advice.peers, "ahead": True}
+    keys = {f"{algorithm}.{key}": value for key, value in options.items()}
     # Send weight deltas: int4 is too coarse for whole weights, and exact averages for evaluation would dominate the
     # traffic of so small an exchange.
     if (advice.stream > 1 or advice.every is not None) and not advice.is_diloco:

@@ -39,8 +39,8 @@ class Fit(NamedTuple):
         predicted, measured, compute = self.predict(rows), _column(rows, "step_s"), _column(rows, "compute_s")
         sends = _column(rows, "payload_bytes") > 0
         is_blocking = sends & ~_is_overlapped(rows)
-        of_exchanges = (predicted - compute)[is_blocking], (measured - compute)[is_blocking]
-        return _median_error(predicted[sends], measured[sends]), _median_error(*of_exchanges)
+        exchange_times = (predicted - compute)[is_blocking], (measured - compute)[is_blocking]
+        return _median_error(predicted[sends], measured[sends]), _median_error(*exchange_times)
 
 
 def fit(rows: Sequence[Row]) -> Fit:
@@ -65,7 +65,7 @@ def fit(rows: Sequence[Row]) -> Fit:
 
 def as_text(found: Fit, rows: Sequence[Row]) -> str:
     """Format measured and predicted step times as a table, followed by the fit and its errors."""
-    step_error, of_exchanges = found.errors(rows)
+    step_error, exchange_error = found.errors(rows)
     lines = [
         (row["algorithm"], row["hosts"], row["rate"], row["compute_s"], row["step_s"], f"{predicted:.4g}")
         for row, predicted in zip(rows, found.predict(rows), strict=True)
@@ -73,7 +73,7 @@ def as_text(found: Fit, rows: Sequence[Row]) -> str:
     return (
         as_table(("algorithm", "hosts", "rate", "compute, s", "step, s", "predicted, s"), lines)
         + f"\n\nlatency {1e6 * found.latency:.3g} µs, {found.slowdown:.3f} times the transfer at the nominal rate; "
-        f"median error of steps {100 * step_error:.1f} %, of exchanges {100 * of_exchanges:.1f} %"
+        f"median error of steps {100 * step_error:.1f} %, of exchanges {100 * exchange_error:.1f} %"
     )
 
 
@@ -136,7 +136,9 @@ def _median_error(predicted: np.ndarray, measured: np.ndarray) -> float:
 
 def _solve_not_negative(a: np.ndarray, b: np.ndarray) -> np.ndarray:
     """Solve a x = b for two non-negative unknowns by least squares."""
-    both, *_ = np.linalg.lstsq(a, b, rcond=None)
+    unconstrained, *_ = np.linalg.lstsq(a, b, rcond=None)
     # Either the unconstrained solution is non-negative, or one of the two unknowns is 0.
-    alone = [np.where(np.arange(2) == i, max(0.0, a[:, i] @ b / (a[:, i] @ a[:, i])), 0.0) for i in (0, 1)]
-    return both if (both >= 0).all() else min(alone, key=lambda x: float(np.sum((a @ x - b) ** 2)))
+    on_boundary = [np.where(np.arange(2) == i, max(0.0, a[:, i] @ b / (a[:, i] @ a[:, i])), 0.0) for i in (0, 1)]
+    return (
+        unconstrained if (unconstrained >= 0).all() else min(on_boundary, key=lambda x: float(np.sum((a @ x - b) ** 2)))
+    )

@@ -127,13 +127,13 @@ def in_flight(text: str) -> int | None:
         # Scalars in the result are the context of an asynchronous operation, not buffers.
         size = sum(_count_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(result) if shape)
         if operation == "while":
-            alive = {key: size for own in buffers.values() for key, size in own.items()}
+            alive = {key: size for sizes in buffers.values() for key, size in sizes.items()}
             most_bytes = max(most_bytes or 0, sum(alive.values()))
         elif operation in ("send", "recv", "collective-permute-start"):
             size //= 2 if operation == "collective-permute-start" else 1  # its result lists the outgoing buffer too
-            what = operands.split(",")[0] if operation == "send" else operands  # the other operand of a send is a token
-            leaves, arrives = {f"of {what}": size}, {f"to {name}": size}
-            buffers[name] = {"send": leaves, "recv": arrives}.get(operation, leaves | arrives)
+            data = operands.split(",")[0] if operation == "send" else operands  # the other operand of a send is a token
+            outgoing, incoming = {f"of {data}": size}, {f"to {name}": size}
+            buffers[name] = {"send": outgoing, "recv": incoming}.get(operation, outgoing | incoming)
         elif operation.endswith("-start") and operation.removesuffix("-start") in _COLLECTIVES:
             buffers[name] = {name: size}  # its result lists the outgoing buffer too; an all-reduce has only one
         elif operation.endswith("-done"):
@@ -171,17 +171,17 @@ def traffic(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> li
     >>> traffic(" a = (f32[4]{0}, f32[8]{0}) all-gather-start(b), replica_groups={{0,1}}", mesh)[0].bytes_per_chip
     16.0
     """
-    places = _locate_devices(mesh, (axis,) if isinstance(axis, str) else axis)
+    locations = _locate_devices(mesh, (axis,) if isinstance(axis, str) else axis)
     names = np.array(mesh.axis_names)
     counts: collections.Counter = collections.Counter()
-    sent: dict = collections.defaultdict(lambda: np.zeros(mesh.size))
-    left: dict = collections.defaultdict(lambda: np.zeros(mesh.size))  # indexed by worker
+    chip_bytes: dict = collections.defaultdict(lambda: np.zeros(mesh.size))
+    worker_bytes: dict = collections.defaultdict(lambda: np.zeros(mesh.size))  # indexed by worker
     for operation, edges, times in _parse_messages(text, list(mesh.devices.flat)):
         if not edges:
             continue
         source, target, num_bytes = (np.array(column) for column in zip(*edges, strict=True))
-        crosses = places.mesh[source] != places.mesh[target]
-        crosses = np.column_stack([crosses, places.slice[source] != places.slice[target]])
+        crosses = locations.mesh[source] != locations.mesh[target]
+        crosses = np.column_stack([crosses, locations.slice[source] != locations.slice[target]])
         # Loop over kinds of links, not over messages: 16,384 chips send half a million, which would take seconds.
         kinds, kind_indices = np.unique(crosses, axis=0, return_inverse=True)
         for i, (*differs, over_dcn) in enumerate(kinds.tolist()):
@@ -190,11 +190,16 @@ def traffic(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> li
             s, t, size = source[is_this_kind], target[is_this_kind], times * num_bytes[is_this_kind]
             counts[kind] += times
             # `sent[kind][s] += size` would count a device only once, however many messages it sends.
-            np.add.at(sent[kind], s, size)
-            np.add.at(left[kind], places.worker[s], size * (places.worker[s] != places.worker[t]))
+            np.add.at(chip_bytes[kind], s, size)
+            np.add.at(worker_bytes[kind], locations.worker[s], size * (locations.worker[s] != locations.worker[t]))
     return [
-        Traffic(*kind, count=counts[kind], bytes_per_chip=chip.max().item(), bytes_per_worker=left[kind].max().item())
-        for kind, chip in sorted(sent.items())
+        Traffic(
+            *kind,
+            count=counts[kind],
+            bytes_per_chip=chip.max().item(),
+            bytes_per_worker=worker_bytes[kind].max().item(),
+        )
+        for kind, chip in sorted(chip_bytes.items())
     ]
 
 
@@ -228,14 +233,14 @@ def _parse_messages(text: str, devices: list[jax.Device]) -> Iterator[tuple[str,
     Devices are named by their positions in the mesh. The text of permutes and groups uses these too, but sends between
     slices name devices by `id`.
     """
-    place = {device.id: i for i, device in enumerate(devices)}
+    index_by_id = {device.id: i for i, device in enumerate(devices)}
     for line, times in _count_line_runs(text):
         if not (match := _COLLECTIVE_LINE.search(line)):
             continue
         operation = match["operation"]
         sizes = [_count_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(match["result"])]
         if operation == "send" and (ids := re.findall(r"\{(\d+)->(\d+)\}", line)):
-            yield operation, [(place[int(s)], place[int(t)], sizes[0]) for s, t in ids], times
+            yield operation, [(index_by_id[int(s)], index_by_id[int(t)], sizes[0]) for s, t in ids], times
         elif operation == "send":
             yield *_parse_multislice_collective(line, sizes[0], devices), times
         elif operation == "collective-permute":
@@ -391,16 +396,16 @@ def _groups_along_axes(match: re.Match) -> list[list[int]]:
     """
     sizes = {name: int(size) for name, size in re.findall(r"'([^']+)'=(\d+)", match["sizes"])}
     shape, order, ids = ([int(x) for x in re.findall(r"\d+", match[name] or "")] for name in ("shape", "order", "ids"))
-    places = np.arange(math.prod(sizes.values()))
-    devices = np.array(ids) if ids else places.reshape(shape or -1).transpose(order or None).ravel()
-    firsts = places
+    positions = np.arange(math.prod(sizes.values()))
+    devices = np.array(ids) if ids else positions.reshape(shape or -1).transpose(order or None).ravel()
+    group_starts = positions
     offsets = np.zeros(1, int)  # of a group's members from its first
     for name, before, part in re.findall(r"'([^']+)'(?::\((\d+)\)(\d+))?", match["axes"]):
         length = int(part or sizes[name])
         stride = math.prod(list(sizes.values())[list(sizes).index(name) :]) // (int(before or 1) * length)
-        firsts = firsts[firsts // stride % length == 0]
+        group_starts = group_starts[group_starts // stride % length == 0]
         offsets = np.add.outer(offsets, stride * np.arange(length)).ravel()
-    return devices[np.add.outer(firsts, offsets)].tolist()
+    return devices[np.add.outer(group_starts, offsets)].tolist()
 
 
 def _count_bytes(dtype: str, shape: str) -> int:

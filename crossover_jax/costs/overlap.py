@@ -161,11 +161,11 @@ class Program:
 
     def trace_dependence(self, computation: str, has_dependent_arguments: bool) -> Iterator[tuple[Instruction, bool]]:
         """Yield each instruction of a computation, and whether it needs the result of a matrix operation."""
-        results: set[str] = set()
+        dependent_names: set[str] = set()
         for instruction in self.instructions[computation]:
-            is_dependent = has_dependent_arguments or not results.isdisjoint(instruction.references)
+            is_dependent = has_dependent_arguments or not dependent_names.isdisjoint(instruction.references)
             if is_dependent or self.count_matmuls(instruction):
-                results.add(instruction.name)
+                dependent_names.add(instruction.name)
             yield instruction, is_dependent
 
     def traffic(self, instruction: Instruction, mesh: Mesh, axis: str | tuple[str, ...]) -> list[compiled.Traffic]:

@@ -198,8 +198,8 @@ def recommend(
         advice = Advice.of(workers, "int8", work + seconds / every, reason, every=every)
 
     reason = "Latency dominates: sending less than this all-reduce would save 5 % of a step or less."
-    exact_means = [_advise_allreduce(way, workers, reason) for way in allreduces]
-    return _prefer_accuracy(advice, [*exact_means, *gossips], work, link, gossip_overlaps)
+    allreduce_advice = [_advise_allreduce(way, workers, reason) for way in allreduces]
+    return _prefer_accuracy(advice, [*allreduce_advice, *gossips], work, link, gossip_overlaps)
 
 
 def _list_allreduces(
@@ -224,11 +224,11 @@ def _describe_allreduce(way: Way) -> str:
 
 def _prefer_accuracy(advice: Advice, candidates: Sequence[Advice], work: float, link: Link, overlap: bool) -> Advice:
     """Replace `advice` by a more accurate candidate if latency makes that nearly as fast."""
-    waiting = gossip_seconds(0.0, link)
-    with_empty_message = max(work, waiting) if overlap else work + waiting
+    latency = gossip_seconds(0.0, link)
+    with_empty_message = max(work, latency) if overlap else work + latency
     # The advice may itself add 5 % to a step. Comparing only with it would let a candidate's bytes add 10 %.
-    longest = HIDDEN * min(advice.step, with_empty_message)
-    return next((each for each in candidates if each == advice or each.step <= longest), advice)
+    max_step = HIDDEN * min(advice.step, with_empty_message)
+    return next((each for each in candidates if each == advice or each.step <= max_step), advice)
 
 
 def for_least_gossip(params: float, workers: int, compute: float, link: Link, *, overlap: bool = False) -> Advice:

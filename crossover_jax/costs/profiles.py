@@ -43,13 +43,13 @@ def waiting_share(profile: Any) -> float | None:
                 messages[device].append(span)
             elif not (COLLECTIVE.match(event.name) or CONTROL_FLOW.match(event.name)):
                 compute[device].append(span)
-    busy = sum(_measure_union(own + compute[device]) for device, own in messages.items())
+    busy = sum(_measure_union(spans + compute[device]) for device, spans in messages.items())
     return 1 - sum(_measure_union(compute[device]) for device in messages) / busy if busy else None
 
 
 def _measure_union(spans: Iterable[Span]) -> float:
     """Return the length of the union of time intervals."""
-    total = reached = 0.0
+    total = latest_end = 0.0
     for start, end in sorted(spans):
-        total, reached = total + max(0.0, end - max(start, reached)), max(reached, end)
+        total, latest_end = total + max(0.0, end - max(start, latest_end)), max(latest_end, end)
     return total

@@ -108,32 +108,34 @@ def ways(
     forward = (1 - BACKWARD) * compute
     predictions, work = [], compute + inside
     for wire in ("float32", "bfloat16"):
-        model = BYTES[wire] * params
-        sent, seconds = 2 * (workers - 1) / workers * model, allreduce_seconds(model, workers, link)
+        model_bytes = BYTES[wire] * params
+        sent, seconds = 2 * (workers - 1) / workers * model_bytes, allreduce_seconds(model_bytes, workers, link)
         predictions.append(Way("allreduce", wire, sent, seconds, work + seconds))
-        beside = max(compute, forward + inside + seconds)
-        predictions.append(Way(IDEAL_ALLREDUCE, wire, sent, seconds, beside))
-        seconds = ALLREDUCE_BUCKETS * allreduce_seconds(model / ALLREDUCE_BUCKETS, workers, link)
+        ideal_step = max(compute, forward + inside + seconds)
+        predictions.append(Way(IDEAL_ALLREDUCE, wire, sent, seconds, ideal_step))
+        seconds = ALLREDUCE_BUCKETS * allreduce_seconds(model_bytes / ALLREDUCE_BUCKETS, workers, link)
         step = inside + overlapped_allreduce_step(compute, seconds, micro_batches)
         predictions.append(Way(OVERLAPPED_ALLREDUCE, wire, sent, seconds, step))
-    for wire, each in BYTES.items():
-        model = each * params
+    for wire, bytes_per_param in BYTES.items():
+        model_bytes = bytes_per_param * params
         for rounds in (1, 3) if wire == "int8" else (1,):
             name = "crossover" if rounds == 1 else f"crossover, {rounds} rounds"
-            sent, seconds = rounds * model, gossip_seconds(model, link, rounds)
+            sent, seconds = rounds * model_bytes, gossip_seconds(model_bytes, link, rounds)
             predictions.append(Way(name, wire, sent, seconds, work + seconds))
-            first = seconds / rounds  # later rounds wait for the gradient
-            step = _overlapped_gossip_step(work, first, workers, can_queue) + (seconds - first)
+            first_round = seconds / rounds  # later rounds wait for the gradient
+            step = _overlapped_gossip_step(work, first_round, workers, can_queue) + (seconds - first_round)
             predictions.append(Way(f"{name}, during", wire, sent, seconds, step))
         if wire == "int8" and (peers := min(OVERLAP_PEERS, workers - 1)) > 1:
-            seconds = gossip_seconds(peers * model, link)
+            seconds = gossip_seconds(peers * model_bytes, link)
             step = _overlapped_gossip_step(work, seconds, workers, can_queue)
-            predictions.append(Way(f"crossover, {peers} peers, during", wire, peers * model, seconds, step))
+            predictions.append(Way(f"crossover, {peers} peers, during", wire, peers * model_bytes, seconds, step))
         # If an exchange takes longer than the work of a step, each step sends only a part of the model.
-        if work and (parts := math.ceil(gossip_seconds(model, link) / work)) > 1:
-            name, seconds = f"crossover, streamed over {parts} steps", gossip_seconds(model / parts, link)
+        if work and (parts := math.ceil(gossip_seconds(model_bytes, link) / work)) > 1:
+            name, seconds = f"crossover, streamed over {parts} steps", gossip_seconds(model_bytes / parts, link)
             predictions.append(
-                Way(name, wire, model / parts, seconds, _overlapped_gossip_step(work, seconds, workers, can_queue))
+                Way(
+                    name, wire, model_bytes / parts, seconds, _overlapped_gossip_step(work, seconds, workers, can_queue)
+                )
             )
     return sorted(predictions, key=lambda way: (way.step, way.sent))
 
@@ -156,8 +158,8 @@ def outer_ways(
             step = diloco_step(params, workers, work, link, k, stream=parts > 1, overlap=True)
             seconds = diloco_seconds(params / parts, workers, link)
             predictions.append(Way(name, "int2", sent * INT2_BYTES / 4 / k, seconds, step))
-        for wire, each in ALL_BYTES.items():
-            sent, seconds = each * params, gossip_seconds(each * params, link)
+        for wire, bytes_per_param in ALL_BYTES.items():
+            sent, seconds = bytes_per_param * params, gossip_seconds(bytes_per_param * params, link)
             predictions.append(Way(f"gossip outer, every {k}", wire, sent / k, seconds, work + seconds / k))
             step = _overlapped_gossip_step(work, seconds / k, workers)
             predictions.append(Way(f"gossip outer, every {k}, overlapped", wire, sent / k, seconds, step))

@@ -25,5 +25,5 @@ def answer(words: Sequence[str]) -> str | None:
         return None
     if args.fit is None:
         raise ValueError(f"`--check` must stand beside `--fit`, whose prediction it checks, got {args.check} alone.")
-    found = calibration.fit(calibration.read(args.fit))
-    return calibration.as_text(found, calibration.read(args.check or args.fit))
+    fit = calibration.fit(calibration.read(args.fit))
+    return calibration.as_text(fit, calibration.read(args.check or args.fit))

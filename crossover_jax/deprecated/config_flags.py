@@ -18,8 +18,8 @@ PARSERS = {
 
 def is_old_key(key: str) -> bool:
     """Return whether a config key belongs to a group of version 0.1, such as `algorithm.name`."""
-    choice, dot, _ = key.partition(".")
-    return bool(dot) and choice in configs.CHOICES
+    group, dot, _ = key.partition(".")
+    return bool(dot) and group in configs.CHOICES
 
 
 def set_old_keys(config: configs.WithOldKeys, words: Mapping[str, str]) -> None:

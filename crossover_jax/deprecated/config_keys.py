@@ -113,10 +113,10 @@ def translated(old: Values) -> dict[str, Any]:
     """
     name = old["algorithm.name"]
     algorithm = "crossover_paper" if name in ABLATIONS else name
-    read = _groups_read(algorithm, old["optimizer.name"], old["optimizer.decay"])
+    active_groups = _groups_read(algorithm, old["optimizer.name"], old["optimizer.decay"])
     new: dict[str, Any] = {}
     for key, source in SOURCES.items():
-        value = old[source] if _group_of(key) in read else DEFAULTS[source]
+        value = old[source] if _group_of(key) in active_groups else DEFAULTS[source]
         if source in OPTIONAL and value == DEFAULTS[source]:
             value = None
         new[key] = value
@@ -137,11 +137,11 @@ def old_values(new: Values, remembered: Values) -> dict[str, Any]:
     """
     old = {**DEFAULTS, **remembered}
     expected = translated(old)
-    read = _groups_read(new["algorithm"], new["optimizer"], new["schedule.decay"])
+    active_groups = _groups_read(new["algorithm"], new["optimizer"], new["schedule.decay"])
     for key, source in SOURCES.items():
-        is_other_group = key.partition(".")[0] == new["algorithm"] != expected["algorithm"]
-        is_other_group |= key.partition(".")[0] == new["optimizer"] != expected["optimizer"]
-        if _group_of(key) in read and (is_other_group or new[key] != expected[key]):
+        is_newly_selected = key.partition(".")[0] == new["algorithm"] != expected["algorithm"]
+        is_newly_selected |= key.partition(".")[0] == new["optimizer"] != expected["optimizer"]
+        if _group_of(key) in active_groups and (is_newly_selected or new[key] != expected[key]):
             old[source] = DEFAULTS[source] if new[key] is None else new[key]
     if old["algorithm.name"] == "crossover_paper" and not new["crossover_paper.load_balanced"]:
         old["algorithm.name"] = "crossover_no_balance"
@@ -150,13 +150,13 @@ def old_values(new: Values, remembered: Values) -> dict[str, Any]:
 
 def require_key(key: str, old: Values) -> None:
     """Raise `KeyError` unless version 0.1 had this config key, and also the selected algorithm or optimizer."""
-    choice, _, own = key.partition(".")
+    choice, _, option = key.partition(".")
     name = old[f"{choice}.name"]
-    is_shared = own == "name" or any(new.startswith("schedule.") and SOURCES[new] == key for new in SOURCES)
+    is_shared = option == "name" or any(new.startswith("schedule.") and SOURCES[new] == key for new in SOURCES)
     if key not in DEFAULTS or not (is_shared or name in NAMES[choice]):
         raise KeyError(
             f"`config.{choice}` is a name, here {name}; its keys are in the group of that name, as in "
-            f"`config.{name}.{own}`, got `config.{key}`."
+            f"`config.{name}.{option}`, got `config.{key}`."
         )
 
 
@@ -168,18 +168,18 @@ def has_old_values(new: Values) -> bool:
 def changed_meanings(new: Values, defaults: Values) -> dict[str, Any]:
     """Return the value changes that make a version 0.1 config behave as it did, once its keys are translated."""
     changes: dict[str, Any] = {key: None for key in ZERO_FOR_NONE if new[key] == 0}
-    unread = []  # keys that version 0.1 ignored in such a run; they are reset to their defaults
+    ignored = []  # keys that version 0.1 ignored in such a run; they are reset to their defaults
     if not new["checkpoint.every"]:
-        unread += ["checkpoint.keep", "on_nan"]  # without a checkpoint to return to, a run stopped
+        ignored += ["checkpoint.keep", "on_nan"]  # without a checkpoint to return to, a run stopped
     if not new["checkpoint.every"] or new["on_nan"] != "rollback":
-        unread.append("max_rollbacks")
+        ignored.append("max_rollbacks")
     if new["dataset.name"] == "text":
-        unread.append("dataset.augment")
+        ignored.append("dataset.augment")
         if not any("validation" in new[key] for key in SPLITS):
             changes |= {key: text_split(new[key]) for key in SPLITS}
     else:
-        unread.append("dataset.sequence")
-    changes |= {key: defaults[key] for key in unread}
+        ignored.append("dataset.sequence")
+    changes |= {key: defaults[key] for key in ignored}
     if new["algorithm"] == "crossover" and new["crossover.pool_size"] is None and new["num_workers"] is not None:
         changes |= _pool(new["num_workers"], new["crossover.cut"], new["crossover.segments"])
     return {key: value for key, value in changes.items() if value != new[key]}
@@ -210,20 +210,20 @@ def todays_keys(keys: Iterable[str]) -> list[str]:
     >>> todays_keys(["steps", "algorithm.local_steps"])
     ['steps', 'crossover.local_steps', 'local_sgd.local_steps']
     """
-    found = []
+    current_keys = []
     for key in keys:
         if key not in DEFAULTS:
-            found.append(key)
+            current_keys.append(key)
             continue
-        found += [new for new, source in SOURCES.items() if source == key]
-        choice, _, own = key.partition(".")
-        if own == "name":  # values move from the group of one name to that of the other
-            found += [new for new in translated(DEFAULTS) if _group_of(new) in NAMES[choice]]
+        current_keys += [new for new, source in SOURCES.items() if source == key]
+        choice, _, option = key.partition(".")
+        if option == "name":  # values move from the group of one name to that of the other
+            current_keys += [new for new in translated(DEFAULTS) if _group_of(new) in NAMES[choice]]
         elif key == "optimizer.decay":
-            found += [new for new in SOURCES if _group_of(new) == "schedule.polynomial"]
+            current_keys += [new for new in SOURCES if _group_of(new) == "schedule.polynomial"]
         elif key in ("algorithm.segments", "algorithm.cut", "algorithm.pool_size"):  # see `_pool`
-            found += ["crossover.pool_size", "crossover.segments"]
-    return list(dict.fromkeys(found))
+            current_keys += ["crossover.pool_size", "crossover.segments"]
+    return list(dict.fromkeys(current_keys))
 
 
 def _pool(num_workers: int, cut: str, segments: int | None) -> dict[str, int]:

@@ -132,8 +132,8 @@ class _Name(str):
     def __setitem__(self, key: str, value: Any) -> None:
         name = f"{self._choice}.{key}"
         set_old(self._config, name, value)
-        todays = [f"`config.{new}`" for new, source in config_keys.SOURCES.items() if source == name]
-        warn(f"`config.{name}` is a key of version 0.1: set {' or '.join(todays)}.")
+        replacements = [f"`config.{new}`" for new, source in config_keys.SOURCES.items() if source == name]
+        warn(f"`config.{name}` is a key of version 0.1: set {' or '.join(replacements)}.")
 
     def update(self, values: Any = (), **more: Any) -> None:
         for key, value in dict(values, **more).items():
@@ -142,13 +142,13 @@ class _Name(str):
 
 def flat(config: ml_collections.ConfigDict, prefix: str = "") -> dict[str, Any]:
     """Flatten a nested config into a dict with dotted keys."""
-    found = {}
+    values = {}
     for key, value in config.items():
         if isinstance(value, ml_collections.ConfigDict):
-            found |= flat(value, f"{prefix}{key}.")
+            values |= flat(value, f"{prefix}{key}.")
         else:
-            found[f"{prefix}{key}"] = value
-    return found
+            values[f"{prefix}{key}"] = value
+    return values
 
 
 def old_values(config: WithOldKeys) -> dict[str, Any]:

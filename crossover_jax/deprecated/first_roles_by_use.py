@@ -82,8 +82,10 @@ class _Uses:
         if name == "scan":
             return self._of_scan(equation, operands)
         if name == "while":
-            read = operands[equation.params["cond_nconsts"] :]
-            return self._of_loop(equation.params["body_jaxpr"], read, equation.params["body_nconsts"], len(read))
+            body_args = operands[equation.params["cond_nconsts"] :]
+            return self._of_loop(
+                equation.params["body_jaxpr"], body_args, equation.params["body_nconsts"], len(body_args)
+            )
         if name == "cond":
             branches = [self.of_program(branch, operands[1:]) for branch in bodies(equation)]
             return [_either(*results) for results in zip(*branches, strict=True)]
@@ -95,10 +97,10 @@ class _Uses:
 
     def _of_scan(self, equation: Equation, operands: Sequence[_Value]) -> list[_Value]:
         """Interpret a `scan`, whose body sees the scanned inputs without their leading axis."""
-        num_read, num_carried = scan_arguments(equation)
-        end = num_read + num_carried
-        slices = [_with_axes(x, lambda axes: axes[1:]) for x in operands[end:]]
-        results = self._of_loop(bodies(equation)[0], [*operands[:end], *slices], num_read, end)
+        num_consts, num_carried = scan_arguments(equation)
+        carry_end = num_consts + num_carried
+        slices = [_with_axes(x, lambda axes: axes[1:]) for x in operands[carry_end:]]
+        results = self._of_loop(bodies(equation)[0], [*operands[:carry_end], *slices], num_consts, carry_end)
         return [*results[:num_carried], *(_with_axes(x, lambda axes: (NO_AXES, *axes)) for x in results[num_carried:])]
 
     def _of_loop(self, body: Program, arguments: Sequence[_Value], start: int, end: int) -> list[_Value]:

@@ -128,8 +128,8 @@ def _in(module: str, names: str = "", **renamed: str) -> dict[str, str]:
 
     `names` lists the unchanged names, separated by spaces. Renamed ones are passed as `old="new"`.
     """
-    todays = {name: name for name in names.split()} | renamed
-    return {old: f"{module}.{new}" for old, new in todays.items()}
+    new_names = {name: name for name in names.split()} | renamed
+    return {old: f"{module}.{new}" for old, new in new_names.items()}
 
 
 # Old path of a module -> the names that have left it -> today's path of each.
@@ -199,12 +199,12 @@ def _forward_names(old: str, module: ModuleType) -> None:
     """Give `module` a `__getattr__` that resolves, with a warning, the names that have moved out of the path `old`."""
     if old not in NAMES:
         return
-    under_another_path = vars(module).get("__getattr__")  # set if the module has another old path too
+    previous_getattr = vars(module).get("__getattr__")  # set if the module has another old path too
 
     def forwarded(name: str) -> Any:
         if name not in NAMES[old]:
-            if under_another_path is not None:
-                return under_another_path(name)
+            if previous_getattr is not None:
+                return previous_getattr(name)
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
         warn(f"`{old}.{name}` has moved: use `{NAMES[old][name]}`.")
         return pkgutil.resolve_name(NAMES[old][name])
@@ -233,15 +233,15 @@ class _Forwarder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
             return None
         new = new_path(fullname)
         if new is not None:
-            found = importlib.util.find_spec(new)
-            if found is None:
+            spec = importlib.util.find_spec(new)
+            if spec is None:
                 return None
-            return importlib.machinery.ModuleSpec(fullname, self, origin=found.origin, loader_state=new)
+            return importlib.machinery.ModuleSpec(fullname, self, origin=spec.origin, loader_state=new)
         if fullname in NAMES:
-            found = importlib.machinery.PathFinder.find_spec(fullname, path, target)
-            if found is not None and found.origin is not None:
-                found.loader = _WithOldNames(fullname, found.origin)
-            return found
+            spec = importlib.machinery.PathFinder.find_spec(fullname, path, target)
+            if spec is not None and spec.origin is not None:
+                spec.loader = _WithOldNames(fullname, spec.origin)
+            return spec
         return None
 
     def exec_module(self, module: ModuleType) -> None:

@@ -107,16 +107,16 @@ def _old_name(path: str, name: str) -> Any:
         message = f"`{module}.{name}` is the name of version 0.1: use `{PACKAGE}.{new}`."
     if not _is_star_import():
         warn(message)
-    home, _, new_name = new.rpartition(".")
-    return getattr(_module(home), new_name)
+    new_module, _, new_name = new.rpartition(".")
+    return getattr(_module(new_module), new_name)
 
 
 def _is_star_import() -> bool:
     """Return whether the caller runs `from ... import *`, which asks for every old name but may use none."""
     frame, _ = find_caller_frame()
-    ahead = [step for step in dis.get_instructions(frame.f_code) if step.offset >= frame.f_lasti]
+    upcoming = [op for op in dis.get_instructions(frame.f_code) if op.offset >= frame.f_lasti]
     # The statement is two instructions. The second is an operation in Python 3.11, and an intrinsic function later.
-    return any("IMPORT_STAR" in (step.opname + step.argrepr) for step in ahead[:2])
+    return any("IMPORT_STAR" in (op.opname + op.argrepr) for op in upcoming[:2])
 
 
 def _module(path: str) -> ModuleType:

@@ -74,8 +74,8 @@ def kinds(params: PyTree, version: int, include: str | None, exclude: str | None
     shapes = _shapes(params)
     axes = jax.tree.structure(params).flatten_up_to(chosen_matrices(params, version, include, exclude))
     return {
-        "/".join(names): "matrix" if own else "head" if _is_matrix(names, shapes) else "elementwise"
-        for names, own in zip(shapes, axes, strict=True)
+        "/".join(names): "matrix" if muon_axes else "head" if _is_matrix(names, shapes) else "elementwise"
+        for names, muon_axes in zip(shapes, axes, strict=True)
     }
 
 

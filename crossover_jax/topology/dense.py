@@ -42,8 +42,8 @@ def all_pairs(num_workers: int, peers: int = 1, seed: int = 0) -> Pool:
         return strided(num_workers, peers)
     num_workers, peers = int(num_workers), int(peers)
     workers = np.arange(num_workers)
-    has_subcubes = num_workers.bit_count() == (peers + 1).bit_count() == 1
-    if has_subcubes and math.gcd(peers.bit_length(), num_workers - 1) == 1:
+    are_powers_of_two = num_workers.bit_count() == (peers + 1).bit_count() == 1
+    if are_powers_of_two and math.gcd(peers.bit_length(), num_workers - 1) == 1:
         sources = workers ^ _draw_masks(num_workers, peers, seed)[..., None]
     else:
         sources = (workers - _search_shifts(num_workers, peers, seed)[..., None]) % num_workers

@@ -26,14 +26,14 @@ def describe(pool: Pool, *, hosts: int = 1, slices: int = 1) -> dict[str, Any]:
     3
     """
     worst, mean = spectral.contraction(pool)
-    hears = (pool.share[:, 1:] > 0) & (pool.receive_from != np.arange(pool.num_workers))
-    peers = int(hears.sum(1).max())
-    left = spectral.decay(pool, range(pool.num_rounds))
+    is_link = (pool.share[:, 1:] > 0) & (pool.receive_from != np.arange(pool.num_workers))
+    peers = int(is_link.sum(1).max())
+    remaining = spectral.decay(pool, range(pool.num_rounds))
     # t independent rounds leave worst**t of the squared disagreement on average, so the target is 0.1² = 0.01.
     at_random = math.ceil(math.log(0.01) / math.log(max(worst, 0.01))) if worst < 1 - 1e-9 else None
     # Cyclic shifts cost one multiplication per round. Other topologies need a singular value per round, so try fewer.
-    tried = 10_000 if spectral.modes(pool) is not None else 100
-    in_turn = spectral.rounds_until(pool, itertools.islice(itertools.cycle(range(pool.num_rounds)), tried))
+    max_rounds = 10_000 if spectral.modes(pool) is not None else 100
+    in_turn = spectral.rounds_until(pool, itertools.islice(itertools.cycle(range(pool.num_rounds)), max_rounds))
     return {
         "workers": pool.num_workers,
         "rounds": pool.num_rounds,
@@ -51,7 +51,7 @@ def describe(pool: Pool, *, hosts: int = 1, slices: int = 1) -> dict[str, Any]:
             if pool.keeps_agreement
         },
         # The average counts as exact if only float64's rounding error remains.
-        "exact_after": next((t for t, share in enumerate(left, start=1) if share < 1e-12), None),
+        "exact_after": next((t for t, share in enumerate(remaining, start=1) if share < 1e-12), None),
         "messages": {
             sender: {"min": int(sent.min()), "max": int(sent.max()), "even": bool((sent == sent[:, :1]).all())}
             for sender, sent in spectral.messages(pool, hosts, slices)._asdict().items()
@@ -98,8 +98,8 @@ def draw(name: str, pool: Pool, hosts: int, slices: int) -> Any:
     p, k, i = np.nonzero((pool.share[:, 1:] > 0) & (pool.receive_from != np.arange(n)))
     j = pool.receive_from[p, k, i]
     # Track which workers hold a share of worker 0's value before each round.
-    news = np.stack(list(itertools.accumulate(rounds, lambda x, p: pool.apply(p, x), initial=np.eye(n)[0])))
-    colors, ends = np.where(news[p, j] > 0, "tab:blue", "lightgray"), np.stack([p, j, p + 1, i], 1).reshape(-1, 2, 2)
+    spread = np.stack(list(itertools.accumulate(rounds, lambda x, p: pool.apply(p, x), initial=np.eye(n)[0])))
+    colors, ends = np.where(spread[p, j] > 0, "tab:blue", "lightgray"), np.stack([p, j, p + 1, i], 1).reshape(-1, 2, 2)
     links_plot.add_collection(collections.LineCollection(ends.tolist(), colors=colors, linewidths=0.8))
     links_plot.set(
         title=f"{name}: who sends to whom; blue: news of worker 0", xlim=(0, len(rounds)), ylim=(n - 0.5, -0.5)

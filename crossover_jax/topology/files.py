@@ -169,13 +169,15 @@ def _split_into_cells(text: str) -> list[Line]:
     texts = {number: re.split(COMMENT, line)[0] for number, line in enumerate(text.splitlines(), start=1)}
     texts = {number: line for number, line in texts.items() if line.strip(' \t,;|"\x1a')}
     # networkx writes attributes as a dict, and the nodes of a grid as tuples. Both hold commas and spaces.
-    group = r"\{.*\}|\([^()]*\)"
-    bare = [re.sub(rf'{group}|"[^"]*"', "x", line) for line in texts.values()]
+    bracketed = r"\{.*\}|\([^()]*\)"
+    masked_lines = [re.sub(rf'{bracketed}|"[^"]*"', "x", line) for line in texts.values()]
     # The separator is the first candidate that occurs in most lines, outside of brackets and quotes.
-    separator = next((mark for mark in ";\t|," if 2 * sum(mark in line for line in bare) > len(bare)), None)
+    separator = next(
+        (mark for mark in ";\t|," if 2 * sum(mark in line for line in masked_lines) > len(masked_lines)), None
+    )
     lines = []
     for number, line in texts.items():
-        line = re.sub(rf'"[^"]*"|({group})', lambda match: f'"{match[0]}"' if match[1] else match[0], line)
+        line = re.sub(rf'"[^"]*"|({bracketed})', lambda match: f'"{match[0]}"' if match[1] else match[0], line)
         if separator is None:
             line = " ".join(line.split())
         (cells,) = csv.reader([line], delimiter=separator or " ", skipinitialspace=separator != "\t")
@@ -184,8 +186,8 @@ def _split_into_cells(text: str) -> list[Line]:
             cells.pop()
         lines.append(Line(number, cells))
     lines = [line for line in lines if line.cells]
-    margin = min((next(i for i, cell in enumerate(line.cells) if cell) for line in lines), default=0)
-    return [Line(line.number, line.cells[margin:]) for line in lines]
+    num_empty_columns = min((next(i for i, cell in enumerate(line.cells) if cell) for line in lines), default=0)
+    return [Line(line.number, line.cells[num_empty_columns:]) for line in lines]
 
 
 def _parse_number(cell: str) -> float | None:
@@ -219,8 +221,8 @@ def _parse_matrix(lines: list[Line]) -> Float[np.ndarray, "workers workers"] | N
             continue
         row_names = [line.cells[0] for line in body]
         column_names = above[-1].cells[-size:] if above else []
-        counts = [[str(first + i) for i in range(size)] for first in (0, 1)]
-        is_header = not above or column_names in counts or _is_text(above[-1]) or not above[-1].cells[0]
+        numberings = [[str(first + i) for i in range(size)] for first in (0, 1)]
+        is_header = not above or column_names in numberings or _is_text(above[-1]) or not above[-1].cells[0]
         if not is_header or not all(map(_is_text, above[:-1])):
             continue
         if size == width:
@@ -228,7 +230,7 @@ def _parse_matrix(lines: list[Line]) -> Float[np.ndarray, "workers workers"] | N
             return np.array(values)
         if sorted(set(row_names)) == sorted(column_names):
             return np.array(values)[:, [column_names.index(name) for name in row_names]]
-        if row_names in counts or all(_parse_number(name) is None for name in row_names):
+        if row_names in numberings or all(_parse_number(name) is None for name in row_names):
             return np.array(values)
     # An edge list has at most three columns, plus perhaps a pandas index, whose header cell is empty.
     if width > 3 + (not lines[0].cells[0]):
@@ -276,17 +278,17 @@ def _edge_columns(line: Line) -> list[int]:
     """Return the columns of source, target and any weight in an edge list's header; none for any other line."""
     names = [re.sub(r"[\W_]", "", cell.lower()) for cell in line.cells]
     columns = [[i for i, name in enumerate(names) if name in known] for known in (SOURCES, TARGETS, WEIGHTS)]
-    return [places[0] for places in columns if places] if columns[0] and columns[1] else []
+    return [indices[0] for indices in columns if indices] if columns[0] and columns[1] else []
 
 
 def _strip_header(lines: list[Line]) -> list[Line]:
     """Remove an edge list's header and index, leaving lines of source, target and any weight."""
     has_numbers = _parse_number(lines[-1].cells[0]) is not None
-    for place, line in enumerate(lines):
+    for index, line in enumerate(lines):
         columns = _edge_columns(line)
         # If nodes have names, a line of single letters such as "u v" may be an edge and not a header.
         if columns and (has_numbers or len(line.cells[columns[0]]) > 1):
-            body = lines[place + 1 :]
+            body = lines[index + 1 :]
             return [Line(number, [cells[i] if i < len(cells) else "" for i in columns]) for number, cells in body]
     while len(lines) > 1 and _is_header(lines[0], lines[-1]):
         header, *lines = lines
@@ -342,23 +344,23 @@ def _parse_edge_list(lines: list[Line], num_workers: int) -> Float[np.ndarray, "
 
 def _parse_edge(line: Line) -> tuple[str, str, float]:
     """Parse a line of an edge list as source, target and weight."""
-    refusal = f"line {line.number} is neither an edge nor a row of a square matrix"
+    problem = f"line {line.number} is neither an edge nor a row of a square matrix"
     if len(line.cells) not in (2, 3) or not all(line.cells):
-        raise ValueError(f"{refusal}: an edge is two workers and perhaps a weight, got {line.cells[:5]}.")
+        raise ValueError(f"{problem}: an edge is two workers and perhaps a weight, got {line.cells[:5]}.")
     nodes = []
     for cell in line.cells[:2]:
         number = _parse_number(cell)
         if (number is not None and not number.is_integer()) or re.match(SPREADSHEET_ERROR, cell):
-            raise ValueError(f"{refusal}: {cell} is no worker.")
+            raise ValueError(f"{problem}: {cell} is no worker.")
         nodes.append(cell if number is None else str(int(number)))
     weight = line.cells[2] if len(line.cells) == 3 else "1"
     if weight.startswith("{"):
         try:
             weight = str(ast.literal_eval(re.sub(r"np\.\w+\(", "(", weight)).get("weight", 1))
         except (ValueError, SyntaxError, AttributeError):
-            raise ValueError(f"{refusal}: leave out the attributes, by `data=False` in networkx.") from None
+            raise ValueError(f"{problem}: leave out the attributes, by `data=False` in networkx.") from None
     if (number := _parse_number(weight)) is None or not np.isfinite(number):
-        raise ValueError(f"{refusal}: {weight} is no weight.")
+        raise ValueError(f"{problem}: {weight} is no weight.")
     return nodes[0], nodes[1], number
 
 

@@ -247,24 +247,27 @@ def _simple_base(num_workers: int, peers: int) -> list[_Round]:
     if rest == 1:  # n has only small factors, so one round per factor averages exactly
         return _hyper_hypercube(num_workers, factors, peers)
     blocks = _split_into_blocks(np.arange(num_workers), peers + 1)
-    whole = [_factorize(block.size, peers + 1)[0] for block in blocks]
-    within = [_factorize(block.shape[1], peers + 1)[0] or factors for block, factors in zip(blocks, whole, strict=True)]
+    block_factors = [_factorize(block.size, peers + 1)[0] for block in blocks]
+    part_factors = [
+        _factorize(block.shape[1], peers + 1)[0] or factors
+        for block, factors in zip(blocks, block_factors, strict=True)
+    ]
     # First, every block averages by itself.
-    first = [_Round(num_workers, peers) for _ in whole[0]]
-    for j, round_ in enumerate(first):
-        for block, factors in zip(blocks, whole, strict=True):
+    first_phase = [_Round(num_workers, peers) for _ in block_factors[0]]
+    for j, round_ in enumerate(first_phase):
+        for block, factors in zip(blocks, block_factors, strict=True):
             round_.average(block.ravel(), factors, j)
     # Then one block after another exchanges with all later workers. After that, the later workers' mean equals the
     # global mean, and so does the mean of each part of the block. So the block only needs to average within its parts,
     # which it does during the following rounds.
-    second = [_Round(num_workers, peers) for _ in range(len(within[0]) + 1)]
-    for m, round_ in enumerate(second):
+    second_phase = [_Round(num_workers, peers) for _ in range(len(part_factors[0]) + 1)]
+    for m, round_ in enumerate(second_phase):
         for l, block in enumerate(blocks):
             if m == l < len(blocks) - 1:
                 _pass_down(round_, block, np.arange(block[-1, -1] + 1, num_workers))
             elif m > l:
-                round_.average(block.ravel(), within[l], m - l - 1)
-    return first + second
+                round_.average(block.ravel(), part_factors[l], m - l - 1)
+    return first_phase + second_phase
 
 
 def _pass_down(round_: _Round, block: Int[np.ndarray, "parts size"], later: Int[np.ndarray, "later"]) -> None:

@@ -48,8 +48,8 @@ def as_rounds(matrix: ArrayLike) -> Float[np.ndarray, "pool workers workers"]:
         if np.abs(weights.sum(1) - 1).max() <= ROUNDING:
             weights[diagonal, diagonal] = 0
             weights /= np.maximum(weights.sum(1, keepdims=True), 1)
-            left = 1 - weights.sum(1)
-            weights[diagonal, diagonal] = np.where(left > 1e-12, left, 0)
+            self_weights = 1 - weights.sum(1)
+            weights[diagonal, diagonal] = np.where(self_weights > 1e-12, self_weights, 0)
     return rounds
 
 
@@ -79,20 +79,20 @@ def restore_sums(weights: Float[np.ndarray, "workers workers"]) -> Float[np.ndar
     if np.abs(weights.sum(0) - 1).max() <= ROUNDING:
         return weights
     error = estimate_rounding(weights) * (weights > 0)
-    has_columns, has_rows = ((np.abs(weights.sum(axis) - 1) <= error.sum(axis) + ROUNDING).all() for axis in (0, 1))
-    if not has_columns:
+    columns_fit, rows_fit = ((np.abs(weights.sum(axis) - 1) <= error.sum(axis) + ROUNDING).all() for axis in (0, 1))
+    if not columns_fit:
         return weights
-    if not has_rows:  # weights for push-sum
+    if not rows_fit:  # weights for push-sum
         return weights / weights.sum(0)
     rows, columns = np.nonzero(weights)
     links = weights[rows, columns]
     for _ in range(SCALINGS):  # Sinkhorn's iteration, on rows and columns at once
         row_sums, column_sums = np.bincount(rows, links), np.bincount(columns, links)
-        miss = max(np.abs(row_sums - 1).max(), np.abs(column_sums - 1).max())
-        if miss < 1e-14:
+        sum_error = max(np.abs(row_sums - 1).max(), np.abs(column_sums - 1).max())
+        if sum_error < 1e-14:
             break
         links = links / np.sqrt(row_sums[rows] * column_sums[columns])
-    if miss > 1e-7 or np.abs(links - weights[rows, columns]).max() > error.sum(1).max():
+    if sum_error > 1e-7 or np.abs(links - weights[rows, columns]).max() > error.sum(1).max():
         return weights
     scaled = np.zeros_like(weights)
     scaled[rows, columns] = links
@@ -119,10 +119,12 @@ def require_consensus(rounds: Float[np.ndarray, "pool workers workers"]) -> None
         graph += f", without weights below {ROUNDING:g},"
     hops = _hops_from_first(hears)
     for distance, fault in ((hops, "nothing of worker 0 reaches"), (_hops_from_first(hears.T), "worker 0 never hears")):
-        if apart := np.flatnonzero(distance < 0).tolist():
-            listed = ", ".join(map(str, apart[:8])) + (f" and {len(apart) - 8} more" if len(apart) > 8 else "")
+        if unreached := np.flatnonzero(distance < 0).tolist():
+            listed = ", ".join(map(str, unreached[:8])) + (
+                f" and {len(unreached) - 8} more" if len(unreached) > 8 else ""
+            )
             raise ValueError(
-                f"{graph} is disconnected: {fault} worker{'s' * (len(apart) > 1)} {listed}, so they never agree. "
+                f"{graph} is disconnected: {fault} worker{'s' * (len(unreached) > 1)} {listed}, so they never agree. "
                 f"Add a link between the parts{', or let workers keep a share of their own' * (len(rounds) > 1)}."
             )
     receivers, senders = np.nonzero(hears)

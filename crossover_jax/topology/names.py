@@ -40,8 +40,8 @@ def pool_of(name: str, num_workers: int, **options: int) -> Pool:
     >>> pool_of("exponential", 9, peers=2).num_rounds
     2
     """
-    taken = option_names(name)
+    accepted = option_names(name)
     if name not in TOPOLOGIES:
         return files.read(name, num_workers)
     options = {"pool_size": advised_pool_size(num_workers), "slices": 1} | options
-    return TOPOLOGIES[name](num_workers, **{option: value for option, value in options.items() if option in taken})
+    return TOPOLOGIES[name](num_workers, **{option: value for option, value in options.items() if option in accepted})

@@ -24,9 +24,11 @@ def split_into_permutations(
     workers = np.arange(len(hears))
     sources = [collections.Counter(np.flatnonzero(row).tolist()) for row in hears]
     free_to_receive, free_to_send = num_peers - hears.sum(1), num_peers - hears.sum(0)
-    idle = np.minimum(free_to_receive, free_to_send)
-    receivers = np.repeat(workers, idle).tolist() + np.repeat(workers, free_to_receive - idle).tolist()
-    senders = np.repeat(workers, idle).tolist() + np.repeat(workers, free_to_send - idle).tolist()
+    num_self_loops = np.minimum(free_to_receive, free_to_send)
+    receivers = (
+        np.repeat(workers, num_self_loops).tolist() + np.repeat(workers, free_to_receive - num_self_loops).tolist()
+    )
+    senders = np.repeat(workers, num_self_loops).tolist() + np.repeat(workers, free_to_send - num_self_loops).tolist()
     for receiver, sender in zip(receivers, senders, strict=True):
         sources[receiver][sender] += 1
     permutations = []

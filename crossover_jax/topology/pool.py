@@ -60,8 +60,8 @@ class Pool:
         array([[[0.75, 0.75],
                 [0.25, 0.25]]])
         """
-        heard = np.broadcast_to(share, receive_from.shape)
-        return cls(receive_from, np.concatenate([1 - heard.sum(1, keepdims=True), heard], axis=1))
+        peer_shares = np.broadcast_to(share, receive_from.shape)
+        return cls(receive_from, np.concatenate([1 - peer_shares.sum(1, keepdims=True), peer_shares], axis=1))
 
     @classmethod
     def from_matrix(cls, matrix: ArrayLike, *, strict: bool = True) -> "Pool":
@@ -84,16 +84,16 @@ class Pool:
             rounds = np.stack([restore_sums(weights) for weights in rounds])
             require_consensus(rounds)
         workers = np.arange(rounds.shape[1])
-        hears = (rounds > 0) & (workers[:, None] != workers)
-        num_peers = int(max(hears.sum(1).max(), hears.sum(2).max(), 1))
+        is_link = (rounds > 0) & (workers[:, None] != workers)
+        num_peers = int(max(is_link.sum(1).max(), is_link.sum(2).max(), 1))
         if num_peers > MAX_PEERS:
             raise ValueError(f"a worker must have at most {MAX_PEERS} peers, got {num_peers}: use a sparser graph.")
-        receive_from = np.stack([split_into_permutations(links, num_peers) for links in hears])
+        receive_from = np.stack([split_into_permutations(links, num_peers) for links in is_link])
         share = np.empty((len(rounds), 1 + num_peers, len(workers)))
-        for p, unsent in enumerate(rounds):
+        for p, unassigned in enumerate(rounds):
             for k, sources in enumerate([workers, *receive_from[p]]):
-                share[p, k] = unsent[workers, sources]
-                unsent[workers, sources] = 0  # if this link occurs again, it is a dummy message with weight 0
+                share[p, k] = unassigned[workers, sources]
+                unassigned[workers, sources] = 0  # if this link occurs again, it is a dummy message with weight 0
         return cls(receive_from, share)
 
     @property

@@ -33,19 +33,19 @@ def latin(num_workers: int, pool_size: int, seed: int = 0, *, tries: int = 40, s
     at_least(1, num_workers=num_workers, pool_size=pool_size, tries=tries)
     if num_workers == 1:
         return ring(1)
-    possible = np.array([s for s in range(1, num_workers) if swaps or 2 * s != num_workers])
-    if pool_size > len(possible):
+    all_shifts = np.array([s for s in range(1, num_workers) if swaps or 2 * s != num_workers])
+    if pool_size > len(all_shifts):
         raise ValueError(
-            f"`pool_size` must be at most {len(possible)}, the number of shifts of {num_workers} workers"
+            f"`pool_size` must be at most {len(all_shifts)}, the number of shifts of {num_workers} workers"
             f"{'' if swaps else ' that swap none'}, got {pool_size}."
         )
     rng = np.random.default_rng([seed, num_workers, pool_size])
     # Few random shifts often mix slowly in some direction. So draw many sets, and score all of them with one FFT.
-    draws = np.stack([possible[rng.choice(len(possible), pool_size, replace=False)] for _ in range(tries)])
-    taken = np.zeros((tries, num_workers))
-    np.put_along_axis(taken, draws, 1.0, axis=1)
+    draws = np.stack([all_shifts[rng.choice(len(all_shifts), pool_size, replace=False)] for _ in range(tries)])
+    is_drawn = np.zeros((tries, num_workers))
+    np.put_along_axis(is_drawn, draws, 1.0, axis=1)
     # A shift s has eigenvalues |λ_f|² = ½(1 + cos 2πf s/n). Keep the draw whose largest sum of cosines is smallest.
-    shifts = draws[np.argmin(np.fft.rfft(taken)[:, 1:].real.max(1))]
+    shifts = draws[np.argmin(np.fft.rfft(is_drawn)[:, 1:].real.max(1))]
     return Pool.from_peers((np.arange(num_workers) - shifts[:, None, None]) % num_workers, 0.5)
 
 
@@ -160,14 +160,14 @@ def pull(num_workers: int, pool_size: int, seed: int = 0) -> Pool:
     rng = np.random.default_rng([seed, num_workers, pool_size])
     # Draw uniformly among the other workers: take a number below n − 1, and skip the worker's own index.
     other = rng.integers(num_workers - 1, size=(pool_size, num_workers))
-    wanted = other + (other >= np.arange(num_workers))
+    senders = other + (other >= np.arange(num_workers))
     # The k-th worker that chose a sender is served in permutation k, so that no permutation uses a sender twice.
-    copy = np.stack([_rank_among_equals(row) for row in wanted])
-    heard = copy[:, None] == np.arange(copy.max() + 1)[:, None]
+    ranks = np.stack([_rank_among_equals(row) for row in senders])
+    is_served = ranks[:, None] == np.arange(ranks.max() + 1)[:, None]
     receive_from = [
-        [_complete_permutation(row, this) for this in those] for row, those in zip(wanted, heard, strict=True)
+        [_complete_permutation(row, mask) for mask in masks] for row, masks in zip(senders, is_served, strict=True)
     ]
-    return Pool.from_peers(np.array(receive_from), 0.5 * heard)
+    return Pool.from_peers(np.array(receive_from), 0.5 * is_served)
 
 
 def _draw_symmetric(rng: np.random.Generator, slices: int, size: int) -> Int[np.ndarray, "workers"]:
@@ -183,18 +183,18 @@ def _choose_in_turn(rng: np.random.Generator, num_workers: int) -> Int[np.ndarra
     """Draw a permutation without fixed points, in which each worker in turn picks a sender that is still free."""
     # Removing from `free` by swapping with its last entry takes constant time, which matters for 16,384 workers.
     free, chosen = list(range(num_workers)), []
-    place = list(range(num_workers))  # each worker's index in `free`, or −1 once it is taken
+    position = list(range(num_workers))  # each worker's index in `free`, or −1 once it is taken
     for i, u in enumerate(rng.random(num_workers).tolist()):
         last = free[-1]
-        if i == num_workers - 2 and place[-1] >= 0:  # else the last worker might be left with itself
+        if i == num_workers - 2 and position[-1] >= 0:  # else the last worker might be left with itself
             choice = num_workers - 1
         else:
             # Draw uniformly among the free workers except i: leave out the last entry, and use it if i is drawn.
-            choice = free[int(u * (len(free) - (place[i] >= 0)))]
+            choice = free[int(u * (len(free) - (position[i] >= 0)))]
             choice = last if choice == i else choice
-        free[place[choice]], place[last] = last, place[choice]  # move the last entry into the gap
+        free[position[choice]], position[last] = last, position[choice]  # move the last entry into the gap
         free.pop()
-        place[choice] = -1
+        position[choice] = -1
         chosen.append(choice)
     return np.array(chosen)
 

@@ -38,14 +38,19 @@ def plan_routes(sources: Sequence[int], num_devices: int) -> list[Route]:
         waiting[receiver // per_device][sender // per_device].append((receiver % per_device, sender % per_device))
     counts = np.array([list(map(len, row)) for row in waiting])
 
-    found = []
+    routes = []
     while counts.any():
         receive_from = _match_devices(counts)
-        width = counts[devices, receive_from].min()
-        counts[devices, receive_from] -= width
-        places = np.array([[waiting[to][at].pop(0) for _ in range(width)] for to, at in enumerate(receive_from)])
-        found.append(Route(receive_from, places[np.argsort(receive_from), :, 1], places[:, :, 0]))
-    return sorted(found, key=lambda route: route.receivers[0, 0])
+        num_messages = counts[devices, receive_from].min()
+        counts[devices, receive_from] -= num_messages
+        local_indices = np.array(
+            [
+                [waiting[target][source].pop(0) for _ in range(num_messages)]
+                for target, source in enumerate(receive_from)
+            ]
+        )
+        routes.append(Route(receive_from, local_indices[np.argsort(receive_from), :, 1], local_indices[:, :, 0]))
+    return sorted(routes, key=lambda route: route.receivers[0, 0])
 
 
 def _match_devices(counts: np.ndarray) -> np.ndarray:

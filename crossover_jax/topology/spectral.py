@@ -62,14 +62,14 @@ def contraction(pool: Pool) -> Contraction:
         return Contraction(float(squares.max()), float(squares.mean()))
     # Stacking all rounds gives a tall matrix A with |A d|² = Σ_p |W_p d|². The worst contraction is the square of A's
     # largest singular value, divided by the number of rounds. This avoids forming the dense matrix E[WᵀW].
-    back, rounds = pool.transpose(), range(pool.num_rounds)
-    worst = _largest_singular_value(
+    transposed, rounds = pool.transpose(), range(pool.num_rounds)
+    singular_value = _largest_singular_value(
         lambda x: np.stack([_subtract_mean(pool.apply(p, x)) for p in rounds]),
-        lambda y: _subtract_mean(np.sum([back.apply(p, y[p]) for p in rounds], axis=0)),
+        lambda y: _subtract_mean(np.sum([transposed.apply(p, y[p]) for p in rounds], axis=0)),
         pool.num_workers,
     )
-    squares = [_squared_disagreement(pool, back, p) for p in rounds]
-    return Contraction(float(worst**2 / len(rounds)), float(np.mean(squares) / (pool.num_workers - 1)))
+    squares = [_squared_disagreement(pool, transposed, p) for p in rounds]
+    return Contraction(float(singular_value**2 / len(rounds)), float(np.mean(squares) / (pool.num_workers - 1)))
 
 
 def ideal_contraction(num_workers: int, peers: int = 1) -> float:
@@ -105,22 +105,22 @@ def decay(pool: Pool, rounds: Rounds) -> Iterator[float]:
     [0.924, 0.653, 0.0]
     """
     if (eigenvalues := modes(pool)) is not None:
-        left = np.ones(pool.num_workers - 1)
+        remaining = np.ones(pool.num_workers - 1)
         for p in rounds:
-            left = left if p < 0 else left * np.abs(eigenvalues[p, 1:])
-            yield float(left.max(initial=0.0))  # one worker has no modes of disagreement
+            remaining = remaining if p < 0 else remaining * np.abs(eigenvalues[p, 1:])
+            yield float(remaining.max(initial=0.0))  # one worker has no modes of disagreement
     elif pool.num_workers <= _DENSE:
         state = _subtract_mean(np.eye(pool.num_workers))
         for p in rounds:
             state = _apply_rounds(pool, [p], state)
             yield float(np.linalg.norm(_subtract_mean(state), ord=2))
     else:
-        back, done = pool.transpose(), []
+        transposed, rounds_so_far = pool.transpose(), []
         for p in rounds:
-            done.append(p)
+            rounds_so_far.append(p)
             yield _largest_singular_value(
-                lambda x: _subtract_mean(_apply_rounds(pool, done, x)),
-                lambda y: _subtract_mean(_apply_rounds(back, done[::-1], y)),
+                lambda x: _subtract_mean(_apply_rounds(pool, rounds_so_far, x)),
+                lambda y: _subtract_mean(_apply_rounds(transposed, rounds_so_far[::-1], y)),
                 pool.num_workers,
             )
 
@@ -157,14 +157,14 @@ def effective_neighbors(pool: Pool, gamma: float = 0.9, *, in_turn: bool = False
         raise ValueError(f"`gamma` must be in [0, 1), got {gamma}.")
     # Sum the series until its tail is negligible, or until a term repeats. A repeat means that the disagreement no
     # longer falls, as in a disconnected topology, and then the tail is a geometric series.
-    total, rest, before = 0.0, 0.0, np.inf
-    for t, left in enumerate(_disagreement_left(pool, in_turn)):
-        total += gamma**t * left
-        rest = gamma ** (t + 1) * left / (1 - gamma)  # assumes that the disagreement stays constant
-        if rest <= 1e-9 * (total + 1) or abs(left - before) <= 1e-12 * left:
+    total, tail, previous = 0.0, 0.0, np.inf
+    for t, disagreement in enumerate(_disagreement_left(pool, in_turn)):
+        total += gamma**t * disagreement
+        tail = gamma ** (t + 1) * disagreement / (1 - gamma)  # assumes that the disagreement stays constant
+        if tail <= 1e-9 * (total + 1) or abs(disagreement - previous) <= 1e-12 * disagreement:
             break
-        before = left
-    return float(pool.num_workers / (1 + (1 - gamma) * (total + rest)))
+        previous = disagreement
+    return float(pool.num_workers / (1 + (1 - gamma) * (total + tail)))
 
 
 def messages(pool: Pool, hosts: int = 1, slices: int = 1) -> Messages:

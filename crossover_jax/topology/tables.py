@@ -85,8 +85,8 @@ def stream(num_segments: int, pool_size: int, every: int, *, period: int = 1024,
     table = np.full((passes * every, num_segments), -1, np.int32)
     for phase in range(min(every, num_segments)):
         # Segments of one phase are sent together, so these must share the rounds evenly.
-        travellers = len(range(phase, num_segments, every))
-        table[phase::every, phase::every] = _draw_balanced_rows(rng, passes, travellers, pool_size)
+        num_sent = len(range(phase, num_segments, every))
+        table[phase::every, phase::every] = _draw_balanced_rows(rng, passes, num_sent, pool_size)
     return table
 
 

@@ -41,8 +41,8 @@ def tokens(step: int, num_workers: int, rows: int) -> np.ndarray:
     """
     rng = np.random.default_rng(step)
     shape = (num_workers, rows, SEQUENCE + 1)
-    own = 2 + np.arange(num_workers)[:, None, None] % 7
-    strides = np.where(rng.random(shape) < 0.75, 1, own)
+    worker_strides = 2 + np.arange(num_workers)[:, None, None] % 7
+    strides = np.where(rng.random(shape) < 0.75, 1, worker_strides)
     strides[..., 0] = rng.integers(VOCABULARY, size=shape[:2])
     return (strides.cumsum(-1) % VOCABULARY).astype(np.int32).reshape(-1, SEQUENCE + 1)
 

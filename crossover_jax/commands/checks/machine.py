@@ -33,21 +33,21 @@ def versions() -> dict[str, str]:
         name = (distribution.metadata["Name"] or "").lower().replace("_", "-")
         if PACKAGES.fullmatch(name):
             packages.setdefault(name, distribution.version)  # the first on the path is the one that is imported
-    found = {"crossover_jax": __version__, **dict(sorted(packages.items()))}
-    found["Python"] = f"{platform.python_version()} on {platform.system()} {platform.machine()}"
+    entries = {"crossover_jax": __version__, **dict(sorted(packages.items()))}
+    entries["Python"] = f"{platform.python_version()} on {platform.system()} {platform.machine()}"
     if driver := _nvidia_driver():
-        found["NVIDIA driver"] = driver
-    return found | {name: os.environ[name] for name in VARIABLES if os.environ.get(name)}
+        entries["NVIDIA driver"] = driver
+    return entries | {name: os.environ[name] for name in VARIABLES if os.environ.get(name)}
 
 
 def _nvidia_driver() -> str | None:
     """Return the driver's version from `nvidia-smi`, or None if that is not installed."""
     command = ["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"]
     try:
-        done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        result = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     except OSError:
         return None
-    return done.stdout.strip().partition("\n")[0]  # if the driver fails, this is its error message
+    return result.stdout.strip().partition("\n")[0]  # if the driver fails, this is its error message
 
 
 def runtime() -> dict[str, str]:
@@ -59,19 +59,19 @@ def runtime() -> dict[str, str]:
 def check_devices(*, are_virtual: bool) -> Outcome:
     """List JAX's devices, and warn if an accelerator is unused or NCCL is too old."""
     kinds = collections.Counter(device.device_kind for device in jax.devices())
-    found = " and ".join(f"{count} x {kind}" for kind, count in kinds.items())
+    summary = " and ".join(f"{count} x {kind}" for kind, count in kinds.items())
     if jax.process_count() > 1:
-        found += f" in {jax.process_count()} processes"
+        summary += f" in {jax.process_count()} processes"
     if jax.default_backend() == "cpu" and any(map(glob.glob, ACCELERATORS)):
         advice = "leave `--devices` out to check it" if are_virtual else advice_if_idle()
         cause = f"JAX runs on the CPU, so this machine's GPU or TPU is NOT checked: {advice}"
-        return Outcome("warning", f"{found}; the accelerator is idle", cause)
+        return Outcome("warning", f"{summary}; the accelerator is idle", cause)
     if jax.default_backend() == "gpu":
         for name, version in versions().items():
             if name.startswith("nvidia-nccl") and parse_version(version) < (2, 26):
                 cause = f"overlapped exchanges may hang with NCCL {version}: run `pip install '{name}>=2.26'`"
-                return Outcome("warning", f"{found}; NCCL is old", cause)
-    return Outcome("ok", found)
+                return Outcome("warning", f"{summary}; NCCL is old", cause)
+    return Outcome("ok", summary)
 
 
 def differences(fields: Mapping[str, Any]) -> list[str]:
@@ -80,9 +80,11 @@ def differences(fields: Mapping[str, Any]) -> list[str]:
     Processes that differ would run different programs, and hang.
     """
     first, *others = hosts.from_each_process(dict(fields))
-    found = {}
-    for process, theirs in enumerate(others, 1):
+    mismatches = {}
+    for process, other_fields in enumerate(others, 1):
         for name, value in first.items():
-            if theirs.get(name) != value:
-                found.setdefault(name, f"{name} is {value} on process 0, but {theirs.get(name)} on process {process}")
-    return list(found.values())
+            if other_fields.get(name) != value:
+                mismatches.setdefault(
+                    name, f"{name} is {value} on process 0, but {other_fields.get(name)} on process {process}"
+                )
+    return list(mismatches.values())

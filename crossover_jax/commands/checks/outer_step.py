@@ -80,7 +80,7 @@ def run(inputs: Inputs, sharding: NamedSharding | None) -> dict[str, np.ndarray]
     leaves = [[jax.device_put(x, sharding)] for x in (inputs.slow, inputs.momentum, inputs.slow - inputs.change)]
     residual = for_each_part(np.zeros(segmentation.residual_bytes), np.uint8)
     flags, overwrite = for_each_part((1, Feedback.DROP), np.uint8), for_each_part(Write(0.0, 1.0), np.float32)
-    found: dict[str, list[np.ndarray]] = {"codes": [], "outer momentum": [], "shared weights": [], "checksums": []}
+    results: dict[str, list[np.ndarray]] = {"codes": [], "outer momentum": [], "shared weights": [], "checksums": []}
     for segment in np.arange(SETTINGS.every, dtype=np.int32):
         # Wait for each read. CPU devices would run them concurrently, and mix up their collectives.
         slow, momentum, fast = (jax.block_until_ready(programs.read(x, segment)) for x in leaves)
@@ -92,9 +92,9 @@ def run(inputs: Inputs, sharding: NamedSharding | None) -> dict[str, np.ndarray]
             values, is_damaged = programs.step(values, error, mean, residual, flags)
         terms = values.slow, slow, slow, fast
         leaves[-1] = jax.block_until_ready(programs.write[True](leaves[-1], segment, terms, is_damaged, overwrite))
-        for name, x in zip(found, (codes, *values.momentum, *values.slow, values.checksum), strict=True):
-            found[name].append(by_part(x))
-    return {name: np.stack(parts) for name, parts in found.items()} | {"weights": np.asarray(leaves[-1][0])}
+        for name, x in zip(results, (codes, *values.momentum, *values.slow, values.checksum), strict=True):
+            results[name].append(by_part(x))
+    return {name: np.stack(parts) for name, parts in results.items()} | {"weights": np.asarray(leaves[-1][0])}
 
 
 def compute_weights_in_numpy(inputs: Inputs) -> np.ndarray:
@@ -112,15 +112,15 @@ def compute_weights_in_numpy(inputs: Inputs) -> np.ndarray:
 def check(devices: Sequence[jax.Device]) -> Outcome:
     """Check that outer steps on `devices` equal the CPU's bit for bit, and numpy's up to rounding."""
     inputs = make_inputs(len(devices))
-    found = run(inputs, make_sharding(devices))
+    actual = run(inputs, make_sharding(devices))
     with jax.default_device(hosts.cpu()):
         expected = run(inputs, None)
-    for name, values in found.items():
+    for name, values in actual.items():
         bits = f"uint{8 * values.itemsize}"
         if count := np.count_nonzero(values.view(bits) != expected[name].view(bits)):
             cause = f"{count:,} of {values.size:,} values of the {name} differ from the CPU's, so islands would part"
             return Outcome("FAILED", f"other bits in the {name}", f"{cause}: {REPORT_IT}")
-    errors = np.abs(found["weights"] - compute_weights_in_numpy(inputs))
+    errors = np.abs(actual["weights"] - compute_weights_in_numpy(inputs))
     if count := np.count_nonzero(~(errors <= ALLOWED)):
         cause = f"{count:,} of {errors.size:,} weights are up to {errors.max():.2g} off numpy's, on the CPU too"
         return Outcome("FAILED", "wrong codes or arithmetic", f"{cause}: {REPORT_IT}")

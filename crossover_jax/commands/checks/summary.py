@@ -47,17 +47,17 @@ def as_text(report: Report) -> str:
 def _format_steps(report: Report) -> str:
     """Format each algorithm's measured step times as a table."""
     rows = []
-    for name, turns in report["step_seconds"].items():
-        median = statistics.median(turns)
-        times = [f"{1e3 * seconds:.4g} ms" for seconds in (median, min(turns), max(turns))]
+    for name, samples in report["step_seconds"].items():
+        median = statistics.median(samples)
+        times = [f"{1e3 * seconds:.4g} ms" for seconds in (median, min(samples), max(samples))]
         ratio = median / statistics.median(report["step_seconds"][ALONE])
         rows.append([f"overlapped {name}" if name == OVERLAPPED else name, *times, f"{ratio:.2f}"])
     table = _format_table(("step", "median", "fastest", "slowest", "relative"), rows)
     if "waiting" not in (report["beside"] or {}):  # "beside" describes overlapped Crossover; `--profile` adds "waiting"
         return table
     share = report["beside"]["waiting"]
-    seen = "no permute was found" if share is None else f"devices only wait for {100 * share:.0f} % of their time"
-    return f"{table}\n\nIn the profile of overlapped steps, {seen}."
+    finding = "no permute was found" if share is None else f"devices only wait for {100 * share:.0f} % of their time"
+    return f"{table}\n\nIn the profile of overlapped steps, {finding}."
 
 
 def _format_verdict(report: Report) -> str:

@@ -122,11 +122,11 @@ def check(method: Method, workers: Workers) -> Outcome:
 
 def compare(trained: Trained, expected: Trained, allowed: float) -> Outcome:
     """Check that a run's weights match the reference's, its workers share DiLoCo's weights, and its loss falls."""
-    way = np.linalg.norm(expected.weights - expected.initial, axis=1)
-    errors = np.linalg.norm(trained.weights - expected.weights, axis=1) / way
+    distance_moved = np.linalg.norm(expected.weights - expected.initial, axis=1)
+    errors = np.linalg.norm(trained.weights - expected.weights, axis=1) / distance_moved
     first, last = trained.losses[[0, -1]].mean(1)
     error, worker = errors.max(), errors.argmax()  # both select a NaN if there is one
-    found = f"loss {first:.3f} to {last:.3f} (CPU {expected.losses[-1].mean():.3f}), weights {error:.2%} off"
+    summary = f"loss {first:.3f} to {last:.3f} (CPU {expected.losses[-1].mean():.3f}), weights {error:.2%} off"
     if not error <= allowed:
         cause = f"the weights of worker {worker} are {error:.1%} off the CPU's, where rounding explains {allowed:.0%}"
     elif trained.slow is not None and (others := np.flatnonzero((trained.slow != trained.slow[0]).any(1))).size:
@@ -134,8 +134,8 @@ def compare(trained: Trained, expected: Trained, allowed: float) -> Outcome:
     elif not last <= MOST_LOSS * first:
         cause = f"the loss went from {first:.3f} to {last:.3f}, and should fall by over {1 - MOST_LOSS:.0%}"
     else:
-        return Outcome("ok", found)
-    return Outcome("FAILED", found, f"{cause}: {REPORT_IT}")
+        return Outcome("ok", summary)
+    return Outcome("FAILED", summary, f"{cause}: {REPORT_IT}")
 
 
 def _flatten_per_worker(tree: Any, num_workers: int) -> np.ndarray:
