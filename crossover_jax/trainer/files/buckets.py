@@ -65,11 +65,11 @@ def _is_outage(error: Exception) -> bool:
 def list_folder(folder: RunPath) -> list[RunPath]:
     """List a folder of a bucket. A folder without objects does not exist there, and counts as empty."""
     try:
-        found = call_with_retries(folder, lambda: list(folder.iterdir()))
+        children = call_with_retries(folder, lambda: list(folder.iterdir()))
     except FileNotFoundError:
         return []
     # The listing may include a placeholder object for the folder itself.
-    return [child for child in found if child.name and child != folder]
+    return [child for child in children if child.name and child != folder]
 
 
 def copy_folder(source: RunPath, target: RunPath) -> None:

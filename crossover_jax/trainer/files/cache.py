@@ -62,14 +62,14 @@ def cached_path(url: RunPath) -> pathlib.Path:
 def list_objects(url: RunPath) -> list[Object]:
     """List the objects that `url` names as a file, a folder or a glob. As on a disk, hidden ones are left out."""
     name = _strip_url_scheme(url)
-    fixed = name
-    found = _run_listing(url, partial(_gcs_filesystem().find, name, detail=True))
-    if not found and glob.has_magic(name):
-        while glob.has_magic(fixed):
-            fixed = fixed.rpartition("/")[0]
-        found = _run_listing(url, partial(_gcs_filesystem().glob, name, detail=True))
-    wants_hidden = "/." in name.removeprefix(fixed)
-    return [each for each in found if wants_hidden or "/." not in each.name.removeprefix(fixed)]
+    literal_prefix = name
+    objects = _run_listing(url, partial(_gcs_filesystem().find, name, detail=True))
+    if not objects and glob.has_magic(name):
+        while glob.has_magic(literal_prefix):
+            literal_prefix = literal_prefix.rpartition("/")[0]
+        objects = _run_listing(url, partial(_gcs_filesystem().glob, name, detail=True))
+    wants_hidden = "/." in name.removeprefix(literal_prefix)
+    return [each for each in objects if wants_hidden or "/." not in each.name.removeprefix(literal_prefix)]
 
 
 def download(url: RunPath, wanted: Sequence[Object]) -> list[pathlib.Path]:
@@ -144,12 +144,12 @@ def _run_listing(url: RunPath, request: Callable[[], dict[str, dict[str, Any]]])
         listing = call_with_retries(url, request)
     except FileNotFoundError:
         return []
-    found = []
+    objects = []
     for name, info in listing.items():
         # Skip placeholder objects for folders, and names that would lead out of the cache folder.
         if info["type"] == "file" and {"", ".", ".."}.isdisjoint(name.split("/")):
-            found.append(Object(name, int(info["size"]), str(info.get("generation")), info.get("crc32c")))
-    return found
+            objects.append(Object(name, int(info["size"]), str(info.get("generation")), info.get("crc32c")))
+    return objects
 
 
 def _cached_file(wanted: Object) -> pathlib.Path:

@@ -49,9 +49,9 @@ def use_compilation_cache() -> pathlib.Path | None:
     changes.undo_later(reset_cache)  # JAX reads its options only once
     processes.avoid_cache_on_cpus()
     keep_xla_caches_off_buckets()
-    is_left_to_us = jax.config.values[IS_ENABLED] and jax.config.values[DIRECTORY] is None
+    needs_default_folder = jax.config.values[IS_ENABLED] and jax.config.values[DIRECTORY] is None
     # Several processes need a shared folder: see `turn_off_unless_shared`.
-    folder = _open_folder() if is_left_to_us and jax.process_count() == 1 else None
+    folder = _open_folder() if needs_default_folder and jax.process_count() == 1 else None
     if folder is not None:
         for name, value in _cache_options(folder).items():
             changes.set_jax_option(name, value)
@@ -73,9 +73,9 @@ def turn_off_unless_shared() -> None:
     is_url = "://" in directory
     # Compare buckets by the hash of their URL. For a local folder, compare only whether one is set, because hosts may
     # mount the same folder under different paths.
-    kind = zlib.crc32(directory.encode()) if is_url else int(bool(directory))
-    kinds = processes.fetch(np.array([kind], np.uint32))
-    if len(set(kinds.tolist())) == 1 and (is_url or not directory or is_shared(pathlib.Path(directory))):
+    cache_id = zlib.crc32(directory.encode()) if is_url else int(bool(directory))
+    cache_ids = processes.fetch(np.array([cache_id], np.uint32))
+    if len(set(cache_ids.tolist())) == 1 and (is_url or not directory or is_shared(pathlib.Path(directory))):
         return
     processes.say(
         "WARNING: compiled programs are not kept: JAX_COMPILATION_CACHE_DIR must be one folder that all processes "

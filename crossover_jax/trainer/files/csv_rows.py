@@ -22,10 +22,10 @@ def read(path: pathlib.Path, parse: Callable[[str], Any] | None = None) -> list[
     if not path.exists():
         return []
     lines = path.read_text().splitlines(keepends=True)
-    whole = [line for line in lines if line.endswith("\n")]
+    complete_lines = [line for line in lines if line.endswith("\n")]
     return [
         {name: text if name in ("arm", "made_with") else (parse or number)(text) for name, text in row.items()}
-        for row in csv.DictReader(whole)
+        for row in csv.DictReader(complete_lines)
         # `DictReader` uses None as the key of surplus cells, and as the value of missing ones.
         if None not in row and None not in row.values()
     ]

@@ -86,18 +86,18 @@ class Lease:
     def _has_ended(self, holder: _Holder) -> bool:
         """Whether the holder has died or let go. Takes `LEASE` seconds if it has died on another host."""
         # "pids" names a PID namespace. If the holder shares ours, we can check its process directly.
-        is_here = self._about["pids"] is not None and holder.about.get("pids") == self._about["pids"]
-        if is_here and not _process_exists(holder.about["pid"]):
+        is_local = self._about["pids"] is not None and holder.about.get("pids") == self._about["pids"]
+        if is_local and not _process_exists(holder.about["pid"]):
             return True
         processes.say(f"{self._path.parent} is locked: waiting up to {LEASE:g} s for a sign of life from its holder")
-        unchanged = 0.0
+        seconds_unchanged = 0.0
         # Count only the sleeps, not the retries: during an outage, a live holder cannot renew its lock either.
-        while unchanged < LEASE:
+        while seconds_unchanged < LEASE:
             time.sleep(LEASE / 30)
-            unchanged += LEASE / 30
-            now = buckets.call_with_retries(self._path, self._read)
-            if now is None or now.generation != holder.generation:
-                return now is None
+            seconds_unchanged += LEASE / 30
+            current_holder = buckets.call_with_retries(self._path, self._read)
+            if current_holder is None or current_holder.generation != holder.generation:
+                return current_holder is None
         return True
 
     def _write(self) -> bool:

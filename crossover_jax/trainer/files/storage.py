@@ -187,8 +187,8 @@ class Bucket:
 
     def _files_to_upload(self) -> list[pathlib.Path]:
         """List the local files, without those that are about to be renamed and those of Weights & Biases."""
-        found = [path for path in self.local.rglob("*") if path.is_file() and path.suffix != ".new"]
-        return sorted(path for path in found if path.relative_to(self.local).parts[0] != "wandb")
+        files = [path for path in self.local.rglob("*") if path.is_file() and path.suffix != ".new"]
+        return sorted(path for path in files if path.relative_to(self.local).parts[0] != "wandb")
 
     def _upload(self, paths: list[pathlib.Path], patience: float | None = None) -> None:
         """Renew the lock, and upload those of the files that have changed."""
@@ -203,5 +203,5 @@ class Bucket:
 
 
 def _size_and_mtime(path: pathlib.Path) -> tuple[int, int]:
-    found = path.stat()
-    return found.st_size, found.st_mtime_ns
+    status = path.stat()
+    return status.st_size, status.st_mtime_ns

@@ -39,8 +39,8 @@ def select_devices(
     if platform is None:
         platform = "gpu" if topology is None and num_slices == 1 and glob.glob("/dev/nvidia[0-9]*") else "tpu"
     # Warn of flags that do not apply: --num_devices on TPUs, and the TPU flags on other platforms.
-    unread = {"--topology": topology is not None, "--num_slices": num_slices != 1}
-    for flag, is_given in ({"--num_devices": num_devices is not None} if platform == "tpu" else unread).items():
+    tpu_flags = {"--topology": topology is not None, "--num_slices": num_slices != 1}
+    for flag, is_given in ({"--num_devices": num_devices is not None} if platform == "tpu" else tpu_flags).items():
         if is_given:
             processes.say(f"WARNING: {flag} has no effect: the platform is {platform}.")
     if platform == "tpu":

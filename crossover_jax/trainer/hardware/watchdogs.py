@@ -26,13 +26,13 @@ def set_watchdogs() -> None:
             f"`{WATCHDOG}` must be a whole number of seconds, got {seconds!r}: write 7200 for two hours, or 0 for no "
             "limit."
         )
-    given = os.environ.get("XLA_FLAGS")
-    known = [name for name, oldest in FLAGS.items() if jaxlib.version.__version_info__ >= oldest]
-    flags = " ".join(f"--{name}={int(seconds)}s" for name in known if name not in (given or ""))
+    user_flags = os.environ.get("XLA_FLAGS")
+    supported = [name for name, oldest in FLAGS.items() if jaxlib.version.__version_info__ >= oldest]
+    flags = " ".join(f"--{name}={int(seconds)}s" for name in supported if name not in (user_flags or ""))
     if not int(seconds) or not flags:
         return
-    if given is None:
+    if user_flags is None:
         changes.add_variable("XLA_FLAGS", flags)
     else:
-        changes.undo_later(os.environ.update, {"XLA_FLAGS": given})
-        os.environ["XLA_FLAGS"] = f"{given} {flags}"
+        changes.undo_later(os.environ.update, {"XLA_FLAGS": user_flags})
+        os.environ["XLA_FLAGS"] = f"{user_flags} {flags}"

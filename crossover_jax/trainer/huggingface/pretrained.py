@@ -142,13 +142,13 @@ def _open_base_model(name: str, ignore: Collection[str], from_scratch: bool, wit
         raise ValueError(f"{name} must hold a {hub.CONFIG}, as a model of Hugging Face does: name the model's folder.")
     fields = {key: value for key, value in hub.read_json(path).items() if key not in ignore}
     # Parse the config first, so that an unsupported model is refused before its weights are downloaded.
-    shape = architecture.read(fields, str(path) if is_local else f"{hub.CONFIG} of {name}")
+    model_architecture = architecture.read(fields, str(path) if is_local else f"{hub.CONFIG} of {name}")
 
     if from_scratch:
         stored = None
     elif not with_weights:
-        is_whole = all((folder / file).is_file() for file in hub.weight_files(folder))
-        stored = tensors.read_folder(folder) if is_whole else {}
+        is_downloaded = all((folder / file).is_file() for file in hub.weight_files(folder))
+        stored = tensors.read_folder(folder) if is_downloaded else {}
     else:
         folder = hub.model_folder(name)
         if not _has_weights(folder):
@@ -169,7 +169,7 @@ def _open_base_model(name: str, ignore: Collection[str], from_scratch: bool, wit
         name=name,
         revision=revision,
         fields=fields,
-        architecture=shape,
+        architecture=model_architecture,
         tokenizer=tokenizer.of_bytes() if not stored and not has_tokenizer else tokenizer.load(folder),
         generation=hub.read_json(folder / hub.GENERATION_CONFIG) if has_generation else {},
         stored=stored,

@@ -75,36 +75,36 @@ def parse_architecture(name: str, config: Mapping[str, Any]) -> Architecture:
     if is_timm_config(config):
         return _parse_timm_architecture(name, config)
     fields = {field.name: config[field.name] for field in dataclasses.fields(Architecture) if field.name in config}
-    found = Architecture(**fields)
-    num_stages = len(found.depths) if _are_positive_integers(found.depths) else 0
-    multiple = 4 if found.layer_type == "bottleneck" else 1
+    parsed = Architecture(**fields)
+    num_stages = len(parsed.depths) if _are_positive_integers(parsed.depths) else 0
+    multiple = 4 if parsed.layer_type == "bottleneck" else 1
     # For each field: whether it is valid, and the requirement to quote in the error.
     requirements = {
-        "num_channels": (found.num_channels in (1, 3), "1 or 3"),
-        "embedding_size": (_are_positive_integers([found.embedding_size]), "a positive integer"),
+        "num_channels": (parsed.num_channels in (1, 3), "1 or 3"),
+        "embedding_size": (_are_positive_integers([parsed.embedding_size]), "a positive integer"),
         "depths": (
-            num_stages > 0 and sum(found.depths) <= MAX_LAYERS,
+            num_stages > 0 and sum(parsed.depths) <= MAX_LAYERS,
             f"a list of positive integers with a sum of at most {MAX_LAYERS:,}",
         ),
-        "layer_type": (found.layer_type in ("basic", "bottleneck"), "'basic' or 'bottleneck'"),
+        "layer_type": (parsed.layer_type in ("basic", "bottleneck"), "'basic' or 'bottleneck'"),
         "hidden_sizes": (
-            _are_positive_integers(found.hidden_sizes, multiple) and len(found.hidden_sizes) == num_stages,
+            _are_positive_integers(parsed.hidden_sizes, multiple) and len(parsed.hidden_sizes) == num_stages,
             f"a positive multiple of {multiple} for each of the {num_stages} `depths`",
         ),
-        "hidden_act": (found.hidden_act == "relu", "'relu'"),
-        "downsample_in_first_stage": (found.downsample_in_first_stage in (False, True), "true or false"),
-        "downsample_in_bottleneck": (found.downsample_in_bottleneck in (False, True), "true or false"),
+        "hidden_act": (parsed.hidden_act == "relu", "'relu'"),
+        "downsample_in_first_stage": (parsed.downsample_in_first_stage in (False, True), "true or false"),
+        "downsample_in_bottleneck": (parsed.downsample_in_bottleneck in (False, True), "true or false"),
     }
-    for key, (holds, requirement) in requirements.items():
-        if not holds:
+    for key, (is_valid, requirement) in requirements.items():
+        if not is_valid:
             raise ValueError(
-                f"`{key}` in the {hub.CONFIG} of {name} must be {requirement}, got {getattr(found, key)!r}: name "
+                f"`{key}` in the {hub.CONFIG} of {name} must be {requirement}, got {getattr(parsed, key)!r}: name "
                 "another model, or bring this one as a task of your own."
             )
     for key in ("auto_map", "quantization_config"):
         if config.get(key):
             raise ValueError(f"the {hub.CONFIG} of {name} must have no `{key}`, which is not implemented, got one.")
-    return found
+    return parsed
 
 
 def read_class_names(config: Mapping[str, Any]) -> list[str]:

@@ -79,19 +79,22 @@ def rope_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
         full = {**(parameters.get(FULL) or {"rope_type": "default"}), **(fields.get("rope_scaling") or {})}
         full = _completed_rope(full, fields.get("rope_theta") or 1_000_000.0)
         sliding = _completed_rope(parameters.get(SLIDING) or {}, fields.get("rope_local_base_freq") or 10_000.0)
-        further = {"rope_local_base_freq": sliding["rope_theta"], "rope_parameters": {FULL: full, SLIDING: sliding}}
+        extra_fields = {
+            "rope_local_base_freq": sliding["rope_theta"],
+            "rope_parameters": {FULL: full, SLIDING: sliding},
+        }
     else:
         full = _completed_rope(fields.get("rope_scaling") or parameters, fields.get("rope_theta") or 10_000.0)
-        original = fields.get("original_max_position_embeddings")
+        original_length = fields.get("original_max_position_embeddings")
         # The top-level field takes precedence, but transformers 4 reads only the nested one.
-        if original and full["rope_type"] in ("llama3", "yarn"):
-            full["original_max_position_embeddings"] = original
-        further = {"rope_parameters": full}
+        if original_length and full["rope_type"] in ("llama3", "yarn"):
+            full["original_max_position_embeddings"] = original_length
+        extra_fields = {"rope_parameters": full}
     scaling = {name: value for name, value in full.items() if name != "rope_theta"}
     return {
         "rope_theta": full["rope_theta"],
         "rope_scaling": None if full["rope_type"] == "default" else scaling,
-        **further,
+        **extra_fields,
     }
 
 

@@ -129,12 +129,14 @@ class Template:
         # A long chat: locate a few turns per excerpt, and use the whole chat only where an excerpt renders differently.
         spans: list[Span] = []
         num_misses = 0
-        for first, numbers in _excerpts(messages, turns):
+        for first, message_indices in _excerpts(messages, turns):
             wanted = turns[first : first + EXCERPT_TURNS]
-            places = [numbers.index(turn) for turn in turns[max(first - 1, 0) : first + EXCERPT_TURNS]]
-            excerpt = [messages[number] for number in numbers]
-            if in_excerpt := self._spans_by_excerpt(text, excerpt, places, options, spans[-1] if spans else None):
-                spans += in_excerpt
+            excerpt_turns = [message_indices.index(turn) for turn in turns[max(first - 1, 0) : first + EXCERPT_TURNS]]
+            excerpt = [messages[number] for number in message_indices]
+            if excerpt_spans := self._spans_by_excerpt(
+                text, excerpt, excerpt_turns, options, spans[-1] if spans else None
+            ):
+                spans += excerpt_spans
                 continue
             num_misses += 1
             # Allow two misses, because templates may treat the first and the last excerpt specially.
@@ -179,11 +181,11 @@ class Template:
         marked = self.render(messages, False, {**options, "generation_open": OPEN, "generation_close": CLOSE})
         marks = re.finditer(f"[{OPEN}{CLOSE}]", marked)
         # Subtracting the number of earlier markers gives offsets in the text without markers.
-        places = [mark.start() - earlier for earlier, mark in enumerate(marks)]
+        offsets = [mark.start() - earlier for earlier, mark in enumerate(marks)]
         turns = [turn for turn, message in enumerate(messages) if message["role"] == "assistant"]
-        if len(places) != 2 * len(turns) or marked.replace(OPEN, "").replace(CLOSE, "") != text:
+        if len(offsets) != 2 * len(turns) or marked.replace(OPEN, "").replace(CLOSE, "") != text:
             return {}
-        return dict(zip(turns, map(Span, places[::2], places[1::2]), strict=True))
+        return dict(zip(turns, map(Span, offsets[::2], offsets[1::2]), strict=True))
 
     def _find_span(self, text: str, messages: Sequence[Message], turn: int, options: Mapping[str, Any]) -> Span:
         """Locate one assistant turn in `text`, by rendering the conversation up to its start and up to its end."""
@@ -219,13 +221,13 @@ class Template:
         This needs no prefixes: Qwen3's template, for one, renders the last turn with a block for thoughts and earlier
         ones without.
         """
-        other = [*messages[:turn], {"role": "assistant", "content": PLACEHOLDER}, *messages[turn + 1 :]]
-        before, placeholder, after = self.render(other, False, options).partition(PLACEHOLDER)
+        with_placeholder = [*messages[:turn], {"role": "assistant", "content": PLACEHOLDER}, *messages[turn + 1 :]]
+        before, placeholder, after = self.render(with_placeholder, False, options).partition(PLACEHOLDER)
         if not placeholder or not text.endswith(after):
             raise TemplateError(f"the model's chat template does not show where message {turn + 1} begins and ends")
         # The turn starts where the common prefix of the two renderings ends.
-        shared = bisect.bisect(range(1, len(before) + 1), False, key=lambda size: not text.startswith(before[:size]))
-        return Span(shared, len(text) - len(after))
+        start = bisect.bisect(range(1, len(before) + 1), False, key=lambda size: not text.startswith(before[:size]))
+        return Span(start, len(text) - len(after))
 
     def _extend_to_end_of_turn(self, text: str, span: Span) -> Span:
         """Extend a span over the end-of-turn token after it, without which the model would never learn to stop."""
@@ -267,10 +269,10 @@ def _excerpts(messages: Sequence[Message], turns: Sequence[int]) -> Iterator[tup
         return range(cuts[bisect.bisect(cuts, first) - 1], cuts[bisect.bisect(cuts, last)])
 
     question = max((number for number, message in enumerate(messages) if message["role"] == "user"), default=0)
-    frame = {number for special in (0, question, len(messages) - 1) for number in around(special, special)}
+    always_kept = {number for special in (0, question, len(messages) - 1) for number in around(special, special)}
     for first in range(0, len(turns), EXCERPT_TURNS):
         last_turn = turns[min(first + EXCERPT_TURNS, len(turns)) - 1]
-        yield first, sorted(frame.union(around(turns[first - 1] if first else 0, last_turn)))
+        yield first, sorted(always_kept.union(around(turns[first - 1] if first else 0, last_turn)))
 
 
 def _prepare_message(message: Message) -> dict[str, Any]:

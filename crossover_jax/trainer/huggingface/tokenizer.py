@@ -231,15 +231,15 @@ class Tokenizer:
         keeps_bytes = self._is_byte_level or self._class_name == "GemmaTokenizer"
         # If tokenizing has kept the text's bytes, its UTF-8 offsets can be used directly.
         is_verbatim = keeps_bytes and len(ids) > 0 and stops[-1] == len(text.encode())
-        places = sorted({0, *itertools.chain(*spans)})
+        char_offsets = sorted({0, *itertools.chain(*spans)})
         if is_verbatim:
-            parts = (len(text[start:stop].encode()) for start, stop in itertools.pairwise(places))
-            widths = list(itertools.accumulate(parts, initial=0))
+            lengths = (len(text[start:stop].encode()) for start, stop in itertools.pairwise(char_offsets))
+            byte_offsets = list(itertools.accumulate(lengths, initial=0))
         else:
-            widths = self._normalized_widths(text, places, self._bytes_per_token.take(ids).sum())
-        width = dict(zip(places, widths, strict=True))
+            byte_offsets = self._normalized_widths(text, char_offsets, self._bytes_per_token.take(ids).sum())
+        to_byte = dict(zip(char_offsets, byte_offsets, strict=True))
         return [
-            slice(stops.searchsorted(width[start], side="right"), stops.searchsorted(width[stop], side="left") + 1)
+            slice(stops.searchsorted(to_byte[start], side="right"), stops.searchsorted(to_byte[stop], side="left") + 1)
             for start, stop in spans
         ]
 
@@ -390,10 +390,10 @@ def _build_backend(fields: Mapping[str, Any], config: Mapping[str, Any], named: 
         flags = {flag: added[number][flag] for flag in TOKEN_FLAGS if flag in added[number]}
         backend.add_tokens([tokenizers.AddedToken(added[number]["content"], **flags)])
     known = {token["content"] for token in [*fields.get("added_tokens", []), *added.values()]}
-    further = config.get("extra_special_tokens") or config.get("additional_special_tokens") or []
-    if isinstance(further, dict):
-        further = further.values()
-    special = [token for token in [*named, *further] if isinstance(token, str) and token not in known]
+    extra_tokens = config.get("extra_special_tokens") or config.get("additional_special_tokens") or []
+    if isinstance(extra_tokens, dict):
+        extra_tokens = extra_tokens.values()
+    special = [token for token in [*named, *extra_tokens] if isinstance(token, str) and token not in known]
     backend.add_special_tokens(special)
     if hasattr(backend, "compile"):  # from version 1 on; transformers 5 installs an earlier one
         return backend.compile()

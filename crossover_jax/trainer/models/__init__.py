@@ -131,13 +131,13 @@ def recalibrate(
     """
     if not jax.tree.leaves(model_state):
         return model_state
-    zero, moved = jax.tree.map(jnp.zeros_like, model_state), jax.jit(forward)
-    seen = [jax.device_get(moved(zero, images)) for images in batches]
-    if not seen:
+    zero_state, step = jax.tree.map(jnp.zeros_like, model_state), jax.jit(forward)
+    batch_states = [jax.device_get(step(zero_state, images)) for images in batches]
+    if not batch_states:
         raise ValueError("`batches` must hold at least one batch, got none.")
     # Starting from zero, a running statistic becomes (1 - momentum) times the batch's.
     momenta = jax.tree.broadcast(momentum, model_state)
-    stacked = jax.tree.map(lambda m, *x: np.stack(x).astype(np.float64) / (1 - m), momenta, *seen)
+    stacked = jax.tree.map(lambda m, *x: np.stack(x).astype(np.float64) / (1 - m), momenta, *batch_states)
     return jax.tree.map(lambda new, old: new.astype(old.dtype), _combine_statistics(stacked), model_state)
 
 

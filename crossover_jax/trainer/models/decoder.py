@@ -79,14 +79,14 @@ class Decoder(nnx.Module):
     def __call__(self, x: jax.Array, *, train: bool, key: jax.Array | None) -> jax.Array:
         del train, key
         # Inside a scan, the compiler does not merge repeated computations, so `remat` needs no barriers.
-        one = jax.checkpoint(layer, prevent_cse=False) if self.remat else layer
+        apply_layer = jax.checkpoint(layer, prevent_cse=False) if self.remat else layer
         # Embed by a one-hot matmul. XLA can shard that as annotated, but fails on a lookup in a table that is sharded
         # along both axes.
         embedding = self.embedding[...].astype(self.dtype)
         x = jax.nn.one_hot(x, len(embedding), dtype=self.dtype) @ embedding
         stack = {name: p[...] for name, p in self.layers.items()}
         unroll = not self.remat and len(stack["out"]) <= UNROLLED_LAYERS
-        x, _ = lax.scan(lambda x, p: (one(x, p), None), x, stack, unroll=unroll)
+        x, _ = lax.scan(lambda x, p: (apply_layer(x, p), None), x, stack, unroll=unroll)
         x, head = rms_norm(x, self.norm[...]), self.head[...].astype(self.dtype)
         return jnp.matmul(x, head, preferred_element_type=jnp.float32)
 
@@ -115,8 +115,8 @@ def split_by_examples(x: jax.Array) -> jax.Array:
     """
     mesh = jax.sharding.get_abstract_mesh()
     axes = tuple(name for name in mesh.axis_names if name not in (*mesh.manual_axes, "tensor"))
-    ways = math.prod(mesh.shape[name] for name in axes)
-    return lax.with_sharding_constraint(x, P(axes)) if axes and len(x) % ways == 0 else x
+    num_shards = math.prod(mesh.shape[name] for name in axes)
+    return lax.with_sharding_constraint(x, P(axes)) if axes and len(x) % num_shards == 0 else x
 
 
 def rms_norm(x: jax.Array, scale: jax.Array) -> jax.Array:

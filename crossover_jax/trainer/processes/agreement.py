@@ -78,15 +78,15 @@ def describe_disagreement(reports: Sequence[dict[str, str]]) -> str:
     ]
     if failed:
         return "; ".join(failed)
-    found = []
+    differences = []
     for name in dict.fromkeys(name for report in reports for name in report):
         values = [report.get(name, "absent") for report in reports]
         if len(set(values)) > 1:
             holders = {value: [i for i, v in enumerate(values) if v == value] for value in dict.fromkeys(values)}
-            found.append(
+            differences.append(
                 f"{name} is " + " and ".join(f"{v} on {_format_process_indices(i)}" for v, i in holders.items())
             )
-    return f"the processes must be started alike: {'; '.join(found)}." if found else ""
+    return f"the processes must be started alike: {'; '.join(differences)}." if differences else ""
 
 
 def _format_process_indices(indices: list[int]) -> str:

@@ -33,20 +33,20 @@ def fetch(tree: PyTree) -> PyTree:
         return jax.device_get(tree)
     leaves, structure = jax.tree.flatten(tree)
     fetched = {}
-    for places in _group_small_arrays(leaves):
+    for indices in _group_small_arrays(leaves):
         # A group of several arrays is packed into one all-gather. A single array is gathered as it is.
-        group = [leaves[place] for place in places]
+        group = [leaves[index] for index in indices]
         with jax.transfer_guard_device_to_host("allow"):  # this transfer is intended
-            whole = multihost_utils.process_allgather(_pack_arrays(group) if group[1:] else group[0], tiled=True)
-        fetched |= zip(places, _unpack_arrays(whole, group) if group[1:] else [whole], strict=True)
-    return structure.unflatten(fetched[place] for place in range(len(leaves)))
+            gathered = multihost_utils.process_allgather(_pack_arrays(group) if group[1:] else group[0], tiled=True)
+        fetched |= zip(indices, _unpack_arrays(gathered, group) if group[1:] else [gathered], strict=True)
+    return structure.unflatten(fetched[index] for index in range(len(leaves)))
 
 
 def _group_small_arrays(leaves: list[Any]) -> list[list[int]]:
     """Group the indices of small arrays that can share one all-gather, whose overhead exceeds their size."""
     groups = collections.defaultdict(list)
-    for place, leaf in enumerate(leaves):
-        groups[(leaf.dtype, len(leaf), leaf.sharding.mesh) if _is_small_per_worker(leaf) else place].append(place)
+    for index, leaf in enumerate(leaves):
+        groups[(leaf.dtype, len(leaf), leaf.sharding.mesh) if _is_small_per_worker(leaf) else index].append(index)
     return list(groups.values())
 
 

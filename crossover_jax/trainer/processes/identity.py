@@ -11,10 +11,10 @@ SOURCES = [pathlib.Path(__file__).resolve().parents[2]]
 
 def digest(*parts: bytes | np.ndarray) -> str:
     """Return the first twelve hexadecimal digits of the SHA-256 of these bytes and arrays."""
-    found = hashlib.sha256()
+    hasher = hashlib.sha256()
     for part in parts:
-        found.update(np.ascontiguousarray(part).data if isinstance(part, np.ndarray) else part)
-    return found.hexdigest()[:12]
+        hasher.update(np.ascontiguousarray(part).data if isinstance(part, np.ndarray) else part)
+    return hasher.hexdigest()[:12]
 
 
 @functools.cache

@@ -177,15 +177,15 @@ def compile_alike_on_cpus() -> None:
 
 def require_address(flag: str, address: str, host: str | None = None) -> None:
     """Raise `ValueError` unless this process can listen on the port of `address`, at its host or at `host`."""
-    named, _, port = address.rpartition(":")
+    address_host, _, port = address.rpartition(":")
     if not port.isdecimal() or int(port) > 65535:
         raise ValueError(f"`{flag}` must be HOST:PORT, got {address!r}.")
-    host = named.strip("[]") if host is None else host
+    host = address_host.strip("[]") if host is None else host
     try:
-        family, *_, place = socket.getaddrinfo(host or "0.0.0.0", port, type=socket.SOCK_STREAM)[0]
+        family, *_, socket_address = socket.getaddrinfo(host or "0.0.0.0", port, type=socket.SOCK_STREAM)[0]
         with socket.socket(family) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as servers do: closed connections may linger
-            probe.bind(place)
+            probe.bind(socket_address)
     except OSError as error:
         raise ValueError(
             f"`{flag}` must be a free port at an address of this machine, got {address} ({error.strerror}): name "

@@ -169,13 +169,13 @@ class Preemption:
         A thread is needed because Python cannot run a signal handler while the main thread is in native code.
         """
         has_ended = threading.Event()
-        signals, notified = socket.socketpair()
-        signals.setblocking(False)
-        notified.setblocking(False)
+        wakeup_reader, wakeup_writer = socket.socketpair()
+        wakeup_reader.setblocking(False)
+        wakeup_writer.setblocking(False)
 
         def has_signal() -> bool:
             with contextlib.suppress(BlockingIOError):
-                if signal.SIGTERM in signals.recv(64):
+                if signal.SIGTERM in wakeup_reader.recv(64):
                     return True
             return self.reached()
 
@@ -189,7 +189,7 @@ class Preemption:
                 logging.shutdown()
                 os._exit(PREEMPTED)
 
-        before = signal.set_wakeup_fd(notified.fileno()) if self._handles_sigterm else None
+        previous_fd = signal.set_wakeup_fd(wakeup_writer.fileno()) if self._handles_sigterm else None
         thread = threading.Thread(target=watch, name="preemption", daemon=True)
         thread.start()
         try:
@@ -197,15 +197,17 @@ class Preemption:
         finally:
             has_ended.set()
             thread.join()
-            if before is not None:
-                signal.set_wakeup_fd(before)
-            signals.close()
-            notified.close()
+            if previous_fd is not None:
+                signal.set_wakeup_fd(previous_fd)
+            wakeup_reader.close()
+            wakeup_writer.close()
 
     def _synchronize_call_counts(self) -> None:
         """Bring all processes to the same number of preemption checks, which their threads made unequally often."""
         if jax.process_count() > 1:
-            calls, asked = fetch(np.array([[Preemption._calls, self._is_stop_requested]], np.int32)).max(0)
-            self._is_stop_requested = bool(asked)
-            while not self._is_stop_requested and Preemption._calls < calls:
+            max_calls, any_stop_requested = fetch(
+                np.array([[Preemption._calls, self._is_stop_requested]], np.int32)
+            ).max(0)
+            self._is_stop_requested = bool(any_stop_requested)
+            while not self._is_stop_requested and Preemption._calls < max_calls:
                 self.reached()

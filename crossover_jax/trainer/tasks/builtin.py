@@ -60,13 +60,13 @@ def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> T
 
 def load_data(config: ml_collections.ConfigDict) -> tuple[data.Dataset, data.Dataset]:
     """Load the config's training and evaluation splits. Raises `data.DataMissing`."""
-    own = config.dataset
-    if own.name not in data.DATASETS:
-        return named.load(own)
-    if own.name == "text":
-        text.require_enough(own.data_dir, own.sequence, [own.train_split, own.eval_split])
-    load = partial(data.load, own.name, data_dir=own.data_dir, sequence=own.sequence)
-    return load(own.train_split), load(own.eval_split)
+    dataset = config.dataset
+    if dataset.name not in data.DATASETS:
+        return named.load(dataset)
+    if dataset.name == "text":
+        text.require_enough(dataset.data_dir, dataset.sequence, [dataset.train_split, dataset.eval_split])
+    load = partial(data.load, dataset.name, data_dir=dataset.data_dir, sequence=dataset.sequence)
+    return load(dataset.train_split), load(dataset.eval_split)
 
 
 def task_on(config: ml_collections.ConfigDict, train_set: data.Dataset, eval_set: data.Dataset) -> Task:

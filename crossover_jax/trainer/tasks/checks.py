@@ -184,16 +184,16 @@ def _check_pretrained(pretrained: Variables | None, variables: Variables) -> Non
         raise ValueError(
             f"`Task.pretrained` must be `Variables`, got {type(pretrained).__name__}: write `Variables(params)`."
         )
-    made = by_name(variables)
+    shapes = by_name(variables)
     for name, leaf in by_name(pretrained).items():
-        if name not in made:
+        if name not in shapes:
             raise ValueError(
-                f"`Task.pretrained` must have only leaves that `init` makes, such as {next(iter(made))}, got {name}: "
+                f"`Task.pretrained` must have only leaves that `init` makes, such as {next(iter(shapes))}, got {name}: "
                 "rename it or leave it out."
             )
-        if tuple(leaf.shape) != made[name].shape:
+        if tuple(leaf.shape) != shapes[name].shape:
             raise ValueError(
-                f"{name} of `Task.pretrained` must have the shape that `init` makes, {made[name].shape}, got "
+                f"{name} of `Task.pretrained` must have the shape that `init` makes, {shapes[name].shape}, got "
                 f"{tuple(leaf.shape)}: leave it out to begin it anew."
             )
 
@@ -229,17 +229,19 @@ def _estimate_mean_weight(task: Task, variables: Variables, rows: int, seed: int
         )
         values = [np.zeros(leaf.shape, leaf.dtype) for leaf in needed.values()]
     else:
-        given = by_name((task.pretrained or Variables(None))._replace(frozen=task.frozen))
-        made = jax.jit(lambda: [x for name, x in by_name(first_variables(task, seed)).items() if name in needed])()
-        initial = dict(zip(needed, made, strict=False)) | {name: on_host(given[name]) for name in needed.keys() & given}
+        loaded = by_name((task.pretrained or Variables(None))._replace(frozen=task.frozen))
+        drawn = jax.jit(lambda: [x for name, x in by_name(first_variables(task, seed)).items() if name in needed])()
+        initial = dict(zip(needed, drawn, strict=False)) | {
+            name: on_host(loaded[name]) for name in needed.keys() & loaded
+        }
         values = [jnp.asarray(initial[name], leaf.dtype) for name, leaf in needed.items()]
 
     run = jax.jit(as_function(program))
     sample = np.random.default_rng(0).choice(len(task.train_data), min(SAMPLE, len(task.train_data)), replace=False)
     sums = []
-    for number, places in enumerate(np.resize(sample, (-(-len(sample) // rows), rows))):
-        others = jax.tree.leaves(
-            (stack_columns(task.train_data.read(places, None)), jax.random.key(number * (version > 2)))
+    for number, indices in enumerate(np.resize(sample, (-(-len(sample) // rows), rows))):
+        batch_and_key = jax.tree.leaves(
+            (stack_columns(task.train_data.read(indices, None)), jax.random.key(number * (version > 2)))
         )
-        sums += run(*values, *itertools.compress(others, is_used[-len(others) :]))
+        sums += run(*values, *itertools.compress(batch_and_key, is_used[-len(batch_and_key) :]))
     return float(np.concatenate(sums)[: len(sample)].mean(dtype=np.float64))

@@ -90,17 +90,17 @@ def _check_local_axis(call: Callable[[], Any], name: str, names: list[str], vers
     """Refuse or report a collective over an undeclared axis, which would not reach the other workers."""
     users = find_axis_users(jax.make_jaxpr(call, axis_env=[(each, 1) for each in names])(), name)
     # Source locations of the collectives outside of BatchNorm. [""] means that the location is unknown.
-    places = [f" at {line}" for calls, line in users.items() if "BatchNorm" not in calls] if users else [""]
+    locations = [f" at {line}" for calls, line in users.items() if "BatchNorm" not in calls] if users else [""]
     mapping = f'`axes={{"{name}": "worker"}}`'
-    if not places:
+    if not locations:
         processes.say(f"note: BatchNorm's axis {name!r} is one worker's batch; the task's {mapping} takes all workers'")
     elif version < 3:  # a run from an earlier release keeps its behaviour, and only gets a warning
         processes.say(
-            f"WARNING: the collective over {name!r}{places[0]} stays inside each worker, as it has since this run "
+            f"WARNING: the collective over {name!r}{locations[0]} stays inside each worker, as it has since this run "
             f"began. With the task's {mapping}, it reaches all workers."
         )
     else:
         raise ValueError(
-            f'a collective must name the axis "worker", got {name!r}{places[0]}: rename it, or give the task '
+            f'a collective must name the axis "worker", got {name!r}{locations[0]}: rename it, or give the task '
             f'{mapping} to reach all workers, or `axes={{"{name}": None}}` to stay inside each'
         )

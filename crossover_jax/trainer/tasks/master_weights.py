@@ -43,8 +43,8 @@ def with_master_weights(task: Task) -> Task:
         return task
 
     def init(key: jax.Array) -> Variables:
-        made = task.init(key)
-        variables = made if isinstance(made, Variables) else Variables(made)
+        initial = task.init(key)
+        variables = initial if isinstance(initial, Variables) else Variables(initial)
         return variables._replace(params=jax.tree.map(_widen_to_float32, variables.params))
 
     return dataclasses.replace(task, init=init, loss=_NarrowLoss(task.loss, shapes))

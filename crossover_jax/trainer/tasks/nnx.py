@@ -240,17 +240,17 @@ def _make_functional_loss(loss: Callable, parts: _Parts, trained: Any, mesh: Abs
         # Copy, because flax does not allow changing variables at another trace level than the one that created them.
         model = nnx.merge(graphdef, variables.params, frozen, variables.state, _reseed(streams, key), copy=True)
         # Layers that were built in evaluation mode must stay in it after `model.train()`.
-        given_modes = {place: True for place, value in _get_attributes(model).items() if place[1] in MODES and value}
+        eval_modes = {attr: True for attr, value in _get_attributes(model).items() if attr[1] in MODES and value}
         _set_attributes(model, attributes)
         if train:
             model.train()
         else:
             model.eval()
-        _set_attributes(model, given_modes if VERSION.get() > 2 else {})
+        _set_attributes(model, eval_modes if VERSION.get() > 2 else {})
         old_attributes = _get_attributes(model)
         old_params = by_name(nnx.state(model, nnx.Any(trained, nnx.Param)))
         result = loss(model, batch, **arguments)
-        changes.update({place: x for place, x in _get_attributes(model).items() if old_attributes.get(place, x) != x})
+        changes.update({attr: x for attr, x in _get_attributes(model).items() if old_attributes.get(attr, x) != x})
         if not isinstance(result, Loss | jax.Array):
             return result  # `loss_terms` reports the wrong type
 

@@ -92,26 +92,26 @@ def _adapt_loss(task: Task, config: ml_collections.ConfigDict) -> Task:
             processes.say(f"WARNING: built in evaluation mode, but in training mode since this run began: {names}.")
     loss = bind_loss_axes(task.loss, task.axes or {}, num_workers=config.num_workers, version=config.task_version)
     # Our language models already avoid gathers along sharded dimensions.
-    is_for_workers = get_language_model(task) is not None
-    return dataclasses.replace(task, loss=loss if is_for_workers else with_local_gathers(loss))
+    is_language_task = get_language_model(task) is not None
+    return dataclasses.replace(task, loss=loss if is_language_task else with_local_gathers(loss))
 
 
 def _with_error_locations(task: Task) -> Task:
     """Wrap the task's functions so that their errors name the line in the user's code."""
-    locating: dict[str, Any] = {}
+    wrapped: dict[str, Any] = {}
     for field in ("init", "loss", "preprocess", "scores", "export"):
         if getattr(task, field) is not None:
-            locating[field] = user_code.with_error_location(f"the task's `{field}`", getattr(task, field))
-    return dataclasses.replace(task, **locating)
+            wrapped[field] = user_code.with_error_location(f"the task's `{field}`", getattr(task, field))
+    return dataclasses.replace(task, **wrapped)
 
 
 def _flags_for_the_task(config: ml_collections.ConfigDict) -> list[str]:
     """List the model and data flags that the user has set, which have no effect unless the task reads them."""
     # The options of fashion_mnist count as unset, because it is the default config.
     unset_options = ({}, fashion_mnist.get_config().model.options.to_dict())
-    unchanged = default.get_config()
+    defaults = default.get_config()
     given = {
-        "--model": config.model.name != unchanged.model.name,
+        "--model": config.model.name != defaults.model.name,
         "--data": config.dataset.name == "files",
         "--eval_data": config.dataset.eval_data is not None,
         "--lora": config.lora.rank is not None,
@@ -120,5 +120,5 @@ def _flags_for_the_task(config: ml_collections.ConfigDict) -> list[str]:
     }
     # `data_dir` is not checked, because launch files set it.
     for key in ("train_split", "held_out", "sequence", "columns", "encoding"):
-        given[f"--config.dataset.{key}"] = config.dataset[key] != unchanged.dataset[key]
+        given[f"--config.dataset.{key}"] = config.dataset[key] != defaults.dataset[key]
     return [flag for flag, is_given in given.items() if is_given]

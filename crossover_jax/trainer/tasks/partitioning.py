@@ -74,4 +74,4 @@ def _read_labels(task: Task, refusal: str) -> np.ndarray:
     if name == "label" and isinstance(examples, Dataset | image_split.Images):
         return examples.labels()
     chunks = np.split(np.arange(len(examples)), range(CHUNK, len(examples), CHUNK))
-    return np.concatenate([by_name(stack_columns(examples.read(places, None)))[name].ravel() for places in chunks])
+    return np.concatenate([by_name(stack_columns(examples.read(indices, None)))[name].ravel() for indices in chunks])

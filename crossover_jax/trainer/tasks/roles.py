@@ -50,12 +50,12 @@ def with_roles(task: Task, config: ConfigDict) -> Task:
     stored = basis(config).roles
     # None marks a run of release 0.7, which stored no roles. Derive them again by that release's rules.
     if stored is None:
-        found = dict(enumerate(first_roles_by_use.roles_of_arguments(program, len(positions))))
+        role_by_position = dict(enumerate(first_roles_by_use.roles_of_arguments(program, len(positions))))
     else:
         weights = by_name(variables._replace(state=None))
-        found = classify_weights(program, [positions[name] for name in weights]).roles
+        role_by_position = classify_weights(program, [positions[name] for name in weights]).roles
     names = zip(by_name(variables.params), by_name(Variables(variables.params)), strict=True)
-    roles = {name: found[positions[in_variables]] for name, in_variables in names}
+    roles = {name: role_by_position[positions[full_name]] for name, full_name in names}
     roles = override_roles(roles, variables.params, task.roles or {}, "Task.roles")
     roles = override_roles(roles, variables.params, overrides, "config.roles")
     roles = {name: get_role(name, leaf, roles) for name, leaf in by_name(variables.params).items()}

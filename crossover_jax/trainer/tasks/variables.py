@@ -20,12 +20,12 @@ def first_variables(task: Task, seed: int | jax.Array, given: Mapping[str, jax.A
 
     Frozen variables are left out.
     """
-    made = task.init(models.weights_key(seed))
-    if not isinstance(made, Variables):
-        made = Variables(made)
-    if made.frozen is not None:
+    initial = task.init(models.weights_key(seed))
+    if not isinstance(initial, Variables):
+        initial = Variables(initial)
+    if initial.frozen is not None:
         raise ValueError("the task's `init` must make no frozen variables, got some: pass them as `Task.frozen`.")
-    return replace_leaves(Variables(made.params, {} if made.state is None else made.state), given or {})
+    return replace_leaves(Variables(initial.params, {} if initial.state is None else initial.state), given or {})
 
 
 def count_parameters(shapes: PyTree) -> int:

@@ -41,11 +41,11 @@ def with_writes(task: Task, written: list[str]) -> Task:
 
     def loss(variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
         """Call the task's loss with the moved leaves back in `frozen`, and collect what it writes."""
-        given = variables
+        loss_variables = variables
         if moved:
             state, frozen = _partition(variables.state, moved)
-            given = Variables(variables.params, state, _merge_nested_dicts(variables.frozen, frozen))
-        terms = task.loss(given, batch, key=key, train=train)
+            loss_variables = Variables(variables.params, state, _merge_nested_dicts(variables.frozen, frozen))
+        terms = task.loss(loss_variables, batch, key=key, train=train)
         if not isinstance(terms, Loss):
             return terms
         new = terms.state if isinstance(terms.state, Variables) else Variables(None, terms.state)
@@ -60,8 +60,8 @@ def with_writes(task: Task, written: list[str]) -> Task:
 
     def init(key: jax.Array) -> Variables:
         """Initialize the task, with zeros in the state for the moved leaves. `pretrained` has their values."""
-        made = task.init(key)
-        params, state, _ = made if isinstance(made, Variables) else Variables(made)
+        init_result = task.init(key)
+        params, state, _ = init_result if isinstance(init_result, Variables) else Variables(init_result)
         return Variables(
             params, _merge_nested_dicts(state, jax.tree.map(lambda x: jax.numpy.zeros_like(to_shape_dtype(x)), initial))
         )

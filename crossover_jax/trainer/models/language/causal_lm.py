@@ -103,8 +103,8 @@ class CausalLM(nnx.Module):
         return base
 
     def empty_cache(self, rows: int, capacity: int) -> Cache:
-        own = self.architecture
-        shape = (own.num_hidden_layers, rows, own.num_key_value_heads, capacity, own.head_dim)
+        config = self.architecture
+        shape = (config.num_hidden_layers, rows, config.num_key_value_heads, capacity, config.head_dim)
         return Cache(jnp.zeros(shape, self.dtype), jnp.zeros(shape, self.dtype))
 
     def _hidden(

@@ -48,8 +48,8 @@ def _forward(soft_cap: float | None, hidden: jax.Array, head: jax.Array, labels:
     matrix = sharding.gather_matrix(head.astype(hidden.dtype), "lm_head")
 
     def run_chunk(chunk: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, ...]:
-        states, wanted = chunk
-        loss, correct, logit_grads = _score_chunk(states, matrix, wanted, soft_cap)
+        states, targets = chunk
+        loss, correct, logit_grads = _score_chunk(states, matrix, targets, soft_cap)
         return loss, correct, logit_grads.astype(matrix.dtype) @ matrix
 
     chunks = lax.map(run_chunk, (split_into_chunks(hidden, CHUNK_TOKENS), split_into_chunks(labels, CHUNK_TOKENS)))
@@ -65,8 +65,8 @@ def _backward(soft_cap: float | None, saved: tuple, cotangents: tuple) -> tuple[
     vocabulary_axes = sharding.dividing_axes(len(head), ["tensor"])
 
     def add(totals: jax.Array, chunk: tuple[jax.Array, ...]) -> tuple[jax.Array, None]:
-        states, wanted, weight = chunk
-        _, _, logit_grads = _score_chunk(states, matrix, wanted, soft_cap)
+        states, targets, weight = chunk
+        _, _, logit_grads = _score_chunk(states, matrix, targets, soft_cap)
         weighted = (logit_grads * weight[..., None]).astype(states.dtype)
         totals += float32_einsum("dtv,dtw->dvw", weighted, states)
         return sharding.constrain(totals, row_axes, vocabulary_axes), None
@@ -86,18 +86,18 @@ def _score_chunk(
     states: jax.Array, matrix: jax.Array, labels: jax.Array, soft_cap: float | None
 ) -> tuple[jax.Array, ...]:
     """Return a chunk's losses, whether its labels are predicted, and the gradients of its uncapped logits."""
-    products = jnp.einsum("dtw,vw->dtv", states, matrix, preferred_element_type=jnp.float32)
-    logits = apply_soft_cap(products, soft_cap)
+    raw_logits = jnp.einsum("dtw,vw->dtv", states, matrix, preferred_element_type=jnp.float32)
+    logits = apply_soft_cap(raw_logits, soft_cap)
     tokens = lax.broadcasted_iota(labels.dtype, logits.shape, 2)
     is_label = tokens == labels[..., None]
-    largest = products.max(-1, keepdims=True)
+    largest = raw_logits.max(-1, keepdims=True)
     peak = apply_soft_cap(largest, soft_cap)
     exponentials = jnp.exp(logits - peak)
     total = exponentials.sum(-1, keepdims=True)
     # The next two lines use the logits without subtracting their maximum. Otherwise XLA:CPU fuses the subtraction into
     # the matmul, which halves its speed.
     loss = jnp.log(total[..., 0]) + (peak[..., 0] - jnp.where(is_label, logits, 0).sum(-1))
-    correct = jnp.where(products == largest, tokens, len(matrix)).min(-1) == labels  # argmax, but vectorized on CPUs
+    correct = jnp.where(raw_logits == largest, tokens, len(matrix)).min(-1) == labels  # argmax, but vectorized on CPUs
     logit_grads = exponentials / total - is_label
     if soft_cap is not None:
         logit_grads *= 1 - jnp.square(logits / soft_cap)

@@ -22,9 +22,9 @@ def look_up(table: jax.Array, tokens: jax.Array, dtype: DTypeLike) -> jax.Array:
 
     def in_part(part: jax.Array, first_token: jax.Array, tokens: jax.Array) -> jax.Array:
         """Look tokens up in the shard that starts at `first_token`. Tokens of other shards get zeros."""
-        places = tokens - first_token[0]
-        is_here = (places >= 0) & (places < len(part))
-        return jnp.where(is_here[..., None], part[places].astype(dtype), 0)[None]
+        indices = tokens - first_token[0]
+        is_in_shard = (indices >= 0) & (indices < len(part))
+        return jnp.where(is_in_shard[..., None], part[indices].astype(dtype), 0)[None]
 
     first_tokens = jnp.arange(0, vocabulary, vocabulary // sharding.num_devices(vocabulary_axes))
     row_axes = sharding.row_axes(len(tokens))

@@ -56,8 +56,8 @@ def scan_layers(
 
     def one_period(carry: tuple, first: jax.Array | int, length: int = period) -> tuple[tuple, None]:
         """Apply the first `length` layers of the period that starts at layer `first`."""
-        for kind, places in itertools.groupby(range(length), key=lambda place: kinds[place]):
-            carry = equal_layers(carry, first + jnp.array(list(places)), kind)
+        for kind, offsets in itertools.groupby(range(length), key=lambda place: kinds[place]):
+            carry = equal_layers(carry, first + jnp.array(list(offsets)), kind)
         return carry, None
 
     num_periods, rest = divmod(len(kinds), period)

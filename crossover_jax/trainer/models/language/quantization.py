@@ -90,15 +90,15 @@ def fake_quantize(kind: str, matrix: np.ndarray) -> np.ndarray:
 def dequantize(kind: str, codes: jax.Array, scales: jax.Array, columns: int, dtype: DTypeLike) -> jax.Array:
     if kind == "int8":
         return (codes * scales).astype(dtype)
-    halves = codes[..., None] >> np.array([[[4, 0]]], np.uint8)
-    halves = halves.reshape(*scales.shape, NF4_BLOCK)
+    nibbles = codes[..., None] >> np.array([[[4, 0]]], np.uint8)
+    nibbles = nibbles.reshape(*scales.shape, NF4_BLOCK)
     # Decode each 4-bit code by a binary tree of selections, one level per bit. Unlike a table lookup, this is
     # vectorized and can be sharded on every platform. The first level multiplies instead of using `where`, whose
     # constants JAX would broadcast to full size before the scan over layers, and keep in memory.
-    is_odd = (halves & 1).astype(jnp.float32)
+    is_odd = (nibbles & 1).astype(jnp.float32)
     levels = [is_odd * odd + (1 - is_odd) * even for even, odd in NF4_LEVELS.reshape(-1, 2)]
     for bit in (2, 4, 8):
-        is_set = halves & bit != 0
+        is_set = nibbles & bit != 0
         levels = [jnp.where(is_set, odd, even) for even, odd in zip(levels[0::2], levels[1::2], strict=True)]
     return (levels[0] * scales[..., None]).astype(dtype).reshape(len(codes), -1)[:, :columns]
 

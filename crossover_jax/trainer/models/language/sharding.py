@@ -20,7 +20,7 @@ Axes = tuple[str, ...]
 
 def specs(tree: PyTree, *, fsdp: int, tensor: int) -> PyTree:
     """Return the PartitionSpecs of trained weights or adapters, without axes that do not divide a size."""
-    ways = {"fsdp": fsdp, "tensor": tensor}
+    axis_sizes = {"fsdp": fsdp, "tensor": tensor}
 
     def spec(path: tuple, leaf: Any) -> P:
         *modules, name = (part.key for part in path)
@@ -33,7 +33,7 @@ def specs(tree: PyTree, *, fsdp: int, tensor: int) -> PyTree:
             "lora_B": (None, outputs, None),
         }.get(name, ())
         sizes = zip(axes, leaf.shape, strict=False)  # leaves that are not listed have no axes
-        return P(*(axis if axis and size % ways[axis] == 0 else None for axis, size in sizes))
+        return P(*(axis if axis and size % axis_sizes[axis] == 0 else None for axis, size in sizes))
 
     return jax.tree_util.tree_map_with_path(spec, tree)
 

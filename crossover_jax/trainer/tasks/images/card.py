@@ -83,21 +83,23 @@ def text(name: str, classifier: Classifier, classes: Sequence[str], summary: str
     # A string names a built-in model, which is exported with orbax. Others have the format of transformers.
     if isinstance(classifier.architecture, str):
         metadata = ""
-        without_us = WITH_ORBAX
+        third_party_usage = WITH_ORBAX
     else:
         metadata = METADATA
         scaling = ""
         if preprocessing.pixel_range is not None:
             black, white = preprocessing.pixel_range
             scaling = SCALING.format(black=black, factor=255 / (white - black))
-        without_us = WITH_TRANSFORMERS.format(scaling=scaling, mode="L" if preprocessing.channels == 1 else "RGB")
+        third_party_usage = WITH_TRANSFORMERS.format(
+            scaling=scaling, mode="L" if preprocessing.channels == 1 else "RGB"
+        )
     return CARD.format(
         metadata=metadata,
         name=for_markdown(name),
         num_classes=len(classes),
         summary=summary.strip(),
         usage=USAGE.format(inputs="images", shape=(1, *preprocessing.shape)),
-        without_us=without_us,
+        without_us=third_party_usage,
         geometry=preprocessing.describe(),
         mean=list(preprocessing.mean),
         std=list(preprocessing.std),

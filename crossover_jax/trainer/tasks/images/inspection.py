@@ -37,7 +37,7 @@ def inspect_images(config: ml_collections.ConfigDict, sheet: pathlib.Path) -> in
     processes.say(_format_class_counts(data))
     processes.say(_describe_image_sizes(data.train, preprocessing))
     processes.say(f"the model sees them as {preprocessing.describe()}")
-    classes = [data.classes[place] for place in _pick_evenly(len(data.classes), DRAWN)]
+    classes = [data.classes[index] for index in _pick_evenly(len(data.classes), DRAWN)]
     picture = _draw_sheet(data, classes, preprocessing, config.seed if config.dataset.augment else None)
     mark = PngImagePlugin.PngInfo()
     mark.add_text("Software", SOFTWARE)
@@ -98,11 +98,11 @@ def _draw_sheet(
         pen.text((left, GAP), f"{title}, augmented" if is_augmented else title, "dimgray", font)
         for row, name in enumerate(classes):
             top = 2 * CAPTION + row * (CAPTION + TILE)
-            places = np.flatnonzero(examples.classes == name)
-            pen.text((left, top - 19), f"{one_line(name)[:70]} ({len(places):,})", "black", font)
-            places = places[_pick_evenly(len(places), columns)]
-            draw = Draw(seed or 0, row, np.arange(len(places)), columns) if is_augmented else None
-            for column, pixels in enumerate(split.read(places, draw)["image"]):
+            indices = np.flatnonzero(examples.classes == name)
+            pen.text((left, top - 19), f"{one_line(name)[:70]} ({len(indices):,})", "black", font)
+            indices = indices[_pick_evenly(len(indices), columns)]
+            draw = Draw(seed or 0, row, np.arange(len(indices)), columns) if is_augmented else None
+            for column, pixels in enumerate(split.read(indices, draw)["image"]):
                 sheet.paste(_scale_to_tile(pixels), (left + column * (TILE + GAP), top))
         left += columns * (TILE + GAP) + 4 * GAP
     return sheet

@@ -52,7 +52,7 @@ def classify(model: str | os.PathLike, files: Sequence[str | os.PathLike]) -> li
     predictor = Predictor(os.fspath(model))
     preprocessing = predictor.preprocessing
     decoding.configure_pillow()
-    found = []
+    predictions = []
     for start in range(0, len(files), BATCH):
         images = np.stack(
             [_read_image_file(pathlib.Path(file), preprocessing) for file in files[start : start + BATCH]]
@@ -61,8 +61,8 @@ def classify(model: str | os.PathLike, files: Sequence[str | os.PathLike]) -> li
             probabilities = dict.fromkeys(predictor.classes, 0.0)
             for name, probability in zip(predictor.classes, row, strict=True):
                 probabilities[name] += probability  # ImageNet has two classes called "crane"
-            found.append(probabilities)
-    return found
+            predictions.append(probabilities)
+    return predictions
 
 
 def _read_image_file(path: pathlib.Path, preprocessing: Preprocessing) -> np.ndarray:

@@ -26,10 +26,10 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
     """Find the config's classifier, without reading its weights, and load its images. Raises `ValueError`."""
     name = config.model.name
     options = config.model.options.to_dict()
-    unchanged = default.get_config().dataset
-    if config.dataset.sequence != unchanged.sequence:
+    defaults = default.get_config().dataset
+    if config.dataset.sequence != defaults.sequence:
         raise ValueError(
-            f"`config.dataset.sequence` must stay {unchanged.sequence} for {name}, a model of images, got "
+            f"`config.dataset.sequence` must stay {defaults.sequence} for {name}, a model of images, got "
             f"{config.dataset.sequence}: the size of images is `config.model.options.image_size`."
         )
     # Check the model first, so that a mistake in it is reported before the slow scan of all images.
@@ -37,11 +37,9 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
         classifier = make_untrained(name, options)
     else:
         classifier = pretrained.find(hub.at_revision(name, config.model.revision), options)
-    splits = {
-        key: config.dataset[key] for key in ("train_split", "eval_split") if config.dataset[key] != unchanged[key]
-    }
+    splits = {key: config.dataset[key] for key in ("train_split", "eval_split") if config.dataset[key] != defaults[key]}
     given_range = None if config.dataset.pixel_range is None else pixel_range.parse(config.dataset.pixel_range)
-    found = images.load(
+    dataset = images.load(
         config.dataset.data_dir,
         config.dataset.eval_data,
         held_out=config.dataset.held_out,
@@ -57,37 +55,37 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
     )
     if name in NAMES:
         # Now that the images' shape is known, fit the built-in model's input to it.
-        classifier = make_untrained(name, options, found.shape)
-    chosen_range = loading.choose_pixel_range(found, given_range, classifier.preprocessing.pixel_range)
+        classifier = make_untrained(name, options, dataset.shape)
+    chosen_range = loading.choose_pixel_range(dataset, given_range, classifier.preprocessing.pixel_range)
     preprocessing = dataclasses.replace(classifier.preprocessing, pixel_range=chosen_range)
-    return dataclasses.replace(classifier, preprocessing=preprocessing), found
+    return dataclasses.replace(classifier, preprocessing=preprocessing), dataset
 
 
 def make_task(config: ml_collections.ConfigDict) -> Task:
     """Build the task that trains `config.model` on the images of --data. Raises `ValueError` for bad input."""
     name = config.model.name
-    classifier, found = classifier_and_data(config)
-    classes = found.classes
+    classifier, dataset = classifier_and_data(config)
+    classes = dataset.classes
     weights = classifier.weights
     keeps_head = weights is not None and sorted(weights.classes) == sorted(classes)
     if weights is not None and keeps_head:
         classes = list(weights.classes)  # in the order of the head
     graphdef, params, state = classifier.shapes(len(classes))
-    start = None
+    pretrained_variables = None
     origin = "random weights"
     if weights is not None:
         origin = "its weights and its head"
         if not keeps_head:
             origin = "its weights and a new head"
             del params[HEAD]
-        start = Variables(*weights.read((params, state)))
+        pretrained_variables = Variables(*weights.read((params, state)))
     processes.say(f"{name} begins with {origin}; images are {classifier.preprocessing.describe()}")
     return Task(
         init=partial(_init_variables, classifier, classes),
         loss=Classification(partial(classifier.apply, graphdef), config.label_smoothing),
-        train_data=images.Images(found.train, classes, classifier.preprocessing),
-        eval_data=images.Images(found.evaluation, classes, classifier.preprocessing),
-        pretrained=start,
+        train_data=images.Images(dataset.train, classes, classifier.preprocessing),
+        eval_data=images.Images(dataset.evaluation, classes, classifier.preprocessing),
+        pretrained=pretrained_variables,
         mean_weight=1.0,
         best="accuracy",
         classes=classes,
