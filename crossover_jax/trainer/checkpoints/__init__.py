@@ -6,11 +6,12 @@
 An interrupted save leaves no checkpoint (`folders.py`). Reads are checked too: a checkpoint is restored only if every
 leaf of every worker has the checksum that it had on the devices.
 
-A checkpoint carries what the verdict needs: the starting, the best and the last evaluation. So every process, a resumed
-run and `export` come to the same verdict without reading `metrics.jsonl`, which has no record for step 0.
+In this package, "record" always means that JSON metadata. It includes the initial, the best and the last evaluation,
+from which the trainer judges whether a run has improved the model. So every process, a resumed run and `export` reach
+the same verdict without reading `metrics.jsonl`, which has no entry for step 0.
 
 An export reads chunks through tensorstore, because orbax restores only whole leaves of all workers. The checksums of
-pieces add up to that of their leaf.
+a leaf's chunks add up to the checksum of the leaf.
 """
 
 # ruff: noqa: F401  # imported for callers

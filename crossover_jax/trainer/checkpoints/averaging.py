@@ -24,7 +24,7 @@ from crossover_jax.trainer.core.step import TrainState
 
 PyTree = Any
 SHARED_WEIGHTS = "algorithm/slow"  # in the names of a checkpoint's leaves
-ALIGNMENT = 64  # bytes; a CPU device takes an array that is aligned so without a copy
+ALIGNMENT = 64  # bytes; JAX on CPU uses a numpy array with this alignment without copying it
 
 
 class Model(NamedTuple):
@@ -39,12 +39,12 @@ class StoredModels:
     """The workers' models in a checkpoint, as their algorithm's `model` gives them.
 
     Args:
-      leaves: of the checkpoint.
-      num_workers: in it.
-      shapes: of one worker's state. Its `algorithm` is read only as far as `model` needs it.
+      leaves: the reader of the checkpoint's arrays.
+      num_workers: the number of workers that the checkpoint stores.
+      shapes: the shapes of one worker's state. Its `algorithm` is read only as far as `model` needs it.
       algorithm: None if the parameters are the model.
-      is_built_in: whether it is one of ours, whose push-sum weighs all leaves.
-      takes_shared_weights: whether φ of `diloco` stands for the mean of the parameters.
+      is_built_in: whether the algorithm is built in. If so, a push-sum weight is known to apply to all leaves.
+      takes_shared_weights: whether to return DiLoCo's slow weights instead of the mean of the parameters.
     """
 
     def __init__(
@@ -75,7 +75,8 @@ class StoredModels:
     def read(self, worker: int | None = None, *, dtype: Any = None, with_distance: bool = True) -> Model:
         """Read the model of `worker`, or the workers' mean. Real parameters get `dtype`, if one is given.
 
-        Without the distance, only `worker` is read once the checksums have been compared.
+        `with_distance=False` skips the consensus distance. Leaves whose checksums were verified by an earlier call are
+        then read for `worker` alone.
         """
         names, treedef = jax.tree.flatten(self._names.params)
         params = []
@@ -84,7 +85,7 @@ class StoredModels:
             like = self._leaves.shape(name)
             keeps_dtype = dtype is None or like.dtype.kind == "c"
             leaf = _aligned_empty(like.shape, like.dtype if keeps_dtype else np.dtype(dtype))
-            with np.errstate(all="ignore"):  # damage shows only after a leaf's last piece
+            with np.errstate(all="ignore"):  # corrupt values are detected only after a leaf's last chunk
                 if worker is None or with_distance:
                     squared_distance += self._average_into(leaf, name)
                 if worker is not None:
@@ -103,8 +104,8 @@ class StoredModels:
     def _average_into(self, leaf: np.ndarray, name: str) -> float:
         """Write the workers' mean of a parameter into `leaf`, and return their mean squared distance to it.
 
-        It sums differences to the first worker. So equal workers give their own bits, and the distance does not drown
-        in the size of the weights.
+        It sums differences to the first worker. So the mean of equal workers is exact, and a small distance is not lost
+        to floating-point cancellation between large weights.
         """
         squares = 0.0
         first = total = np.zeros(())

@@ -1,4 +1,4 @@
-"""Checksums of a state, computed on the devices that hold it, and which of its leaves are finite.
+"""Computes a state's checksums on the devices that hold it, and checks that its values are finite.
 
 orbax and tensorstore compare what they read with what they wrote. These checksums cover more: from the device before
 the save to the device after the restore. They also detect corruption in host memory or in a copy.
@@ -30,7 +30,7 @@ def inspect(state: PyTree) -> tuple[jax.Array, jax.Array, jax.Array]:
 
 
 def _summary_in_place(leaf: Any) -> jax.Array:
-    """Checksum a leaf where it is stored, because one in host memory may be too large for an accelerator."""
+    """Checksum a numpy leaf on the CPU, since it may not fit on an accelerator, and any other leaf on its devices."""
     return jnp.asarray(on_host(_leaf_summary)(leaf)) if isinstance(leaf, np.ndarray) else _leaf_summary(leaf)
 
 
@@ -81,7 +81,7 @@ def _merge_summaries(left: Summary, right: Summary) -> Summary:
 
 
 def piece_checksums(piece: np.ndarray, origin: Sequence[int], leaf_shape: Sequence[int]) -> np.ndarray:
-    """Compute on the host what the `piece` at `origin` adds to the two checksums of its leaf."""
+    """Compute one chunk's contribution to its leaf's two checksums. `origin` is the chunk's start index."""
     words = np.ascontiguousarray(piece).view(f"u{min(piece.itemsize, 4)}").reshape(*piece.shape, -1)
     stride = words.shape[-1]
     place = np.arange(stride, dtype=np.uint32)

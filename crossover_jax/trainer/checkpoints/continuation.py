@@ -38,9 +38,10 @@ def with_fingerprint(start: Start, config: ml_collections.ConfigDict, task: Task
             f"WARNING: {describe_change(config.task, fields, before, now)} The run keeps the weights of its "
             "checkpoint; another `workdir` trains the new task from the start."
         )
-    if "best" in fields:  # its scores cannot be compared with the earlier ones
+    if "best" in fields:  # the metric that selects the best model has changed, so old scores are not comparable
         start = start._replace(best=None, history=None)
     if start.history is not None and {"loss", "eval_data"} & set(fields):
+        # The evaluation from before training is no longer a valid baseline.
         start = start._replace(history={**start.history, "before": None})
     if processes.any_process(bool(fields)):
         start = start._replace(changed=[*start.changed, "task"])
@@ -65,7 +66,7 @@ def warn_of_unread_examples(
 ) -> None:
     """Warn if a run that resumes with new data or a new seed will leave out some training examples.
 
-    Other data, or another seed, are shuffled anew, and a mesh goes on at its old position in that order.
+    New data or a new seed give a new shuffle, and the run continues at its old position in the new order.
     """
     causes = [key for key in start.changed if key in ("data", "seed")]
     if not causes:

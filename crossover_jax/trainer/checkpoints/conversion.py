@@ -1,4 +1,9 @@
-"""Starts the workers of any algorithm from a single replica, with its weights and its optimizer's state."""
+"""Converts a checkpoint for a run that resumes with another algorithm, or from a single averaged replica.
+
+All new workers start from one replica's weights and optimizer state. `was` holds the checkpoint's settings and `now`
+those of the resumed run. Adam's second moment needs care: gossip Adam tracks a worker's own gradient, together with an
+estimate (`signal`) of how much of that moment is not noise, while AllReduce tracks the mean gradient.
+"""
 
 from collections.abc import Mapping
 from functools import partial
@@ -46,7 +51,7 @@ def find_earlier_shapes(was: Settings, config: ConfigDict, program: Program) -> 
 
 
 def _has_known_state(config: ConfigDict, program: Program, shapes: TrainState) -> bool:
-    """Whether the optimizer's state can be found in the algorithm's."""
+    """Whether `get_optimizer_state` can extract the optimizer's state from this algorithm's state."""
     optimizer = make_optimizer(config, num_steps=1, roles=program.task.roles)
     expected = jax.eval_shape(optimizer.init, shapes.params)
     return by_name(get_optimizer_state(shapes.algorithm)).keys() == by_name(expected).keys()
@@ -69,7 +74,7 @@ def start_workers(replica: TrainState, was: Settings, now: Settings, program: Pr
 
 
 def convert_optimizer_state(stored: PyTree, initial: PyTree, was: Settings, now: Settings) -> PyTree:
-    """Copy the `stored` optimizer's leaves into the `initial` state, by the names that its variants share."""
+    """Fill the `initial` optimizer state with the `stored` leaves of the same name, converting Adam's moments."""
     if _squares_mean_gradient(now):
         stored = jax.tree.map(partial(_leave_gossip_adam, was=was), stored, is_leaf=_is_adam_state)
     stored_leaves = by_name(stored)
@@ -90,7 +95,10 @@ def _is_adam_state(node: PyTree) -> bool:
 
 
 def _leave_gossip_adam(node: PyTree, was: Settings) -> PyTree:
-    """Turn the second moment into that of the mean gradient. Without an estimate it stays, which shortens steps."""
+    """Rescale gossip Adam's second moment from a worker's gradient to the workers' mean gradient.
+
+    A leaf without an estimate of the signal keeps its larger moment, which errs towards smaller steps.
+    """
     if not isinstance(node, ScaleByGossipAdamState):
         return node
     noise_share = 1 / was["num_workers"]

@@ -16,7 +16,7 @@ from crossover_jax.trainer.hardware import memory
 PyTree = Any
 GB = 10**9
 TIMEOUT = 1200  # seconds for any save, as in orbax
-SLOWEST = 20e6  # bytes per second that storage must take from all processes together
+SLOWEST = 20e6  # the lowest total write rate, in bytes per second, that the timeout allows for
 NOTICE = "CROSSOVER_JAX_NOTICE"  # seconds between SIGTERM and the kill; the launch files set it
 DEFAULT_NOTICE = 30.0  # that of Kubernetes, and of Slurm's KillWait
 

@@ -1,4 +1,7 @@
-"""Tells a damaged checkpoint from one that this machine cannot read now. Only the first may be set aside."""
+"""Classifies read errors: a checkpoint is either corrupt (`Damaged`) or inaccessible for now (`Unreadable`).
+
+Only a damaged checkpoint may be moved aside in favour of an older one.
+"""
 
 import contextlib
 import importlib.metadata
@@ -27,14 +30,14 @@ class Damaged(Exception):
 
 
 class Unreadable(OSError):
-    """Memory, a permission or a connection is lacking. That says nothing about the checkpoint."""
+    """A checkpoint cannot be read for lack of memory, permission or connection. It may well be intact."""
 
 
 @contextlib.contextmanager
 def classify_read_errors(folder: RunPath, what: str = "it") -> Iterator[None]:
     """Turn the errors of a block that reads `what` of the checkpoint in `folder` into `Unreadable` or `Damaged`.
 
-    An error that neither the machine nor the files explain, such as that of a changed API, stays what it is.
+    Errors with any other cause, such as a change in orbax's API, are re-raised with their own type.
     """
     silence_orbax()
     try:
@@ -74,6 +77,7 @@ def clear_traceback_locals(error: Damaged) -> Damaged:
 
 
 def _orbax_hint() -> str:
+    """Return the advice to try the orbax version that wrote the checkpoint."""
     version = importlib.metadata.version("orbax-checkpoint")
     return f"try the version of orbax-checkpoint that its record/metadata names; this is {version}"
 

@@ -1,4 +1,4 @@
-"""The folders of a run's checkpoints: which are whole, and how they are deleted or moved out of the way.
+"""Lists, deletes and moves the folders of a run's checkpoints, on a disk or in a cloud storage bucket.
 
 On a disk, a folder gets the number of its step as its name when it is complete. A bucket cannot rename folders: there
 it has that name from the start, and is complete when it holds the file `COMMITTED`, which orbax writes last.
@@ -30,10 +30,10 @@ def steps(workdir: RunPath) -> list[int]:
 
 
 def delete(workdir: RunPath, step: int) -> None:
-    """Delete a checkpoint, so that it is whole or unlisted at any moment. Of a link, only the link is deleted."""
+    """Delete a checkpoint without ever leaving a partial one listed. For a symlink, delete only the link."""
     path = workdir / FOLDER / str(step)
     if is_bucket(path):
-        with contextlib.suppress(FileNotFoundError):  # a request that was repeated
+        with contextlib.suppress(FileNotFoundError):  # a retry finds the file already deleted
             buckets.call_with_retries(path, (path / COMMITTED).unlink)
         _remove_folder(path)
     elif os.path.islink(path):
@@ -43,7 +43,10 @@ def delete(workdir: RunPath, step: int) -> None:
 
 
 def delete_unfinished(workdir: RunPath) -> None:
-    """Delete what an interrupted save or deletion has left. Only the holder of the lock may: no save is under way."""
+    """Delete the leftovers of interrupted saves and deletions.
+
+    The caller must hold the run's lock, which ensures that no other run is saving.
+    """
     for path in _list_checkpoint_folders(workdir):
         if UNFINISHED.fullmatch(path.name) or (path.name.isdigit() and not _is_finished(path)):
             _remove_folder(path)
@@ -80,6 +83,7 @@ def _list_checkpoint_folders(workdir: RunPath) -> list[RunPath]:
 
 
 def _is_finished(path: RunPath) -> bool:
+    """Whether a checkpoint's numbered folder is completely written, as it always is on a disk."""
     if not is_bucket(path):
         return True
     return any(child.name == COMMITTED for child in buckets.list_folder(path))

@@ -67,7 +67,7 @@ def open_stored_models(
 ) -> StoredModels:
     """Return a reader of a checkpoint's models, which gives trees like the task's, or without a task nested dicts.
 
-    The algorithm is made only if it may have a `model` of its own.
+    The algorithm is built only if its `model` function may be needed to compute the model from the stored parameters.
     """
     require_state(record)
     num_workers = single_replica.count_stored_workers(record)
@@ -86,12 +86,14 @@ def open_stored_models(
         )
     if record.get(single_replica.KEY):
         return StoredModels(leaves, num_workers, shapes)
+    # The stored parameters are the model itself. That always holds for an island, whose record has a "clock".
     if facts.get("is_params") or "clock" in record:
         return StoredModels(leaves, num_workers, shapes, takes_shared_weights=facts.get("is_shared_weights", False))
     announce_import(config.algorithm, "algorithm")
     is_built_in = not user_code.is_user_code(config.algorithm)
     if is_built_in and user_code.is_user_code(config.optimizer):
-        optimizer = optax.identity()  # the `model` of ours reads nothing of its state, so the user's code can stay away
+        # A built-in `model` ignores the optimizer's state, so the user's code need not be imported.
+        optimizer = optax.identity()
     else:
         announce_import(config.optimizer, "optimizer")
         optimizer = make_optimizer(config, 1, roles=None if task is None else task.roles)
@@ -150,6 +152,7 @@ def read_at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
         record, damaged = checkpoints.try_newest_first(workdir, lambda number: checkpoints.read_record(workdir, number))
         if record is None:
             raise Damaged(all_damaged + describe_common_cause(damaged.values())) from damaged[max(damaged)]
+        # "best" is a pair of step and score.
         if record["best"] is None or not math.isfinite(record["best"][1]):  # version 0.4 kept a first score of NaN
             raise ValueError(
                 f"`--step` must not be 'best' where {workdir} has no evaluation up to step {record['step']}: name one. "

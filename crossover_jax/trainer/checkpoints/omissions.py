@@ -1,7 +1,7 @@
-"""Leaves out of a large checkpoint what the run can make again.
+"""Omits from a large checkpoint the leaves that the run can recreate.
 
 * All of the state before the first step.
-* The reference of weight deltas, as long as it has the checksums with which it came from a model's files.
+* The reference weights from which deltas are sent, as long as they still equal the pretrained model's weights.
 
 The record lists these leaves under "omitted", with their checksums like all others. Small states are saved whole: that
 costs little, and they then depend on no other file.
@@ -26,7 +26,8 @@ REFERENCE = "algorithm/reference/"
 
 def omitted_leaves(record: Record, previous: Record | None, num_bytes: int) -> list[str]:
     """Return the names of the leaves that this checkpoint need not store, given the `previous` checkpoint's record."""
-    if num_bytes < LARGE or "clock" in record:  # an island's first state may be a peer's
+    # A "clock" marks an island, whose initial state may come from a peer and cannot be recreated.
+    if num_bytes < LARGE or "clock" in record:
         return []
     if record["step"] == 0 and "model" in record:
         return list(record["leaves"])

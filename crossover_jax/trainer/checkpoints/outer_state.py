@@ -9,7 +9,7 @@ from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax._base.outer_state import OuterState
 from crossover_jax.trainer.core.step import TrainState
 
-KEY = "outer_state"  # in the record
+KEY = "outer_state"  # present in a checkpoint's record if the checkpoint stores the outer state
 
 
 class IslandState(NamedTuple):
@@ -42,7 +42,8 @@ def stored_like(record: dict[str, Any], like: TrainState) -> TrainState | Island
 def _outer_like(leaf: jax.ShapeDtypeStruct) -> Any:
     """Return the restore target for a leaf of slow weights or outer momentum, in float32 or wider.
 
-    One host reads it into its own memory, which leaves the devices room. Of several, each reads only its shards.
+    A single process restores the leaf into host memory, to save device memory. With several processes, each reads only
+    its own shards.
     """
     if jax.process_count() > 1:
         return leaf.update(dtype=widened(leaf.dtype))

@@ -1,6 +1,7 @@
 """Reads single leaves of a checkpoint on the host, a piece at a time, so that memory does not grow with the workers.
 
-orbax restores only whole leaves, of all workers. So it says where a leaf is, and tensorstore reads its chunks.
+orbax restores only whole leaves, of all workers. So orbax only locates a leaf, and tensorstore reads its chunks. A
+piece is one worker's values in a chunk, and a box is the tuple of slices that locates a piece in its leaf.
 """
 
 import itertools

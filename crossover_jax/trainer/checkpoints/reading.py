@@ -30,8 +30,8 @@ from crossover_jax.workers.mesh import Workers, get_mesh
 
 PyTree = Any
 T = TypeVar("T")
-# Format 4 is format 3 that may omit leaves, and 5 may store them once for all workers. A format that changes a leaf
-# needs a migration in deprecated/checkpoints.py.
+# Format 4 added omitted leaves, and format 5 added leaves that are stored once for all workers. A format that changes a
+# leaf needs a migration in deprecated/checkpoints.py.
 FORMAT = 5
 SINGLE_REPLICA_FORMAT = 6  # so that earlier releases refuse it, instead of taking it for all workers
 
@@ -41,7 +41,7 @@ def try_newest_first(
 ) -> tuple[T | None, dict[int, Damaged]]:
     """Call `attempt` on checkpoints, newest first, until one is undamaged. Return its result and the damaged steps.
 
-    The result is None if no step is whole. `tell` is called for each damaged one.
+    The result is None if there is no undamaged checkpoint. `tell(step, error)` is called for each damaged one.
     """
     damaged: dict[int, Damaged] = {}
     for step in reversed(steps(workdir)):
@@ -81,8 +81,9 @@ def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
 def restore(workdir: RunPath, record: dict[str, Any], like: PyTree, first_params: PyTree = None) -> PyTree:
     """Restore a checkpoint's state, with each array placed as its ShapeDtypeStruct in `like` says.
 
-    `first_params` are the task's pretrained ones, which give a reference that was omitted. Does not wait for other
-    processes. Raises `Damaged`, `Unreadable`, and `ValueError` if `like` has other leaves than the checkpoint.
+    `first_params` are the task's pretrained parameters. If the checkpoint omits the reference weights for weight
+    deltas, these are rebuilt from `first_params`. Does not wait for other processes. Raises `Damaged`, `Unreadable`,
+    and `ValueError` if `like` has other leaves than the checkpoint.
     """
     require_state(record)
     if record.get("omitted"):
@@ -90,6 +91,7 @@ def restore(workdir: RunPath, record: dict[str, Any], like: PyTree, first_params
             return omissions.restore_reference(_read_state(workdir, record, like), like, first_params)
     if record["format"] not in old_formats.FORMATS:
         return _read_state(workdir, record, like)
+    # Legacy formats: read the state in its old structure, and then migrate it.
     stored_like = old_formats.stored_like(like, record["format"], is_track_finite_state)
     stored = _read_state(workdir, record, stored_like)
     with jax.transfer_guard("allow"):
@@ -108,7 +110,10 @@ def require_state(record: dict[str, Any]) -> None:
 
 
 def require_leaves(record: dict[str, Any], like: PyTree, parts: tuple[str, ...] = ("",)) -> None:
-    """Raise `ValueError` unless `like` has those leaves of the checkpoint whose names begin with one of `parts`."""
+    """Raise `ValueError` unless `like` matches the checkpoint's leaves in names, shapes and dtypes.
+
+    Only stored leaves whose names begin with one of the prefixes `parts` are compared.
+    """
     names, leaves, _ = flatten(like)
     wanted = {name: [list(leaf.shape), str(leaf.dtype)] for name, leaf in zip(names, leaves, strict=True)}
     saved = {name: leaf["array"] for name, leaf in record["leaves"].items() if name.startswith(parts)}
@@ -122,7 +127,7 @@ def require_leaves(record: dict[str, Any], like: PyTree, parts: tuple[str, ...] 
 
 
 def _read_state(workdir: RunPath, record: dict[str, Any], like: PyTree) -> PyTree:
-    """Read the stored arrays with orbax, and give each worker those that were stored once for all."""
+    """Read a checkpoint's arrays with orbax, and broadcast deduplicated leaves to all workers."""
     require_leaves(record, like)
     like = omissions.drop_leaves(like, record.get("omitted", ()))
     path = workdir / FOLDER / str(record["step"]) / "state"
@@ -161,7 +166,7 @@ def verify(record: dict[str, Any], state: PyTree) -> None:
 
 
 def _verify_replaced(record: dict[str, Any], stored_like: PyTree, stored: PyTree) -> None:
-    """Check the leaves of an earlier format that its migration replaces. Every process has read all of these."""
+    """Verify the checksums of the legacy leaves that migration replaces. Each process holds them whole, in numpy."""
     names, leaves, _ = flatten(stored)
     likes = jax.tree.leaves(stored_like)
     replaced = {name: x for name, x, like in zip(names, leaves, likes, strict=True) if isinstance(like, np.ndarray)}
@@ -171,7 +176,7 @@ def _verify_replaced(record: dict[str, Any], stored_like: PyTree, stored: PyTree
 
 
 def _verify_kept(record: dict[str, Any], stored: PyTree) -> None:
-    """Check the leaves of an earlier format that its migration takes as they are."""
+    """Verify the checksums of the legacy leaves that migration keeps unchanged."""
     names, leaves, _ = flatten(stored)
     kept = {name: leaf for name, leaf in zip(names, leaves, strict=True) if isinstance(leaf, jax.Array)}
     sums, _, _ = processes.fetch(inspect(list(kept.values())))
@@ -201,10 +206,10 @@ def _read_logged_metrics(workdir: RunPath, last_step: int) -> list[dict[str, Any
 
 
 def shard_for_resize(states: PyTree, workers: Workers) -> PyTree:
-    """Assign shardings to an abstract state of another number of workers, along axes other than the workers'.
+    """Shard an abstract state along its non-worker axes, to restore it for a different number of workers.
 
-    The state can then be resized in place, in the memory that one state takes. Only leaves without a dimension that the
-    number of devices divides are replicated on every device.
+    The state can then be resized in place, in the memory that one state takes. A leaf is replicated only if none of
+    these axes is divisible by the number of devices.
     """
     mesh = get_mesh(workers)
     if mesh is None:
@@ -225,4 +230,5 @@ def record_digest(record: dict[str, Any]) -> str:
 
 
 def _array_type(array: list | None) -> str:
+    """Format a record's `[shape, dtype]` pair for a message, as in "float32[8, 3]"."""
     return "absent" if array is None else f"{array[1]}{array[0]}"

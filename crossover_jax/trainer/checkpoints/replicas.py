@@ -1,4 +1,4 @@
-"""Stores a leaf of a large checkpoint once if all workers have the same: slow weights, or the state of AllReduce.
+"""Deduplicates the leaves of a large checkpoint that are equal on all workers, as under AllReduce or DiLoCo.
 
 The record lists these leaves under "stored_once". Its shapes and checksums remain those of all workers, so a restored
 state is verified like any other. Nothing here moves a leaf between devices, for workers may be far apart.

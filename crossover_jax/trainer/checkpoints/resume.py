@@ -1,4 +1,10 @@
-"""Where a run starts: at its first step, or after its newest undamaged checkpoint, on the same or other workers."""
+"""Decides where a run starts: from a new state, or from its newest undamaged checkpoint.
+
+`first_or_restored` checks that the config may resume the checkpoint, reads the state, and converts it if the algorithm
+or the number of workers has changed. `restore_island` is its counterpart for islands. `was` holds the checkpoint's
+settings and `now` the current ones, by dotted key. Their extra key "data" lists the digests of the data, separated by
+commas, with the evaluation data last.
+"""
 
 import contextlib
 import math
@@ -33,10 +39,10 @@ RESIZE_KEYS = keys_with(on_resume="resize")
 
 
 class Resume(NamedTuple):
-    """The allowed differences from the run that left the checkpoint."""
+    """The user's options for resuming a checkpoint with changed settings."""
 
     matrix: str | None = None  # "overlap" or "average": how a different number of workers takes over
-    allow: Sequence[str] = ()  # config keys
+    allow: Sequence[str] = ()  # the config keys that may differ from the checkpoint's
 
 
 SAME = Resume()
@@ -49,10 +55,11 @@ class Start(NamedTuple):
     step: int = 0
     rollbacks: int = 0
     best: Best | None = None
-    window: dict[str, Any] | None = None  # the metrics since the last row
-    is_evaluation_due: bool = False  # that of `step`, which SIGTERM cut short
-    clock: dict[str, float] | None = None  # of an island that has a checkpoint
-    damaged: Sequence[int] = ()  # of an island without a whole checkpoint: to be set aside once it has a state
+    window: dict[str, Any] | None = None  # the training metrics accumulated since the last logged step
+    is_evaluation_due: bool = False  # SIGTERM interrupted the evaluation at `step`, so it must be repeated
+    clock: dict[str, float] | None = None  # an island's saved progress counters
+    # The steps of an island's checkpoints if all are damaged. They are moved aside once the island has a state.
+    damaged: Sequence[int] = ()
     changed: Sequence[str] = ()  # the keys that differ from the checkpoint's, among them "data" and "task"
     fingerprint: Mapping[str, Any] | None = None  # of a user's task
     history: Mapping[str, Any] | None = None  # the evaluations that the verdict compares
@@ -75,7 +82,7 @@ def first_or_restored(
     now = as_json(config) | {"data": provenance["data"]}
 
     def restore_target(record: dict[str, Any]) -> TrainState:
-        if "clock" in record:
+        if "clock" in record:  # only islands record a clock
             raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
         check_config(record["config"], now, resume)
         return _restore_target(record, config, program, workers)
@@ -93,7 +100,7 @@ def first_or_restored(
     if damaged:
         checkpoints.set_aside(workdir, list(damaged))
         processes.say(f"going back to step {record['step']}; the damaged are in {workdir / checkpoints.DAMAGED}")
-    if state is None:
+    if state is None:  # a large run stores no arrays at step 0
         return _initialize_new_run(program, workers)
     _warn_of_differences(now, provenance, record)
     state = _convert_state(state, record, now, program, workers, resume)
@@ -125,7 +132,7 @@ def restore_island(workdir: RunPath, described: dict[str, Any], first: TrainStat
     now = described["given"] | {"data": described["data"]}
 
     def restore_target(record: dict[str, Any]) -> Any:
-        if "clock" not in record:
+        if "clock" not in record:  # every island records a clock
             raise ValueError(f"`workdir` must be an island's, got {workdir} with a run of `train`: name another one.")
         check_config(record["config"]["given"] | {"data": record["config"]["data"]}, now, resume, resizes=False)
         shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), first)
@@ -141,7 +148,8 @@ def restore_island(workdir: RunPath, described: dict[str, Any], first: TrainStat
     is_evaluation_due = record.get("evaluation_due", False)
     return Start(
         state,
-        step=record["step"] + 1,  # the state that a peer gives instead has no checkpoint of its own yet
+        # A peer's state may replace this one, and then needs a checkpoint number that is still free.
+        step=record["step"] + 1,
         best=_recorded_best(record, described["data"]),
         window=record["log"] if is_evaluation_due else None,
         is_evaluation_due=is_evaluation_due,
@@ -215,7 +223,7 @@ def read_newest(
     """Return the record and state of the newest undamaged checkpoint, or None, and the damaged steps."""
 
     def read_with_retry(step: int) -> tuple[dict[str, Any], TrainState | None]:
-        if is_bucket(workdir):  # a listing waits until an outage is over
+        if is_bucket(workdir):  # a failure may be an outage: listing the steps waits for its end, then retry
             with contextlib.suppress(Damaged, Unreadable):
                 return read(workdir, step, like, first_params)
             checkpoints.steps(workdir)
@@ -233,7 +241,7 @@ def read(
 ) -> tuple[dict[str, Any], TrainState | None]:
     """Restore and verify one checkpoint's record and, if it has one, its state, placed as `like(record)` says.
 
-    All processes raise if one does: `Damaged` only if none has met anything else.
+    If one process fails, all raise. They raise `Damaged` only if no process had another kind of error.
     """
     record, state, error = {}, None, None
     try:
@@ -267,7 +275,7 @@ def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record
     is_other_version = has_other_code or record["format"] < checkpoints.FORMAT
     for name, value in provenance.items():
         if name == "data" or (name in TRACED and (changed or is_other_version)):
-            continue  # other settings or another version explain it, and are named
+            continue  # this difference follows from changed settings or versions, which are reported themselves
         if (before := record["provenance"].get(name, value)) != value:
             what = TRACED.get(name, name)
             processes.say(f"WARNING: {what} is {value}, the checkpoint was made with {before}: not the same bits")
@@ -283,13 +291,15 @@ def _changed_keys(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
     changed = [key for key in changed if key not in keys_with(on_resume="free")]
 
     def follows_another(name: str) -> bool:
+        """Whether this key has changed only as a consequence of another key's change."""
         key = KEYS[name]
         if key.follows:  # a commit counts only if both configs have one, of the same repository
             return None in (was.get(name), now.get(name)) or any(cause in changed for cause in key.follows)
         if name == "optimizer":
             return "algorithm" in changed and now["optimizer"] in optimizer_family(was["optimizer"])
         readers = [*key.unmet_readers(was), *key.unmet_readers(now)]
-        causes = {reader.cause for reader in readers if reader.cause in changed}  # why only one of both runs reads it
+        # The changed keys that make one of the two runs ignore this key.
+        causes = {reader.cause for reader in readers if reader.cause in changed}
         if key in ALGORITHMS:
             return bool(causes)
         return key.is_open and "optimizer" in causes
@@ -300,7 +310,8 @@ def _changed_keys(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
 def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, resizes: bool = True) -> None:
     """Raise `ValueError` if the config differs from the checkpoint's in keys that `resume` does not allow.
 
-    A run that `resizes` holds the state of all workers.
+    `resizes` says that the checkpoint holds all workers, so changing their number needs `resume.matrix`. It is False
+    for an island.
 
     >>> check_config({"seed": 0, "on_nan": "stop"}, {"seed": 1, "on_nan": "rollback"}, Resume(allow=["seed"]))
     >>> check_config({"seed": 0}, {"seed": 1}, Resume())
@@ -315,7 +326,7 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, re
         )
     allowed = set(todays_keys(resume.allow))
     if resizes:
-        allowed.discard("num_workers")  # that needs a matrix
+        allowed.discard("num_workers")  # only --resume_workers allows this change
         if resume.matrix is not None:
             allowed.update(RESIZE_KEYS)
     wrong = [key for key in changed if key not in allowed]
@@ -358,6 +369,6 @@ def _abstract_state(old: int, new: int, program: Program, workers: Workers) -> T
     """Return shapes and shardings for the state of `old` workers on the devices of the `new` ones."""
     if old == new:
         return cj.abstract_copies(program.shapes, workers, specs=program.specs)
-    # Made from the new state: a program for the old workers may be impossible with settings that are for the new ones.
+    # Derive the shapes from the new state, because the current settings may be invalid for the old number of workers.
     resize = partial(cj.resize, matrix=cj.average_matrix(new, old))
     return checkpoints.shard_for_resize(jax.eval_shape(resize, cj.abstract_copies(program.shapes, new)), workers)

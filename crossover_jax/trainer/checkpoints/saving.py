@@ -1,5 +1,8 @@
 """Saves checkpoints in the background, and deletes those that are not needed any more.
 
+`Checkpoints.save` computes checksums and hands the state to a writer thread, which runs `_begin` and `_finish`.
+`Checkpoints.wait` collects the outcome on the main thread.
+
 With several processes, a full disk is reported only after minutes. If a bucket becomes unreachable, training goes on
 until the next save, which waits for up to `buckets.PATIENCE`. An outage of over 30 s during a save can lose that
 checkpoint. Buckets were tested only against an emulator.
@@ -41,7 +44,8 @@ from crossover_jax.trainer.processes.log import log_traceback
 PyTree = Any
 SMALL = 2**22  # bytes of a leaf, over all workers
 CHUNK = 2**24  # bytes that are compressed together, and so the least that an export must read at once
-_saves = itertools.count()  # of this process: orbax names the barriers of a save by its step, which may come again
+# Gives each save's barriers a unique prefix. orbax names them by step, and a step may be saved twice.
+_saves = itertools.count()
 
 
 class NotSaved(Exception):
@@ -59,7 +63,7 @@ class _PendingSave(NamedTuple):
     """A save that is under way."""
 
     step: int
-    best: Best | None  # once it has succeeded
+    best: Best | None  # becomes the best checkpoint if this save succeeds
     done: Future  # of a `_FinishedWrite`
     began: float
 
@@ -95,10 +99,10 @@ class Checkpoints:
         self._workdir = workdir
         self._keep = keep
         self._saving: _PendingSave | None = None
-        self._has_succeeded = True  # the last save
+        self._has_succeeded = True  # whether the last save succeeded
         self._undeletable: set[int] = set()
         self.best = best  # of the checkpoints that are known to be complete
-        self.last = max(folders.steps(workdir), default=None)  # likewise
+        self.last = max(folders.steps(workdir), default=None)  # the step of the newest complete checkpoint
         self._last_record, _ = try_newest_first(workdir, lambda step: read_record(workdir, step))
         self._notice = costs.read_grace_period()
         self._has_reported = False
@@ -153,8 +157,8 @@ class Checkpoints:
         begun = self._thread.submit(self._begin, _copy_on_devices(state) if is_copied else state, record, inspected)
         self._saving = _PendingSave(step, best, self._thread.submit(self._finish, begun, best), time.monotonic())
         if not is_copied:
-            begun.exception()
-            if is_replica:  # the next step needs its memory, though orbax may still refer to it
+            begun.exception()  # waits for the copy to the host; `wait` reports any error
+            if is_replica:  # free the replica for the next step, even though orbax may still refer to it
                 for leaf in jax.tree.leaves(state):
                     leaf.delete()
 
@@ -244,8 +248,9 @@ class Checkpoints:
                 _make_handler(saved),
                 async_options=ocp.options.AsyncOptions(
                     timeout_secs=costs.timeout(_count_bytes(saved)),
-                    # If a thread fails to make the folders, the writers wait five minutes for it, and Python for them.
-                    # One of several processes ends without waiting, and would need a barrier to make them here.
+                    # If background creation of the folders fails, orbax's writers wait five minutes and keep Python
+                    # from exiting. A multi-process run exits without that wait, and would need a barrier to create the
+                    # folders synchronously.
                     create_directories_asynchronously=jax.process_count() > 1,
                 ),
                 multiprocessing_options=ocp.options.MultiprocessingOptions(barrier_sync_key_prefix=f"{next(_saves)}"),
@@ -287,6 +292,7 @@ class Checkpoints:
                 )
 
     def _delete_unfinished(self) -> None:
+        """Delete the leftovers of interrupted saves, and only warn if that fails."""
         try:
             folders.delete_unfinished(self._workdir)
         except (OSError, buckets.BucketError) as error:

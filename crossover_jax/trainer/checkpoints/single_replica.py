@@ -1,7 +1,7 @@
-"""One replica in place of all workers: the mean of their weights, model states and optimizer states.
+"""Averages all workers' weights, model states and optimizer states into one replica, for smaller checkpoints.
 
-A replica is a `TrainState` with leaves `[1, ...]`, whose `algorithm` is only the optimizer's state. It lacks what an
-algorithm keeps around that, and a worker's earlier gradients. `conversion.py` makes workers from it again.
+A replica is a `TrainState` with leaves `[1, ...]`, whose `algorithm` is only the optimizer's state. The rest of the
+algorithm's state is dropped, and so are gradients kept from earlier steps. `conversion.py` makes workers from it again.
 """
 
 import functools
@@ -26,7 +26,7 @@ from crossover_jax.trainer.core.baselines import NoLoCoState
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.user_code import is_user_code
 
-KEY = "single_replica"  # in the record
+KEY = "single_replica"  # true in the record of a checkpoint that stores a single replica
 SETTING = "checkpoint.single_replica"
 # The states of our algorithms, with the field in which each holds the optimizer's.
 WRAPPERS: dict[type, str] = {
@@ -94,13 +94,14 @@ def abstract_replica(state: TrainState) -> TrainState:
 
 
 def make_replica(state: TrainState, *, takes_shared_weights: bool = False) -> TrainState:
-    """Average the workers into new arrays, without those that `diloco` would refuse. All processes must call this.
+    """Average the workers' states into one replica, excluding DiLoCo's outliers. All processes must call this.
 
-    With `takes_shared_weights`, the weights are φ of `diloco`. Push-sum needs no division: its weights have the mean 1.
+    With `takes_shared_weights`, the replica's parameters are DiLoCo's slow weights. Push-sum parameters need no
+    normalization, because the push-sum weights average to 1.
 
     Training waits for this. Each worker sends about the replica's size, which the metrics of sent bytes do not count,
-    and holds an equal share of it. Of an array that cannot be divided among them, each sends four times as much, and
-    holds all.
+    and holds an equal share of it. For an array that cannot be sharded over the workers, each worker sends four times
+    as much and holds the whole result.
     """
     jax.block_until_ready(state)
     is_included = np.ones(len(jax.tree.leaves(state)[0]), bool)
@@ -142,7 +143,10 @@ def _is_sharded_by_workers(sharding: Sharding) -> bool:
 
 @functools.lru_cache(maxsize=64)  # so that only the first save compiles
 def jit_average(source: Sharding, target: Sharding, shares: tuple[float, ...]) -> jax.stages.Wrapped:
-    """Return the program that averages one leaf. Equal workers give their own value, so frozen weights stay."""
+    """Return a jitted function that averages one leaf over workers, with the weights `shares`.
+
+    The mean of equal values is exact, so frozen weights do not change.
+    """
 
     def average(leaf: jax.Array) -> jax.Array:
         if travels(leaf) and _is_sharded_by_workers(source):
@@ -155,7 +159,7 @@ def jit_average(source: Sharding, target: Sharding, shares: tuple[float, ...]) -
 
 
 def _average_by_allreduce(leaf: jax.Array, shares: np.ndarray) -> jax.Array:
-    """Average a leaf that cannot be divided, of which `resize` would gather all workers on each device."""
+    """Average a leaf whose mean cannot be sharded. `resize` would gather all workers' copies on every device."""
     values = leaf.astype(widened(leaf.dtype))
     weights = jnp.asarray(shares, values.dtype).reshape(-1, *[1] * (leaf.ndim - 1))
 

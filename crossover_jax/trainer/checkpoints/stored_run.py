@@ -66,7 +66,7 @@ def announce_import(name: str | None, key: str) -> None:
 
 
 def is_available(name: str | None) -> bool:
-    """Whether the task or algorithm of this name can be made: it is ours, in a file, or has been passed again."""
+    """Whether a stored task or algorithm can be rebuilt: it is built in, is in a file, or was passed as an object."""
     return name is None or isinstance(name, user_code.ObjectName) or not user_code.is_in_no_file(name)
 
 
@@ -86,7 +86,7 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
 
     Returns None if the run got the task as a Python object, and it is no language task.
 
-    A language model's weights are not downloaded, unless they are frozen and wanted.
+    A language model's weights are not downloaded, unless they are frozen and the caller needs them.
     """
     facts = record.get("model", {}).get("language")
     if not is_available(config.task):
@@ -103,6 +103,7 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
         _warn_of_other_task(record, config.task, task)
         return task
 
+    # A language model: build the task from shapes first, and load frozen weights only if they are needed.
     with target.planning(target.current()):
         task = tasks.make_task(config, with_data=False)
     if task.frozen is not None and (with_frozen or get_language_model(task).source.stored):
@@ -128,6 +129,7 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
 def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task: Task) -> None:
     """Raise `ValueError` if the task's frozen weights are not those that the run was trained on."""
     for digest in tasks.frozen_digests(task):
+        # The digest of the frozen weights comes first in the list of data digests.
         was = record["config"]["data"].partition(", ")[0]
         if digest != was:
             advice = (
@@ -158,7 +160,7 @@ def require_same_data(record: Record, config: ml_collections.ConfigDict, task: T
 def _warn_of_other_task(record: Record, name: str, task: Task) -> None:
     """Warn if the task's loss, classes or evaluation data have changed since the checkpoint."""
     before = record.get("fingerprint")
-    if before is None or task.language_model is not None:  # whose kernels and dtype follow this machine
+    if before is None or task.language_model is not None:  # a language model's trace varies between machines
         return
     now = compute_fingerprint(task, before["rows"], augments=False)
     if fields := [field for field in changed_fields(before, now) if field in ("loss", "classes", "eval_data")]:

@@ -1,4 +1,4 @@
-"""When a checkpoint is due by the clock. All processes come to the same answer, with few messages.
+"""Schedules checkpoints by wall-clock time, so that all processes agree with little communication.
 
 A crash loses at most one interval plus one step, or twice that if it interrupts a save.
 """
@@ -10,8 +10,8 @@ import numpy as np
 
 from crossover_jax.trainer import processes
 
-SAVING_SHARE = 0.1  # of a run's time, at most
-MOST_CALLS = 100  # between two looks at the clock, in case the steps become slower
+SAVING_SHARE = 0.1  # the largest fraction of a run's time that saving may take
+MOST_CALLS = 100  # check the time at least once in this many calls, in case the steps become slower
 
 
 class SaveTimer:
@@ -41,8 +41,8 @@ class SaveTimer:
             return False
         elapsed = self._now() - self._began
         remaining = max(self._seconds, save_seconds / SAVING_SHARE) - elapsed
-        # Asking all processes makes them wait for each other, so the next look is after half of the remaining steps.
-        # The first calls return before their steps are computed: the pace counts only for as long as it was watched.
+        # Each check synchronizes the processes, so the next one comes after half of the estimated remaining steps.
+        # Asynchronous dispatch makes the first steps look too fast, so never skip more calls than were timed so far.
         half = remaining / 2 * self._num_calls / max(elapsed, 1e-9)
         calls = max(1, min(half, self._num_calls, MOST_CALLS)) if remaining > 0 else 0
         calls_of_first_process = int(processes.fetch(np.array([calls], np.int32))[0])

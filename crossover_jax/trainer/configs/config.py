@@ -1,7 +1,11 @@
 """The class of configs: a `ConfigDict` that knows the origin of each value.
 
-An assignment makes a value the user's. A rule of the trainer calls `choose`, which remembers the setting that it
-replaces. So `as_given` can undo all choices, and they are made anew when their causes change.
+Each key has a `Setting`: its value and its origin. In rising precedence, the origin is the key's default, a preset (a
+config that ships with the package), an automatic choice, the stored run that is being resumed, or the user. A key is
+"open" while its value is only a suggestion that the trainer may replace.
+
+A plain assignment marks a value as the user's. The trainer's rules call `choose` instead, which remembers the replaced
+setting. `as_given` can thus undo all automatic choices, so that they are made again after the user changes a key.
 """
 
 import contextlib
@@ -23,7 +27,7 @@ from crossover_jax.trainer.user_code import ObjectName
 Origin = Literal["default", "preset", "chosen", "stored", "user"]
 PRECEDENCE = ("default", "preset", "chosen", "stored", "user")
 SIZES = keys_with(if_none="chosen")
-GROUPS = {key.rpartition(".")[0] for key in DEFAULTS}  # without those of options, whose value is a dict
+GROUPS = {key.rpartition(".")[0] for key in DEFAULTS}  # excludes free-form groups such as `model.options`
 _Suggestion = Suggestion  # the name in pickles of version 0.4
 _read_keys: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("read_keys", default=None)
 
@@ -50,19 +54,19 @@ class Basis(NamedTuple):
     preset: str | None = None  # the shipped config
     is_automatic: bool = False  # whether --task, --model and --data have chosen it
     repeated: Mapping[str, Any] | None = None  # the values in the config.json of a run
-    stored: Mapping[str, Any] = {}  # those of the run that is resumed
-    roles: Mapping[str, Any] | None = {}  # that its weights keep, as `tasks.roles.stored_roles` gives them
+    stored: Mapping[str, Any] = {}  # the values of the run that is resumed
+    roles: Mapping[str, Any] | None = {}  # the resumed run's parameter roles, as `tasks.roles.stored_roles` gives them
     python_file: str | None = None  # the user's config file, with the argument of its `get_config`
 
 
 class Group(ConfigDict):
-    """A `ConfigDict` in a config. It converts what is assigned to the key's type, and forgets the earlier origin.
+    """A nested group of config keys. An assignment converts the value to the key's type and marks it as the user's.
 
-    A dict that is assigned to a group of the trainer's keys sets those that it names, and leaves the others.
+    Assigning a dict to one of the trainer's groups updates only the keys in that dict, and keeps the others.
     """
 
-    _prefix: str | None = None  # of its keys; None while `ConfigDict` fills a copy
-    _settings: dict[str, Setting]  # without their values; a key that is not here has been assigned
+    _prefix: str | None = None  # the group's dotted path, such as "schedule."; None while `ConfigDict` fills a copy
+    _settings: dict[str, Setting]  # origins only, without values; a key that is missing here is the user's
     _basis = Basis()
 
     def __init__(self, initial_dictionary: Any = None, *args: Any, prefix: str | None = None, **kwargs: Any):
@@ -90,7 +94,7 @@ class Group(ConfigDict):
         if isinstance(value, ObjectName) or (is_option and key not in self):
             with self.unlocked():  # the model or the algorithm checks the names of its options
                 if key in self:
-                    del self[key]  # over a string, an assignment would store a plain one
+                    del self[key]  # otherwise `ConfigDict` would convert the `ObjectName` to a plain `str`
                 super().__setitem__(key, value)
         else:
             super().__setitem__(key, value)
@@ -101,7 +105,7 @@ class Group(ConfigDict):
         for key, entry in settings(self).items():
             put(self, key, entry._replace(was_merged=True))
         fields = values.items(preserve_field_references=True) if isinstance(values, ConfigDict) else values.items()
-        with self.unlocked():  # a key of the user's own is named when the run starts
+        with self.unlocked():  # unknown keys are accepted here, and reported when the run starts
             for key, value in fields:
                 self[key] = value
 
@@ -171,7 +175,7 @@ def preset(get_config: Callable[..., ConfigDict]) -> Callable[..., ConfigDict]:
 
     @functools.wraps(get_config)
     def marked(*args: Any, **kwargs: Any) -> ConfigDict:
-        with recording_reads():  # these are no reads of a run's config
+        with recording_reads():  # keeps these reads out of any enclosing recording
             config = get_config(*args, **kwargs)
             for key, value in given_values(config).items():
                 put(config, key, Setting(value, "preset"))
@@ -277,7 +281,7 @@ def given_values(config: ConfigDict) -> dict[str, Any]:
 
 
 def begin_layer(config: ConfigDict) -> None:
-    """Let what the user sets from now on outrank what they have set so far, as flags outrank a file."""
+    """Lower the precedence of the user's current settings, so that later ones win, as flags do over a file."""
     for name, value in config.items():
         if isinstance(value, ConfigDict):
             begin_layer(value)

@@ -1,4 +1,4 @@
-"""The record that declares a config key, and the checks and conditions that it is made of. `keys.py` has the keys."""
+"""Defines `Key`, the declaration of a config key, with its validity check and conditions. `keys.py` lists the keys."""
 
 import dataclasses
 from collections.abc import Callable, Mapping
@@ -8,7 +8,7 @@ ABSENT: Any = ...  # stands for the value of a key that a config or a record doe
 
 
 class Check(NamedTuple):
-    """What a value other than None must be."""
+    """A validity test for a key's value, with the requirement in words for error messages. None is not tested."""
 
     requirement: str
     holds: Callable[[Any], bool]
@@ -16,14 +16,14 @@ class Check(NamedTuple):
 
 
 class Reader(NamedTuple):
-    """The runs in which a key has an effect.
+    """A condition that a run must meet for a key to have any effect.
 
     Attributes:
-      description: of those runs, for a message.
+      description: names the runs that meet the condition, as in "a run with --lora".
       cause: the config key that decides, or a fact about the run from `collect_run_facts`.
       reads: whether a run with this value of `cause` reads the key.
-      is_strict: whether other runs refuse any value but the default. Otherwise they warn. What a release has accepted
-        may not be refused.
+      is_strict: whether a non-default value is an error in other runs, instead of a warning. Settings that a release
+        has accepted must not become errors.
     """
 
     description: str
@@ -37,12 +37,12 @@ class Key:
     """All that the trainer knows of a config key.
 
     Attributes:
-      name: with dots, as after `--config.`.
+      name: the dotted name, as written after `--config.`.
       default: its value, or its type if the default is None. `ABSENT` for an option that only some models take.
       help: its meaning, for the reference.
       check: what its value must be.
-      read_by: it has an effect in the runs that all of these describe.
-      follows: the keys of which a change makes a recorded value void, so that it is chosen anew.
+      read_by: the conditions that must all hold for the key to have an effect.
+      follows: the keys that this one depends on. If one changes, this key's stored value is discarded and chosen anew.
       if_none: whether None is refused, turns something off, or leaves the value to the trainer.
       is_open: whether the default is only a suggestion. A rule may replace it, and a stored run keeps its own value.
       unrecorded: what runs did before the key existed, if that is not the default. Such a key must be open.
@@ -82,12 +82,13 @@ class Key:
         return self.default_value is None or self.if_none != "refused"
 
     def accepts(self, value: Any) -> bool:
+        """Whether `value` passes this key's validity check. None always passes."""
         return self.check is None or value is None or self.check.holds(value)
 
     def unmet_readers(self, run: Mapping[str, Any]) -> list[Reader]:
         """List the unmet conditions because of which this key has no effect in a run.
 
-        An unknown fact counts as met.
+        `run` holds config values and facts about the run. A condition whose `cause` is missing from it counts as met.
         """
         return [reader for reader in self.read_by if reader.cause in run and not reader.reads(run[reader.cause])]
 
@@ -100,7 +101,7 @@ def one_of(*choices: str) -> Check:
 def group(choice: str, prefix: str, *keys: Key, read_by: tuple[Reader, ...] = ()) -> list[Key]:
     """Prefix the keys of one algorithm, optimizer or schedule, and make them apply only if it is selected.
 
-    It is selected where the key `choice` has the last part of `prefix` as its value.
+    For example, the keys with the `prefix` "schedule.cosine" apply if the key `choice`, "schedule.decay", is "cosine".
     """
     name = prefix.rpartition(".")[2]
     reader = Reader(f"a run with --config.{choice}={name}", choice, lambda value: value == name, is_strict=True)

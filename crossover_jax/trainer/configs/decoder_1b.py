@@ -20,7 +20,7 @@ def get_config() -> ml_collections.ConfigDict:
     config.dataset.eval_split = "test"
     config.dataset.sequence = 2048
 
-    # Per layer: 4 × 2048² for attention, 3 × 2048 × 5632 for the MLP and 2 × 2048; 1.1 million at both ends.
+    # Per layer: 4 × 2048² for attention, 3 × 2048 × 5632 for the MLP and 2 × 2048; 1.1 million outside the layers.
     options = {
         "num_layers": 20,
         "width": 2048,

@@ -1,4 +1,4 @@
-"""What to write instead of a key or a name that the config does not have."""
+"""Suggests corrections for unknown config keys and values, for use in error messages."""
 
 import difflib
 from collections.abc import Iterable
@@ -32,7 +32,7 @@ def require_known(key: str, name: str, names: Iterable[str]) -> None:
 def key_advice(word: str, keys: Iterable[str] = ()) -> str:
     """Suggest what to write instead of the unknown flag or key `word`, as the end of an error message.
 
-    `keys` are those of which it may be a misspelling.
+    `keys` are the valid keys among which to look for a close match.
 
     >>> key_advice("lr"), key_advice("clip_norm")
     ('; write schedule.learning_rate, or the flag --lr', '; write --config.clip_norm')

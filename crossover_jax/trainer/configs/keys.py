@@ -1,5 +1,7 @@
 """Declares every config key: its default, check, help text, and whether a resume or a site may change it.
 
+An entry is `Key(name, default, help, check, read_by, ...)`; `declaration.py` explains the fields.
+
 Each algorithm and each optimizer reads only the group of keys that has its name. A key whose default is written as a
 type is None by default, and takes None on the command line too: `--config.crossover.wire=None`.
 """
@@ -21,7 +23,7 @@ BELOW_1 = Check("at least 0 and below 1", lambda value: 0 <= value < 1)
 PART = Check("above 0 and below 1", lambda value: 0 < value < 1)
 WIRE = one_of(*WIRES)
 
-# What `fitted` may list.
+# The keys that islands can fit to their data, and that `config.fitted` may therefore list.
 SITE_RECIPE = ("dataset.sequence", "batch_size")  # each island has values of its own
 RUN_RECIPE = ("epochs", "round_up_steps", "schedule.warmup")
 NORM = "model.options.norm"
@@ -31,6 +33,8 @@ FITTED_KEYS = Check(
     lambda text: text == NOTHING_FITTED or set(text.split(",")) <= {*SITE_RECIPE, *RUN_RECIPE, NORM},
 )
 
+# Conditions for `read_by`. Setting a key whose condition is not met is a warning, or an error if the condition is
+# strict.
 _strict = partial(Reader, is_strict=True)
 FILES = _strict("a run with --data", "dataset.name", lambda name: name == "files")
 RECIPES = ("fashion_mnist", "mnist", "cifar10", "imagenet2012")  # the built-in data sets of images
@@ -46,7 +50,7 @@ SEQUENCES = _strict("a run on text", "dataset.name", lambda name: name in ("text
 NO_TEXT = _strict("a run on images", "dataset.name", lambda name: name != "text")
 LORA = _strict("a run with --lora", "lora.rank", lambda rank: rank is not None)
 CHECKPOINTS = _strict("a run with `config.checkpoint.every`", "checkpoint.every", lambda every: every is not None)
-BY_TIME = -1  # as `checkpoint.every`
+BY_TIME = -1  # the value of `checkpoint.every` that means saving by elapsed time
 TIMED = Reader("a run with --config.checkpoint.every=-1", "checkpoint.every", lambda every: every == BY_TIME)
 ROLLBACKS = _strict("a run with --config.on_nan=rollback", "on_nan", lambda action: action == "rollback")
 WITH_DIFFERENCES = ("crossover", "crossover_overlap", "multi_gossip", "outer")  # these read the key `differences`
@@ -263,7 +267,7 @@ MODEL = [
     Key("model.options", {}, "the model's own options, which differ between models: --config.model.options.width=32"),
     Key("model.options.dtype", ABSENT, "in which the model computes", scope="site"),
     Key("model.options.bn_groups", ABSENT, "parts of a batch that a ResNet normalizes apart", read_by=(BATCH_NORM,)),
-    # These two only round differently, as other devices do.
+    # These two may change freely, because they affect only floating-point rounding, as a change of devices does.
     _of_site("model.options.remat", ABSENT, "activation checkpointing of language models; chosen by the memory"),
     _of_site("model.options.attention", ABSENT, "the attention kernel of a language model"),
     Key("lora.rank", int, "--lora; None: all weights are trained", COUNT, (FILES,), scope="terms"),
@@ -316,7 +320,7 @@ SCHEDULE = [
 
 ADAMS = ("adamw", "gossip_adamw", "oracle_adamw")
 ADAM_KEYS = ("b1", "b2", "weight_decay")
-# The forms of an optimizer, the plain one first. Set for one of them, these keys hold for all.
+# Maps an optimizer's variants, the plain one first, to the keys that they share: setting one sets it for all variants.
 FAMILIES: dict[tuple[str, ...], tuple[str, ...]] = {
     ADAMS: ADAM_KEYS,
     ("lars", "gossip_lars"): ("momentum", "nesterov", "weight_decay", "coefficient"),
@@ -565,7 +569,7 @@ SECTIONS = {
     "Algorithms": ALGORITHMS,
 }
 KEYS = {key.name: key for section in SECTIONS.values() for key in section}
-OPTION_GROUPS = tuple(name for name, key in KEYS.items() if key.value_type is dict)  # whose keys are not ours
+OPTION_GROUPS = tuple(name for name, key in KEYS.items() if key.value_type is dict)  # groups with free-form keys
 DEFAULTS = {name: key.default_value for name, key in KEYS.items() if not name.startswith(OPTION_GROUPS)}
 # Flags that stand for keys. Config files and `load_config` take these names too.
 SHORT = {
@@ -581,7 +585,7 @@ SHORT = {
 
 
 def key_in_effect(key: str, optimizer: str) -> str:
-    """The key from which a run with this optimizer reads what was set as `key`.
+    """Translate a shared optimizer key to the variant in use, such as "adamw.b2" to "gossip_adamw.b2".
 
     >>> key_in_effect("adamw.b2", "gossip_adamw"), key_in_effect("adamw.b2", "sgd")
     ('gossip_adamw.b2', 'adamw.b2')

@@ -2,7 +2,7 @@
 
     crossover-jax train --config=lm
 
-The text is Python's standard library, as in `decoder.py`. Evaluation uses ten places of its second-to-last tenth, on
+The text is Python's standard library, as in `decoder.py`. Evaluation uses ten slices of its second-to-last tenth, on
 which learning rates are tuned; the last tenth, "test", is for the end of a study. docs/results.md has what it
 reaches. Everything else: `keys.py`.
 """
@@ -29,7 +29,7 @@ def get_config() -> ml_collections.ConfigDict:
     config.dataset.eval_split = "+".join(places)
     config.dataset.sequence = 64  # bytes per example
 
-    # Per layer: 4 × 64² for attention, 3 × 64 × 224 for the MLP and 2 × 64; 32,832 at both ends. In all: 151,872.
+    # Per layer: 4 × 64² for attention, 3 × 64 × 224 for the MLP and 2 × 64; 32,832 outside the layers. In all: 151,872.
     config.model.name = "decoder"
     config.model.options = ml_collections.ConfigDict(
         {"num_layers": 2, "width": 64, "num_heads": 4, "mlp_width": 224, "remat": False, "dtype": "float32"}

@@ -14,6 +14,6 @@ from crossover_jax.trainer.configs.config import preset
 @preset
 def get_config() -> ml_collections.ConfigDict:
     config = lm.get_config()
-    # Per layer: 4 × 128² for attention, 3 × 128 × 448 for the MLP and 2 × 128; 65,664 at both ends. In all: 1,016,960.
+    # Per layer: 4 × 128² for attention, 3 × 128 × 448 for the MLP and 2 × 128; 65,664 elsewhere. In all: 1,016,960.
     config.model.options.update({"num_layers": 4, "width": 128, "mlp_width": 448})
     return config

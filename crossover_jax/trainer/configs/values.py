@@ -18,7 +18,7 @@ REQUIREMENTS = {bool: "True or False", int: "a whole number", float: "a number",
 
 
 class Word(str):
-    """Text that may spell any value: that of a flag, or a scalar of YAML without quotes."""
+    """Unparsed text from a flag or an unquoted YAML scalar. The key's type decides whether it stays a string."""
 
 
 class WrongType(ValueError, TypeError):
@@ -64,7 +64,7 @@ def typed(key: str, value: Any, own_type: type = object) -> Any:
 
 
 def require_json(key: str, value: Any) -> None:
-    """Raise `ValueError` for a value that a run could not record."""
+    """Raise `ValueError` for a config value that cannot be serialized to JSON."""
     try:
         json.dumps(value)
     except TypeError:
@@ -112,6 +112,7 @@ def _convert_value(key: str, value: Any, value_type: type) -> Any:
 
 
 def _parse_scalar(text: str, value_type: type) -> Any:
+    """Parse text as `value_type`, accepting spellings such as "yes" for booleans and "1e3" or "0x10" for integers."""
     if value_type is bool:
         return (TRUTHS | {"t": True, "1": True, "f": False, "0": False})[text.lower()]
     if value_type is int and text.startswith(("0x", "0o")):

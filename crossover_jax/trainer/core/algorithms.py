@@ -1,4 +1,10 @@
-"""Builds the trainer's algorithms by name, each from its own group of config keys."""
+"""Builds the trainer's algorithms by name, each from its own group of config keys.
+
+`make_algorithm` looks the name up in `ALGORITHMS`, at the end of this file, and calls that entry's builder with the
+keys of `config.<name>`. A gossip exchange is defined by a pool (the permutations of the workers), a cut (how the
+parameters are split into segments) and a table (which permutation each segment uses at each step). The wire is the
+dtype of messages. With `relative`, workers send deltas from shared reference weights instead of whole weights.
+"""
 
 import math
 from collections.abc import Mapping
@@ -30,7 +36,7 @@ from crossover_jax.trainer.tasks.variables import count_parameters
 PyTree = Any
 CUTS = {"size": cj.by_size, "rows": cj.by_rows}
 POOLS = {"latin": topology.latin, "balanced": topology.balanced, "derangements": topology.derangements}
-ROWS = 8  # segments of the cut by rows: it divides most layers, and leaves that it does not divide are packed
+ROWS = 8  # default segments of `by_rows`: 8 divides most layers, and the remaining leaves are packed
 
 
 def make_algorithm(
@@ -52,7 +58,9 @@ def make_algorithm(
         options["roles"] = task.roles
     if sends_differences(config, task):
         options |= {"relative": True, "reference_dtype": reference_dtype(task)}
-    with set_temporarily(marks.ARE_NEEDED, False):  # our loops undo nothing, and compare shared weights themselves
+    # Marks protect shared state in users' loops that reset or restore it. The trainer's loop does not tamper with that
+    # state, and checks shared weights itself.
+    with set_temporarily(marks.ARE_NEEDED, False):
         return algorithm_definition(config).build(optimizer, config.num_workers, params, specs, **options)
 
 
@@ -76,7 +84,7 @@ def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefiniti
 
 
 def streams_between_workers(config: ml_collections.ConfigDict) -> bool:
-    """Whether several workers run streamed DiLoCo, whose shared outer parameters stand for their mean."""
+    """Whether several workers run streaming DiLoCo, whose slow weights are evaluated instead of the workers' mean."""
     return config.num_workers > 1 and algorithm_definition(config).streams(algorithm_keys(config))
 
 
@@ -184,7 +192,7 @@ def _crossover(
     reference_dtype: Any = None,
     **messages: Any,
 ) -> cj.Algorithm:
-    """Build Crossover-SGD from the keys of `config.crossover`. The number of workers decides those that are None."""
+    """Build Crossover-SGD from `config.crossover`, choosing unset sizes from the number of workers."""
     if momentum_rounds and (during or renew_every):
         raise ValueError(
             f"`config.crossover.momentum_rounds` must be None beside `{'during' if during else 'renew_every'}`, got "
@@ -208,6 +216,7 @@ def _crossover(
         segments_per_step = min(segments_per_step, num_parameters // stream)
     pieces = CUTS[cut](segments or stream * segments_per_step)
     table = topology.stream(pieces.num_segments, chosen.num_rounds, stream, seed=seed)  # for 1 the same as `shuffle`
+    # In the special cases below, None leaves the choice of pool, cut or table to `cj.crossover`.
     has_default_routes = (pool, pool_size, cut, segments) == ("latin", None, "size", None)
     if all_pairs and has_default_routes and messages.get("in_flight") is None and needs_all_pairs(num_workers, peers):
         chosen = pieces = table = None
@@ -219,7 +228,7 @@ def _crossover(
         messages["seed"] = seed
     once = cj.crossover(num_workers, peers=peers, pool=chosen, cut=pieces, table=table, specs=specs, **messages)
     if num_workers == 1 and messages["wire"] is None and not (relative or renew_every or momentum_rounds):
-        once = cj.chain()  # it would only pack and unpack its parameters
+        once = cj.chain()  # no exchange: a single worker would only pack and unpack its parameters
     mix = cj.every(local_steps, cj.repeat(rounds, once))
     if momentum_rounds:
         return cj.mix_with_momentum(optimizer, mix, cj.every(local_steps, cj.repeat(momentum_rounds, once)))
@@ -384,7 +393,7 @@ def _noloco(
     """Build NoLoCo, in which random pairs of workers exchange the whole model."""
     del params
     pool = baselines.pairs(num_workers, pool_size, seed)
-    pair_specs = None if specs is None else (specs, specs)  # φ and φ − θ travel together
+    pair_specs = None if specs is None else (specs, specs)  # a message holds slow weights and pseudo-gradient
     return baselines.noloco(optimizer, cj.gossip(pool, cj.whole(), topology.cycle, specs=pair_specs), **own)
 
 
@@ -411,12 +420,12 @@ def _always(_keys: Keys) -> bool:
 
 
 def _crossover_cycle(keys: Keys) -> tuple[int, int]:
-    """Return the steps between two exchanges of `crossover`, and the period of the bytes that it sends."""
+    """Return two step counts for `crossover`: between exchanges, and until its traffic pattern repeats."""
     return keys["local_steps"], math.lcm(keys["local_steps"], keys["renew_every"] or 1)
 
 
 def _outer_cycle(keys: Keys) -> tuple[int, int]:
-    """Return the steps between two outer exchanges, and the period of the bytes that they send."""
+    """Return two step counts for an outer optimizer: between exchanges, and until its traffic pattern repeats."""
     every = 1 if keys["stream"] else keys["every"]
     return every, every
 

@@ -1,4 +1,8 @@
-"""Finds out whether a user's optimizer or algorithm steps by the learning rate that it is given, by trying it."""
+"""Checks that a user's optimizer or algorithm really applies the learning rate that the trainer logs.
+
+A trial builds the user's code with an unusual learning rate, traces three updates of tiny parameters, and searches the
+jaxpr for a multiplication of each gradient by that rate.
+"""
 
 import math
 from collections.abc import Callable
@@ -17,9 +21,9 @@ from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, learning_rate_schedule, optimizer_definition
 
 PyTree = Any
-TRIAL_RATE = 0.0123457  # no optimizer has such a constant of its own
+TRIAL_RATE = 0.0123457  # unlikely to equal any constant inside an optimizer
 TRIAL_STEPS = 3
-TRIAL_SIZE = 8  # of each dimension of a parameter, at most
+TRIAL_SIZE = 8  # a trial shrinks each dimension of a parameter to at most this size
 
 
 def applied_schedule(config: ConfigDict, params: PyTree, num_steps: int) -> optax.Schedule | None:
@@ -39,7 +43,7 @@ def applied_schedule(config: ConfigDict, params: PyTree, num_steps: int) -> opta
     for what, make in trials.items():
         try:
             follows = _applies_learning_rate(rate, make, params, config.num_workers, num_steps)
-        except Exception:  # it may need the true shapes, or a mesh; any mistake shows when the step is built
+        except Exception:  # the code may need real shapes or a mesh; real errors recur when the step is built
             processes.say(f"note: the metrics have the learning rate that {what} is given; it could not be tried")
             continue
         if not follows:
@@ -59,7 +63,7 @@ def trial_optimizer(config: ConfigDict) -> optax.GradientTransformation:
 
 def _trial_rate(config: ConfigDict) -> float | Callable:
     """Return a learning rate, or a schedule, whose values can be recognized in a traced update."""
-    if config.schedule.decay == "constant" and config.schedule.warmup == 0:  # the run gives a number then, too
+    if config.schedule.decay == "constant" and config.schedule.warmup == 0:  # the real run also passes a scalar
         return TRIAL_RATE
     return lambda count: TRIAL_RATE * (1 + count % TRIAL_STEPS)
 
@@ -80,7 +84,7 @@ def _applies_learning_rate(
     params = jax.tree.map(lambda x: np.ones(np.minimum(x.shape, TRIAL_SIZE).astype(int), np.float32), shapes)
     algorithm = make(params)
     last = TRIAL_STEPS - 1
-    late = last + max(num_steps // TRIAL_STEPS - 1, 0) * TRIAL_STEPS  # it has the trial rate of the step `last`
+    late = last + max(num_steps // TRIAL_STEPS - 1, 0) * TRIAL_STEPS  # a late step with the same rate as `last`
 
     def advance_counter(leaf: Any) -> Any:
         is_counter = jnp.ndim(leaf) == 0 and jnp.result_type(leaf) == jnp.int32
@@ -93,7 +97,8 @@ def _applies_learning_rate(
         algorithm.update(grads[last], jax.tree.map(advance_counter, state), params, jnp.int32(late))
 
     arguments = params, [jax.tree.map(lambda x: np.stack([x] * num_workers), params)] * TRIAL_STEPS
-    labels = [label for label in range(-1, TRIAL_STEPS) for _ in jax.tree.leaves(params)]  # a gradient has its step
+    # Parameters get the label -1, and each gradient gets the index of its step.
+    labels = [label for label in range(-1, TRIAL_STEPS) for _ in jax.tree.leaves(params)]
     with jax.transfer_guard("allow"):
         program = jax.make_jaxpr(jax.vmap(run_trial_steps, (None, 0), axis_name="worker"))(*arguments)
         applied = find_scalings(program, jax.tree.leaves(arguments), labels)

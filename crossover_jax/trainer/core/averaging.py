@@ -22,14 +22,14 @@ from crossover_jax.workers.mesh import Workers, get_mesh
 
 PyTree = Any
 Model = tuple[PyTree, PyTree]  # parameters and model state
-# In int4 the mean would err by as much as the workers of such a run differ, and so hide their distance.
+# With int4, the mean's quantization error would be as large as the distance between workers, and would hide it.
 WIRE = "int8"
 
 
 class SharedWeights(NamedTuple):
-    """Weights that are equal on all workers and stand for their mean, so that only the model state is averaged."""
+    """Weights that all workers hold already. Evaluation uses them as the mean, and averages only the model state."""
 
-    weights: PyTree = None  # None for leaves that are the parameters
+    weights: PyTree = None  # None, for the tree or for a leaf, means to use the worker's own parameters
 
 
 def get_shared_weights(state: TrainState) -> SharedWeights:
@@ -69,13 +69,13 @@ def mean_and_distances(
 ) -> tuple[Model, jax.Array]:
     """Return the averaged model, and each worker's squared distances to it, `[workers, parameters]`.
 
-    On a mesh every worker holds the mean. Simulated workers share one, with a leading axis of 1.
+    On a mesh every worker holds the mean. Simulated workers share a single copy, with a leading axis of 1.
     """
     if get_mesh(workers) is not None:
         out_specs = None if specs is None else (specs.params, specs.model_state)
         on_worker = partial(mean_on_worker, specs=None if specs is None else specs.params)
         mean = cj.per_worker(on_worker, workers, out_specs=out_specs, donate=False)(models, reference)
-        # Counters are the first worker's, as in an export.
+        # Leaves that are never exchanged, such as counters, take the first worker's value, as in an export.
         mean = jax.tree.map(lambda x: x if travels(x) else jnp.broadcast_to(x[:1], x.shape), mean)
     elif reference is None:
         mean = jax.tree.map(lambda x: x[None], cj.mean_over_workers(models))
@@ -86,7 +86,7 @@ def mean_and_distances(
 
 
 def sum_by_segment(params: PyTree, values: np.ndarray) -> dict[str, float]:
-    """Sum one value per parameter over each group of layers. These are the paper's segments, whatever the run's cut."""
+    """Sum per-leaf values by model block. The blocks are the paper's segments, whichever segments the run sends."""
     names, _, _ = flatten(params)
     sums = dict.fromkeys(sorted(map(fine, names)), 0.0)
     for name, value in zip(names, values, strict=True):

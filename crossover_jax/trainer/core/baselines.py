@@ -86,8 +86,9 @@ def des_loc(
 ) -> cj.Algorithm:
     """Create DES-LOC: local Adam that mixes parameters every `every` steps, and each moment at a multiple of that.
 
-    x <- W x, m <- W m, v <- W v, each by `mix` with the number of its own exchanges so far. Periods of 3 and 6 send
-    1 + 1/3 + 1/6 times the bytes of x alone. Raises `ValueError` if the optimizer's state has no `mu` and `nu`.
+    x <- W x, m <- W m, v <- W v, where W is one call of `mix`. Each of the three counts its own exchanges and passes
+    that count to `mix` as the step. Periods of 3 and 6 send 1 + 1/3 + 1/6 times the bytes of x alone. Raises
+    `ValueError` if the optimizer's state has no `mu` and `nu`.
 
     Reference: DES-LOC, arXiv:2505.22549, where W is the average over all workers.
 

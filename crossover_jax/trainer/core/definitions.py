@@ -21,15 +21,16 @@ class AlgorithmDefinition:
     Attributes:
       build: `build(optimizer, num_workers, params, specs, **keys)`, for the shapes and sharding of one worker.
         If it reads the key `differences`, it also takes `relative` and `reference_dtype`.
-      gossips: whether, with these keys, workers step with their own gradients and average the results at once.
+      gossips: whether, with these keys, each worker applies its own gradient and gossips in every step.
       acts_alone: whether it may change the training of a single worker.
       sends_gradients: whether gradients travel instead of parameters.
       sends_momentum: whether, with these keys, the optimizer's state travels too.
-      cycle: for these keys, the steps from one exchange to the next, and those after which the bytes sent repeat.
-        None: only the traced program tells.
+      cycle: for these keys, `(steps between exchanges, steps until the traffic pattern repeats)`. None means that these
+        are known only by tracing the update.
       agrees_every: for these keys, the steps after which all workers have the same parameters again, bit for bit.
         Evaluations wait for those steps, and then send no parameters. None: every evaluation takes a mean.
-      streams: whether, with these keys, workers never agree but share φ, which all evaluations but the last take.
+      streams: whether, with these keys, it is streaming DiLoCo. Its workers never have equal parameters, so every
+        evaluation except the last uses their shared slow weights.
     """
 
     build: Callable[..., cj.Algorithm]
@@ -52,10 +53,11 @@ class OptimizerDefinition:
     Attributes:
       build: `build(learning_rate, **keys)`, or `build(learning_rate, num_workers, **keys)`.
       needs_schedule: whether `build` also takes `scheduled`, which makes the run's schedule for any peak.
-      divisor: what it divides gradients by, for which an island's weight makes up. None: an island cannot run it.
+      divisor: the quantity by which the optimizer normalizes gradients. An island's weight compensates for this
+        normalization. None means that islands cannot use the optimizer.
       with_gossip: the optimizer that suits better where workers gossip at every step.
-      with_allreduce: the optimizer that must replace it where it would see the average gradient.
-      describe: `describe(params, roles=roles, **keys)`, a line for the start of a run about what it does to what.
+      with_allreduce: the optimizer to use instead under AllReduce, where gradients are already averaged.
+      describe: `describe(params, roles=roles, **keys)`, a log line that says which update rule each parameter gets.
     """
 
     build: Callable[..., optax.GradientTransformation]
@@ -69,10 +71,11 @@ class OptimizerDefinition:
 def user_algorithm(name: str) -> AlgorithmDefinition:
     """Return the definition of a user's algorithm, FILE:FUNCTION.
 
-    Nothing is loaded until it is built, and it may send anything.
+    The user's file is imported only when `build` is called. The definition assumes that the algorithm may send
+    anything, including gradients and optimizer state.
 
-    The function takes the optimizer first. By name, it is given those of `num_workers`, `params` and `specs` that it
-    asks for, and `config.algorithm_options`.
+    The function takes the optimizer first. Its keyword arguments are whichever of `num_workers`, `params` and `specs`
+    its signature has, plus `config.algorithm_options`.
     """
 
     def build(

@@ -1,7 +1,11 @@
 """Evaluates the loss and metrics of the averaged model and of the workers' own models.
 
-Only the mean crosses the links between workers. They share the examples for the averaged model, and each reads all of
-them for its own, or a sample. Where the loss couples its examples, they share whole batches, which nothing pads.
+`make_stages` builds the jitted programs, `Evaluator` reads the batches, and `evaluate_state` runs the programs and
+returns a row, which is a dict of metrics.
+
+Workers communicate to average their models, and never send examples. They split each batch to evaluate the averaged
+model. Each worker then evaluates its own model on all examples, or on a sample. If an example's loss depends on the
+rest of its batch (`is_whole`), batches are neither split nor padded: each worker gets different, complete batches.
 """
 
 import contextlib
@@ -41,10 +45,12 @@ from crossover_jax.workers.state import split_among_workers
 PyTree = Any
 Row = dict[str, float]
 Scores = Callable[[Mapping[str, float]], Mapping[str, float]]
-# Yields batches on the devices, as `sum_metrics` takes them, keyed by the names of their stages. With the argument k,
-# those for "of_workers" consist of k equal parts, one for each of the workers that share a batch.
+# Yields batches on the devices, as `sum_metrics` takes them, keyed by the names of their stages. The argument is the
+# number of workers that split a batch. Batches for "of_workers" repeat their examples that many times, so that every
+# worker sees the same ones.
 Batches = Callable[[int], Generator[dict[str, PyTree], None, None]]
-CPU_BATCH_ELEMENTS = 200_704  # of its largest array: the activations of a larger batch leave the processor's cache
+# Elements in a batch's largest array. With more, the activations no longer fit in the CPU cache.
+CPU_BATCH_ELEMENTS = 200_704
 MIN_CPU_BATCH = 8
 
 
@@ -67,14 +73,12 @@ class Evaluable(Protocol):
 class Stages(NamedTuple):
     """The programs of an evaluation, jitted or compiled; None for one that is not needed."""
 
-    models: Any  # state -> the workers' models, if these are not its parameters
+    models: Any  # state -> the workers' models, if these differ from `state.params`, as in push-sum
     average: Any  # (models, None) -> the averaged model and the distances to it, if there are several workers
     rounded_average: Any  # the same for (models, reference), in a run that sends quantized weight deltas
     of_mean: Any  # (averaged model, frozen, (examples, mask)) -> totals, with a leading axis
     of_workers: Any  # the same for the workers' models, if they are evaluated; on a mesh the same program
-    agreed_average: Any = (
-        None  # `average` of (models, get_shared_weights(state)), where shared weights stand for the mean
-    )
+    agreed_average: Any = None  # `average` of (models, get_shared_weights(state)), which sends no parameters
 
 
 class _WeightlessSample(Exception):
@@ -86,7 +90,8 @@ class Evaluator:
 
     Workers split each batch of `batch_size`, and the last one is padded. With `is_whole`, each call of the loss gets a
     batch of that size, or the shorter last one, in any layout. After every `agrees_every` steps, all workers have the
-    same parameters. If outer steps stream, they never do, and only `exact` evaluations take their mean instead of φ.
+    same parameters. In streaming DiLoCo they never do: `exact` evaluations then average the workers, and other
+    evaluations use the shared slow weights.
     """
 
     def __init__(
@@ -191,7 +196,7 @@ class Evaluator:
         return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=self.sharding), tuple(shapes))
 
     def _whole_spans(self, examples: data.Split) -> list[tuple[range, int]]:
-        """Split the examples into ranges of equal, unpadded batches, each with the number of rows in one call.
+        """Return `(example indices, rows per program call)` for the full batches, and for a shorter last batch.
 
         In a call, every worker of a mesh has a batch of its own.
         """
@@ -281,7 +286,7 @@ def evaluator_for_training(
 ) -> Evaluator:
     """Build the training loop's evaluator, with a sample and a batch size that suit the actual data and devices.
 
-    A plan has neither, so it uses `make_evaluator`.
+    `crossover-jax plan` has no real data or devices, so it uses `make_evaluator`.
     """
     task = program.task
     evaluator = make_evaluator(config, program, workers, task.eval_data, frozen=frozen)
@@ -295,7 +300,8 @@ def evaluator_for_training(
         elif get_platform(workers) == "cpu":
             example_size = max(leaf.size for leaf in jax.tree.leaves(task.eval_data.shapes(1)))
             in_cache = max(CPU_BATCH_ELEMENTS // example_size, MIN_CPU_BATCH)
-            evaluator.batch_size = num_shards * min(config.eval_batch_size, in_cache)  # they take turns
+            # Workers on one CPU device run one after another, so each may fill the cache.
+            evaluator.batch_size = num_shards * min(config.eval_batch_size, in_cache)
         evaluator.batch_size = _even_batch_size(len(task.eval_data), evaluator.batch_size, num_shards)
     return evaluator
 
@@ -306,7 +312,7 @@ def _num_parts(workers: Workers) -> int:
 
 
 def _even_batch_size(num_examples: int, limit: int, multiple: int) -> int:
-    """Return the smallest batch size that needs no more batches than `limit`. Padding costs as much as examples do.
+    """Shrink the batch size `limit` as far as possible without adding a batch, to waste less compute on padding.
 
     >>> _even_batch_size(2, 32, 1), _even_batch_size(33, 32, 1), _even_batch_size(33, 32, 8)
     (2, 17, 24)
@@ -332,7 +338,8 @@ def local_rows(sharding: NamedSharding | None, batch_size: int) -> np.ndarray:
 def batch_sharding(workers: Workers, is_whole: bool = False) -> NamedSharding | None:
     """Return the sharding that splits an evaluation batch among all workers, or None if one device simulates them.
 
-    The devices of a worker need not divide a whole batch, so each gets all of it, and they split it in the program.
+    With `is_whole`, the batch size may not be divisible by a worker's number of devices. Each device then receives the
+    worker's entire batch, and the jitted program shards it.
     """
     mesh = get_mesh(workers)
     if mesh is None:
@@ -400,8 +407,8 @@ def _sum_over_batches(
     sums = {}
     with contextlib.closing(batches):
         for batch in batches:
-            # Wait one batch late. Some of XLA:CPU's devices wait for the others in a sum. With dozens of programs
-            # queued, the last device never starts, and after 40 s the process aborts.
+            # Wait for the previous batch, to keep the queue short. On XLA:CPU, devices block each other in a reduction.
+            # With dozens of programs queued, the last device never starts, and after 40 s the process aborts.
             jax.block_until_ready(sums)
             for name, program in programs.items():
                 if name in batch:

@@ -18,7 +18,7 @@ from crossover_jax.trainer.core.algorithms import algorithm_definition, algorith
 
 PyTree = Any
 FEWEST_ROUNDS = 8
-LONGEST_LOOP = 32  # that is unrolled
+LONGEST_LOOP = 32  # scans of at most this many iterations are unrolled
 NUM_STEPS = 100_800  # over which an unknown schedule is averaged: a multiple of most periods
 
 
@@ -62,7 +62,8 @@ def _trace_update_cached(
 def bytes_by_step(algorithm: cj.Algorithm, params: PyTree, num_workers: int, num_steps: int) -> np.ndarray:
     """Count the bytes that a worker sends in each of the first steps of any algorithm, from one trace.
 
-    A conditional that the step decides counts by the branch that it takes, any other by its most expensive one.
+    If a conditional depends only on the step number, the branch that it takes is counted. For any other conditional,
+    the branch that sends the most is counted.
 
     The body of a `while` loop counts once.
 
@@ -87,7 +88,7 @@ def _cost_and_outputs(
 
     None stands for a value that is unknown.
     """
-    costs: list[Any] = [0.0]  # one is an array only if it depends on the step
+    costs: list[Any] = [0.0]  # a cost is an array only if it depends on the step
 
     def call(body: Program, inputs: Sequence[Any]) -> list[Any]:
         return evaluate(body, inputs, apply)

@@ -1,4 +1,4 @@
-"""`--algorithm=gossip`: the whole model travels along a graph that has a name or lies in a file."""
+"""Implements `--algorithm=gossip`, which exchanges whole models along a built-in graph or one read from a file."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -31,7 +31,7 @@ def graph_gossip(
 
 
 def check_topology(config: ml_collections.ConfigDict) -> None:
-    """Raise `ValueError` for a topology that is neither one of ours nor like the name of a file."""
+    """Raise `ValueError` unless `config.gossip.topology` names a built-in graph or looks like a file name."""
     if config.algorithm == NAME:
         option_names(config.gossip.topology)
 
@@ -40,7 +40,7 @@ def messages_per_step(config: ml_collections.ConfigDict) -> np.ndarray:
     """Return how many models each worker sends in a step, on average."""
     keys = config.gossip
     pool = _load_topology(keys.topology, config.num_workers, keys.seed)
-    # If any worker gives a permutation weight, all its messages are sent, also those with the weight zero.
+    # A permutation runs if any worker has a non-zero weight for it. All workers then send, even with weight zero.
     is_sent = pool.share[:, 1:].any(-1, keepdims=True) & (pool.receive_from != np.arange(pool.num_workers))
     return is_sent.sum(1)[_schedule_rounds(keys.topology, pool, keys.seed)[:, 0]].mean(0)
 

@@ -1,4 +1,4 @@
-"""Initializes a small model with little compilation, which is nearly all the time of a program that runs once."""
+"""Initializes small models quickly by reducing compilation, which takes nearly all the time of `init`."""
 
 from collections.abc import Callable
 
@@ -13,19 +13,19 @@ from crossover_jax._jaxpr.rewriting import without_dead_code
 from crossover_jax.trainer.task import Variables
 
 MANY_LEAVES = 128
-MAX_ELEMENTS = 2**26  # that one device holds beside the state, for a moment
+MAX_ELEMENTS = 2**26  # limit for eager initialization, which briefly holds an extra model on one device
 MAX_UNOPTIMIZED_ELEMENTS = 2**22
 UNOPTIMIZED = {"xla_backend_optimization_level": 0, "xla_cpu_parallel_codegen_split_count": 1}
 
 
 def initialize_if_small(init: Callable[[], Variables], shapes: Variables) -> Variables | None:
-    """Run a small model's `init`, and return numpy arrays. Return None for a model that is better made in place."""
+    """Run `init` and return numpy arrays, or return None if the model should be initialized sharded under `jit`."""
     leaves = jax.tree.leaves(shapes)
     num_elements = sum(leaf.size for leaf in leaves)
     if len(leaves) >= MANY_LEAVES and num_elements <= MAX_ELEMENTS:
         return jax.device_get(_initialize_eagerly(init))
     if jax.default_backend() == "cpu" and num_elements <= MAX_UNOPTIMIZED_ELEMENTS:
-        # LLVM would optimize the random number generator for a second for each shape of filters.
+        # LLVM would spend a second per kernel shape on optimizing the random number generator.
         return jax.device_get(jax.jit(init, compiler_options=UNOPTIMIZED)())
     return None
 

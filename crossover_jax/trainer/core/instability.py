@@ -10,8 +10,8 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.files.workdir import Row
 
 OSCILLATING = -0.2  # on a quadratic, diverging workers have a correlation below −0.35; momentum 0.9 alone gives 0.9
-MUCH_HIGHER = 0.25  # of the lower loss
-NEGLIGIBLE = 0.02  # of what training has gained: a loss near zero may double without any harm
+MUCH_HIGHER = 0.25  # a rise in loss counts only if it exceeds this fraction of the lower loss
+NEGLIGIBLE = 0.02  # and this fraction of the improvement since step 0: a loss near zero may double harmlessly
 REMEDY = (
     "Overlapped gossip may not take AllReduce's highest learning rates. Halve the learning rate (--lr), or take the "
     "blocking form, --algorithm=multi_gossip; this run resumes in it with --allow_config_change=algorithm."
@@ -31,6 +31,7 @@ class InstabilityWatch:
 
     def check(self, row: Row, algorithm_state: PyTree) -> Row:
         """Warn if this row shows an instability, and return the metric `update_correlation` to add to it."""
+        # Only overlapped gossip with `ahead` has the state from which the correlation is computed.
         if sum(map(is_ahead_state, jax.tree.leaves(algorithm_state, is_leaf=is_ahead_state))) != 1:
             return {}
         correlation = float(processes.fetch(update_correlation(algorithm_state)).mean())
@@ -61,6 +62,6 @@ class InstabilityWatch:
         return None
 
     def _is_much_higher(self, loss: float, reference: float) -> bool:
-        """Whether `loss` exceeds `reference` by much, relative both to it and to what training has gained."""
+        """Whether `loss - reference` is large compared with both `reference` and the improvement since step 0."""
         gain = 0.0 if self._initial_loss is None else self._initial_loss - reference
         return loss - reference > max(MUCH_HIGHER * abs(reference), NEGLIGIBLE * gain)

@@ -19,7 +19,7 @@ class MetricSums(NamedTuple):
 
     sums: dict[str, Any]  # weighted
     weight: Any
-    lowest: dict[str, Any]  # of any term, so no mean is lower
+    lowest: dict[str, Any]  # the minimum over single examples or tokens, which is a lower bound for any mean
     highest: dict[str, Any]
 
     def means(self) -> dict[str, float]:
@@ -32,8 +32,9 @@ def sum_metrics(
 ) -> MetricSums:
     """Evaluate one batch, and sum its loss and metrics over the examples that `mask` selects.
 
-    With the `places` of its examples in the held-out data, the batch is a whole one, as on a single device: it has a
-    key of its own, and the axis "worker" has size 1.
+    `places` are the examples' indices in the held-out data, and are given only for batches that are not split among
+    workers. The loss then runs as on a single device: the batch gets its own random key, and the axis "worker" has size
+    1.
     """
     key = jax.random.key(0 if places is None else places[0])
     call = partial(loss_terms, loss, variables, batch, key=key, train=False)

@@ -25,6 +25,7 @@ def make_muon(
     **keys: float,
 ) -> optax.GradientTransformation:
     if roles is None or version == 1:
+        # Without the task's roles, and in runs that began with version 1, matrices are selected by their names.
         return roles_by_name.muon(rate, version=version, include=include, exclude=exclude, **keys)
     return unchecked_muon(rate, roles_for_muon(roles, include, exclude), bfloat16=version >= 3, **keys)
 
@@ -32,7 +33,8 @@ def make_muon(
 def roles_for_muon(roles: Roles, include: str | None, exclude: str | None) -> dict[str, cj.Role]:
     """Move matrices between Muon and AdamW by the `include` and `exclude` patterns, and return the new roles.
 
-    Muon takes the kind "matrix". A head decays like one, and is left to AdamW.
+    Muon updates parameters of the kind "matrix". Excluded matrices get the kind "head", which keeps their weight decay
+    but assigns them to AdamW.
     """
     roles = dict(roles)
     for key, patterns, kind in (("include", include, "matrix"), ("exclude", exclude, "head")):

@@ -23,7 +23,8 @@ from crossover_jax.trainer.tasks.variables import first_variables
 
 PyTree = Any
 RATE = "schedule.learning_rate"
-# Of line searches, Polyak's step and plateaus, of Sophia, and of SAM. Some optimizers refuse those of the others.
+# Extra arguments of `update`, in three groups: for line searches, Polyak's step and plateau detection; for Sophia; and
+# for SAM. The groups are tried separately, because some optimizers reject arguments that they do not know.
 FURTHER_ARGUMENTS = (("value", "grad", "value_fn"), ("obj_fn",), ("grad_fn",))
 finds_step_size = match_class_names("ProdigyState", "DAdaptAdamWState", "DoGState", "DoWGState", "COCOBState")
 
@@ -103,7 +104,7 @@ def _needs_loss(optimizer: optax.GradientTransformation, state: PyTree, params: 
 
 
 def _other_evaluation_point(state: PyTree) -> str | None:
-    """Explain why an optimizer trains other parameters than should be evaluated, or return None."""
+    """Return why an optimizer's training parameters are not the ones to evaluate (schedule-free, SAM...), or None."""
     if contains_node(state, match_class_names("ScheduleFreeState")):
         return "it is schedule-free, and trains at another point than it evaluates"
     if contains_node(state, match_class_names("LookaheadState")):
@@ -142,9 +143,9 @@ def _calls_optimizer(config: ConfigDict, task: Task, params: PyTree) -> bool:
     try:
         algorithm = make_algorithm(config, optimizer._replace(update=update), params, task=task)
         trace_update(algorithm, params, config.num_workers)
-    except ValueError:  # it may need the specs of a mesh; any other mistake shows again when the step is built
+    except ValueError:  # the algorithm may need a mesh's specs; any real error recurs when the step is built
         return True
-    if algorithm.model is identity_model:  # or else it says itself what to evaluate
+    if algorithm.model is identity_model:  # a custom `model` already selects the parameters to evaluate
         state = jax.eval_shape(algorithm.init, params)
         _require_evaluation_point(config, f"the optimizer of the algorithm {config.algorithm}", state)
     return is_called

@@ -1,4 +1,4 @@
-"""The trainer's optimizers by name, and their schedule."""
+"""Builds the trainer's optimizers and learning-rate schedules from a config. `OPTIMIZERS` lists the built-in ones."""
 
 import inspect
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from crossover_jax.trainer.core.definitions import OptimizerDefinition, foreign_
 from crossover_jax.trainer.models import HEAD
 
 PyTree = Any
-NO_OPTIMIZER = "none"  # what a run records whose algorithm has an optimizer of its own
+NO_OPTIMIZER = "none"  # the value of `config.optimizer` if a user's algorithm brings its own optimizer
 ScalarOrSchedule = float | jax.Array | optax.Schedule
 
 
@@ -33,7 +33,8 @@ def make_optimizer(
 ) -> optax.GradientTransformation:
     """Build the optimizer that `config.optimizer` names, with its options, schedule and clipping.
 
-    Ours decay only matrices, heads and tables. `roles` are the task's; without them, names tell which these are.
+    Built-in optimizers apply weight decay only to matrices, output heads and embedding tables. The task's `roles`
+    identify these parameters; without roles, they are identified by name.
 
     First, a gradient whose norm over all leaves exceeds `config.clip_norm` is scaled down to it. This applies to each
     worker's own gradient, but to the average if the algorithm averages gradients ("allreduce"). At the same limit,
@@ -44,7 +45,7 @@ def make_optimizer(
     scheduled = partial(make_schedule, config.schedule, num_steps)
     if config.optimizer not in OPTIMIZERS and _is_constant_schedule(
         config.schedule
-    ):  # some of optax's take only a number
+    ):  # some optax optimizers accept only a scalar learning rate
         rate = config.schedule.learning_rate if learning_rate is None else learning_rate
     elif learning_rate is None:
         rate = learning_rate_schedule(config, num_steps)
@@ -147,7 +148,10 @@ def decayed_leaves(roles: Roles | None) -> Callable[[PyTree], PyTree]:
 
 
 def _with_relative_steps(optimizer: optax.GradientTransformation, factor: float) -> optax.GradientTransformation:
-    """Scale an optimizer's updates by `factor` and their parameter's RMS. The state stays, so a run may switch."""
+    """Scale an optimizer's updates by `factor` and, outside the head, by the RMS of their parameter.
+
+    This adds no optimizer state, so a resumed run can turn it on or off.
+    """
     scale = optax.masked(optax.scale_by_param_block_rms(), outside_head)
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
@@ -164,7 +168,8 @@ def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float
     The cosine ends at `cosine.end` of the peak, and the polynomial is (1 - t) ** `polynomial.power`.
 
     `config` is `config.schedule`. The first of w warm-up steps uses 1 / (w + 1) of the peak. A polynomial decay ends at
-    `polynomial.end` of the peak. `warmup` and `polynomial.tail`, the time at that end, are fractions of all steps.
+    `polynomial.end` of the peak. `warmup` and `polynomial.tail`, the time spent at the final learning rate, are
+    fractions of all steps.
 
     >>> polynomial = {"power": 2.2, "end": 0.0025, "tail": 0.02}
     >>> config = ml_collections.ConfigDict({"warmup": 0.4, "decay": "polynomial", "polynomial": polynomial})
@@ -214,7 +219,7 @@ def _make_gossip_lars(
 def _make_gossip_adamw(
     rate: ScalarOrSchedule, num_workers: int, *, mask: Callable, sketch: bool, **keys: Any
 ) -> optax.GradientTransformation:
-    # New runs have the sketch, so one without it goes on with the estimate that it began with.
+    # New runs use the sketch. A run without it is an older one, and keeps the signed estimate that it began with.
     return cj.gossip_adamw(rate, num_workers, mask=mask, sketch=sketch, signed=not sketch, **keys)
 
 

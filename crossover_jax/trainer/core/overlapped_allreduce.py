@@ -3,6 +3,10 @@
 The traced gradient is replayed with all-reduces between its equations. Each carries one bucket of leaves, or one layer
 of a scan, and travels while the next is computed. Only one is in flight at a time: NCCL starts collectives in the order
 of their launches, so a queued all-reduce would hold up the collectives inside a worker.
+
+A bucket is a group of gradient leaves that share one all-reduce. Its `complete` leaves are already computed, and its
+`stacked` leaves are outputs of a scan over layers. A worker's terms are its gradients divided by the number of workers,
+so that their sum over workers is the mean.
 """
 
 import itertools
@@ -124,8 +128,9 @@ class _Reducer:
     def run_scan(self, scan: Equation, operands: tuple, stacked: dict[int, int], complete: Leaves) -> list[jax.Array]:
         """Run a backward scan over layers, in which each iteration sends the gradient of the one before.
 
-        The first iteration sends zeros in its place, because nothing overlaps with a conditional. Each message also
-        takes a slice of the `complete` leaves, such as the output head, along an axis that is not sharded.
+        The first iteration has no gradient to send and sends zeros, because a collective inside a conditional would not
+        overlap with compute. Each message also takes a slice of the `complete` leaves, such as the output head, along
+        an axis that is not sharded.
         """
         num_constants, num_carried = scan_arguments(scan)
         num_layers, reverse = scan.params["length"], scan.params["reverse"]
@@ -187,7 +192,7 @@ class _Reducer:
 
 
 def _attach_token(values: PyTree) -> tuple[jax.Array, PyTree]:
-    """Return a token that is true once `values` are computed, and the values to use from then on."""
+    """Return a boolean token that depends on `values` through an optimization barrier, and the barrier's `values`."""
     token, values = lax.optimization_barrier((jnp.bool_(True), values))
     return always_true(token), values
 

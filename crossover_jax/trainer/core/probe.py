@@ -1,4 +1,4 @@
-"""Measures the links between the workers of a mesh, by exchanges in which all send at once."""
+"""Measures the bandwidth and latency between a mesh's workers, by timing exchanges in which all send at once."""
 
 import time
 
@@ -14,11 +14,11 @@ from crossover_jax.costs import plan
 from crossover_jax.trainer import processes
 
 SMALL_MESSAGES = 8
-LARGE_MESSAGES = 2  # timed, after one that opens the connections and their windows
+LARGE_MESSAGES = 2  # timed messages, after a warm-up that opens connections and grows their TCP windows
 
 
 def message_bytes(num_params: int) -> int:
-    """Return the size of a probe's message: a sixteenth of a float32 model within bounds, like real messages."""
+    """Return a realistic test message's size in bytes: 1/16 of the float32 model, clipped to 256 KiB–256 MiB."""
     return min(max(num_params // 4, 1 << 18), 1 << 28)
 
 
@@ -30,7 +30,7 @@ def probe_bytes(num_params: int) -> int:
 def measure_link(mesh: Mesh, num_params: int) -> plan.Link:
     """Measure the bandwidth and latency of the slowest link in a ring of the workers.
 
-    All processes must call this, and all get the same.
+    All processes must call this, and all get the same result.
 
     The latency is the time of a whole exchange of a few bytes, with the handshake of the library that sends it.
     """

@@ -1,4 +1,8 @@
-"""Builds what a config describes for a task: mesh, algorithm, step and placements."""
+"""Builds a run's `Program`: its algorithm, jitted training step, state shapes and shardings.
+
+A run calls `place_workers`, `build_program` and `first_state`, in that order. A period is the `config.period` training
+steps that one call of the jitted step performs.
+"""
 
 import math
 from collections.abc import Callable, Mapping, Sequence, Sized
@@ -37,9 +41,9 @@ class Program(NamedTuple):
     algorithm: cj.Algorithm
     task: Task
     leaves: list[str]  # names of the parameters, and so of a gradient's leaves
-    init: Callable[..., TrainState]  # the first state of one worker; it takes pretrained leaves by name
+    init: Callable[..., TrainState]  # creates one worker's initial state, from optional pretrained leaves by name
     shapes: TrainState  # of one worker's state
-    specs: TrainState | None  # how it is sharded inside a worker; None if workers have no devices of their own
+    specs: TrainState | None  # the state's sharding inside a worker; None if workers have no devices of their own
     frozen: PyTree  # shapes and shardings of the task's frozen variables
     step: jax.stages.Wrapped  # all workers' (state, batch, step, frozen) -> (state, metrics), of `config.period` steps
     batch_part: Callable[[tuple[int, int]], tuple[slice, slice]]  # the part of [workers, per worker] for this process
@@ -111,6 +115,7 @@ def build_program(
         micro_batches=config.micro_batches,
         specs=specs,
         period=config.period,
+        # A user's task that began before release 0.6 keeps its unconjugated complex gradients.
         conjugates=config.task is None or config.task_version > 2,
         overlap=None if get_mesh(workers) is None else make_overlapped_allreduce(config, optimizer),
     )
@@ -138,7 +143,7 @@ def first_state(program: Program, workers: Workers) -> TrainState:
 def pretrained_shapes(
     program: Program, workers: Workers, given: Variables | None = None
 ) -> dict[str, jax.ShapeDtypeStruct]:
-    """Return the shape and sharding in which each `given` or else pretrained leaf is loaded, by its name."""
+    """Map the names of the initial weights (`given`, or else the pretrained ones) to their shapes and shardings."""
     specs = {} if program.specs is None else variables.by_name(Variables(program.specs.params))
     mesh, shapes = get_mesh(workers), {}
     for name, leaf in variables.by_name(given or program.task.pretrained).items():
@@ -150,7 +155,8 @@ def pretrained_shapes(
 def state_loader(program: Program, workers: Workers, like: TrainState) -> jax.stages.Wrapped:
     """Return the jitted function that makes all workers' first state, sharded as `like`, from pretrained leaves."""
 
-    def copies(given: Mapping[str, jax.Array]) -> TrainState:  # as arguments: constants would be part of the program
+    # The weights are an argument, because a closure would embed them in the compiled program.
+    def copies(given: Mapping[str, jax.Array]) -> TrainState:
         return cj.copies(partial(program.init, given), workers, specs=program.specs)
 
     return jax.jit(copies, out_shardings=jax.tree.map(lambda x: x.sharding, like))

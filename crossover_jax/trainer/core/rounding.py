@@ -1,4 +1,4 @@
-"""Warns if the quantization of messages, and not the training, is what keeps workers apart."""
+"""Warns if the distance between workers is mostly quantization error from their messages."""
 
 import math
 from functools import partial
@@ -27,17 +27,18 @@ SAMPLE = 1 << 14  # values of each shard from which its rounding error is estima
 
 
 class RoundingWatch:
-    """Warns once if rounding whole weights keeps the workers apart, in the kinds of run in which that costs loss.
+    """Warns once if quantization error dominates the consensus distance, in runs where that harms the loss.
 
-    These are fine-tuning, which moves weights by less than their rounding error, and int4. From scratch, rounding to
-    eight bits or more is most of the distance once the learning rate has decayed, at no cost that the studies show.
-    All processes must call `look`.
+    That applies to int4 messages, and to fine-tuning, whose updates are smaller than the weights' rounding error. In
+    training from scratch with eight bits or more, rounding also dominates once the learning rate has decayed, but the
+    studies show no harm to the loss. All processes must call `look`.
     """
 
     def __init__(self, config: ml_collections.ConfigDict, task: Task):
         has_reference = sends_differences(config, task) or algorithm_keys(config).get("renew_every")
         definition, keys = algorithm_definition(config), algorithm_keys(config)
-        agrees = definition.agrees_every(keys) or definition.streams(keys)  # on any wire
+        agrees = definition.agrees_every(keys) or definition.streams(keys)  # shared weights are equal in any dtype
+        # The dtype of the messages, or None if this run needs no check or has already been warned.
         self._wire = None if has_reference or agrees else quantized_wire(config)
         if task.pretrained is None and task.frozen is None and self._wire != "int4":
             self._wire = None
@@ -61,7 +62,7 @@ class RoundingWatch:
             return
         with jax.transfer_guard("allow"):
             error = _rounding_error(params, self._wire)
-        # Rounding adds about its own square to the squared distance. Below twice that, it is the larger part.
+        # Rounding adds about error² to distance², so it dominates if distance² < 2 · error².
         if 0 < distance < math.sqrt(2) * error:
             processes.say(
                 f"WARNING: rounding to {self._wire}, more than training, keeps the workers apart: their distance is "

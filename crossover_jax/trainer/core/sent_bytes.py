@@ -1,6 +1,6 @@
 """Counts the bytes that a worker of a mesh sends to the others, by purpose and without network headers.
 
-The figures are computed from traces and shapes. So they are known before a run, and the same for simulated workers.
+The counts are computed from traces and shapes. So they are known before a run, and the same for simulated workers.
 An overlapped AllReduce counts as the blocking one, without the zeros that it sends before the first scanned layer.
 """
 
@@ -20,7 +20,7 @@ from crossover_jax.trainer.core.probe import probe_bytes
 from crossover_jax.trainer.core.program import Program
 from crossover_jax.trainer.processes.agreement import SUMMARY_BYTES
 
-PURPOSES = {  # the keys of rows, after "sent_bytes/", and what tables call them
+PURPOSES = {  # maps a metric's name, after "sent_bytes/", to its label in printed tables
     "exchange": "exchange",
     "evaluation": "evaluations",
     "end": "last mean",
@@ -29,19 +29,19 @@ PURPOSES = {  # the keys of rows, after "sent_bytes/", and what tables call them
 }
 # Both are estimates, of amounts that do not grow with the model.
 AGREEMENTS = 8  # how often the processes compare their reports during set-up
-METRIC_BYTES = 32  # of one worker's step
+METRIC_BYTES = 32  # the size of one worker's metrics for one step
 
 
 class Traffic(NamedTuple):
     """The bytes that one worker sends during a run, by purpose."""
 
     exchange: np.ndarray  # in each step of the run
-    evaluation: float  # in each but the last
+    evaluation: float  # in each evaluation except the last
     end: float  # in the last evaluation, whose mean is exact
     set_up: float
     logging: float  # per step
     checkpoint: int  # to storage, before compression
-    agrees_every: int | None = None  # evaluations wait for a multiple of so many steps
+    agrees_every: int | None = None  # if set, evaluations run only at multiples of this number of steps
 
     def of_steps(self, start: int, stop: int) -> dict[str, float]:
         """Return the bytes sent after step `start` and up to step `stop`, by purpose and without evaluations."""

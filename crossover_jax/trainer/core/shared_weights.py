@@ -1,4 +1,9 @@
-"""Checks that DiLoCo's slow weights and outer optimizer are equal on all workers, since a difference never heals."""
+"""Repairs DiLoCo's shared state if it differs between workers, and handles workers that are outliers.
+
+The shared state is the slow weights and the outer optimizer's state. All workers must hold the same bits, because no
+later step would remove a difference. An outlier is a worker whose pseudo-gradient is not finite or is far larger than
+the other workers'.
+"""
 
 import collections
 from typing import Any
@@ -23,8 +28,8 @@ IF_HEALTHY = "If the workers' data explain it, pass --config.diloco.refuse_outli
 def repair_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int] | None:
     """Give the majority's slow weights and outer optimizer state to workers whose checksums differ, with a warning.
 
-    Returns None if all are equal. Otherwise `state` is donated, and the result is the mended one with the bytes of the
-    values. All processes must call this.
+    Returns None if all are equal. Otherwise `state` is donated, and the result is the repaired state and the size in
+    bytes of one worker's shared state. All processes must call this.
     """
     if not is_diloco_state(state.algorithm):
         return None
@@ -91,7 +96,8 @@ def _is_finite_per_worker(leaf: jax.Array) -> jax.Array:
 def _copy_from_worker(state: TrainState, source: int, differs: np.ndarray) -> TrainState:
     """Give all workers the slow weights and the outer optimizer's state of the worker `source`.
 
-    Workers that differ also begin their inner steps anew, because their changes were made to other weights.
+    Workers that differ also have their parameters reset to the slow weights, because their local steps started from the
+    wrong weights.
     """
     shared = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf[source][None], leaf.shape), _get_shared_state(state))
 

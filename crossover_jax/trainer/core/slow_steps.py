@@ -18,8 +18,8 @@ from crossover_jax.trainer.core import probe
 
 SLOWDOWN = 1.5  # the prediction leaves out packing and coding; an overlap that fails can double a step
 NOISE_SECONDS = 0.05  # per step, which the host's own jitter may explain
-MIN_STEPS = 4  # in a sample
-NUM_SAMPLES = 3  # which must all be slow
+MIN_STEPS = 4  # a timing sample averages over at least this many steps
+NUM_SAMPLES = 3  # the warning needs this many slow samples in a row
 
 
 class SlowStepWatch:
@@ -98,7 +98,7 @@ class SlowStepWatch:
 
 
 def _count_latencies(config: ConfigDict) -> int:
-    """Return how many messages of an exchange wait for each other, as `plan` counts them."""
+    """Return the number of sequential messages in one exchange, each of which costs the link's latency."""
     in_allreduce = math.ceil(math.log2(config.num_workers))
     return {
         "allreduce": in_allreduce * (plan.ALLREDUCE_BUCKETS if config.allreduce.overlap else 1),

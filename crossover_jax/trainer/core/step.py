@@ -1,4 +1,9 @@
-"""One training step of one worker, and the same step for all workers."""
+"""Defines one worker's training step (`train_step`), and jits it for all workers (`make_train_step`).
+
+A step accumulates gradients over micro-batches, and passes them to the algorithm, which runs the optimizer and
+communicates. Throughout, `written` holds what the forward pass has updated: the model state, such as BatchNorm
+statistics, and any parameters that the loss overwrites directly.
+"""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -116,7 +121,7 @@ def _apply_writes(algorithm: Algorithm, state: TrainState, written: Mapping[str,
     """Return the state's parameters, updated with the leaves that the loss has overwritten."""
     if not written or algorithm.model is identity_model:
         return replace_leaves(state.params, written)
-    # Push-sum keeps a multiple of the model, so a change of the model is scaled by the same factor.
+    # Push-sum stores the model times a weight, so a change to the model must be multiplied by that weight too.
     ones = jax.tree.map(jnp.ones_like, state.params)
     model, slopes = map(by_name, jax.jvp(lambda x: algorithm.model(x, state.algorithm), (state.params,), (ones,)))
     kept = by_name(state.params)
@@ -168,7 +173,8 @@ def _average_over_workers(
 ) -> tuple[Variables, PyTree, jax.Array, PyTree]:
     """Compute all micro-batches, and average the workers' gradients during the last backward pass.
 
-    Returns the variables that the loss wrote, that mean, and this worker's squared norms by leaf and its metrics.
+    Returns the variables that the loss wrote, the mean gradient over workers, the squared norm of each leaf of this
+    worker's own gradient, and this worker's metrics.
     """
     earlier_grads = earlier_metrics = None
     if micro_batches > 1:
@@ -200,7 +206,8 @@ def _accumulate(
     gradient: GradientFn, params: PyTree, written: Variables, parts: PyTree, specs: PyTree, is_cpu: bool
 ) -> tuple[Variables, PyTree]:
     """Sum `(gradient, metrics)` over the micro-batches in `parts`, passing on the variables that the loss writes."""
-    # Summing from zeros keeps the model out of the program but for the loop. `jit` lets both uses share one trace.
+    # The sum starts from zeros, so the model is compiled only once, in the loop's body. `jit` lets `eval_shape` and the
+    # loop share one trace.
     run = jax.jit(partial(_run_micro_batch, gradient, specs), inline=True)
     indices = jnp.arange(len(jax.tree.leaves(parts)[0]))
     changed, shapes = jax.eval_shape(run, written, jax.tree.map(lambda x: x[0], parts), indices[0])
@@ -293,7 +300,7 @@ def fetch(
 ) -> dict[str, np.ndarray]:
     """Copy the metrics of consecutive steps to every process, as numpy arrays `[steps, workers]`.
 
-    Raises `Diverged` as `require_finite` does, for the `VITAL` ones. A task's own metrics may be anything.
+    Raises `Diverged` as `require_finite` does, for the metrics in `VITAL`. A task's own metrics need not be finite.
     """
     fetched = processes.fetch(metrics)
     # `[workers]` for a step, `[workers, steps]` for a period.

@@ -1,4 +1,4 @@
-"""Estimates each worker's metrics from a sample of the held-out examples. All of them would cost a pass per worker."""
+"""Estimates each worker's metrics from a sample of the held-out data, to avoid a full pass per worker."""
 
 import dataclasses
 import math
@@ -10,9 +10,9 @@ from crossover_jax.trainer.core.metric_sums import MetricSums
 from crossover_jax.trainer.data.split import Draw, Split
 
 PyTree = Any
-SAMPLE_SIZE = "eval/worker_sample_size"  # in the rows whose "eval/workers/..." are estimates
+SAMPLE_SIZE = "eval/worker_sample_size"  # this metric is logged whenever "eval/workers/..." are estimates
 MIN_EXAMPLES = 16
-MIN_TERMS = 256  # of the loss: images, or tokens
+MIN_TERMS = 256  # the minimum number of loss terms (images or tokens) in a sample
 
 
 @dataclasses.dataclass(frozen=True)
@@ -67,8 +67,8 @@ def draw_sample(examples: Split, size: int, batch_size: int = 1) -> Sample:
 def extrapolate_sums(workers_on_sample: MetricSums, mean_on_sample: MetricSums, mean_on_all: MetricSums) -> MetricSums:
     """Estimate each worker's metrics on all examples: the averaged model's, plus their difference on the sample.
 
-    The averaged model is a control variate. Without it, an easy sample would put all workers ahead of it. An estimate
-    stays within the values that single terms have had, so it is one that the metric can have.
+    The averaged model is a control variate. Without it, an easy sample would put all workers ahead of it. Each estimate
+    is clipped to the range seen on single examples or tokens, so that an accuracy, for instance, cannot exceed 1.
     """
     scale = float(mean_on_all.weight) / float(mean_on_sample.weight)
     sums = {}

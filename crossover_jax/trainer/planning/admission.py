@@ -1,4 +1,9 @@
-"""Refuses a run that does not fit its devices, if possible before a language model is downloaded."""
+"""Refuses a run that does not fit in memory, if possible before a language model is downloaded.
+
+The checks become more exact as start-up proceeds: `check_before_reading`, `check_before_download`, `check_state_fits`,
+and `check_step` on the compiled step. `cluster.pool_bytes` is the memory that JAX may use on one device, or None if
+that is unknown, as on CPUs. For islands, host memory is checked too.
+"""
 
 import contextlib
 import io
@@ -63,7 +68,7 @@ def check_step(step: jax.stages.Compiled, config: ConfigDict, task: Task, cluste
 
     All processes must call this, outside of any `agreement`.
     """
-    if cluster.pool_bytes is None or cluster.target.platform == "tpu":  # whose compiler refuses by itself
+    if cluster.pool_bytes is None or cluster.target.platform == "tpu":  # the TPU compiler checks memory itself
         return
     size = total_bytes(step.memory_analysis())
     footprint = Footprint(config, task, cluster) if cluster.is_island else None
@@ -80,7 +85,7 @@ def must_offload(
 ) -> bool:
     """Return whether DiLoCo's outer state must move to host memory for the training step to fit.
 
-    The compiled size decides, because a device's own counters may show too little.
+    The compiled size decides, because a device's memory statistics may under-report the peak.
     """
     island = None if cluster.pool_bytes is None else Footprint(config, task, cluster).island
     return bool(island and island.outer and island.is_offloaded(total_bytes(compile_step().memory_analysis())))
@@ -97,12 +102,12 @@ def check_before_download(config: ConfigDict, cluster: Cluster, devices: Sequenc
         footprint = Footprint(config, task, cluster)
         if not tasks.get_task_kind(
             config
-        ).is_user_code:  # a user's task may hold less than the one that stands in for it
+        ).is_user_code:  # a user's real task may need less memory than this placeholder
             _require_room_for_state(footprint, config, task, cluster)
         if footprint.is_roomy(config.inner.fsdp, config.micro_batches):
             return
         processes.say("memory may be short: compiling the run from shapes, before any weight is downloaded")
-        with planning(cluster.target), contextlib.redirect_stdout(io.StringIO()):  # the real task says the same
+        with planning(cluster.target), contextlib.redirect_stdout(io.StringIO()):  # avoid printing messages twice
             task = tasks.make_task(config)
         num_steps = count_steps(config, task.train_data)
         run = AbstractRun(config, task, devices, num_steps=num_steps, is_island=cluster.is_island)
@@ -118,6 +123,7 @@ def check_before_download(config: ConfigDict, cluster: Cluster, devices: Sequenc
 
 
 def _require_room_for_state(footprint: Footprint, config: ConfigDict, task: Task, cluster: Cluster) -> None:
+    """Raise `DoesNotFit`, with suggestions, if weights and optimizer state alone exceed device or host memory."""
     held_bytes = footprint.held(config.inner.fsdp).total
     try:
         verdicts.require_room_for_state(held_bytes, cluster)
@@ -128,7 +134,7 @@ def _require_room_for_state(footprint: Footprint, config: ConfigDict, task: Task
 
 
 def _require_room_on_host(footprint: Footprint, config: ConfigDict, *, is_offloaded: bool) -> None:
-    """Raise `DoesNotFit` if this host of an island cannot hold arrays that every run needs."""
+    """Raise `DoesNotFit` if an island's host lacks the memory to start, to save a checkpoint or to finish."""
     needs = _host_phases(footprint, config, is_offloaded=is_offloaded).certain
     phase = max(needs, key=needs.__getitem__)
     limit = host.memory_limit()

@@ -1,4 +1,8 @@
-"""Suggests changes of flags or hardware for a run that does not fit into device memory."""
+"""Suggests changes of flags or hardware for a run that does not fit into device memory.
+
+For a language model, each kind of change yields ever stronger variants of the run, and the first variant whose
+estimated memory fits is suggested. Other tasks get general advice.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
@@ -21,7 +25,7 @@ GPUS_PER_HOST = 8
 
 
 class _Variant(NamedTuple):
-    change: str  # as the user makes it
+    change: str  # the flags or hardware to suggest to the user
     config: ConfigDict
     task: Task
     cluster: Cluster
@@ -31,9 +35,9 @@ def alternatives(config: ConfigDict, task: Task, cluster: Cluster, needs: dict[s
     """List changes that would each make the run fit into memory, as estimated from shapes.
 
     Args:
-      config: with all its sizes.
-      task: which may have no weights.
-      cluster: on which it does not fit.
+      config: the run's config, with workers and batch sizes already chosen.
+      task: the run's task. Its weights need not be loaded.
+      cluster: the devices on which the run does not fit.
       needs: the compiled bytes per device of each phase, if there are any.
     """
     too_large = [phase for phase, size in (needs or {}).items() if size > cluster.usable_bytes]
@@ -53,7 +57,7 @@ def alternatives(config: ConfigDict, task: Task, cluster: Cluster, needs: dict[s
 
 
 def _has_small_pool(cluster: Cluster) -> bool:
-    """Whether the user has shrunk the pool of GPUs, or JAX was started with its own default."""
+    """Whether JAX may use a smaller fraction of GPU memory than the trainer would reserve by itself."""
     card = find_card(cluster.device_kind)
     if card is not None and cluster.pool_bytes is not None:
         return cluster.pool_bytes < 0.95 * POOL_FRACTION * GPUS[card].memory_bytes
@@ -75,7 +79,7 @@ def _suggest_for_any_task(config: ConfigDict, cluster: Cluster) -> list[str]:
 
 def _suggest_for_language_model(config: ConfigDict, task: Task, cluster: Cluster, step_bytes: int) -> list[str]:
     """Suggest changes with which a language model's estimated memory fits, preferring another layout."""
-    # Where the compiler has shown the estimate to be too low, the others are probably too low as well.
+    # Where the compiler has shown the estimate to be too low, scale up the variants' estimates by the same factor.
     estimate = Footprint(config, task, cluster).estimate(config.inner.fsdp, config.micro_batches)
     correction = max(1.0, step_bytes / estimate)
 
@@ -159,7 +163,8 @@ def _more_devices(base: _Variant) -> Iterator[_Variant]:
     cluster = base.cluster
     card = find_card(cluster.device_kind)
     config = base.config
-    if not cluster.is_island and config.link is None:  # the layout that needs least, without a search among the others
+    # The fewest workers need the least memory per device, so skip the search over other counts.
+    if not cluster.is_island and config.link is None:
         config = with_values(config, {"num_workers": cluster.num_slices})
     while cluster.num_devices < MOST_DEVICES:
         if cluster.target.platform != "tpu" and cluster.devices_per_host < GPUS_PER_HOST:

@@ -1,4 +1,7 @@
-"""How a CPU runs simulated workers: on how many cores, with which allocator, and with or without the cache."""
+"""Tunes the simulation of workers on a CPU: the number of cores, the memory allocator and the compilation cache.
+
+To use several cores, JAX is started with extra ("spare") CPU devices, and the workers are divided among them.
+"""
 
 import jax
 from jax.experimental.compilation_cache.compilation_cache import reset_cache
@@ -20,11 +23,11 @@ from crossover_jax.trainer.processes.spare_devices import request_spare_devices,
 from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers
 
-MIN_EXAMPLES = 50_000  # of a whole run; with fewer, the longer compilation takes what the steps save
+MIN_EXAMPLES = 50_000  # in a run of fewer examples, using several cores costs more compile time than it saves
 
 
 def prepare_simulation(config: ConfigDict) -> None:
-    """Set this process up for workers that its CPU may simulate. Call it before JAX starts."""
+    """Configure malloc and request extra CPU devices if workers may be simulated. Call it before JAX starts."""
     if (
         config.simulate == "no"
         or (config.num_workers or 1) == 1
@@ -42,7 +45,8 @@ def spread_over_cores(
 ) -> Workers:
     """Spread simulated workers over CPU cores, if the run is long enough to gain and memory allows.
 
-    A stored run has `stored_cores`. It keeps them if it can, since another number rounds differently.
+    `stored_cores` is the number of cores that a resumed run has used. It is kept if possible, because another number
+    changes floating-point rounding.
     """
     if not isinstance(workers, int) or not spare_devices():
         return workers
@@ -66,7 +70,7 @@ def num_cores(workers: Workers) -> int:
 
 
 def avoid_page_faults(step: jax.stages.Compiled, workers: Workers) -> None:
-    """Keep the memory of the step's temporaries between steps, if the host has plenty beside them."""
+    """Make malloc keep freed memory between steps, if the step's temporaries are small relative to host memory."""
     memory = step.memory_analysis()
     if memory is not None and 16 * num_cores(workers) * memory.temp_size_in_bytes <= memory_limit():
         keep_freed_memory()

@@ -1,4 +1,8 @@
-"""Estimates a run's memory per device from shapes, to choose layouts and advice without compiling."""
+"""Estimates a run's memory per device from shapes, to choose layouts and advice without compiling.
+
+The peak is the resident state (`Footprint.held`) plus the largest of three temporary needs: the backward pass, the
+exchange or evaluation, and Muon's update.
+"""
 
 import math
 from typing import Any, NamedTuple
@@ -32,7 +36,7 @@ SAFETY_FACTOR = 1.5  # on estimated temporaries
 
 
 class ResidentBytes(NamedTuple):
-    """The bytes that lie on a device between steps. They are exact."""
+    """The exact sizes, in bytes, of the arrays that stay on a device between steps."""
 
     parameters: int
     state: int  # of optimizer, algorithm and model
@@ -44,6 +48,7 @@ class ResidentBytes(NamedTuple):
 
 
 def is_simulated(config: ConfigDict, cluster: Cluster) -> bool:
+    """Whether a single device simulates all workers."""
     return config.simulate == "yes" or (config.simulate == "auto" and cluster.num_devices == 1)
 
 
@@ -106,7 +111,7 @@ class Footprint:
     def estimate(self, fsdp: int, micro_batches: int) -> float:
         """Estimate the peak bytes per device during the run.
 
-        An island's outer state is not counted, and activations only for language models.
+        An island's outer state is not counted. Activations are counted only for language models.
         """
         config = self._config
         held = self.held(fsdp)
@@ -121,7 +126,7 @@ class Footprint:
                 backward += held.parameters
         if config.num_workers > 1 and not self._cluster.is_island:
             backward += _models_in_flight(config, self._cluster) * held.parameters
-        # What is sent and what arrives, beside the update; or the models of an evaluation.
+        # Temporary model copies: the update plus outgoing and incoming messages, or the models of an evaluation.
         models = 3 if config.num_workers > 1 and not self._cluster.is_island else 2
         if config.algorithm == "diloco" and models == 3:  # a streamed segment needs less than an evaluation
             models = 2 if config.diloco.stream else 4
@@ -168,7 +173,7 @@ class Footprint:
     def is_roomy(self, fsdp: int, micro_batches: int, *, with_outer_state: bool = False) -> bool:
         """Return whether the run fits into device memory even if the estimate is much too low.
 
-        An island's outer state must fit too only `with_outer_state`.
+        If `with_outer_state` is set, an island's DiLoCo outer state must also fit on the devices, without offloading.
         """
         estimate = self.estimate(fsdp, micro_batches)
         known = self.held(fsdp).total + self._saved_bytes(micro_batches)
@@ -206,7 +211,7 @@ def _sharded_bytes(shapes: PyTree, specs: PyTree, mesh: AbstractMesh) -> int:
 def _pass_bytes(model: Any, tokens: float, target: Target, *, is_sharded: bool, tensor: int) -> float:
     """Estimate the temporary bytes of a language model's forward and backward pass.
 
-    The factors are rounded from compiled steps.
+    The constant factors are rounded from the memory analysis of compiled steps.
     """
     sizes = model.source.architecture
     itemsize = jnp.dtype(model.dtype).itemsize
@@ -226,10 +231,10 @@ def _pass_bytes(model: Any, tokens: float, target: Target, *, is_sharded: bool, 
     in_loss = 3 * 4 * min(tokens * sizes.vocab_size, LOGITS_AT_A_TIME)
     if is_sharded or model.lora is None:
         in_loss += head_weights * itemsize
-    if model.lora is None:  # their gradients are whole before they are scattered
+    if model.lora is None:  # weight gradients exist unsharded before their reduce-scatter
         in_layers += 4 * layer_weights
         in_loss += 2 * 4 * head_weights
-    if target.emulates_bfloat16:  # each product widens its factors
+    if target.emulates_bfloat16:  # each matmul converts its operands to float32
         in_layers += 4 * layer_weights
         in_loss += 4 * head_weights
     return layer_inputs + max(in_layers, in_loss)

@@ -29,7 +29,7 @@ class Inspection(NamedTuple):
 
 @changes.scope()
 def inspect_data(config: ConfigDict, *, examples: int = 3, sheet: str | os.PathLike = "examples.png") -> Inspection:
-    """Print the account of the config's data, their lengths or classes, some examples, and the number of steps.
+    """Print a report on the config's data: lengths or classes, some examples, and the number of steps.
 
     Args:
       config: names a model and data, as `load_config(model=..., data=...)` does.

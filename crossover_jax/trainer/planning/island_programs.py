@@ -1,4 +1,8 @@
-"""The programs that an island runs between its steps, traced from shapes: outer steps or gossip, and joins."""
+"""Traces, from shapes, the jitted functions that an island runs between steps, so their memory can be measured.
+
+These perform DiLoCo's outer steps or gossip, and copy the state to an island that joins. A box is the slice of a leaf
+that one message carries.
+"""
 
 from collections.abc import Iterator
 
@@ -41,6 +45,7 @@ def _trace_gossip(payload: Payload, leaves: Leaves, island: IslandSizes) -> Name
     """Trace the programs that encode gossip messages and add received ones to the parameters."""
     shardings = tuple(leaf.sharding for leaf in leaves)
     references = [leaf if island.has_reference else None for leaf in leaves]
+    # A large model has one program for each kind of segment. A small one has a single program for all segments.
     programs = [(payload.vectors[k],) for k in payload.kinds()] if payload.is_large else [tuple(payload.vectors)]
     for program in programs:
         its_boxes = [box for vector in program[0] for box in vector.boxes]
@@ -54,7 +59,7 @@ def _trace_gossip(payload: Payload, leaves: Leaves, island: IslandSizes) -> Name
 def _trace_joins(leaves: Leaves) -> Named:
     """Trace the programs that copy large arrays piece by piece to a joining island.
 
-    The optimizer's moments need no others, because they are sharded like their parameters.
+    The optimizer's moments need no further programs, because they are sharded like their parameters.
     """
     for leaf in dict.fromkeys(leaves):
         if leaf.size > boxes.LARGEST_MESSAGE:

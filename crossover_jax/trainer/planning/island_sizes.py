@@ -1,4 +1,10 @@
-"""Computes from shapes the device and host memory that an island needs beyond its training state."""
+"""Computes from shapes the device and host memory that an island needs beyond its training state.
+
+An island either gossips or runs DiLoCo, in which case `IslandSizes.outer` is set. DiLoCo's outer state is its slow
+weights φ and its outer momentum, and may be offloaded to host memory. Reference weights are those from which deltas are
+computed: φ for DiLoCo, and the initial weights for gossip. `is_first` marks the island's first host, which performs the
+final averaging.
+"""
 
 from typing import NamedTuple
 
@@ -16,7 +22,7 @@ from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.islands.exchange import exchange_arguments
 from crossover_jax.trainer.tasks.variables import by_name
 
-SAMPLE = 1 << 20  # values whose encoding tells the bytes of any large number
+SAMPLE = 1 << 20  # encoded sizes are extrapolated from an array of this many values
 
 
 class HostPhases(NamedTuple):
@@ -26,8 +32,8 @@ class HostPhases(NamedTuple):
     save: int
     end: int
     resume: int
-    rejoin: int  # of an island that has a state of its own
-    last_save: int  # the mean is kept meanwhile, for peers that come late
+    rejoin: int  # when an island that already holds a state downloads a peer's
+    last_save: int  # includes the final averaged model, which is kept for peers that finish late
 
     @property
     def certain(self) -> dict[str, int]:
@@ -50,7 +56,7 @@ class IslandSizes:
         self.state_bytes = num_bytes(program.shapes)
         self.buffer_bytes = max(BUFFER, self.model_bytes // 16)
         self.outer: OuterFootprint | None = None
-        if "algorithm" in self.exchange:
+        if "algorithm" in self.exchange:  # only DiLoCo has this argument
             self.outer = OuterFootprint(leaves, self.exchange["algorithm"], cluster.num_devices, cluster.num_hosts)
             self.encoded_bytes = self.outer.settings.every * self.outer.message_bytes  # of the whole model
             self._reference_bytes = num_bytes([leaf.update(dtype=widened(leaf.dtype)) for leaf in leaves])  # φ
@@ -70,7 +76,7 @@ class IslandSizes:
         """Whether the island keeps reference weights, from which it computes the deltas that it sends."""
         return self._reference_bytes > 0
 
-    # On a device. `parameter_bytes` are those of its shards of the parameters.
+    # Device memory. `parameter_bytes` is the size of one device's shards of the parameters.
 
     @property
     def outer_state_bytes(self) -> int:
@@ -103,7 +109,7 @@ class IslandSizes:
         return min(self.cluster.num_hosts, 2) * self._reference_on_device(parameter_bytes)
 
     def ending_bytes(self, parameter_bytes: int) -> int:
-        """Return the extra bytes per device for the final averaging: first for φ, then for the mean."""
+        """Return the extra bytes per device for the final averaging, which holds the slow weights and then the mean."""
         return max(parameter_bytes, self._reference_on_device(parameter_bytes) if self.outer else 0)
 
     def is_offloaded(self, peak_bytes: float) -> bool:
@@ -129,12 +135,14 @@ class IslandSizes:
         start = training + cluster.devices_per_host * self.outer_state_bytes
         resting = start if is_offloaded or is_cpu else 0
         saved = self.checkpoint_bytes // cluster.num_hosts
-        # Its own parameters, the references that become the mean, and the sums of its part. If it has to average
-        # alone, a peer's parameters take the place of the references.
+        # For the final averaging, the first host holds the island's parameters, the reference weights that become the
+        # mean, and the partial sums of its share. If it has to average alone, a peer's parameters replace the
+        # references.
         ending = 2 * self.model_bytes + self._reference_bytes if is_first else 0
         if not is_first and not self.outer:
             ending = self._reference_bytes
-        origins = self._reference_bytes // cluster.num_hosts if self.outer else 0  # θ at the join, until φ has come
+        # A rejoining island keeps a copy of its starting parameters until the slow weights have arrived.
+        origins = self._reference_bytes // cluster.num_hosts if self.outer else 0
         return HostPhases(
             start=start,
             save=resting + saved,
@@ -147,12 +155,12 @@ class IslandSizes:
     def host_buffer_bytes(self, *, is_first: bool) -> int:
         """Return the peak bytes of message buffers in a host's memory.
 
-        An island holds two batches of two buffers while it sends its state to a newcomer.
+        While an island sends its state to a joining one, it holds two batches of data, each twice the size of a buffer.
         """
         for_newcomer = min(4 * self.buffer_bytes, self.state_bytes)
         if self.outer:
             return for_newcomer + (self.outer.means_bytes if is_first else 0)
-        return for_newcomer + 3 * self._offered_bytes  # on offer, and both sides of an exchange
+        return for_newcomer + 3 * self._offered_bytes  # messages that are ready, outgoing and incoming
 
     @property
     def _offered_bytes(self) -> int:

@@ -10,7 +10,7 @@ from crossover_jax.costs.plan import Link
 from crossover_jax.islands.transfer.handover import CONNECTIONS
 from crossover_jax.trainer.planning.island_sizes import IslandSizes
 
-WINDOW_BYTES = 2.65e6  # that one connection carries per round trip, with Linux's default buffers
+WINDOW_BYTES = 2.65e6  # bytes that one TCP connection carries per round trip, with Linux's default buffers
 
 
 def predict_times(island: IslandSizes, num_islands: int, link: Link, step_time: float | None) -> dict[str, Any]:
@@ -33,7 +33,8 @@ def _predict_diloco_period(
 ) -> dict[str, Any]:
     """Predict the time between two of DiLoCo's outer steps on a network link.
 
-    Each island owns an n-th of a segment. Changes go to each owner on one connection, and its mean comes back.
+    Each of the n islands averages 1/n of a segment. Every other island sends it that part of its pseudo-gradient over
+    one connection, and gets the mean back.
     """
     assert island.outer is not None
     every, under_way = island.outer.settings.every, island.outer.most_under_way
@@ -52,7 +53,7 @@ def _predict_gossip_period(
 ) -> dict[str, Any]:
     """Predict the time in which gossip exchanges the whole model, in all its rounds.
 
-    Each host offers at most one buffer at a time.
+    A host prepares at most one buffer of messages at a time, so a larger model needs several exchanges.
     """
     del num_islands
     num_offers = math.ceil(island.encoded_bytes / island.cluster.num_hosts / island.buffer_bytes)

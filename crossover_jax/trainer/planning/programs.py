@@ -1,4 +1,8 @@
-"""Compiles the programs of a run from shapes, for any devices, and reads the compiler's figures."""
+"""Compiles a run's programs from shapes, for any devices, and reports their memory, FLOPs and collectives.
+
+`AbstractRun.compile_phases` is the entry point. A phase is a part of the run with its own peak memory: loading, the
+training step and evaluation, and for an island also synchronization, saving and the final averaging.
+"""
 
 import contextlib
 import time
@@ -47,7 +51,7 @@ PyTree = Any
 
 
 class DoesNotFit(ValueError):
-    """A run needs more memory than its devices have. `findings` are those of the preflight until then."""
+    """A run needs more memory than its devices have. `findings` holds the preflight's results up to the failure."""
 
     def __init__(self, message: str, findings: dict[str, Any] | None = None):
         super().__init__(message)
@@ -82,7 +86,8 @@ class AbstractRun:
         self.evaluator = make_evaluator(
             config, self.program, self.workers, task.eval_data, frozen=self.frozen, each=not is_island
         )
-        # Code for workers that share a device would otherwise take the forms that suit this machine.
+        # Tracing selects platform-specific code. For workers that share a device, it would otherwise select the code
+        # for this machine instead of the target.
         self.planned_device = Device(devices[0].platform, available_memory(devices[0]))
         self.compiler_options = {} if task.language_model is None else attention_options(devices[0])
         self._step_number = jax.ShapeDtypeStruct((), jnp.int32, sharding=NamedSharding(self.mesh, P()))
@@ -95,7 +100,7 @@ class AbstractRun:
     def compile_phases(self, island: "island_sizes.IslandSizes | None" = None) -> dict[str, Any]:
         """Compile loading, training step, evaluation and an island's programs; return their memory use.
 
-        Each total has all that a device holds meanwhile.
+        Each phase's "total_bytes_per_chip" includes everything else that is on the device then, such as the state.
         """
         with set_temporarily(PLANNED_DEVICE, self.planned_device):
             phases = {
@@ -124,7 +129,7 @@ class AbstractRun:
                 "compile_seconds": time.perf_counter() - began,
                 "temporary_bytes_per_chip": max(temporaries.values()),
                 "programs": temporaries,
-                "total_bytes_per_chip": between_steps + 2 * island.packed_bytes,  # both sides of each exchange
+                "total_bytes_per_chip": between_steps + 2 * island.packed_bytes,  # sent and received messages
             },
             "save": {"total_bytes_per_chip": between_steps + island.saving_bytes(parameter_bytes)},
             "end": {"total_bytes_per_chip": between_steps + island.ending_bytes(parameter_bytes)},
@@ -173,7 +178,7 @@ def exchange(config: ConfigDict, program: Program, mesh: Workers) -> jax.stages.
     specs = None if program.specs is None else program.specs.params
     shapes = program.shapes.params
     definition = algorithm_definition(config)
-    # The optimizer has a state only if that travels: otherwise it would just take memory.
+    # Include the optimizer's state only if the algorithm sends it. Otherwise it would just inflate the memory use.
     sends_momentum = definition.sends_momentum(algorithm_keys(config))
     optimizer = make_optimizer(config, num_steps=1, roles=program.task.roles) if sends_momentum else optax.identity()
     idle = optax.GradientTransformation(optimizer.init, lambda updates, state, params=None: (updates, state))
@@ -181,7 +186,8 @@ def exchange(config: ConfigDict, program: Program, mesh: Workers) -> jax.stages.
     state_specs = None if specs is None else cj.state_specs(jax.eval_shape(algorithm.init, shapes), shapes, specs)
 
     def mix(params, step):
-        # Not constant zeros, which the compiler folds away. Integers, because algorithms check floats for NaN.
+        # Derive the zeros from `params`, because the compiler would fold constants away. They are integers, because
+        # algorithms would add NaN checks for floats.
         zeros = jax.tree.map(lambda x: (0 * x).astype(np.int32), params)
         updates = params if definition.sends_gradients else zeros  # gradients travel only as floats
         return algorithm.update(updates, algorithm.init(params), params, step)
@@ -227,7 +233,8 @@ def analyze_evaluation(
 ) -> dict[str, Any]:
     """Compile the evaluation and return its peak memory per device. Raises `DoesNotFit`.
 
-    The total also counts what lies on a chip meanwhile: the state of the run, and the models that are evaluated.
+    The total also counts the arrays that stay on the device during the evaluation: the state of the run, and the models
+    that are evaluated.
     """
     began = time.perf_counter()
     with _translate_memory_errors():

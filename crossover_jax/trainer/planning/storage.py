@@ -18,14 +18,14 @@ from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.tasks.variables import by_name
 
 PROCESS_BYTES = 4 * GIB  # an allowance for Python, the compiler, the runtime's libraries and batches that wait
-LARGE_CHECKPOINT = 10 * GIB  # from which a single replica is suggested
-SLOW, ERROR_FEEDBACK = "algorithm/slow/", "algorithm/outer/0/error/"  # in the state of outer steps
+LARGE_CHECKPOINT = 10 * GIB  # from this size on, `checkpoint.single_replica` is suggested
+SLOW, ERROR_FEEDBACK = "algorithm/slow/", "algorithm/outer/0/error/"  # prefixes of leaf names in DiLoCo's state
 
 
 def estimate_for_mesh(run: AbstractRun, cluster: Cluster) -> dict[str, Any]:
     """Estimate the host memory and checkpoint size of a run on a mesh, with one process per host.
 
-    A host's peak is while it loads the largest leaf, or saves.
+    Host memory peaks either while the largest leaf is loaded or while a checkpoint is saved.
     """
     leaves = stored_leaves(run)
     part = first_host_bytes(leaves, list(run.mesh.devices.flat)[: cluster.devices_per_host])
@@ -41,7 +41,7 @@ def estimate_for_mesh(run: AbstractRun, cluster: Cluster) -> dict[str, Any]:
 
 
 def first_host_bytes(leaves: list[jax.ShapeDtypeStruct], devices: list[jax.Device]) -> int:
-    """Return what orbax copies to the host of the mesh's first `devices`, which gets the most.
+    """Return how many bytes of a checkpoint orbax copies to the first host, which has `devices` and gets the most.
 
     The devices that hold the same shard each write a part of it, if their number divides one of its dimensions.
     Otherwise the first of them writes all, as it always does if JAX_PLATFORMS names GPUs.
@@ -69,6 +69,7 @@ def estimate_for_island(run: AbstractRun, island: IslandSizes, *, is_offloaded: 
     writing = _writing_bytes(run, part)
 
     def needs(*, is_first: bool) -> dict[str, int]:
+        """Return the memory, in bytes, that a host needs in each phase of the run."""
         held = bytes_per_chip((run.state, run.frozen))
         phases = island.host_phases(held, is_offloaded=is_offloaded, is_first=is_first)
         phases = phases._replace(save=phases.save + writing, last_save=phases.last_save + writing)

@@ -125,7 +125,10 @@ def _input_rows(rates: dict[str, Any]) -> dict[str, str]:
 
 
 def _program_rows(findings: dict[str, Any], part: int, platform: str) -> dict[str, str]:
-    """Format the table's rows on one compiled program's memory, FLOPs and collectives."""
+    """Format the table's rows on one compiled program's memory, FLOPs and collectives.
+
+    `part` is the size in bytes of one chip's shard of the parameters.
+    """
     temporary = findings["temporary_bytes_per_chip"]
     rows = {
         "compiled in": f"{findings['compile_seconds']:.1f} s, after {findings['trace_seconds']:.1f} s of tracing",

@@ -1,4 +1,7 @@
-"""Compares what a run needs with the pool of its devices. The GPU compiler does not: it accepts any size."""
+"""Decides whether a run fits in memory, which the GPU compiler does not check.
+
+The pool is the memory that JAX may use on one device. A phase is a part of the run with its own peak memory.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -34,7 +37,7 @@ class Verdict(NamedTuple):
 def judge(figures: Mapping[str, Any], config: ConfigDict, task: Task, cluster: Cluster) -> Verdict:
     """Decide whether the largest compiled phase of a run fits into device memory.
 
-    If `figures` has no phase, the exchange alone is judged.
+    `figures` maps phases to the compiler's memory statistics. If it has no phase, its entry "exchange" is judged.
     """
     is_tpu = cluster.target.platform == "tpu"  # its compiler places every buffer itself, so its peak needs no margin
     needs = {}
@@ -72,7 +75,7 @@ def with_host(verdict: Verdict, needed_bytes: int, host_bytes: float | None) -> 
 
 
 def require_room_for_state(held_bytes: int, cluster: Cluster) -> None:
-    """Raise `DoesNotFit` if a device cannot even hold what lies on it between steps."""
+    """Raise `DoesNotFit` if weights and optimizer state alone exceed a device's memory."""
     if cluster.pool_bytes is not None and held_bytes > cluster.pool_bytes:
         raise DoesNotFit(
             f"weights and optimizer state alone need {as_size(held_bytes)} per device, and its pool has "

@@ -1,4 +1,8 @@
-"""Converts configs to and from plain values, checks them, and lists what must be equal on all processes."""
+"""Converts configs to and from plain values, checks them, and lists what must be equal on all processes.
+
+`check_settings` is the entry point of validation. A key is "unread" if it has no effect in this run, such as
+`sgd.momentum` with AdamW. Recorded values are a config as a checkpoint stores it: a flat dict with dotted keys.
+"""
 
 import importlib.metadata
 import inspect
@@ -44,9 +48,12 @@ from crossover_jax.trainer.core.optimizers import (
 from crossover_jax.trainer.data import search
 from crossover_jax.trainer.processes.spare_devices import own_devices
 
-CHOICES = {"algorithm": ALGORITHMS, "optimizer": OPTIMIZERS, "schedule.decay": DECAYS}  # keys that choose a group
+# Each of these keys selects which group of keys applies.
+CHOICES = {"algorithm": ALGORITHMS, "optimizer": OPTIMIZERS, "schedule.decay": DECAYS}
 OF_PARTITION = ("dataset.partition", "dataset.alpha")
+# Prefixes of the keys that the trainer reads itself, even with a user's task.
 NEVER_OF_TASK = (*OF_PARTITION, "dataset.augment", "dataset.num_threads", "algorithm_options.", "optimizer_options.")
+# For keys that older checkpoints lack: the value that reproduces the behaviour of those runs.
 UNRECORDED = {name: key.unrecorded for name, key in KEYS.items() if key.unrecorded is not ABSENT}
 
 
@@ -89,7 +96,8 @@ def config_of(recorded: dict[str, Any]) -> ConfigDict:
     >>> config.seed, config.model.options.hidden, config.num_workers
     (3, [32], 8)
     """
-    nested: dict[str, Any] = {"model": {"options": {}}, "algorithm_options": {}, "optimizer_options": {}}  # if empty
+    # These groups must exist even if they have no keys.
+    nested: dict[str, Any] = {"model": {"options": {}}, "algorithm_options": {}, "optimizer_options": {}}
     for name, value in complete_recorded_values(recorded).items():
         *folders, key = name.split(".")
         reduce(lambda folder, name: folder.setdefault(name, {}), folders, nested)[key] = value
@@ -124,7 +132,7 @@ def with_all_keys(config: ConfigDict) -> Config:
         if key not in values and complete[key] == entry.value:
             put(complete, key, entry)
     if not isinstance(config, Config):
-        for key, entry in settings(complete).items():  # its groups may be those of a `Config`
+        for key, entry in settings(complete).items():  # nested groups may come from a `Config`, with origins
             if entry.replaced:
                 put(complete, key, Setting(entry.value))
         disown_defaults(complete)
@@ -192,7 +200,11 @@ def unread_keys(config: ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader
 
 
 def drop_unread(config: ConfigDict) -> None:
-    """Reset the keys of an algorithm, optimizer or other choice that a later setting or --link has replaced."""
+    """Reset to their defaults the keys that no longer apply, such as `sgd.*` after a switch to AdamW.
+
+    A key that the user has set is reset only if --link or a setting of higher precedence made the switch. Otherwise it
+    stays, and `check_settings` reports it.
+    """
     for key, reader in unread_keys(config):
         cause = setting(config, reader.cause)
         is_of_link = reader.cause == "algorithm" and cause.replaced is not None

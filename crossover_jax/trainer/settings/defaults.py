@@ -1,4 +1,8 @@
-"""Small rules that adapt defaults and a preset's values to what the user has set. Each changes a config in place."""
+"""Small rules that adapt defaults and a preset's values to what the user has set. Each changes a config in place.
+
+A key is "given" if the user has set it, and "open" if a rule may choose it. A setting's `rank` is its precedence: a
+flag outranks a config file, which outranks a preset. `recorded` holds the settings of the run being resumed.
+"""
 
 import contextlib
 import datetime
@@ -25,7 +29,7 @@ PRESET_RECIPES = {"cifar10_resnet": "cifar10", "imagenet": "imagenet2012"}
 
 
 def keep_pins_of_repeated_run(config: ConfigDict) -> None:
-    """Reuse the Hub commits and the date of a run's config.json, unless model or data have changed."""
+    """When repeating a run from its config.json, reuse its Hub commits and date unless model or data changed."""
     values = basis(config).repeated or {}
     for key in DEFAULTS:
         if KEYS[key].follows and values.get(key) and is_open(config, key) and has_same_causes(config, key, values):
@@ -40,7 +44,7 @@ def prefer_given_epochs(config: ConfigDict, recorded: StoredSettings) -> None:
 
 
 def reset_keys_of_other_dataset(config: ConfigDict) -> None:
-    """Reset the folder and the splits that were meant for another data set."""
+    """Reset an inherited data folder or split that does not suit the data set that the user has selected."""
     dataset = config.dataset
     unusable = []
     is_own_path = dataset.name == tasks.FILES and is_given(config, "dataset.data_dir")
@@ -81,14 +85,15 @@ def prefer_given_test_split(config: ConfigDict) -> None:
 
 
 def drop_options_of_other_model(config: ConfigDict, recorded: StoredSettings) -> None:
-    """Drop the options that a preset or a file has for another model, unless this one takes them all."""
+    """Drop inherited `model.options` if the user has selected a model that does not accept them all."""
     name = setting(config, "model.name")
     options = {key: option for key, option in settings(config.model.options).items() if option.origin != "stored"}
+    # Options of equal rank come from one source, such as the preset or a file, and are kept or dropped together.
     for rank in {option.rank for option in options.values() if option.rank < name.rank and name.origin == "user"}:
         inherited = {key for key, option in options.items() if option.rank == rank}
         keys = [f"model.options.{key}" for key in inherited]
         is_new = any(is_given(config, key) and key not in (recorded.given or keys) for key in keys)
-        if recorded.values.get("model.name") == name.value and not is_new:  # the rule of the run's version holds
+        if recorded.values.get("model.name") == name.value and not is_new:  # a resumed run keeps its earlier decision
             is_taken = any(key in recorded.values or key in recorded.may_change for key in keys)
         else:
             is_taken = _takes_options(config, inherited)
@@ -110,6 +115,7 @@ def _takes_options(config: ConfigDict, options: set[str]) -> bool:
 
 
 def choose_lora_learning_rate(config: ConfigDict) -> None:
+    """Raise the fine-tuning preset's learning rate for LoRA, unless the user has set a rate."""
     key = "schedule.learning_rate"
     if basis(config).preset == "finetune" and config.lora.rank is not None and is_open(config, key):
         choose(config, key, finetune.LORA_RATE)

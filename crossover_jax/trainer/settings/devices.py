@@ -1,4 +1,8 @@
-"""Fits a number of workers to the devices at hand: a preset's number follows them, and a user's takes those it can."""
+"""Reconciles the number of workers and the batch sizes with the available devices.
+
+Sizes from a preset are rounded to fit the devices. Sizes that the user has set stay, and some devices may then be left
+unused. `recorded` holds the settings of the run being resumed.
+"""
 
 import collections
 import math
@@ -17,9 +21,9 @@ SIZES = ("num_workers", "batch_size", "eval_batch_size")
 def usable_devices(
     config: ConfigDict, devices: Sequence[jax.Device], recorded: StoredSettings = NEW_RUN
 ) -> list[jax.Device]:
-    """Return the most devices over which workers and batches divide evenly, equally many of each process.
+    """Return the largest set of devices, equally many per process, that the workers and batches can share evenly.
 
-    If they fit none, it returns all, and placing the workers names the cause.
+    If no set fits, return all devices, so that `place_workers` raises an error that explains why.
     """
     by_process = collections.defaultdict(list)
     for device in devices:
@@ -51,12 +55,13 @@ def usable_devices(
 def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSettings = NEW_RUN) -> ConfigDict:
     """Return the config with a preset's workers and batch sizes rounded to what the devices can share.
 
-    A stored run keeps the sizes that it began with, and only its evaluation follows the devices.
+    A stored run keeps the sizes that it began with, and only its evaluation batch size adapts to the devices.
     """
     free = [key for key in SIZES if setting(config, key).origin in ("default", "preset") and not is_open(config, key)]
     if not free or config.num_workers is None:
         return config
     config = config.copy_and_resolve_references()
+    # On a resume, restore the sizes that were rounded when the run began.
     if recorded.values and ("num_workers" not in recorded.may_change or _has_chosen(recorded, "num_workers")):
         for key in {"num_workers", "batch_size"}.intersection(free):
             if _has_chosen(recorded, key):
@@ -66,6 +71,7 @@ def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSett
     counts = [config.num_workers]
     if "num_workers" in free and not _has_layout(config, config.num_workers, num_devices):
         counts = list(range(2, 2 * max(config.num_workers, num_devices))) if num_devices > 1 else [1]
+    # Try worker counts in the order of their ratio to the preset's count, the closest first.
     for num_workers in sorted(counts, key=lambda count: abs(math.log(max(1, count) / max(1, config.num_workers)))):
         if not _has_layout(config, num_workers, num_devices):
             continue
@@ -85,7 +91,7 @@ def _has_chosen(recorded: StoredSettings, key: str) -> bool:
 
 def _fits(config: ConfigDict, num_devices: int) -> bool:
     """Return whether the workers and the batches divide evenly over this many devices."""
-    if config.num_workers is None:  # one for each host
+    if config.num_workers is None:  # there will be one worker per host, which always fits
         return True
     return _has_layout(config, config.num_workers, num_devices) and all(
         is_open(config, key) or config[key] % multiple == 0 for key, multiple in _multiples(config, num_devices).items()

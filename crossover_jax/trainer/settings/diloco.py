@@ -7,7 +7,7 @@ from crossover_jax.backends import cpu_hosts
 from crossover_jax.trainer.configs.config import choose, given_values, is_open, with_values
 from crossover_jax.trainer.settings.stored import StoredSettings
 
-# What outer steps between islands always do.
+# Islands always run DiLoCo with these values.
 BETWEEN_ISLANDS = {"diloco.stream": True, "diloco.isotropic": False, "diloco.keep_zeros": True}
 
 
@@ -31,12 +31,15 @@ def check_error_decay(config: ConfigDict, recorded: StoredSettings) -> None:
 
 
 def choose_island_outer_steps(config: ConfigDict) -> ConfigDict:
-    """Return an island's config with the keys of `diloco` set to what islands do."""
+    """Return an island's config with the `diloco` keys that islands cannot vary set to their fixed values."""
     if config.algorithm != "diloco":
         return config
     return with_values(config, BETWEEN_ISLANDS | {"diloco.refuse_outliers": island_refuses_outliers(config)})
 
 
 def island_refuses_outliers(config: ConfigDict) -> bool:
-    """Return True unless the user has ever turned that off: islands refused outliers before the key existed."""
+    """Whether an island rejects outlier pseudo-gradients, which it does unless the user explicitly disabled that.
+
+    The key's default of False does not count, because islands rejected outliers before the key existed.
+    """
     return config.diloco.refuse_outliers or "diloco.refuse_outliers" not in given_values(config)

@@ -61,7 +61,10 @@ def describe_settings(
 
 
 def _format_yaml(config: ConfigDict, facts: Mapping[str, bool]) -> str:
-    """Return a YAML line for each key that the run reads, or that neither the file's base nor a rule would restore."""
+    """Format a config as YAML, with each value's origin in a comment.
+
+    A key is left out if it has no effect in this run and the base config or a rule would give it the same value again.
+    """
     base = _choose_base(config)
     base_values = DEFAULTS if base == "default" else as_json(load_config(base))
     values = as_json(config)
@@ -77,14 +80,17 @@ def _format_yaml(config: ConfigDict, facts: Mapping[str, bool]) -> str:
         adapts_to_data = key in ("dataset.held_out", "dataset.eval_split") and config.dataset.name == tasks.FILES
         if adapts_to_data and entry.origin != "user" and is_implied:
             line, comment = f"# {line}", f"{comment}; unless you set it, it adapts to the data"
-        elif key == "link" and entry.value and not basis(config).stored:  # another timing might choose otherwise
+        elif key == "link" and entry.value and not basis(config).stored:  # pin the choice: timings vary between runs
             line, comment = "link: null", f"{entry.value} has chosen the exchange in this file"
         lines.append(f"{line:<44}  # {comment}")
     return "\n".join(lines) + "\n"
 
 
 def _choose_base(config: ConfigDict) -> str:
-    """Return the `base` for a YAML file of this config, which can neither add keys nor remove a model's options."""
+    """Choose the config that the printed YAML file names as its `base`.
+
+    A YAML file can neither add keys nor remove a model's options, so the base must already have the right keys.
+    """
     keys = settings(config).keys()
     python_file, preset = basis(config).python_file, basis(config).preset
     if python_file and any(key not in KEYS and not key.startswith(OPTION_GROUPS) for key in keys):

@@ -1,4 +1,8 @@
-"""Says at the start of a run what became of its settings: which have no effect, and which the trainer has changed."""
+"""Prints a run's start-up notes and warnings about settings that have no effect or were changed automatically.
+
+`report_settings` is the entry point. Each key declares the conditions ("readers") under which it has an effect. These
+depend on other keys, or on the properties of the run ("facts") from `collect_run_facts`.
+"""
 
 import importlib
 from collections.abc import Collection, Iterator, Mapping
@@ -66,11 +70,11 @@ def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps
     """Print notes and warnings on settings that were changed automatically or have no effect.
 
     Args:
-      config: with nothing left to choose.
-      task: the config's.
+      config: the final config, after all automatic choices.
+      task: the task that was built from the config.
       params: the shapes of the trained parameters.
-      num_steps: of the run; None if that is not known yet.
-      is_island: whether the run is one.
+      num_steps: the length of the run; None if that is not known yet.
+      is_island: whether this process belongs to an island.
     """
     if tasks.get_task_kind(config).is_user_code:
         report_task(config, task, params)
@@ -95,7 +99,7 @@ def collect_run_facts(config: ConfigDict, task: Task, params: PyTree, *, is_isla
         "has_text": has_text,
         "can_augment": task.preprocess is not None if is_own else not has_text,
         "has_language_model": model is not None,
-        # An island with a copy of the model tells its commit to those that take it from the Hub.
+        # An island with a local copy of the model still passes the revision on to peers that download from the Hub.
         "has_hub_model": config.model.name not in models.MODELS and (is_island or hub.is_on_hub(config.model.name)),
         "has_adapter": model is not None and model.source.adapter is not None,
         "has_pretrained_reference": task.pretrained is not None and sends_differences(config, task),
@@ -126,7 +130,7 @@ def find_ignored_settings(config: ConfigDict, facts: Mapping[str, bool]) -> dict
             continue
         elif (readers := KEYS[read_key].unmet_readers(run)) and not is_left_to_task(config, key):
             reasons[key] = f"only {readers[0].description} would read it"
-        elif run[read_key] != value and not KEYS[key].follows:  # a branch has become its commit
+        elif run[read_key] != value and not KEYS[key].follows:  # pinning a branch to a commit is no override
             cause = "began with" if present[read_key].origin == "stored" else "takes"
             reasons[key] = f"this run {cause} {read_key}={run[read_key]}"
     return reasons
@@ -135,7 +139,7 @@ def find_ignored_settings(config: ConfigDict, facts: Mapping[str, bool]) -> dict
 def warn_of_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -> None:
     """Warn of settings of model and data that the user's task never read."""
     if isinstance(getattr(config.task, "target", None), Task) and task.language_model is not None:
-        return  # it was made from the config beforehand
+        return  # the task object was built from the config earlier, so its reads were not recorded
     has_files = config.dataset.name == tasks.FILES  # launch files set `data_dir` for any task
     for key, value in given_values(config).items():
         is_implied = key == "dataset.name" if has_files else key == "dataset.data_dir"
@@ -156,7 +160,7 @@ def _describe_choices(config: ConfigDict) -> Iterator[str]:
             continue
         if KEYS[key].unmet_readers(values):
             is_dropped = before.origin == "preset" and before.value != entry.value
-            # Whoever names another algorithm expects that, and Muon prints its own recipe.
+            # A user who selects another algorithm expects its keys to be dropped, and Muon prints its own settings.
             is_expected = KEYS[key] in ALGORITHMS or (config.optimizer == "muon" and KEYS[key] in OPTIMIZERS)
             if is_dropped and not is_expected and key_in_effect(key, config.optimizer) == key:
                 dropped.append(f"{key}={before.value}")
@@ -177,7 +181,7 @@ def _describe_choices(config: ConfigDict) -> Iterator[str]:
         yield f"note: reading {dataset.name} from {dataset.data_dir}"
     if (old := setting(config, "dataset.eval_split").replaced) and dataset.name not in (*DATASETS, tasks.FILES):
         yield f"note: {dataset.name} has no split {old.value}, so it is evaluated on {dataset.eval_split}"
-    # Taking another preset now would change the programs and stored runs that rely on this one.
+    # Only print a note: switching the preset here would change existing scripts and stored runs.
     is_default_preset = basis(config).is_automatic and basis(config).preset == "fashion_mnist"
     if is_default_preset and (config.task is not None or config.dataset.name == tasks.FILES):
         yield (
@@ -195,7 +199,7 @@ def _describe_choices(config: ConfigDict) -> Iterator[str]:
         tuned = (
             importlib.import_module(f"{configs.__name__}.{basis(config).preset or 'default'}").get_config().optimizer
         )
-        if config.optimizer not in (tuned, *optimizer_family(tuned), "muon"):  # which has a rule for its rate
+        if config.optimizer not in (tuned, *optimizer_family(tuned), "muon"):  # Muon chooses its own rate
             yield f"note: the learning rate {config[rate]:g} is meant for {tuned}; --lr sets another"
     plain = optimizer_definition(config).with_allreduce
     if plain is not None and setting(config, "optimizer").origin == "chosen" and config.link is None:

@@ -25,7 +25,7 @@ def is_config_file(source: str) -> bool:
 def read(path: pathlib.Path) -> dict[str, Any]:
     """Read a config file's values by their dotted keys. Raises `ValueError` and `OSError`."""
     values = by_dotted_keys(read_nested(path), str(path))
-    if path.suffix.lower() == ".toml":  # which has no null
+    if path.suffix.lower() == ".toml":  # TOML has no null, so "None" is written instead
         return {key: None if value == "None" else value for key, value in values.items()}
     return values
 
@@ -51,12 +51,13 @@ def by_dotted_keys(content: Mapping[str, Any], origin: str) -> dict[str, Any]:
 
 
 def _read_text(path: pathlib.Path) -> str:
+    """Read a config file's text, detecting its Unicode encoding. Raises `ValueError` if the file is too large."""
     with open(path, "rb") as file:
         content = file.read(MAX_CONFIG_BYTES + 1)
     if len(content) > MAX_CONFIG_BYTES:
         raise ValueError(f"{path} must have at most {MAX_CONFIG_BYTES:,} bytes, as a config, got more: is it --data?")
     try:
-        return content.decode(json.detect_encoding(content))  # by its byte order mark, or by its zeros
+        return content.decode(json.detect_encoding(content))  # detects a byte order mark or zero bytes
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise ValueError(f"{path}, line {line}, must be UTF-8, got the byte {content[error.start]:#x}.") from None
@@ -78,7 +79,7 @@ class _Loader(BoundedLoader):
 
     def text_or_word(self, node: yaml.ScalarNode) -> str:
         """Return a quoted scalar as a string, and an unquoted one as a `Word` to be parsed later."""
-        return node.value if node.style else Word(node.value)  # the style is that of its quotes
+        return node.value if node.style else Word(node.value)  # `style` is empty without quotes
 
 
 _Loader.add_constructor("tag:yaml.org,2002:bool", _Loader.text_or_word)
@@ -86,6 +87,7 @@ _Loader.add_constructor("tag:yaml.org,2002:str", _Loader.text_or_word)
 
 
 def _parse_text(path: pathlib.Path, text: str) -> Any:
+    """Parse JSON, TOML or YAML according to the file's suffix, and turn syntax errors into `ValueError`."""
     try:
         if path.suffix.lower() == ".json":
             return _check_nesting_depth(json.loads(text, object_pairs_hook=_refuse_duplicate_keys))
@@ -114,6 +116,7 @@ def _refuse_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _check_nesting_depth(value: Any, depth: int = 0) -> Any:
+    """Return `value`, or raise `RecursionError` if its lists and dicts are nested deeper than `MAX_DEPTH`."""
     if depth > MAX_DEPTH:
         raise RecursionError
     if isinstance(value, dict | list):
@@ -123,6 +126,7 @@ def _check_nesting_depth(value: Any, depth: int = 0) -> Any:
 
 
 def _flatten_keys(content: Mapping[Any, Any] | ConfigDict, prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield `(dotted key, value)` pairs. A dict that is the value of a free-form option stays a dict."""
     for name, value in content.items():
         key = f"{prefix}{name}"
         if isinstance(value, dict | ConfigDict) and not key.startswith(OPTIONS):

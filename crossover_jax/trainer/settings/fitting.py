@@ -1,7 +1,8 @@
-"""The rules that need the data: sequence length, batch, epochs and warm-up of a run on a user's files or task.
+"""Adapts sequence length, batch size, epochs and warm-up to the size of a user's data.
 
-Enough optimizer steps come first, and then enough work for each device. An island fits only sequence length and batch
-here: see `sites.py`.
+The first priority is a run with enough optimizer steps, and the second a batch large enough to keep each device busy.
+`fit_to_text` handles language models and `fit_to_examples` all other tasks. A row is one packed sequence of tokens. An
+island fits only sequence length and batch here: see `sites.py`.
 """
 
 import contextlib
@@ -24,12 +25,13 @@ from crossover_jax.trainer.settings.layout import TOKENS_PER_DEVICE, best_layout
 from crossover_jax.trainer.settings.length import MIN_STEPS, fitted_epochs, fitted_warmup, warn_of_few_examples
 from crossover_jax.trainer.task import Task
 
-SPARE_FACTOR = 4  # a batch grows beyond the preset's only while so many times the wanted steps are left
-TEXT_STEPS = 128  # wanted of an epoch of text; smaller steps cost no more tokens, unlike further epochs
+# The batch may exceed the preset's only if an epoch still has this multiple of the target number of steps.
+SPARE_FACTOR = 4
+TEXT_STEPS = 128  # target steps per epoch of text: smaller batches add steps without adding tokens
 PATIENCES_PER_RUN = 10  # so that early stopping wastes at most a tenth of the run
 SHORTEST_SEQUENCE = 64
 LONGEST_SEQUENCE = 8192
-LONGEST_ON_CPU = 4096  # whose memory is not estimated
+LONGEST_ON_CPU = 4096  # lower, because memory use is not estimated on CPUs
 FITTED = ("dataset.sequence", "batch_size", "epochs", "schedule.warmup")
 
 
@@ -53,7 +55,7 @@ def fit_to_text(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     """Fit a language model's sequence length, batch size, epochs and warm-up to its text, without weights."""
     if not _has_choices(config, cluster) or not tasks.get_task_kind(config).is_language_model:
         return config
-    with silence():  # the run's own task gives the account of the data, and any error
+    with silence():  # the real task prints the data report later, and raises any error
         task = planned_language_task(config, cluster)
         assert task is not None
         if _may_fit(config, "dataset.sequence", cluster):
@@ -94,12 +96,13 @@ def _with_enough_evaluations(config: ConfigDict, num_examples: int, cluster: Clu
 def _has_choices(config: ConfigDict, cluster: Cluster) -> bool:
     """Return whether batch size and length may be fitted to the data.
 
-    Not with `steps`: another batch size would then train on more or fewer examples.
+    They may not if `config.steps` is set, because another batch size would change how many examples are trained.
     """
     if not _has_recipe(config) or config.steps is not None:
         return False
-    if cluster.is_island:  # a newcomer has choices in a run that has begun
+    if cluster.is_island:  # an island fits its own sizes even when it joins a run that has begun
         return bool(sites.fitted_keys(config))
+    # This key has the origin "stored" in a resumed run, which keeps the sizes that it began with.
     return setting(config, "round_up_steps").origin != "stored"
 
 
@@ -118,6 +121,8 @@ def _may_fit(config: ConfigDict, key: str, cluster: Cluster) -> bool:
 def _fit_batch_and_length(
     config: ConfigDict, num_examples: int, task: Task | None, cluster: Cluster, fixed: Collection[str]
 ) -> ConfigDict:
+    """Choose batch size, epochs and warm-up for `num_examples`, except for keys that are `fixed` or the user's."""
+
     def is_free(key: str) -> bool:
         return key not in fixed and _may_fit(config, key, cluster)
 
@@ -173,7 +178,7 @@ def _choose_batch_size(config: ConfigDict, num_examples: int, cluster: Cluster) 
 
 class TextSize(NamedTuple):
     num_rows: int
-    longest: int  # tokens of a document, for training or evaluation, also of one that is left out
+    longest: int  # tokens in the longest training or evaluation document, including dropped ones
 
 
 def _choose_sequence_length(config: ConfigDict, task: Task, cluster: Cluster) -> int:

@@ -1,4 +1,8 @@
-"""Translates plain flags to config keys. In the overrides here, a flag has its dashes, "--lr", and a key has none."""
+"""Translates plain command-line flags, such as `--lr`, to config keys, such as `schedule.learning_rate`.
+
+Overrides are `(name, value)` pairs. A name with leading dashes is a flag, and a name without them is a config key. The
+key that a group flag sets, as for `--local_steps`, depends on the run's algorithm or optimizer.
+"""
 
 import json
 import os
@@ -23,14 +27,14 @@ LATE_FLAGS = ["--dataset", *GROUP_FLAGS]  # what they mean depends on the other 
 
 
 def load_flags(source: str | None, overrides: Overrides, workdir: str | None = None) -> loading.LoadedConfig:
-    """Load the config of `--config=SOURCE`, plain flags and keys. Raises `ValueError`."""
+    """Load the config that `--config=SOURCE` names, and apply the command line's overrides. Raises `ValueError`."""
     source = source or choose_preset(dict(overrides), workdir)
     values = {}
     if any(name in GROUP_FLAGS for name, _ in overrides):  # these need to know the optimizer and the algorithm
         config = load_flags(source, [pair for pair in overrides if pair[0] not in GROUP_FLAGS]).config
         values = flat_settings(config)
         if not all(find_key(name, values) for name, _ in overrides):
-            check_values(config)  # a misspelt algorithm is the first mistake
+            check_values(config)  # report a misspelt algorithm before the flag that it does not have
     loaded = loading.load(source, translate_flags(overrides, values))
     data = dict(overrides).get("--data", "")
     if data in (*RECIPES, *DATASET_PRESETS) and loaded.config.task is None and not os.path.exists(data):
@@ -47,7 +51,8 @@ def choose_preset(overrides: Mapping[str, Any], workdir: str | None = None) -> s
         stored_preset = json.loads((run_path("workdir", workdir) / ORIGINS).read_text())["preset"]
     except Exception:  # a new run, or a fault of any storage client, which is reported when the run is opened
         return preset
-    return None if stored_preset == loading.DEFAULT_CONFIG.stem else preset  # as --config.dataset.name began it
+    # A run that was started with --config.dataset.name has the default preset, and keeps it when it resumes.
+    return None if stored_preset == loading.DEFAULT_CONFIG.stem else preset
 
 
 def translate_flags(overrides: Overrides, values: Mapping[str, Any] | None = None) -> Overrides:
@@ -56,7 +61,8 @@ def translate_flags(overrides: Overrides, values: Mapping[str, Any] | None = Non
     `values` hold the run's optimizer and algorithm. Without them, the `LATE_FLAGS` stay as they are.
     """
     translated = []
-    spellings: dict[str, dict[str, tuple[str, Any]]] = {}  # by key and name: of a repeated flag, the last one counts
+    # Maps key -> flag name -> (flag as typed, value). If a flag is repeated, its last value counts.
+    spellings: dict[str, dict[str, tuple[str, Any]]] = {}
     for name, value in overrides:
         for key, key_value in _translate_flag(name, value, values):
             translated.append((key, key_value))
@@ -67,7 +73,7 @@ def translate_flags(overrides: Overrides, values: Mapping[str, Any] | None = Non
             conflict = f"{' and '.join(written for written, _ in by_name.values())} disagree about `{key}`"
             if any(name in PLAIN_FLAGS and name[2:] not in SHORT for name in by_name):
                 raise ValueError(f"{conflict}: leave one out.")
-            # Released scripts, our launch files among them, count on the order of these.
+            # Only warn: released scripts, including our launch files, rely on the last of these spellings winning.
             if "--data" not in by_name:
                 print(f"WARNING: {conflict}: the last one counts.", file=sys.stderr)
     return translated
@@ -109,7 +115,7 @@ def list_config_keys(source: str | None) -> Collection[str]:
     """Return all keys of a config. A user's Python file may add its own, such as `lr` or `my-key`."""
     try:
         return DEFAULTS if source in (None, *loading.SHIPPED) else flat_settings(loading.load(source, []).config)
-    except ValueError:  # it needs its flags, or is refused with them too
+    except ValueError:  # the file may load only with its flags; if not, the real load reports the error
         return DEFAULTS
 
 

@@ -1,4 +1,9 @@
-"""Chooses workers, sharding and micro-batches from the devices' memory, for `train`, `island` and `preflight` alike."""
+"""Chooses a run's layout from device memory: its workers, FSDP sharding, batch sizes and micro-batches.
+
+`train`, `island` and `preflight` all start at `choose_sizes`. `best_layout` tries layouts from the fastest to the most
+frugal, against the memory estimate of `Footprint`. `cluster.pool_bytes` is the memory that JAX may use on one device,
+or None if that is unknown, as on CPUs. A row is one example or packed sequence.
+"""
 
 import contextlib
 from collections.abc import Iterator
@@ -27,8 +32,8 @@ from crossover_jax.trainer.task import Task
 
 KEYS = ("num_workers", "inner.fsdp", "inner.tensor", "batch_size", "micro_batches", "eval_batch_size")
 REMAT = "model.options.remat"
-TOKENS_PER_DEVICE = 4096  # in one pass; with fewer, FSDP waits for its gathers
-MOST_TOKENS_AT_A_TIME = 8192  # on one device; products of this size keep any accelerator busy
+TOKENS_PER_DEVICE = 4096  # per micro-batch; with fewer, compute cannot hide FSDP's all-gathers
+MOST_TOKENS_AT_A_TIME = 8192  # on one device; matmuls of this size keep any accelerator busy
 
 
 class Layout(NamedTuple):
@@ -86,7 +91,7 @@ def choose_remat(config: ConfigDict, cluster: Cluster, recorded: StoredSettings 
     assert task is not None
     footprint = Footprint(candidate, task, cluster)
     fsdp, counts = config.inner.fsdp, [config.micro_batches]
-    if recorded.has("micro_batches"):  # it has run on such devices, so it needs no margin
+    if recorded.has("micro_batches"):  # the resumed run has fitted on these devices, so it needs no safety margin
         return with_remat(footprint.estimate(fsdp, config.micro_batches) > cluster.usable_bytes)
     if setting(config, "micro_batches").origin == "chosen":
         rows = rows_per_device(config, cluster)
@@ -111,8 +116,8 @@ def planned_language_task(config: ConfigDict, cluster: Cluster) -> Task | None:
 def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
     """Return the fastest workers, sharding and micro-batches that are estimated to fit, or else the smallest.
 
-    It first takes fewer rows at a time, then shards the model inside a worker, and last joins hosts to larger workers.
-    An island offloads its outer state only if no layout has room for it.
+    To save memory, it first adds micro-batches, then shards the model inside a worker, and finally merges hosts into
+    larger workers. An island offloads its outer state only if no layout has room for it.
     """
     leanest = offloading = None
     for candidate in _worker_choices(config, cluster):
@@ -160,7 +165,8 @@ def plain_sizes(config: ConfigDict, cluster: Cluster) -> ConfigDict:
 def _has_slices_as_workers(config: ConfigDict, cluster: Cluster) -> bool:
     """Return whether each TPU slice, whose hosts share a fast interconnect, should be one worker.
 
-    Not with --link on a single slice, where it can only mean the links between hosts.
+    The exception is --link on a single slice: the flag must then describe the links between hosts, so hosts are
+    workers.
     """
     return cluster.target.platform == "tpu" and (config.link is None or cluster.num_slices > 1)
 
@@ -179,7 +185,10 @@ def _worker_choices(config: ConfigDict, cluster: Cluster) -> Iterator[ConfigDict
 
 
 def _fsdp_choices(config: ConfigDict, footprint: Footprint, cluster: Cluster) -> Iterator[int]:
-    """Yield the FSDP sizes to try: none, then the largest. Those between send about as much, and save less."""
+    """Yield the FSDP sizes to try: the config's, and then the one that saves the most memory.
+
+    Sizes in between communicate about as much, and save less.
+    """
     yield config.inner.fsdp
     if is_open(config, "inner.fsdp"):
         whole = footprint.held(1).total
@@ -196,7 +205,7 @@ def _micro_batch_choices(given: ConfigDict, candidate: ConfigDict, cluster: Clus
     """Return the numbers of micro-batches to try, the smallest first."""
     if given.micro_batches is not None:
         return [given.micro_batches]
-    # A user's loss may need far more for a token than ours.
+    # A user's loss may need far more memory per token than the built-in one.
     most_tokens = TOKENS_AT_A_TIME if tasks.get_task_kind(given).is_user_code else MOST_TOKENS_AT_A_TIME
     most_rows = max(1, most_tokens // given.dataset.sequence)
     rows = rows_per_device(candidate, cluster)

@@ -9,7 +9,7 @@ from crossover_jax.trainer import processes
 MIN_STEPS = 64
 WARMUP_STEPS = 10
 MAX_WARMUP = 0.1
-MAX_STRETCH = 3  # times the preset's epochs; beyond it, a model begins to memorize its examples
+MAX_STRETCH = 3  # warn above this multiple of the preset's epochs, where a model begins to memorize its examples
 
 
 def fitted_epochs(preset_epochs: float, num_examples: float, batch_size: float) -> float:
@@ -22,7 +22,8 @@ def warn_of_few_examples(
 ) -> None:
     """Warn if `fitted_epochs` are far more than the preset's, and say which smaller run the examples would suit.
 
-    The batch grows with its `num_parts`, each of which is a `part`, such as a device. One part cannot become fewer.
+    The batch size is proportional to `num_parts`, the number of devices, workers or batch rows; `part` says which.
+    There is no warning for a single part, since the run cannot shrink. `unit` names the examples, such as "chats".
 
     >>> warn_of_few_examples(1, 1000, 256, unit="chats", num_parts=256, part="device")
     WARNING: 1,000 chats are too few for 256 devices: 64 steps of 256 take 17 epochs, so the model may overfit.
@@ -34,7 +35,7 @@ def warn_of_few_examples(
         return
     most_parts = int(num_parts * most_epochs / epochs)
     if most_parts > 1:
-        advice = f"{2 ** (most_parts.bit_length() - 1)} {part}s would do"  # a power of two, as clusters come
+        advice = f"{2 ** (most_parts.bit_length() - 1)} {part}s would do"  # cluster sizes are powers of two
     else:
         advice = f"1 {part} would do" if most_parts else f"1 {part} would repeat them least"
     processes.say(

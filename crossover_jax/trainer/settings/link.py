@@ -1,4 +1,8 @@
-"""Chooses exchange and optimizer from what the links carry: `config.link`, a timed step, and the advice of `plan`."""
+"""Implements --link: chooses the algorithm and optimizer that suit the network bandwidth between workers.
+
+`choose_exchange` times a training step without communication, measures the link for --link=auto, asks `plan` for
+advice, and translates that advice into config keys. Keys that the user has set ("given" keys) are never changed.
+"""
 
 import contextlib
 import math
@@ -67,9 +71,9 @@ def choose_exchange(
 ) -> tuple[ConfigDict, SlowStepWatch | None]:
     """Choose the algorithm for the bandwidth in --link; return the config, and a check of its step time.
 
-    All processes must call this, and all get the same.
-    The user's values stay, and so does the choice of the `recorded` run, which `resolve` has restored. `fits` says
-    whether the devices have room for a config: an overlapped exchange holds its messages beside the activations.
+    All processes must call this, and all get the same result. A resumed run (`recorded`) with the same --link keeps its
+    earlier choice. `fits` says whether the devices have room for a config: an overlapped exchange holds its messages
+    beside the activations.
     """
     link = parse_link(config.link)
     if has_same_link(config, recorded):
@@ -94,8 +98,9 @@ def choose_exchange(
     platform = workers.devices.flat[0].platform if isinstance(workers, Mesh) else jax.default_backend()
     workload = num_params, config.num_workers, seconds, link
     from_scratch = is_pretraining(config, task)
-    overlap = platform != "cpu" and _allows_overlap(config)  # XLA:CPU runs no message beside a matmul
+    overlap = platform != "cpu" and _allows_overlap(config)  # XLA:CPU cannot overlap messages with matmuls
     advice = _get_advice(config, workload, workers, overlap=overlap, from_scratch=from_scratch)
+    # Fall back to blocking gossip if the buffers of overlapped gossip do not fit in memory.
     if advice.overlaps and advice.gossiping > 1 and not advice.is_diloco and not is_given(config, "crossover.during"):
         overlapped = _with_keys(config, advice_to_keys(advice, config) | {"link": None})
         _adapt_optimizer(overlapped, recorded)
@@ -106,6 +111,7 @@ def choose_exchange(
     keys = advice_to_keys(advice, config)
     reason, shortened = advice.reason, ""
     every = f"{keys.get('algorithm', config.algorithm)}.every"
+    # In a short run, shorten the interval between outer steps so that `MIN_EXCHANGES` of them take place.
     if every in keys:
         num_steps = count_steps(config, task.train_data)
         must_stream = is_given(config, "diloco.stream") and config.diloco.stream
@@ -282,7 +288,10 @@ def _adapt_optimizer(config: ConfigDict, recorded: StoredSettings) -> None:
 
 
 def _prefer_muon(config: ConfigDict) -> None:
-    """Replace an AdamW of which the user has set nothing by Muon, whose steps are as long at one learning rate."""
+    """Switch from AdamW to Muon, unless the user has selected or tuned the optimizer.
+
+    The learning rate carries over, because both optimizers take steps of the same size at the same rate.
+    """
     is_users = any(key == "optimizer" or key.startswith(ADAMS) for key in given_values(config))
     if config.optimizer == "adamw" and not is_users:
         choose(config, "optimizer", "muon")

@@ -1,4 +1,9 @@
-"""Makes a config of a shipped name or a file, and of the keys that change it: for the command and for Python."""
+"""Loads a config from a preset or a file, and applies the user's overrides.
+
+A preset is a config that ships with the package. Both the command line and `load_config` go through `load`, which picks
+a preset if none is named. A run's own config.json can be loaded too, to repeat that run; the origins.json beside it
+says which values the user had set.
+"""
 
 import difflib
 import importlib
@@ -124,6 +129,7 @@ def with_arguments(config: ConfigDict, **arguments: Any) -> ConfigDict:
 
 
 def _expand_short_names(values: Mapping[str, Any]) -> Overrides:
+    """Turn values into overrides, with shorthands such as `model` expanded to full config keys."""
     return [override for name, value in values.items() for override in expand_shorthand(name, value)]
 
 
@@ -142,7 +148,8 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict
     if base is not None:
         _check_base(str(base), path)
     overrides = _expand_short_names(values)
-    is_of_run = base is None and old_keys.SOURCES.keys() <= values.keys()  # it has the groups of all optimizers
+    # A run's own config.json is recognized by having the keys of all optimizers.
+    is_of_run = base is None and old_keys.SOURCES.keys() <= values.keys()
     if is_of_run and path.name == CONFIG and path.with_name(ORIGINS).exists():
         config, edits = read_origins(path.with_name(ORIGINS), values)
         overrides = _expand_short_names(edits)
@@ -154,7 +161,8 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict
     source = base or _choose_preset({**dict(overrides), **outdated, **later})
     config = default.get_config() if source in (None, "default") else _load_python(str(source))
     set_basis(config, is_automatic=base is None)
-    if "epochs" in values and "steps" not in values and "steps" in given_values(config):  # those of its base
+    # The file's `epochs` override the `steps` that its base config has set.
+    if "epochs" in values and "steps" not in values and "steps" in given_values(config):
         overrides = [*overrides, ("steps", None)]
     config, is_old = _apply_overrides(config, overrides)
     if is_of_run:
@@ -179,7 +187,7 @@ def _suggest_shipped(wrong_name: str) -> str:
 def _guess_origins(config: ConfigDict) -> None:
     """Guess which values of a run's config.json the user had set, where origins.json is missing.
 
-    All count as the user's, but for defaults, commits and what --link chose.
+    All values count as the user's, except defaults, pinned Hub commits and what --link chose.
     """
     set_basis(config, repeated=flat_settings(config))
     disown_defaults(config)
@@ -277,6 +285,7 @@ def _apply_overrides(config: Any, overrides: Overrides) -> tuple[ConfigDict, boo
 
 def _set_key(config: ConfigDict, key: str, value: Any) -> None:
     """Set one key as the user's. Raises `ValueError` for an unknown key or a wrong type."""
+    # A key such as "hidden[0]" replaces one item of a list.
     if (item := re.fullmatch(r"(.+)\[(\d+)\]", key)) and isinstance(items := config.get(item[1]), list | tuple):
         index = int(item[2])
         key, value = item[1], [*items[:index], value, *items[index + 1 :]]
@@ -292,7 +301,7 @@ def _set_key(config: ConfigDict, key: str, value: Any) -> None:
     if value is None and key in DEFAULTS and key not in MAY_BE_NONE:
         raise ValueError(f"`config.{key}` must have a value, got None.")
     if is_option and type(value) is not type(present):
-        put(config, key, Setting(ABSENT))  # the model checks the types of its options
+        put(config, key, Setting(ABSENT))  # remove the old value so that the type may change; the model checks it
     elif isinstance(present, ConfigDict) and not isinstance(value, dict):
         raise ValueError(f"`config.{key}` is a group of keys, got {value!r}: write --config.{key}.KEY=VALUE.")
     try:

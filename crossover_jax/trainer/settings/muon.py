@@ -40,7 +40,7 @@ def with_muon_defaults(
         if not is_island and _has_other_algorithm(config):
             _adapt_to_algorithm(config, task)
     elif task.roles is not None and keys:
-        # Sites have different data, so only `steps` gives them all the same length.
+        # Islands have different amounts of data, so they agree on the run's length only if `config.steps` is set.
         has_length = config.steps is not None or not (is_island or task.train_data is None)
         num_steps = count_steps(config, task.train_data) if has_length else None
         defaults = _compute_defaults(
@@ -53,13 +53,14 @@ def with_muon_defaults(
 
 
 def automatic_muon_keys(config: ConfigDict) -> list[str]:
-    """Return Muon's keys that may change on a resume without permission, since they follow the algorithm."""
+    """Return Muon's automatically chosen keys, which may change on a resume without --allow_config_change."""
     if config.optimizer != "muon" or basis(config).stored.get("optimizer") != "muon":
         return []
     return [key for key in (RATE, DECAY) if key not in given_values(config)]
 
 
 def _count_gossip_workers(config: ConfigDict) -> int:
+    """Return the number of workers if they gossip in every step, and 1 otherwise."""
     return config.num_workers if gossips_at_every_step(config, config.num_workers) else 1
 
 
@@ -72,7 +73,10 @@ def _has_other_algorithm(config: ConfigDict) -> bool:
 
 
 def _adapt_to_algorithm(config: ConfigDict, task: Task) -> None:
-    """Choose an automatic learning rate anew for a run that starts or stops gossiping, and warn of any other."""
+    """Recompute Muon's default learning rate if a resumed run switches to or from gossip.
+
+    Any other learning rate is kept, with a warning.
+    """
     stored = basis(config).stored
     old_workers = _count_gossip_workers(config_of(dict(stored)))
     new_workers = _count_gossip_workers(config)
@@ -107,7 +111,7 @@ def _compute_defaults(
         assert task.roles is not None
         params = jax.eval_shape(partial(first_variables, task, 0)).params
         roles = roles_for_muon(task.roles, config.muon.include, config.muon.exclude)
-        # Unlike `muon_defaults`, this does not warn: the run says if there is no matrix.
+        # Unlike `muon_defaults`, this does not warn of a model without matrices. The run's start-up notes do that.
         rate = default_rate(params, roles, gossip_workers) if is_rate_open else config[RATE]
         values[RATE], decay = cj.muon_defaults(params, roles, num_steps or 1, rate)
         if num_steps is not None:

@@ -1,6 +1,7 @@
-"""How versions 0.4 and 0.5 misread settings. Their runs go on as they began, and no new run needs any of this.
+"""Reproduces how versions 0.4 and 0.5 misread some settings, so that their runs resume unchanged.
 
-It would belong in `deprecated/`, which may not import the trainer.
+New runs need none of this. It is not in `deprecated/` because that package may not import the trainer. `recorded` holds
+the settings of the run being resumed.
 """
 
 from ml_collections import ConfigDict
@@ -17,19 +18,23 @@ def has_ignored_epochs(config: ConfigDict, recorded: StoredSettings) -> bool:
 
 
 def keeps_hyperparameter(config: ConfigDict, source: str, target: str, recorded: StoredSettings) -> bool:
-    """Return whether a resumed run keeps its stored optimizer hyperparameter instead of that in `source`."""
+    """Return whether a resumed run keeps its stored value of the optimizer's key `target`.
+
+    A new run would copy that value from `source`, the same key of a related optimizer: `adamw.b2` for
+    `gossip_adamw.b2`.
+    """
     stored_key = key_in_effect(target, recorded.values.get("optimizer", ""))
     forms = optimizer_family(config["optimizer"])
     if recorded.values.get("optimizer") not in forms or not recorded.has(stored_key) or not recorded.has(source):
         return False
     if is_open(config, source) or setting(config, source).was_merged:
         return True
-    if is_given(config, source):  # versions 0.4 and 0.5 took a value that equals the default for unset
+    if is_given(config, source):  # versions 0.4 and 0.5 treated a value equal to the default as unset
         was_shared = source != stored_key or not source.startswith(forms[0])
-        # Once a dict had been assigned, they did not even record it as the user's.
+        # After a dict was assigned to a config group, those versions did not even record the value as the user's.
         was_forgotten = any((entry.replaced or entry).was_merged for entry in settings(config).values())
         is_as_before = is_repeated(config, source, recorded) or (was_forgotten and source not in (recorded.given or {}))
         return was_shared and config[source] == DEFAULTS[source] and is_as_before
-    # And they left the defaults to an optimizer that the user named.
+    # Those versions also gave an optimizer that the user had selected its own defaults instead of the preset's values.
     had_default = source != stored_key and recorded.values[stored_key] == DEFAULTS[stored_key]
     return had_default and stored_key not in (recorded.given or {})

@@ -1,6 +1,10 @@
-"""Chooses the form of AdamW that suits the algorithm, and gives an optimizer's forms the same hyperparameters.
+"""Chooses the optimizer variant that suits the algorithm, and shares hyperparameters between variants.
 
-Under gossip, plain AdamW divides by the noise of one worker's batch, so at AllReduce's rate its steps are too short.
+Variants, or forms, make up a family: `adamw`, `gossip_adamw` and `oracle_adamw`, or `lars` and `gossip_lars`.
+`recorded` holds the settings of the run being resumed.
+
+Under gossip, plain AdamW normalizes by a second moment that includes the noise of one worker's small batch, so at
+AllReduce's learning rate its steps are too small.
 """
 
 from collections.abc import Callable
@@ -40,13 +44,14 @@ def choose_optimizer_and_sizes(
     choose_optimizer(config, sized.num_workers, recorded)
     if config.optimizer != sized.optimizer:
         sized = choose_sizes(config)
-        choose_optimizer(sized, sized.num_workers, recorded)  # hosts may have had to become one worker
+        choose_optimizer(sized, sized.num_workers, recorded)  # the larger state may have forced fewer workers
     return sized
 
 
 def choose_optimizer(config: ConfigDict, num_workers: int, recorded: StoredSettings) -> None:
     """Choose the variant of the optimizer that suits the algorithm, such as `gossip_adamw` for gossip."""
     shared_keys = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
+    # This function may run several times, so first undo its earlier choices.
     undo(config, ["optimizer", *shared_keys])
     if setting(config, SKETCH).origin == "chosen":
         undo(config, [SKETCH])
@@ -57,19 +62,20 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: StoredSetti
     elif may_choose and config.optimizer in ADAMS:
         is_gossip = gossips_at_every_step(config, num_workers) and not config.adamw.nesterov
         choose(config, "optimizer", (is_gossip and optimizer_definition(config).with_gossip) or config["optimizer"])
+    # AllReduce cannot use a gossip variant. Replace it if the algorithm was set with higher precedence.
     is_outranked = setting(config, "optimizer").rank < setting(config, "algorithm").rank
     if config.algorithm == "allreduce" and is_outranked and optimizer_definition(config).with_allreduce:
         choose(config, "optimizer", optimizer_for_allreduce(config["optimizer"]))
     is_replaced = setting(config, "optimizer").origin == "chosen" or recorded.values.get(SKETCH)
     if config[SKETCH] and config.optimizer != "gossip_adamw" and is_replaced:
-        choose(config, SKETCH, False)  # even the user's, which was set for the replaced optimizer
+        choose(config, SKETCH, False)  # even if the user set it, since it was meant for the replaced optimizer
     share_hyperparameters(config, recorded)
     take_new_defaults(config)
     drop_unread(config)
 
 
 def _is_preset_adam_unsuited(config: ConfigDict) -> bool:
-    """Return whether a preset's AdamW meets a kind of gossip for which the preset has not tuned it."""
+    """Return whether the preset's AdamW may be replaced, because it was not tuned for this run's kind of gossip."""
     if setting(config, "optimizer").origin != "preset" or config.optimizer not in ADAMS:
         return False
     if config.algorithm == "crossover":
@@ -85,7 +91,7 @@ def share_hyperparameters(config: ConfigDict, recorded: StoredSettings) -> None:
         target = f"{name}.{key}"
         others = [f"{other}.{key}" for other in forms if other != name]
         source = max([target, *others], key=lambda each: setting(config, each).rank)
-        if setting(config, source).origin == "default":  # the forms declare different ones
+        if setting(config, source).origin == "default":  # the variants' defaults differ, and the plain one's wins
             source = f"{forms[0]}.{key}"
         if keeps_hyperparameter(config, source, target, recorded):
             choose(config, target, recorded.values[f"{recorded.values['optimizer']}.{key}"], "stored")
@@ -103,7 +109,7 @@ def drop_unused_optimizer(config: ConfigDict, task: Task) -> ConfigDict:
         f"WARNING: the algorithm {config.algorithm} does not use the optimizer that it is given, so "
         f"{config.optimizer}, `config.schedule` and `config.clip_norm` have no effect: pass yours as --optimizer."
     )
-    if basis(config).stored.get("optimizer", NO_OPTIMIZER) != NO_OPTIMIZER:  # an older run keeps its record
+    if basis(config).stored.get("optimizer", NO_OPTIMIZER) != NO_OPTIMIZER:  # a resumed run keeps its setting
         return config
     defaults = {key.name: key.default_value for key in OPTIMIZERS if key.name in DEFAULTS}
     return with_values(config, defaults | {"optimizer": NO_OPTIMIZER})

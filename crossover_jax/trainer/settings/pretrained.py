@@ -1,7 +1,8 @@
-"""The recipe for a pretrained classifier: short steps in its layers, whose BatchNorm keeps its statistics.
+"""Chooses defaults for fine-tuning a pretrained image classifier: small relative updates, and frozen BatchNorm.
 
 Adam moves every weight by about the learning rate, but the size of trained weights differs between models and layers.
-The rate at which a new head learns in a hundred steps would undo what the smaller ones have learned.
+A learning rate that trains a new head in a hundred steps would destroy layers with small weights. So each pretrained
+layer's update is scaled by the size of its weights.
 """
 
 from ml_collections import ConfigDict
@@ -11,7 +12,8 @@ from crossover_jax.trainer.configs.config import Setting, choose, is_open, put
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import ADAMS, NORM
 
-# The usual rate of fine-tuning. At ten times that, a new head learns within the hundred steps of a few hundred photos.
+# 1e-4 is the usual learning rate for fine-tuning. The head gets ten times that, so it learns within about a hundred
+# steps, which is all that a few hundred photos give.
 RECIPE = {"schedule.learning_rate": 1e-4, "step_factor": 10.0}
 
 

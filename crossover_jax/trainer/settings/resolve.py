@@ -1,7 +1,11 @@
 """Applies all rules that choose settings, in their order. Start at `settle`.
 
+A rule is a function that chooses values which the user has not set. The rules run in three stages, by what they need:
+only the config, then the devices, and then the data and the model.
+
 The config must have today's keys: `loading.py` translates older ones. Beyond the first stage, all processes must call
-these functions, outside of any `agreement`. They raise `ValueError` for settings that do not fit together.
+these functions, outside of any `processes.agreement` block. They raise `ValueError` for settings that do not fit
+together.
 """
 
 import contextlib
@@ -32,7 +36,7 @@ ChooseSizes = Callable[[ConfigDict], ConfigDict]  # returns the config with work
 
 
 class FinalSettings(NamedTuple):
-    """A config in which nothing is left to choose, and what was made on the way to it."""
+    """The final config, with the task and the step-time monitor that were built while resolving it."""
 
     config: ConfigDict
     task: Task

@@ -1,4 +1,8 @@
-"""Pins what a config takes from the Hub to commits, so that all processes, a resume and an export read the same."""
+"""Pins a config's Hugging Face model and data set to commits, so all processes, resumes and exports get the same files.
+
+A revision (a branch, tag or commit) can come from a config key such as `model.revision`, or from a name written as
+OWNER/NAME@REVISION.
+"""
 
 import contextlib
 
@@ -14,7 +18,7 @@ with epy.lazy_imports():  # only --data needs them
 
 
 def pin_revisions(config: ConfigDict) -> None:
-    """Set the revisions of model and data to commits, where they are of the Hub. All processes must call this."""
+    """Resolve the revisions of a Hub model and data set to commit hashes, in place. All processes must call this."""
     if config.dataset.name != tasks.FILES:
         return
     if hub_datasets.URL.fullmatch(config.dataset.data_dir or ""):
@@ -26,7 +30,8 @@ def pin_revisions(config: ConfigDict) -> None:
     if config.task is None:
         _pin_model(config)
     elif "/" in config.model.name:
-        # A user's task may mean anything by the name. If it does open that model, it meets the error itself.
+        # With a user's task, the name need not be a Hub model, so errors are ignored here. A task that does load the
+        # model gets the same error then.
         with contextlib.suppress(ValueError, processes.Disagreement):
             _pin_model(config)
 
@@ -38,23 +43,29 @@ def _pin_model(config: ConfigDict) -> None:
     with processes.agreement():
         base = lora.find_base_model(hub.at_revision(model.name, model.revision), model.base)
     if base is not None:
-        if model.base is None and model.base_revision is not None:  # which outranks one in the adapter's own file
+        if model.base is None and model.base_revision is not None:  # this key overrides the adapter's own config
             base = hub.at_revision(base, model.base_revision)
         with lora.explain_base_errors(model.name):
             _pin_if_on_hub(config, "model.base_revision", base)
 
 
 def _pin_if_on_hub(config: ConfigDict, key: str, name: str) -> None:
+    """Pin the config key `key` to a commit of the model `name`, unless that is a local folder."""
     with processes.agreement() as fields:
         fields[f"that {name} is on the Hub"] = is_on_hub = hub.is_on_hub(name)
-    if is_on_hub:  # else the key stays: an island may have a copy of the model that its peers took from the Hub
+    # A local model keeps the key: an island may hold a local copy of the commit that its peers download from the Hub.
+    if is_on_hub:
         hub.require_extra()
         repository_name, _, in_name = name.partition("@")
         _pin(config, key, repository_name, in_name, "model")
 
 
 def _pin(config: ConfigDict, key: str, name: str, in_name: str, kind: repository.Kind) -> None:
-    """Set `key` to the commit that its revision names, the same on all processes."""
+    """Resolve a revision of the repository `name` to one commit on all processes, and store it in `config[key]`.
+
+    `in_name` is the revision that followed "@" in the name, or "". Raises `ValueError` if it contradicts a revision
+    that the user has set in `key`.
+    """
     revision = setting(config, key)
     commit = repository.shared_commit(name, revision.value or in_name or None, kind=kind)
     is_users = revision.origin == "user" and revision.value is not None

@@ -1,8 +1,10 @@
-"""Rules that only islands have: what they take from the run that they join, and what they fit to their own site.
+"""Chooses an island's settings: some are copied from the run that it joins, and others are fitted to its own data.
 
-`config.fitted` lists the keys that follow the data. An island compiles before it meets the others, so it fits its
-shapes to its own data. Epochs and warm-up must be equal on all, so the config keeps the preset's, and each island
-derives the real ones from the census.
+An island is a separately launched participant of a run, and a site is the data that one or more islands train on.
+
+`config.fitted` lists the keys whose values are derived from the data. An island compiles before it meets the others, so
+it fits its shapes to its own data. Epochs and warm-up must be equal on all islands, so the config keeps the preset's
+values, and each island derives the real ones from the census, the shared count of all sites' examples.
 """
 
 from collections.abc import Collection, Mapping
@@ -60,10 +62,10 @@ def with_fitted_keys(config: ConfigDict) -> ConfigDict:
 def _choose_sgd(config: ConfigDict) -> None:
     """Replace an automatic Adam by SGD for a small ResNet on sites with different data.
 
-    Adam scales each site's gradient differently, so opposite pulls do not cancel as they do in the pooled data.
+    Adam scales each site's gradient differently, so opposing gradients do not cancel as they would on the pooled data.
     """
     name = config.model.name
-    is_small_resnet = getattr(models.MODELS.get(name), "func", None) is small_resnet  # for which the rate is known
+    is_small_resnet = getattr(models.MODELS.get(name), "func", None) is small_resnet  # `SGD_RATE` suits only these
     is_tuned = any(key.startswith(ADAMS) for key in given_values(config))
     is_free = setting(config, "optimizer").origin == "chosen" and is_open(config, "schedule.learning_rate")
     if is_small_resnet and is_free and not is_tuned:
@@ -102,14 +104,14 @@ def adopt_run_settings(own: ConfigDict, run_values: dict[str, Any]) -> ConfigDic
             processes.say(f"WARNING: {format_flag(key)}={mine[key]} has no effect: --join takes the run's value.")
     for key, value in taken.items():
         if key.startswith("model.options."):
-            put(config, key, Setting(ABSENT))  # the run's may have another type
+            put(config, key, Setting(ABSENT))  # remove it first, since the run's value may have another type
         put(config, key, Setting(value, "stored"))
     return config
 
 
 def _is_site_key(key: str, config: ConfigDict) -> bool:
-    """Return whether an island keeps its own value of `key`: what it reads or runs, or what its machine decides."""
-    if config.task is not None and key.startswith("model.options."):  # a task may take them for paths
+    """Return whether a joining island keeps its own value of `key`, as for data paths and device settings."""
+    if config.task is not None and key.startswith("model.options."):  # a task's options may be local paths
         return True
     if config.dataset.name == tasks.FILES and key in ("dataset.train_split", "dataset.eval_split"):
         return True
@@ -117,13 +119,13 @@ def _is_site_key(key: str, config: ConfigDict) -> bool:
 
 
 def adopt_old_defaults(config: ConfigDict, old_defaults: Mapping[str, Any]) -> ConfigDict:
-    """Return a newcomer's config in which open keys have the earlier defaults with which the run began."""
+    """Give a joining island's unset keys the defaults of the older version with which the run began."""
     config = config.copy_and_resolve_references()
     for key, value in old_defaults.items():
         if is_open(config, key):
             put(config, key, Setting(value, "stored"))
     is_unfitted = not is_open(config, "fitted") and config.fitted == NOTHING_FITTED
-    if is_unfitted and is_open(config, "relative_steps"):  # as the others, if they began before version 0.5
+    if is_unfitted and is_open(config, "relative_steps"):  # match peers whose run began before version 0.5
         put(config, "relative_steps", Setting(False, "stored"))
     return config
 

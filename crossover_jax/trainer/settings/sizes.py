@@ -13,9 +13,9 @@ TOKENS_AT_A_TIME = 2048  # on one device
 def fill_sizes(config: ConfigDict, *, num_hosts: int, devices_per_host: int) -> ConfigDict:
     """Return the config with numbers of workers, batch sizes and micro-batches where they are unset.
 
-    There is one worker for each host. It takes eight examples per step, or one for each of its devices, in as many
-    micro-batches as leave a device 2,048 tokens at a time, or one example. A batch size that is only suggested grows
-    until the devices divide it.
+    By default each host is one worker. A worker's batch is eight examples, rounded up to a multiple of its devices. The
+    batch is split into the fewest micro-batches that give a device at most 2,048 tokens at a time, or a single example.
+    A batch size that a preset only suggests is rounded up until the devices can share it evenly.
 
     >>> config = ConfigDict({"simulate": "auto", "inner": {"tensor": 1}, "dataset": {"sequence": 1024}})
     >>> config.update(dict.fromkeys(("num_workers", "batch_size", "micro_batches", "eval_batch_size")))

@@ -1,7 +1,10 @@
-"""Restores the settings of a resumed run, which goes on as it began whatever the trainer would choose today.
+"""Restores the settings that a resumed run began with, even where the trainer would now choose differently.
 
-On other devices, or with `--resume_workers`, it keeps its global batch size, but chooses its sharding and gradient
+On other devices, or with `--resume_workers`, the run keeps its global batch size, but chooses its sharding and gradient
 accumulation again.
+
+A key is "given" if the user has set it, and "open" if the trainer may choose it. A key's "causes" are the keys that its
+value depends on: `model.revision`, for instance, is restored only if `model.name` is unchanged.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -43,7 +46,7 @@ def read_stored_settings(
     """Read from a checkpoint's record the settings that the resumed run keeps unless the user sets them.
 
     Args:
-      record: that of the newest checkpoint, a mesh's or an island's; None or empty for a new run.
+      record: the JSON metadata of the newest checkpoint, a mesh's or an island's; None or empty for a new run.
       may_change: keys to choose anew, as `--allow_config_change` names them.
       resizes: whether the run goes on with other workers. Then, as on other devices, its layout is chosen anew.
     """
@@ -52,8 +55,9 @@ def read_stored_settings(
     chosen_anew = set(todays_keys(may_change))
     if resizes or record["provenance"].get("devices of each process", device_counts()) != device_counts():
         chosen_anew.update(keys_with(is_layout=True))
+    # An island's record, which is recognized by its "clock", nests the settings under "given".
     values = complete_recorded_values(record["config"].get("given", record["config"]))
-    if values["optimizer"] == NO_OPTIMIZER:  # which only tracing the algorithm can confirm
+    if values["optimizer"] == NO_OPTIMIZER:  # trace the algorithm again to confirm that it needs no optimizer
         chosen_anew.add("optimizer")
     roles = stored_roles(record)
     if roles and "roles" in chosen_anew:
@@ -62,7 +66,7 @@ def read_stored_settings(
 
 
 def open_layout(config: ConfigDict) -> list[str]:
-    """Return the layout keys that may change on a resume without permission, since the devices decide them."""
+    """Return the sharding and batching keys that the devices decide, which may change freely on a resume."""
     return [key for key in keys_with(is_layout=True) if is_open(config, key) and key != "num_workers"]
 
 
@@ -102,13 +106,15 @@ def restore_stored_settings(config: ConfigDict, recorded: StoredSettings) -> Non
             continue  # a run that only now begins to read it takes today's default
         is_of_link = KEYS[key].is_exchange and has_same_link(config, recorded)
         is_of_link |= key == "optimizer" and has_muon_of_link(config, recorded)
+        # Legacy: before version 0.6, assigning a dict to a group reset that group's other keys to their defaults.
         was_reset = setting(config, key).was_merged and value == DEFAULTS[key]
         if ((is_open(config, key) or was_reset) and recorded.has(key)) or (is_of_link and not is_given(config, key)):
             choose(config, key, value, "stored")
             if key in given_before and not was_reset:  # it stays the user's, though this command leaves it out
                 put(config, key, Setting(value, "stored", replaced=Setting(given_before[key], depth=1)))
         elif is_repeated(config, key, recorded):
-            if is_of_link:  # version 0.4 let it replace the user's values
+            # The user repeats the stored run's flag. In three cases, the value that it resolved to then must be kept.
+            if is_of_link:  # version 0.4 let --link replace the user's values
                 choose(config, key, value, "stored")
             elif KEYS[key].follows and (key in given_before or config[key] == value):  # a branch may have moved since
                 put(config, key, Setting(value, "stored", replaced=setting(config, key)))
@@ -117,7 +123,10 @@ def restore_stored_settings(config: ConfigDict, recorded: StoredSettings) -> Non
 
 
 def is_repeated(config: ConfigDict, key: str, recorded: StoredSettings) -> bool:
-    """Return whether the user sets `key` as they did for the stored run, or may have if that is not recorded."""
+    """Return whether the user sets `key` to the same value as when the resumed run began.
+
+    Checkpoints from before version 0.5 do not record what the user set, so for them any value counts as the same.
+    """
     if not is_given(config, key) or not recorded.has(key):
         return False
     return recorded.given is None or (key in recorded.given and recorded.given[key] == config[key])
