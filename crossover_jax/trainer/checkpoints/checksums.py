@@ -62,11 +62,11 @@ def _leaf_summary(x: jax.Array) -> jax.Array:
     in the word: it detects every change of a single word, and misses other changes with probability 2**-64.
     """
     words = _to_words(x)
-    place, stride = jnp.zeros(words.shape, jnp.uint32), 1
+    position, stride = jnp.zeros(words.shape, jnp.uint32), 1
     for d in reversed(range(words.ndim)):
-        place += lax.broadcasted_iota(jnp.uint32, words.shape, d) * np.uint32(stride % 2**32)
+        position += lax.broadcasted_iota(jnp.uint32, words.shape, d) * np.uint32(stride % 2**32)
         stride *= words.shape[d]
-    first, second = (_hash_words(words, place, seed) for seed in SEEDS)
+    first, second = (_hash_words(words, position, seed) for seed in SEEDS)
     is_finite = jnp.ones_like(words, bool)
     if travels(x):
         is_finite &= jnp.expand_dims(jnp.isfinite(x), range(x.ndim, words.ndim))
@@ -84,12 +84,12 @@ def piece_checksums(piece: np.ndarray, origin: Sequence[int], leaf_shape: Sequen
     """Compute one chunk's contribution to its leaf's two checksums. `origin` is the chunk's start index."""
     words = np.ascontiguousarray(piece).view(f"u{min(piece.itemsize, 4)}").reshape(*piece.shape, -1)
     stride = words.shape[-1]
-    place = np.arange(stride, dtype=np.uint32)
+    position = np.arange(stride, dtype=np.uint32)
     for d in reversed(range(piece.ndim)):
         indices = np.arange(origin[d], origin[d] + piece.shape[d]).astype(np.uint32)
-        place = np.add.outer(indices * np.uint32(stride % 2**32), place)
+        position = np.add.outer(indices * np.uint32(stride % 2**32), position)
         stride *= leaf_shape[d]
-    return np.array([_hash_words(words, place, seed).sum(dtype=np.uint32) for seed in SEEDS])
+    return np.array([_hash_words(words, position, seed).sum(dtype=np.uint32) for seed in SEEDS])
 
 
 def _hash_words(words: Any, place: Any, seed: int) -> Any:

@@ -50,15 +50,15 @@ def read_grace_period() -> float:
 
 def report_save(num_bytes: int, seconds: float, notice_seconds: float) -> None:
     """Log a save's size and duration, and warn if it outlasts the grace period. Small saves are not printed."""
-    took = f"a checkpoint holds {_format_bytes(num_bytes)}, and saving it took {seconds:.1f} s"
+    cost = f"a checkpoint holds {_format_bytes(num_bytes)}, and saving it took {seconds:.1f} s"
     with tqdm.external_write_mode():
         if seconds > notice_seconds:
             processes.say(
-                f"WARNING: {took}. A kill {notice_seconds:g} s after SIGTERM would lose the steps since the last one: "
+                f"WARNING: {cost}. A kill {notice_seconds:g} s after SIGTERM would lose the steps since the last one: "
                 f"ask the scheduler for a longer notice and set {NOTICE} to it, or use faster storage."
             )
         else:
-            processes.say(took, shown=num_bytes >= omissions.LARGE)
+            processes.say(cost, shown=num_bytes >= omissions.LARGE)
 
 
 def warn_of_small_disk(workdir: RunPath, num_bytes: int, keep: int) -> None:

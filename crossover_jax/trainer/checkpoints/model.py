@@ -135,12 +135,12 @@ def read_at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
                 f"the checkpoint of step {number} in {workdir} is damaged: {error}; name another --step."
             ) from error
 
-    found = checkpoints.steps(workdir)
-    if not found:
+    steps = checkpoints.steps(workdir)
+    if not steps:
         raise ValueError(
             f"`WORKDIR` must hold the checkpoints of a run, got {workdir} without any: name a run's folder."
         )
-    all_damaged = f"`WORKDIR` must hold a whole checkpoint, got {workdir} where all {len(found)} are damaged."
+    all_damaged = f"`WORKDIR` must hold a whole checkpoint, got {workdir} where all {len(steps)} are damaged."
     if step == "last":
         result, damaged = checkpoints.try_newest_first(
             workdir, read_or_explain, lambda _, error: processes.say(f"WARNING: {error}")
@@ -164,8 +164,8 @@ def read_at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
                 f"WARNING: step {step} is the best one that was saved. Step {history['best'][0]} was better, but saves "
                 "had taken a tenth of the run's time; with --config.checkpoint.every=STEPS every best model is saved."
             )
-    if step not in map(str, found):
+    if step not in map(str, steps):
         raise ValueError(
-            f"`--step` must be 'last', 'best' or a checkpoint of {workdir}, {', '.join(map(str, found))}, got {step}."
+            f"`--step` must be 'last', 'best' or a checkpoint of {workdir}, {', '.join(map(str, steps))}, got {step}."
         )
     return read_or_explain(int(step))

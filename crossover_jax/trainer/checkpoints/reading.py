@@ -63,8 +63,8 @@ def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
         record = json.loads(buckets.call_with_retries(path, path.read_bytes) if is_bucket(path) else path.read_text())
         if not isinstance(record, dict):
             raise Damaged("its record is not as it was written")
-        found, expected = record_digest({k: v for k, v in record.items() if k != "digest"}), record["digest"]
-    if found != expected or record["step"] != step:
+        actual, expected = record_digest({k: v for k, v in record.items() if k != "digest"}), record["digest"]
+    if actual != expected or record["step"] != step:
         raise Damaged("its record is not as it was written")
     if record["format"] in old_formats.FORMATS:
         return old_formats.migrated_record(
@@ -185,7 +185,9 @@ def _verify_kept(record: dict[str, Any], stored: PyTree) -> None:
 
 def _compare_checksums(record: dict[str, Any], names: list[str], sums: np.ndarray) -> None:
     """Raise `Damaged` if the checksums of these leaves differ from the recorded ones."""
-    wrong = [name for name, found in zip(names, sums.tolist(), strict=True) if found != record["leaves"][name]["sums"]]
+    wrong = [
+        name for name, actual in zip(names, sums.tolist(), strict=True) if actual != record["leaves"][name]["sums"]
+    ]
     if wrong:
         raise Damaged(f"{wrong[0]} is not as it was saved ({len(wrong)} of {len(record['leaves'])} leaves)")
 

@@ -88,15 +88,15 @@ def first_or_restored(
         return _restore_target(record, config, program, workers)
 
     pretrained = program.task.pretrained
-    found, damaged = read_newest(workdir, restore_target, None if pretrained is None else pretrained.params)
-    if found is None:
+    newest, damaged = read_newest(workdir, restore_target, None if pretrained is None else pretrained.params)
+    if newest is None:
         if damaged:
             raise ValueError(
                 f"`workdir` must hold a whole checkpoint, got {workdir} where all {len(damaged)} are damaged; nothing "
                 f"was deleted: name another one to begin anew.{describe_common_cause(damaged.values())}"
             ) from damaged[max(damaged)]
         return _initialize_new_run(program, workers)
-    record, state = found
+    record, state = newest
     if damaged:
         checkpoints.set_aside(workdir, list(damaged))
         processes.say(f"going back to step {record['step']}; the damaged are in {workdir / checkpoints.DAMAGED}")
@@ -138,11 +138,11 @@ def restore_island(workdir: RunPath, described: dict[str, Any], first: TrainStat
         shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), first)
         return outer_state.stored_like(record, shapes)
 
-    found, damaged = read_newest(workdir, restore_target)
-    if found is None:
+    newest, damaged = read_newest(workdir, restore_target)
+    if newest is None:
         return Start(first, damaged=list(damaged))
     checkpoints.set_aside(workdir, list(damaged))
-    record, state = found
+    record, state = newest
     assert state is not None  # islands omit nothing
     state, saved_outer_state = outer_state.split(record, state)
     is_evaluation_due = record.get("evaluation_due", False)
@@ -329,19 +329,19 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, re
         allowed.discard("num_workers")  # only --resume_workers allows this change
         if resume.matrix is not None:
             allowed.update(RESIZE_KEYS)
-    wrong = [key for key in changed if key not in allowed]
-    if not wrong:
+    forbidden = [key for key in changed if key not in allowed]
+    if not forbidden:
         return
     flags = []
-    named = wrong
-    if resizes and "num_workers" in wrong:
+    keys_to_allow = forbidden
+    if resizes and "num_workers" in forbidden:
         flags.append("--resume_workers=overlap")
-        named = [key for key in wrong if key not in RESIZE_KEYS]
-    if named:
-        flags.append(f"--allow_config_change={','.join(named)}")
-    found = "; ".join(f"{key} is {was.get(key)}, not {now.get(key)}" for key in wrong)
+        keys_to_allow = [key for key in forbidden if key not in RESIZE_KEYS]
+    if keys_to_allow:
+        flags.append(f"--allow_config_change={','.join(keys_to_allow)}")
+    details = "; ".join(f"{key} is {was.get(key)}, not {now.get(key)}" for key in forbidden)
     raise ValueError(
-        f"`workdir` must hold a run of this config, but in its checkpoint {found}: name another one, or pass "
+        f"`workdir` must hold a run of this config, but in its checkpoint {details}: name another one, or pass "
         f"{' and '.join(flags)}."
     )
 

@@ -397,8 +397,10 @@ def _describe_leaves(
                 f"{name} of worker {bad[0]} is not finite after step {step} ({bad.size} of {workers.size} workers): "
                 "lower `config.schedule.learning_rate`, or look at the data."
             )
-    found = {
+    descriptions = {
         name: {"array": [list(leaf.shape), str(leaf.dtype)], "sums": sums.tolist()}
         for name, leaf, sums in zip(names, leaves, leaf_checksums, strict=True)
     }
-    return {"leaves": found, "workers": worker_checksums.tolist()} | ({"unbounded": unbounded} if unbounded else {})
+    return {"leaves": descriptions, "workers": worker_checksums.tolist()} | (
+        {"unbounded": unbounded} if unbounded else {}
+    )

@@ -25,8 +25,8 @@ def get_config() -> ml_collections.ConfigDict:
 
     config.dataset.name = "text"
     config.dataset.data_dir = f"{sysconfig.get_path('stdlib')}/*.py"  # a file, a folder or a pattern of files
-    places = [f"validation[{i}%:{i + 1}%]" for i in range(0, 100, 10)]  # all of it would take longer than training
-    config.dataset.eval_split = "+".join(places)
+    slices = [f"validation[{i}%:{i + 1}%]" for i in range(0, 100, 10)]  # all of it would take longer than training
+    config.dataset.eval_split = "+".join(slices)
     config.dataset.sequence = 64  # bytes per example
 
     # Per layer: 4 × 64² for attention, 3 × 64 × 224 for the MLP and 2 × 64; 32,832 outside the layers. In all: 151,872.

@@ -208,30 +208,34 @@ def _crossover(
         segments_per_step = max(1, segments // stream)
     elif pool_size is None and cut == "rows":
         segments_per_step = ROWS
-    size = pool_size or topology.advised_pool_size(num_workers, segments_per_step)
-    chosen = POOLS[pool](num_workers, size, seed)
+    num_rounds = pool_size or topology.advised_pool_size(num_workers, segments_per_step)
+    permutations = POOLS[pool](num_workers, num_rounds, seed)
     _require_enough_parameters(params, "crossover.segments" if segments else "crossover.stream", segments or stream)
-    segments_per_step = segments_per_step or size
+    segments_per_step = segments_per_step or num_rounds
     if num_parameters := count_parameters(params):
         segments_per_step = min(segments_per_step, num_parameters // stream)
-    pieces = CUTS[cut](segments or stream * segments_per_step)
-    table = topology.stream(pieces.num_segments, chosen.num_rounds, stream, seed=seed)  # for 1 the same as `shuffle`
+    segmentation = CUTS[cut](segments or stream * segments_per_step)
+    table = topology.stream(
+        segmentation.num_segments, permutations.num_rounds, stream, seed=seed
+    )  # for 1 the same as `shuffle`
     # In the special cases below, None leaves the choice of pool, cut or table to `cj.crossover`.
     has_default_routes = (pool, pool_size, cut, segments) == ("latin", None, "size", None)
     if all_pairs and has_default_routes and messages.get("in_flight") is None and needs_all_pairs(num_workers, peers):
-        chosen = pieces = table = None
+        permutations = segmentation = table = None
         messages |= {"all_pairs": True, "stream": stream, "seed": seed}
     elif has_default_routes and peers > 1 and stream == 1:
-        chosen = pieces = table = None  # the library's own choice for several peers
-    elif (pool, pool_size) == ("latin", None) and size < min(peers, num_workers - 1) and stream == 1:
-        chosen = None  # the library draws enough shifts for all peers
+        permutations = segmentation = table = None  # the library's own choice for several peers
+    elif (pool, pool_size) == ("latin", None) and num_rounds < min(peers, num_workers - 1) and stream == 1:
+        permutations = None  # the library draws enough shifts for all peers
         messages["seed"] = seed
-    once = cj.crossover(num_workers, peers=peers, pool=chosen, cut=pieces, table=table, specs=specs, **messages)
+    one_round = cj.crossover(
+        num_workers, peers=peers, pool=permutations, cut=segmentation, table=table, specs=specs, **messages
+    )
     if num_workers == 1 and messages["wire"] is None and not (relative or renew_every or momentum_rounds):
-        once = cj.chain()  # no exchange: a single worker would only pack and unpack its parameters
-    mix = cj.every(local_steps, cj.repeat(rounds, once))
+        one_round = cj.chain()  # no exchange: a single worker would only pack and unpack its parameters
+    mix = cj.every(local_steps, cj.repeat(rounds, one_round))
     if momentum_rounds:
-        return cj.mix_with_momentum(optimizer, mix, cj.every(local_steps, cj.repeat(momentum_rounds, once)))
+        return cj.mix_with_momentum(optimizer, mix, cj.every(local_steps, cj.repeat(momentum_rounds, one_round)))
     if renew_every:
         return cj.mix_relative(optimizer, mix, renew_every, overlap=during, ahead=ahead)
     if relative:

@@ -104,14 +104,14 @@ def des_loc(
 
     def init(params):
         state = local.init(params)
-        found = jax.tree.leaves_with_path(state, is_leaf=match_shapes(params))
-        if missing := moment_mixes.keys() - {field_name(path) for path, _ in found}:
+        subtrees = jax.tree.leaves_with_path(state, is_leaf=match_shapes(params))
+        if missing := moment_mixes.keys() - {field_name(path) for path, _ in subtrees}:
             raise ValueError(f"`optimizer` must keep `mu` and `nu`, as AdamW does, got one without {min(missing)}.")
         return state
 
     def update(grads, state, params, step, **extra):
         in_turn = InTurn()
-        new, state = in_turn(lambda grads: local.update(grads, state, params, step, **extra), grads)
+        new_params, state = in_turn(lambda grads: local.update(grads, state, params, step, **extra), grads)
         is_moment = match_shapes(params)
 
         def mix_moment(path: tuple, x: PyTree) -> PyTree:
@@ -121,6 +121,6 @@ def des_loc(
                 else x
             )
 
-        return new, jax.tree.map_with_path(mix_moment, state, is_leaf=is_moment)
+        return new_params, jax.tree.map_with_path(mix_moment, state, is_leaf=is_moment)
 
     return cj.Algorithm(init, update)

@@ -225,13 +225,13 @@ class Evaluator:
         """Yield the batches of one pass over `examples` on the devices, with their rows tiled `repeats` times."""
         for span, num_rows in self._whole_spans(examples) if self.is_whole else [(None, self.batch_size)]:
             size = num_rows // repeats
-            rows, places = np.unique(local_rows(self.sharding, num_rows) % size, return_inverse=True)
+            rows, tiling = np.unique(local_rows(self.sharding, num_rows) % size, return_inverse=True)
             read = data.masked_batches if span is None else partial(whole_batches, span=span)
             with contextlib.closing(read(examples, batch_size=size, rows=rows, num_threads=self.num_threads)) as local:
                 for batch in local:
                     between_batches()
                     yield dict.fromkeys(
-                        stages, self._place(batch if repeats == 1 else take_rows(batch, places), num_rows)
+                        stages, self._place(batch if repeats == 1 else take_rows(batch, tiling), num_rows)
                     )
 
     def _place(self, batch: PyTree, num_rows: int) -> PyTree:
@@ -412,8 +412,8 @@ def _sum_over_batches(
             jax.block_until_ready(sums)
             for name, program in programs.items():
                 if name in batch:
-                    more = program(batch[name])
-                    sums[name] = merge_sums(sums[name], more) if name in sums else more
+                    batch_sums = program(batch[name])
+                    sums[name] = merge_sums(sums[name], batch_sums) if name in sums else batch_sums
     return processes.fetch(sums)
 
 
@@ -448,10 +448,10 @@ def evaluate_state(
         worker_totals = extrapolate_sums(worker_totals, on_sample, mean_totals)
     row = _mean_model_metrics(mean_totals, scores)
     if worker_totals is not None:
-        for name, each in worker_totals.sums.items():
-            row[f"eval/workers/{name}"] = float(each.mean() / mean_totals.weight)
-            row[f"eval/workers/{name}_min"] = float(each.min() / mean_totals.weight)
-            row[f"eval/workers/{name}_max"] = float(each.max() / mean_totals.weight)
+        for name, worker_sums in worker_totals.sums.items():
+            row[f"eval/workers/{name}"] = float(worker_sums.mean() / mean_totals.weight)
+            row[f"eval/workers/{name}_min"] = float(worker_sums.min() / mean_totals.weight)
+            row[f"eval/workers/{name}_max"] = float(worker_sums.max() / mean_totals.weight)
     row["consensus_distance"] = math.sqrt(squares.sum())
     return row | {
         SEGMENT_METRIC_PREFIX + name: math.sqrt(square) for name, square in sum_by_segment(models[0], squares).items()

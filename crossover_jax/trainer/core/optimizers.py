@@ -50,10 +50,10 @@ def make_optimizer(
     elif learning_rate is None:
         rate = learning_rate_schedule(config, num_steps)
     else:
-        shape = scheduled(1.0)
+        unit_schedule = scheduled(1.0)
 
         def rate(step):  # optax' own schedules take no traced rate
-            return learning_rate * shape(step)
+            return learning_rate * unit_schedule(step)
 
     return _build_optimizer(config, rate, scheduled, roles)
 
@@ -186,12 +186,12 @@ def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float
     if config.decay == "constant":
         return linear_warmup
     polynomial = config.polynomial
-    until = max(last - round(polynomial.tail * num_steps), warmup + 1)
+    decay_end = max(last - round(polynomial.tail * num_steps), warmup + 1)
 
     def polynomial_decay(count):
         # Not optax' polynomial: when compiled, 1 - 60 / 60 may be slightly below zero, and a power of that is NaN.
-        left = jnp.clip(1 - count / (until - warmup), 0, 1)
-        return (1 - polynomial.end) * peak * left**polynomial.power + polynomial.end * peak
+        remaining = jnp.clip(1 - count / (decay_end - warmup), 0, 1)
+        return (1 - polynomial.end) * peak * remaining**polynomial.power + polynomial.end * peak
 
     return optax.schedules.join_schedules([linear_warmup, polynomial_decay], [warmup])
 

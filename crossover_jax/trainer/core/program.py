@@ -89,8 +89,8 @@ def build_program(
     `task` is as `tasks.make_task` returns it. `seed` and `learning_rate` override the config's. They may be traced, so
     that one compiled program serves many runs. `optimizer` replaces the config's, with its schedule.
     """
-    first = partial(variables.first_variables, task, config.seed if seed is None else seed)
-    params, model_state, _ = jax.eval_shape(first)
+    init_variables = partial(variables.first_variables, task, config.seed if seed is None else seed)
+    params, model_state, _ = jax.eval_shape(init_variables)
     frozen = jax.tree.map(variables.to_shape_dtype, task.frozen)
     param_specs = None
     if isinstance(workers, Mesh):
@@ -122,7 +122,7 @@ def build_program(
     names, _, _ = flatten(params)
 
     def init(pretrained: Mapping[str, jax.Array] | None = None) -> TrainState:
-        params, model_state, _ = first(pretrained)
+        params, model_state, _ = init_variables(pretrained)
         return init_state(params, model_state, algorithm)
 
     return Program(algorithm, task, names, init, shapes, specs, frozen, step, *placements(workers, config.period))
@@ -181,10 +181,10 @@ def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, sh
     specs = Variables(complete_specs(given.params, shapes.params), frozen=complete_specs(given.frozen, shapes.frozen))
     for (name, leaf), spec in zip(variables.by_name(shapes).items(), jax.tree.leaves(specs), strict=True):
         for size, axes in zip(leaf.shape, spec, strict=False):
-            ways = math.prod(mesh.shape[axis] for axis in jax.tree.leaves(axes))
-            if size % ways:
+            shards = math.prod(mesh.shape[axis] for axis in jax.tree.leaves(axes))
+            if size % shards:
                 raise ValueError(
-                    f"`config.inner` must divide the sizes that it shards, got {ways} devices along {axes} for the "
+                    f"`config.inner` must divide the sizes that it shards, got {shards} devices along {axes} for the "
                     f"{size} of {name}, {list(leaf.shape)}: choose other axes."
                 )
     return specs
@@ -263,14 +263,14 @@ def place_workers(config: ml_collections.ConfigDict, devices: Sequence[jax.Devic
     may_share = config.simulate == "auto" and fsdp * tensor == 1
     if may_share and config.num_workers > len(devices) and config.num_workers % len(devices) == 0:
         return cj.on_devices(config.num_workers, devices)
-    each, left = divmod(len(devices), config.num_workers)
-    if left:
+    each, remainder = divmod(len(devices), config.num_workers)
+    if remainder:
         raise ValueError(
             f"`config.num_workers` must divide the number of devices, {len(devices)}, got {config.num_workers}. A "
             "multiple of it needs `config.simulate` = 'auto', and 1 for `config.inner.fsdp` and `config.inner.tensor`."
         )
-    shared, left = divmod(each, fsdp * tensor)
-    if left:
+    data_parallel, remainder = divmod(each, fsdp * tensor)
+    if remainder:
         raise ValueError(
             f"`config.inner.fsdp` times `config.inner.tensor` must divide the {each} devices of a worker, got {fsdp} "
             f"and {tensor}."
@@ -281,7 +281,7 @@ def place_workers(config: ml_collections.ConfigDict, devices: Sequence[jax.Devic
             raise ValueError(
                 f"`config.{key}` must be a multiple of the {sharing} devices that share it, got {config[key]}."
             )
-    inner = {"data": shared, "fsdp": fsdp, "tensor": tensor}
+    inner = {"data": data_parallel, "fsdp": fsdp, "tensor": tensor}
     return cj.make_mesh(config.num_workers, {k: v for k, v in inner.items() if v > 1}, devices=devices)
 
 

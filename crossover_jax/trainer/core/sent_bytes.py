@@ -75,19 +75,19 @@ def count_traffic(config: ml_collections.ConfigDict, program: Program, evaluator
     if num_workers == 1:
         return Traffic(np.zeros(num_steps), evaluation=0, end=0, set_up=0, logging=0, checkpoint=checkpoint)
     model = (state.params, state.model_state)
-    exact = rounded = wire_bytes(mean_on_worker, model, None, num_workers=num_workers)
+    final_bytes = interim_bytes = wire_bytes(mean_on_worker, model, None, num_workers=num_workers)
     if evaluator.stages.rounded_average is not None:
-        rounded = wire_bytes(mean_on_worker, model, shared_reference(state), num_workers=num_workers)
+        interim_bytes = wire_bytes(mean_on_worker, model, shared_reference(state), num_workers=num_workers)
     if evaluator.stages.agreed_average is not None:
-        rounded = wire_bytes(mean_on_worker, model, SharedWeights(), num_workers=num_workers)
+        interim_bytes = wire_bytes(mean_on_worker, model, SharedWeights(), num_workers=num_workers)
     if evaluator.agrees_every is not None and num_steps % evaluator.agrees_every == 0:
-        exact = rounded
+        final_bytes = interim_bytes
     num_params = sum(leaf.size for leaf in jax.tree.leaves(state.params))
     probe = probe_bytes(num_params) if config.link == "auto" else 0
     return Traffic(
         exchange=bytes_by_step(program.algorithm, state.params, num_workers, num_steps),
-        evaluation=rounded,
-        end=exact,
+        evaluation=interim_bytes,
+        end=final_bytes,
         set_up=AGREEMENTS * SUMMARY_BYTES * (num_workers - 1) + probe,
         logging=METRIC_BYTES * (num_workers - 1),
         checkpoint=checkpoint,

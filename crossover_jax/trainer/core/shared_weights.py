@@ -50,8 +50,8 @@ def repair_shared_weights(step: int, state: TrainState) -> tuple[TrainState, int
     )
     num_bytes = sum(leaf.nbytes for leaf in leaves) // len(digests)
     shardings = jax.tree.map(lambda leaf: leaf.sharding, state)
-    mend = jax.jit(lambda state: _copy_from_worker(state, source, differs), out_shardings=shardings, donate_argnums=0)
-    return mend(state), num_bytes
+    repair = jax.jit(lambda state: _copy_from_worker(state, source, differs), out_shardings=shardings, donate_argnums=0)
+    return repair(state), num_bytes
 
 
 def reset_outliers(step: int, state: TrainState) -> TrainState | None:

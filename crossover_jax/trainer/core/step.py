@@ -92,7 +92,7 @@ def train_step(
     written = Variables({}, state.model_state)
     if overlap is not None and _can_overlap(gradient, written, batch, micro_batches):
         algorithm = overlap.local_algorithm
-        written, grads, squares, metrics = _average_over_workers(
+        written, grads, squared_norms, metrics = _average_over_workers(
             gradient, params, written, batch, micro_batches, param_specs, is_cpu, overlap.wire
         )
     else:
@@ -101,19 +101,24 @@ def train_step(
         )
         if conjugates:
             grads = jax.tree.map(lambda leaf: leaf.conj() if jnp.iscomplexobj(leaf) else leaf, grads)
-        squares = concatenate([_squared_norm(leaf) for leaf in jax.tree.leaves(grads)])
-    bad = ~jnp.isfinite(squares)
-    metrics = {**metrics, "grad_norm": jnp.sqrt(squares.sum()), "bad_leaves": bad.sum(), "first_bad": bad.argmax()}
+        squared_norms = concatenate([_squared_norm(leaf) for leaf in jax.tree.leaves(grads)])
+    bad = ~jnp.isfinite(squared_norms)
+    metrics = {
+        **metrics,
+        "grad_norm": jnp.sqrt(squared_norms.sum()),
+        "bad_leaves": bad.sum(),
+        "first_bad": bad.argmax(),
+    }
     params, algorithm_state = algorithm.update(
         grads, state.algorithm, _apply_writes(algorithm, state, written.params), step
     )
-    applied = [
+    finite_flags = [
         node.last_finite
         for node in jax.tree.leaves(algorithm_state, is_leaf=is_track_finite_state)
         if is_track_finite_state(node)
     ]
-    if applied:  # no other metric shows a skipped update, so report NaN, which `fetch` detects
-        metrics["update"] = jnp.where(jnp.stack(applied).all(), 0.0, jnp.nan)
+    if finite_flags:  # no other metric shows a skipped update, so report NaN, which `fetch` detects
+        metrics["update"] = jnp.where(jnp.stack(finite_flags).all(), 0.0, jnp.nan)
     return TrainState(params, written.state, algorithm_state), metrics
 
 
@@ -124,9 +129,9 @@ def _apply_writes(algorithm: Algorithm, state: TrainState, written: Mapping[str,
     # Push-sum stores the model times a weight, so a change to the model must be multiplied by that weight too.
     ones = jax.tree.map(jnp.ones_like, state.params)
     model, slopes = map(by_name, jax.jvp(lambda x: algorithm.model(x, state.algorithm), (state.params,), (ones,)))
-    kept = by_name(state.params)
+    stored = by_name(state.params)
     return replace_leaves(
-        state.params, {name: kept[name] + (x - model[name]) / slopes[name] for name, x in written.items()}
+        state.params, {name: stored[name] + (x - model[name]) / slopes[name] for name, x in written.items()}
     )
 
 
@@ -184,12 +189,12 @@ def _average_over_workers(
         totals, batch = lax.optimization_barrier((totals, jax.tree.map(lambda x: x[-1], parts)))
         earlier_grads, earlier_metrics = totals
     last_gradient = partial(gradient, written, batch, micro_batches - 1)
-    grads, squares, (written, metrics) = average_during_backward_pass(
+    grads, squared_norms, (written, metrics) = average_during_backward_pass(
         last_gradient, earlier_grads, micro_batches=micro_batches, specs=specs, wire=wire
     )
     if micro_batches > 1:
         metrics = jax.tree.map(lambda total, last: (total + last) / micro_batches, earlier_metrics, metrics)
-    return written, grads, squares, metrics
+    return written, grads, squared_norms, metrics
 
 
 def _run_micro_batch(
@@ -218,8 +223,8 @@ def _accumulate(
 
     def add_micro_batch(carry, part):
         written, total = carry
-        written, more = run(written, *part)
-        return (written, jax.tree.map(jnp.add, total, more)), None
+        written, result = run(written, *part)
+        return (written, jax.tree.map(jnp.add, total, result)), None
 
     return lax.scan(add_micro_batch, (written, total), (parts, indices))[0]
 
@@ -277,8 +282,8 @@ def make_train_step(
             conjugates=conjugates,
             overlap=overlap,
         )
-        whole = one_step if period == 1 else make_period(one_step, period)
-        return whole(state, batch, step)
+        run_steps = one_step if period == 1 else make_period(one_step, period)
+        return run_steps(state, batch, step)
 
     return per_worker(steps, workers, replicated=("step", "frozen"), out_specs=(specs, None))
 

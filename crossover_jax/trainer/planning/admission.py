@@ -113,13 +113,13 @@ def check_before_download(config: ConfigDict, cluster: Cluster, devices: Sequenc
         run = AbstractRun(config, task, devices, num_steps=num_steps, is_island=cluster.is_island)
         footprint = Footprint(config, task, cluster)
     try:
-        figures = run.compile_phases(footprint.island)
+        phases = run.compile_phases(footprint.island)
     except DoesNotFit as error:
         raise DoesNotFit(f"this run {verdicts.refusal(str(error), config, task, cluster)}") from None
-    _enforce_verdict(verdicts.judge(figures, config, task, cluster), cluster)
+    _enforce_verdict(verdicts.judge(phases, config, task, cluster), cluster)
     if footprint.island:
         with processes.agreement():
-            _require_room_on_host(footprint, config, is_offloaded=figures["is_offloaded"])
+            _require_room_on_host(footprint, config, is_offloaded=phases["is_offloaded"])
 
 
 def _require_room_for_state(footprint: Footprint, config: ConfigDict, task: Task, cluster: Cluster) -> None:
@@ -153,11 +153,11 @@ def _warn_of_small_host(footprint: Footprint, config: ConfigDict) -> None:
     if footprint.island is None:
         return
     is_offloaded = footprint.island.is_offloaded(footprint.estimate(config.inner.fsdp, config.micro_batches))
-    most = max(_host_phases(footprint, config, is_offloaded=is_offloaded))
-    most += footprint.island.host_buffer_bytes(is_first=processes.is_first())
-    if most > (limit := host.memory_limit()):
+    peak_bytes = max(_host_phases(footprint, config, is_offloaded=is_offloaded))
+    peak_bytes += footprint.island.host_buffer_bytes(is_first=processes.is_first())
+    if peak_bytes > (limit := host.memory_limit()):
         processes.say(
-            f"WARNING: this island may need {as_size(most)} of its host's memory, which is limited to "
+            f"WARNING: this island may need {as_size(peak_bytes)} of its host's memory, which is limited to "
             f"{as_size(limit)}: it may be killed when it saves, resumes or joins again. See `preflight --island`."
         )
 

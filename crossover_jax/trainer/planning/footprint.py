@@ -127,10 +127,10 @@ class Footprint:
         if config.num_workers > 1 and not self._cluster.is_island:
             backward += _models_in_flight(config, self._cluster) * held.parameters
         # Temporary model copies: the update plus outgoing and incoming messages, or the models of an evaluation.
-        models = 3 if config.num_workers > 1 and not self._cluster.is_island else 2
-        if config.algorithm == "diloco" and models == 3:  # a streamed segment needs less than an evaluation
-            models = 2 if config.diloco.stream else 4
-        exchange = held.parameters * models
+        num_copies = 3 if config.num_workers > 1 and not self._cluster.is_island else 2
+        if config.algorithm == "diloco" and num_copies == 3:  # a streamed segment needs less than an evaluation
+            num_copies = 2 if config.diloco.stream else 4
+        exchange = held.parameters * num_copies
         peak = held.total + max(backward, exchange, self._muon_bytes(fsdp))
         if self.island:
             peak += self.island.device_bytes(held.parameters, is_offloaded=True)
@@ -177,12 +177,12 @@ class Footprint:
         """
         estimate = self.estimate(fsdp, micro_batches)
         known = self.held(fsdp).total + self._saved_bytes(micro_batches)
-        most = known + SAFETY_FACTOR * (estimate - known)
+        upper_bound = known + SAFETY_FACTOR * (estimate - known)
         if get_language_model(self._task) is None:  # half is left for the activations
-            most = 2 * estimate
-        if with_outer_state and self.island and self.island.is_offloaded(most):
+            upper_bound = 2 * estimate
+        if with_outer_state and self.island and self.island.is_offloaded(upper_bound):
             return False
-        return most <= self._cluster.usable_bytes
+        return upper_bound <= self._cluster.usable_bytes
 
 
 def _models_in_flight(config: ConfigDict, cluster: Cluster) -> float:
@@ -219,8 +219,8 @@ def _pass_bytes(model: Any, tokens: float, target: Target, *, is_sharded: bool, 
     layer_inputs = tokens * sizes.num_hidden_layers * sizes.hidden_size * itemsize
     mlp_tokens = tokens
     if model.remat:
-        is_only_read = model.lora is not None and not is_sharded
-        mlp_tokens = min(tokens, layers.FROZEN_MLP_TOKENS if is_only_read else layers.MLP_TOKENS)
+        is_read_only = model.lora is not None and not is_sharded
+        mlp_tokens = min(tokens, layers.FROZEN_MLP_TOKENS if is_read_only else layers.MLP_TOKENS)
     in_attention = 6 * tokens * (sizes.hidden_size + query_width / tensor)
     in_mlp = 5 * mlp_tokens * sizes.intermediate_size / tensor
     inside_layer = (in_attention + in_mlp) * itemsize

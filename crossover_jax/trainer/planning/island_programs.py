@@ -29,8 +29,8 @@ def island_programs(island: IslandSizes, params: PyTree, mesh: Mesh) -> Named:
     Programs that differ only in the leaves that they touch share a name.
     """
     # Without a mesh, a program that takes no parameter would be compiled for this machine's own device.
-    whole = NamedSharding(mesh, P())
-    params = jax.tree.map(lambda leaf: leaf.update(sharding=named_sharding(leaf) or whole), params)
+    replicated = NamedSharding(mesh, P())
+    params = jax.tree.map(lambda leaf: leaf.update(sharding=named_sharding(leaf) or replicated), params)
     leaves = list(filter(travels, jax.tree.leaves(params)))
     if island.outer:
         shardings = tuple(leaf.sharding for leaf in leaves)
@@ -48,8 +48,8 @@ def _trace_gossip(payload: Payload, leaves: Leaves, island: IslandSizes) -> Name
     # A large model has one program for each kind of segment. A small one has a single program for all segments.
     programs = [(payload.vectors[k],) for k in payload.kinds()] if payload.is_large else [tuple(payload.vectors)]
     for program in programs:
-        its_boxes = [box for vector in program[0] for box in vector.boxes]
-        shift = its_boxes[0].start if payload.is_large and len(its_boxes) == 1 else None
+        first_boxes = [box for vector in program[0] for box in vector.boxes]
+        shift = first_boxes[0].start if payload.is_large and len(first_boxes) == 1 else None
         bits = [tuple(vector.bits for vector in segment) for segment in program]
         fractions = np.zeros(len(bits), np.float32)
         yield "pack", coding.packer(program, shardings, shardings, None).trace(leaves, references, shift)

@@ -133,7 +133,7 @@ class IslandSizes:
         training = cluster.devices_per_host * training_bytes if is_cpu else 0
         # The outer state rests on the host at least until the first steps have shown that the devices have room.
         start = training + cluster.devices_per_host * self.outer_state_bytes
-        resting = start if is_offloaded or is_cpu else 0
+        resident = start if is_offloaded or is_cpu else 0
         saved = self.checkpoint_bytes // cluster.num_hosts
         # For the final averaging, the first host holds the island's parameters, the reference weights that become the
         # mean, and the partial sums of its share. If it has to average alone, a peer's parameters replace the
@@ -142,14 +142,14 @@ class IslandSizes:
         if not is_first and not self.outer:
             ending = self._reference_bytes
         # A rejoining island keeps a copy of its starting parameters until the slow weights have arrived.
-        origins = self._reference_bytes // cluster.num_hosts if self.outer else 0
+        params_at_join = self._reference_bytes // cluster.num_hosts if self.outer else 0
         return HostPhases(
             start=start,
-            save=resting + saved,
-            end=resting + ending,
+            save=resident + saved,
+            end=resident + ending,
             resume=start + self._saved_outer_bytes // cluster.num_hosts,
-            rejoin=resting + origins + min(cluster.devices_per_host * training_bytes, self.state_bytes),
-            last_save=resting + saved + (self.model_bytes if is_first else 0),
+            rejoin=resident + params_at_join + min(cluster.devices_per_host * training_bytes, self.state_bytes),
+            last_save=resident + saved + (self.model_bytes if is_first else 0),
         )
 
     def host_buffer_bytes(self, *, is_first: bool) -> int:

@@ -18,14 +18,14 @@ def predict_times(island: IslandSizes, num_islands: int, link: Link, step_time: 
 
     The link's `latency` is one way. Without `step_time`, steps count as very short.
     """
-    found = {"bytes_per_second": link.rate, "round_trip_seconds": 2 * link.latency, "islands": num_islands}
-    period = _predict_diloco_period if island.outer else _predict_gossip_period
-    found |= period(island, num_islands, link, step_time)
+    times = {"bytes_per_second": link.rate, "round_trip_seconds": 2 * link.latency, "islands": num_islands}
+    predict_period = _predict_diloco_period if island.outer else _predict_gossip_period
+    times |= predict_period(island, num_islands, link, step_time)
     num_batches = math.ceil(island.state_bytes / (2 * island.buffer_bytes))
-    found["join_seconds"] = _fetch_seconds(island.state_bytes, num_batches, link, step_time)
+    times["join_seconds"] = _fetch_seconds(island.state_bytes, num_batches, link, step_time)
     if outer := island.outer:
-        found["outer_state_seconds"] = _fetch_seconds(outer.fetched_bytes, outer.fetch_steps, link, step_time)
-    return found
+        times["outer_state_seconds"] = _fetch_seconds(outer.fetched_bytes, outer.fetch_steps, link, step_time)
+    return times
 
 
 def _predict_diloco_period(
@@ -37,15 +37,15 @@ def _predict_diloco_period(
     one connection, and gets the mean back.
     """
     assert island.outer is not None
-    every, under_way = island.outer.settings.every, island.outer.most_under_way
+    every, max_in_flight = island.outer.settings.every, island.outer.most_under_way
     part_bytes = island.outer.message_bytes / num_islands
     sending = 2 * (num_islands - 1) * part_bytes / link.rate
     delay = 2 * link.latency + max(sending, 2 * part_bytes / _tcp_throughput(1, link))
-    found = {"least_period_steps": every, "period_seconds": every * max(sending, delay / under_way)}
+    times = {"least_period_steps": every, "period_seconds": every * max(sending, delay / max_in_flight)}
     if step_time is None:
-        return found
-    steps = every * max(1, sending / step_time, math.ceil(delay / step_time) / under_way)
-    return found | {"period_steps": steps, "period_seconds": steps * step_time}
+        return times
+    steps = every * max(1, sending / step_time, math.ceil(delay / step_time) / max_in_flight)
+    return times | {"period_steps": steps, "period_seconds": steps * step_time}
 
 
 def _predict_gossip_period(
@@ -59,11 +59,11 @@ def _predict_gossip_period(
     num_offers = math.ceil(island.encoded_bytes / island.cluster.num_hosts / island.buffer_bytes)
     least_steps = island.exchange["every"] * num_offers
     seconds = island.exchange["rounds"] * (2 * link.latency + island.encoded_bytes / link.rate)
-    found = {"least_period_steps": least_steps, "period_seconds": seconds}
+    times = {"least_period_steps": least_steps, "period_seconds": seconds}
     if step_time is None:
-        return found
+        return times
     steps = max(least_steps, seconds / step_time)
-    return found | {"period_steps": steps, "period_seconds": steps * step_time}
+    return times | {"period_steps": steps, "period_seconds": steps * step_time}
 
 
 def _fetch_seconds(num_bytes: int, num_steps: int, link: Link, step_time: float | None) -> float:

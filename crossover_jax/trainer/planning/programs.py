@@ -112,17 +112,17 @@ class AbstractRun:
 
     def _with_island(self, phases: dict[str, dict[str, Any]], island: "island_sizes.IslandSizes") -> dict[str, Any]:
         """Add an island's buffers to each phase's memory, and add the phases that only islands have."""
-        is_offloaded = island.is_offloaded(max(figures["total_bytes_per_chip"] for figures in phases.values()))
+        is_offloaded = island.is_offloaded(max(stats["total_bytes_per_chip"] for stats in phases.values()))
         began = time.perf_counter()
         temporaries: dict[str, int] = {}
-        added = 0
+        extra_bytes = 0
         for name, traced in island_programs.island_programs(island, self.state.params, self.mesh):
             with _translate_memory_errors():
                 memory = traced.lower().compile().memory_analysis()
             assert memory is not None
             temporaries[name] = max(temporaries.get(name, 0), memory.temp_size_in_bytes)
-            added = max(added, total_bytes(memory) - memory.argument_size_in_bytes)
-        between_steps = bytes_per_chip((self.state, self.frozen)) + added
+            extra_bytes = max(extra_bytes, total_bytes(memory) - memory.argument_size_in_bytes)
+        between_steps = bytes_per_chip((self.state, self.frozen)) + extra_bytes
         parameter_bytes = bytes_per_chip(self.state.params)
         phases = phases | {
             "synchronization": {
@@ -134,8 +134,8 @@ class AbstractRun:
             "save": {"total_bytes_per_chip": between_steps + island.saving_bytes(parameter_bytes)},
             "end": {"total_bytes_per_chip": between_steps + island.ending_bytes(parameter_bytes)},
         }
-        for figures in phases.values():
-            figures["total_bytes_per_chip"] += island.device_bytes(parameter_bytes, is_offloaded=is_offloaded)
+        for stats in phases.values():
+            stats["total_bytes_per_chip"] += island.device_bytes(parameter_bytes, is_offloaded=is_offloaded)
         return phases | {"is_offloaded": is_offloaded}
 
     def trace_step(self) -> jax.stages.Traced:
@@ -147,11 +147,11 @@ class AbstractRun:
 
     def _compile_evaluation(self) -> dict[str, Any]:
         """Compile the evaluation and the check of quantization error after it; return their memory use."""
-        figures = analyze_evaluation(self.evaluator, self.state, self.compiler_options)
+        stats = analyze_evaluation(self.evaluator, self.state, self.compiler_options)
         with _translate_memory_errors():
             temporary = RoundingWatch(self.config, self.program.task).temporary_bytes(self.state.params)
         total = bytes_per_chip((self.state, self.frozen)) + temporary
-        return figures | {"total_bytes_per_chip": max(figures["total_bytes_per_chip"], total)}
+        return stats | {"total_bytes_per_chip": max(stats["total_bytes_per_chip"], total)}
 
     def _compile_loading(self) -> dict[str, Any]:
         """Return the memory per device that loading the initial weights takes."""

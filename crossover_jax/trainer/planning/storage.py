@@ -28,8 +28,8 @@ def estimate_for_mesh(run: AbstractRun, cluster: Cluster) -> dict[str, Any]:
     Host memory peaks either while the largest leaf is loaded or while a checkpoint is saved.
     """
     leaves = stored_leaves(run)
-    part = first_host_bytes(leaves, list(run.mesh.devices.flat)[: cluster.devices_per_host])
-    save = part + _writing_bytes(run, part)
+    copied_bytes = first_host_bytes(leaves, list(run.mesh.devices.flat)[: cluster.devices_per_host])
+    save = copied_bytes + _writing_bytes(run, copied_bytes)
     host = PROCESS_BYTES + max(_loading_bytes(run), save)
     findings = {"host_bytes": host, "save_bytes": save, "checkpoint_bytes": num_bytes(leaves)}
     settings = as_json(run.config)
@@ -65,8 +65,8 @@ def first_host_bytes(leaves: list[jax.ShapeDtypeStruct], devices: list[jax.Devic
 
 def estimate_for_island(run: AbstractRun, island: IslandSizes, *, is_offloaded: bool) -> dict[str, Any]:
     """Estimate the host memory and checkpoint size of an island, whose first host needs most."""
-    part = island.checkpoint_bytes // island.cluster.num_hosts
-    writing = _writing_bytes(run, part)
+    bytes_per_host = island.checkpoint_bytes // island.cluster.num_hosts
+    writing = _writing_bytes(run, bytes_per_host)
 
     def needs(*, is_first: bool) -> dict[str, int]:
         """Return the memory, in bytes, that a host needs in each phase of the run."""
@@ -78,10 +78,10 @@ def estimate_for_island(run: AbstractRun, island: IslandSizes, *, is_offloaded: 
         return {name: PROCESS_BYTES + size for name, size in sizes.items()}
 
     first = needs(is_first=True)
-    found = {"host_bytes": max(first.values()), "host_bytes_by_phase": first}
+    estimates = {"host_bytes": max(first.values()), "host_bytes_by_phase": first}
     if island.cluster.num_hosts > 1:
-        found["other_host_bytes"] = max(needs(is_first=False).values())
-    return found | {"save_bytes": part + writing, "checkpoint_bytes": island.checkpoint_bytes}
+        estimates["other_host_bytes"] = max(needs(is_first=False).values())
+    return estimates | {"save_bytes": bytes_per_host + writing, "checkpoint_bytes": island.checkpoint_bytes}
 
 
 def stored_leaves(run: AbstractRun) -> list[jax.ShapeDtypeStruct]:

@@ -56,11 +56,11 @@ def as_table(findings: dict[str, Any]) -> str:
 
 def _island_rows(findings: dict[str, Any]) -> dict[str, str]:
     """Format the table's rows on an island's memory for synchronizing, saving and ending."""
-    figures = findings["synchronization"]
-    largest = max(figures["programs"], key=figures["programs"].get)
+    stats = findings["synchronization"]
+    largest = max(stats["programs"], key=stats["programs"].get)
     rows = {
-        "synchronization: compiled in": f"{figures['compile_seconds']:.1f} s",
-        "synchronization: temporaries": f"{as_size(figures['temporary_bytes_per_chip'])} per chip, for {largest}",
+        "synchronization: compiled in": f"{stats['compile_seconds']:.1f} s",
+        "synchronization: temporaries": f"{as_size(stats['temporary_bytes_per_chip'])} per chip, for {largest}",
     }
     rows |= {f"{name}: in all": f"{as_size(findings[name]['total_bytes_per_chip'])} per chip" for name in ISLAND_PHASES}
     if findings["is_offloaded"]:

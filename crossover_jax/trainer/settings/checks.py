@@ -63,12 +63,12 @@ def flat_settings(config: ConfigDict | dict, prefix: str = "") -> dict[str, Any]
     >>> flat_settings({"seed": 0, "model": {"name": "mlp"}})
     {'seed': 0, 'model.name': 'mlp'}
     """
-    found = {}
+    flat = {}
     for key, value in config.items():
         name = f"{prefix}{key}"
         nested = isinstance(value, ConfigDict | dict)
-        found |= flat_settings(value, f"{name}.") if nested else {name: value}
-    return found
+        flat |= flat_settings(value, f"{name}.") if nested else {name: value}
+    return flat
 
 
 def as_json(config: ConfigDict) -> dict[str, Any]:
@@ -99,8 +99,8 @@ def config_of(recorded: dict[str, Any]) -> ConfigDict:
     # These groups must exist even if they have no keys.
     nested: dict[str, Any] = {"model": {"options": {}}, "algorithm_options": {}, "optimizer_options": {}}
     for name, value in complete_recorded_values(recorded).items():
-        *folders, key = name.split(".")
-        reduce(lambda folder, name: folder.setdefault(name, {}), folders, nested)[key] = value
+        *groups, key = name.split(".")
+        reduce(lambda folder, name: folder.setdefault(name, {}), groups, nested)[key] = value
     return ConfigDict(nested)
 
 
@@ -193,9 +193,9 @@ def check_values(config: ConfigDict) -> None:
 def unread_keys(config: ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader]]:
     """Yield each changed key that this run would ignore, with the condition under which it would be read."""
     run = flat_settings(config) | facts
-    for key, unchanged in DEFAULTS.items():
-        is_of_task = config.task is not None and key.startswith(("dataset.", "lora.")) and key not in OF_PARTITION
-        if run[key] != unchanged and not is_of_task:
+    for key, default_value in DEFAULTS.items():
+        is_read_by_task = config.task is not None and key.startswith(("dataset.", "lora.")) and key not in OF_PARTITION
+        if run[key] != default_value and not is_read_by_task:
             yield from ((key, reader) for reader in KEYS[key].unmet_readers(run) if reader.is_strict)
 
 
@@ -207,8 +207,8 @@ def drop_unread(config: ConfigDict) -> None:
     """
     for key, reader in unread_keys(config):
         cause = setting(config, reader.cause)
-        is_of_link = reader.cause == "algorithm" and cause.replaced is not None
-        if is_of_link or not is_given(config, key) or cause.rank > setting(config, key).rank:
+        is_set_by_link = reader.cause == "algorithm" and cause.replaced is not None
+        if is_set_by_link or not is_given(config, key) or cause.rank > setting(config, key).rank:
             choose(config, key, DEFAULTS[key])
 
 
@@ -250,12 +250,12 @@ def _check_names(config: ConfigDict) -> None:
 def _joint_requirements(config: ConfigDict) -> dict[str, tuple[bool, str]]:
     """Return, for each key whose range depends on other keys, whether it is valid and what it must be."""
     schedule = config.schedule
-    of_text = config.dataset.name == "text"
+    is_text = config.dataset.name == "text"
     other = optimizer_definition(config).with_allreduce
     return {
         "model.name": (
-            (config.model.name == "decoder") == of_text or not _is_builtin(config),
-            f"{'' if of_text else 'another than '}'decoder' for the data set {config.dataset.name!r}",
+            (config.model.name == "decoder") == is_text or not _is_builtin(config),
+            f"{'' if is_text else 'another than '}'decoder' for the data set {config.dataset.name!r}",
         ),
         "dataset.data_dir": (config.dataset.data_dir is not None or config.task is not None, "a path"),
         "epochs": (config.steps is not None or config.epochs > 0, "positive where `config.steps` is None"),
@@ -273,8 +273,8 @@ def _joint_requirements(config: ConfigDict) -> dict[str, tuple[bool, str]]:
 
 def list_model_options(model: str) -> list[str]:
     """Return the names of the options that a built-in model takes."""
-    taken = inspect.signature(models.MODELS[model]).parameters
-    return [name for name in taken if name not in ("depth", "num_classes", "image_shape", "rngs")]
+    parameters = inspect.signature(models.MODELS[model]).parameters
+    return [name for name in parameters if name not in ("depth", "num_classes", "image_shape", "rngs")]
 
 
 def _check_options(config: ConfigDict) -> None:
@@ -295,8 +295,8 @@ def run_identity(config: ConfigDict) -> dict[str, Any]:
     values = flat_settings(config)
     if config.task is not None:  # its arguments may say which host this is
         values["task"] = user_code.without_arguments(config.task)
-    of_host = keys_with(scope="host")
-    return {f"config.{key}": value for key, value in values.items() if key not in of_host} | versions()
+    per_host_keys = keys_with(scope="host")
+    return {f"config.{key}": value for key, value in values.items() if key not in per_host_keys} | versions()
 
 
 def versions() -> dict[str, str]:

@@ -94,10 +94,10 @@ def drop_options_of_other_model(config: ConfigDict, recorded: StoredSettings) ->
         keys = [f"model.options.{key}" for key in inherited]
         is_new = any(is_given(config, key) and key not in (recorded.given or keys) for key in keys)
         if recorded.values.get("model.name") == name.value and not is_new:  # a resumed run keeps its earlier decision
-            is_taken = any(key in recorded.values or key in recorded.may_change for key in keys)
+            is_accepted = any(key in recorded.values or key in recorded.may_change for key in keys)
         else:
-            is_taken = _takes_options(config, inherited)
-        if not is_taken:
+            is_accepted = _takes_options(config, inherited)
+        if not is_accepted:
             for key in keys:
                 choose(config, key, ABSENT)
 
@@ -106,12 +106,12 @@ def _takes_options(config: ConfigDict, options: set[str]) -> bool:
     """Return whether the config's model accepts all of these options."""
     name = config.model.name
     if name in models.MODELS:
-        of_files = ("image_size", "attention") if config.dataset.name == tasks.FILES else ()
-        return options <= {*list_model_options(name), *of_files}
+        file_options = ("image_size", "attention") if config.dataset.name == tasks.FILES else ()
+        return options <= {*list_model_options(name), *file_options}
     if config.task is not None and "/" not in name and not os.path.isdir(name):  # a model that only the task knows
         return True
-    of_our_models = set(itertools.chain(*map(list_model_options, models.MODELS))) - {"dtype", "remat"}
-    return not options & of_our_models
+    builtin_options = set(itertools.chain(*map(list_model_options, models.MODELS))) - {"dtype", "remat"}
+    return not options & builtin_options
 
 
 def choose_lora_learning_rate(config: ConfigDict) -> None:

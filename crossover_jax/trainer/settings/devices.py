@@ -49,7 +49,7 @@ def usable_devices(
         "batches fit. To use all, make --num_workers a multiple or a divisor of their number, and the batches "
         "a multiple of both."
     )
-    return [device for of_process in by_process.values() for device in of_process[:per_process]]
+    return [device for local_devices in by_process.values() for device in local_devices[:per_process]]
 
 
 def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSettings = NEW_RUN) -> ConfigDict:
@@ -57,19 +57,21 @@ def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSett
 
     A stored run keeps the sizes that it began with, and only its evaluation batch size adapts to the devices.
     """
-    free = [key for key in SIZES if setting(config, key).origin in ("default", "preset") and not is_open(config, key)]
-    if not free or config.num_workers is None:
+    adjustable = [
+        key for key in SIZES if setting(config, key).origin in ("default", "preset") and not is_open(config, key)
+    ]
+    if not adjustable or config.num_workers is None:
         return config
     config = config.copy_and_resolve_references()
     # On a resume, restore the sizes that were rounded when the run began.
     if recorded.values and ("num_workers" not in recorded.may_change or _has_chosen(recorded, "num_workers")):
-        for key in {"num_workers", "batch_size"}.intersection(free):
+        for key in {"num_workers", "batch_size"}.intersection(adjustable):
             if _has_chosen(recorded, key):
                 choose(config, key, recorded.values[key], "stored")
     if recorded.values:
-        free = [key for key in free if key == "eval_batch_size"]
+        adjustable = [key for key in adjustable if key == "eval_batch_size"]
     counts = [config.num_workers]
-    if "num_workers" in free and not _has_layout(config, config.num_workers, num_devices):
+    if "num_workers" in adjustable and not _has_layout(config, config.num_workers, num_devices):
         counts = list(range(2, 2 * max(config.num_workers, num_devices))) if num_devices > 1 else [1]
     # Try worker counts in the order of their ratio to the preset's count, the closest first.
     for num_workers in sorted(counts, key=lambda count: abs(math.log(max(1, count) / max(1, config.num_workers)))):
@@ -77,7 +79,7 @@ def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSett
             continue
         fitted = with_values(config, {"num_workers": num_workers})
         for key, multiple in _multiples(fitted, num_devices).items():
-            if key in free:
+            if key in adjustable:
                 choose(fitted, key, multiple * max(1, round(config[key] / multiple)))
         if _fits(fitted, num_devices):
             return fitted
@@ -119,5 +121,5 @@ def _multiples(config: ConfigDict, num_devices: int) -> dict[str, int]:
 
 def _cuts_processes_evenly(config: ConfigDict, num_devices: int, per_process: int) -> bool:
     """Return whether each worker lies within one process, or consists of whole processes."""
-    each = max(1, num_devices // (config.num_workers or num_devices))
-    return config.simulate == "yes" or per_process % each == 0 or each % per_process == 0
+    per_worker = max(1, num_devices // (config.num_workers or num_devices))
+    return config.simulate == "yes" or per_process % per_worker == 0 or per_worker % per_process == 0

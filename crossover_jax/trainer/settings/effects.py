@@ -92,12 +92,12 @@ def collect_run_facts(config: ConfigDict, task: Task, params: PyTree, *, is_isla
     """Return the properties of a run, such as `has_text`, that decide which config keys it reads."""
     model = task.language_model
     has_text = model is not None or config.dataset.name == "text"
-    is_own = tasks.get_task_kind(config).is_user_code
+    is_user_task = tasks.get_task_kind(config).is_user_code
     return {
         "is_island": is_island,
         "has_peers": config.num_workers > 1 or is_island or algorithm_definition(config).acts_alone,
         "has_text": has_text,
-        "can_augment": task.preprocess is not None if is_own else not has_text,
+        "can_augment": task.preprocess is not None if is_user_task else not has_text,
         "has_language_model": model is not None,
         # An island with a local copy of the model still passes the revision on to peers that download from the Hub.
         "has_hub_model": config.model.name not in models.MODELS and (is_island or hub.is_on_hub(config.model.name)),
@@ -149,7 +149,7 @@ def warn_of_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -
 
 def _describe_choices(config: ConfigDict) -> Iterator[str]:
     """Yield messages on the values that rules have kept, dropped or changed."""
-    kept, dropped, anew = [], [], []
+    kept, dropped, chosen_again = [], [], []
     values = as_json(config)
     repeated = basis(config).repeated or {}
     for key, entry in settings(config).items():
@@ -169,11 +169,11 @@ def _describe_choices(config: ConfigDict) -> Iterator[str]:
             if not is_as_new_run and entry.value != KEYS[key].for_new_runs:
                 kept.append(f"{key}={entry.value}")
         elif entry.origin == "chosen" and repeated.get(key, entry.value) != entry.value:
-            anew.append(f"{key}={entry.value} (was {repeated[key]})")
+            chosen_again.append(f"{key}={entry.value} (was {repeated[key]})")
     lists = {
         "keeping what this run began with": kept,
         f"not used of the config {basis(config).preset}": dropped,
-        "chosen anew, unlike in the run's config.json": anew,
+        "chosen anew, unlike in the run's config.json": chosen_again,
     }
     yield from (f"{title}: {', '.join(items)}" for title, items in lists.items() if items)
     dataset = config.dataset

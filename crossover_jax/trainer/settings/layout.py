@@ -95,8 +95,8 @@ def choose_remat(config: ConfigDict, cluster: Cluster, recorded: StoredSettings 
         return with_remat(footprint.estimate(fsdp, config.micro_batches) > cluster.usable_bytes)
     if setting(config, "micro_batches").origin == "chosen":
         rows = rows_per_device(config, cluster)
-        most = rows * config.dataset.sequence // TOKENS_PER_DEVICE
-        counts += [count for count in _divisors(rows) if config.micro_batches < count <= most]
+        max_micro_batches = rows * config.dataset.sequence // TOKENS_PER_DEVICE
+        counts += [count for count in _divisors(rows) if config.micro_batches < count <= max_micro_batches]
     for count in counts:
         if footprint.is_roomy(fsdp, count, with_outer_state=True):
             processes.say(f"recipe: {REMAT}=False, which is faster, since the activations fit in memory")
@@ -119,7 +119,7 @@ def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
     To save memory, it first adds micro-batches, then shards the model inside a worker, and finally merges hosts into
     larger workers. An island offloads its outer state only if no layout has room for it.
     """
-    leanest = offloading = None
+    smallest = offloading = None
     for candidate in _worker_choices(config, cluster):
         footprint = Footprint(candidate, task, cluster)
         usual_micro_batches = plain_sizes(with_values(candidate, {"micro_batches": None}), cluster).micro_batches
@@ -134,13 +134,13 @@ def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
                     return layout
                 if offloading is None and footprint.is_roomy(fsdp, micro_batches):
                     offloading = layout
-                if leanest is None or layout.estimated_bytes < leanest.estimated_bytes:
-                    leanest = layout
+                if smallest is None or layout.estimated_bytes < smallest.estimated_bytes:
+                    smallest = layout
         # A worker of several hosts sends its weights over the network in every pass, so a tight fit is better.
-        if leanest is not None and leanest.estimated_bytes <= cluster.usable_bytes:
+        if smallest is not None and smallest.estimated_bytes <= cluster.usable_bytes:
             break
-    assert leanest is not None
-    return offloading or leanest
+    assert smallest is not None
+    return offloading or smallest
 
 
 def describe_layout(config: ConfigDict, cluster: Cluster) -> str:
@@ -191,10 +191,10 @@ def _fsdp_choices(config: ConfigDict, footprint: Footprint, cluster: Cluster) ->
     """
     yield config.inner.fsdp
     if is_open(config, "inner.fsdp"):
-        whole = footprint.held(1).total
+        unsharded_bytes = footprint.held(1).total
         held_bytes = {}
         for fsdp in reversed(_divisors(data_devices(config, cluster))):
-            if held_bytes and whole / fsdp > min(held_bytes.values()):  # no fewer shards can do better
+            if held_bytes and unsharded_bytes / fsdp > min(held_bytes.values()):  # no fewer shards can do better
                 break
             with contextlib.suppress(ValueError):  # it does not divide a size that the task's own specs shard
                 held_bytes[fsdp] = footprint.held(fsdp).total

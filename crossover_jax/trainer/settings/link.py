@@ -53,13 +53,13 @@ def parse_link(text: str) -> plan.Link | None:
     """
     if text == "auto":
         return None
-    found = re.fullmatch(r"(\d+\.?\d*|\.\d+) ?([kmg]bit)(/s)?", text.strip().lower())
-    if found is None or not float(found[1]):
+    match = re.fullmatch(r"(\d+\.?\d*|\.\d+) ?([kmg]bit)(/s)?", text.strip().lower())
+    if match is None or not float(match[1]):
         raise ValueError(
             f"`--link` must be a positive rate in kbit, mbit or gbit per second, got {text!r}: write --link=100mbit, "
             "or --link=auto to measure it."
         )
-    return plan.Link(float(found[1]) * UNITS[found[2]] / 8, LATENCY)
+    return plan.Link(float(match[1]) * UNITS[match[2]] / 8, LATENCY)
 
 
 def choose_exchange(
@@ -110,16 +110,16 @@ def choose_exchange(
             advice = _get_advice(config, workload, workers, overlap=False, from_scratch=from_scratch)
     keys = advice_to_keys(advice, config)
     reason, shortened = advice.reason, ""
-    every = f"{keys.get('algorithm', config.algorithm)}.every"
+    every_key = f"{keys.get('algorithm', config.algorithm)}.every"
     # In a short run, shorten the interval between outer steps so that `MIN_EXCHANGES` of them take place.
-    if every in keys:
+    if every_key in keys:
         num_steps = count_steps(config, task.train_data)
         must_stream = is_given(config, "diloco.stream") and config.diloco.stream
-        if keys[every] > (longest := max(1 + must_stream * config.diloco.delay, num_steps // MIN_EXCHANGES)):
-            keys[every] = longest
+        if keys[every_key] > (longest := max(1 + must_stream * config.diloco.delay, num_steps // MIN_EXCHANGES)):
+            keys[every_key] = longest
             shortened = f" A run of {num_steps} steps needs an exchange every {longest}, and may wait for the link."
     if advice.is_diloco:
-        advice = _plan_diloco(config, workload, platform, keys.get(every, config.diloco.every))
+        advice = _plan_diloco(config, workload, platform, keys.get(every_key, config.diloco.every))
         keys, reason = advice_to_keys(advice, config), advice.reason
     chosen = _with_keys(config, keys)
     _adapt_optimizer(chosen, recorded)

@@ -149,14 +149,14 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict
         _check_base(str(base), path)
     overrides = _expand_short_names(values)
     # A run's own config.json is recognized by having the keys of all optimizers.
-    is_of_run = base is None and old_keys.SOURCES.keys() <= values.keys()
-    if is_of_run and path.name == CONFIG and path.with_name(ORIGINS).exists():
+    is_run_config = base is None and old_keys.SOURCES.keys() <= values.keys()
+    if is_run_config and path.name == CONFIG and path.with_name(ORIGINS).exists():
         config, edits = read_origins(path.with_name(ORIGINS), values)
         overrides = _expand_short_names(edits)
         config = _switch_preset(config, {**dict(overrides), **later})
         set_basis(config, repeated=values)
         return _apply_overrides(config, overrides)
-    is_other_model = is_of_run and later.get("model.name", values.get("model.name")) != values.get("model.name")
+    is_other_model = is_run_config and later.get("model.name", values.get("model.name")) != values.get("model.name")
     outdated = {"model.revision": None} if is_other_model else {}
     source = base or _choose_preset({**dict(overrides), **outdated, **later})
     config = default.get_config() if source in (None, "default") else _load_python(str(source))
@@ -165,7 +165,7 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict
     if "epochs" in values and "steps" not in values and "steps" in given_values(config):
         overrides = [*overrides, ("steps", None)]
     config, is_old = _apply_overrides(config, overrides)
-    if is_of_run:
+    if is_run_config:
         _guess_origins(config)
     return config, is_old
 

@@ -56,8 +56,8 @@ def _pin_if_on_hub(config: ConfigDict, key: str, name: str) -> None:
     # A local model keeps the key: an island may hold a local copy of the commit that its peers download from the Hub.
     if is_on_hub:
         hub.require_extra()
-        repository_name, _, in_name = name.partition("@")
-        _pin(config, key, repository_name, in_name, "model")
+        repository_name, _, revision = name.partition("@")
+        _pin(config, key, repository_name, revision, "model")
 
 
 def _pin(config: ConfigDict, key: str, name: str, in_name: str, kind: repository.Kind) -> None:
@@ -68,10 +68,10 @@ def _pin(config: ConfigDict, key: str, name: str, in_name: str, kind: repository
     """
     revision = setting(config, key)
     commit = repository.shared_commit(name, revision.value or in_name or None, kind=kind)
-    is_users = revision.origin == "user" and revision.value is not None
-    if is_users and in_name and repository.shared_commit(name, in_name, kind=kind) != commit:
+    is_set_by_user = revision.origin == "user" and revision.value is not None
+    if is_set_by_user and in_name and repository.shared_commit(name, in_name, kind=kind) != commit:
         raise ValueError(
             f"`config.{key}` must be the commit that {name}@{in_name} names, got {revision.value}: leave one of the "
             "two revisions out."
         )
-    choose(config, key, commit, "user" if is_users else "chosen")
+    choose(config, key, commit, "user" if is_set_by_user else "chosen")

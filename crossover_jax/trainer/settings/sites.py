@@ -83,26 +83,26 @@ def stop_fitting(config: ConfigDict, keys: Collection[str]) -> None:
 
 def adopt_run_settings(own: ConfigDict, run_values: dict[str, Any]) -> ConfigDict:
     """Return an island's own config with the settings of the run that it joins by --join."""
-    mine = as_json(own)
+    local = as_json(own)
     run_values = complete_recorded_values(run_values)
     site_keys = set(SITE_RECIPE).intersection(str(run_values["fitted"]).split(","))  # fitted to the peer's data
-    taken = {key: value for key, value in run_values.items() if not _is_site_key(key, own) and key not in site_keys}
+    adopted = {key: value for key, value in run_values.items() if not _is_site_key(key, own) and key not in site_keys}
     if run_values.get("model.name") != own.model.name:  # such as a local copy, which has no commits
-        taken.pop("model.revision", None)
-    if changed := [f"{key}={value}" for key, value in taken.items() if mine.get(key) != value]:
+        adopted.pop("model.revision", None)
+    if changed := [f"{key}={value}" for key, value in adopted.items() if local.get(key) != value]:
         processes.say(f"the run's settings: {', '.join(changed)}")
-    if not is_open(own, "batch_size") and taken.get("batch_size", own.batch_size) != own.batch_size:
+    if not is_open(own, "batch_size") and adopted.get("batch_size", own.batch_size) != own.batch_size:
         processes.say("batch_size is that of the whole run; --local_batch_size sets this island's")
     config = as_given(own)
-    taken |= {
+    adopted |= {
         key: ABSENT
-        for key in mine
+        for key in local
         if key.startswith("model.options.") and key not in run_values and not _is_site_key(key, own)
     }
-    for key in given_values(own).keys() & taken.keys() & mine.keys():
-        if mine[key] not in (None, run_values.get(key_in_effect(key, run_values["optimizer"]))):
-            processes.say(f"WARNING: {format_flag(key)}={mine[key]} has no effect: --join takes the run's value.")
-    for key, value in taken.items():
+    for key in given_values(own).keys() & adopted.keys() & local.keys():
+        if local[key] not in (None, run_values.get(key_in_effect(key, run_values["optimizer"]))):
+            processes.say(f"WARNING: {format_flag(key)}={local[key]} has no effect: --join takes the run's value.")
+    for key, value in adopted.items():
         if key.startswith("model.options."):
             put(config, key, Setting(ABSENT))  # remove it first, since the run's value may have another type
         put(config, key, Setting(value, "stored"))

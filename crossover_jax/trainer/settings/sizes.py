@@ -30,22 +30,22 @@ def fill_sizes(config: ConfigDict, *, num_hosts: int, devices_per_host: int) -> 
         choose(config, "num_workers", num_hosts)
     num_workers = max(1, config["num_workers"])
     devices = 1 if config.simulate == "yes" else num_hosts * devices_per_host
-    sharing = max(1, devices // max(1, config.inner.tensor))  # devices that see different examples
-    per_worker = max(1, sharing // num_workers)
-    at_a_time = rows_at_a_time(config)
-    multiple = per_worker * max(1, config.micro_batches or 1)
+    data_devices = max(1, devices // max(1, config.inner.tensor))  # devices that see different examples
+    devices_per_worker = max(1, data_devices // num_workers)
+    max_rows = rows_at_a_time(config)
+    multiple = devices_per_worker * max(1, config.micro_batches or 1)
     if config.batch_size is None:
         choose(config, "batch_size", num_workers * _round_up(ROWS_PER_WORKER, multiple))
     elif is_open(config, "batch_size") and config.batch_size % (num_workers * multiple):
         rows_per_worker = max(ROWS_PER_WORKER, config.batch_size / num_workers)
         choose(config, "batch_size", num_workers * _round_up(rows_per_worker, multiple))
     if config.micro_batches is None:
-        rows = max(1, config["batch_size"] // num_workers // per_worker)
-        choose(config, "micro_batches", next(n for n in range(1, rows + 1) if rows % n == 0 and rows // n <= at_a_time))
+        rows = max(1, config["batch_size"] // num_workers // devices_per_worker)
+        choose(config, "micro_batches", next(n for n in range(1, rows + 1) if rows % n == 0 and rows // n <= max_rows))
     if config.eval_batch_size is None:
-        choose(config, "eval_batch_size", sharing * at_a_time)
-    elif is_open(config, "eval_batch_size") and config.eval_batch_size % sharing:
-        choose(config, "eval_batch_size", _round_up(config.eval_batch_size, sharing))
+        choose(config, "eval_batch_size", data_devices * max_rows)
+    elif is_open(config, "eval_batch_size") and config.eval_batch_size % data_devices:
+        choose(config, "eval_batch_size", _round_up(config.eval_batch_size, data_devices))
     return config
 
 

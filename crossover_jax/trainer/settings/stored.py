@@ -104,17 +104,17 @@ def restore_stored_settings(config: ConfigDict, recorded: StoredSettings) -> Non
         value = recorded.values[key]
         if KEYS[key].for_new_runs is not ABSENT and value == DEFAULTS[key] and KEYS[key].unmet_readers(recorded.values):
             continue  # a run that only now begins to read it takes today's default
-        is_of_link = KEYS[key].is_exchange and has_same_link(config, recorded)
-        is_of_link |= key == "optimizer" and has_muon_of_link(config, recorded)
+        is_from_link = KEYS[key].is_exchange and has_same_link(config, recorded)
+        is_from_link |= key == "optimizer" and has_muon_of_link(config, recorded)
         # Legacy: before version 0.6, assigning a dict to a group reset that group's other keys to their defaults.
         was_reset = setting(config, key).was_merged and value == DEFAULTS[key]
-        if ((is_open(config, key) or was_reset) and recorded.has(key)) or (is_of_link and not is_given(config, key)):
+        if ((is_open(config, key) or was_reset) and recorded.has(key)) or (is_from_link and not is_given(config, key)):
             choose(config, key, value, "stored")
             if key in given_before and not was_reset:  # it stays the user's, though this command leaves it out
                 put(config, key, Setting(value, "stored", replaced=Setting(given_before[key], depth=1)))
         elif is_repeated(config, key, recorded):
             # The user repeats the stored run's flag. In three cases, the value that it resolved to then must be kept.
-            if is_of_link:  # version 0.4 let --link replace the user's values
+            if is_from_link:  # version 0.4 let --link replace the user's values
                 choose(config, key, value, "stored")
             elif KEYS[key].follows and (key in given_before or config[key] == value):  # a branch may have moved since
                 put(config, key, Setting(value, "stored", replaced=setting(config, key)))
