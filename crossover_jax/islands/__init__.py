@@ -68,4 +68,4 @@ from crossover_jax.islands.observe import gather_mean, look, settings_of
 from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.outer.settings import Diloco
 
-_allow_cpu_backend()  # now, because the parameters that an `Island` is given have started JAX's backends
+_allow_cpu_backend()  # at import, because JAX's backends have already started when an `Island` gets its parameters

@@ -1,4 +1,4 @@
-"""Checks of what a user gives to `Island`."""
+"""Validation of the arguments of `Island`."""
 
 import json
 from collections.abc import Mapping
@@ -12,8 +12,8 @@ from crossover_jax.islands.outer.settings import Diloco
 from crossover_jax.islands.protocol.heads import HEAVIEST, LIGHTEST, LONGEST_LABEL, is_address, is_label, is_weight
 from crossover_jax.islands.protocol.layout import digest
 
-MOST_TERMS = 64
-LONGEST_TERM = 200  # characters; a longer one ends in a digest
+MOST_TERMS = 64  # entries of `terms`, the settings that must be equal on all islands
+LONGEST_TERM = 200  # characters; a longer value is truncated, and its hash appended
 
 
 def check_algorithm(algorithm: Any, *, cut: Any, wire: Any, every: int, rounds: int, reference: Any) -> None:
@@ -63,7 +63,7 @@ def check_addresses(roster: Roster, bind: str | None, advertise: str | None, hos
 
 
 def advertised_address(advertise: str, bound: str) -> str:
-    """Return the address that peers are told. Without a port, or with 0, it has that of the `bound` address.
+    """Return the address that peers should dial. A missing port, or port 0, is replaced by the port of `bound`.
 
     >>> [advertised_address(address, "10.0.0.1:7000") for address in ("a.org", "a.org:0", "a.org:80", "::1", "[::1]")]
     ['a.org:7000', 'a.org:7000', 'a.org:80', '[::1]:7000', '[::1]:7000']
@@ -79,7 +79,7 @@ def advertised_address(advertise: str, bound: str) -> str:
 
 
 def _lacks_port(address: str) -> bool:
-    """Return whether an IPv6 address without brackets has no port, a last group of four or more decimal digits."""
+    """Return whether an unbracketed IPv6 address has no port. A last group of 4+ decimal digits counts as one."""
     last = address.rpartition(":")[2]
     return not (last.isdigit() and len(last) >= 4)
 

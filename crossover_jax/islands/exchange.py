@@ -11,7 +11,9 @@ from crossover_jax.islands.outer.saved import OuterState
 class Exchange(Protocol):
     """An algorithm by which islands average their parameters.
 
-    The training loop calls all but `run` and `settle`, on all hosts at the same steps. None waits for a peer.
+    `run` and `settle` run in the network thread. The training loop calls the other methods, on all hosts at the same
+    steps, and these never wait for a peer. After a step it calls `count`, `receive` and `offer`. At the end of the run
+    it calls `catch_up`, `last` and `references`.
     """
 
     def compilations(self) -> list[Callable[[], Any]]:
@@ -36,7 +38,7 @@ class Exchange(Protocol):
         """Return the parameters with the peers' updates applied."""
 
     def offer(self, params: PyTree) -> None:
-        """Copy what is to be sent of the parameters that `receive` has returned."""
+        """Snapshot the parameters that `receive` has returned, for the network thread to send."""
 
     async def settle(self, within: float) -> None:
         """Finish the exchanges in flight before the final average. Wait `within` seconds for peers that train on."""

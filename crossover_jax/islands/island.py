@@ -1,4 +1,9 @@
-"""An island: one JAX runtime that trains by itself and exchanges segments with others in the background."""
+"""An island: one JAX runtime that trains by itself and exchanges segments with others in the background.
+
+The training loop calls `join` once, `exchange` after every step, and then `finish` and `leave`. All communication runs
+in a second thread, the network thread, on an asyncio event loop. A segment is a slice of the parameters that is
+exchanged as a unit. The package `protocol` defines the other terms: head, life, clock, founder, donor and branch.
+"""
 
 import asyncio
 import concurrent.futures
@@ -47,7 +52,7 @@ from crossover_jax.islands.transfer.mirror import MirroredReceiver
 from crossover_jax.islands.transfer.state import Pieces, Receiver, broadcast_leaves
 
 log = logging.getLogger("crossover_jax.islands")
-BUFFER = 1 << 26  # bytes; or a sixteenth of the parameters' own, if that is more
+BUFFER = 1 << 26  # the default `buffer` in bytes, unless a sixteenth of the parameters' size is more
 _NOT_JOINED = "`join` must be called before `exchange`: an island begins with the run's state."
 
 
@@ -58,15 +63,16 @@ class LongAway(RuntimeError):
 class Island:
     """A worker that trains by itself, and averages its parameters with peers that may come and go.
 
-    By default islands gossip. An exchange moves two islands towards each other, the lighter one further: x_i ← x_i +
-    w_j / (w_i + w_j) (Q(x_j) − Q(x_i)), and its mirror, of segments packed since the last such step. This keeps Σ w x,
-    whatever their speed. With `algorithm=Diloco()` they take outer steps on the weighted mean of their changes instead.
-    Either way, an island counts by its weight times its steps per second. Nobody waits for anybody.
+    By default islands gossip. An exchange moves two islands towards each other: x_i ← x_i + w_j / (w_i + w_j) (Q(x_j) −
+    Q(x_i)), and likewise for j. Here w is an island's weight, and Q(x) is a segment that was encoded after its last
+    such update. This conserves Σ w x, whatever the islands' speeds. With `algorithm=Diloco()` they take outer steps on
+    the weighted mean of their pseudo-gradients instead. Either way, an island's influence is its weight times its steps
+    per second, and no island waits for another.
 
     If an island has several hosts, the processes of one `jax.distributed`, each makes its own `Island`, with the same
-    name and an address of its own, and calls the same methods at the same steps. The first host speaks for all. In
-    gossip each host exchanges its own rows of every segment, so all islands must have the same numbers of hosts and
-    devices.
+    name and an address of its own, and calls the same methods at the same steps. The first host makes the decisions for
+    the whole island. In gossip each host exchanges its own rows of every segment, so all islands must have the same
+    numbers of hosts and devices.
 
     Pass `rounds=3` if the links allow it: gossip takes effect one step late, so with one round islands disagree more
     than workers on a mesh. Keep `rounds=1` for quantized messages on a single CPU core, where encoding each further
@@ -81,19 +87,20 @@ class Island:
       algorithm: a `Diloco`. None: gossip, which alone reads `cut`, `wire`, `every`, `rounds` and `reference`.
       cut: as on a mesh, and the same on all islands. Gossip needs one.
       wire: as on a mesh, and the same on all islands.
-      every: so many calls of `exchange` offer current parameters once.
-      rounds: exchanges of each offered segment. More keep islands closer, but send as many times more.
+      every: the parameters are offered to peers once in this number of calls of `exchange`.
+      rounds: exchanges of each offered segment. More rounds keep islands closer, but multiply the traffic.
       bind: where this island listens, "10.0.3.7:7000". With None it only dials out.
-      advertise: the address that others are told instead; without a port, it gets the bound one.
-      timeout: a link on which nothing moves for so many seconds has failed.
-      patience: an island whose process was stopped for so many seconds counts as gone.
-      max_lag: so does one whose loop has stalled while the clock advanced by more: it would pull the others back.
+      advertise: the address that peers dial, if it differs from `bind`. The port defaults to the bound one.
+      timeout: seconds without traffic after which a link counts as failed.
+      patience: seconds for which an island's process may be suspended before it counts as gone.
+      max_lag: how far `clock` may advance while this island's loop stalls. Beyond that the island counts as gone,
+        because its stale parameters would pull the others back.
       seed: for the choice of peers.
       transport: replaces TCP.
-      reference: the parameters that all islands began from. Differences to it are sent, so a narrow wire rounds only
-        these. It is copied, may have a narrower dtype, and may lack leaves.
+      reference: the initial weights of all islands. Deltas from them are sent, so quantization rounds only the
+        deltas. The tree is copied, may have a narrower dtype, and may lack leaves.
       reference_is_seeded: its last bits may differ between islands, as those of random numbers do between devices.
-      base: identifies whatever else must be equal and does not travel, such as a frozen model.
+      base: identifies anything else that must be equal on all islands and is never sent, such as a frozen model.
       donate: `exchange` changes `params` in place, and `join` may delete a fresh state: use only what they return.
       buffer: bytes of a large model on offer at a time. Twice as many are copied for a newcomer in one step.
       label: a short text that peers see in `labels`. With `Diloco`, islands of one label stand in for each other, so
@@ -160,14 +167,14 @@ class Island:
         self._payload = payload
         self._hosts = payload.hosts
         self._like = payload.float_leaves(like)  # until the first `join`
-        self._places: list[int | None] = []  # of the parameters among the state's leaves
+        self._places: list[int | None] = []  # the index of each parameter among the state's leaves
         arguments.check_addresses(roster, bind, advertise, self._hosts.count)
         if buffer is None:
             buffer = max(BUFFER, sum(leaf.size * leaf.dtype.itemsize for leaf in payload.shapes) // 16)
         at_least(1, buffer=buffer)
         self._buffer = buffer
         transport = transport or Tcp(bind or "127.0.0.1:0", tls=tls, timeout=timeout)
-        incarnation = self._first_incarnation() if self._hosts.is_first else 0  # until the first host tells its own
+        incarnation = self._first_incarnation() if self._hosts.is_first else 0  # other hosts get it in `join`
         keys: dict[str, Any] = {
             "patience": patience,
             "largest_batch": 2 * buffer,
@@ -251,9 +258,10 @@ class Island:
         self.weigh(weight, self._node.training.gradient_scale)
 
     def weigh(self, weight: float, gradient_scale: float | None) -> None:
-        """Set the averaging coefficient, and tell which factor of it follows the gradients' size, as under Adam.
+        """Set the averaging coefficient, and the factor in it that depends on the gradients' size, as under Adam.
 
-        With `Diloco`, an island whose factor leaps 16-fold gains no weight by that, and may be refused as an outlier.
+        With `Diloco`, an island whose `gradient_scale` jumps 16-fold gains no weight from the jump, and may be rejected
+        as an outlier.
         """
         self._node.training.weigh(arguments.validate_weight(weight), gradient_scale)
 
@@ -264,13 +272,13 @@ class Island:
 
     @property
     def labels(self) -> dict[str, str]:
-        """The `label` of each island that is there, this one included, by name. It follows the run within seconds."""
+        """The `label` of each live island, this one included, by name. It may be a few seconds out of date."""
         return self._labels | {self.name: self._node.label}
 
     # What the training loop calls
 
     def compile(self) -> None:
-        """Compile what packs and adds segments now, not while joining. Several hosts compile some in their steps."""
+        """Compile the exchange's programs before `join`. With several hosts, some still compile on first use."""
         self._wait_for(self._compile(()))
 
     def outer_state(self) -> OuterState | None:
@@ -291,13 +299,16 @@ class Island:
     ) -> PyTree:
         """Join the run, and return the training state to continue from: a peer's, or else the given one.
 
-        `state` is this island's own: from a checkpoint, with the `counts` saved beside it as `clock` and with its
-        `outer_state`, or fresh from the run's seed, with None. A peer's state is taken unless this one has trained
-        about as much, or more; then learning rate and schedule continue where the run is. Only one island, the run's
-        founder, uses a fresh state, and only if nothing has been delivered; the roster decides who founds, or `found`
-        says it. A large state comes in pieces of different steps, and another thread tells `progress(done, total)`
-        their bytes. Raises `NoState` if there is nothing to begin with, `Mismatch`, and `ValueError` if a peer's state
-        has other shapes.
+        `state` is this island's own. If it is from a checkpoint, also pass the `counts` and the `outer_state` that were
+        saved with it, as `clock` and `outer_state`. If it is freshly initialized from the run's seed, pass neither.
+
+        A peer's state replaces it, unless it has trained about as much or more. The learning-rate schedule then
+        continues where the run is. Only one island, the founder, keeps a fresh state, and only if the run has not
+        trained yet. The roster chooses the founder, unless `found` is given.
+
+        A large state arrives in pieces, which may be from different steps. Another thread calls `progress(done, total)`
+        with the byte counts. Raises `NoState` if there is no state to begin with, `Mismatch`, and `ValueError` if a
+        peer's state has other shapes.
         """
         if self._has_left:
             raise RuntimeError(f"island {self.name!r} has left the run: make a new `Island` to join it again.")
@@ -387,7 +398,7 @@ class Island:
         params_order = node.donor.next_order(PARAMS)
         own = StepDecision(node.clock.total, self._watchdog.is_away, state_order, params_order, node.lineage.branch)
         decision = self._hosts.agree(own)
-        if not self._hosts.is_first:  # the first host compares for all
+        if not self._hosts.is_first:  # only the first host compares training histories with peers
             node.lineage.relate([decision.branch])
         self._total = decision.total
         if decision.is_away:
@@ -431,6 +442,7 @@ class Island:
         try:
             yield
         finally:
+            # `_called_at` is None before `join`, and infinite until the first `exchange`.
             if self._called_at is not None and math.isfinite(self._called_at):
                 self._called_at = self._loop.time()
                 training.note_call(self._called_at)
@@ -439,12 +451,13 @@ class Island:
     def finish(self, params: PyTree, model_state: PyTree = None, *, within: float = 60.0) -> Ending:
         """End the run with one model: all islands that call this get their weighted mean, bit for bit.
 
-        With `Diloco` that is φ plus the last changes that are no outliers.
-        `model_state`, such as BatchNorm's statistics, is averaged too. Islands that train on are waited for up to
-        `within` seconds, and one in a long step, evaluation or save up to 60 times as long. Then each island averages a
-        part of the model for all, which takes as long as the links need. An island that comes later
-        gets that mean if a peer is still there, and else keeps its own parameters: `Ending.islands` says whose mean it
-        is. One that has got `LongAway`, and no peer's state since, takes the mean and is no part of it. Then `leave`.
+        `model_state`, such as BatchNorm's statistics, is averaged too. This waits up to `within` seconds for islands
+        that are still training, and up to 60 times as long for one in a long step, evaluation or save. Then each island
+        averages one part of the model for all, which takes as long as the links need. Call `leave` afterwards.
+
+        An island that finishes later gets the mean if a peer is still running, and otherwise keeps its own parameters.
+        `Ending.islands` lists the contributors. An island that got `LongAway`, and has not taken a peer's state since,
+        receives the mean without contributing to it.
         """
         self._check_in()
         hosts = self._hosts
@@ -493,7 +506,7 @@ class Island:
 
     def _check_in(self) -> None:
         """Raise if this island cannot exchange any more; otherwise record that the training loop is alive."""
-        if self._node.over is not None:
+        if self._node.over is not None:  # a newer process has taken this island's name
             raise self._node.over
         if self._failure is not None:
             raise RuntimeError(f"island {self.name!r} failed in the background: {self._failure!r}") from self._failure
@@ -515,8 +528,8 @@ class Island:
             node.training.note_call(now, step_seconds=now - min(self._called_at, now))
         self._called_at = now
 
-    # In the network's thread. It owns `_tasks`, `_failure` and `_labels`. The training loop owns the other attributes,
-    # and lends them to the coroutines that it waits for: `_open`, `_begin` and `_leave`.
+    # What runs in the network thread. That thread owns `_tasks`, `_failure` and `_labels`. The training loop owns the
+    # other attributes. `_open`, `_begin` and `_leave` may write them too, because the loop is blocked while they run.
 
     def _spawn_threadsafe(self, coroutine: Coroutine) -> None:
         """Start a coroutine in the network thread, from any thread."""
@@ -561,7 +574,7 @@ class Island:
         node = self._node
         node.life.begin_joining()
         node.clock.merge(clock or {}, keep_zeros=True)
-        # The clock of an island that joins again has heard of training that its state has missed.
+        # When an island joins again, its clock already counts training that its state has missed.
         counts = node.lineage.counts if self._has_joined else node.clock.counts
         node.lineage.fork(self.life, counts, is_restored=clock is not None or self._has_joined)
         if not self._is_open:
@@ -583,7 +596,7 @@ class Island:
         for compilation in compilations:
             try:
                 await self._blocking(compilation)
-            except Exception as error:  # `like` need not lie as the parameters do, and this thread has no mesh set
+            except Exception as error:  # `like` may be sharded unlike the parameters, and this thread has no mesh set
                 log.debug("a program is compiled when it is first needed: %r", error)
 
     async def _begin(self) -> None:
@@ -615,9 +628,9 @@ class Island:
 
     async def _acquire_state(self, receiver: Receiver, is_restored: bool, found: bool | None) -> bool:
         """Fetch a peer's state or decide for the own one, and return whether a peer's was taken."""
-        has_own = is_restored or self._has_joined  # who joins again holds a state of the run
+        has_own = is_restored or self._has_joined  # an island that joins again already has a trained state
         if isinstance(self._roster, through) and not self._roster.addresses:
-            await asyncio.sleep(3 * self._pause)  # if the run has begun, its islands call by then
+            await asyncio.sleep(3 * self._pause)  # if the run has begun, its islands connect within this time
         return await acquire_initial_state(self._node, receiver, has_own, self._look_around, self._roster, found)
 
     @property
@@ -630,7 +643,7 @@ class Island:
         return True
 
     async def _feed_watchdog(self) -> None:
-        """Send the watchdog heartbeats, whose gaps show that the process was suspended. A long step leaves none."""
+        """Send the watchdog heartbeats, forever. A suspended process causes a gap in them, but a long step does not."""
         while True:
             if self._is_running():
                 self._watchdog.beat(self._loop.time(), self.patience)
@@ -644,7 +657,7 @@ class Island:
                 await self._look_around(self._pause)
             except Superseded:
                 raise
-            except Exception as error:  # the roster is away, and buckets have errors of their own: go on
+            except Exception as error:  # keep training without the roster; a cloud bucket may raise any exception type
                 self._node.links.errors["roster"] = f"{type(error).__name__}: {error}"
             else:
                 self._node.links.errors.pop("roster", None)
@@ -652,7 +665,7 @@ class Island:
             await asyncio.sleep(self._pause)
 
     async def _settle(self, within: float = 0.0) -> float:
-        """Begin no more exchanges, and wait until those under way are decided. Returns the seconds that took."""
+        """Stop starting exchanges, wait for those in flight, and return the seconds spent waiting."""
         node, began = self._node, self._loop.time()
         node.close()
         node.training.set_working(True)
@@ -674,7 +687,7 @@ class Island:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        if not self._node.life.is_closed:  # the run goes on without it
+        if not self._node.life.is_closed:  # `finish` was not called, so the run continues without this island
             self._node.close()
             await self.census.say_goodbye()
         with contextlib.suppress(Exception):

@@ -19,7 +19,7 @@ from crossover_jax.islands.transfer.parameters import Parameters
 from crossover_jax.islands.transfer.state import Pieces, Receiver, Spoiled
 
 _NOT_FINITE = "its parameters must be finite, and are not"
-_NOTHING = Layout("", "")
+_NOTHING = Layout("", "")  # the layout of a node that has no model
 
 
 def look(roster: Roster, *, tls: Tls | None, timeout: float = 10.0) -> dict[str, Head]:
@@ -32,10 +32,10 @@ def gather_mean(
 ) -> PyTree:
     """Fetch all islands' parameters and return their weighted mean. The islands do not change.
 
-    `like` has the names, shapes and dtypes of the parameters; leaves that do not travel are taken from it. Each island
-    hands over what it has after its next exchange, for which this waits up to `patience` seconds. An island that does
-    not answer, whose training loop has ended, or whose parameters are not finite is left out. Raises `LinkError` if
-    none is left.
+    `like` has the names, shapes and dtypes of the parameters; leaves that islands never exchange are taken from it.
+    Each island hands over what it has after its next exchange, for which this waits up to `patience` seconds. An island
+    that does not answer, whose training loop has ended, or whose parameters are not finite is left out. Raises
+    `LinkError` if none is left.
     """
     parameters = Parameters(like)
     observer = _make_observer(Layout(parameters.model, ""), tls, timeout, patience)
@@ -64,7 +64,7 @@ async def _fetch_settings(roster: Roster, node: Node) -> Any:
 
 
 async def _find_addresses(roster: Roster, node: Node) -> dict[str, str]:
-    """Return the roster's addresses; for `through`, those that the first peer to answer knows."""
+    """Return the islands' addresses by name. A `through` roster lists none, so ask its first peer that answers."""
     given = roster.members()
     if not isinstance(roster, through):
         return given
@@ -97,6 +97,7 @@ async def _fetch_all_statuses(roster: Roster, tls: Tls | None, timeout: float) -
         try:
             head = await node.status(name, address)
             found[head["from"]] = head
+            # Add the link errors of the island's other hosts.
             for i, other in enumerate(parse_hosts(head)[1:16], 1):
                 head["errors"] = as_dict(head.get("errors")) | await fetch_host_errors(head["from"], i, other)
         except LinkError as error:
@@ -109,7 +110,8 @@ async def _fetch_all_statuses(roster: Roster, tls: Tls | None, timeout: float) -
 
 async def _fetch_and_average(roster: Roster, like: Pieces, node: Node) -> list[Any]:
     """Fetch every island's parameters, and return the leaves of their weighted mean."""
-    found: dict[str, tuple[list[Any], float]] = {}  # by name: a DNS name may list several hosts of one island
+    # Leaves and weight, keyed by island because a DNS name may list several hosts of one island.
+    found: dict[str, tuple[list[Any], float]] = {}
     errors: list[str] = []
 
     async def fetch(name: str, address: str) -> None:

@@ -50,12 +50,14 @@ class _TimeSkippingSelector(selectors.DefaultSelector):
 class Network:
     """Links between islands of one process: `network.transport(name)` is one island's end of all links.
 
-    A message takes an exponentially distributed time with a mean of `latency` seconds, plus its bytes over `rate` bytes
-    per second; an island sends one message after the other. Opening a connection takes as long as an empty message, and
-    `Tcp`'s way of keeping it is simulated too. With probability `loss` a message never arrives, and the other side
-    times out. Islands in `dead` refuse; those in `stopped` are mute until taken out. Nothing passes between the sets in
-    `parts`. Half of `round_trip` is added to every message. With `packet`, an island's messages share its link, in
-    turns of so many bytes.
+    A message takes an exponentially distributed time with a mean of `latency` seconds, plus half of `round_trip`, plus
+    its size divided by `rate` in bytes per second. An island sends its messages one after the other or, with `packet`,
+    interleaves them in chunks of that many bytes. Opening a connection takes as long as an empty message, and
+    connections are reused as in `Tcp`.
+
+    Faults can be injected. With probability `loss` a message never arrives, and the receiver times out. Islands in
+    `dead` refuse connections, and those in `stopped` do not respond. `parts` partitions the network: no message passes
+    between its sets.
     """
 
     def __init__(
@@ -77,9 +79,9 @@ class Network:
         self.parts: list[set[str]] = []
         self.sent: dict[str, int] = {}  # bytes of bodies, by island
         self._answers: dict[str, Callable[[Conversation], Awaitable[None]]] = {}
-        self._free_at: dict[str, float] = {}
+        self._free_at: dict[str, float] = {}  # when each island will have sent its queued messages
         self._rng = np.random.default_rng(seed)
-        self._tasks: dict[asyncio.Task, str] = {}  # that answer, with the name of their island
+        self._tasks: dict[asyncio.Task, str] = {}  # the tasks that answer requests, each with its island's name
 
     def transport(self, name: str) -> "SimulatedTransport":
         """Return an island's end of the network. Its address is its name and ":1"."""
@@ -237,7 +239,10 @@ class SimulatedIsland(Island):
         return function(*args)
 
     async def _compile(self, slices: Sequence[Slice]) -> None:
-        """Compile the exchange's programs for a large model. Those of a small one stall nobody in virtual time."""
+        """Compile the exchange's programs ahead of time, but only for gossip with a large model.
+
+        Compiling those of a small model on first use stalls no island in virtual time.
+        """
         if isinstance(self._payload, Payload) and self._payload.is_large:
             await super()._compile(slices)
 

@@ -19,7 +19,9 @@ from crossover_jax.islands.protocol.heads import as_dict, is_island, printable
 
 TIMEOUT = 5.0  # seconds that one island may take to answer
 HEADER = ("island", "steps", "clock", "age", "participation", "delivered", "distance", "state from")
+# The columns of the table of sites (islands with their own data), and their number formats.
 SITES = {"examples": ",.0f", "share": ".1%", "actual_share": ".1%", "goodput": ".0%", "epochs": ".2f"}
+# DiLoCo's fault counters, and their captions. φ is the global parameters, and a change is a pseudo-gradient.
 EVENTS = {
     "missing_parts": "parts of φ that it lacks",
     FETCHED: "parts fetched",
@@ -38,7 +40,7 @@ def ask(roster: Roster, tls: Tls | None) -> dict[str, Head]:
 
 
 def watch(show: Callable[[], str], every: float) -> str:
-    """Fill the terminal with what `show` returns, every so many seconds, until Ctrl-C."""
+    """Redraw the terminal with the text from `show`, at intervals of `every` seconds, until Ctrl-C."""
     try:
         while True:
             try:
@@ -55,7 +57,8 @@ def watch(show: Callable[[], str], every: float) -> str:
 def overview(reported: Mapping[str, Head]) -> dict[str, Any]:
     """Combine the islands' statuses, and add participation and sample counts, in total and by island.
 
-    `gone` has the islands of the clock that are no longer in the roster, and `callers` those that only dial out.
+    `gone` has the sample counts of islands that have trained but left the roster. `callers` has those of islands that
+    only dial out.
 
     >>> overview({"a": {"clock": {"a@1": 64.0, "b@1": 32.0}, "exchanged": 3, "due": 4}})["gone"]
     {'b': 32.0}
@@ -91,7 +94,7 @@ def _collect_site_metrics(reported: Mapping[str, Head]) -> dict[str, Head]:
     for head in reported.values():
         for name, row in as_dict(head.get("census")).items():
             if is_island(name) and is_row(row):
-                sites[name] = row[3]
+                sites[name] = row[3]  # the metrics; see `Census.table`
     sites |= {name: head["figures"] for name, head in reported.items() if as_dict(head.get("figures"))}
     return dict(sorted(sites.items()))
 
@@ -117,6 +120,7 @@ def as_text(found: Mapping[str, Any]) -> str:
         ]
     lines = [f"{name} does not answer: {head['error']}" for name, head in islands.items() if "error" in head]
     for name, head in answer.items():
+        # Only a DiLoCo island reports a period.
         lines += _format_outer_steps(name, head) if "period" in head else []
         lines += [
             _format_link(name, peer, head) for peer, rate in as_dict(head.get("rates")).items() if _is_number(rate)
@@ -167,7 +171,7 @@ def _format_row(head: Head) -> tuple[str, ...]:
     """Format an island's row of the status table. Values from other islands may have any type."""
     numbers = [("steps", ",.0f"), ("total", ",.0f"), ("age", ".1f"), ("participation", ".0%"), ("delivered", ",.0f")]
     shown = [f"{head.get(key):{form}}" if _is_number(head.get(key)) else "-" for key, form in numbers]
-    shown[2] += " s" if shown[2] != "-" else ""
+    shown[2] += " s" if shown[2] != "-" else ""  # the age
     distance = f"{head['distance']:.3g}" if _is_number(head.get("distance")) else "-"
     return *shown, distance, printable(head.get("origin") or "-")
 

@@ -1,4 +1,8 @@
-"""The compiled programs of an exchange: from boxes of leaves to the bits of segments, and back into the leaves."""
+"""The jitted programs of gossip: `packer` encodes parameters into segments, and `adder` applies a peer's segments.
+
+A box is a rectangular slice of a leaf. A segment, the content of one message, has one `Vector` of boxes for each dtype.
+Its encoded, possibly quantized, values are called bits. On several hosts, a vector has one row per device.
+"""
 
 import functools
 from collections.abc import Sequence
@@ -38,7 +42,8 @@ class Vector(NamedTuple):
     def offsets(self) -> list[int]:
         """The position at which each leaf slice begins in the vector.
 
-        A leaf begins a new quantization block: with its neighbour's scale, equal leaves would not stay equal.
+        Each leaf begins a new quantization block. If leaves shared a scale with their neighbours, two equal leaves
+        would be rounded differently and drift apart.
         """
         offsets = []
         end = 0
@@ -115,7 +120,8 @@ def packer(
 ) -> jax.stages.Wrapped:
     """Build the jitted `pack(leaves, references, shift)`, which encodes segments, as deltas if they have references.
 
-    `shift` is None, or moves every box. So the equal boxes of a large leaf share one program.
+    `shift` is None, or the box's start as a traced value, so that all equally shaped boxes of a large leaf share one
+    compiled program.
     """
 
     def pack(leaves: list[jax.Array], references: list[Any], shift: Any) -> list[Segment]:

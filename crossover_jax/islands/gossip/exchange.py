@@ -1,4 +1,8 @@
-"""The training loop's side of gossip: it adds the differences that have arrived, and packs what is offered next."""
+"""The training loop's side of gossip: `receive` applies the peers' segments, and `offer` encodes this island's.
+
+A segment is a slice of the parameters that is sent in one message. To pack it is to encode it, and a publication is a
+numbered snapshot of packed segments. A small model is packed whole; for a large one, `Sweep` picks the segments.
+"""
 
 import asyncio
 import functools
@@ -42,11 +46,11 @@ class Gossip:
         self._sweep = None
         if payload.is_large:
             self._sweep = Sweep(node, buffer, np.random.default_rng([seed, *node.name.encode()]))
-        self._number = 0  # of the last publication
+        self._number = 0  # the number of the last publication
         self._is_publishing = self._is_measured = False
         self._wanted: set[int] | None = None  # the segments that several hosts have agreed to pack
-        self._squares: Squares = {}  # of the last differences, on the devices
-        self._differences = np.full(len(payload.layout.segments), np.nan)  # squared norm of each segment's last one
+        self._squares: Squares = {}  # ‖theirs − mine‖² of the last exchanges, still on the devices
+        self._differences = np.full(len(payload.layout.segments), np.nan)  # the last ‖theirs − mine‖² of each segment
         self._distance: float | None = None  # to the mean of all islands
         node.handlers.add_to_status(lambda: {"distance": self._distance})
 
@@ -91,6 +95,7 @@ class Gossip:
 
     def offer(self, params: PyTree) -> None:
         """Encode the parameters and pass them to the network thread, unless it is still copying the last ones."""
+        # Packing is a collective on several hosts, so a host must take part even if it drops the result.
         if self._hosts.count > 1 or not self._is_publishing:
             packed = self._payload.pack(params, self._segments_to_pack() if self._wanted is None else self._wanted)
             if not self._is_publishing:
@@ -99,7 +104,7 @@ class Gossip:
 
     async def settle(self, within: float) -> None:
         """Wait until every exchange in flight is committed or aborted."""
-        del within  # islands that train on exchange no more with this one
+        del within  # gossip need not wait for islands that are still training
         while self._node.ledger.is_busy:
             await asyncio.sleep(self._pause / 10)
 
@@ -125,6 +130,7 @@ class Gossip:
         agreed = wanted = None
         if self._sweep is not None and self._hosts.count > 1:
             count = len(self._differences)
+            # One collective unites both sets: k means that segment k has arrived, count + k that it is to be packed.
             marks = self._hosts.union([*ledger.arrived(), *(count + k for k in self._segments_to_pack())], 2 * count)
             agreed = {k for k in marks if k < count}
             wanted = {k - count for k in marks if k >= count}
@@ -139,7 +145,7 @@ class Gossip:
         return [segment for segment in wanted if not self._node.ledger.is_packed(segment)]
 
     def _estimate_consensus_distance(self) -> None:
-        """Estimate the distance for `status`: two islands differ by √2 times their distance to the mean."""
+        """Update the estimated distance to the islands' mean, which is the distance between two islands over √2."""
         if self._squares and all(squares.is_ready() for squares in self._squares.values()):
             for segments, squares in self._squares.items():
                 found = np.asarray(squares)

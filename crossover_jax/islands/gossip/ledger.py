@@ -1,4 +1,7 @@
-"""The segments that an island offers or has reserved, and what has arrived: this keeps the sum over islands."""
+"""Bookkeeping that makes both islands apply an exchange or neither, which conserves their weighted parameter sum.
+
+A segment, a slice of the parameters, goes through `publish`, `reserve`, `commit` or `abort`, and `take`.
+"""
 
 import collections
 import threading
@@ -12,7 +15,7 @@ KEPT = 1 << 16  # outcomes that are remembered
 
 
 class Publication(NamedTuple):
-    """An island's parameters at one moment, as encoded for the wire. `number` counts an incarnation's publications."""
+    """A snapshot of an island's parameters, encoded for sending. `number` counts the snapshots of this process."""
 
     number: int
     segments: list[Any]  # each a `Segment`; None for one of a large model that has not been packed
@@ -25,24 +28,26 @@ class Arrival(NamedTuple):
     segment: int
     mine: Segment
     theirs: Segment
-    fraction: float = 0.5  # the peer's weight over that of both
+    fraction: float = 0.5  # the peer's weight divided by the sum of both weights
 
 
 class Ledger:
     """Tracks an island's gossip exchanges as transactions, which are reserved and then committed or aborted.
 
-    An exchange has an id, and a segment takes part in one exchange at a time. An offered segment includes every
-    difference so far: those added before it was packed and, through `mixed`, those still to be added. Exchanges of
-    anything older diverge, even one at a time. Between two calls of `take`, a segment goes through at most `rounds`
-    exchanges. The outcome of an id is decided once. The training loop's thread calls `take`; the network's thread calls
-    the rest.
+    An exchange has an id, and its outcome is decided once. A segment takes part in one exchange at a time, and in at
+    most `rounds` exchanges between two calls of `take`.
+
+    A segment on offer must reflect all committed exchanges, because gossip on older values diverges. Exchanges that the
+    training loop has not applied yet are therefore applied to the encoded copy, by `mixed`.
+
+    The training thread calls `take`, `outdate` and the queries. The network thread makes all other changes.
     """
 
     def __init__(self, num_segments: int, rounds: int, mixed: Mixed):
         self.rounds, self._mixed = rounds, mixed
-        self.now: Publication | None = None
+        self.now: Publication | None = None  # the snapshot on offer
         self.is_closed = False  # no exchange begins any more
-        self._packed_from = [0] * num_segments  # the first publication that includes the last difference
+        self._packed_from = [0] * num_segments  # by segment: the first publication that includes its last exchange
         self._reserved: dict[str, tuple[int, Publication]] = {}  # by the exchange's id
         self._busy: set[int] = set()  # segments that are reserved
         self._done = [0] * num_segments  # exchanges since `take`
@@ -53,7 +58,8 @@ class Ledger:
     def publish(self, publication: Publication, kept: Collection[int] = ()) -> None:
         """Replace the encoded parameters on offer. Segments that are reserved from the last ones stay reserved.
 
-        The `kept` segments that it lacks are taken over from the last one, if they are complete there.
+        A segment in `kept` that the new publication lacks is carried over from the previous one, if it is still up to
+        date there.
         """
         segments = publication.segments
         for segment, mine, theirs, fraction in self._arrived:

@@ -1,4 +1,4 @@
-"""The conversation in which two islands exchange a segment."""
+"""The commit protocol by which two islands swap a segment, a slice of their parameters."""
 
 import asyncio
 import contextlib
@@ -20,12 +20,15 @@ from crossover_jax.islands.protocol.layout import Layout
 class GossipNode(Node):
     """An island that gossips.
 
-    One conversation exchanges one segment. The asker has reserved its own; the other island reserves and says so, or is
-    busy. Both send their bits at once and check what has come. The asker confirms, the other commits and says so, and
-    then the asker commits. If that last message is lost, the asker asks for it, and keeps its segment reserved until it
-    knows. If a conversation ends before that, the exchange did not happen.
+    One conversation exchanges one segment. The initiator reserves its segment and sends a request. The responder
+    reserves its own and grants the request, or replies that it is busy. Both send their values at the same time, and
+    validate what they receive. The initiator confirms, the responder commits and reports the outcome, and then the
+    initiator commits.
 
-    Further `keys` are those of `Node`.
+    If the outcome is lost, the initiator asks for it, and keeps its segment reserved until it knows. If the
+    conversation ends before the responder commits, the exchange is aborted.
+
+    Other keyword arguments are passed to `Node`.
     """
 
     def __init__(
@@ -43,11 +46,11 @@ class GossipNode(Node):
         self.ledger = Ledger(len(layout.segments), rounds, layout.mixed)
         self._on_exchanged: Callable[[int, str], None] = lambda segment, peer: None
         self._on_published: Callable[[], None] = lambda: None
-        self._is_offered_again: Callable[[], bool] = lambda: True  # in a further round
+        self._is_offered_again: Callable[[], bool] = lambda: True  # whether an exchanged segment gets a further round
         self.handlers.add_answer("exchange", self._answer_exchange)
         self.handlers.add_answer("outcome", self._answer_outcome)
         self._published = asyncio.Event()
-        self._dealt: tuple[int, list[list[str]]] = -1, []
+        self._dealt: tuple[int, list[list[str]]] = -1, []  # a publication's number, and the peers for each segment
         self._rng = np.random.default_rng([seed, incarnation % (1 << 32), *name.encode()])
         self._ids = itertools.count()
 
@@ -110,7 +113,8 @@ class GossipNode(Node):
                     if published.is_set() or not self.ledger.is_offered(segment):
                         break
                     await self.exchange(segment, peer)
-                # A segment that has met no peer by then draws again. Not sooner than asking takes: an asker is busy.
+                # Draw new peers after a short wait. The wait is several times as long as a request, because a segment
+                # that is reserved for a request is unavailable to peers.
                 wait = max(0.1 * self.stats.last_interval, 4 * self.answer_seconds) * self._rng.uniform(0.5, 1.5)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait):
@@ -155,7 +159,7 @@ class GossipNode(Node):
                 self.links.counts["busy"] += "busy" in head
         except LinkError as error:
             self.record_failure(peer, error)
-            if granted is not None:
+            if granted is not None:  # the peer may have committed, and its reply was lost
                 outcome = await self._ask_for_outcome(peer, id, granted)
         finally:
             took_place = (
@@ -210,7 +214,8 @@ class GossipNode(Node):
         """Swap a segment with a peer that asks for it, and commit once that peer confirms."""
         segment, id = head["segment"], head["id"]
         round_trip = head.get("round_trip")
-        if head["from"] in self.links.callers and is_count(round_trip) and round_trip:  # only who asks can measure it
+        # Only the initiator can measure the round trip, so use the value from a peer that this island cannot dial.
+        if head["from"] in self.links.callers and is_count(round_trip) and round_trip:
             self.links.record_round_trip(head["from"], min(round_trip, self.patience))
         publication = self._reserve(segment, id) if self.lineage.is_related(head) else None
         if publication is None:

@@ -1,4 +1,7 @@
-"""The parameters as segments: packing those that are about to be sent, and adding those that have arrived."""
+"""Splits the parameters into segments for gossip, encodes them (`pack`), and applies those of peers (`add`).
+
+A segment is the content of one message, and consists of boxes: rectangular slices of leaves.
+"""
 
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
@@ -19,17 +22,17 @@ from crossover_jax.islands.transfer import boxes
 from crossover_jax.islands.transfer.boxes import Box
 from crossover_jax.islands.transfer.parameters import Parameters, named_sharding
 
-SMALL = 4  # a model of at most so many of the largest messages is packed whole
+SMALL = 4  # a model is small, and packed whole, if it fits into this number of maximum-size messages
 Squares = dict[range, Any]  # ‖theirs − mine‖² of some segments
 
 
 class _Group(NamedTuple):
-    """Segments that one program packs, and one adds. It sees only their leaves, numbered from 0."""
+    """Segments that share one compiled program for packing and one for adding. The programs take only `leaves`."""
 
     segments: range
     leaves: list[int]
     program: coding.Program
-    shift: tuple[int, ...] | None
+    shift: tuple[int, ...] | None  # the start of a large model's single box, passed as a traced argument
 
 
 class Payload(Parameters):
@@ -64,7 +67,7 @@ class Payload(Parameters):
         bits = [[(np.dtype(x.bits.dtype), len(hosts.own) * x.bits.size) for x in each] for each in self.vectors]
         base = digest([base, self._reference.digest]) if base or self._reference.digest else ""
         self.layout = Layout(self.model, digest(identity), bits, self.mixed, self.largest, base)
-        self._largest = np.zeros(len(segments))  # of each segment, when it was last packed
+        self._largest = np.zeros(len(segments))  # each segment's largest magnitude when it was last packed
 
     def _cut(self, cut: Cut) -> tuple[list[list[Box]], bool]:
         """Cut the model into segments, each a list of leaf slices. Also return whether the model counts as large."""
@@ -74,7 +77,7 @@ class Payload(Parameters):
             segments = boxes.from_packings(packings, shapes)
             if all(sum(box.size for box in segment) <= boxes.LARGEST_MESSAGE for segment in segments):
                 return segments, False
-        # Equal leaves lie side by side, so that most segments are alike and share their programs.
+        # Sort leaves by shape, so that most segments have the same structure and share their compiled programs.
         order = sorted(range(len(shapes)), key=lambda i: (self.shapes[i].size, shapes[i], str(self.shapes[i].dtype)))
         return boxes.split_into_messages([[i] for i in order], shapes), True
 
@@ -157,7 +160,9 @@ class Payload(Parameters):
     ) -> tuple[PyTree, Squares]:
         """Add each exchange's fraction × (theirs − mine) to the parameters, and return them with squared distances.
 
-        These are the ‖theirs − mine‖² of each segment's first arrival.
+        The distances are the ‖theirs − mine‖² of each segment's first exchange. A segment has at most `rounds`
+        exchanges. Several hosts must run the same programs, so they apply exactly `rounds` to each `agreed` segment,
+        padded with zeros. With `donate` the leaves are changed in place; otherwise each changed leaf is copied once.
 
         A segment has at most `rounds` arrivals. To stay in step, several hosts add that many to each `agreed` segment,
         if need be zeros. With `donate` the leaves are changed in place; without it, those that change are copied once.
@@ -209,7 +214,7 @@ class Payload(Parameters):
         ]
 
     def measure(self, params: PyTree) -> None:
-        """Note the largest parameter of a large model, which stands for each segment until that has been packed."""
+        """Initialize each segment's magnitude with the largest parameter, since a large model is never packed whole."""
         if self.is_large:
             self._largest[:] = max_magnitude(self.float_leaves(params))
 
@@ -218,7 +223,8 @@ class Payload(Parameters):
         for k, segment in enumerate(segments):
             if segment is not None:
                 self._largest[k] = self.largest(k, segment)
-        return float(self._largest.max(initial=self._reference.largest))  # differences begin at zero
+        # Deltas start at zero, so the reference weights set the minimum.
+        return float(self._largest.max(initial=self._reference.largest))
 
     def mixed(self, k: int, offered: Segment, mine: Segment, theirs: Segment, fraction: float = 0.5) -> Segment:
         """Compute offered + fraction (theirs − mine) for an encoded segment on the host, to offer to the next peer."""

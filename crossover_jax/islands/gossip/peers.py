@@ -1,4 +1,4 @@
-"""Which islands are asked for which segment: shifts of the living islands, dealt to segments as on a mesh."""
+"""Chooses the peers that an island asks for each segment, from random permutations of the live islands."""
 
 import hashlib
 from collections.abc import Collection, Sequence
@@ -7,7 +7,7 @@ import numpy as np
 
 from crossover_jax.topology import latin, shuffle
 
-TRIES = 4  # peers that are asked for a segment of one publication
+TRIES = 4  # the maximum number of peers that are drawn for a segment
 
 
 def deal(
@@ -15,9 +15,9 @@ def deal(
 ) -> list[list[str]]:
     """Draw, for each segment, the peers that the island `name` asks in turn; none if it waits to be asked.
 
-    An asking island is busy. So for each segment about half of the islands ask and half listen, drawn again each time.
-    Of two islands, always the same one asks for a segment; otherwise each would find the other busy. The peers in
-    `one_way` cannot dial this island, so it asks them for every segment.
+    While an island asks for a segment, it cannot accept requests for it. So for each segment a random half of the
+    islands ask, and the others listen. Within a pair, the same island always asks for a given segment; otherwise each
+    could find the other busy. The peers in `one_way` cannot dial this island, so it asks them for every segment.
 
     >>> [len(peers) for peers in deal("a", ["b"], 4, np.random.default_rng(0))]
     [0, 0, 1, 0]

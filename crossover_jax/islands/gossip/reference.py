@@ -14,20 +14,21 @@ from crossover_jax.islands.protocol.layout import digest
 
 
 class Reference(NamedTuple):
-    """One array for each leaf that travels, or None for a leaf that is sent as it is."""
+    """The initial weights: an array for each exchanged leaf, or None where the leaf is sent in full, not as a delta."""
 
     leaves: list[Any]
     digest: str  # of the values, whatever their dtypes; empty without any
-    largest: float
+    largest: float  # the largest magnitude in all leaves
 
 
 def make_reference(
     tree: PyTree, names: Sequence[str], shapes: Sequence[tuple[int, ...]], *, is_seeded: bool = False
 ) -> Reference:
-    """Copy and hash the initial weights, which may then be donated. Raises `ValueError` if they do not fit.
+    """Copy and hash the initial weights, so the caller may donate its own. Raises `ValueError` if they are invalid.
 
     Numbers drawn from a seed may differ in their last bits between kinds of devices. That does no harm, because an
-    exchange keeps the sum under any references. So with `is_seeded`, the digest has only their signs and their scale.
+    exchange conserves the islands' sum even if their references differ. So with `is_seeded`, only the signs and the
+    largest magnitude are hashed.
     """
     given = {name: leaf for name, leaf in zip(*flatten(tree)[:2], strict=True) if _is_float_array(leaf)}
     expected = dict(zip(names, shapes, strict=True))

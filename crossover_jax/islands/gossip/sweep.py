@@ -1,4 +1,7 @@
-"""The gossip of a large model: peers agree on the next few segments, both pack only those, and then exchange them."""
+"""The gossip of a large model: peers agree on the next few segments, both pack only those, and then exchange them.
+
+A segment is a slice of the parameters that is sent in one message. To pack it is to encode it on the devices.
+"""
 
 import asyncio
 import collections
@@ -16,8 +19,8 @@ from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 
 IN_FLIGHT = 4  # exchanges that an island asks for at once
-WITH_ONE_PEER = 2  # of them: one sends while the other waits for an answer
-MOST_IN_FLIGHT = 32  # with those that cover the round trips of long links
+WITH_ONE_PEER = 2  # the limit per peer: one exchange sends while the other waits for an answer
+MOST_IN_FLIGHT = 32  # the hard limit, including the extra exchanges that hide the latency of long links
 TRIPS = 3  # round trips in which an exchange sends no data: two, and one to spare
 FEWEST = 2  # segments in the window, however slow the link
 
@@ -35,23 +38,25 @@ class _Appointment:
 class Sweep:
     """Schedules which segments of a large model are packed, and with whom they are exchanged.
 
-    An island proposes the segments that have waited longest, and a peer accepts some of them. Both pack them at their
-    next step, and the proposer asks for the exchange. The *window*, the number of such appointments, is what the links
-    carry in two steps and a few round trips, within `buffer` bytes. So the work of a step follows the link, not the
-    model. Appointments only save work: the ledger alone keeps the sum, whatever becomes of them.
+    An island proposes the segments that have waited longest, and a peer accepts some of them. Each accepted segment is
+    an *appointment*: both pack it at their next step, and the proposer asks for the exchange.
+
+    The *window* limits the number of appointments to what the links carry in two steps and a few round trips, and to
+    `buffer` bytes. So the cost of a step depends on the bandwidth, not on the model's size. Appointments only save
+    work: the ledger keeps exchanges correct even if one is lost.
     """
 
     def __init__(self, node: GossipNode, buffer: int, rng: np.random.Generator):
-        self.wanted: frozenset[int] = frozenset()  # replaced, not changed: the training loop reads it
+        self.wanted: frozenset[int] = frozenset()  # the segments to pack; immutable, since the training loop reads it
         self._node = node
         self._rng = rng
         count = len(node.layout.segments)
-        self._size = sum(map(node.layout.size, range(count))) / count
-        self._most = max(int(buffer / self._size), 2 * FEWEST)
+        self._size = sum(map(node.layout.size, range(count))) / count  # the mean bytes of a segment
+        self._most = max(int(buffer / self._size), 2 * FEWEST)  # the largest window
         self._queue = dict.fromkeys(range(count))  # the segment that has waited longest comes first
-        self._asked: dict[int, _Appointment] = {}
-        self._promised: dict[int, _Appointment] = {}
-        self._proposing: dict[str, tuple[int, list[int]]] = {}  # by peer: how many, and of which segments
+        self._asked: dict[int, _Appointment] = {}  # by segment: appointments that this island has proposed
+        self._promised: dict[int, _Appointment] = {}  # by segment: appointments that it has accepted
+        self._proposing: dict[str, tuple[int, list[int]]] = {}  # by peer: the number wanted, and the candidate segments
         self._changed = asyncio.Event()
         node.handlers.add_answer("prepare", self._answer)
         node.register_scheduler(
@@ -90,7 +95,8 @@ class Sweep:
     def _update_wanted(self) -> None:
         """Update the set of segments that the training loop should pack, and wake the waiting tasks."""
         self.wanted = frozenset([*self._asked, *self._promised])
-        if self.wanted and self._window() >= len(self._queue):  # each is due again before a proposal could return
+        # If the window covers the model, pack all segments: each is due again before a proposal could be answered.
+        if self.wanted and self._window() >= len(self._queue):
             self.wanted = frozenset(self._queue)
         self._changed.set()
         self._changed = asyncio.Event()
@@ -138,7 +144,7 @@ class Sweep:
         peers = [str(peer) for peer in self._rng.permutation(node.living()) if peer not in self._proposing]
         if not peers or not node.is_current():
             return {}
-        # A peer that is overdue is asked for none, and says whether it still has the old ones.
+        # A peer with overdue appointments gets a proposal even if it is empty. Its reply shows which are still valid.
         overdue = asyncio.get_running_loop().time() - 4 * node.stats.interval
         shares = {each.peer: 0 for each in self._asked.values() if each.made_at < overdue and each.peer in peers}
         held = self._count_scheduled_by_peer()
@@ -185,7 +191,7 @@ class Sweep:
         """Try a scheduled exchange. If it fails, postpone it and the later ones with that peer."""
         took_place = await self._node.exchange(segment, appointment.peer)
         appointment.is_under_way = False
-        if not took_place:  # the peer has not packed it yet, nor what was agreed later
+        if not took_place:  # assume that the peer has not packed this segment yet, nor any later one
             again = asyncio.get_running_loop().time() + self._retry_delay()
             for other in self._asked.values():
                 if other.peer == appointment.peer and other.made_at >= appointment.made_at:
@@ -210,7 +216,10 @@ class Sweep:
     # Answering
 
     async def _answer(self, conversation: Conversation, head: Head) -> None:
-        """Accept some of the proposed segments. No peer gets more than its share of twice the window."""
+        """Answer a peer's proposal with the segments that this island agrees to pack and exchange.
+
+        No peer gets more than its share of twice the window.
+        """
         node = self._node
         peer = head["from"]
         kept = set(head["kept"])

@@ -1,1 +1,1 @@
-"""An island inside a trainer that knows nothing of islands. It needs only the public methods of `Island`."""
+"""`Member`, which adds an island to a third-party training loop. It uses only the public methods of `Island`."""

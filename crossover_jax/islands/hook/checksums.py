@@ -14,7 +14,8 @@ from crossover_jax._base.leaves import PyTree, drop_static_leaves
 def checksum(tree: PyTree, *, with_positions: bool = False) -> int:
     """Hash the bits of all numbers in a tree, on the devices.
 
-    All hosts must call this. Islands of 0.8 know only the form without positions.
+    All hosts must call this. With `with_positions`, the hash also depends on the order of a leaf's elements. Islands of
+    version 0.8 support only the hash without it.
 
     >>> checksum({"w": jnp.ones(3)}) == checksum([np.ones(3)]) != checksum([np.ones(3) + 1e-6])
     True
@@ -22,12 +23,13 @@ def checksum(tree: PyTree, *, with_positions: bool = False) -> int:
     leaves = [
         x for x in jax.tree.leaves(drop_static_leaves(tree)) if jax.dtypes.issubdtype(jnp.result_type(x), np.number)
     ]
-    # One program after the other: on CPU hosts, the collectives of two could meet each other.
+    # Wait for each leaf's program before starting the next: on CPU hosts, concurrent collectives could get mixed up.
     return zlib.crc32(b"".join(np.asarray(_sum_of_bits(leaf, with_positions)).tobytes() for leaf in leaves))
 
 
 @functools.partial(jax.jit, static_argnums=1)
 def _sum_of_bits(leaf: jax.Array, with_positions: bool) -> jax.Array:
+    """Reduce a leaf's float32 bit patterns to one uint32 checksum."""
     bits = jax.lax.bitcast_convert_type(jnp.real(leaf).astype(jnp.float32), jnp.uint32)
     if with_positions:
         return checksum_of_words(bits)

@@ -10,7 +10,7 @@ from crossover_jax.islands.outer.settings import Diloco
 PREFIX = "CJ_ISLAND_"
 REQUIRED = ("ROSTER", "INDEX", "COUNT")
 SWITCH = {"0": False, "1": True}.__getitem__, "0 or 1"
-# For each variable: the argument that it sets, what reads its text, and what the text must be.
+# For each variable: the argument that it sets, its parser, and the valid values for the error message.
 VARIABLES: dict[str, tuple[str, Callable[[str], Any], str]] = {
     "ROSTER": ("roster", str, ""),
     "INDEX": ("index", int, "an integer"),

@@ -1,14 +1,14 @@
-"""Limits how far an island runs ahead of those with other data. It would draw the model to its own optimum."""
+"""Limits how far an island runs ahead of peers with other data, which would bias the model towards its own data."""
 
 import collections
 from collections.abc import Collection, Mapping
 
 
 class Lead:
-    """The steps that the island `name` has taken more than each peer, since it has started.
+    """Tracks how many steps the island `name` is ahead of each peer, since it has started.
 
-    It waits at a lead of `limit`, until that peer steps or has not stepped for `wait` seconds. What a peer misses after
-    that is not made up for: it would then train alone for as long.
+    At a lead of `limit` the island waits, until that peer takes a step or has taken none for `wait` seconds. The
+    recorded lead never exceeds `limit`: a peer that made up for a long absence would train alone for equally long.
 
     >>> lead = Lead("a", limit=10, wait=300.0)
     >>> calls = (0, 0, 0.0), (9, 0, 1.0), (10, 0, 2.0), (10, 1, 3.0), (11, 1, 4.0), (11, 1, 304.0)
@@ -25,7 +25,7 @@ class Lead:
         self._stepped_at: dict[str, float] = {}
 
     def awaited(self, counts: Mapping[str, float], peers: Collection[str], now: float) -> list[str]:
-        """Return the peers that are so many steps behind that this island must wait for them."""
+        """Update the leads from the step `counts`, and return the peers that this island must wait for."""
         before, steps = self._steps, steps_by_island(counts)
         self._steps = steps
         for peer in peers:

@@ -1,4 +1,8 @@
-"""All that a trainer's hook needs around `Island`: settings, joining, resuming, the schedule, pauses and the end."""
+"""Wraps `Island` for a third-party trainer: it handles joining, resuming, learning-rate schedules and finishing.
+
+The trainer calls `start` once, `after_step` after each update, `save` with each checkpoint, and then `finish`. Members
+learn of each other through the census, a table of metrics ("figures") that all islands share.
+"""
 
 import contextlib
 import logging
@@ -30,11 +34,11 @@ from crossover_jax.islands.network.transport import Tls
 from crossover_jax.islands.outer.settings import Diloco
 
 log = logging.getLogger("crossover_jax.islands")
-SEGMENTS = 8  # of gossip; a large model is cut finer
+SEGMENTS = 8  # the number of segments in gossip; a large model gets more
 POLL = 0.1  # seconds between two exchanges of an island that waits
-# As shares of the run, and at least so many of its steps: news of a peer's steps comes late.
-LARGEST_LEAD = 0.01  # over an island with other data
-LARGEST_LAG = 0.25  # after which an island that has stalled joins again
+# Two limits, as fractions of the run's steps. Each is at least `FEWEST_STEPS`, because step counts arrive late.
+LARGEST_LEAD = 0.01  # how far an island may run ahead of one with other data
+LARGEST_LAG = 0.25  # how far the run may advance during a stall before the island must join again
 FEWEST_STEPS = 10
 State = tuple[PyTree, PyTree]  # parameters and optimizer state
 
@@ -105,25 +109,25 @@ class Member:
         self.seed = zlib.crc32(name.encode()) >> 1  # the same after a restart: trainers skip the data they have seen
         self.run_step = 0
         self.has_finished = False  # the trainer holds the mean, also after a restart
-        self.shortfalls: dict[str, str] = {}  # after `finish`: the islands of which the model has too little, and why
+        self.shortfalls: dict[str, str] = {}  # after `finish`: the islands that contributed too few steps, and why
         self._roster, self._found, self._wait, self._is_iid = roster, found, wait, is_iid
         self._options: dict[str, Any] = {"tls": tls, "bind": bind, "advertise": advertise, "patience": patience}
         self._algorithm = algorithm
         self._island: Island | None = None
         self._records: Records | None = None
-        self._record: dict[str, Any] = {}
+        self._record: dict[str, Any] = {}  # the JSON record of the restored checkpoint, or of the final mean
         self._num_steps = 1
         self._own_steps = 0  # since `start`
         self._schedules: Collection[str] = ()
         self._lead: Lead | None = None
-        self._figures: dict[str, float] = {}  # for the census
+        self._figures: dict[str, float] = {}  # the metrics that this island reports to its peers
         self._first_checksum: int | None = None  # of the state, until the first step
-        self._twins: set[str] = set()
+        self._twins: set[str] = set()  # peers that were already warned of for training on the same batches
         self._working = contextlib.ExitStack()
 
     @classmethod
     def from_env(cls, algorithm: Diloco | None = None) -> Self:
-        """Make a member from the variables `CJ_ISLAND_*`. An `algorithm` replaces theirs. Raises `ValueError`."""
+        """Make a member from the variables `CJ_ISLAND_*`, with an optional other `algorithm`. Raises `ValueError`."""
         arguments = parse_environment(os.environ)
         if algorithm is not None:
             arguments["algorithm"] = algorithm
@@ -153,7 +157,9 @@ class Member:
         donate: bool = False,
         schedules: Collection[str] | None = None,
     ) -> State:
-        """Join the run, and return a peer's parameters and optimizer state, or these. A new run waits for all.
+        """Join the run, and return the parameters and optimizer state to train from: a peer's, or the given ones.
+
+        In a new run, this waits for the other islands.
 
         Args:
           params: those that are trained.
@@ -177,6 +183,7 @@ class Member:
         self._check_num_islands(record)
         self.shortfalls = record.get("shortfalls", {})
         self.run_step = int(sum(record.get("counts", {}).values()) // self.num_islands)
+        # Only a record that was saved after `finish` has "mean_of".
         self.has_finished = bool(record.get("mean_of")) and self.is_done
         if self.has_finished:
             return params, opt_state
@@ -197,6 +204,7 @@ class Member:
             **self._options,
         )
         self._report_to_peers(index=self.index, frozen=checksum(frozen, with_positions=True))
+        # For `join`, None marks a fresh state. A restarted founder passes {}: its state is the checkpoint of step 0.
         clock = record.get("counts", {} if _broadcast_decision(self._has_founded()) else None)
         outer_state = records.outer_state(record, params) if records and self._algorithm else None
         try:
@@ -205,7 +213,7 @@ class Member:
         except BaseException:
             self.leave()
             raise
-        del outer_state  # twice the model
+        del outer_state  # free it early: it is twice the size of the model
         self._working.enter_context(island.working())  # no hook tells when a trainer compiles, evaluates or saves
         log.info("%s begins from %s", self.name, island.status()["origin"])
         state = self._wait_for_all_islands(state)
@@ -243,8 +251,8 @@ class Member:
     def finish(self, params: PyTree, opt_state: PyTree, model_state: PyTree = None) -> Ending:
         """End the run with the mean of all islands, as `Island.finish` does, and leave it.
 
-        Save that mean under a new step: trainers skip one that has a checkpoint. An island that ends before the run
-        does, as when it runs out of data, waits for those that still train.
+        Save the mean under a new step number, because trainers skip a step that already has a checkpoint. An island
+        that finishes early, as when it runs out of data, waits for those that still train.
         """
         if self.has_finished:
             return Ending(params, model_state, tuple(self._record["mean_of"]), ())
@@ -254,7 +262,7 @@ class Member:
             resets=self.island.status().get("resets", 0),
             uncounted_steps=max(self._own_steps - self.island.counts.get(self.island.life, 0), 0),
         )
-        lead = Lead(self.name, -math.inf, self._wait)  # so it waits for every peer that steps
+        lead = Lead(self.name, -math.inf, self._wait)  # with this limit, it waits for every peer that still steps
         params, _ = self._wait_while(
             (params, opt_state), lambda: lead.awaited(self.island.counts, self._training_peers(), time.monotonic())
         )
@@ -331,14 +339,16 @@ class Member:
                 f"{self.num_islands}: resume with that number, even if fewer islands come, or begin a new run."
             )
         names = {life.rpartition("@")[0] for life in record.get("counts", ())}
-        if names and "num_islands" not in record and len(names) != self.num_islands:  # version 0.8 has not recorded it
+        # Checkpoints of version 0.8 lack `num_islands`, so compare with the number of islands that have trained.
+        if names and "num_islands" not in record and len(names) != self.num_islands:
             sentence = "%s resumes the steps of %d islands as one of %d: if that number is new, `run_step` is wrong"
             log.warning(sentence, self.name, len(names), self.num_islands)
 
     def _has_founded(self) -> bool:
         """Return whether this island founded the run in an earlier start.
 
-        Then its initial weights are the checkpoint of step 0, from which the run begins again if nobody has more.
+        If so, its initial weights serve as the checkpoint of step 0, from which the run restarts unless a peer has a
+        more advanced state.
         """
         roster = self._roster
         if not isinstance(roster, directory) or not (roster.path / "begun").exists():
@@ -348,7 +358,7 @@ class Member:
     def _check_frozen_weights(self) -> None:
         """Raise `Mismatch` if a peer's frozen weights have the same values in other positions.
 
-        The checksum among the terms ignores positions, and must stay as islands of 0.8 compute it.
+        `join` has already compared a checksum, but that one ignores positions, for compatibility with version 0.8.
         """
         own, peers = self._figures["frozen"], self.island.census.entries()
         others = [name for name, peer in peers.items() if not peer.absence and peer.figures.get("frozen", own) != own]
@@ -361,6 +371,7 @@ class Member:
     # Peers
 
     def _report_to_peers(self, **figures: float) -> None:
+        """Add these metrics to those that this island publishes in the census."""
         self._figures |= figures
         self.island.census.tell(self._figures)
 
@@ -414,7 +425,7 @@ class Member:
 
 def _choose_cut(params: PyTree) -> Cut:
     """Choose how gossip splits the parameters: into `SEGMENTS` equal segments, or fewer for a tiny model."""
-    rows = jax.device_count() if jax.process_count() > 1 else 1  # that hosts exchange by themselves
+    rows = jax.device_count() if jax.process_count() > 1 else 1  # with several hosts, a segment has one row per device
     return by_size(min(SEGMENTS, max(sum(map(np.size, _float_leaves(params))) // rows, 1)))
 
 

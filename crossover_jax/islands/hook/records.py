@@ -1,4 +1,7 @@
-"""What an island adds to each checkpoint of its trainer: the run's clock, and with outer steps φ and its momentum."""
+"""The files that an island adds to its trainer's checkpoints: the run's step counts, and DiLoCo's outer state.
+
+The outer state is the global ("slow") parameters and their momentum. A life is one start of the island's process.
+"""
 
 import contextlib
 import functools
@@ -16,11 +19,11 @@ import numpy as np
 from crossover_jax._base.leaves import PyTree, drop_static_leaves, travels, widened
 from crossover_jax.islands.outer.saved import OuterState
 
-# Outer states that are kept: for the checkpoint that begins, one that is still being written, and the last whole one.
+# Outer states are kept for three checkpoints: the new one, one that is still being written, and the last complete one.
 KEPT = 3
 FIELDS = ("slow", "momentum")
 Box = tuple[tuple[int, int], ...]  # start and stop along each axis
-Shards = dict[Box, Callable[[], np.ndarray]]
+Shards = dict[Box, Callable[[], np.ndarray]]  # for each saved shard of a leaf, a function that loads it
 
 
 class Records:
@@ -55,7 +58,7 @@ class Records:
 
     def write(self, step: int, record: dict[str, Any], outer_state: OuterState | None) -> None:
         """Save a step's JSON `record`, which has the island's `life`, and the outer state. All hosts must call this."""
-        self._claim()  # two islands that began at once have not seen each other then
+        self._claim()  # check again: two islands that start together may both pass the first check
         stem = f"{step}.{record['life']}"
         if outer_state is not None:
             with (self._folder / f"{stem}.{jax.process_index()}.npz").open("wb") as file:
@@ -71,7 +74,10 @@ class Records:
                 path.unlink()
 
     def read(self, step: int) -> dict[str, Any]:
-        """Load the record of this step, or else the last before it, or {}: a kill may come between the two saves."""
+        """Load the record of this step, or else the latest earlier one, or {}.
+
+        A record is missing if the process was killed between the trainer's save and this island's.
+        """
         steps = [int(path.stem) for path in self._folder.glob("*.json") if path.stem.isdigit()]
         if not (earlier := [saved for saved in steps if saved <= step]):
             return {}
@@ -107,7 +113,7 @@ def _load_npz_or_empty(file: Any) -> Any:
 
 
 def _own_shards(outer_state: OuterState) -> Iterator[tuple[str, Any]]:
-    """Yield the shards of the outer state that this host saves, keyed by field, leaf and bounds. None is repeated."""
+    """Yield the outer state's shards that this host saves, without replicas, keyed by field, leaf and bounds."""
     for field in FIELDS:
         for number, leaf in enumerate(jax.tree.leaves(getattr(outer_state, field))):
             if isinstance(leaf, jax.Array):

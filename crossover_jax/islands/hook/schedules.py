@@ -1,4 +1,4 @@
-"""The counters in an optimizer's state that its schedules read."""
+"""Finds the step counters that an optimizer's schedules read, and sets them to the step of the whole run."""
 
 from collections.abc import Collection
 from typing import Any
@@ -12,7 +12,7 @@ from crossover_jax._base.leaves import PyTree, flatten, travels
 
 # The states of optax whose `count` only a schedule reads. Not all versions export them.
 SCHEDULE_STATES = ("ScaleByScheduleState", "WrappedScheduleState", "InjectHyperparamsState", "WeightDecaySchedule")
-# These update their inner optimizer only in some steps, so its schedule does not count the run's.
+# These wrappers update their inner optimizer only in some steps, so its counters must not follow the run's step.
 CONDITIONAL_STATES = optax.ConditionallyMaskState, optax.ConditionallyTransformState
 
 
@@ -39,7 +39,8 @@ def known_counters(opt_state: PyTree) -> list[str]:
 def unknown_counters(opt_state: PyTree) -> list[str]:
     """Return the paths of the integers outside of optax's core states, which a schedule may or may not read.
 
-    A trainer may drop the types, and `optax.contrib` shares its counters.
+    A trainer may have replaced optax's state classes by plain containers, and an `optax.contrib` optimizer may use one
+    counter both for its schedule and for other purposes.
 
     >>> unknown_counters((optax.adam(0.1).init(jnp.ones(2)), optax.contrib.prodigy().init(jnp.ones(2))))
     ['1/count']
@@ -74,7 +75,7 @@ def at_step(opt_state: PyTree, step: int, counters: Collection[str]) -> PyTree:
 
 
 def check_is_updated(opt_state: PyTree) -> None:
-    """Raise `ValueError` in the midst of an accumulation: schedules count updates, and would run too fast."""
+    """Raise `ValueError` if `optax.MultiSteps` is between updates: counting micro-batches would rush the schedules."""
     for node in jax.tree.leaves(opt_state, is_leaf=lambda node: isinstance(node, optax.MultiStepsState)):
         if isinstance(node, optax.MultiStepsState) and np.any(node.mini_step):
             raise ValueError(

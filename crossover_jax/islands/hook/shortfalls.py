@@ -4,13 +4,13 @@ from collections.abc import Mapping
 
 from crossover_jax.islands.hook.lead import steps_by_island
 
-LEAST_SHARE = 0.8  # of the run's steps
+LEAST_SHARE = 0.8  # an island falls short if its steps are less than this fraction of the run's
 
 
 def shortfalls(
     counts: Mapping[str, float], figures: Mapping[str, Mapping[str, float]], run_step: int, *, is_iid: bool
 ) -> dict[str, str]:
-    """Explain, for each island that has contributed too few steps, why. `figures` are the islands' census metrics.
+    """Return an explanation for each island that contributed too few steps. `figures` are the islands' metrics.
 
     >>> shortfalls({"a@1": 600, "b@1": 200}, {"b": {"ended_at": 200}}, 400, is_iid=False)
     {'b': 'only 200 of its 400 steps count, because it ended at step 200'}
@@ -23,7 +23,7 @@ def shortfalls(
             continue
         if told.get("uncounted_steps", 0) > (1 - LEAST_SHARE) * run_step and told.get("resets"):
             cause = "its changes were refused as outliers. If it is healthy, pass `Diloco(refuse_outliers=False)`"
-        elif is_iid:  # the others have stood in for it
+        elif is_iid:  # the other islands have made up for its steps
             continue
         elif told.get("ended_at", run_step) < LEAST_SHARE * run_step:
             cause = f"it ended at step {told['ended_at']:.0f}"

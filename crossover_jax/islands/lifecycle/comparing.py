@@ -1,4 +1,7 @@
-"""The conversation in which islands of unrelated branches find out whether one of them is stale."""
+"""Compares the progress of islands that began from different checkpoints, to find out whether one is stale.
+
+Each such start begins a branch, a training history. Islands exchange only once their branches are known to be related.
+"""
 
 import asyncio
 
@@ -13,7 +16,7 @@ class Comparisons:
     def __init__(self, node: Node, pause: float):
         self._node = node
         self._pause = pause
-        self._strangers: asyncio.Queue[str] = asyncio.Queue()
+        self._strangers: asyncio.Queue[str] = asyncio.Queue()  # peers of unrelated branches
         self._pending: set[str] = set()
         node.handlers.add_answer("compare", self._answer)
         node.handlers.add_listener(self._on_header)
@@ -42,6 +45,7 @@ class Comparisons:
     def _conclude(self, ours: Head, theirs: Head) -> None:
         """Decide which of two states is stale, unless either island has been joining meanwhile."""
         node = self._node
+        # A peer that is joining sends no summary, and so no "held". If our branch has changed, `ours` is outdated.
         if ours and "held" in theirs and not node.life.is_joining and node.lineage.branch in ours["branches"]:
             node.lineage.compare(ours, theirs)
 

@@ -1,4 +1,10 @@
-"""The end of a run: the islands that are there agree on their weighted mean, and every one takes the same bits."""
+"""The end of a run: the live islands compute their weighted mean, and all get the same bits of it.
+
+Each island publishes its phase in the "ending" field of its status: none while it trains, then `READY`, `AVERAGING` and
+`AVERAGED`. `agree` polls the peers until a leader publishes a `Plan`. The islands follow it in `_average_together`. For
+a small model, or if that fails, the leader runs `_average_alone`. "Work" is the number of samples, by island, that a
+set of parameters contains.
+"""
 
 import asyncio
 import collections
@@ -22,10 +28,12 @@ from crossover_jax.islands.transfer.state import Pieces, Receiver, Spoiled
 log = logging.getLogger("crossover_jax.islands")
 READY, AVERAGING, AVERAGED = "ready", "averaging", "averaged"
 TRIES = 3  # to get a status, or the mean, from one peer
-SNAPSHOTS = 3  # that a peer may offer before it ends: of its step under way, and those until all its hosts know
+# Parameter snapshots that a peer may still offer before it finishes: one for its current step, and more until all its
+# hosts know that the run has ended.
+SNAPSHOTS = 3
 LONGEST_WAIT = 60  # times `within`: for a peer whose steps, evaluation or save take long
-SMALL = 1 << 18  # bytes that one island averages alone: spreading them would take longer
-EVERYTHING = 1 << 62  # bytes
+SMALL = 1 << 18  # up to this size in bytes, one island averages the model faster than all together
+EVERYTHING = 1 << 62  # a batch size in bytes that covers any tree
 
 
 class Ending(NamedTuple):
@@ -33,18 +41,18 @@ class Ending(NamedTuple):
 
     params: PyTree
     model_state: PyTree
-    islands: tuple[str, ...]  # whose mean this is; only this island's name if it has met no other
-    missing: tuple[str, ...]  # islands that have delivered something in this run, and were not met at its end
+    islands: tuple[str, ...]  # the contributors to the mean; only this island if it has met no other
+    missing: tuple[str, ...]  # islands that have trained in this run, but were absent at its end
     late: tuple[str, ...] = ()  # islands that take the mean, but whose own parameters were too old to be part of it
 
 
 class FinalMean(NamedTuple):
-    """The mean, the islands whose mean it is, and those that only take it."""
+    """The averaged leaves, the `islands` that contributed to them, and the `late` ones that only receive them."""
 
     mean: list[np.ndarray]
     islands: list[str]
     late: list[str]
-    work: dict[str, float]  # that the mean holds, as `FinalAverage.work`
+    work: dict[str, float]  # the samples, by island, that the mean contains
 
 
 async def agree(
@@ -55,12 +63,12 @@ async def agree(
     pause: float,
     waited: float,
 ) -> FinalMean:
-    """Average `own` with the other islands' final arrays. `waited` seconds of the wait for them have passed already.
+    """Average `own` with the other islands' final arrays. `waited` is the time already spent waiting for them.
 
     The leader is the first by name of the islands that all can dial. It waits `within` seconds for those that still
     train, and longer for those that are on their way to the end. Every island decides from the status of the others,
-    again after each `pause`, so any of them may die. The leader first plans a mean that is spread over all links. If
-    that fails, it fetches the parameters of all and computes the mean alone.
+    again after each `pause`, so the protocol survives the death of any island. The leader first plans a mean that is
+    spread over all links. If that fails, it fetches the parameters of all and computes the mean alone.
     """
     began = asyncio.get_running_loop().time() - waited
     like = Pieces(own)
@@ -85,6 +93,7 @@ async def _agree(
         peers = {*node.links.peers, *filter(survey.is_alive, peers)}
         endings = await survey.poll([peer for peer in sorted(peers) if failures[peer] < TRIES])
         phases = {peer: ending.get("phase") for peer, ending in endings.items()}
+        # Case 1: a leader has published a plan that includes this island. Only one plan is ever tried.
         plans = [(parse_plan(ending), ending) for ending in endings.values()]
         plans = [(plan, ending) for plan, ending in plans if plan and node.name in (*plan.weights, *plan.late)]
         if plans and spread.plan is None:
@@ -93,6 +102,7 @@ async def _agree(
                 return agreed
             continue
         node.final.announce(_ready_status(node, reference))  # it may just have learnt that it is stale
+        # Case 2: a peer already has the mean, so fetch it.
         finished = sorted(peer for peer, phase in phases.items() if phase == AVERAGED)
         if finished:
             mean = await _fetch(node, finished[0], MEAN, like)
@@ -109,6 +119,7 @@ async def _agree(
                 )
             failures[finished[0]] += 1
             continue
+        # Case 3: elect a leader, which waits for the islands that still train and then makes the plan.
         ready = {peer: endings[peer] for peer, phase in phases.items() if phase == READY}
         ranks = [(ending.get("leads") is not True, peer) for peer, ending in ready.items()]
         is_leader = all((not node.final.status["leads"], node.name) < rank for rank in ranks)
@@ -119,14 +130,14 @@ async def _agree(
             if awaited and not has_told:
                 has_told = True
                 log.warning("%s waits up to %g s for the last step of %s", node.name, longest, ", ".join(awaited))
-        # A leader that never begins is given up, but only after its own time for waiting has passed.
+        # Take over from a leader that never begins, but only after its own deadline has passed.
         if AVERAGING not in phases.values() and not awaited and (is_leader or waited > 2 * longest + node.patience):
             ready[node.name] = node.final.status
             plan, works = _make_plan(node.name, ready), {name: _parse_work(ending) for name, ending in ready.items()}
             if spread.plan is not None or len(ready) == 1 or sum(array.nbytes for array in like.leaves) <= SMALL:
-                spread.close()  # the sums need the room of the references
+                spread.close()  # free the reference weights, to make room for the sums
                 if spread.plan is not None:
-                    gc.collect()  # the tracebacks of its failed tasks hold them in cycles
+                    gc.collect()  # tracebacks of the failed attempt keep those weights in reference cycles
                 return await _average_alone(node, survey, like, plan, works, within, pause)
             if agreed := await _average_together(
                 node, survey, spread, plan, _mean_work(works, plan.weights), within, pause
@@ -139,7 +150,7 @@ def _ready_status(node: Node, reference: str) -> Head:
     """Return the status by which this island tells peers that it is ready for the final average."""
     return {
         "phase": READY,
-        "leads": node.is_reachable(),
+        "leads": node.is_reachable(),  # whether it can be the leader
         "behind": node.life.is_behind or bool(node.lineage.overtaken_by),
         "weight": node.training.weight,
         "reference": reference,
@@ -210,19 +221,19 @@ def _publish_mean(node: Node, agreed: FinalMean) -> FinalMean:
 class _Survey:
     """Polls the peers for their progress towards the final average.
 
-    One that is silent is believed gone after some tries, and no sooner than after `within` seconds if it has just been
-    seen to train: a busy machine may miss a few calls.
+    A silent peer counts as gone after `TRIES` failed polls. One that was last seen training gets at least `within`
+    seconds, because a busy machine may miss a few polls.
     """
 
     def __init__(self, node: Node, within: float):
         self._node = node
         self._within = within
         self._now = asyncio.get_running_loop().time
-        self._said: dict[str, Head] = {}
+        self._said: dict[str, Head] = {}  # each peer's last "ending" status
         self._misses: collections.Counter[str] = collections.Counter()
         self._excused_until = dict.fromkeys(node.links.callers, self._now() + within)
-        self._snapshot: dict[str, Any] = {}  # the last one of each peer
-        self._snapshots: collections.Counter[str] = collections.Counter()  # new ones since it was first asked
+        self._snapshot: dict[str, Any] = {}  # the number of each peer's last parameter snapshot
+        self._snapshots: collections.Counter[str] = collections.Counter()  # how often that number has changed
 
     async def poll(self, peers: Collection[str]) -> dict[str, Head]:
         """Fetch the final status of each peer that is alive. It is empty for one that still trains."""
@@ -234,7 +245,7 @@ class _Survey:
         return self._misses[peer] < TRIES or self._now() < self._excused_until.get(peer, -math.inf)
 
     def may_still_finish(self, peer: str) -> bool:
-        """Return whether a peer has stepped too seldom to react to the run's end, of which the first poll tells it."""
+        """Return whether a peer has taken too few steps since the first poll to have noticed that the run has ended."""
         return self._snapshots[peer] < SNAPSHOTS
 
     async def _ask(self, peer: str) -> None:
@@ -248,13 +259,14 @@ class _Survey:
         self._misses[peer] = 0
         self._said.pop(peer, None)
         self._excused_until.pop(peer, None)
-        if not self._node.is_same_run(head) or not head.get("origin"):
+        if not self._node.is_same_run(head) or not head.get("origin"):  # another run, or no state yet
             return
         self._said[peer] = as_dict(head.get("ending"))
         if self._said[peer].get("phase") == READY:
             is_judged = self._node.lineage.is_related(head) or self._node.lineage.overtaken_by
             if is_judged or self._said[peer].get("behind") is True:
-                self._said[peer] = self._said[peer] | {"weight": head.get("weight", 1)}  # this one has been checked
+                # The weight in the header has been validated.
+                self._said[peer] = self._said[peer] | {"weight": head.get("weight", 1)}
             else:  # one of us may be stale, which a comparison is about to show
                 self._said[peer] = {}
         if not self._said[peer]:
@@ -292,7 +304,7 @@ async def _average_alone(
 
 
 async def _linger(node: Node, survey: _Survey, plan: Plan, within: float, pause: float) -> None:
-    """Stay until the others have the mean."""
+    """Keep serving the mean until all islands of the plan have it, or a timeout passes."""
     now = asyncio.get_running_loop().time
     deadline = now() + max(within, node.patience)
     waiting = {*plan.weights, *plan.late} - {node.name}
@@ -338,8 +350,8 @@ class WeightedMean:
 
     def __init__(self) -> None:
         self.count = 0
-        self._unit = 1.0  # the first weight: equal ones then round nothing
-        self._weight = 0.0  # of all, in that unit
+        self._unit = 1.0  # weights are divided by the first one, so that equal weights cause no rounding
+        self._weight = 0.0  # the total weight, in that unit
         self._sums: list[Any] = []
         self._dtypes: list[np.dtype] = []
 
@@ -359,7 +371,7 @@ class WeightedMean:
         return True
 
     def result(self) -> list[np.ndarray]:
-        """Return the mean, in the first island's dtypes. It takes the memory of the sums, so call it once."""
+        """Return the mean, in the first island's dtypes. This divides the sums in place, so call it only once."""
         for total in self._sums:
             total /= self._weight
         return [total.astype(dtype, copy=False) for total, dtype in zip(self._sums, self._dtypes, strict=True)]

@@ -1,4 +1,9 @@
-"""The choice of a joining island's initial state: a peer's, its own checkpoint, or the run's seed."""
+"""The choice of a joining island's initial state: a peer's, its own checkpoint, or the run's seed.
+
+`acquire_initial_state` repeats three steps: `poll_peers` collects the peers' statuses (heads), `decide` chooses an
+`Action`, and the action is tried. A donor is a peer whose state may be copied. The founder is the island that begins
+the run from the seed. The "origin" in a status says where that island's state came from, and is empty until it has one.
+"""
 
 import asyncio
 import contextlib
@@ -47,14 +52,14 @@ class NoState(RuntimeError):
 
 
 class Mismatch(ValueError):
-    """The run's islands have other `terms` than this one, so trying again does not help."""
+    """The run's islands have other settings, another model or another version, so trying again does not help."""
 
 
 class Action(enum.Enum):
     """What an island without a first state does next."""
 
     FETCH = enum.auto()  # ask peers for their state
-    CHECKPOINT = enum.auto()  # begin with its own
+    CHECKPOINT = enum.auto()  # begin with its own checkpoint
     SEED = enum.auto()  # found the run, if the roster agrees
     WAIT = enum.auto()  # and poll again
     FAIL = enum.auto()
@@ -63,21 +68,21 @@ class Action(enum.Enum):
 class Deadlines(NamedTuple):
     """The times, on the event loop's clock, at which a joining island stops waiting for peers."""
 
-    settle: float  # from then on a checkpoint will do, or the seed although a peer is silent
-    give_up: float  # later, because whoever founds the run may have started later
+    settle: float  # after this time, the island uses its checkpoint or the seed even if a peer is silent
+    give_up: float  # after this time it fails; it is later, because the founder may have started late
 
 
 @dataclasses.dataclass
 class Poll:
-    """What the roster and the peers said when they were asked once, and what has been tried since."""
+    """The result of asking the roster and all peers once, and the actions that have been tried on it."""
 
     heads: dict[str, Head]  # the status of each peer that answered and may have a state
-    problems: dict[str, str]  # by peer or "roster", why it does not help
-    has_begun: bool = False  # some peer knows of something that was delivered
+    problems: dict[str, str]  # why a peer, or the "roster", cannot supply a state
+    has_begun: bool = False  # a peer reports that the run has trained
     is_cut_off: bool = False  # there may be peers, but none answered
     has_tried_fetching: bool = False
     has_tried_founding: bool = False
-    counts: Counts | None = None  # of this island's own state of the run, if it has one
+    counts: Counts | None = None  # the sample counts of this island's own trained state, if it has one
     unable: dict[str, Head] = dataclasses.field(default_factory=dict)  # the status of those that can give no state
 
     @functools.cached_property
@@ -86,7 +91,7 @@ class Poll:
         states = {peer: parse_counts(head) for peer, head in self.heads.items()}
         running = [counts for peer, counts in states.items() if self.heads[peer].get("origin")]
         best = max(running, key=lambda counts: sum(counts.values()), default={})
-        # Related islands differ only by what they have not heard yet.
+        # Islands of a related branch are never stale: their counts differ only by updates that are still on the way.
         leading = {branch for peer in states if states[peer] is best for branch in parse_branches(self.heads[peer])}
         return {
             peer: counts
@@ -120,16 +125,16 @@ class Poll:
 class DownloadProgress:
     """The progress of interrupted downloads of a state, from which the next one may resume."""
 
-    num_pieces: int = 0  # that the next one may keep
-    branches: frozenset[int] = frozenset()  # of their last donor
+    num_pieces: int = 0  # received pieces that the next download may keep
+    branches: frozenset[int] = frozenset()  # the training histories of the last donor
     began: float = 0.0
     expires: float = 0.0
-    record: int = 0  # the most pieces that there ever were
+    record: int = 0  # the highest `num_pieces` so far
 
     def first_piece(self, donor: Head, now: float) -> int:
         """Return the piece at which a download from `donor` resumes, or 0 if it must start again.
 
-        States of unrelated branches, or of distant times, make no model together.
+        Pieces from unrelated training histories, or from distant times, must not be combined into one model.
         """
         return self.num_pieces if now <= self.expires and not self.branches.isdisjoint(parse_branches(donor)) else 0
 
@@ -149,7 +154,7 @@ def decide(poll: Poll, is_restored: bool, now: float, deadlines: Deadlines) -> A
     if not poll.has_tried_fetching and (poll.donors or _fallback_donors(poll, is_restored, now, deadlines)):
         return Action.FETCH
     if is_restored:
-        # Roster and links may come back, and peers be far ahead of this checkpoint.
+        # Wait for an unreachable roster or peer: the run may be far ahead of this checkpoint.
         misses_somebody = poll.is_cut_off or any(peer in poll.problems for peer in poll.donors)
         awaits_newer = any(peer not in poll.donors for peer in poll.ahead)
         if (misses_somebody or awaits_newer) and now < deadlines.settle:
@@ -188,15 +193,17 @@ async def acquire_initial_state(
 ) -> bool:
     """Fetch a peer's state into `receiver` and return True, or return False to begin with the own state.
 
-    The sources, in this order: a peer that is ahead, the own checkpoint, a peer's checkpoint, the seed. Only the
-    founder uses the seed, and only if no peer knows of anything that was delivered; a silent one might, and has
-    `patience` seconds to say so. `roster` and `found` say who it is. Raises `NoState`, also if a peer began a second
-    run, `Mismatch`, and `ValueError` if a peer's state has other shapes.
+    The sources are, in this order: a peer that is ahead, this island's checkpoint, a peer's checkpoint, and the seed.
+    Only the founder, which `roster` and `found` determine, uses the seed, and only if no peer reports that the run has
+    trained. A silent peer has `patience` seconds to report that.
+
+    Raises `NoState` if there is no source or a peer has begun a second run, `Mismatch`, and `ValueError` if a peer's
+    state has other shapes.
     """
     now = asyncio.get_running_loop().time
     deadlines = _make_deadlines(now(), node.patience)
     rng = random.Random(f"{node.name}@{node.life.incarnation}")
-    spoiled: dict[str, str] = {}  # states with a NaN
+    spoiled: dict[str, str] = {}  # an error for each peer whose state has a NaN
     progress = DownloadProgress()
     while True:
         poll = await poll_peers(node, look_around, spoiled, deadlines)
@@ -214,7 +221,8 @@ async def acquire_initial_state(
                     deadlines = _make_deadlines(now(), node.patience)
                 poll.has_tried_fetching = True
                 for peer in (peer for peer in peers if _spoiled_key(peer) in spoiled):
-                    node.lineage.relate(parse_branches(poll.heads[peer]))  # or it would overtake this island for ever
+                    # Otherwise the peer with the NaN would make this island stale again and again.
+                    node.lineage.relate(parse_branches(poll.heads[peer]))
             elif action is Action.CHECKPOINT:
                 node.life.begin_from(node.life.origin or CHECKPOINT)
                 _relate_checkpoint(node, poll)
@@ -241,7 +249,8 @@ def _relate_checkpoint(node: Node, poll: Poll) -> None:
             node.lineage.relate(parse_branches(poll.heads[peer]))
     for head in poll.unable.values():
         if head.get("is_outlier") and node.is_same_run(head):
-            node.lineage.relate(parse_branches(head))  # or it would overtake this island for ever
+            # Otherwise the outlier would make this island stale again and again.
+            node.lineage.relate(parse_branches(head))
         if head.get("ending") and node.is_same_run(head) and is_stale(counts, parse_counts(head)):
             node.clock.merge(as_dict(head.get("clock")))
             node.life.fall_behind()
@@ -281,7 +290,7 @@ async def poll_peers(
         await _check_terms(node, heads, problems)
     is_cut_off = not heads and any(_spoiled_key(peer) not in spoiled for peer in node.links.peers or problems)
     has_begun = any(head.get("total") and node.is_same_run(head) for head in heads.values())
-    # The last life may have begun on a machine whose clock is ahead of this one's.
+    # Incarnations come from the wall clock, which may have been ahead on the machine of this island's last start.
     newest = max((_newest_incarnation(head, node.name) for head in heads.values()), default=0)
     if newest > node.life.incarnation and not node.life.origin:
         node.life.supersede(newest)
@@ -298,7 +307,8 @@ async def _check_terms(node: Node, heads: dict[str, Head], problems: dict[str, s
     reasons = [_describe_mismatch(node, peer, head) for peer, head in sorted(heads.items()) if head.get("origin")]
     reasons += [why for why in problems.values() if why.endswith(SAME_VERSION)]
     for address, why in problems.items():
-        if is_address(address) and why.startswith("refused: "):  # it does not tell another run its members
+        # An island of another run refuses to list its members, but still reports its status.
+        if is_address(address) and why.startswith("refused: "):
             with contextlib.suppress(LinkError):
                 head = await node.status(address, address)
                 reasons.append(_describe_mismatch(node, printable(head["from"]), head))
@@ -340,8 +350,9 @@ def _shares_history(counts: Counts, founder: str, status: Head) -> bool:
         return True
     if any(count and life.startswith(f"{founder}@") for life, count in counts.items()):
         return False  # it has trained in the checkpoint's run, and then begun again from the seed
-    # Checkpoints up to version 0.9 omit a founder that had not trained yet, but the founder has heard of their samples.
-    # A version without branches proves nothing by that: it merges the counts of anybody who asks for its status.
+    # Checkpoints up to version 0.9 omit a founder that had not trained yet, so test whether the founder's clock knows
+    # the checkpoint's samples. That test is void for a founder of a version without branches, which merges the counts
+    # of any island that asks for its status.
     return bool(parse_branches(status)) and not counts.keys().isdisjoint(as_dict(status.get("clock")))
 
 
@@ -364,7 +375,7 @@ async def _fetch_state(
             if receiver.num_attempts > num_attempts and receiver.num_bytes > handover.SMALLEST_BATCH:
                 progress.note_break(poll.heads[peer], receiver.num_taken, asked_at, now(), node.patience)
             if progress.record > record:
-                return False  # poll again: what the others have said may be hours old
+                return False  # poll again: after a long download, the other statuses may be hours old
         except Spoiled:
             progress.num_pieces = 0
             _record_problem(node, spoiled, _spoiled_key(peer), "it has a NaN in it, and was not taken")
@@ -372,7 +383,7 @@ async def _fetch_state(
             node.life.begin_from(f"{peer}, at its step {printable(head.get('steps'))}")
             node.life.catch_up()
             node.lineage.adopt(parse_branches(head), parse_counts(head))
-            node.hear(head)  # only now is its clock this island's
+            node.hear(head)  # the donor's clock is merged only now that this island has its state
             node.clock.merge(as_dict(head.get("clock")), keep_zeros=True)
             return True
     return False

@@ -2,11 +2,11 @@
 
 import math
 
-STALL = 4  # times the usual interval: a pause of the loop that is no ordinary step
+STALL = 4  # a gap between two calls is a stall if it exceeds the usual interval by this factor
 
 
 class Lag:
-    """How far the clock has advanced during the loop's last stall.
+    """Measures how far the clock, the run's total sample count, has advanced during the loop's last stall.
 
     A jump of the clock in an ordinary step does not count: then a partition has ended, and both sides have trained.
 
@@ -29,7 +29,7 @@ class Lag:
     def at_call(self, now: float, total: float, interval: float) -> float:
         """Return the samples that peers trained on during a stall, or 0. Calls are usually `interval` seconds apart.
 
-        A stall still counts at the next call: a process that was stopped hears of the others only by then.
+        A stall also counts at the following call, because a suspended process gets its peers' counts only by then.
         """
         since = self._before_stall
         self._before_stall = None

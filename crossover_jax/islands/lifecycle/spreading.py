@@ -1,4 +1,8 @@
-"""The distributed final average: each island averages one part of the model, and all fetch that part from it."""
+"""The distributed final average: each island averages one part of the model, and all fetch that part from it.
+
+A part is an equal share of the flattened parameters, and the island that averages it is its owner. Parts are sent in
+chunks, one per message. If all islands have the same reference weights, chunks hold quantized deltas from them.
+"""
 
 import asyncio
 import hashlib
@@ -15,24 +19,24 @@ from crossover_jax.islands.protocol.heads import is_island, is_weight, printable
 from crossover_jax.islands.transfer.handover import WORKING
 
 CHUNK = 1 << 18  # values in a message
-BLOCK = 256  # differences that share a scale
+BLOCK = 256  # deltas that share a quantization scale
 MOST_NAMES = 4096  # in a plan
 
 
 class References(NamedTuple):
-    """Weights that all islands may share, so that only deltas to them are sent. The mean takes over their memory."""
+    """Reference weights, from which deltas are sent if all islands share them. The mean overwrites them in place."""
 
     leaves: list[np.ndarray | None]  # `DistributedMean.close` empties it
-    code_dtype: type[np.signedinteger] = np.int16  # of a difference
+    code_dtype: type[np.signedinteger] = np.int16  # the dtype of a quantized delta
 
 
 class Plan(NamedTuple):
     """The leader's decision on who contributes to the final average, and who computes it."""
 
-    weights: dict[str, float]  # of the islands whose mean it is
+    weights: dict[str, float]  # the averaging coefficient of each contributing island
     owners: list[str]  # those that average a part
     late: list[str]  # those that only take the mean
-    reference: str  # its digest, if all have the same bits of it: then differences travel
+    reference: str  # the hash of the reference weights if all islands have the same; empty if no deltas are sent
 
 
 def parse_plan(ending: Head) -> Plan | None:
@@ -57,7 +61,7 @@ def hash_references(references: References) -> str:
 
 
 class _Chunk(NamedTuple):
-    """Consecutive values of one flattened leaf. With a reference they travel as integer differences to it."""
+    """Consecutive values of one flattened leaf. With a reference, they are sent as quantized deltas from it."""
 
     leaf: int
     place: slice
@@ -76,7 +80,7 @@ class _Chunk(NamedTuple):
         if self.reference is None:
             return values.astype(self.values.dtype).tobytes()
         most = np.iinfo(self.code_dtype).max
-        with np.errstate(all="ignore"):  # a scale that is not finite tells the receiver
+        with np.errstate(all="ignore"):  # NaN or inf makes the scale non-finite, which the receiver detects
             differences = values - self.reference.astype(np.float32)
             scales = np.maximum.reduceat(np.abs(differences), np.arange(0, values.size, BLOCK)) / np.float32(most)
             levels = np.rint(differences / np.repeat(np.where(scales > 0, scales, 1), BLOCK)[: values.size])
@@ -107,7 +111,7 @@ class DistributedMean:
         self._taken: set[str] = set()  # owners whose mean has begun to replace the references of their part
         self._limit = limit  # the largest magnitude that is accepted
         self._part: list[bytes] | None = None  # the encoded mean of this island's part
-        self._is_decided = asyncio.Event()  # that part is there, or will never be
+        self._is_decided = asyncio.Event()  # set once `_part` is computed, or has failed
         node.handlers.add_answer("part", self._answer)
 
     async def follow(self, plan: Plan) -> list[np.ndarray] | None:
@@ -139,7 +143,7 @@ class DistributedMean:
         return mean
 
     def close(self) -> None:
-        """Let go of this island's parameters, and free the references, whose list its callers still hold."""
+        """Free this island's parameters and the reference weights. The list is emptied because callers share it."""
         self._leaves = []
         self._references.clear()
 
@@ -196,7 +200,7 @@ class DistributedMean:
             deadline = now() + WORKING * self._node.patience
             while "wait" in head and now() < deadline:
                 head, _ = await conversation.receive()
-                if self._node.donor.active:  # on a slow link, parts take as long as they take
+                if self._node.donor.active:  # no deadline applies while this island is still sending on a slow link
                     deadline = now() + WORKING * self._node.patience
             if "ready" not in head:
                 raise LinkError(
@@ -234,7 +238,8 @@ class DistributedMean:
     def _encode_own_chunks(self, plan: Plan, owner: str) -> Iterator[bytes]:
         """Yield the encoded chunks of this island's parameters that `owner` averages."""
         for chunk in self._chunks(plan, owner):
-            # An owner has all changes before it has a mean. So only a second leader, or a second life, gets this.
+            # Deltas cannot be encoded once the mean has overwritten the references. An owner fetches all its inputs
+            # before it has a mean, so this happens only with a second leader or a restarted owner.
             if owner in self._taken or (self._taken and plan != self.plan):
                 raise LinkError(f"{owner} asks for a part that a mean has replaced")
             yield chunk.encode(chunk.values)

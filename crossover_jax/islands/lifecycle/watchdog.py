@@ -8,8 +8,8 @@ from crossover_jax.islands.lifecycle.lag import Lag
 class Watchdog:
     """Notices a process that was stopped for `patience` seconds, and a training loop that has stalled.
 
-    The network's thread owns the heartbeat: a long step does not stop that thread. The training loop's thread owns the
-    verdict, and waits in `join` while `begin` resets it.
+    The network thread calls `beat`, and keeps doing so during a long step. The training thread calls `check`, which
+    decides whether the state is stale. `begin` resets that verdict while the training thread is blocked in `join`.
     """
 
     def __init__(self) -> None:
@@ -17,7 +17,7 @@ class Watchdog:
         self._beat_at = math.inf
         self._num_stops = 0
         # The verdict
-        self.missed = 0.0  # of the clock, in the last stall
+        self.missed = 0.0  # the samples that peers trained on during the last stall
         self._lag = Lag()
         self._is_stale = False
         self._num_reported_stops = 0

@@ -1,1 +1,1 @@
-"""One island among others: asking and answering, and who is there."""
+"""An island's endpoint for requests (`node`), and how it discovers its peers and tracks which are alive."""

@@ -1,4 +1,8 @@
-"""A few numbers that each island tells all others, such as the size of its data, and how long it has been silent."""
+"""A table of every island's metrics, such as its dataset size, that spreads by gossip and shows who is absent.
+
+Messages call the metrics "figures". A row of the table is [incarnation, sequence number, label, metrics, seconds until
+the row expires]. An island whose row has expired counts as absent.
+"""
 
 import asyncio
 import contextlib
@@ -14,12 +18,12 @@ from crossover_jax.islands.protocol.heads import as_dict, is_count, is_incarnati
 
 MOST_ISLANDS = 256
 MOST_FIGURES = 16
-PAUSED = "paused"  # a figure of an island whose loop evaluates or saves for longer than a step
+PAUSED = "paused"  # a metric that is 1 while an island evaluates or saves for longer than a step
 SILENCE = 15.0  # seconds without news after which an island is absent, unless `patience` is shorter
 
 
 class Entry(NamedTuple):
-    """The latest news of one island."""
+    """The last known label and metrics of one island."""
 
     label: str
     figures: Mapping[str, float]
@@ -27,6 +31,8 @@ class Entry(NamedTuple):
 
 
 class _News(NamedTuple):
+    """A stored row of the table, with its expiry time on this machine's clock."""
+
     version: tuple[int, int]  # incarnation, and a number that grows while its training loop lives
     label: str
     figures: Mapping[str, float]
@@ -36,15 +42,15 @@ class _News(NamedTuple):
 class Census:
     """A gossiped table of the metrics, or `figures`, of all islands that this one has ever heard of.
 
-    An island's own figures go with each of its requests and answers. Once a beat it swaps the whole table with one
-    peer, and with those that were silent. An island that tells no figures sends nothing.
+    An island's own metrics go with each of its requests and answers. Every `pause` seconds it also swaps the whole
+    table with one peer in turn, and with every peer that has been silent. An island without metrics sends nothing.
 
-    The network's thread owns the table, and the training loop's this island's figures. Either may renew the message
-    that carries them, which is replaced as a whole.
+    The network thread owns the table, and the training thread owns this island's metrics. Either thread may call
+    `_renew`, which replaces the outgoing header fields atomically.
     """
 
     def __init__(self, node: Node, now: Callable[[], float], pause: float):
-        self.paused_seconds = 0.0  # for which this island has told that it is `PAUSED`
+        self.paused_seconds = 0.0  # the total time for which this island has reported `PAUSED`
         self._node = node
         self._now = now
         self._pause = pause
@@ -125,11 +131,11 @@ class Census:
             await self._ask_all()
 
     async def say_goodbye(self) -> None:
-        """Let peers count this island as absent at once. Until they do, they train as if it balanced them."""
+        """Tell the peers that this island leaves, so that they stop counting on its share of the training at once."""
         if self._message:
             self._message = self._message | {"number": next(self._numbers), "leaves": True}
             await self._ask_all()
-            if self._node.links.callers:  # they hear it at their next call
+            if self._node.links.callers:  # peers that cannot be dialled learn it when they next connect
                 await asyncio.sleep(1.5 * self._pause)
 
     async def _ask_all(self) -> None:
@@ -159,6 +165,7 @@ class Census:
         incarnation, number, label, figures, seconds_left = row
         news = _News((incarnation, number), label, figures, self._now() + min(seconds_left, self._silence))
         known = self._news.get(name)
+        # Of two copies of the same version, the one that expires first wins.
         if known is not None and (news.version, -news.expires_at) <= (known.version, -known.expires_at):
             return
         table = self._news | {name: news}
@@ -174,7 +181,8 @@ class Census:
             async with self._node.ask(peer, "census", census=self.table()):
                 pass  # `_on_header` has read the answer
         except LinkError:
-            # A process that has ended refuses at once. One of which others still bring news is only cut off from us.
+            # A dead process refuses connections at once, so its row can expire now. But if other islands still relay
+            # fresh rows of this peer, only our link to it is broken.
             is_silent = known is not None and known.expires_at < self._now() + self._silence - 3 * self._pause
             if is_silent and self._news.get(peer) is known:
                 self._merge(peer, [*self.table()[peer][:-1], 0.0])

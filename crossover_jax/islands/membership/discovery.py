@@ -12,7 +12,7 @@ from crossover_jax.islands.transfer.hosts import Hosts
 
 
 class Discovery:
-    """Keeps the members of a node's links current, in the network's thread. Nothing else writes them."""
+    """Keeps the peers' addresses in `node.links.members` up to date. It is their only writer, in the network thread."""
 
     def __init__(self, node: Node, roster: Roster, members: Members, hosts: Hosts):
         self._node = node
@@ -28,6 +28,7 @@ class Discovery:
         if isinstance(self._roster, through):
             silent = await self._members.poll(self._roster.members(), seconds, learns=True)
             links.members = self._members.answering()
+            # Sample counts under other names show that the run has had other islands.
             if not links.peers and any(not life.startswith(f"{node.name}@") for life in node.clock.counts):
                 silent.setdefault("the other islands", "none has called")
         else:
@@ -38,13 +39,13 @@ class Discovery:
         return silent
 
     async def _read_roster(self) -> dict[str, str]:
-        """Read the roster, and learn the names behind addresses that have none; returns why some do not tell."""
+        """Update the peers' addresses from the roster, and return the errors of those that did not answer."""
         node, links = self._node, self._node.links
         found, silent = {}, {}
         for name, address in (await node.blocking(self._roster.members)).items():
-            if address in node.life.hosts:  # of this island: a DNS name lists all of them
+            if address in node.life.hosts:  # skip this island's own hosts, which a DNS name lists too
                 continue
-            if name == address:
+            if name == address:  # the roster has no name for this address, so ask the island there
                 known = [own for own, at in links.members.items() if at == address and own not in links.errors]
                 try:
                     name = known[0] if known else (await node.status(address, address))["from"]
@@ -58,7 +59,8 @@ class Discovery:
     async def _find_counterparts(self, firsts: Mapping[str, str], silent: dict[str, str]) -> dict[str, str]:
         """Ask each other island's first host for the address of the host that holds the same shards as this one."""
         node, known = self._node, firsts.keys() - self._node.links.errors.keys()
-        moved = {name for name in known if self._lives.get(name) != node.incarnations.get(name)}  # or may have
+        # A restarted island may have new addresses.
+        moved = {name for name in known if self._lives.get(name) != node.incarnations.get(name)}
         found = {name: at for name, at in node.links.members.items() if name in known - moved}
 
         async def ask(name: str, address: str) -> None:

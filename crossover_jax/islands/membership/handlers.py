@@ -1,4 +1,7 @@
-"""How the layers above a node take part in its conversations."""
+"""The callbacks by which gossip, DiLoCo and other layers answer a node's requests and add fields to its headers.
+
+The hello is the header of the first message that each side sends in a conversation.
+"""
 
 from collections.abc import Awaitable, Callable
 

@@ -8,14 +8,14 @@ from crossover_jax.islands.network.stream import Head
 class Life:
     """Who this island is, where its state is from, and whether it takes part. Any thread may read it.
 
-    The training loop's thread owns it. While that waits in `join`, `finish` or `leave`, the coroutine that it waits for
-    acts in its place. Answers to peers and other background tasks only read.
+    Only the training thread writes it or, while that thread is blocked in `join`, `finish` or `leave`, the coroutine
+    that it waits for. Request handlers and other background tasks only read it.
     """
 
     def __init__(self, incarnation: int):
         self.incarnation = incarnation
-        self.hosts: list[str] = []  # addresses of this island's hosts, the first one's first
-        self.origin = ""  # of its state; empty until it has one
+        self.hosts: list[str] = []  # addresses of this island's hosts, in the order of their indices
+        self.origin = ""  # where its state came from; empty until it has one
         self.is_founder = False
         self.is_joining = False
         self.is_behind = False  # it was away, and has neither taken a peer's state nor gone on from its own
@@ -59,14 +59,14 @@ class Life:
 
 
 class FinalAverage:
-    """What an island tells peers of the average that ends the run. Any thread may read it.
+    """An island's progress in the average that ends the run, as reported to peers. Any thread may read it.
 
     `finish` owns it: first in the training loop's thread, then in the coroutine that this thread waits for.
     """
 
     def __init__(self) -> None:
         self.status: Head = {}  # empty while the island trains
-        self.work: dict[str, float] = {}  # samples by island: in its last parameters, and then in their average
+        self.work: dict[str, float] = {}  # samples by island that the last parameters, and later their average, contain
 
     def announce(self, status: Head) -> None:
         """Set what peers are told about this island's progress in the final average."""

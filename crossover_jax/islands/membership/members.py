@@ -9,16 +9,17 @@ from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.protocol.heads import as_dict, is_address, is_island, is_label
 
-MOST = 256  # islands in each table, and in an answer
+MOST = 256  # the maximum number of islands in each table and in an answer
 
 
 class Members:
     """The table of peers that an island builds by regularly asking each known peer for its own peers.
 
-    A peer's own address, and those that it tells of others, are only hints. An island becomes a member when it answers
-    at that address with the certificate of its name. A hint never moves a member that answers. Who asks, but cannot be
-    dialled, is a *caller*: it asks for all its exchanges itself, and an answer may turn the conversation round, so
-    that a caller can be asked for its status or its state.
+    An address that a peer reports, its own or another's, is only a *hint*. An island becomes a *member* when it answers
+    at that address with the certificate of its name. A hint never changes the address of a member that still answers.
+
+    A *caller* is an island that connects but cannot be dialled, so it initiates all its exchanges. To ask a caller for
+    its status or state, a peer answers its poll with "turn", and then sends a request on the same connection.
 
     The network's thread owns it. `settings` is what a newcomer is told about the run.
     """
@@ -46,7 +47,7 @@ class Members:
 
         It waits for at most `seconds`; a slower answer counts at a later call.
         """
-        targets: list[tuple[str | None, str]] = []
+        targets: list[tuple[str | None, str]] = []  # (name, address); the name is None if it is not known yet
         if learns:
             targets += [(name, address) for name, (address, _) in self._known.items()]
             targets += self._hints.items()
@@ -98,7 +99,7 @@ class Members:
 
     async def _answer_reverse_request(self, conversation: Conversation, target: tuple[str | None, str]) -> None:
         """Answer a request on a connection that this island has opened, because the peer cannot dial it."""
-        self._polls.pop(target, None)  # a state may take hours, and polling must go on
+        self._polls.pop(target, None)  # sending a state may take hours, and polling must go on
         await self._node.answer(conversation)
 
     def _learn(self, head: Head, address: str) -> None:

@@ -1,4 +1,9 @@
-"""The protocol between islands: what they ask and answer, in coroutines that know neither sockets nor threads."""
+"""Requests and answers between islands, as coroutines that work over any `Transport`.
+
+`Node.ask` sends a request, and `Node.answer` dispatches one. Both sides begin with the header from `hello`, and pass
+the other's to `hear`. A caller is a peer that cannot be dialled: a request to it waits until it next connects, and
+borrows that connection. The package `protocol` defines the other terms.
+"""
 
 import asyncio
 import contextlib
@@ -32,7 +37,7 @@ from crossover_jax.islands.protocol.links import Links
 from crossover_jax.islands.transfer import handover
 from crossover_jax.islands.transfer.state import Receiver
 
-TURN = 10.0  # seconds within which a caller must call again, if this island has a question for it
+TURN = 10.0  # seconds for which a request waits for a caller to connect
 
 
 class _Loan(NamedTuple):
@@ -43,11 +48,12 @@ class _Loan(NamedTuple):
 
 
 class Node:
-    """An island's endpoint: it sends requests, answers them, and tells peers of the state that its parts hold.
+    """An island's network endpoint, which sends requests, answers them, and reports the island's status.
 
     The network's thread owns the node, its `links` and its `donor`. The constructor's arguments never change. `life`,
-    `training`, `stats` and `final` each say which thread owns them, and change only through their methods. Layers
-    above register with `handlers`. `blocking` calls a function while peers are still answered.
+    `training`, `stats` and `final` each say which thread owns them, and change only through their methods. Layers above
+    register with `handlers`. `blocking` runs a blocking function outside the event loop. A peer's values are refused if
+    they exceed this island's largest parameter by more than the factor `limit`.
     """
 
     def __init__(
@@ -71,7 +77,7 @@ class Node:
         self.label = label
         self.terms = dict(terms or {})  # what must be equal on all islands, by name
         self.listens = listens
-        self.host = host  # the number of this one in its island
+        self.host = host  # this host's index in its island
         self.blocking = blocking
 
         self.life = Life(incarnation)
@@ -131,7 +137,7 @@ class Node:
     def record_failure(self, peer: str, error: LinkError) -> None:
         """Record a link's error, and back off from that peer for a while."""
         self.links.back_off(peer, asyncio.get_running_loop().time())
-        if not self.life.is_closed:  # by then peers leave
+        if not self.life.is_closed:  # at the end of a run, peers are expected to disappear
             self.links.record_error(peer, str(error), "failed")
 
     async def status(self, peer: str, address: str | None = None) -> Head:
@@ -150,7 +156,8 @@ class Node:
     ) -> Head:
         """Download a peer's state or parameters into `receiver`; return the last header. Raises as `handover.take`.
 
-        It keeps the pieces before number `first`. With the `checksums` of its own, only pieces that differ travel.
+        The receiver keeps its pieces before index `first`. If `checksums` of its pieces are given, only the pieces that
+        differ are sent.
         """
 
         async def receive(conversation: Conversation, longest: int) -> tuple[Head, bytearray]:
@@ -252,6 +259,7 @@ class Node:
         return None if turn is None else lend
 
     def raise_if_refused(self, head: Head) -> None:
+        """Raise `LinkError` if a peer's reply is a refusal."""
         if "refused" in head:
             self._check_superseded(head.get("superseded"))
             raise LinkError(f"refused: {printable(head['refused'])}")
@@ -326,7 +334,8 @@ class Node:
             self.links.reset_backoff(name)
         self.incarnations[name] = max(incarnation, self.incarnations.pop(name, 0))
         self.links.evict_oldest(self.incarnations)
-        # A first host speaks for its island. Others know only their own rows, so they speak to their counterparts.
+        # Only a peer's first host describes its whole island. Its other hosts know only their own shards, so their
+        # headers matter only to the host with the same index here.
         if not self.is_same_run(head) or head.get("host", 0) not in (0, self.host):
             return
         if is_label(head.get("label")):
@@ -361,8 +370,8 @@ class Node:
             "origin": self.life.origin,
             "donor": self.is_donor(),
             "exchanged": self.stats.exchanged,
-            "due": max(self.stats.due, self.stats.exchanged),  # others may have come before we knew of them
-            "distance": None,  # unless the exchange adds one
+            "due": max(self.stats.due, self.stats.exchanged),  # peers may exchange before we know of them
+            "distance": None,  # gossip overrides this through `handlers`
             "errors": self.links.errors.copy(),
             "rates": self.links.rates(),
             "achieved_rates": self.links.achieved_rates(now),

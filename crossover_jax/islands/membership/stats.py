@@ -1,4 +1,4 @@
-"""How often an island offers its parameters, and how many exchanges come of that."""
+"""Counters of an island's publications, the parameter snapshots that it offers to peers, and of its exchanges."""
 
 import collections
 import math

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from crossover_jax.islands.network.roster import OBSERVER, check_name
 
 AUTHORITY = "ca"
-YEARS = 10  # of the authority, whose certificate every island has
+YEARS = 10  # how long the authority's certificate, which every island holds, is valid
 SKEW = datetime.timedelta(hours=1)  # how late the clock of another site may be
 
 
@@ -111,6 +111,7 @@ def _issue(name: str | None, begins: datetime.datetime, ends: datetime.datetime,
     issuer, signing = (signer.certificate.subject, signer.key) if signer else (subject, key)
     builder = x509.CertificateBuilder().issuer_name(issuer).subject_name(subject).public_key(key.public_key())
     builder = builder.serial_number(x509.random_serial_number()).not_valid_before(begins).not_valid_after(ends)
+    # Each entry is (extension, is_critical).
     extensions: list[tuple[Any, bool]] = [
         # Python 3.13 verifies strictly: it refuses chains that lack one of these four.
         (x509.BasicConstraints(is_authority, 0 if is_authority else None), True),

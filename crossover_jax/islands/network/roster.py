@@ -1,4 +1,8 @@
-"""The possible islands of a run: a directory, a list, a DNS name, or any one peer. Asking shows who is alive."""
+"""Rosters, which list the islands of a run: a shared directory, a fixed list, a DNS name, or any one peer.
+
+A listed island need not be alive. The roster also decides which island founds the run, that is begins it from the seed.
+An incarnation is a number that grows with each restart of an island.
+"""
 
 import errno
 import json
@@ -12,7 +16,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from crossover_jax.islands.network.transport import split_address
 
-OBSERVER = "observer"  # looks from outside, and is not an island
+OBSERVER = "observer"  # the name of a client that queries islands without being one
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
@@ -25,7 +29,7 @@ class Roster(Protocol):
     """The possible islands of a run. All calls may block; `Island` makes them outside of the training loop."""
 
     def members(self) -> dict[str, str]:
-        """Return the islands' addresses by name. If names are not known in advance, the address stands for the name."""
+        """Return the islands' addresses by name. An island whose name is unknown is keyed by its address."""
 
     def announce(self, name: str, address: str, incarnation: int) -> None:
         """Say that this island is alive; called repeatedly. Raises `Superseded`."""
@@ -37,7 +41,7 @@ class Roster(Protocol):
         """Remove an island from the roster, unless a newer process has its name."""
 
     def may_found(self, name: str, found: bool | None = None) -> bool:
-        """Return whether this island may begin the run from the seed. `found` is what the user says, if anything."""
+        """Return whether this island may begin the run from the seed. `found` is the user's choice, or None."""
 
     def begun(self) -> None:
         """Record that the run has trained, so that nobody begins it from the seed again."""
@@ -123,12 +127,12 @@ class directory:
     """A directory that all islands can write to: one file for each island, and one that names the run's founder.
 
     An island has gone if its file has not changed for `patience` seconds by the reader's own clock; clocks and
-    modification times of file systems are not compared. If the directory is away, islands continue with the peers they
-    know. The path may be any object with the methods of `pathlib.Path`, such as etils' `epath.Path` for a bucket. A
-    bucket has no symbolic links, so founding works as with `static` there.
+    modification times of file systems are not compared. If the directory is unavailable, islands continue with the
+    peers they know. The path may be any object with the methods of `pathlib.Path`, such as etils' `epath.Path` for a
+    bucket. A bucket has no symbolic links, so founding works as with `static` there.
 
-    The island that creates the link `founder` begins the run. If it restarts before it has delivered anything, it
-    begins again. Later nobody does, and an island that finds neither peer nor checkpoint is refused.
+    The island that creates the symbolic link `founder` begins the run from the seed, and does so again if it restarts
+    before any training. Once the run has trained, an island that finds neither a peer nor a checkpoint is refused.
     """
 
     def __init__(self, path: Any, *, patience: float = 30.0, now: Callable[[], float] = time.monotonic):
@@ -140,7 +144,7 @@ class directory:
         self.path = pathlib.Path(path).expanduser() if isinstance(path, str) else path
         self.patience, self._now = patience, now
         self._beat = 0
-        self._seen: dict[str, tuple[Any, float]] = {}  # what a file said last, and since when
+        self._seen: dict[str, tuple[Any, float]] = {}  # each file's last content, and when it was first read
 
     def members(self) -> dict[str, str]:
         """Return the addresses of the islands whose files have changed within `patience` seconds."""
@@ -185,7 +189,7 @@ class directory:
             return bool(found) and not has_begun
         founder = self.path / "founder"
         try:
-            founder.symlink_to(name)  # a link has its content from the start, a file might stay empty
+            founder.symlink_to(name)  # a link is created atomically with its content; a file might stay empty
         except FileExistsError:
             return self.is_founder(name)
         except (AttributeError, OSError) as error:  # etils' paths have no links, nor have some mounted disks

@@ -1,4 +1,7 @@
-"""Messages on one connection: the lengths of head and body, then both. Every wait has a time-out."""
+"""Message framing on one TCP connection. Every wait has a timeout.
+
+A message has 12 bytes with two lengths, then its head (a JSON header), and then its binary body.
+"""
 
 import asyncio
 import collections
@@ -19,7 +22,7 @@ LONGEST_HEAD = 1 << 20  # bytes
 CHUNK = 1 << 18  # bytes that must get through within one time-out
 SHORT = 1 << 16  # bytes of a message that may share a write with others
 OLDEST = 600.0  # seconds that a connection may last: a new one checks both certificates again
-# What the bytes of a conversation count as, by the request that began it.
+# The category under which a conversation's traffic is counted, by the request that began it.
 PURPOSES = {
     **dict.fromkeys(("exchange", "outcome", "prepare", "outer"), "exchange"),
     **dict.fromkeys(("state", "settings", "repair"), "set_up"),
@@ -27,10 +30,11 @@ PURPOSES = {
     "params": "evaluation",
 }
 OTHER = "logging"
-# Outer steps send so little that their heads would add a quarter. From the first such request on, a connection's heads
-# are one deflated stream each way. Islands that only gossip never see one, so older versions can be among them.
+# DiLoCo's messages are so small that plain headers would add 25 % to the traffic. So after the first such request, a
+# connection compresses its headers, as one deflate stream in each direction. Gossip never triggers this, so it stays
+# compatible with older versions.
 DEFLATING = "outer"
-DEFLATED = 1 << 31  # added to the length of such a head
+DEFLATED = 1 << 31  # the flag bit in the length of a compressed header
 
 
 class LinkError(OSError):
@@ -42,7 +46,11 @@ class OtherVersion(LinkError):
 
 
 class Stream:
-    """One connection, as a `Conversation`."""
+    """Sends and receives messages on one connection. It implements `Conversation`.
+
+    `whom` names the peer in errors. `if_mute` is a hint that is added if the peer hangs up before its first message.
+    `on_head` is called for each received header.
+    """
 
     def __init__(
         self,
@@ -155,7 +163,8 @@ class Stream:
         try:
             sock = self.writer.get_extra_info("socket")
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 220)
-            sent, again, twice = (struct.unpack_from("=I", info, at)[0] for at in (136, 100, 216))  # of struct tcp_info
+            # The offsets of segs_out, total_retrans and dsack_dups in struct tcp_info.
+            sent, again, twice = (struct.unpack_from("=I", info, at)[0] for at in (136, 100, 216))
             found = sent, again - twice  # a probe that arrived twice was not lost
         except (AttributeError, OSError, struct.error):  # not Linux
             return 0, 0
@@ -163,7 +172,7 @@ class Stream:
         return found[0] - sent, found[1] - again
 
     async def end(self, seconds: float) -> None:
-        """Send what is left and close, within `seconds`: the other side may not read it."""
+        """Flush and close the connection. Abort it after `seconds`, because the peer may have stopped reading."""
         try:
             self._flush()
             self.writer.close()
@@ -199,7 +208,7 @@ def as_link_error(whom: str, if_ended: str = "") -> Iterator[None]:
 
 def _describe_error(error: Exception) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        if error.verify_code in (18, 19, 20):  # OpenSSL's text depends on what the other side has sent
+        if error.verify_code in (18, 19, 20):  # an unknown issuer; OpenSSL's own text varies with the peer's chain
             return "its certificate is refused: it is not of this run's authority"
         return f"its certificate is refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason:

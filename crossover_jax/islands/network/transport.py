@@ -1,4 +1,8 @@
-"""Conversations between islands: messages of a small JSON head and a body of bytes, over TCP with mutual TLS."""
+"""Conversations between islands: messages of a small JSON head and a body of bytes, over TCP with mutual TLS.
+
+A conversation is one request with all messages that follow from it. `Tcp.connect` begins one, on a pooled connection if
+possible, and `Tcp.serve` answers those of peers.
+"""
 
 import asyncio
 import collections
@@ -16,10 +20,10 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 from crossover_jax.islands.network.stream import CHUNK, Head, LinkError, Stream, as_link_error
 
 log = logging.getLogger("crossover_jax.islands")
-WAITING = 64  # connections that have not said anything yet
+WAITING = 64  # the maximum number of accepted connections that have not sent a header yet
 OPEN = 512  # connections answered at once: each takes a file descriptor, and a process often has only 1024
 HOSTS = 64  # hosts whose last refusal is remembered
-KEPT = 64  # connections that wait for their next conversation
+KEPT = 64  # the size of the pool of idle connections
 
 
 @runtime_checkable
@@ -82,8 +86,9 @@ class Tls(NamedTuple):
         return _load_ssl_context(self, server, check_name, tuple(os.stat(path).st_mtime_ns for path in self))
 
 
-@functools.lru_cache(64)  # each takes a millisecond, in the thread of all conversations
+@functools.lru_cache(64)  # loading blocks the network thread for a millisecond
 def _load_ssl_context(tls: Tls, server: bool, check_name: bool, changed: tuple[int, ...]) -> ssl.SSLContext:
+    """Build an SSL context. `changed`, the files' modification times, serves only to invalidate the cache."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_verify_locations(tls.ca)
@@ -113,12 +118,15 @@ class Tcp:
         self._if_mute = ": it may have refused our certificate" if tls else ""
         self.refused: dict[str, str] = {}
         self.sent_bytes: collections.Counter[str] = collections.Counter()  # of messages, by purpose
-        self._waiting: dict[asyncio.Task, str] = {}  # hosts of those that have said nothing yet, the oldest first
+        # The remote host of each connection that has sent no header yet, oldest first.
+        self._waiting: dict[asyncio.Task, str] = {}
         self._answering: set[asyncio.Task] = set()
-        self._ending: set[asyncio.Task] = set()
-        self._kept: dict[Stream, tuple[Any, asyncio.TimerHandle]] = {}  # to whom, and when it ends; the oldest first
+        self._ending: set[asyncio.Task] = set()  # tasks that are closing a connection
+        # The pool of idle connections, oldest first, each with (address, name, SSL context) and the timer that closes
+        # it.
+        self._kept: dict[Stream, tuple[Any, asyncio.TimerHandle]] = {}
         self._listener: socket.socket | None = None
-        self._again: asyncio.TimerHandle | None = None
+        self._again: asyncio.TimerHandle | None = None  # resumes accepting after an error
 
     async def serve(self, answer: Callable[[Conversation], Awaitable[None]]) -> str:
         loop = asyncio.get_running_loop()
@@ -137,7 +145,7 @@ class Tcp:
         return f"{host}:{self._listener.getsockname()[1]}"
 
     def _accept(self, listener: socket.socket, answer: Callable[[Conversation], Awaitable[None]]) -> None:
-        """Handle each connection in its own task from the first byte on, so that a handshake delays no other."""
+        """Accept a connection and serve it in its own task, so that its TLS handshake delays no other connection."""
         loop = asyncio.get_running_loop()
         try:
             sock, (host, *_) = listener.accept()
@@ -155,7 +163,7 @@ class Tcp:
         task = self._spawn(self._answering, self._serve_connection(sock, host, answer))
         task.add_done_callback(lambda _: sock.close())
         self._waiting[task] = host
-        if len(self._waiting) > WAITING:  # drop the oldest of the host that has most
+        if len(self._waiting) > WAITING:  # drop the oldest silent connection of the host that has the most
             ((crowded, _),) = collections.Counter(self._waiting.values()).most_common(1)
             oldest = next(task for task, host in self._waiting.items() if host == crowded)
             del self._waiting[oldest]
@@ -172,7 +180,7 @@ class Tcp:
             if self._waiting.pop(task, None):
                 self.refused.pop(host, None)
 
-        seconds = 0.0  # no wait for a connection that has said nothing, or if this transport is closed
+        seconds = 0.0  # stays 0 if the peer never sends a header, or if this transport is closed
         try:
             with as_link_error(whom, self._if_mute):
                 stream = Stream(
@@ -186,7 +194,7 @@ class Tcp:
             if task in self._waiting:
                 self._record_refusal(host, str(error))
             else:
-                seconds = self.timeout  # the last message may say why
+                seconds = self.timeout  # let the last message get through: it may explain the failure
         except Exception:  # an error of ours must not end other conversations
             log.exception("a conversation with %s has failed", host)
         finally:
@@ -236,7 +244,7 @@ class Tcp:
             yield stream
             is_whole = True
         finally:
-            if is_whole:  # whatever was said has been heard
+            if is_whole:  # no unread message is left, so the connection can be reused
                 timer = asyncio.get_running_loop().call_later(self.timeout / 2, self._close_in_background, stream)
                 self._kept[stream] = (address, name or stream.peer, context), timer
                 if len(self._kept) > KEPT:
@@ -247,7 +255,8 @@ class Tcp:
     def _take_from_pool(self, address: str, name: str | None, context: ssl.SSLContext | None) -> Stream | None:
         """Take the most recently used idle connection to this peer, if one is still open.
 
-        One that was opened to a bare address serves for the name in its certificate, which saves a join a handshake.
+        A connection that was opened without a name is reused for the name in its certificate, which saves a handshake
+        during a join.
         """
         for stream, ((kept_address, kept_name, kept_context), _) in reversed(list(self._kept.items())):
             if (kept_address, kept_context) != (address, context) or name not in (None, kept_name):

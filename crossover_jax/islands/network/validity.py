@@ -10,7 +10,7 @@ from crossover_jax.islands.network.transport import Tls
 
 SOON = datetime.timedelta(days=14)
 _UTC_TIME = 0x17  # DER's tag for a date with two digits for the year
-_VERSION = 0xA0  # and for a certificate's first field, which may be missing
+_VERSION = 0xA0  # DER's tag for a certificate's optional first field
 
 
 def check_keys(tls: Tls, name: str) -> str:
@@ -50,7 +50,10 @@ def _shake_hands(tls: Tls, name: str) -> None:
 
 
 def _read_validity(path: str) -> list[datetime.datetime]:
-    """Read start and expiry of a file's first certificate (RFC 5280, 4.1). `ssl` tells only those of a valid one."""
+    """Read the start and expiry dates of a file's first certificate (RFC 5280, 4.1).
+
+    The `ssl` module reports them only for a certificate that is valid, so this parses the DER itself.
+    """
     text = pathlib.Path(path).read_text()
     begin = text.index("-----BEGIN CERTIFICATE-----")
     footer = "-----END CERTIFICATE-----"
@@ -69,7 +72,7 @@ def _parse_der(der: bytes) -> list[tuple[int, bytes]]:
     while der:
         start = 2
         length = der[1]
-        if length > 127:
+        if length > 127:  # the long form: the low bits give the size of the length field
             start += length - 128
             length = int.from_bytes(der[2:start])
         elements.append((der[0], der[start : start + length]))

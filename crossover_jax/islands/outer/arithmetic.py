@@ -1,7 +1,11 @@
 """DiLoCo's arithmetic on one part, as pure functions: encoding its pseudo-gradient, and taking its outer step.
 
-Islands must get the same bits from an outer step, on any processor. So it relies on IEEE products and sums alone, no
-compiler can fuse the two, and no value comes near the subnormal range, which GPUs keep and CPUs and TPUs flush.
+A part is the slice of the model that one island averages. φ (`slow`) is the global parameters, θ (`fast`) the island's
+local ones, and a change is the pseudo-gradient φ − θ.
+
+Islands must get the same bits from an outer step, on any processor. So the step uses only IEEE products and sums, and
+keeps compilers from fusing the two. Tiny values are flushed to zero well above the subnormal range, which GPUs keep but
+CPUs and TPUs flush.
 """
 
 import enum
@@ -22,11 +26,11 @@ from crossover_jax.exchange.wire import LARGEST, SIGN_BITS
 from crossover_jax.islands.outer.segments import Segmentation
 from crossover_jax.islands.outer.settings import Diloco
 
-SMALLEST = 2.0**-100  # magnitude in φ, the momentum and a mean; smaller ones become +0
-STATISTICS = np.dtype(  # behind the message of a change
+SMALLEST = 2.0**-100  # smaller magnitudes in φ, the momentum and a mean become +0
+STATISTICS = np.dtype(  # appended to an encoded pseudo-gradient
     [("norm", "f4"), ("slow_norm", "f4"), ("largest", "f4"), ("checksum", "u4"), ("is_damaged", "u4")]
 )
-TRAILER = np.dtype([("checksum", "u4"), ("is_damaged", "u4")])  # behind the values of a part
+TRAILER = np.dtype([("checksum", "u4"), ("is_damaged", "u4")])  # appended to a full copy of a part
 
 
 class Values(NamedTuple):
@@ -34,16 +38,16 @@ class Values(NamedTuple):
 
     slow: Rows  # φ
     momentum: Rows
-    error: Rows  # this island's error feedback; empty if the wire rounds nothing
-    checksum: jax.Array  # what φ and the momentum should have
+    error: Rows  # this island's error feedback; empty without quantization
+    checksum: jax.Array  # the expected checksum of φ and the momentum, which detects memory corruption
 
 
 class Feedback(enum.IntEnum):
     """What becomes of a part's error feedback when φ moves."""
 
     KEEP = 0  # the last change was not in the mean
-    REPLACE = 1  # by what that change has left out
-    DROP = 2  # it was refused
+    REPLACE = 1  # the last change was averaged, so its quantization error is the new feedback
+    DROP = 2  # the last change was refused
 
 
 class Write(NamedTuple):
@@ -56,7 +60,7 @@ class Write(NamedTuple):
     slow: float = 0.0
     shift: float = 0.0
     sent: float = 0.0
-    is_from_origin: float = 0.0  # θ as it was at the join stands for the earlier φ
+    is_from_origin: float = 0.0  # if 1, θ as it was at the join is used in place of the earlier φ
 
 
 class Arithmetic:
@@ -67,7 +71,7 @@ class Arithmetic:
         self._residual_codec = segmentation.residual_codec
         self._settings = settings
         self.has_error = segmentation.message_bytes != segmentation.row_bytes and settings.error_decay > 0
-        # Beside the rounding of a mean to eight bits or fewer, that to bfloat16 is nothing.
+        # If means are quantized to eight bits or fewer, bfloat16 is precise enough for momentum and error feedback.
         self.is_coarse = is_coarse = settings.wire in (*SIGN_BITS, *LARGEST)
         self._narrow = [
             x.update(dtype=jnp.bfloat16) if is_coarse and x.dtype == np.float32 else x for x in codec.vectors
@@ -107,8 +111,8 @@ class Arithmetic:
     ) -> tuple[Values, jax.Array]:
         """Take Nesterov's outer step on an encoded mean pseudo-gradient. Also return whether the part is corrupt.
 
-        `flags` say whether there is a mean at all, and the `Feedback`. `residual` is what the mean has left out, if
-        this island has owned it, and else zeros.
+        `flags` has two entries: whether there is a mean, and the `Feedback`. `residual` is the mean's own quantization
+        error if this island computed the mean, and otherwise zeros.
         """
         has_mean, feedback = flags[0] == 1, flags[1]
         rate, decay = self._settings.learning_rate, self._settings.momentum
@@ -123,7 +127,8 @@ class Arithmetic:
         for old, new, rest in zip(values.error, next_error, self._residual_codec.decode(residual, row), strict=False):
             kept = jnp.where(feedback == Feedback.KEEP, old, jnp.where(feedback == Feedback.REPLACE, new, 0))
             error.append((kept.astype(rest.dtype) + rest).astype(old.dtype))
-        damage = values.checksum - _checksum(values.slow, values.momentum)  # it is carried on, and never covered up
+        # A mismatch is carried into the new checksum, so that a step never hides corruption.
+        damage = values.checksum - _checksum(values.slow, values.momentum)
         return Values(slow, momentum, error, _checksum(slow, momentum) + damage), damage != 0
 
     def copy(self, values: Values) -> Rows:
@@ -195,6 +200,7 @@ def _trailer(values: Values) -> jax.Array:
 
 
 def _norm(rows: Rows) -> jax.Array:
+    """Return the L2 norm of all rows together."""
     return jnp.sqrt(sum(jnp.square(jnp.abs(x)).sum().astype(jnp.float32) for x in rows))
 
 

@@ -1,4 +1,7 @@
-"""Averages encoded pseudo-gradients on the host, because an accelerator would first finish its training step."""
+"""Averages encoded pseudo-gradients on the host, because an accelerator would first finish its training step.
+
+A message encodes one part of the model, and `row` is that part's index. `segments` defines buckets and windows.
+"""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -16,8 +19,10 @@ from crossover_jax.islands.outer.segments import Segmentation
 
 
 class Average(NamedTuple):
+    """An encoded mean pseudo-gradient, and its residual for error feedback."""
+
     message: np.ndarray
-    residual: np.ndarray | None  # encoded too: what `message` leaves out of the mean, times a factor
+    residual: np.ndarray | None  # the quantization error of `message`, scaled and encoded too
 
 
 class Averaging:
@@ -36,7 +41,8 @@ class Averaging:
 
     def average(self, messages: Sequence[np.ndarray], shares: Sequence[float], row: int, factor: float) -> Average:
         """Return the encoded sum of the pseudo-gradients times their shares, which may add up to less than 1."""
-        padding = max(2, 1 << (len(messages) - 1).bit_length()) - len(messages)  # few programs serve all numbers
+        # Pad to a power of two, so that few programs are compiled.
+        padding = max(2, 1 << (len(messages) - 1).bit_length()) - len(messages)
         padded = np.array([*messages, *[messages[0]] * padding]), np.array([*shares, *[0.0] * padding], np.float32)
         return Average(*self._average_on_host(*padded, row, np.float32(factor)))
 

@@ -1,4 +1,8 @@
-"""Outer steps in the network's thread. They go on while the training loop compiles, evaluates or has finished."""
+"""The network thread's side of DiLoCo, which goes on while the training loop compiles, evaluates or has finished.
+
+`send` runs the outer step of one segment, `run` does the periodic tasks, and `settle` ends the run. To greet a peer is
+to swap statuses with it. The package's docstring defines φ, segment, part and tick.
+"""
 
 import asyncio
 import contextlib
@@ -25,14 +29,15 @@ from crossover_jax.islands.outer.store import Upload
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.protocol.heads import is_island, is_label
 
-HOLD = 2  # usual steps, for which a segment that is due waits for the training loop
-SILENCE = 5  # pauses of the background; every island that lives calls in each
+HOLD = 2  # how long a due segment waits for the training loop, in typical step times
+SILENCE = 5  # a peer counts as dead after this number of polling intervals; a live one calls in each
 
 
 class Background:
-    """Connects the parts of the protocol to a node. `spawn` makes a task, whose failure the training loop hears of.
+    """Builds `Sender`, `Rounds` and `Repairs`, registers their request handlers with a node, and runs their tasks.
 
-    The network's thread owns it, except for `called_at`. Only the island's first host tells peers of outer steps.
+    `spawn` starts a task whose error is raised in the training loop. The network thread owns this object, except for
+    `called_at`. Only the island's first host reports outer steps to peers.
     """
 
     def __init__(
@@ -56,7 +61,7 @@ class Background:
         self.shares = Shares(node.name, lambda: Participant(node.label, *self.report()), now, node.patience)
         self.updates = Updates(node, replica, averaging, self.shares)
         self.copies = Copies()
-        self.uploads: dict[int, Upload] = {}  # by segment; the loop takes them out
+        self.uploads: dict[int, Upload] = {}  # means that are already on the devices, by segment; the loop pops them
         self._upload = upload
         self._node = node
         self._schedule = schedule
@@ -80,8 +85,8 @@ class Background:
             pause=pause,
             keep_alive=keep_alive,
         )
-        self._greeting: dict[str, bool] = {}  # by peer: whether there is news since the greeting left
-        self._reminders: dict[str, dict[Part, None]] = {}  # by peer
+        self._greeting: dict[str, bool] = {}  # by peer being greeted: whether another greeting must follow
+        self._reminders: dict[str, dict[Part, None]] = {}  # by peer: an ordered set of the parts to compare
         self._settling_since = 0.0
         self._has_ticked = asyncio.Event()
         node.handlers.add_answer("outer", self._guard_handler(self._rounds.answer))
@@ -118,7 +123,10 @@ class Background:
                 await asyncio.sleep(self._pause)
 
     async def settle(self, within: float) -> None:
-        """Keep taking outer steps for up to `within` seconds while peers train on. An older φ would undo their work."""
+        """Keep taking outer steps for up to `within` seconds while peers still train.
+
+        Otherwise this island would bring an outdated φ into the final average, and undo their work.
+        """
         self._settling_since = asyncio.get_running_loop().time()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within):
@@ -156,7 +164,8 @@ class Background:
     def _filter_alive(self, peers: list[str]) -> list[str]:
         """Select the peers that have been heard recently, while this island finishes.
 
-        Between two long steps a peer is silent too, so silence counts only since this island greets it.
+        A peer is also silent during a long step. So silence counts only from the start of `settle`, since when this
+        island has greeted it regularly.
         """
         seconds = asyncio.get_running_loop().time() - self._settling_since
         return [peer for peer in peers if min(self.shares.silence(peer), seconds) < SILENCE * self._pause]
@@ -165,7 +174,7 @@ class Background:
         """Take part in the outer step of the segment that is due."""
         try:
             await self._sender.send(tick, snapshot)
-            if snapshot is not None:  # a loop that is away would let uploads pile up
+            if snapshot is not None:  # without a snapshot the training loop is busy, and uploads would pile up
                 await self._upload_ahead(tick % self._schedule.every)
         finally:
             self._schedule.arrive(tick % self._schedule.every)
@@ -196,9 +205,10 @@ class Background:
     async def _compare(self, peer: str) -> None:
         """Compare versions with a silent peer, and stop waiting for pseudo-gradients that it will not send.
 
-        One conversation at a time: a peer that only dials out lends one with each of its calls.
+        Only one comparison per peer runs at a time, because a peer that only dials out provides just one connection
+        each time it calls.
         """
-        await asyncio.sleep(self._pause / 100)  # the rows of a segment share it
+        await asyncio.sleep(self._pause / 100)  # let the segment's other parts join the same request
         while parts := [part for part in self._reminders[peer] if self._rounds.is_gathering(part)]:
             self._reminders[peer] = {}
             served_ticks = await self._repairs.compare(peer, parts)

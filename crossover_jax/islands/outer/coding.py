@@ -1,4 +1,8 @@
-"""The message of one part. Each window of a large leaf is encoded apart, so a host can average within its cache."""
+"""Quantizes a part, the slice of the model that one island averages, into one message.
+
+A bucket is a group of small leaves, or one large leaf. A large leaf is split into windows, equal chunks that are
+encoded separately so that a host can average them within its CPU cache.
+"""
 
 import functools
 import itertools
@@ -14,7 +18,8 @@ from crossover_jax.exchange.changes import Codec, Rows
 class PartCodec:
     """Quantizes the vectors of one part into a message of bytes, and back.
 
-    `codecs` encode one window of each bucket, of which a part has `num_windows`. `row` is the part's number.
+    For each bucket, `codecs` has the codec of one window, and `num_windows` the number of windows in a part. The
+    argument `row` is the part's index in its segment.
     """
 
     def __init__(self, codecs: Sequence[Codec], num_windows: Sequence[int]):

@@ -1,4 +1,4 @@
-"""Whole parts of φ for peers. Only the training loop reaches the devices, so they are ordered from it."""
+"""Requests to the training loop to copy parts of the global parameters for peers. Only it may read the devices."""
 
 import asyncio
 import contextlib
@@ -11,21 +11,21 @@ from crossover_jax.islands.outer.replica import Part, State
 
 
 class Copy(NamedTuple):
-    """A part as the devices hold it, which may be some means behind the replica."""
+    """A part as the devices hold it, which may be a few outer steps behind the newest known version."""
 
     state: State
-    body: Callable[[], np.ndarray]  # waits for the devices
+    body: Callable[[], np.ndarray]  # waits for the devices, and returns the serialized values
 
 
 class Copies:
     """The queue of parts that peers have requested, and that the training loop must copy from the devices.
 
-    The network's thread owns the orders. The loop reads `wanted`, and has `deliver` run in that thread.
+    The network thread owns the queue. The training loop reads `wanted`, and schedules `deliver` in the network thread.
     """
 
     def __init__(self) -> None:
-        self.wanted: list[Part] = []  # replaced, not changed
-        self.offered_at = -float("inf")  # when the loop last looked
+        self.wanted: list[Part] = []  # never changed in place, because the training loop reads it
+        self.offered_at = -float("inf")  # when the training loop last checked for requests
         self._orders: list[tuple[Part, asyncio.Future[Copy | None]]] = []
 
     @contextlib.contextmanager

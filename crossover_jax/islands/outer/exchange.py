@@ -1,4 +1,10 @@
-"""DiLoCo in the training loop's thread: it applies the outer steps that have arrived, and sends due segments."""
+"""DiLoCo in the training loop's thread: it applies the outer steps that have arrived, and sends due segments.
+
+After each step, `Island` calls `count`, `receive` and `offer`. `LocalModel` plans the updates, `Store` runs them on the
+devices, and `Background` talks to the peers. φ is the global parameters, and θ the island's local ones. A part's base
+is the version of φ that it has trained from. A newcomer trains provisionally, without bases, until it has fetched φ.
+The package's docstring defines the other terms.
+"""
 
 import functools
 import json
@@ -31,12 +37,13 @@ from crossover_jax.islands.outer.sizes import compute_sizes
 from crossover_jax.islands.outer.store import Plan, Store
 
 log = logging.getLogger("crossover_jax.islands")
-# With these, updates come only in some steps. Overwriting would always take them from the same segments.
+# Optimizers with these states update only in some steps. An outer step that overwrote the latest local steps would
+# always discard those updates in the same segments.
 ACCUMULATING = optax.MultiStepsState, optax.ApplyEvery, optax.ConditionallyMaskState
 
 
 class OuterSteps:
-    """An island's `Exchange` by outer steps. Its first host alone decides, and talks to the peers.
+    """The `Exchange` that implements DiLoCo. Only the island's first host makes decisions and talks to the peers.
 
     `start` runs a coroutine in the network's thread, and `now` tells that thread's time.
     """
@@ -80,16 +87,17 @@ class OuterSteps:
             refuse_outliers=settings.refuse_outliers,
         )
         node.handlers.add_to_status(self._status)
-        self._local = LocalModel(node.name, settings, self.replica, self._background.shares)  # of the first host
+        self._local = LocalModel(node.name, settings, self.replica, self._background.shares)  # used on the first host
         self._has_begun = self._has_bases = self._has_compiled = False
-        self._num_faults = 0  # of the background, that θ was reset for
-        self._departures: list[Departure] = []
-        self._leaving: list[int] = []  # their segments, on all hosts
+        self._num_faults = 0  # the non-finite pseudo-gradients for which θ has already been reset
+        self._departures: list[Departure] = []  # the segments that the next `offer` sends; first host only
+        self._leaving: list[int] = []  # the indices of those segments, on all hosts
 
     def compilations(self) -> list[Callable[[], Any]]:
         """Return functions that compile DiLoCo's programs for the devices and the host."""
         on_devices = [self._store.compilation(donate=self._donate)] if self._hosts.count == 1 else []
-        # On all hosts: the others would wait for the first in a collective, which times out on CPUs.
+        # Only the first host averages, but all compile that program. Otherwise the others would wait for the first in a
+        # collective, which times out on CPUs.
         return [*on_devices, self._averaging.compile]
 
     # Beginning and resuming
@@ -132,7 +140,8 @@ class OuterSteps:
         self._init_versions(saved.states_from_record(record, self._store.checksums()), pending)
         background.shares.restore(record["peers"])
         background.norms.restore(record["norms"])
-        background.norms.usual = record.get("usual_norm", 0.0)  # runs of 0.8 go on with the bound that they had
+        # Checkpoints of 0.8 lack this, and keep their old outlier bound.
+        background.norms.usual = record.get("usual_norm", 0.0)
         self._schedule.resume(record["due_tick"], served_tick=record["tick"])
 
     def _init_from_parameters(self, leaves: list[Any]) -> None:
@@ -140,12 +149,13 @@ class OuterSteps:
         self._has_bases = True
         node, ledger = self._node, Ledger({}, {})
         if node.clock.total:
-            # By this receipt, which the others' φ lacks, the parameters of all islands that resume so are merged.
+            # This is a resume without an outer state. The other islands' φ lacks this receipt, so the islands merge
+            # their parameters as they do after a network partition.
             kept = 1.0 if self._local.keeps_all_steps else 1 - self._settings.delay / self._settings.every
             work = weighted_sum((count, {life.rpartition("@")[0]: kept}) for life, count in node.clock.counts.items())
             ledger = Ledger(work, {node.name: Receipt(-1, node.training.weight, is_refused=False)})
         self._background.updates.record_magnitude(self._store.begin(leaves))
-        # With no work in its stamps, it gives way to any φ that a peer has saved.
+        # These stamps count no samples, so any φ that a peer has saved outranks this one.
         states = [[State(Stamp(-1, x, 0.0, ""), ledger) for x in checksums] for checksums in self._store.checksums()]
         self._init_versions(states, Progress())
 
@@ -245,7 +255,7 @@ class OuterSteps:
         store, local = self._store, self._local
         leaves = self._parameters.float_leaves(params)
         store.enter(leaves)
-        if not self._has_compiled:  # only now the layout is certain, and a later stall would make changes late
+        if not self._has_compiled:  # compile now: the shardings are final, and a later stall would delay outer steps
             self._has_compiled = True
             store.compilation(donate=self._donate)()
         ordered = {
@@ -302,7 +312,8 @@ class OuterSteps:
     def last(self, params: PyTree) -> PyTree:
         """Return this island's input to the final average: the global parameters plus its last local progress.
 
-        That progress is left out if it is an outlier. Absent sites keep their share of the average.
+        That progress is dropped if it is an outlier. Otherwise it is scaled by the total share of the sites that are
+        present, as if the absent ones had sent zeros.
         """
         node, background, every = self._node, self._background, self._schedule.every
         params = self._apply_updates(params, self._plan_updates(range(every)))
@@ -326,7 +337,7 @@ class OuterSteps:
     def references(self) -> References:
         """Return the global parameters, against which the final average sends deltas.
 
-        These are quantized no more coarsely than the pseudo-gradients before them.
+        The deltas are quantized at least as finely as the run's pseudo-gradients.
         """
         slow = self._hosts.copied(self._store.leaves("slow"), is_for_all=False)
         return References([*slow], np.int8 if self._store.arithmetic.is_coarse else np.int16)

@@ -1,4 +1,7 @@
-"""The memory and the messages of an island's outer steps, from shapes alone."""
+"""Predicts the memory use and the message sizes of DiLoCo on an island, from shapes alone.
+
+The model is split into `every` segments, one of which is sent at each step, and each segment into parts.
+"""
 
 import math
 from collections.abc import Sequence
@@ -25,15 +28,15 @@ class OuterFootprint:
         depth = math.ceil(segmentation.num_parts / num_devices)
         num_parts = settings.every * segmentation.num_parts
 
-        self.most_under_way = max(settings.every // DELAYS_IN_A_PERIOD, 1)  # segments
+        self.most_under_way = max(settings.every // DELAYS_IN_A_PERIOD, 1)  # segments in flight at once
         self.state_bytes_per_device = settings.every * depth * _num_bytes(part)
         self._sent_bytes_per_device = depth * _num_bytes([part.slow, part.error])  # of a segment
         self.message_bytes = segmentation.num_parts * segmentation.message_bytes  # of a segment
 
         sizes = compute_sizes(segmentation, arithmetic, num_hosts)
         self.means_bytes = num_parts * sizes.num_means * sizes.message_bytes + sizes.backlog_bytes  # on the first host
-        self.fetched_bytes = num_parts * sizes.values_bytes  # by a newcomer: φ and the momentum
-        self.fetch_steps = math.ceil(num_parts / sizes.parts_per_step)  # in which a donor's loop copies them
+        self.fetched_bytes = num_parts * sizes.values_bytes  # the outer state that a newcomer downloads
+        self.fetch_steps = math.ceil(num_parts / sizes.parts_per_step)  # the steps that a peer needs to copy it
 
     @property
     def working_bytes_per_device(self) -> int:

@@ -1,9 +1,9 @@
 """Measures goodput: the share of an island's samples that reach the global parameters."""
 
-TOLERANCE = 0.02  # of all samples: weights that change make the ledger that inexact
-WINDOW = 3  # periods; a gap lasts if it is in two in a row, since one may only have ended in a long round
-LEAST_GOODPUT = 0.5
-LEAST_COUNT = 0.05  # of a step in the clock, or a run in which all islands are broken would never end
+TOLERANCE = 0.02  # the fraction of samples that may seem lost only because averaging weights have changed
+WINDOW = 3  # periods per measurement; low goodput must last two windows, as one may just have ended during a long round
+LEAST_GOODPUT = 0.5  # goodput is low below this fraction of the expected value
+LEAST_COUNT = 0.05  # the least fraction of a step that is counted, so a run ends even if all islands are broken
 
 
 class Goodput:
@@ -18,14 +18,14 @@ class Goodput:
     """
 
     def __init__(self, every: int):
-        self.period_samples = 0.0  # of `every` steps
+        self.period_samples = 0.0  # the samples in one period of `every` steps
         self.samples = 0.0
         self._every = every
-        self._held = 0.0
-        self._settled = 0.0  # the samples that θ alone no longer holds
-        self._debt = 0.0  # lost samples that the clock has counted
-        self._window = (0, 0.0, 0.0)  # where it began: tick, samples and held ones
-        self._num_gaps = 0  # windows in a row
+        self._held = 0.0  # samples that have reached the global parameters
+        self._settled = 0.0  # samples whose outcome is known: used, overwritten or lost
+        self._debt = 0.0  # lost samples that the run's sample count still includes
+        self._window = (0, 0.0, 0.0)  # the tick, `samples` and `_held` at the start of the current window
+        self._num_gaps = 0  # consecutive windows of low goodput
 
     @property
     def share(self) -> float | None:
@@ -36,7 +36,7 @@ class Goodput:
     def count(self, samples: float) -> float:
         """Count a step, and return what it adds to the run's sample count.
 
-        That count cannot fall, so it pauses to make up for lost samples.
+        That count must never decrease, so lost samples are deducted from later steps.
         """
         self.samples += samples
         if samples:

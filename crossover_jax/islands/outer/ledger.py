@@ -1,13 +1,18 @@
-"""Tracks whose samples each part of φ holds. This is in the part's state, so it survives repairs and restarts."""
+"""Tracks how many samples of each island a part of the global parameters φ contains.
+
+The ledger is stored with the part, so it survives restarts and copies between islands. A tick is a position in the
+schedule of outer steps.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-MOST_NAMES = 1024  # spot machines may come under ever new names
-NEVER = -2  # the tick of an island without a receipt: before that of a first state
+MOST_NAMES = 1024  # islands in a ledger; preemptible machines may keep joining under new names
+NEVER = -2  # the tick of an island without a receipt; an initial state has tick −1
 
-# Samples by island. One counts as 1 if it has entered φ with its island's planned share of a mean, and else in
-# proportion. Work is linear in φ, so the work of a mix of two states is the same mix of theirs.
+# Samples by island. A sample counts as 1 if it entered φ with its island's planned share of the mean, and
+# proportionally more or less otherwise. Work is linear in φ: a weighted sum of states has the weighted sum of their
+# work.
 Work = Mapping[str, float]
 
 
@@ -54,6 +59,7 @@ class Ledger(NamedTuple):
 
 
 def weighted_sum(terms: Iterable[tuple[float, Work]]) -> dict[str, float]:
+    """Sum (factor, samples by island) pairs into the weighted samples of each island."""
     total: dict[str, float] = {}
     for factor, work in terms:
         for name, samples in work.items():

@@ -1,4 +1,9 @@
-"""Bookkeeping of the local parameters θ: which version of φ each part has trained from, and which steps count."""
+"""Bookkeeping of the local parameters θ: which version of φ each part has trained from, and which steps count.
+
+φ is the global parameters. `LocalModel` keeps a `Row` for each part of the model. `depart` records that a segment's
+change, its pseudo-gradient, is sent, and `follow` plans how θ takes the outer steps that have arrived. The package's
+docstring defines the other terms.
+"""
 
 import collections
 import logging
@@ -21,12 +26,12 @@ SegmentUpdates = dict[int, dict[int, Update]]  # by segment and row
 
 
 class LocalModel:
-    """Decides what is written into θ and what leaves it, but touches no device. The training loop's thread owns it."""
+    """Plans the updates of θ and the pseudo-gradients to send, without touching a device. Training thread only."""
 
     def __init__(self, name: str, settings: Diloco, replica: Replica, shares: Shares):
         self.goodput = Goodput(settings.every)
         self.num_resets = 0
-        self.keeps_all_steps = False  # also those of the regular delay
+        self.keeps_all_steps = False  # if set, an outer step does not overwrite the local steps of its `delay`
         self._name = name
         self._settings = settings
         self._replica = replica
@@ -34,7 +39,8 @@ class LocalModel:
         self._rows: list[list[Row]] = []  # by segment; none before `begin`
         self._progress = Progress()
         self._periods = [settings.every] * settings.every  # own steps between the last two outer steps of each segment
-        self._counted_steps = collections.deque[float](maxlen=3 * settings.every)  # in the last changes
+        # The local steps in each recently averaged change.
+        self._counted_steps = collections.deque[float](maxlen=3 * settings.every)
         self._num_reported_resets = 0
 
     @property
@@ -98,7 +104,7 @@ class LocalModel:
         pace, updates = self._pace(), collections.defaultdict(dict)
         for part, row in self._parts_with_rows(segments):
             state = part.state
-            # A backlog is applied also if a peer has a better state: until then there may be no room to fetch that.
+            # Apply queued updates even if a peer has a better state: they may fill the memory that fetching it needs.
             is_due = state is not None and (state.backlog or (part.is_confirmed and not part.donor))
             if state is not None and is_due and not row.is_up_to_date(state):
                 pending = row.pending(pace.progress).samples
@@ -108,7 +114,7 @@ class LocalModel:
                 is_spoiled |= outcome.is_refused
                 if outcome.counted_steps and not part.row:
                     self._counted_steps.append(outcome.counted_steps)
-        if is_spoiled:  # otherwise the other segments would spoil the one that was overwritten
+        if is_spoiled:  # reset all segments, or the bad ones would corrupt the one that was reset
             self.num_resets += 1
             for part, row in self._parts_with_rows():
                 self._record_goodput(row.pending(pace.progress).samples)
@@ -175,6 +181,7 @@ class LocalModel:
         """Collect the island's current step counts, period and averaging share, which all parts need."""
         settings = self._settings
         delay = 0 if self.keeps_all_steps else settings.delay
+        # Pad a short history with the period, so that the median is meaningful from the start.
         unknown = [min(self.period, settings.every)] * (3 * settings.every - len(self._counted_steps))
         return Pace(
             progress=self._progress,
@@ -188,7 +195,7 @@ class LocalModel:
         )
 
     def _record_goodput(self, samples: float, outcome: Outcome | None = None) -> None:
-        """Record whether so many pending samples of one part were used, overwritten or lost."""
+        """Split the `samples` that are no longer pending in a part into used, overwritten and lost; record them."""
         num_rows = len(self._rows) * len(self._rows[0])
         held, overwritten = (outcome.held / num_rows, outcome.overwritten / num_rows) if outcome else (0.0, 0.0)
         self.goodput.book(held=held, overwritten=overwritten, lost=samples / num_rows - held - overwritten)

@@ -1,4 +1,8 @@
-"""The messages of outer steps, and the checks of what a peer has put into them. Readers raise `LinkError`."""
+"""DiLoCo's message formats, and parsers that raise `LinkError` for a malformed request or reply.
+
+A sender's `Request` has an `Offer` for each part that the receiver is to average. Each gets a `Reply` with the outer
+steps (means) that the sender lacks. The package's docstring defines change, part, row, stamp, tick and work.
+"""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeGuard
@@ -17,11 +21,11 @@ class OuterStatus(NamedTuple):
 
     tick: int
     report: Report
-    peak: float  # as in `Norms`
-    lacking: list[int]  # segments
-    fetching: list[int]  # those of them whose bytes are on their way
-    num_peers: int  # that are present for it
-    last_digest: int | None  # of all its versions, once it has finished and has nothing under way
+    peak: float  # the largest median pseudo-gradient norm of the run
+    lacking: list[int]  # segments with a missing or outdated part
+    fetching: list[int]  # segments that are being downloaded
+    num_peers: int  # the participating peers that it can reach
+    last_digest: int | None  # the hash of all its parts' versions; None until it has finished all outer steps
 
 
 class Offer(NamedTuple):
@@ -29,19 +33,19 @@ class Offer(NamedTuple):
 
     row: int
     stamp: Stamp | None
-    samples: float  # in its change
-    work: Work | None  # that its change adds to the ledger, times its share; None without a change
+    samples: float  # the samples behind the pseudo-gradient
+    work: Work | None  # added to the ledger, times the sender's share; None if no pseudo-gradient is sent
 
 
 class Request(NamedTuple):
-    """A sender's rows of the segment that is due at `tick`. Their changes follow in one body."""
+    """A request to average parts of the segment that is due at `tick`. The pseudo-gradients follow in one body."""
 
     tick: int
     offers: list[Offer]
 
 
 class Reply(NamedTuple):
-    """What an owner or a donor says of one part. The messages of the means follow in one body."""
+    """An island's version of a part, and the outer steps that lead to it. Their encoded means follow in one body."""
 
     stamp: Stamp | None
     means: list[Mean]  # from the asker's version to `stamp`
@@ -78,6 +82,7 @@ def parse_news(head: Head) -> OuterStatus | None:
 
 
 def parse_request(head: Head, num_rows: int) -> Request:
+    """Parse a peer's request to average pseudo-gradients, for a segment of `num_rows` parts."""
     match head.get("request"):
         case [tick, list() as raw] if is_tick(tick):
             offers = [_parse_offer(offer, num_rows) for offer in raw]
@@ -149,6 +154,7 @@ def parse_changes(request: Request, body: bytearray, message_bytes: int) -> dict
 
 
 def _message_offsets(body: bytearray, message_bytes: int) -> range:
+    """Return where each equally sized message begins in a body. Raises `LinkError` if the last is incomplete."""
     if len(body) % message_bytes:
         raise LinkError(f"means must have {message_bytes} bytes each, got {len(body)} in all")
     return range(0, len(body), message_bytes)

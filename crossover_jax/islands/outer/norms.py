@@ -1,4 +1,7 @@
-"""The norm of an island's change of the whole model, and whether it is unusual. Owners refuse outliers by these."""
+"""Tracks the norm of an island's pseudo-gradient (its change), and flags a sudden rise for outlier rejection.
+
+The model is sent in `every` segments, one per step, which make up a period. "Slow" means the global parameters.
+"""
 
 import collections
 import itertools
@@ -12,7 +15,7 @@ from crossover_jax.exchange.changes import GROWTH, HARMLESS_SHARE, LEAST_RATIO
 from crossover_jax.islands.outer.ledger import round_for_header
 from crossover_jax.islands.protocol.heads import LIGHTEST
 
-HISTORY = 5  # periods. A shorter one would take the small changes of a warm-up for the usual.
+HISTORY = 5  # periods; a shorter history would take the small norms of a warm-up as the baseline
 
 
 class Report(NamedTuple):
@@ -24,6 +27,8 @@ class Report(NamedTuple):
 
 
 class _Accepted(NamedTuple):
+    """An entry of the history: the norm of an accepted pseudo-gradient, and the gradient scale at that time."""
+
     norm: float
     scale: float | None
 
@@ -31,10 +36,10 @@ class _Accepted(NamedTuple):
 class Norms:
     """Tracks the norm of this island's pseudo-gradient over all `every` segments.
 
-    One segment's norm would not do: it may have rows that one site alone trains.
+    One segment's norm would be misleading, because it may contain weights that only one site's data trains.
 
     The network's thread owns it, with three exceptions. The training loop restores it in `join`, and measures the last
-    change in `finish`. And the first gradient scale that either thread reports becomes the usual one.
+    change in `finish`. And the first gradient scale that either thread reports becomes the baseline.
     """
 
     def __init__(self, every: int, *, refuse_outliers: bool = True):
@@ -44,8 +49,8 @@ class Norms:
         self._change_squares = np.zeros(every)  # of each segment's last change
         self._slow_squares = np.zeros(every)
         self._slow_norm = 0.0
-        self.usual: float | None = None  # the largest norm of the history, without its last period
-        self._usual_scale: float | None = None  # the oldest of the history
+        self.usual: float | None = None  # the baseline: the largest norm in the history, without its last period
+        self._usual_scale: float | None = None  # the oldest gradient scale in the history
         self._accepted: collections.deque[_Accepted] = collections.deque(maxlen=HISTORY * every)
 
     def measure(self, segment: int, change_square: float, slow_square: float | None = None) -> None:
@@ -59,7 +64,8 @@ class Norms:
     def accept(self, median: float, scale: float | None) -> None:
         """Add the norm of an accepted pseudo-gradient to the history.
 
-        One just below the outlier bound must not become the usual.
+        A norm far above both the baseline and the islands' `median` is recorded as the baseline. Otherwise a fault just
+        below the outlier bound would raise that bound.
         """
         norm = self.norm
         if self.usual is not None and self._is_history_full() and norm > GROWTH * max(self.usual, median):
@@ -73,7 +79,8 @@ class Norms:
     def report(self, weight: float, scale: float | None, *, has_peers: bool) -> Report:
         """Return this island's weight and pseudo-gradient norm, and whether that is far above its earlier ones.
 
-        The norms of peers say little: they may have converged on their own data.
+        The island is compared with its own history, because peers may have converged on their own data. A jump in the
+        gradient `scale` is moved from the weight into the norm, so that a broken island cannot outweigh the others.
 
         If the gradients' `scale` leaps, that counts as part of the norm and not of the weight: a broken island must not
         become the majority.
@@ -96,7 +103,7 @@ class Norms:
         return len(self._accepted) == self._accepted.maxlen
 
     def record(self) -> list[float | None]:
-        """Return the norms for a checkpoint, so that a restart does not make a fault the usual."""
+        """Return the norms for a checkpoint, so that a faulty norm does not become the baseline after a restart."""
         return [self.norm, self.peak, self._usual_scale]
 
     def restore(self, record: Sequence[Any]) -> None:

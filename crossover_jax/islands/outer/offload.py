@@ -10,14 +10,14 @@ import numpy as np
 from crossover_jax._base.memory_stats import peak_bytes
 
 log = logging.getLogger("crossover_jax.islands")
-OBSERVED_STEPS = 3  # after which the devices have had their peak
-HEADROOM = 1.25  # times the state, for the segments that are under way
-FULLEST = 0.9  # of a device's memory
+OBSERVED_STEPS = 3  # training steps after which peak device memory is taken as known
+HEADROOM = 1.25  # the free memory needed, as a multiple of the state's size, to allow for segments in flight
+FULLEST = 0.9  # the usable fraction of a device's memory
 Tree = TypeVar("Tree")
 
 
 class _HostShards:
-    """This host's shards of an array."""
+    """A copy, in host memory, of this host's shards of an array."""
 
     def __init__(self, array: jax.Array):
         self._shape = array.shape
@@ -34,9 +34,10 @@ class _HostShards:
 
 
 class OffloadedTrees(Generic[Tree]):
-    """An offloadable tree of arrays for each segment. Moving runs no program, so each host decides for itself.
+    """Holds a pytree of arrays for each segment of the model, on the devices or offloaded to host memory.
 
-    If `is_offloaded` is None, they rest in the host's memory until the first steps have shown that they fit.
+    If `is_offloaded` is None, the arrays stay on the host until the first steps have shown that they fit on the
+    devices. Transfers involve no collective, so each host decides for itself.
     """
 
     def __init__(self, is_offloaded: bool | None):
@@ -44,7 +45,7 @@ class OffloadedTrees(Generic[Tree]):
         self._is_undecided = is_offloaded is None and bool(_free_bytes())  # a CPU's memory is the host's
         self._is_offloaded = self._is_undecided or bool(is_offloaded)
         self._num_steps = 0
-        self._on_devices: set[int] = set()
+        self._on_devices: set[int] = set()  # segments that have yet to be offloaded
 
     def __iter__(self) -> Iterator[int]:
         return iter(sorted(self._trees))
@@ -59,7 +60,7 @@ class OffloadedTrees(Generic[Tree]):
         self._trees[segment] = tree
         if self._is_offloaded:
             self._on_devices.add(segment)
-            jax.copy_to_host_async(tree)  # all shards at once, beside the next step
+            jax.copy_to_host_async(tree)  # overlaps the transfer of all shards with the next step
 
     def get(self, segment: int) -> Tree | None:
         """Return a segment's arrays on the devices, or None if there are none."""
@@ -71,7 +72,7 @@ class OffloadedTrees(Generic[Tree]):
         return jax.tree.map(_on_devices, tree) if self._is_offloaded else tree
 
     def share(self, segment: int, other: "OffloadedTrees", select: Callable[[Any], Tree]) -> None:
-        """Store the arrays that `select` picks from another shelf's segment, without copying them."""
+        """Store the arrays that `select` picks from another instance's segment, without copying them."""
         self._is_offloaded |= other._is_offloaded
         self[segment] = select(other._trees[segment])
 

@@ -1,4 +1,7 @@
-"""Which islands take part in outer steps, how long each is waited for, and who owns a part."""
+"""Which islands take part in outer steps, how long each is waited for, and who owns a part.
+
+A part is a slice of a segment of the model. Its owner is the island that averages its pseudo-gradients in a round.
+"""
 
 import asyncio
 import collections
@@ -13,11 +16,11 @@ from crossover_jax.islands.outer.replica import Part
 
 MOST_PEERS = 256
 TIMED = 16  # the number of a peer's last pseudo-gradients whose median lateness sets its deadline
-MARGIN = 3  # times that lateness, and times the pause of the background
+MARGIN = 3  # a peer's deadline is this factor times the sum of its median lateness and the polling interval
 
 
 class Peers:
-    """One island's view of the others. Views may differ: that costs a wait or a repair, never the agreement."""
+    """One island's view of its peers. Views that differ may cost a wait or a download, but never consistency."""
 
     def __init__(self, node: Node, pause: float):
         self._node = node
@@ -68,7 +71,7 @@ class Peers:
         self._news = asyncio.Event()
 
     async def wait_for_change(self, seconds: float) -> None:
-        """Wait for `notify`, for at most so long."""
+        """Wait until `notify` signals a change among the peers, for at most `seconds`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._news.wait()
@@ -100,8 +103,8 @@ class Peers:
     def next_owner(self, part: Part, round_number: int, num_rows: int) -> str:
         """Choose the island that averages a part's next outer step.
 
-        Parts are dealt in turn, so all links carry the same. Only those that reach the most islands get any: a change
-        that cannot come to an owner must wait for the next.
+        Parts are assigned round-robin, to balance the traffic. Only the islands that reach the most peers are eligible,
+        because a pseudo-gradient that cannot reach the owner must wait for a later round.
         """
         ready = {peer for peer, news in self._present.items() if not news.lacking} - self._overdue
         reach = {peer: self._present[peer].num_peers for peer in ready.intersection(self._node.links.members)}
@@ -112,7 +115,8 @@ class Peers:
     def succession(self, part: Part, tick: int) -> list[str]:
         """Return the islands to ask, in turn, to average a part: its named owner, and then the fallbacks.
 
-        The order does not depend on who is there, so none waits for the next.
+        The order comes from a hash, not from which islands are present. So all agree on it, and no two wait for each
+        other.
         """
         node = self._node
         named = part.stamp and part.stamp.owner
@@ -123,7 +127,8 @@ class Peers:
         def sort_key(name: str) -> tuple[bool, int, str]:
             return name != named, zlib.crc32(f"{name} {part.segment} {part.row} {name}".encode()), name
 
-        # Others could not fetch the mean from an island that only dials out. It rather sends its change again later.
+        # An island that only dials out averages a part only if it is alone, because peers could not fetch the mean from
+        # it. Otherwise it sends its pseudo-gradient again later.
         is_last_resort = node.name not in present and (self._self_if_dialled() or not present)
         return sorted(present, key=sort_key) + ([node.name] if is_last_resort else [])
 

@@ -1,7 +1,9 @@
-"""The programs that an island's devices run on a segment. Each device holds whole parts, and computes on these alone.
+"""The jitted programs that read a segment of the model, encode it, take its outer step, and write it back.
 
-A segment is a tree of arrays `[devices, depth, ...]`, in which part i lies at `[i % devices, i // devices]`. Only
-`read` and `write` communicate, to bring θ from the parameters' layout into this one and back, one window at a time.
+A segment is split into parts. Each device holds `depth` whole parts and computes only on those: in arrays `[devices,
+depth, ...]`, part i is at `[i % devices, i // devices]`. Only `read` and `write` communicate, to reshard the local
+parameters into this layout and back. They go bucket by bucket (a group of small leaves, or one large leaf), and one
+window (a chunk of bounded size) at a time.
 """
 
 import functools
@@ -121,7 +123,7 @@ class Programs:
         by_part.__name__ = function.__name__
         return jax.jit(self._shard_map(by_part, parts, parts))
 
-    # Each of these sees one device's shards.
+    # The following methods run inside `shard_map`, on one device's shards.
 
     def _device_number(self) -> jax.Array | int:
         return lax.axis_index(self._names) if self._names else 0
@@ -152,6 +154,7 @@ class Programs:
         for windows, shard, its_axes in zip(bucket.windows, shards, axes, strict=True):
             vector = windows.read(shard, its_axes, number).astype(widened(shard.dtype))
             replicas = tuple(name for name in self._names if name not in sum(its_axes, ()))
+            # Only one replica contributes, or the sum below would count its values several times.
             vectors.append(jnp.where(lax.axis_index(replicas) == 0, vector, 0) if is_sharded and replicas else vector)
         (rows,) = bucket.layout.to_rows(vectors)
         rows = jnp.pad(rows, ((0, self.depth * self.num_devices - len(rows)), (0, 0)))

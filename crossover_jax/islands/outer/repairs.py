@@ -1,4 +1,8 @@
-"""The conversation in which an island gets the parts that it lacks: by the last means if they suffice, else whole."""
+"""Brings missing or outdated parts of the global parameters up to date from a peer, the donor.
+
+The donor sends the outer steps (means) that were missed if it still has them, and otherwise a whole copy of the part.
+`fetch` and `compare` ask, and `answer` serves. The package's docstring defines segment, part, owner, stamp and backlog.
+"""
 
 import asyncio
 import zlib
@@ -20,18 +24,18 @@ from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.protocol.heads import printable
 from crossover_jax.islands.transfer.handover import CONNECTIONS, WORKING
 
-HELD_SECONDS = 2.0  # of a fetch; more segments in it would save round trips, but hold up more rounds
-HELD_STEPS = 2  # usual ones, for which an order waits for the training loop
-CONNECTION_BYTES = 1 << 22  # fewer are not worth a connection of their own
-ROOM = 0.5  # of the backlog's capacity, which fetched parts leave to means
+HELD_SECONDS = 2.0  # the target duration of a fetch; a longer one saves round trips, but delays more outer steps
+HELD_STEPS = 2  # how long a donor waits for its training loop to copy a part, in typical step times
+CONNECTION_BYTES = 1 << 22  # the least data that is worth another connection
+ROOM = 0.5  # no fetch begins if the backlog is fuller than this, which leaves room for outer steps
 
 
 class Repairs:
     """Fetches and serves outdated parts of the global parameters, after a join, a lag, corruption or a partition.
 
-    Segments are fetched a few at a time, and their owners wait meanwhile. Otherwise, on a slow link, a part would
-    arrive older than the means that are kept. `announce` tells the peers what is being fetched. A donor whose loop is
-    busy says so at once, and nobody waits for it.
+    Segments are fetched a few at a time, and their owners wait meanwhile. Otherwise, on a slow link, a part would miss
+    more outer steps during its download than peers keep. `announce` tells the peers what is being fetched. A donor
+    whose loop is busy says so at once, and nobody waits for it.
     """
 
     def __init__(
@@ -56,8 +60,9 @@ class Repairs:
         self._announce = announce
         self._pause = pause
         self._keep_alive = keep_alive
-        self._asking: dict[str, list[int]] = {}  # the segments, by donor; none while it is left alone
-        self._num_segments = 1  # in a fetch
+        # The segments being fetched, by donor; empty while a busy one is skipped.
+        self._asking: dict[str, list[int]] = {}
+        self._num_segments = 1  # segments per fetch, adapted to `HELD_SECONDS`
 
     @property
     def fetching(self) -> list[int]:
@@ -79,7 +84,7 @@ class Repairs:
         parts = [part for part in self._replica if part.donor == donor and part.segment in self._asking[donor]]
         parts = parts[: self._sizes.parts_per_step]
         count = min(len(parts) * self._sizes.values_bytes // CONNECTION_BYTES, len(parts), CONNECTIONS)
-        if not count or donor not in self._node.links.members:  # a caller lends only one connection
+        if not count or donor not in self._node.links.members:  # a peer that only dials out has one connection
             count = 1
         now = asyncio.get_running_loop().time
         began, heads = now(), {}
@@ -108,7 +113,10 @@ class Repairs:
             del self._asking[donor]
 
     async def compare(self, peer: str, parts: list[Part]) -> dict[Part, int]:
-        """Swap versions of parts with a peer and take missed outer steps. Return its `served_tick`s, if it answers."""
+        """Compare the versions of parts with a peer, and take the outer steps that this island has missed.
+
+        Returns the peer's `served_tick` for each part that it has answered for.
+        """
         heads = await self._ask(peer, parts, whole=False)
         return {part: head["served"] for part, head in heads.items() if messages.is_tick(head.get("served"))}
 
@@ -126,7 +134,7 @@ class Repairs:
             self._node.record_failure(peer, error)
             for part in self._replica:
                 if part.donor == peer:
-                    part.donor = ""  # its next outer step shows who else has it
+                    part.donor = ""  # the part's next outer step will reveal another donor
         return heads
 
     async def _receive_part(self, conversation: Conversation, donor: str, part: Part, stamp: Stamp | None) -> Head:
@@ -173,7 +181,7 @@ class Repairs:
                 said = {"replies": [reply.as_json()], "served": part.served_tick}
                 is_busy = part in needed and _needs_whole(part, theirs)
                 await conversation.send(said | {"busy": True} if is_busy else said, *reply.messages)
-            await asyncio.sleep(0)  # a short message never waits, and other conversations need their turn
+            await asyncio.sleep(0)  # sending a short message never blocks, so yield to other tasks
 
     async def _wait_for_copies(self, conversation: Conversation, futures: Collection[asyncio.Future]) -> None:
         """Wait briefly for the training loop to copy the requested parts, and send keep-alives meanwhile."""

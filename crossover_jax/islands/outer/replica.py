@@ -1,7 +1,8 @@
-"""The versions of an island's global parameters φ, part by part, and their order. No input or output.
+"""Tracks the version of each part of an island's global parameters φ, and ranks diverged versions. It does no I/O.
 
-The network's thread keeps versions and encoded means, and no values. Those are on the devices, which the training loop
-brings up to date from each part's backlog. So outer steps go on while the loop is busy.
+The network thread keeps only versions and encoded outer steps (means). The values are on the devices, and the training
+loop updates them from each part's backlog, a queue of pending updates. So outer steps go on while the loop is busy. The
+package's docstring defines the other terms.
 """
 
 import collections
@@ -15,16 +16,16 @@ from crossover_jax.islands.outer.ledger import Ledger
 from crossover_jax.islands.outer.settings import Diloco
 
 Version = tuple[int, int]  # tick and digest
-ENTRY_BYTES = 1024  # of a backlog's entry, beside its arrays
+ENTRY_BYTES = 1024  # the assumed overhead of a backlog entry, in addition to its arrays
 
 
 class Stamp(NamedTuple):
-    """What islands tell each other of their state of a part."""
+    """The description of a part's version that islands send each other."""
 
     tick: int  # of its last outer step; −1 before the first
-    digest: int  # of its first values, and of all means since
-    work: float  # the samples in all its changes
-    owner: str  # of its next outer step; empty before the first
+    digest: int  # a running hash of its initial values and all means since
+    work: float  # the total samples of all pseudo-gradients that it has averaged
+    owner: str  # the island that averages its next outer step; empty before the first
 
     @property
     def version(self) -> Version:
@@ -47,21 +48,21 @@ def digest_after(digest: int, message: np.ndarray | None) -> int:
 
 
 class Mean(NamedTuple):
-    """An outer step. It applies to one version only, so never twice."""
+    """An outer step from version `parent` to version `result`. It fits only `parent`, so it is never applied twice."""
 
     parent: Version
     result: Version
-    message: np.ndarray | None  # None if no change was accepted
-    ledger: Ledger  # what it adds
-    checksum: int | None = None  # of the parent's values on the owner's devices, if these had got so far
-    residual: np.ndarray | None = None  # what `message` leaves out. It stays with the owner.
+    message: np.ndarray | None  # the encoded mean pseudo-gradient; None if none was accepted
+    ledger: Ledger  # the samples and receipts that this step adds
+    checksum: int | None = None  # the checksum of the parent's values, if the owner's devices had reached that version
+    residual: np.ndarray | None = None  # the quantization error of `message`; only the owner has it
 
 
 class Restart(NamedTuple):
     """A backlog entry that replaces a part's values, instead of stepping from the earlier ones."""
 
-    body: np.ndarray | None  # a peer's; None if φ begins anew as θ
-    follows_damage: bool
+    body: np.ndarray | None  # a peer's serialized values; None to initialize φ from the local parameters
+    follows_damage: bool  # the values that it replaces were corrupt
 
 
 class State(NamedTuple):
@@ -69,7 +70,7 @@ class State(NamedTuple):
 
     stamp: Stamp
     ledger: Ledger
-    serial: int = 0  # counts the entries that the backlog has had
+    serial: int = 0  # the number of entries that were ever added to the backlog
     backlog: tuple[Mean | Restart, ...] = ()  # what the devices have yet to apply
 
     def backlog_since(self, serial: int) -> tuple[Mean | Restart, ...]:
@@ -78,20 +79,24 @@ class State(NamedTuple):
 
 
 class Part:
-    """The unit of the global parameters that one island averages. `state` is replaced whole, as the loop reads it."""
+    """The slice of the global parameters that one island averages in an outer step.
+
+    `state` is immutable and replaced atomically, because the training thread reads it.
+    """
 
     def __init__(self, segment: int, row: int, num_means: int, momentum: float):
         self.segment, self.row = segment, row
         self.state: State | None = None  # None if this island lacks it
-        self.donor = ""  # a peer that has a better one
-        self.is_confirmed = True  # False: this island was away, and no peer has said yet how old its state is
-        self.means: collections.deque[Mean] = collections.deque(maxlen=num_means)  # that led to it
+        self.donor = ""  # a peer that has a better version, if one is known
+        self.is_confirmed = True  # False after a join, until the version has been compared with a peer's
+        # The last outer steps, for peers that have missed them.
+        self.means: collections.deque[Mean] = collections.deque(maxlen=num_means)
         self.served_tick = -1  # peers need not wait for this island in the rounds up to this tick
         self.checksums: dict[Version, int] = {}  # of the values that the devices have last encoded a change from
         self.backlog_bytes = 0
         self._momentum = momentum
         self._serial = 0
-        self._is_damaged = False  # on the devices
+        self._is_damaged = False  # the values on the devices are corrupt
 
     @property
     def stamp(self) -> Stamp | None:
@@ -166,10 +171,11 @@ class Part:
             return
         self.is_confirmed = True
         if state is not None and theirs.version == self.version:
-            # A state from a checkpoint names no owner, and tells only the mean work of all parts.
+            # A state from a checkpoint has no owner, and only the average sample count of all parts, so merge both
+            # fields.
             stamp, work = state.stamp, max(state.stamp.work, theirs.work)
             self.state = state._replace(stamp=stamp._replace(work=work, owner=max(stamp.owner, theirs.owner)))
-        elif state is not None and self.means_since(theirs.version):
+        elif state is not None and self.means_since(theirs.version):  # the peer is only behind
             self.state = state._replace(stamp=state.stamp._replace(work=max(state.stamp.work, theirs.work)))
         elif state is None or theirs.rank > state.stamp.rank:
             self.donor = peer

@@ -1,4 +1,9 @@
-"""The owner's side of an outer step: collect the changes of a part, and close its round with their mean."""
+"""The owner's side of an outer step: it collects the islands' pseudo-gradients of a part, and averages them.
+
+A round is one such collection, and a change is a pseudo-gradient. `answer` adds a peer's change to the round, and
+replies when the round ends. `close` adds this island's change, waits for the others, and computes the mean. The
+package's docstring defines part, row, tick and stamp.
+"""
 
 import asyncio
 import contextlib
@@ -23,17 +28,17 @@ from crossover_jax.islands.outer.updates import Updates
 
 REFUSED = "changes that were refused"
 MISSED = "changes that missed their deadline"
-TIMED_PERIODS = 4  # by which a change may be late, and still lengthen its sender's allowance
+TIMED_PERIODS = 4  # lateness of up to this number of periods is measured, and extends the sender's deadline
 
 
 class Change(NamedTuple):
-    """One island's pseudo-gradient of one row."""
+    """One island's encoded pseudo-gradient of one part."""
 
     message: np.ndarray
     tick: int
     samples: float
-    work: Work  # that it adds to the ledger, times its share
-    is_absurd: bool = False  # far larger than the parameters
+    work: Work  # added to the ledger, times the sender's share of the mean
+    is_absurd: bool = False  # not finite, or far larger than the parameters
 
 
 @dataclasses.dataclass
@@ -42,14 +47,19 @@ class _Round:
 
     version: Version
     tick: int
-    changes: dict[str, Change | None] = dataclasses.field(default_factory=dict)  # None: it only wants the mean
+    # By sender; None for a sender that only wants the mean.
+    changes: dict[str, Change | None] = dataclasses.field(default_factory=dict)
     has_ended: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
 
 
 class Rounds:
     """Collects the islands' pseudo-gradients of each part, averages them, and answers with the mean.
 
-    Any island answers a change with the mean, once it has that. Only one that has asked itself closes the round.
+    Any island replies with the mean once it has one, but only an island that has chosen itself as the owner computes
+    it. So a fallback that is asked while the real owner is alive just forwards that owner's mean.
+
+    `remind` starts a comparison of a part's version with a peer. `keep_alive` is the seconds between keep-alive
+    messages to a waiting sender.
 
     So an island that is asked in the place of an owner that still lives passes that owner's mean on.
     `remind` compares a part with a peer's, and `keep_alive` are the seconds between two words to a sender that waits.
@@ -77,7 +87,7 @@ class Rounds:
         self._keep_alive = keep_alive
         self._rounds: dict[Part, _Round] = {}
         self._began: dict[int, float] = {}  # by tick: when this island's own change was ready
-        self._delivering: set[int] = set()  # segments
+        self._delivering: set[int] = set()  # segments whose pseudo-gradient this island is sending
 
     @contextlib.contextmanager
     def delivering(self, tick: int) -> Iterator[None]:
@@ -143,7 +153,7 @@ class Rounds:
     async def _gather(self, part: Part, round: _Round) -> None:
         """Wait until each peer has sent its pseudo-gradient or missed its deadline, and none still fetches the part.
 
-        Moving bytes have no deadline.
+        A peer whose pseudo-gradient has begun to arrive has no deadline.
         """
         now, peers, segment = asyncio.get_running_loop().time, self._peers, part.segment
         began, awaited, fetching = now(), peers.awaited(segment), peers.fetching(segment)
@@ -202,9 +212,10 @@ class Rounds:
     ) -> tuple[Average, int]:
         """Return the encoded weighted mean of the pseudo-gradients, and the part's new hash.
 
-        The owner makes up for the mean's rounding in its own next change.
+        The mean's quantization error goes into the owner's error feedback, and so into its next pseudo-gradient.
         """
-        # A light owner would need a large factor, which its weight may no longer undo by the next round.
+        # The error is divided by the owner's share, by which the next mean multiplies it. The factor is capped, because
+        # a small share may have grown by then.
         factor = min(1 / shares.get(self._node.name, 1.0), len(changes))
         messages = [change.message for change in changes.values()]
         average = self._averaging.average(messages, list(shares.values()), row, factor)
@@ -212,7 +223,7 @@ class Rounds:
 
     def _refuses(self, sender: str, change: Change) -> bool:
         """Return whether a pseudo-gradient is left out of the mean as invalid or as an outlier, which is logged."""
-        if change.is_absurd:  # it was named when it came
+        if change.is_absurd:  # `_receive` has already logged it
             return True
         is_outlier = self._shares.is_outlier(sender)
         if is_outlier:
@@ -262,12 +273,13 @@ class Rounds:
         rounds = [self._admit(parts[x.row], x, request.tick, sender, changes.get(x.row)) for x in request.offers]
         rounds = list(filter(None, rounds))
         try:
-            # While this island's own change is under way, bytes move or deadlines run: the sender would fork φ.
+            # Ignore the timeout while this island's own change is in flight, since that transfer has its own deadlines.
+            # A sender that was sent away now would average elsewhere, and the global parameters would diverge.
             while not await self._wait_for_rounds(rounds) and segment in self._delivering:
                 pass
         finally:
             for round in rounds:
-                round.changes.pop(sender, None)  # it sends that change to somebody else
+                round.changes.pop(sender, None)  # the sender may now take this change to another owner
         return [messages.reply_to(parts[offer.row], offer.stamp) for offer in request.offers]
 
     async def _wait_for_rounds(self, rounds: list[_Round]) -> bool:
@@ -287,7 +299,8 @@ class Rounds:
         with self._peers.sending(sender, request.tick % len(self._replica.segments), lateness):
             body = (await conversation.receive(len(offers) * size))[1] if offers else bytearray()
             sent = messages.parse_changes(request, body, size)
-            # Such a sender is refused and not dismissed: it would close rounds of its own, and spoil its φ.
+            # Leave invalid values out of the mean, but keep answering their sender. Otherwise it would average them
+            # itself, and corrupt its global parameters.
             if why := await self._updates.find_invalid_values("a change", list(sent.items())):
                 self._node.links.record_error(sender, why, REFUSED)
         return {x.row: Change(sent[x.row], request.tick, x.samples, x.work or {}, bool(why)) for x in offers}
@@ -295,7 +308,7 @@ class Rounds:
     def _admit(self, part: Part, offer: Offer, tick: int, sender: str, change: Change | None) -> _Round | None:
         """Add a peer's pseudo-gradient to its round and return that; None if it is late or for another version."""
         part.compare(offer.stamp, sender)
-        if not part.is_current:  # the sender goes to a successor, and so must all others
+        if not part.is_current:  # this island cannot average the part, so all senders must try the next owner
             self.serve(part, tick)
         ours, theirs = part.stamp, offer.stamp
         # Islands that take each other for the owner would wait for ever. The answer tells the sender whom to ask.

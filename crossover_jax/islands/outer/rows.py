@@ -1,7 +1,11 @@
 """Tracks the local progress in each part that the global parameters φ lack. The training loop's thread owns it.
 
-There is one rule: work stays in θ until a change with it has been counted or refused. So a change that was late counts
-in the next round, and a side that loses its φ after a partition sends the difference as a change.
+θ is the local parameters, and a change is a pseudo-gradient, φ − θ. Local progress stays in θ until a change that
+contains it has been averaged ("counted") or refused. So a late change counts in the next round. After a network
+partition, the side whose φ is discarded has *forked*: it sends its difference from the other φ as a change, a *merge*.
+
+Normally `Row.depart` sends a change, and `Row.follow` applies the outer step through `_after_mean`. The package's
+docstring defines part, receipt, tick and work.
 """
 
 import math
@@ -17,11 +21,11 @@ LONG = 2  # the outer momentum extrapolates at most so many times the usual step
 
 
 class Progress(NamedTuple):
-    """Own steps, and the samples in them."""
+    """Counts of this island's local steps and samples."""
 
     steps: float = 0.0
     samples: float = 0.0
-    work: float = 0.0  # the samples over the island's planned share at their time
+    work: float = 0.0  # the sum of each step's samples divided by the island's planned share at that time
 
     def minus(self, other: "Progress", factor: float = 1.0) -> "Progress":
         return Progress(*(ours - factor * theirs for ours, theirs in zip(self, other, strict=True)))
@@ -30,13 +34,13 @@ class Progress(NamedTuple):
 class Pace(NamedTuple):
     """The island's step counts, period and averaging share, which all its parts need."""
 
-    progress: Progress  # of this life
+    progress: Progress  # since this process started
     every: int
-    usual_steps: float  # in a change
-    overwritten_steps: float  # by a mean: those of the regular delay
+    usual_steps: float  # the median number of local steps in a change
+    overwritten_steps: float  # the local steps during the regular delay, which an outer step overwrites
     period_samples: float
     planned_share: float
-    gain: float  # how far the outer optimizer moves φ in the end, for a mean of 1
+    gain: float  # the effective outer learning rate; see `Diloco.gain`
 
 
 class Outgoing(NamedTuple):
@@ -46,20 +50,22 @@ class Outgoing(NamedTuple):
     scale: float
     to_period: float  # scales its norm to that of `every` steps; 0 for a merge after a partition
     samples: float
-    work: Work  # that it adds to the ledger, times its share of the mean
+    work: Work  # added to the ledger, times this island's share of the mean
 
 
 class Outcome(NamedTuple):
-    """What a new φ has done to a row, and to its island's samples."""
+    """The device update that moves a part to a new φ, and what has become of this island's samples."""
 
     update: Update
     held: float = 0.0  # samples that φ has gained
-    overwritten: float = 0.0  # in the regular delay
-    counted_steps: float = 0.0  # of the change that it has counted
+    overwritten: float = 0.0  # samples of the regular delay that were discarded
+    counted_steps: float = 0.0  # the local steps in the change that was averaged
     is_refused: bool = False
 
 
 class _Sent(NamedTuple):
+    """The record of a change that has been sent, but neither averaged nor refused yet."""
+
     tick: int
     progress: Progress
     retracted: float  # the share of this change that the next one takes back
@@ -76,7 +82,7 @@ class Row:
         self.is_provisional = is_provisional
         self._name = name
         self._origin = origin
-        self._forked_work: Work | None = None  # the ledger that θ stands for, if it has trained from another φ
+        self._forked_work: Work | None = None  # the samples that θ contains if it has forked, and otherwise None
         self._sent: _Sent | None = None
         self._was_refused = False
         self._departed_at = base.stamp.tick, origin.steps
@@ -115,8 +121,9 @@ class Row:
         period_steps = min(steps, (pace.progress.steps - last_steps) / max((tick - last_tick) / pace.every, 1))
         if self.is_provisional or not (steps > 0 or own_work or self._forked_work is not None):
             return None
-        # A merge or a long change has arrived where its steps led, and momentum must not carry φ past that. A long one
-        # is not scaled down: θ would fall back, and learn again what the momentum still brings.
+        # A merge, or a change of unusually many steps, already covers the whole distance, so the outer momentum must
+        # not carry φ further. A merge is scaled down by the gain. A long change is sent in full, and the next change
+        # retracts the excess: if it were scaled down, θ would fall back and relearn what the momentum still adds.
         scale, retracted = 1 / max(pace.gain, 1.0), 0.0
         if self._forked_work is None:
             has_stalled = period_steps > LONG * pace.usual_steps  # then all islands may have learned the same
@@ -143,18 +150,21 @@ class Row:
         held = 0.0
         if not self.is_provisional:
             held = state.ledger.work.get(self._name, 0.0) - self.base.ledger.work.get(self._name, 0.0)
+        # The usual case: the new state has averaged or refused the change that was sent.
         if self._sent is not None and receipt == self._sent.tick:
             if state.ledger.receipts[self._name].is_refused:
                 return Outcome(Update(self._overwrite(state, pace), feedback=Feedback.DROP), held, is_refused=True)
             return self._after_mean(state, self._sent, pace)._replace(held=held)
+        # Otherwise the local progress is kept, if it is known how θ relates to the new φ.
         if restart is not None and (restart.body is None or restart.follows_damage):
             is_comparable = False
         elif self.is_provisional:
-            is_comparable = state.stamp.tick >= 0  # a first state is some island's θ
-        else:  # a receipt of a change that is forgotten leaves open what φ has of θ
+            is_comparable = state.stamp.tick >= 0  # before any outer step, φ is just some island's θ
+        else:  # after a receipt for a forgotten change, it is unknown how much of θ's progress φ contains
             is_comparable = receipt <= before or self._forked_work is not None
         if not is_comparable:
             return Outcome(Update(self._overwrite(state, pace)), held)
+        # An older receipt means that the new φ comes from the other side of a partition.
         pull = self._pull(state, pace) if receipt < before or self._forked_work is not None else 0.0
         write = Write(shift=1 - pull, is_from_origin=self.is_provisional)
         self.base = state
@@ -181,7 +191,8 @@ class Row:
     def to_period(self, pace: Pace) -> float:
         """Return the factor that scales the pseudo-gradient's norm to a full period of `every` steps.
 
-        Noise grows with the root of the steps, and a fault in proportion. A reset must not hide one.
+        The norm of noise grows with the square root of the steps, but that of a fault grows linearly. So the short
+        change after a refusal is scaled linearly, or the reset would hide the fault.
         """
         if self._forked_work is not None:  # a merge after a partition says nothing of this island's gradients
             return 0.0
@@ -207,10 +218,10 @@ class Row:
         return Outcome(update, overwritten=(1 - write.keep) * since.samples, counted_steps=counted_steps)
 
     def _pull(self, state: State, pace: Pace) -> float:
-        """Decide how much of its distance to the other side's global parameters this part keeps, and sends next.
+        """After a partition, return the fraction of its distance from the new φ that this part keeps and sends next.
 
-        With all of it, the two sides are averaged by their planned weights. An island that has hardly trained while
-        they were apart keeps little: it would undo the work of the others.
+        With a fraction of 1, the two sides are averaged by their planned weights. An island that has hardly trained
+        during the partition keeps little, because it would undo the others' work.
         """
         ours = self.base.ledger.applied if self._forked_work is None else self._forked_work
         theirs = state.ledger.applied

@@ -1,4 +1,8 @@
-"""Checkpoints of the global parameters and their momentum. They have the parameters' shapes, whatever the cut."""
+"""Converts DiLoCo's bookkeeping to and from a checkpoint's JSON record, and validates a restored outer state.
+
+The saved arrays have the parameters' shapes, so a run can resume with another split into segments and parts. The
+package's docstring defines these terms, and tick, receipt and work.
+"""
 
 import zlib
 from collections.abc import Sequence
@@ -14,7 +18,7 @@ from crossover_jax.islands.outer.segments import SegmentedParameters
 
 
 def states_to_record(states: Sequence[State], checksums: Sequence[Sequence[int]]) -> dict[str, Any]:
-    """Summarize all parts' bookkeeping as JSON, with their versions, which hold for values of these checksums."""
+    """Summarize all parts' states as JSON. The saved versions are valid only for values with these `checksums`."""
     receipts: dict[str, Receipt] = {}
     for state in states:
         receipts = {**state.ledger.receipts, **receipts}
@@ -33,7 +37,8 @@ def states_to_record(states: Sequence[State], checksums: Sequence[Sequence[int]]
 def states_from_record(record: dict[str, Any], checksums: Sequence[Sequence[int]]) -> list[list[State]]:
     """Rebuild each part's state from a checkpoint's record, by segment and row.
 
-    Under another cut, islands that have saved the same φ still get the same versions.
+    If the `checksums` differ from the saved ones, as after a change of `every`, the versions are derived from them. So
+    islands that have saved the same global parameters still get the same versions.
     """
     every, segments = len(checksums), []
     versions = iter(record["versions"].split() if record.get("checksum") == _combine_checksums(checksums) else ())
@@ -57,7 +62,7 @@ def _combine_checksums(checksums: Sequence[Sequence[int]]) -> int:
 
 
 def check(saved: Any, parameters: SegmentedParameters) -> None:
-    """Raise `ValueError` unless this is the outer state of such parameters."""
+    """Raise `ValueError` unless `saved` is an `OuterState` whose arrays have the shapes of these parameters."""
     if not isinstance(saved, OuterState):
         raise ValueError(f"`outer_state` must be an `islands.OuterState` or None, got {type(saved).__name__}.")
     for field in ("slow", "momentum"):

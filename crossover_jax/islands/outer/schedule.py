@@ -1,9 +1,9 @@
-"""Decides when each segment is sent, by a tick counter that the fastest island advances. No input or output."""
+"""Decides when each segment of the model is sent, by a tick counter that the fastest island advances. No I/O."""
 
 import threading
 from typing import NamedTuple
 
-DELAYS_IN_A_PERIOD = 4  # outer steps that come a whole period late are unstable
+DELAYS_IN_A_PERIOD = 4  # the least ratio of period to delay; outer steps that come a whole period late are unstable
 
 
 class Departure(NamedTuple):
@@ -29,12 +29,12 @@ class Schedule:
 
     def __init__(self, every: int):
         self.every = every
-        self.tick = -1  # the newest that is known
+        self.tick = -1  # the newest tick that this island knows of
         self.steps = 0
-        self.under_way: frozenset[int] = frozenset()  # segments
-        self._left = [Departure(-1, 0)] * every  # when each last left, with all steps of this island by then
-        self._stepped_tick = -1  # at the last step
-        self._served_tick = -1  # up to which segments have left
+        self.under_way: frozenset[int] = frozenset()  # segments that were sent and wait for their means
+        self._left = [Departure(-1, 0)] * every  # by segment: the tick and the total steps when it was last sent
+        self._stepped_tick = -1  # the tick at the last training step
+        self._served_tick = -1  # the last tick whose segment was sent or skipped
         self._lock = threading.Lock()
 
     @property

@@ -1,4 +1,8 @@
-"""The cut of a model into segments and parts. It follows from the shapes alone, so islands of any layouts share it."""
+"""Splits a model into segments and parts, by shapes alone, so that differently sharded islands agree on them.
+
+Each leaf is cut into windows, equal chunks of which each of the `every` segments gets one, or several for a huge leaf.
+A segment is split into parts, also called rows, each of which one island averages.
+"""
 
 import functools
 import math
@@ -17,24 +21,28 @@ from crossover_jax.islands.outer.shards import Windows
 from crossover_jax.islands.protocol.layout import PROTOCOL, Layout, digest
 from crossover_jax.islands.transfer.parameters import Parameters
 
-SHORTEST_ROW = 8192  # values in a part; fewer would pay too much for their heads
-LONGEST_ROW = 1 << 24  # a device holds whole parts, and works on one at a time
-MOST_ROWS = 64  # in a segment, unless they would be longer
+SHORTEST_ROW = 8192  # the fewest values in a part; for smaller parts, headers would cost too much
+LONGEST_ROW = 1 << 24  # the most values in a part; a device holds whole parts, and works on one at a time
+MOST_ROWS = 64  # the most parts in a segment, unless they would exceed `LONGEST_ROW`
 LARGEST_WINDOW = 1 << 23  # values that pass between an island's devices at a time
-RESIDUAL_WIRE = "int4"  # of what an owner's mean leaves out, on the way from its host to its devices
+RESIDUAL_WIRE = "int4"  # the encoding in which a mean's quantization error is uploaded from the host to the devices
 
 
 class Bucket(NamedTuple):
-    """Small leaves that travel together, or one large leaf. A segment has `num_windows` windows of each."""
+    """Small leaves that are encoded together, or one large leaf. A segment has `num_windows` windows of each leaf."""
 
     leaves: list[int]
     windows: list[Windows]
     num_windows: int
-    layout: Codec  # of one window of each leaf, as a row for each part
+    layout: Codec  # arranges one window of each leaf into one row per part, without quantization
 
 
 class Segmentation:
-    """The segments of `cj.diloco(stream=True)` on one device, apart from leaves that need several windows for one."""
+    """A model's buckets, its number of parts, and the codecs and byte sizes of one part.
+
+    The segments are those of `cj.diloco(stream=True)` on one device, except for leaves with several windows per
+    segment.
+    """
 
     def __init__(self, shapes: tuple[jax.ShapeDtypeStruct, ...], every: int, wire: str | None):
         self.every = every
@@ -62,7 +70,7 @@ cached_segmentation = functools.lru_cache(16)(Segmentation)  # islands of one pr
 
 
 class SegmentedParameters(Parameters):
-    """The parameters of an island that takes outer steps."""
+    """The model's floating-point leaves, with their DiLoCo segmentation and the hashes that peers must match."""
 
     def __init__(self, like: PyTree, settings: Diloco, base: str):
         super().__init__(like)

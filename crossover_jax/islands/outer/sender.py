@@ -1,4 +1,8 @@
-"""The sender's side of an outer step: bring the change of a segment to the owners of its rows, and take their means."""
+"""The sender's side of an outer step: it sends a segment's pseudo-gradient (its change), and stores the means.
+
+Each part, or row, of the segment goes to its owner, the island that averages it. If the owner fails, the part goes to
+the next island in `Peers.succession`. φ is the global parameters; the package's docstring defines the other terms.
+"""
 
 import asyncio
 import collections
@@ -23,14 +27,14 @@ from crossover_jax.islands.outer.store import Encoded
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.transfer.handover import WORKING
 
-CHECKSUMS = 1 << 16  # checksums are sent modulo this; a deviation lasts, so a later round would find it
+CHECKSUMS = 1 << 16  # checksums are sent modulo this; a mismatch persists, so a later round finds one that is missed
 
 
 class Snapshot(NamedTuple):
-    """A segment of θ on its way from the devices."""
+    """A segment's pseudo-gradients, which the devices may still be encoding."""
 
-    encoded: Callable[[], list[Encoded]]  # waits for them
-    outgoing: list[Outgoing | None]  # of each row
+    encoded: Callable[[], list[Encoded]]  # waits for the devices, and returns each part's message
+    outgoing: list[Outgoing | None]  # each part's scale and samples; None if it has nothing to send
 
 
 @dataclasses.dataclass
@@ -40,8 +44,8 @@ class _Delivery:
     part: Part
     name: str  # of this island
     change: Change | None = None
-    receipt_tick: int = 0  # of the φ from which `change` began
-    asked: set[tuple[str, Any]] = dataclasses.field(default_factory=set)
+    receipt_tick: int = 0  # the tick of this island's last receipt in the φ from which `change` was computed
+    asked: set[tuple[str, Any]] = dataclasses.field(default_factory=set)  # (owner, `request_key`) pairs tried
 
     @property
     def request_key(self) -> tuple[Version, str] | None:
@@ -51,7 +55,7 @@ class _Delivery:
 
     @property
     def valid_change(self) -> Change | None:
-        """The pseudo-gradient, or None if the global parameters have since got our work, which would count twice."""
+        """The pseudo-gradient; None if this island's last receipt has changed since, so that work could count twice."""
         state = self.part.state
         return (
             self.change
@@ -68,7 +72,7 @@ class _Delivery:
 
 
 class Sender:
-    """Takes part in the outer step of each segment, with a change or, if the training loop has none, without."""
+    """Takes part in each segment's outer step. While the training loop is busy, it only asks for the means."""
 
     def __init__(
         self,
@@ -139,7 +143,7 @@ class Sender:
     def _reinitialize_if_lost(self, part: Part, tick: int) -> None:
         """Initialize a part of the global parameters from the local ones, if no island has it.
 
-        No other island has those values, so none may have their digest.
+        No other island has these values, so they get a hash that is unique to this island.
         """
         if part.state is None and not part.donor:
             digest = zlib.crc32(f"{self._node.name} {self._node.life.incarnation} {tick}".encode())
@@ -174,7 +178,7 @@ class Sender:
 
     async def _average_here(self, row: _Delivery, tick: int, *, has_room: bool) -> None:
         """Average a part on this island, and turn to the next owner if that gives no outer step."""
-        if not has_room:  # those who have sent their changes here turn to a successor
+        if not has_room:  # the backlog is full, so release the waiting senders to try the next owner
             self._rounds.serve(row.part, tick)
         elif row.part.is_current:
             await self._rounds.close(row.part, tick, row.valid_change)

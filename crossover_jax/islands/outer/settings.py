@@ -1,4 +1,4 @@
-"""What a user chooses of the outer steps between islands."""
+"""The settings of DiLoCo between islands."""
 
 import dataclasses
 
@@ -11,20 +11,21 @@ from crossover_jax.exchange.wire import FEEDBACK_WIRES, check_wire
 class Diloco:
     """Streamed outer steps as in `cj.diloco(stream=True)`, for `Island(algorithm=...)`.
 
-    Each step sends the change of one of `every` segments, and the outer step on the islands' weighted mean overwrites
-    that segment some steps later. Every island shards φ, the outer momentum and its error feedback over its devices:
-    two models in float32, or three for a wire of over eight bits. For checkpoints, see `Island.outer_state`.
+    Each step sends the change, or pseudo-gradient, of one of `every` segments of the model. Some steps later, the outer
+    step on the islands' weighted mean overwrites that segment. Every island shards the global parameters φ, the outer
+    momentum and its error feedback over its devices. They take the memory of two float32 models, or of three for a wire
+    of over eight bits. For checkpoints, see `Island.outer_state`.
 
     Args:
       every: the number of segments, and the steps of the fastest island between two outer steps of one. That period
         grows by itself to four times the delay that links and slow islands cause.
-      delay: a segment is overwritten no sooner than so many steps after it has left. Later steps are kept, and
+      delay: the minimum number of steps between sending a segment and overwriting it. Later steps are kept, and
         all are if the state that `join` gets accumulates gradients, as that of `optax.MultiSteps` does.
       learning_rate: of the outer step.
       momentum: of the outer step, in Nesterov's form.
       wire: the encoding of changes and means, as in `cj.diloco`. None: no quantization.
-      error_decay: what quantization leaves out is added to the next change, times this.
-      offload: whether that state rests in the hosts' memory between its turns, which makes steps slower. None: if the
+      error_decay: the factor by which the quantization error is added to the next change.
+      offload: whether the outer state is kept in host memory between its uses, which slows steps. None: if the
         first steps leave no room for it on the devices.
       refuse_outliers: whether this island's changes are left out when they leap far above its own earlier ones and
         those of its peers. Changes that are not finite, or 100 times the largest parameter, always are.
@@ -72,7 +73,8 @@ class Diloco:
         """The settings that must be equal on all islands, as texts by name. The others may differ."""
         return {
             "algorithm": "diloco",
-            "diloco.protocol": "2 (upgrade all islands to crossover-jax 0.8 or later)",  # 0.7 shows this to its user
+            # Version 0.7 prints this text in its mismatch error.
+            "diloco.protocol": "2 (upgrade all islands to crossover-jax 0.8 or later)",
             "diloco.every": str(self.every),
             "diloco.learning_rate": repr(float(self.learning_rate)),
             "diloco.momentum": repr(float(self.momentum)),

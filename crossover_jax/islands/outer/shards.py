@@ -1,4 +1,4 @@
-"""Windows of a leaf that lies on any mesh, inside `shard_map`. Left to itself, the compiler would gather the leaf."""
+"""Reads and writes windows, the equal chunks of a leaf, inside `shard_map`. Plain slicing would gather the leaf."""
 
 import functools
 import math
@@ -10,11 +10,11 @@ from jax import lax
 
 from crossover_jax.exchange.segments import Segments
 
-Axes = tuple[tuple[str, ...], ...]  # of the mesh, over which each axis of a leaf is sharded
+Axes = tuple[tuple[str, ...], ...]  # for each dimension of a leaf, the mesh axes that shard it
 
 
 class Windows(NamedTuple):
-    """A leaf in `count` vectors of equal size, whatever its sharding. Zeros fill them up where the leaf has ended.
+    """A leaf's split into `count` flat chunks of equal size, padded with zeros and independent of its sharding.
 
     >>> windows, leaf = Windows((5,), count=3, has_rows=False), jnp.arange(1.0, 6.0)
     >>> [windows.read(leaf, ((),), jnp.int32(number)).tolist() for number in range(3)]
@@ -23,7 +23,7 @@ class Windows(NamedTuple):
 
     shape: tuple[int, ...]
     count: int
-    has_rows: bool  # whole ones along the last axis; else the leaf is cut as one vector
+    has_rows: bool  # whether chunks consist of whole rows along the last axis; otherwise the leaf is flattened
 
     @property
     def size(self) -> int:

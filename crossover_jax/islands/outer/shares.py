@@ -1,4 +1,8 @@
-"""Each island's share in a mean of changes: its site's planned weight, or none for an outlier. No input or output."""
+"""Computes each island's coefficient, or share, in the mean of the pseudo-gradients, and detects outliers. No I/O.
+
+A site is the islands with the same label, and so the same data. Its planned weight is the sum of their weights, and is
+divided among those of them that have sent a pseudo-gradient.
+"""
 
 import collections
 import math
@@ -9,21 +13,21 @@ from crossover_jax.exchange.changes import LEAST_RATIO
 from crossover_jax.islands.protocol.heads import LIGHTEST
 
 MOST_MEMBERS = 256
-REMEMBERED = 10  # times `patience`, for which an island that is gone still helps to tell outliers
+REMEMBERED = 10  # a silent island's norm is used in outlier detection for this multiple of `patience`
 
 
 class Participant(NamedTuple):
-    """The latest news of an island."""
+    """An island's last reported label, averaging weight and pseudo-gradient norm."""
 
     label: str  # islands with the same one have the same data; one without is a site of its own
     weight: float
-    norm: float = 0.0  # of its change of the whole model; 0 if that is unknown
-    is_unusual: bool = False  # that norm, beside its own earlier ones
+    norm: float = 0.0  # the norm of its pseudo-gradient over the whole model; 0 if unknown
+    is_unusual: bool = False  # the norm is far above its own earlier ones
     heard_at: float = math.inf
 
 
 class Shares:
-    """The island `name`'s view of all weights. `own` tells its own news, and `now` the time.
+    """The weights and norms of all islands, as the island `name` knows them. `own()` returns its own entry.
 
     An island keeps its weight while it pauses, recovers or is late, and until it has been silent for `patience`.
 
@@ -104,7 +108,7 @@ class Shares:
     def is_outlier(self, name: str) -> bool:
         """Return whether an island's pseudo-gradient is unusual for it, far above the median, and outweighs the rest.
 
-        A healthy site may have any two of these. One that has just joined a run that has converged is far above the
+        A healthy site may meet any two of these conditions. For example, a newcomer to a converged run is far above the
         median. So is a small site whose gradient balances that of a large one, but weight × norm is the same for both.
         """
         members = self._recent_members(REMEMBERED)

@@ -1,7 +1,10 @@
 """The global parameters φ, their momentum and the error feedback, sharded over an island's devices.
 
-Only the training loop's thread calls this, on all hosts at the same steps, so all launch their programs in one order.
-The first host decides, and the others pass nothing but the `Plan` that it has told them.
+Only the training thread launches programs here, on all hosts at the same steps and in the same order. The first host
+decides the updates, and the others get only the `Plan` that it broadcasts.
+
+The model is split into segments, and each segment into parts, indexed by `row`. A stripe is one part on each device. θ
+(`fast`) is the island's local parameters, and a mean is an encoded outer step.
 """
 
 import functools
@@ -38,9 +41,9 @@ class Plan(NamedTuple):
     """Which programs the updates of a segment need."""
 
     segment: int
-    fetched: list[int]  # stripes
+    fetched: list[int]  # stripes with a part that a peer's copy replaces
     begun: list[int]  # stripes in which φ begins anew as θ
-    num_steps: int
+    num_steps: int  # the most outer steps that any part takes
 
 
 class Encoded(NamedTuple):
@@ -55,7 +58,7 @@ class Encoded(NamedTuple):
 
 
 class Upload(NamedTuple):
-    """Means on the first host's devices."""
+    """Encoded outer steps, by row, that have been put on the first host's devices."""
 
     means: Mapping[int, Mean]
     relay: Relay
@@ -68,8 +71,10 @@ class Upload(NamedTuple):
 
 
 class _Sent(NamedTuple):
+    """A segment's local parameters at the time when its pseudo-gradient was encoded."""
+
     fast: Rows
-    error: Rows  # that holds if the change is counted
+    error: Rows  # the new error feedback, which applies only if that pseudo-gradient is averaged
 
 
 class Store:
@@ -156,7 +161,8 @@ class Store:
     def upload(self, means: Mapping[int, Mean]) -> Upload:
         """Put one encoded mean of each part on the devices.
 
-        Another thread may do this ahead: at 70B it would cost the loop a third of a step.
+        Another thread may call this ahead of time: for 70B parameters, it would cost the training loop a third of a
+        step.
         """
         sizes, relay = self._segmentation, self._relay
         messages = self._stack_parts({row: x.message for row, x in means.items()}, np.uint8, sizes.message_bytes)
@@ -209,7 +215,10 @@ class Store:
         return values
 
     def encode(self, leaves: Leaves, segment: int, scales: Mapping[int, float]) -> Callable[[], list[Encoded]]:
-        """Start encoding a segment's pseudo-gradients; return a function that waits for them. Leaves may be donated."""
+        """Start encoding a segment's pseudo-gradients, and return a function that waits for them.
+
+        The caller may donate the leaves as soon as this returns.
+        """
         fast, on_devices = self._read(leaves, segment), self._relay.scatter(self._stack_parts(scales, np.float32))
         messages, error = self._programs.encode(self._values[segment], fast, on_devices)
         self._sent[segment] = _Sent(fast, error)
@@ -223,7 +232,10 @@ class Store:
         return lambda row: np.concatenate([rows[row % len(rows)].view(np.uint8) for rows in arrays()])
 
     def release(self, *, sent: Collection[int], origins: Collection[int]) -> None:
-        """Free the snapshots of local parameters, as sent and as at the join, of all other segments than these."""
+        """Free the snapshots of local parameters, except for the segments in `sent` and in `origins`.
+
+        `sent` keeps the snapshot from a segment's last encoding, and `origins` the one from the join.
+        """
         self._sent = {segment: kept for segment, kept in self._sent.items() if segment in sent}
         self._origins.keep_only(origins)
 
@@ -302,6 +314,7 @@ class Store:
 
 
 def _device_put(leaf: PyTree, sharding: jax.sharding.Sharding | None) -> jax.Array:
+    """Put an array on the devices under a sharding that may span several hosts; uncommitted for None."""
     if sharding is None:
         return jnp.asarray(np.asarray(leaf))
     if isinstance(leaf, jax.Array):

@@ -1,4 +1,7 @@
-"""Takes what peers have sent into this island's parts, and checks it."""
+"""Validates what peers send for the global parameters φ, and queues it for the devices.
+
+A peer sends either means (encoded outer steps) or a whole copy of a part, the slice of φ that one island averages.
+"""
 
 import logging
 import zlib
@@ -46,6 +49,7 @@ class Updates:
             return ""
         largest = await self._node.blocking(lambda: max(self._averaging.largest(x, row) for row, x in sent))
         limit = self._node.limit
+        # The limit does not apply while our parameters are all zero.
         if np.isfinite(largest) and not largest > limit * self._largest > 0:
             return ""
         return (
@@ -111,5 +115,5 @@ class Updates:
         """Count a fault, and log it each time its count doubles."""
         counts = self._node.links.counts
         counts[fault] += 1
-        if counts[fault].bit_count() == 1:  # ever more seldom
+        if counts[fault].bit_count() == 1:  # a power of two
             log.warning("%s: %s (%d so far)", self._node.name, sentence, counts[fault])

@@ -1,13 +1,17 @@
-"""The progress of a run: how many examples each life of each island has delivered. These counts only grow."""
+"""The progress of a run, counted in samples. These counts only grow.
+
+There is one count for each life: one start of an island's process, named "name@incarnation". The samples that a life
+has trained on are called "delivered".
+"""
 
 import re
 import threading
 from collections.abc import Mapping
 from typing import Any
 
-MOST = 1e18  # examples of one life
-LIVES = 4096  # whose counts always fit into the head of a message
-LATEST = 64  # counts in most messages
+MOST = 1e18  # the upper bound of one life's count
+LIVES = 4096  # the number of counts that are kept; this many always fit into a message header
+LATEST = 64  # the number of counts that an ordinary message carries
 LIFE = re.compile("[a-z0-9-]{1,63}@[0-9]{1,19}")
 
 
@@ -25,8 +29,8 @@ class Clock:
 
     def __init__(self, counts: Mapping[str, float] | None = None):
         self.counts: dict[str, float] = dict(counts or {})
-        self._own: dict[str, float] = {}  # the life that this island counts itself
-        self._turn = 0  # where the older counts of the next message begin
+        self._own: dict[str, float] = {}  # the count of this island's current life
+        self._turn = 0  # the index of the first of the older counts that the next message repeats
         self._lock = threading.Lock()  # the training loop adds, the network's thread merges
 
     @property
@@ -36,7 +40,10 @@ class Clock:
 
     @property
     def latest(self) -> dict[str, float]:
-        """The sample counts for the next message: those that grew last, and older ones in turns for who missed them."""
+        """The sample counts for the next message: the most recently updated ones, and a rotating slice of the rest.
+
+        Repeating older counts lets a peer that has missed them catch up.
+        """
         half, known = LATEST // 2, [*self.counts.items()]
         self._turn = (self._turn + half) % max(len(known) - half, 1)
         return dict(known[:-half][self._turn : self._turn + half] + known[-half:])
@@ -51,9 +58,8 @@ class Clock:
     def merge(self, counts: Mapping[str, Any], *, keep_zeros: bool = False) -> None:
         """Merge another island's counts; entries that cannot be counts are left out.
 
-        Of more than `LIVES` lives, those that delivered most are kept. So the total never goes back.
-        Pass `keep_zeros` for the counts that come with a state: the founder's life identifies the run, even if the
-        founder has not trained yet.
+        Beyond `LIVES` entries, the largest counts are kept, so the total never decreases. Pass `keep_zeros` for the
+        counts that come with a state: the founder's life identifies the run, even if the founder has not trained yet.
         """
         with self._lock:
             grown, known = {}, self.counts
@@ -70,7 +76,7 @@ class Clock:
         """Store the counts that have grown as the most recent. The own count comes last, so it is always sent."""
         grown |= self._own
         counts = {life: count for life, count in self.counts.items() if life not in grown} | grown
-        if len(counts) >= LIVES:  # one place is for the own life, also before its first count
+        if len(counts) >= LIVES:  # one entry is reserved for this island, even before it has trained
             for life in sorted(counts.keys() - self._own.keys(), key=counts.__getitem__)[: 1 - LIVES]:
                 del counts[life]
-        self.counts = counts  # at once, because other threads read it
+        self.counts = counts  # replaced atomically, because other threads read it

@@ -1,4 +1,7 @@
-"""Checks of a message before it is used: does it follow the protocol, and may its sender ask for this?"""
+"""Validation of heads, the JSON headers of messages: are they well-formed, and may the sender make this request?
+
+`refusal` checks every incoming request. A request names its kind in the field "do", and its sender in "from".
+"""
 
 import re
 import reprlib
@@ -10,18 +13,18 @@ from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.protocol.layout import PROTOCOL, VERSIONS, Layout
 
 STATE, PARAMS = "state", "params"
-FINAL, MEAN = "last parameters", "mean"  # of an island that has finished
-TREES = (STATE, PARAMS, FINAL, MEAN)
+FINAL, MEAN = "last parameters", "mean"  # available once an island has finished
+TREES = (STATE, PARAMS, FINAL, MEAN)  # the requests that download a pytree
 OF_GOSSIP, OF_OUTER_STEPS = ("exchange", "outcome", "prepare"), ("outer", "repair", "greet")
 REQUESTS = (*OF_GOSSIP, *OF_OUTER_STEPS, "status", "members", "settings", "compare", "census", "part", *TREES)
-LIGHTEST, HEAVIEST = 1e-9, 1e15  # weights
+LIGHTEST, HEAVIEST = 1e-9, 1e15  # the range of an island's averaging coefficient
 SAME_VERSION = "install the same version on all"
 LONGEST_LABEL = 64
 OTHERS = 64  # how many names outside the roster have their last error kept
 
 
 def is_name(value: Any) -> TypeGuard[str]:
-    """Return whether this can be an island's name."""
+    """Return whether a value is a string that is short enough for a sender's name."""
     return isinstance(value, str) and len(value) < 64
 
 
@@ -46,7 +49,7 @@ def is_incarnation(value: Any) -> TypeGuard[int]:
 
 
 def is_count(value: Any) -> TypeGuard[float]:
-    """Return whether this can be an amount of examples, tokens or seconds."""
+    """Return whether a value is a number from 0 to 1e18, as a count of examples, tokens or seconds must be."""
     return isinstance(value, int | float) and 0 <= value <= 1e18
 
 
@@ -89,7 +92,7 @@ def describe_version_mismatch(head: Head) -> str:
     >>> print(describe_version_mismatch({}))
     islands of crossover-jax 0.2 (protocol 1) and 0.4 (protocol 3) cannot work together: install the same version on all
     """
-    value = head.get("protocol", 1)  # the first version did not say it
+    value = head.get("protocol", 1)  # protocol 1 had no such field
     if value == PROTOCOL:
         return ""
     version = VERSIONS.get(value, "of another version") if isinstance(value, int) else "of another version"
@@ -124,7 +127,8 @@ def refusal(head: Head, certified: str | None, layout: Layout, incarnations: Map
     if name == OBSERVER:
         if do not in ("status", "members", PARAMS):
             return {"refused": f"{OBSERVER!r} may look, and nothing else"}
-        is_other = do == PARAMS and head.get("model") != layout.model  # it has neither base nor reference
+        # An observer has no frozen base or reference to compare.
+        is_other = do == PARAMS and head.get("model") != layout.model
         return {"refused": describe_model_mismatch(head, layout)} if is_other else None
     if do not in ("status", "settings") and (why := describe_model_mismatch(head, layout)):
         return {"refused": why}

@@ -1,4 +1,7 @@
-"""What islands must have in common, and how the bits of a segment lie in a message."""
+"""The hashes by which islands check that they are compatible, and the byte layout of gossip messages.
+
+A segment is a slice of the parameters that is sent in one message.
+"""
 
 import hashlib
 import json
@@ -8,21 +11,22 @@ from typing import Any, NamedTuple
 import numpy as np
 
 PROTOCOL = 3
-VERSIONS = {1: "0.2", 2: "0.3", 3: "0.4"}  # of the package, by the protocol that it brought
+VERSIONS = {1: "0.2", 2: "0.3", 3: "0.4"}  # the package version that introduced each protocol
 Segment = tuple[Any, ...]  # as encoded for the wire: one vector of bits for each dtype
 # (segment, offered, mine, theirs, fraction) -> offered + fraction (theirs − mine), as encoded for the wire
 Mixed = Callable[[int, Segment, Segment, Segment, float], Segment]
 
 
 class Layout(NamedTuple):
-    """What islands must have in common, and how the bits of each segment lie."""
+    """The hashes that must match between islands, and the byte layout of each encoded segment."""
 
     model: str  # digest of names, shapes and dtypes
     fingerprint: str  # digest of the model, cut, wire and protocol
     segments: Sequence[Sequence[tuple[np.dtype, int]]] = ()  # dtype and length of each vector that is gossiped
     mixed: Mixed = lambda segment, offered, *_: offered
-    largest: Callable[[int, Segment], float] = lambda *_: 0.0  # magnitude in a segment; not finite if one number is not
-    base: str = ""  # digest of what never travels and must be equal: a frozen model, the reference of differences
+    # Returns a segment's largest magnitude, which is not finite if any of its values is not.
+    largest: Callable[[int, Segment], float] = lambda *_: 0.0
+    base: str = ""  # digest of what is never sent but must be equal: a frozen model, the reference weights of deltas
 
     def size(self, segment: int) -> int:
         """Return the bytes of an encoded segment."""

@@ -1,4 +1,7 @@
-"""Decides whether two states of a run may be averaged, or one is stale and must be replaced by the other."""
+"""Decides whether two states of a run may be averaged, or one is stale and must be replaced by the other.
+
+States are compared by their counts: the samples that they have trained on, by life ("name@incarnation").
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeGuard
@@ -9,9 +12,9 @@ from crossover_jax.islands.protocol.heads import as_dict
 from crossover_jax.islands.protocol.layout import digest
 
 Counts = Mapping[str, float]
-LEAD = 2  # a state is stale if another has trained more than so many times as much since they parted
-GRACE = 8  # first steps after a checkpoint that give no lead: islands that start together do not step together
-BRANCHES = 64  # that are remembered
+LEAD = 2  # a state is stale if another has trained more than this factor as much since they diverged
+GRACE = 8  # steps after a restore that are not counted, because islands that start together do not step together
+BRANCHES = 64  # the number of related branches that are remembered
 
 
 def is_stale(counts: Counts, other: Counts) -> bool:
@@ -47,20 +50,21 @@ def _is_valid_branch_id(value: Any) -> TypeGuard[int]:
 
 
 class Lineage:
-    """Where one island's state comes from.
+    """The training history of an island's state, which decides with which peers it may be averaged.
 
-    A state from the seed or a checkpoint begins a *branch*, and one from a peer continues the peer's. Islands of
-    unrelated branches neither exchange nor merge their clocks, which would hide who is behind, until they have compared
-    their counts. Related islands all come to name the smallest of their branches.
+    A state from the seed or a checkpoint begins a *branch*, which has an integer id. A state from a peer continues the
+    peer's branch. Branches become *related* once their islands have compared sample counts and found neither state
+    stale. Until then the islands do not exchange, nor merge their clocks, which would hide who is behind. Related
+    islands all adopt the smallest of their ids.
 
-    The training loop's thread owns `counts`, and the network's the branches and `overtaken_by`. On a further host of an
-    island, which compares nothing, the loop also relates the first host's branch.
+    The training thread owns `counts`. The network thread owns the branches and `overtaken_by`. Only an island's first
+    host compares; on the other hosts, the training thread calls `relate` with the first host's branch.
     """
 
     def __init__(self) -> None:
-        self.branch = 0  # none: an observer's
+        self.branch = 0  # 0 means no branch, as for an observer
         self.branches: list[int] = []  # the related ones, the latest last
-        self.counts: Counts = {}  # of the state; the clock may have heard of more
+        self.counts: Counts = {}  # the samples that this state has trained on; the clock may know of more
         self.overtaken_by = ""  # the peer whose state must replace this one
         self._grace = 0
 
@@ -101,7 +105,10 @@ class Lineage:
         return not self.branch or not head.get("branch") or head["branch"] in self.branches
 
     def summary(self, clock: Counts) -> Head:
-        """Describe the state's progress for a peer: all known sample counts, and those of which it holds less."""
+        """Return the header fields by which a peer compares its training progress with this state's.
+
+        "clock" has all known sample counts. "held" has the state's own counts, where they differ.
+        """
         counts = self.counts
         held = {life: counts.get(life, 0) for life, count in clock.items() if counts.get(life) != count}
         return {"clock": clock, "held": held, "branches": self.branches}
@@ -113,7 +120,7 @@ class Lineage:
         """
         if set(parse_branches(ours)).isdisjoint(parse_branches(theirs)):
             if is_stale(parse_counts(ours), parse_counts(theirs)):
-                if not theirs.get("idle"):  # or it would hand nothing over
+                if not theirs.get("idle"):  # an idle peer could not send its state
                     self.overtaken_by = theirs["from"]
                 return
             if is_stale(parse_counts(theirs), parse_counts(ours)):

@@ -1,4 +1,4 @@
-"""What an island knows of its links: the last failure of each, when to try it again, and which are impaired."""
+"""The health of the link to each peer: throughput, round-trip time, packet loss, last error and retry backoff."""
 
 import collections
 import contextlib
@@ -11,19 +11,20 @@ from typing import Any, NamedTuple
 from crossover_jax.islands.protocol.heads import OTHERS
 
 log = logging.getLogger("crossover_jax.islands")
-TRIED = 64  # exchanges after which a link is judged; older ones count for less and less
-KNOWN = 0.63 * TRIED  # the sum of their weights by then
-# A link becomes impaired beyond one limit and recovers only beyond a second one, so that it does not flicker.
-SLOW = 0.55  # its pace, as a share of the other links' median
+TRIED = 64  # exchanges before a link is judged, and the time constant of its decaying sums
+KNOWN = 0.63 * TRIED  # the decayed count after `TRIED` exchanges: 0.63 is 1 − 1/e
+# Three pairs of thresholds follow. A link becomes impaired at the first of a pair, and recovers only at the second, so
+# that its status does not flicker.
+SLOW = 0.55  # throughput, as a fraction of the other links' median
 FAST = 0.75
-COSTLY = 0.015  # extra seconds per exchange; else milliseconds of processor time would decide for small messages
+COSTLY = 0.015  # extra seconds per exchange; without this floor, CPU time would decide for small messages
 CHEAP = 0.0075
 LOSSY = 0.005  # the share of packets that are sent again
 CLEAN = 0.0025
-CALLERS = 256  # islands that only dial out
+CALLERS = 256  # the maximum number of peers that only dial out
 RECENT = 16  # exchanges over which a rate is measured
-ACHIEVED = 64  # and the rate that includes the pauses between them
-TRIPS = 256  # answers, of which the quickest has waited in no queue
+ACHIEVED = 64  # exchanges over which the rate that includes pauses is measured
+TRIPS = 256  # round-trip samples per peer; their minimum is taken to be free of queueing delay
 NUMBER = re.compile(r"\d[\d.e+-]*")
 
 
@@ -56,12 +57,12 @@ class _Record(NamedTuple):
 
 
 class Meter:
-    """Measures throughput each way while any transfer is under way. Transfers that overlap share their seconds."""
+    """Measures throughput per direction while any transfer is active. Overlapping time counts once."""
 
     def __init__(self) -> None:
         self._num_bytes = 0.0
         self._seconds = 0.0
-        self._open = 0
+        self._open = 0  # the number of active transfers
         self._since = 0.0
         self._transfers: list[tuple[float, int]] = []  # the last ones: when each ended, and its bytes
 
@@ -96,11 +97,11 @@ class Meter:
 
 
 class Links:
-    """The links of the island `name`, by peer. Time-outs show broken links, and paces show impaired ones.
+    """The links of the island `name`, by peer. Timeouts reveal broken links, and low throughput impaired ones.
 
     `impaired` has the reason for each link that loses packets or is slower than this island's other links. A link's
-    pace is bytes over seconds of its last exchanges, not a median: the few that wait for a lost packet must show.
-    The network's thread owns it.
+    pace is the total bytes of its recent exchanges divided by their total seconds. A median would hide the few
+    exchanges that wait for a lost packet. The network's thread owns it.
 
     >>> links = Links("a")
     >>> links.members = {"b": "host:1", "c": "host:2", "d": "host:3"}
@@ -114,15 +115,15 @@ class Links:
     def __init__(self, name: str):
         self.name = name
         self.members: dict[str, str] = {}  # addresses of other islands, by name or, if that is unknown, by address
-        self.callers: dict[str, float] = {}  # islands that reach this one and are no members: when they last called
+        self.callers: dict[str, float] = {}  # when each peer that this island cannot dial last connected
         self.one_way: set[str] = set()  # members that cannot dial this island
         self.meter = Meter()  # of all links together
         self._meters: dict[str, Meter] = {}
         self._trips: dict[str, list[float]] = {}  # seconds until each of a peer's last answers
-        self.errors: dict[str, str] = {}  # the last of each link, until it works again
+        self.errors: dict[str, str] = {}  # the last error of each link, until it works again
         self.impaired: dict[str, str] = {}
         self.counts: collections.Counter[str] = collections.Counter()
-        self._not_before: dict[str, tuple[float, float]] = {}  # peers that failed: next try, and the wait after it
+        self._not_before: dict[str, tuple[float, float]] = {}  # by failed peer: time of the next try, next backoff
         self._records: dict[str, _Record] = {}
 
     @property
@@ -131,7 +132,7 @@ class Links:
         return sorted({*self.members, *self.callers})
 
     def record_call(self, peer: str, now: float) -> None:
-        """Note that an island is there, although this one may be unable to dial it."""
+        """Record when a peer last connected, if this island has no address for it."""
         if peer not in self.members and (peer in self.callers or len(self.callers) < CALLERS):
             self.callers = self.callers | {peer: now}
 
@@ -149,7 +150,7 @@ class Links:
 
     @contextlib.contextmanager
     def carrying(self, peer: str, num_bytes: int, now: Callable[[], float]) -> Iterator[None]:
-        """Measure a transfer of so many bytes each way."""
+        """Time the `with` block as a transfer of `num_bytes` in each direction, to measure the link's throughput."""
         meter = self._meters[peer] = self._meters.pop(peer, None) or Meter()
         self.evict_oldest(self._meters)
         with self.meter.carrying(num_bytes, now), meter.carrying(num_bytes, now):
@@ -192,13 +193,16 @@ class Links:
         self._not_before.pop(peer, None)
 
     def back_off(self, peer: str, now: float) -> None:
-        """Ask this peer for nothing for a while, longer each time. Exchanges that fail together count once."""
+        """Suspend requests to a peer, with exponential backoff. Exchanges that fail together count once."""
         until, wait = self._not_before.get(peer, (now, 1.0))
         if until <= now:
             self._not_before[peer] = now + wait, min(2 * wait, 30.0)
 
     def record_error(self, peer: str, why: str, count: str) -> None:
-        """Keep a link's last error, and log it if its words are new. Unknown peers may be many, so the oldest go."""
+        """Store a link's last error and increment the counter named `count`.
+
+        The error is logged only if it differs from the previous one in more than its numbers.
+        """
         self.counts[count] += 1
         if NUMBER.sub("", self.errors.pop(peer, "")) != NUMBER.sub("", why):
             log.warning("%s, exchange with %s: %s", self.name, peer, why)
@@ -228,7 +232,7 @@ class Links:
         self.count(peer, 1, 1.0, packets)
 
     def evict_oldest(self, by_peer: dict[str, Any]) -> None:
-        """Drop the oldest entry of a table that has many more names than there are peers: anybody can invent names."""
+        """Drop the oldest entry of an oversized per-peer table, so that invented names cannot fill the memory."""
         if len(by_peer) > OTHERS + len(self.members) + len(self.callers):
             del by_peer[next(iter(by_peer))]
 

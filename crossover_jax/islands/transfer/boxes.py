@@ -76,10 +76,11 @@ def _cover_flat_range(shape: Shape, begin: int, end: int) -> Iterator[tuple[Shap
 def split_into_messages(families: Sequence[Sequence[int]], shapes: Sequence[Shape]) -> list[list[Box]]:
     """Split leaves into messages of at most `LARGEST_MESSAGE` elements: large ones by rows, small ones together.
 
-    The leaves of a family have one shape, and the same box of each of them is in the same message.
+    A family lists the indices of equally shaped leaves, such as a parameter and its optimizer moments. The same box of
+    each of them goes into the same message.
     """
     messages: list[list[Box]] = []
-    room = 0  # in the last message
+    room = 0  # the elements that still fit into the last message
     for family in families:
         shape = shapes[family[0]]
         size = len(family) * math.prod(shape)

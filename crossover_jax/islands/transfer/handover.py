@@ -1,7 +1,10 @@
-"""The two sides of a conversation in which one island hands a whole tree to another, piece by piece.
+"""Transfers a whole pytree between islands: `Donor.give` sends it, and `take` receives it.
 
-On a fast link the receiver opens further connections, and each carries the next piece that is due. The first one begins
-with the description and ends with the last piece: without the others, that is all that version 0.7 knows.
+Such a transfer is a handover. A piece is the content of one message. A batch is the pieces that the training loop
+copies to the host in one step, and an order is a request for a batch.
+
+The first connection begins with the tree's description and ends with its last piece. On a fast link the receiver opens
+more connections, each of which carries the next unsent piece. Version 0.7 uses only the first connection.
 """
 
 import asyncio
@@ -19,18 +22,19 @@ from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.protocol.heads import PARAMS, STATE, printable
 from crossover_jax.islands.transfer.state import Batch, Receiver, checksum
 
-SMALLEST_BATCH = 1 << 24  # bytes; a state up to this size is of one step
-AT_ONCE = 32  # handovers, each of which holds two batches
+SMALLEST_BATCH = 1 << 24  # bytes; a state up to this size is copied in a single step
+AT_ONCE = 32  # the maximum number of concurrent handovers, each of which holds two batches
 WORKING = 60  # times `patience`: how long a donor may say that it is evaluating or saving
 CONNECTIONS = 8  # of one handover: with Linux's default buffers, each carries under 3 MB per round trip
-FAST = 1 << 21  # bytes per second. On a slower link, one of several connections could starve for the time-out.
+FAST = 1 << 21  # the bytes per second from which more connections are opened; on a slower link one could time out
 
-Receive = Callable[[int], Awaitable[tuple[Head, bytearray]]]  # the next message, of at most so many bytes
-Connect = Callable[[int], contextlib.AbstractAsyncContextManager[Receive]]  # one more, to the handover of this number
+Receive = Callable[[int], Awaitable[tuple[Head, bytearray]]]  # returns the next message, given its maximum size
+# Opens another connection, given a handover's number.
+Connect = Callable[[int], contextlib.AbstractAsyncContextManager[Receive]]
 
 
 class Order(NamedTuple):
-    """A request to the training loop to copy pieces of a tree. Its result is a `Batch`, or why there is none."""
+    """A request to the training loop to copy pieces of a tree. The future gets a `Batch` or an error message."""
 
     first: int
     num_bytes: int
@@ -40,8 +44,9 @@ class Order(NamedTuple):
 class Donor:
     """Sends this island's state to peers. Only the training loop can read it, so each batch is ordered from there.
 
-    The next batch is ordered while one is sent, and they grow until the link need not wait for the loop. A tree
-    that is kept needs no loop, because it does not change. Nobody is served after `close`.
+    The next batch is ordered while one is sent, and batches grow until the link no longer waits for the loop. A tree
+    that was passed to `keep` does not change, so it is served without the loop. After `close`, only that tree is
+    served. The network thread owns this object.
 
     The network's thread owns it.
     """
@@ -49,11 +54,11 @@ class Donor:
     def __init__(self, largest_batch: int):
         self.orders: dict[str, list[Order]] = {STATE: [], PARAMS: []}  # replaced, not changed: the loop reads them
         self._kept: dict[str, Batch] = {}
-        self.active = 0  # conversations
+        self.active = 0  # the number of connections that are being served
         self._handovers: dict[tuple[str, int], _Handover] = {}  # by receiver and number
         self._numbers = itertools.count()
         self._largest_batch = max(largest_batch, SMALLEST_BATCH)
-        self._closed = ""
+        self._closed = ""  # the reason for refusing requests, after `close`
 
     def next_order(self, what: str) -> tuple[int, int]:
         """Return the first piece and the bytes that the training loop should copy next for a peer; zeros if none."""
@@ -104,7 +109,8 @@ class Donor:
     ) -> None:
         """Send a peer the tree that it requests, or add this connection to a transfer that is under way.
 
-        `waiting` is said every second without a batch, and may be a refusal. `last` goes with the last piece.
+        While no batch is ready, the header from `waiting()` is sent every second: a keep-alive or a refusal. The header
+        from `last()` goes with the last piece.
         """
         with self.serving():
             if "handover" in request:
@@ -138,7 +144,8 @@ class Donor:
         self, conversation: Conversation, request: Head, waiting: Callable[[], Head]
     ) -> None:
         """Send pieces of a running transfer on one more connection."""
-        await conversation.receive()  # no piece may be lost on a connection that the receiver has given up
+        # Wait for "ready", so that no piece is sent on a connection that the receiver has abandoned.
+        await conversation.receive()
         number = request["handover"]
         if _is_valid_index(number) and (handover := self._handovers.get((request["from"], number))):
             await handover.send_pieces(conversation, waiting)
@@ -158,7 +165,7 @@ class _Handover:
         self._pieces: collections.deque[list[np.ndarray]] = collections.deque()
         self._future = order(first, 0)
         self._description: Head | None = None
-        self._values: list[Any] | None = None  # as soon as the last batch has come
+        self._values: list[Any] | None = None  # the tree's scalars; None until the last batch has been copied
         self._refusal = ""
         self._has_run_dry = False  # a connection has waited for the next batch
 
@@ -213,7 +220,8 @@ class _Handover:
             self._description, self._values = batch.description, batch.values
             self._pieces.extend(batch.pieces)
             if batch.values is None:
-                # Not by a measured rate: TCP speeds up only if it has enough to send.
+                # Double the batch if the link had to wait, and otherwise shrink it a little. A measured rate would be
+                # too low, because TCP speeds up only if it has enough to send.
                 num_bytes = sum(array.nbytes for arrays in batch.pieces for array in arrays)
                 self._future = self._order(
                     self._number + len(batch.pieces), (2 if self._has_run_dry else 0.9) * num_bytes
@@ -226,7 +234,7 @@ class _Handover:
         self._number += 1
         if number < len(self._checksums) and self._checksums[number] == checksum(arrays):
             await conversation.send(head | {"piece": number, "same": True})
-            await asyncio.sleep(0)  # so short a message never waits, and other conversations need their turn
+            await asyncio.sleep(0)  # sending so short a message never blocks, so yield to other tasks
         else:
             await conversation.send(head | {"piece": number}, *arrays)
 
@@ -300,13 +308,14 @@ async def _skip_keep_alives(
 
 
 class _Inbox:
-    """The messages of all connections of a handover, one at a time: pieces are written into arrays that they share."""
+    """Merges all connections of a handover into one queue, because pieces must be written one at a time."""
 
     def __init__(self, sizes: Sequence[int], connect: Connect | None, handover: Any):
         self._longest, self._last = max(sizes), len(sizes) - 1
         self._connect = connect if _is_valid_index(handover) else None
         self._handover = handover
-        self._queue: asyncio.Queue[tuple[Head, bytearray] | Exception | None] = asyncio.Queue(1)  # None: one has ended
+        # None marks the end of one connection.
+        self._queue: asyncio.Queue[tuple[Head, bytearray] | Exception | None] = asyncio.Queue(1)
         self._tasks: list[asyncio.Task] = []
         self._num_ended = 0
 
@@ -362,7 +371,7 @@ class _Inbox:
         async with contextlib.AsyncExitStack() as stack:
             try:
                 receive = await stack.enter_async_context(connect(self._handover))
-            except LinkError:  # the others go on without it
+            except LinkError:  # the other connections carry its pieces
                 return
             while "end" not in (message := await receive(self._longest))[0]:
                 await self._queue.put(({"piece": None} | message[0], message[1]))

@@ -1,4 +1,7 @@
-"""The hosts of one island: which rows of a segment each host exchanges, and what all hosts learn from the first."""
+"""Collectives between the hosts of one island: broadcasting the first host's decisions, and gathering arrays.
+
+With a single host, no method communicates.
+"""
 
 import json
 from collections.abc import Collection, Iterable
@@ -14,34 +17,34 @@ from jaxtyping import Array
 from crossover_jax._base.leaves import PyTree
 from crossover_jax.islands.transfer import boxes
 
-HEAD_BYTES = 16384  # of the first host's message, and of an address: all hosts must send equally many bytes
-PART_BYTES = 1 << 28  # of a state that travels through the devices
+HEAD_BYTES = 16384  # the size to which JSON messages are padded, since a collective needs equal shapes on all hosts
+PART_BYTES = 1 << 28  # the most bytes of a body that are broadcast through the devices at once
 
 
 class StepDecision(NamedTuple):
-    """What the first host knows. All hosts must act on it at the same step, or their programs would deadlock."""
+    """The first host's decisions for a step. All hosts must act on them together, or their programs deadlock."""
 
-    total: float  # of the run's clock
+    total: float  # the run's sample count
     is_away: bool = False  # the island was stopped for too long
-    of_state: tuple[int, int] = (0, 0)  # the pieces that somebody waits for: the first, and their bytes
-    of_params: tuple[int, int] = (0, 0)
-    branch: int = 0  # of its `Lineage`
+    of_state: tuple[int, int] = (0, 0)  # the pieces of the state that a peer waits for: (first index, bytes)
+    of_params: tuple[int, int] = (0, 0)  # the same for the parameters
+    branch: int = 0  # the id of the state's training history; see `Lineage`
 
 
 class Hosts:
     """The processes of this island's own `jax.distributed`, or the only process without it.
 
-    A segment has one row per device. Each host exchanges the rows of its own devices with the host of the same index in
-    another island. Hosts never wait for the network, but they run the same programs at the same steps: a host that has
-    received nothing adds zeros.
+    A segment, the slice of the parameters in one gossip exchange, has one row per device. Each host exchanges the rows
+    of its own devices with the host of the same index in another island. Hosts never wait for the network, but they run
+    the same programs at the same steps: a host that has received nothing adds zeros.
 
     Raises `ValueError` if there are several hosts and `like` does not lie on a mesh of all devices.
     """
 
     def __init__(self, like: PyTree):
         self.index, self.count = jax.process_index(), jax.process_count()
-        self.rows, self.own, self._is_cpu = 1, [0], False
-        self.along: Any = None  # the rows over all devices
+        self.rows, self.own, self._is_cpu = 1, [0], False  # `own` has the indices of this host's rows
+        self.along: Any = None  # the sharding that puts one row on each device
         self._last_decision: Any = None
         self._last_union: Any = None
         if self.count > 1:
@@ -95,7 +98,7 @@ class Hosts:
 
     def _gather_to_host(self, array: jax.Array, is_kept: bool) -> np.ndarray:
         """Gather a multi-host array into host memory slice by slice: a device may lack the room for a whole leaf."""
-        whole = np.zeros(array.shape, array.dtype)  # it takes memory only when it is written
+        whole = np.zeros(array.shape, array.dtype)  # the system allocates these zeros only when they are written
         for (box,) in boxes.split_into_messages([[0]], [array.shape]):
             part = self.in_order(boxes.read_box(array, box))
             part = jax.block_until_ready(self._replicated(part) if _is_sharded_across_hosts(part) else part)
@@ -110,7 +113,7 @@ class Hosts:
         """
         return jax.block_until_ready(tree) if self._is_cpu else tree
 
-    # What the first host says
+    # Broadcasts and reductions across hosts
 
     def agree(self, decision: StepDecision) -> StepDecision:
         """Broadcast the first host's decision without blocking: return that of the previous call, if there was one.
@@ -143,7 +146,7 @@ class Hosts:
         """Broadcast the first host's JSON `head`, and its `body` of `head["body"]` bytes. All hosts wait for it."""
         if self.count == 1:
             return head, np.frombuffer(body, np.uint8)
-        self._last_decision = None  # of a life that has ended
+        self._last_decision = None  # discard a pending decision, which may be from before a new join
         whole = _pad_with_zeros(json.dumps(head).encode() + b"\0", HEAD_BYTES)
         message = multihost_utils.broadcast_one_to_all(whole, is_source=self.is_first)
         head = _decode_padded_json(message)

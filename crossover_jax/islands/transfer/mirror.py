@@ -11,13 +11,14 @@ from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.transfer.hosts import Hosts
 from crossover_jax.islands.transfer.state import Pieces, Receiver, Spoiled
 
-HEARTBEAT = 5.0  # seconds between two words to the other hosts, whose collectives would time out
+HEARTBEAT = 5.0  # seconds between keep-alive broadcasts, without which the other hosts' collectives would time out
 
 
 class MirroredReceiver(Receiver):
     """Receives a peer's state on all hosts of an island.
 
-    Each host has one. The network calls the first host's, and `serve` repeats those calls on all in one order.
+    Each host has an instance. The download calls that of the first host, which queues each call. `serve` broadcasts the
+    queued calls, so that all hosts run them in the same order.
     """
 
     def __init__(self, like: Pieces, hosts: Hosts, progress: Callable[[int, int], Any] | None, *, replace: bool):
@@ -28,7 +29,7 @@ class MirroredReceiver(Receiver):
         self._has_stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
 
     def begin(self, description: Head, first: int = 0) -> list[int]:
-        """Prepare all hosts for a download, and return the bytes of each piece."""
+        """Prepare all hosts for a download, and return each piece's size in bytes."""
         return self._call({"do": "begin", "first": first}, json.dumps(description).encode())
 
     def take(self, number: int, body: bytearray) -> None:
@@ -60,9 +61,9 @@ class MirroredReceiver(Receiver):
                 return
             try:
                 result.set_result(self._dispatch(head, bytearray(body.data)))
-            except Exception as error:  # the first host decides what follows from it
+            except Exception as error:  # pass it to the download on the first host, which decides how to go on
                 if not self._hosts.is_first and not isinstance(error, LinkError | Spoiled):
-                    raise  # the first has not had it, as with a lack of memory
+                    raise  # an error of this host alone, such as running out of memory
                 result.set_exception(error)
 
     def _call(self, head: Head, body: bytes | bytearray) -> Any:

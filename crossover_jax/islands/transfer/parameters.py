@@ -1,4 +1,4 @@
-"""The leaves of a model that travel between islands."""
+"""Selects a model's floating-point leaves, which are the only ones that islands exchange."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -23,7 +23,7 @@ class Parameters:
         shapes = {
             i: jax.ShapeDtypeStruct(np.shape(leaf), jnp.result_type(leaf))
             for i, leaf in enumerate(self._tree.flatten_up_to(wrap_static_leaves(like)))
-            if not isinstance(leaf, Constant)  # a function in an Equinox module stays at home
+            if not isinstance(leaf, Constant)  # skip static leaves, such as a function in an Equinox module
         }
         self._float_indices = [i for i, leaf in shapes.items() if travels(leaf)]
         if not self._float_indices:
@@ -54,5 +54,6 @@ class Parameters:
 
 
 def named_sharding(leaf: Any) -> NamedSharding | None:
+    """Return a leaf's sharding if it is a `NamedSharding`, and otherwise None."""
     sharding = getattr(leaf, "sharding", None)
     return sharding if isinstance(sharding, NamedSharding) else None

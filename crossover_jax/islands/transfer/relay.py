@@ -15,7 +15,7 @@ from crossover_jax.islands.transfer.hosts import Hosts
 
 
 class Relay:
-    """Scatters and gathers arrays `[devices, ...]` of this `sharding`. None stands for a single device.
+    """Scatters and gathers arrays `[devices, ...]` with one row per device. `sharding` is None for a single device.
 
     With several hosts, the first host's n-th device passes on the rows of every host's n-th device. All hosts must then
     call `scatter`, `pass_on` and `gather` in the same order.
@@ -36,11 +36,14 @@ class Relay:
             }
 
     def scatter(self, tree: PyTree) -> PyTree:
-        """Scatter the first host's numpy arrays over all devices. Other hosts pass any of equal shapes and dtypes."""
+        """Scatter the first host's numpy arrays over all devices. Other hosts pass dummies of equal shape and dtype."""
         return self.pass_on(self.upload(tree)) if self._sharding else tree
 
     def upload(self, tree: PyTree) -> PyTree:
-        """Put arrays on this host's devices, for `pass_on`. On the first host any thread may, as no program runs."""
+        """Put arrays on this host's devices, for `pass_on`.
+
+        On the first host this launches no program, so any thread may call it there.
+        """
         if self._hosts.count == 1:
             return jax.device_put(tree, self._sharding)
         return jax.tree.map(self._upload_array, tree)
@@ -54,7 +57,7 @@ class Relay:
         return jax.tree.map(lambda array: _reinterpret_sharding(array, self._sharding), tree)
 
     def gather(self, array: jax.Array) -> jax.Array:
-        """Begin to bring an array to the first host, which reads it by `rows`."""
+        """Start gathering an array on the first host's devices. Pass the result to `rows` to read it."""
         if self._hosts.count > 1:
             with jax.set_mesh(self._mesh):
                 array = self._hosts.in_order(_gatherer(self._mesh)(_reinterpret_sharding(array, self._on_grid)))
@@ -81,7 +84,7 @@ class Relay:
             if self._hosts.is_first:
                 shards.append(jax.device_put(array[numbers], device))
             else:
-                with jax.set_mesh(Mesh([device], ("device",))):  # the caller may have set one of all hosts
+                with jax.set_mesh(Mesh([device], ("device",))):  # the caller may have set a mesh of all hosts
                     zeros = jnp.zeros((len(numbers), *array.shape[1:]), array.dtype)
                 shards.append(zeros.addressable_data(0))
         shape = (self._hosts.count * len(array), *array.shape[1:])

@@ -1,7 +1,8 @@
-"""Reading and changing a box of a sharded leaf, at a traced place, inside a program.
+"""Reads and updates a box, a rectangular slice with a traced start, of a sharded leaf inside `jit`.
 
 XLA would gather the whole leaf to slice a sharded dimension: 72 GiB on each GPU for a layer stack of Llama 70B. Here
-each device slices a window of its own shard that is no larger than the box, and has all that they share.
+each device slices a *window* from its own shard: a slice of static shape, no larger than the box, that contains the
+overlap of shard and box.
 """
 
 import functools
@@ -40,7 +41,7 @@ def update(
 ) -> jax.Array:
     """Replace a dynamic slice of a sharded leaf by the elementwise `combine(slice, values)`.
 
-    Every device needs all `values`, and no more.
+    `values` are replicated on all devices, but the leaf is never gathered.
     """
     if not isinstance(sharding, NamedSharding):
         return lax.dynamic_update_slice(leaf, combine(lax.dynamic_slice(leaf, start, values.shape), values), start)
@@ -99,7 +100,10 @@ def _place_in_zeros(x: jax.Array, places: dict[int, jax.Array], shape: tuple[int
 
 
 def _psum_windows(window: jax.Array, into_box: Callable[[jax.Array], jax.Array], names: tuple[str, ...]) -> jax.Array:
-    """Assemble a slice by summing all devices' windows. It adds bits: floats would lose −0 and subnormal numbers."""
+    """Assemble a slice by summing all devices' zero-padded windows.
+
+    Floats are summed as integer bit patterns, because float addition would lose −0 and subnormal numbers.
+    """
     united = functools.partial(_psum_windows, into_box=into_box, names=names)
     if jnp.issubdtype(window.dtype, jnp.complexfloating):
         return lax.complex(united(window.real), united(window.imag))

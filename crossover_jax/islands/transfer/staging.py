@@ -1,4 +1,4 @@
-"""An array that arrives box by box, of which a host keeps only what its own devices will hold."""
+"""Host buffers for a sharded array that arrives in slices. Each host keeps only the shards of its own devices."""
 
 import jax
 import numpy as np
@@ -7,7 +7,7 @@ Index = tuple[slice, ...]
 
 
 class StagedShards:
-    """This host's shards of an array that will lie as `like` does. Replicas of a shard share their memory."""
+    """This host's shards of an array that will be sharded as `like` is. Replicas of a shard share one buffer."""
 
     def __init__(self, like: jax.Array):
         self._shape, self._dtype, self._sharding = like.shape, like.dtype, like.sharding
@@ -16,6 +16,7 @@ class StagedShards:
         self._shards = {corner: np.empty(shard_shape, like.dtype) for corner in corners}
 
     def __setitem__(self, box: Index, values: np.ndarray) -> None:
+        """Copy the values of a slice of the global array into the local shards that it overlaps."""
         for corner, shard in self._shards.items():
             offset = np.subtract(_slice_starts(box), corner)
             begin, end = np.maximum(offset, 0), np.minimum(offset + values.shape, shard.shape)

@@ -1,4 +1,7 @@
-"""How a whole tree, such as a training state, travels: in pieces of a bounded size, and without any change."""
+"""Splits a pytree, such as a training state, into messages (`Pieces`), and reassembles it exactly (`Receiver`).
+
+A box is a rectangular slice of a leaf. A piece is the boxes in one message, which has a bounded size.
+"""
 
 import collections
 import concurrent.futures
@@ -22,7 +25,7 @@ from crossover_jax.islands.transfer.staging import StagedShards
 
 PYTHON = (bool, int, float, complex, str)
 WIDE = ("int64", "uint64", "float64", "complex128")  # numpy has them, and JAX by default narrows them
-MOST_CHECKSUMS = 1 << 15  # so many fit into the head of a request
+MOST_CHECKSUMS = 1 << 15  # the number of checksums that fit into a request's header
 
 
 class Spoiled(Exception):
@@ -38,7 +41,9 @@ class Batch(NamedTuple):
 
 
 class Pieces:
-    """A tree, cut into pieces. A parameter and its moments, the leaves whose names end in its name, are cut alike.
+    """A pytree, split into pieces for sending.
+
+    Optimizer moments, recognized by paths that end in one of `parameters`, go into the same pieces as their parameter.
 
     Scalars travel as JSON with the last piece, so a Python integer may have any size. Raises `ValueError` for a leaf
     that is no array, number or string.
@@ -70,7 +75,7 @@ class Pieces:
         for piece in self.boxes[first:]:
             if pieces and num_bytes <= 0:
                 return Batch(self.describe(), pieces, None)
-            # One after the other: on CPU hosts, the collectives of two programs could meet each other.
+            # Copy one box at a time: on CPU hosts, concurrent collectives could get mixed up.
             pieces.append([copied([boxes.read_box(_unwrap_prng_key(self.leaves[box.leaf]), box)])[0] for box in piece])
             num_bytes -= sum(box.size * jnp.dtype(self.dtypes[box.leaf]).itemsize for box in piece)
         scalars = [self.leaves[i] for i in self.scalars]
@@ -109,10 +114,10 @@ class Pieces:
 
 
 class Receiver:
-    """Puts the pieces of a tree like `like` together, as `values`: one for each leaf, in the host's memory.
+    """Reassembles received pieces into `values`, the leaves of a tree shaped as `like`, in host memory.
 
     With `replace`, pieces are written straight into the arrays of `like` on the devices, which are donated: there are
-    never two states. `progress(done, total)` is told the bytes after each piece.
+    never two states. `progress(done, total)` is called with byte counts after each piece.
     """
 
     def __init__(self, like: Pieces, *, replace: bool = False, progress: Callable[[int, int], Any] | None = None):
@@ -120,10 +125,10 @@ class Receiver:
         self.digest = like.digest
         self.values: list[Any] = []
         self.has_replaced = False
-        self.missing: set[int] = set()  # the numbers of pieces
+        self.missing: set[int] = set()  # the indices of the pieces that have not arrived
         self.num_attempts = self.num_bytes = self._done = 0
         self._replace = replace
-        # An array that stands for several leaves, such as one tree of zeros for both moments, cannot be donated.
+        # An array that appears as several leaves, such as the same zeros for both moments, cannot be donated.
         uses = collections.Counter(map(id, like.leaves))
         self._shared = {i for i, leaf in enumerate(like.leaves) if uses[id(leaf)] > 1}
         self._progress = progress
@@ -132,11 +137,14 @@ class Receiver:
 
     @property
     def num_taken(self) -> int:
-        """The number of pieces before the first missing one; 0 if none is, as the scalars come with the last."""
+        """The index at which a download can resume: that of the first missing piece.
+
+        It is 0 if no piece is missing, because a donor sends the scalars only together with the last piece.
+        """
         return min(self.missing, default=0)
 
     def begin(self, description: Head, first: int = 0) -> list[int]:
-        """Start a download, or resume it at piece `first`, and return the bytes of each piece. Raises `LinkError`."""
+        """Start a download, or resume it at piece `first`; return each piece's size in bytes. Raises `LinkError`."""
         like = self.like
         wide = description.get("wide", {})
         dtypes = {}
@@ -215,13 +223,14 @@ def checksum(parts: Sequence[Any]) -> str:
 def broadcast_leaves(hosts: Hosts, like: Pieces, values: Sequence[Any] | None) -> list[Any]:
     """Broadcast the first host's leaf `values` to all hosts, for `like.placed`. All of them must call this.
 
-    Each leaf goes to the devices before the next one is told, so that no other host holds the whole tree.
+    Each leaf goes to the devices before the next one is broadcast, so that no other host holds the whole tree.
     """
     if hosts.count == 1:
         assert values is not None
         return list(values)
     received = b""
     if values is not None:
+        # First broadcast one JSON entry per leaf: an array's dtype, or a scalar's value.
         plain = [x.dtype.name if shape else _scalar_to_json(x) for x, shape in zip(values, like.shapes, strict=True)]
         received = json.dumps(plain).encode()
     _, received = hosts.tell({"body": len(received)}, received)
