@@ -175,7 +175,7 @@ class Island:
         self._buffer = buffer
         transport = transport or Tcp(bind or "127.0.0.1:0", tls=tls, timeout=timeout)
         incarnation = self._first_incarnation() if self._hosts.is_first else 0  # other hosts get it in `join`
-        keys: dict[str, Any] = {
+        node_options: dict[str, Any] = {
             "patience": patience,
             "largest_batch": 2 * buffer,
             "label": label,
@@ -185,12 +185,12 @@ class Island:
             "blocking": self._blocking,
         }
         if isinstance(payload, Payload):
-            node = GossipNode(name, incarnation, payload.layout, transport, seed=seed, rounds=rounds, **keys)
+            node = GossipNode(name, incarnation, payload.layout, transport, seed=seed, rounds=rounds, **node_options)
             self._exchange: Exchange = Gossip(
                 node, payload, self._spawn_threadsafe, buffer=buffer, seed=seed, pause=self._pause, donate=donate
             )
         else:
-            node = Node(name, incarnation, payload.layout, transport, **keys)
+            node = Node(name, incarnation, payload.layout, transport, **node_options)
             self._exchange = OuterSteps(
                 node,
                 payload,
@@ -353,8 +353,8 @@ class Island:
     def _make_receiver(self, state: PyTree, is_restored: bool, progress: Callable[[int, int], Any] | None) -> Receiver:
         """Make the receiver of a peer's state. It may overwrite a fresh state in place, but never a trained one."""
         if self._like:
-            places = {id(leaf): place for place, leaf in enumerate(jax.tree.leaves(state))}
-            self._places = [places.get(id(leaf)) for leaf in self._like]
+            index_by_id = {id(leaf): index for index, leaf in enumerate(jax.tree.leaves(state))}
+            self._places = [index_by_id.get(id(leaf)) for leaf in self._like]
             self._like = []
         like = Pieces(state, self._payload.names)
         is_fresh = not is_restored and not self._has_joined
@@ -367,7 +367,7 @@ class Island:
     def _find_parameters(self, state: PyTree) -> list[Any] | None:
         """Return the parameter leaves of a state; None unless the first `join` got the very arrays of `like`."""
         leaves = jax.tree.leaves(state)
-        parameters = [leaves[place] for place in self._places if place is not None and place < len(leaves)]
+        parameters = [leaves[index] for index in self._places if index is not None and index < len(leaves)]
         return parameters if len(parameters) == len(self._payload.names) else None
 
     def exchange(self, params: PyTree, state: PyTree, *, delivered: float | int = 1) -> PyTree:
@@ -490,8 +490,8 @@ class Island:
         placed = iter(like.placed(agreed.mean))
         params = self._payload.with_leaves(params, [next(placed) for _ in self._payload.names])
         model_state = jax.tree.map(lambda leaf: next(placed) if _is_averaged(leaf) else leaf, model_state)
-        delivering = {life.rpartition("@")[0] for life, count in self.counts.items() if count}
-        missing = sorted(delivering.difference(agreed.islands, agreed.late))
+        trained_islands = {life.rpartition("@")[0] for life, count in self.counts.items() if count}
+        missing = sorted(trained_islands.difference(agreed.islands, agreed.late))
         return Ending(params, model_state, tuple(agreed.islands), tuple(missing), tuple(agreed.late))
 
     def leave(self) -> None:

@@ -71,8 +71,10 @@ async def _find_addresses(roster: Roster, node: Node) -> dict[str, str]:
     for address in given:
         with contextlib.suppress(LinkError):
             async with node.ask(address, "members", address) as (_, head):
-                told = as_dict(head.get("members")).items()
-                return {name: at for name, at in told if is_island(name) and is_address(at)} | {head["from"]: address}
+                members = as_dict(head.get("members")).items()
+                return {name: at for name, at in members if is_island(name) and is_address(at)} | {
+                    head["from"]: address
+                }
     return given
 
 
@@ -84,41 +86,41 @@ def _run(coroutine: Coroutine) -> Any:
 
 async def _fetch_all_statuses(roster: Roster, tls: Tls | None, timeout: float) -> dict[str, Head]:
     node = _make_observer(_NOTHING, tls, timeout)
-    found: dict[str, Head] = {}
+    statuses: dict[str, Head] = {}
 
     async def fetch_host_errors(name: str, i: int, address: str) -> dict[str, str]:
         try:
-            said = as_dict((await node.status(name, address)).get("errors"))
+            errors = as_dict((await node.status(name, address)).get("errors"))
         except LinkError as error:
             return {f"host {i}": str(error)}
-        return {f"{peer}, host {i}": why for peer, why in said.items()}
+        return {f"{peer}, host {i}": why for peer, why in errors.items()}
 
     async def ask(name: str, address: str) -> None:
         try:
             head = await node.status(name, address)
-            found[head["from"]] = head
+            statuses[head["from"]] = head
             # Add the link errors of the island's other hosts.
             for i, other in enumerate(parse_hosts(head)[1:16], 1):
                 head["errors"] = as_dict(head.get("errors")) | await fetch_host_errors(head["from"], i, other)
         except LinkError as error:
-            found[name] = {"error": str(error)}
+            statuses[name] = {"error": str(error)}
 
     await asyncio.gather(*(ask(name, address) for name, address in (await _find_addresses(roster, node)).items()))
     await node.transport.close()
-    return dict(sorted(found.items()))
+    return dict(sorted(statuses.items()))
 
 
 async def _fetch_and_average(roster: Roster, like: Pieces, node: Node) -> list[Any]:
     """Fetch every island's parameters, and return the leaves of their weighted mean."""
     # Leaves and weight, keyed by island because a DNS name may list several hosts of one island.
-    found: dict[str, tuple[list[Any], float]] = {}
+    fetched: dict[str, tuple[list[Any], float]] = {}
     errors: list[str] = []
 
     async def fetch(name: str, address: str) -> None:
         receiver = Receiver(like)
         try:
             head = await node.fetch(name, PARAMS, receiver, address)
-            found[head["from"]] = receiver.values, head.get("weight", 1)
+            fetched[head["from"]] = receiver.values, head.get("weight", 1)
         except Spoiled:
             errors.append(f"{name}: {_NOT_FINITE}")
         except (LinkError, ValueError) as error:
@@ -127,7 +129,7 @@ async def _fetch_and_average(roster: Roster, like: Pieces, node: Node) -> list[A
     await asyncio.gather(*(fetch(name, address) for name, address in (await _find_addresses(roster, node)).items()))
     await node.transport.close()
     mean = WeightedMean()
-    errors += [f"{name}: {_NOT_FINITE}" for name in sorted(found) if not mean.add(*found[name])]
+    errors += [f"{name}: {_NOT_FINITE}" for name in sorted(fetched) if not mean.add(*fetched[name])]
     if not mean.count:
         raise LinkError(f"no island has handed over its parameters: {'; '.join(errors) or 'the roster is empty'}")
     return mean.result()

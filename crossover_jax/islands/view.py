@@ -101,25 +101,27 @@ def _collect_site_metrics(reported: Mapping[str, Head]) -> dict[str, Head]:
 
 def _callers(reported: Mapping[str, Head]) -> set[str]:
     """Return the islands that only dial out: the peers of which some island has no address."""
-    found = set()
+    callers = set()
     for head in reported.values():
         if isinstance(head.get("members"), list) and isinstance(head.get("addresses"), dict):
-            found |= {name for name in head["members"] if is_island(name) and name not in head["addresses"]}
-    return found
+            callers |= {name for name in head["members"] if is_island(name) and name not in head["addresses"]}
+    return callers
 
 
 def as_text(found: Mapping[str, Any]) -> str:
     """Format an `overview` as tables, followed by lines about links and errors."""
     islands, gone = found["islands"], found["gone"]
-    answer = {name: head for name, head in islands.items() if "error" not in head}
-    title = f"{len(answer)} of {len(islands)} islands in the roster answer; delivered in all: {found['delivered']:,.0f}"
+    answering = {name: head for name, head in islands.items() if "error" not in head}
+    title = (
+        f"{len(answering)} of {len(islands)} islands in the roster answer; delivered in all: {found['delivered']:,.0f}"
+    )
     rows = [(printable(name), *_format_row(head)) for name, head in islands.items()]
     for origin, counts in (("only dials out", found["callers"]), ("not in the roster", gone)):
         rows += [
             (printable(name), *_format_row({"delivered": count, "origin": origin})) for name, count in counts.items()
         ]
     lines = [f"{name} does not answer: {head['error']}" for name, head in islands.items() if "error" in head]
-    for name, head in answer.items():
+    for name, head in answering.items():
         # Only a DiLoCo island reports a period.
         lines += _format_outer_steps(name, head) if "period" in head else []
         lines += [
@@ -144,12 +146,12 @@ def _site_table(sites: Mapping[str, Head]) -> tuple[tuple[str, ...], Sequence[tu
 
 def _format_outer_steps(name: str, head: Head) -> list[str]:
     """Describe an island's DiLoCo period, goodput and faults in one or two lines."""
-    held = (
+    goodput = (
         f"; the model holds {_format_field(head, 'goodput', '.0%')} of them" if head.get("goodput") is not None else ""
     )
-    figures = head | as_dict(head.get("counts"))
-    events = [f"{what} {_format_field(figures, key, ',.0f')}" for key, what in EVENTS.items() if figures.get(key)]
-    pace = f"{name} takes an outer step every {_format_field(head, 'period', ',.0f')} of its steps{held}"
+    counters = head | as_dict(head.get("counts"))
+    events = [f"{what} {_format_field(counters, key, ',.0f')}" for key, what in EVENTS.items() if counters.get(key)]
+    pace = f"{name} takes an outer step every {_format_field(head, 'period', ',.0f')} of its steps{goodput}"
     return [pace, f"{name}: {', '.join(events)}"] if events else [pace]
 
 

@@ -96,19 +96,19 @@ class Vector(NamedTuple):
 
     def largest(self, bits: np.ndarray) -> float:
         """Return the largest magnitude in an encoded row; NaN or infinite if one of its numbers is."""
-        most = 1
+        largest_level = 1
         if not self.is_narrowed:
             dtype = np.zeros(0, self.dtype).real.dtype
         elif self.wire.name in LARGEST:
             bits = bits[-4 * -(-self.row.size // BLOCK) :]  # the scales
             dtype = np.dtype(np.float32)
-            most = LARGEST[self.wire.name]
+            largest_level = LARGEST[self.wire.name]
         else:
             dtype = np.dtype(jnp.dtype(self.wire.name))
         # Without the sign bit, floats have the same order as the integers with their bits, even infinities and NaN.
-        whole = bits.view(f"uint{8 * dtype.itemsize}")
-        largest = (whole & ~whole.dtype.type(1 << 8 * dtype.itemsize - 1)).max()
-        return float(largest.view(dtype)) * most
+        as_integers = bits.view(f"uint{8 * dtype.itemsize}")
+        largest = (as_integers & ~as_integers.dtype.type(1 << 8 * dtype.itemsize - 1)).max()
+        return float(largest.view(dtype)) * largest_level
 
 
 Program = tuple[tuple[Vector, ...], ...]  # the segments that are packed, and added, together

@@ -148,8 +148,8 @@ class Gossip:
         """Update the estimated distance to the islands' mean, which is the distance between two islands over √2."""
         if self._squares and all(squares.is_ready() for squares in self._squares.values()):
             for segments, squares in self._squares.items():
-                found = np.asarray(squares)
-                self._differences[segments] = np.where(found > 0, found, self._differences[segments])
+                on_host = np.asarray(squares)
+                self._differences[segments] = np.where(on_host > 0, on_host, self._differences[segments])
             self._squares = {}
             known = self._differences[np.isfinite(self._differences)]
             distance = float(np.sqrt(known.mean() * len(self._differences) / 2)) if known.size else math.nan

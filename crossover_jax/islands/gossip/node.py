@@ -106,8 +106,8 @@ class GossipNode(Node):
     async def _gossip_segment(self, segment: int) -> None:
         """Try peers for one segment whenever it is offered anew, forever."""
         while True:
-            published, now = self._published, self.ledger.now
-            peers = self._choose_peers(now.number, segment) if now else []
+            published, publication = self._published, self.ledger.now
+            peers = self._choose_peers(publication.number, segment) if publication else []
             while not published.is_set():
                 for peer in peers:
                     if published.is_set() or not self.ledger.is_offered(segment):
@@ -136,7 +136,7 @@ class GossipNode(Node):
         publication = self._reserve(segment, id)
         if publication is None:
             return False
-        theirs, granted, outcome = None, None, ABORTED
+        theirs, peer_incarnation, outcome = None, None, ABORTED
         fraction = 0.0
         weight = self.training.weight  # read once: both sides must use the same two weights
         request: Head = {
@@ -150,17 +150,17 @@ class GossipNode(Node):
                 if "granted" in head:
                     fraction = _mixing_fraction(weight, head)
                     theirs = await self._swap(conversation, peer, segment, publication)
-                    granted = head.get("incarnation")
+                    peer_incarnation = head.get("incarnation")
                     await conversation.send({"confirm": True})
                     head, _ = await conversation.receive()
-                    granted = None  # the other has answered: no need to ask for the outcome
+                    peer_incarnation = None  # the other has answered: no need to ask for the outcome
                     self.raise_if_refused(head)
                     outcome = head.get("outcome", ABORTED)
                 self.links.counts["busy"] += "busy" in head
         except LinkError as error:
             self.record_failure(peer, error)
-            if granted is not None:  # the peer may have committed, and its reply was lost
-                outcome = await self._ask_for_outcome(peer, id, granted)
+            if peer_incarnation is not None:  # the peer may have committed, and its reply was lost
+                outcome = await self._ask_for_outcome(peer, id, peer_incarnation)
         finally:
             took_place = (
                 outcome == COMMITTED and theirs is not None and self._commit(id, theirs, fraction, segment, peer)
@@ -173,19 +173,19 @@ class GossipNode(Node):
 
     async def _swap(self, conversation: Conversation, peer: str, segment: int, publication: Publication) -> Segment:
         """Send our segment and receive theirs at the same time; returns theirs if it is valid. Raises `LinkError`."""
-        longest, began = self.layout.size(segment), asyncio.get_running_loop().time()
+        num_bytes, began = self.layout.size(segment), asyncio.get_running_loop().time()
         sending = asyncio.ensure_future(conversation.send({}, *publication.segments[segment]))
         try:
-            with self.links.carrying(peer, longest, asyncio.get_running_loop().time):
-                _, body = await conversation.receive(longest)
+            with self.links.carrying(peer, num_bytes, asyncio.get_running_loop().time):
+                _, body = await conversation.receive(num_bytes)
                 await sending
             seconds = asyncio.get_running_loop().time() - began
-            self.links.count(peer, longest, seconds, conversation.packets())
+            self.links.count(peer, num_bytes, seconds, conversation.packets())
         finally:
             sending.cancel()
             await asyncio.gather(sending, return_exceptions=True)  # raises only if this task itself is cancelled
-        problem = f"must have {longest} bytes; it has {len(body)}"
-        if len(body) == longest:
+        problem = f"must have {num_bytes} bytes; it has {len(body)}"
+        if len(body) == num_bytes:
             theirs = self.layout.split(segment, body)
             problem = self.layout.problem(segment, theirs, publication.scale, self.limit)
             if not problem:

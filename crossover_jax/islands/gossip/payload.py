@@ -86,14 +86,17 @@ class Payload(Parameters):
         by_dtype: dict[Any, list[Box]] = {}
         for box in segment:
             by_dtype.setdefault(self.shapes[box.leaf].dtype, []).append(box)
-        return tuple(Vector(tuple(own), dtype, self._wire, self.hosts.rows) for dtype, own in by_dtype.items())
+        return tuple(
+            Vector(tuple(same_dtype), dtype, self._wire, self.hosts.rows) for dtype, same_dtype in by_dtype.items()
+        )
 
     def _make_groups(self, segments: Sequence[Sequence[Box]]) -> list[_Group]:
         """Assign the segments to compiled programs: one for all of a small model, or one for each of a large one."""
         if not self.is_large:
             return [self._make_group(range(len(segments)), None)]
         return [
-            self._make_group(range(k, k + 1), own[0].start if len(own) == 1 else None) for k, own in enumerate(segments)
+            self._make_group(range(k, k + 1), segment[0].start if len(segment) == 1 else None)
+            for k, segment in enumerate(segments)
         ]
 
     def _make_group(self, segments: range, shift: tuple[int, ...] | None) -> _Group:
@@ -102,8 +105,8 @@ class Payload(Parameters):
         numbers = {leaf: number for number, leaf in enumerate(leaves)}
 
         def renumbered(vector: Vector) -> Vector:
-            own = [Box(numbers[box.leaf], box.start if shift is None else (), box.shape) for box in vector.boxes]
-            return vector._replace(boxes=tuple(own))
+            new_boxes = [Box(numbers[box.leaf], box.start if shift is None else (), box.shape) for box in vector.boxes]
+            return vector._replace(boxes=tuple(new_boxes))
 
         return _Group(segments, leaves, tuple(tuple(map(renumbered, self.vectors[k])) for k in segments), shift)
 
@@ -143,9 +146,11 @@ class Payload(Parameters):
         leaves = self.float_leaves(params)
         packed: list[Segment | None] = [None] * len(self.vectors)
         for group in self._select_groups(wanted):
-            own = [leaves[i] for i in group.leaves]
+            group_leaves = [leaves[i] for i in group.leaves]
             references = [self._reference.leaves[i] for i in group.leaves]
-            bits = self.hosts.in_order(self._packer(group, own, references)(own, references, group.shift))
+            bits = self.hosts.in_order(
+                self._packer(group, group_leaves, references)(group_leaves, references, group.shift)
+            )
             packed[group.segments.start : group.segments.stop] = bits
         return packed
 
@@ -176,14 +181,16 @@ class Payload(Parameters):
         for group in self._select_groups(by_segment if self.hosts.count == 1 else agreed):
             arrivals = [by_segment.get(k, []) for k in group.segments]
             for turn in range(max(map(len, arrivals)) if self.hosts.count == 1 else rounds):
-                own = [leaves[i] for i in group.leaves]
+                group_leaves = [leaves[i] for i in group.leaves]
                 in_place = donate or (self.is_large and copied.issuperset(group.leaves))
-                add = coding.adder(group.program, tuple(map(named_sharding, own)), in_place)
+                add = coding.adder(group.program, tuple(map(named_sharding, group_leaves)), in_place)
                 mine, theirs, fractions = self._exchange_operands(group, arrivals, turn)
-                own, group_squares = self.hosts.in_order(add(own, mine, theirs, fractions, group.shift))
+                group_leaves, group_squares = self.hosts.in_order(
+                    add(group_leaves, mine, theirs, fractions, group.shift)
+                )
                 squares.setdefault(group.segments, group_squares)
                 copied.update(group.leaves)
-                for i, leaf in zip(group.leaves, own, strict=True):
+                for i, leaf in zip(group.leaves, group_leaves, strict=True):
                     leaves[i] = leaf
         return self.with_leaves(params, leaves), squares
 
@@ -194,9 +201,9 @@ class Payload(Parameters):
         mine = []
         theirs = []
         fractions = []
-        for k, own in zip(group.segments, arrivals, strict=True):
-            if turn < len(own):
-                arrival = own[turn]
+        for k, segment_arrivals in zip(group.segments, arrivals, strict=True):
+            if turn < len(segment_arrivals):
+                arrival = segment_arrivals[turn]
             else:
                 zeros = tuple(np.zeros(length, dtype) for dtype, length in self.layout.segments[k])
                 arrival = Arrival(k, zeros, zeros)

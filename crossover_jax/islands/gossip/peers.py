@@ -40,8 +40,8 @@ def deal_again(
     name: str, living: Sequence[str], segment: int, rng: np.random.Generator, one_way: Collection[str] = ()
 ) -> list[str]:
     """Draw new peers to ask, in random order, for one segment that has not been exchanged yet."""
-    mine = _peers_to_ask(name, [living[i] for i in rng.permutation(len(living))], segment, one_way)
-    return mine[:TRIES] if living and rng.random() < len(mine) / len(living) else []
+    candidates = _peers_to_ask(name, [living[i] for i in rng.permutation(len(living))], segment, one_way)
+    return candidates[:TRIES] if living and rng.random() < len(candidates) / len(living) else []
 
 
 def _peers_to_ask(name: str, order: Sequence[str], segment: int, one_way: Collection[str]) -> list[str]:

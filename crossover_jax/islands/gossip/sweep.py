@@ -147,11 +147,11 @@ class Sweep:
         # A peer with overdue appointments gets a proposal even if it is empty. Its reply shows which are still valid.
         overdue = asyncio.get_running_loop().time() - 4 * node.stats.interval
         shares = {each.peer: 0 for each in self._asked.values() if each.made_at < overdue and each.peer in peers}
-        held = self._count_scheduled_by_peer()
+        scheduled = self._count_scheduled_by_peer()
         pending = sum(count for count, _ in self._proposing.values())
-        for _ in range(min(self._window(), len(self._queue)) - held.total() - pending):
-            peer = min(peers, key=held.__getitem__)
-            held[peer] += 1
+        for _ in range(min(self._window(), len(self._queue)) - scheduled.total() - pending):
+            peer = min(peers, key=scheduled.__getitem__)
+            scheduled[peer] += 1
             shares[peer] = shares.get(peer, 0) + 1
         return shares
 
@@ -192,22 +192,22 @@ class Sweep:
         took_place = await self._node.exchange(segment, appointment.peer)
         appointment.is_under_way = False
         if not took_place:  # assume that the peer has not packed this segment yet, nor any later one
-            again = asyncio.get_running_loop().time() + self._retry_delay()
+            retry_at = asyncio.get_running_loop().time() + self._retry_delay()
             for other in self._asked.values():
                 if other.peer == appointment.peer and other.made_at >= appointment.made_at:
-                    other.not_before = again
+                    other.not_before = retry_at
         self._update_wanted()
 
     def _next_ready_segment(self, now: float) -> int | None:
         """Return a scheduled segment that is packed and whose link has room, or None."""
         under_way = collections.Counter(each.peer for each in self._asked.values() if each.is_under_way)
         living = self._node.living()
-        waiting = {peer: round(TRIPS * self._node.links.bytes_in_flight(peer) / self._size) for peer in living}
-        if under_way.total() >= min(IN_FLIGHT + sum(waiting.values()), MOST_IN_FLIGHT):
+        extra_slots = {peer: round(TRIPS * self._node.links.bytes_in_flight(peer) / self._size) for peer in living}
+        if under_way.total() >= min(IN_FLIGHT + sum(extra_slots.values()), MOST_IN_FLIGHT):
             return None
         for segment, appointment in self._asked.items():
-            most = WITH_ONE_PEER + waiting.get(appointment.peer, 0)
-            is_free = not appointment.is_under_way and under_way[appointment.peer] < most
+            peer_limit = WITH_ONE_PEER + extra_slots.get(appointment.peer, 0)
+            is_free = not appointment.is_under_way and under_way[appointment.peer] < peer_limit
             is_due = appointment.not_before <= now and appointment.peer in living
             if is_free and is_due and self._node.ledger.is_offered(segment):
                 return segment

@@ -16,18 +16,18 @@ def shortfalls(
     {'b': 'only 200 of its 400 steps count, because it ended at step 200'}
     """
     steps = dict.fromkeys(figures, 0.0) | dict(steps_by_island(counts))
-    sentences = {}
+    explanations = {}
     for name, count in sorted(steps.items()):
-        told = figures.get(name, {})
+        metrics = figures.get(name, {})
         if count >= LEAST_SHARE * run_step:
             continue
-        if told.get("uncounted_steps", 0) > (1 - LEAST_SHARE) * run_step and told.get("resets"):
+        if metrics.get("uncounted_steps", 0) > (1 - LEAST_SHARE) * run_step and metrics.get("resets"):
             cause = "its changes were refused as outliers. If it is healthy, pass `Diloco(refuse_outliers=False)`"
         elif is_iid:  # the other islands have made up for its steps
             continue
-        elif told.get("ended_at", run_step) < LEAST_SHARE * run_step:
-            cause = f"it ended at step {told['ended_at']:.0f}"
+        elif metrics.get("ended_at", run_step) < LEAST_SHARE * run_step:
+            cause = f"it ended at step {metrics['ended_at']:.0f}"
         else:
             cause = "it was absent, slow or cut off"
-        sentences[name] = f"only {count:.0f} of its {run_step} steps count, because {cause}"
-    return sentences
+        explanations[name] = f"only {count:.0f} of its {run_step} steps count, because {cause}"
+    return explanations

@@ -87,7 +87,7 @@ async def _agree(
     survey = _Survey(node, within)
     failures: collections.Counter[str] = collections.Counter()
     peers: set[str] = set()
-    has_told = False
+    has_warned = False
     while True:
         node.final.announce(_ready_status(node, reference))
         peers = {*node.links.peers, *filter(survey.is_alive, peers)}
@@ -127,8 +127,8 @@ async def _agree(
         awaited = [peer for peer, phase in phases.items() if phase is None]
         if waited > within:
             awaited = [peer for peer in awaited if survey.may_still_finish(peer) and waited <= longest]
-            if awaited and not has_told:
-                has_told = True
+            if awaited and not has_warned:
+                has_warned = True
                 log.warning("%s waits up to %g s for the last step of %s", node.name, longest, ", ".join(awaited))
         # Take over from a leader that never begins, but only after its own deadline has passed.
         if AVERAGING not in phases.values() and not awaited and (is_leader or waited > 2 * longest + node.patience):
@@ -179,9 +179,9 @@ def _make_plan(leader: str, endings: Mapping[str, Head]) -> Plan:
     late = [name for name in names if endings[name].get("behind") is True]
     if late == names:  # nobody has newer parameters
         late = []
-    hidden = [name for name in names if endings[name].get("leads") is not True and name != leader]
+    unreachable = [name for name in names if endings[name].get("leads") is not True and name != leader]
     # Two islands that only dial out cannot reach each other's parts.
-    owners = names if len(hidden) == 1 else [name for name in names if name not in hidden]
+    owners = names if len(unreachable) == 1 else [name for name in names if name not in unreachable]
     reference = endings[leader]["reference"]
     if any(ending.get("reference") != reference for ending in endings.values()):
         reference = ""

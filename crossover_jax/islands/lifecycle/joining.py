@@ -214,10 +214,10 @@ async def acquire_initial_state(
             if action is Action.FETCH:
                 last_resorts = _fallback_donors(poll, is_restored, now(), deadlines)
                 peers = rng.sample(poll.donors, len(poll.donors)) + rng.sample(last_resorts, len(last_resorts))
-                record = progress.record
+                most_pieces = progress.record
                 if await _fetch_state(node, peers, receiver, poll, spoiled, progress):
                     return True
-                if progress.record > record and poll.donors:  # a transfer may take much longer than `patience`
+                if progress.record > most_pieces and poll.donors:  # a transfer may take much longer than `patience`
                     deadlines = _make_deadlines(now(), node.patience)
                 poll.has_tried_fetching = True
                 for peer in (peer for peer in peers if _spoiled_key(peer) in spoiled):
@@ -366,7 +366,7 @@ async def _fetch_state(
         if not poll.has_begun:  # then the same seed has probably given both the same state
             with contextlib.suppress(Exception):  # slicing may need the caller's mesh, which is not set in this thread
                 checksums = await node.blocking(receiver.like.checksums)
-        asked_at, num_attempts, record = now(), receiver.num_attempts, progress.record
+        asked_at, num_attempts, most_pieces = now(), receiver.num_attempts, progress.record
         first = progress.first_piece(poll.heads[peer], asked_at)
         try:
             head = await node.fetch(peer, STATE, receiver, checksums=checksums, first=first)
@@ -374,7 +374,7 @@ async def _fetch_state(
             _record_problem(node, poll.problems, peer, str(error))
             if receiver.num_attempts > num_attempts and receiver.num_bytes > handover.SMALLEST_BATCH:
                 progress.note_break(poll.heads[peer], receiver.num_taken, asked_at, now(), node.patience)
-            if progress.record > record:
+            if progress.record > most_pieces:
                 return False  # poll again: after a long download, the other statuses may be hours old
         except Spoiled:
             progress.num_pieces = 0
@@ -418,19 +418,19 @@ def _why_no_donor(head: Head, node: Node) -> str:
 
 def _newest_incarnation(head: Head, name: str) -> int:
     """Return the newest incarnation of the island `name` that a peer's status lists, or 0."""
-    found = as_dict(head.get("incarnations")).get(name)
-    return found if is_incarnation(found) else 0
+    incarnation = as_dict(head.get("incarnations")).get(name)
+    return incarnation if is_incarnation(incarnation) else 0
 
 
 async def _fetch_statuses(node: Node, problems: dict[str, str]) -> dict[str, Head]:
     """Fetch the status of each peer whose state has had no NaN, and record failures in `problems`."""
-    found: dict[str, Head] = {}
+    statuses: dict[str, Head] = {}
 
     async def ask(peer: str) -> None:
         try:
-            found[peer] = await node.status(peer)
+            statuses[peer] = await node.status(peer)
         except LinkError as error:
             _record_problem(node, problems, peer, str(error))
 
     await asyncio.gather(*(ask(peer) for peer in node.links.peers if _spoiled_key(peer) not in problems))
-    return found
+    return statuses

@@ -79,12 +79,14 @@ class _Chunk(NamedTuple):
         """Serialize values, as block-quantized deltas if the chunk has a reference."""
         if self.reference is None:
             return values.astype(self.values.dtype).tobytes()
-        most = np.iinfo(self.code_dtype).max
+        largest_level = np.iinfo(self.code_dtype).max
         with np.errstate(all="ignore"):  # NaN or inf makes the scale non-finite, which the receiver detects
             differences = values - self.reference.astype(np.float32)
-            scales = np.maximum.reduceat(np.abs(differences), np.arange(0, values.size, BLOCK)) / np.float32(most)
+            scales = np.maximum.reduceat(np.abs(differences), np.arange(0, values.size, BLOCK)) / np.float32(
+                largest_level
+            )
             levels = np.rint(differences / np.repeat(np.where(scales > 0, scales, 1), BLOCK)[: values.size])
-            return scales.tobytes() + levels.clip(-most, most).astype(self.code_dtype).tobytes()
+            return scales.tobytes() + levels.clip(-largest_level, largest_level).astype(self.code_dtype).tobytes()
 
     def decode(self, body: bytes | bytearray) -> np.ndarray:
         """Invert `encode`, by one product and one sum in numpy, which give the same bits on every machine."""

@@ -41,34 +41,34 @@ class Discovery:
     async def _read_roster(self) -> dict[str, str]:
         """Update the peers' addresses from the roster, and return the errors of those that did not answer."""
         node, links = self._node, self._node.links
-        found, silent = {}, {}
+        addresses, silent = {}, {}
         for name, address in (await node.blocking(self._roster.members)).items():
             if address in node.life.hosts:  # skip this island's own hosts, which a DNS name lists too
                 continue
             if name == address:  # the roster has no name for this address, so ask the island there
-                known = [own for own, at in links.members.items() if at == address and own not in links.errors]
+                known = [peer for peer, at in links.members.items() if at == address and peer not in links.errors]
                 try:
                     name = known[0] if known else (await node.status(address, address))["from"]
                 except LinkError as error:
                     silent[address] = str(error)
             if name not in (node.name, address):
-                found[name] = address
-        links.members = found if self._hosts.count == 1 else await self._find_counterparts(found, silent)
+                addresses[name] = address
+        links.members = addresses if self._hosts.count == 1 else await self._find_counterparts(addresses, silent)
         return silent
 
     async def _find_counterparts(self, firsts: Mapping[str, str], silent: dict[str, str]) -> dict[str, str]:
         """Ask each other island's first host for the address of the host that holds the same shards as this one."""
         node, known = self._node, firsts.keys() - self._node.links.errors.keys()
         # A restarted island may have new addresses.
-        moved = {name for name in known if self._lives.get(name) != node.incarnations.get(name)}
-        found = {name: at for name, at in node.links.members.items() if name in known - moved}
+        restarted = {name for name in known if self._lives.get(name) != node.incarnations.get(name)}
+        counterparts = {name: at for name, at in node.links.members.items() if name in known - restarted}
 
         async def ask(name: str, address: str) -> None:
             try:
                 head = await node.status(name, address)
-                found[name], self._lives[name] = parse_hosts(head)[self._hosts.index], head["incarnation"]
+                counterparts[name], self._lives[name] = parse_hosts(head)[self._hosts.index], head["incarnation"]
             except (LinkError, IndexError) as error:
                 silent[name] = str(error) if isinstance(error, LinkError) else "its hosts have not met"
 
-        await asyncio.gather(*(ask(*first) for first in firsts.items() if first[0] not in found))
-        return found
+        await asyncio.gather(*(ask(*first) for first in firsts.items() if first[0] not in counterparts))
+        return counterparts

@@ -80,7 +80,7 @@ class Members:
     def _recent(self, table: Mapping[str, tuple[str, float]]) -> dict[str, str]:
         """Return the values of the table's entries that were updated within `patience` seconds."""
         oldest = asyncio.get_running_loop().time() - self._node.patience
-        return {name: said for name, (said, when) in table.items() if when >= oldest}
+        return {name: value for name, (value, updated_at) in table.items() if updated_at >= oldest}
 
     async def _ask(self, name: str | None, address: str) -> None:
         """Ask one island for its peers, and then answer its own request if it has one waiting."""
@@ -126,16 +126,16 @@ class Members:
         name = head["from"]
         members = dict(list(links.members.items())[:MOST])
         callers = {caller: node.labels.get(caller, "") for caller in links.callers}
-        said = node.hello() | {"members": members, "callers": callers, "dials": name in links.members}
-        turn = None
+        reply = node.hello() | {"members": members, "callers": callers, "dials": name in links.members}
+        lend_connection = None
         if is_island(name) and name != node.name:
             if is_address(head.get("address")) and head["address"] != self.answering().get(name):
                 _insert_bounded(self._hints, name, head["address"])
             links.record_call(name, asyncio.get_running_loop().time())
-            turn = node.find_waiting_request(name)
-        await conversation.send(said | {"turn": turn is not None})
-        if turn is not None:
-            await turn(conversation)
+            lend_connection = node.find_waiting_request(name)
+        await conversation.send(reply | {"turn": lend_connection is not None})
+        if lend_connection is not None:
+            await lend_connection(conversation)
 
     async def _answer_settings(self, conversation: Conversation, head: Head) -> None:
         """Send a newcomer the run's settings."""

@@ -227,36 +227,36 @@ class Node:
     @contextlib.asynccontextmanager
     async def _borrow_connection(self, caller: str) -> AsyncIterator[Conversation]:
         """Yield a conversation with a peer that cannot be dialled, on the connection of its next call."""
-        turn = asyncio.get_running_loop().create_future()
-        self._turns.setdefault(caller, []).append(turn)
-        is_whole = False
+        loan = asyncio.get_running_loop().create_future()
+        self._turns.setdefault(caller, []).append(loan)
+        has_completed = False
         try:
-            await asyncio.wait([turn], timeout=min(TURN, self.patience))
-            if not turn.done():
+            await asyncio.wait([loan], timeout=min(TURN, self.patience))
+            if not loan.done():
                 self.links.callers = {peer: at for peer, at in self.links.callers.items() if peer != caller}
                 raise LinkError(f"{caller} only dials out, and has not called again")
-            yield turn.result().conversation
-            is_whole = True
+            yield loan.result().conversation
+            has_completed = True
         finally:
-            self._turns[caller].remove(turn)
+            self._turns[caller].remove(loan)
             if not self._turns[caller]:
                 del self._turns[caller]
-            if not turn.cancel() and not turn.result().has_completed.done():
-                turn.result().has_completed.set_result(is_whole)
+            if not loan.cancel() and not loan.result().has_completed.done():
+                loan.result().has_completed.set_result(has_completed)
 
     def find_waiting_request(self, caller: str) -> Callable[[Conversation], Awaitable[None]] | None:
         """Return a function that lends a caller's connection to a request that waits for it; None if none waits."""
-        turn = next((turn for turn in self._turns.get(caller, ()) if not turn.done()), None)
+        loan = next((loan for loan in self._turns.get(caller, ()) if not loan.done()), None)
 
         async def lend(conversation: Conversation) -> None:
-            is_whole = asyncio.get_running_loop().create_future()
-            if turn is None or turn.done():
+            has_completed = asyncio.get_running_loop().create_future()
+            if loan is None or loan.done():
                 raise LinkError("the question has been withdrawn")
-            turn.set_result(_Loan(conversation, is_whole))
-            if not await is_whole:
+            loan.set_result(_Loan(conversation, has_completed))
+            if not await has_completed:
                 raise LinkError("the conversation has ended early")
 
-        return None if turn is None else lend
+        return None if loan is None else lend
 
     def raise_if_refused(self, head: Head) -> None:
         """Raise `LinkError` if a peer's reply is a refusal."""

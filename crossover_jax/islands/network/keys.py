@@ -93,9 +93,9 @@ def _load_or_create_authority(folder: pathlib.Path) -> Signer:
         private = serialization.load_pem_private_key(key.read_bytes(), None)
         return Signer(x509.load_pem_x509_certificate(certificate.read_bytes()), private)
     begins = _now()
-    made = _issue(None, begins - SKEW, begins + datetime.timedelta(days=365 * YEARS), None)
-    _write(folder, AUTHORITY, *made)
-    return Signer(*made)
+    authority = _issue(None, begins - SKEW, begins + datetime.timedelta(days=365 * YEARS), None)
+    _write(folder, AUTHORITY, *authority)
+    return Signer(*authority)
 
 
 def _issue(name: str | None, begins: datetime.datetime, ends: datetime.datetime, signer: Signer | None) -> Signer:

@@ -148,7 +148,7 @@ class directory:
 
     def members(self) -> dict[str, str]:
         """Return the addresses of the islands whose files have changed within `patience` seconds."""
-        now, found = self._now(), {}
+        now, addresses = self._now(), {}
         for path in sorted(self.path.glob("*.island")):
             entry = _read_json_or_none(path)
             name = path.name.removesuffix(".island")
@@ -157,8 +157,8 @@ class directory:
             if self._seen.get(name, (None, 0.0))[0] != entry:
                 self._seen[name] = entry, now
             if now - self._seen[name][1] <= self.patience:
-                found[name] = entry["address"]
-        return found
+                addresses[name] = entry["address"]
+        return addresses
 
     def announce(self, name: str, address: str, incarnation: int) -> None:
         """Rewrite an island's file as a heartbeat. Raises `Superseded` if a newer process has its name."""
@@ -173,8 +173,8 @@ class directory:
 
     def incarnation(self, name: str) -> int:
         """Return the number of the island's last start from its file, or 0."""
-        found = (_read_json_or_none(self.path / f"{name}.island") or {}).get("incarnation")
-        return found if isinstance(found, int) else 0
+        number = (_read_json_or_none(self.path / f"{name}.island") or {}).get("incarnation")
+        return number if isinstance(number, int) else 0
 
     def withdraw(self, name: str, incarnation: int) -> None:
         """Delete an island's file, unless a newer process has written it."""

@@ -164,12 +164,12 @@ class Stream:
             sock = self.writer.get_extra_info("socket")
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 220)
             # The offsets of segs_out, total_retrans and dsack_dups in struct tcp_info.
-            sent, again, twice = (struct.unpack_from("=I", info, at)[0] for at in (136, 100, 216))
-            found = sent, again - twice  # a probe that arrived twice was not lost
+            sent, resent, duplicates = (struct.unpack_from("=I", info, at)[0] for at in (136, 100, 216))
+            totals = sent, resent - duplicates  # a probe that arrived twice was not lost
         except (AttributeError, OSError, struct.error):  # not Linux
             return 0, 0
-        (sent, again), self._packets = self._packets, found
-        return found[0] - sent, found[1] - again
+        (sent, resent), self._packets = self._packets, totals
+        return totals[0] - sent, totals[1] - resent
 
     async def end(self, seconds: float) -> None:
         """Flush and close the connection. Abort it after `seconds`, because the peer may have stopped reading."""

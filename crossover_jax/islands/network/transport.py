@@ -72,14 +72,14 @@ class Tls(NamedTuple):
     @classmethod
     def of(cls, directory: str, name: str) -> "Tls":
         """Find an island's files in a folder of `crossover-jax islands keys`. Raises `ValueError` if one is missing."""
-        found = cls(*(os.path.join(directory, file) for file in ("ca.crt", f"{name}.crt", f"{name}.key")))
-        for path in found:
+        tls = cls(*(os.path.join(directory, file) for file in ("ca.crt", f"{name}.crt", f"{name}.key")))
+        for path in tls:
             if not os.path.isfile(path):
                 raise ValueError(
                     f"TLS of {name!r} needs the file {path}, which is missing: make it with `python -m crossover_jax "
                     f"islands keys {directory} {name}`."
                 )
-        return found
+        return tls
 
     def context(self, *, server: bool, check_name: bool = True) -> ssl.SSLContext:
         """Return a TLS 1.3 context that requires certificates of the run's authority on both sides."""
@@ -180,7 +180,7 @@ class Tcp:
             if self._waiting.pop(task, None):
                 self.refused.pop(host, None)
 
-        seconds = 0.0  # stays 0 if the peer never sends a header, or if this transport is closed
+        close_timeout = 0.0  # stays 0 if the peer never sends a header, or if this transport is closed
         try:
             with as_link_error(whom, self._if_mute):
                 stream = Stream(
@@ -189,18 +189,18 @@ class Tcp:
             await answer(stream)
             while await stream.begins():
                 await answer(stream)
-            seconds = self.timeout
+            close_timeout = self.timeout
         except LinkError as error:
             if task in self._waiting:
                 self._record_refusal(host, str(error))
             else:
-                seconds = self.timeout  # let the last message get through: it may explain the failure
+                close_timeout = self.timeout  # let the last message get through: it may explain the failure
         except Exception:  # an error of ours must not end other conversations
             log.exception("a conversation with %s has failed", host)
         finally:
             self._waiting.pop(task, None)
             if stream:
-                await stream.end(seconds)
+                await stream.end(close_timeout)
 
     async def _open_streams(self, sock: socket.socket) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Wrap an accepted socket in asyncio streams, after the TLS handshake if there is one."""
@@ -230,21 +230,21 @@ class Tcp:
 
     @contextlib.asynccontextmanager
     async def connect(self, address: str, name: str | None):
-        whom, is_whole = f"{name} at {address}" if name else address, False
+        whom, has_completed = f"{name} at {address}" if name else address, False
         with as_link_error(whom):
-            secure = self._tls_arguments(server=False, check_name=name is not None)
+            tls_arguments = self._tls_arguments(server=False, check_name=name is not None)
             context = self._tls_arguments(server=False).get("ssl")  # a new one if the files have changed
             if not (stream := self._take_from_pool(address, name, context)):
                 host, port = split_address(address)
-                secure |= {"server_hostname": name or ""} if self.tls else {}
+                tls_arguments |= {"server_hostname": name or ""} if self.tls else {}
                 async with asyncio.timeout(self.timeout):
-                    opened = await asyncio.open_connection(host, port, limit=CHUNK, **secure)
+                    opened = await asyncio.open_connection(host, port, limit=CHUNK, **tls_arguments)
                 stream = Stream(*opened, whom, self.timeout, self._if_mute, sent=self.sent_bytes)
         try:
             yield stream
-            is_whole = True
+            has_completed = True
         finally:
-            if is_whole:  # no unread message is left, so the connection can be reused
+            if has_completed:  # no unread message is left, so the connection can be reused
                 timer = asyncio.get_running_loop().call_later(self.timeout / 2, self._close_in_background, stream)
                 self._kept[stream] = (address, name or stream.peer, context), timer
                 if len(self._kept) > KEPT:

@@ -95,16 +95,16 @@ class Arithmetic:
         `STATISTICS` are appended to the message.
         """
         change = list(map(difference, values.slow, fast))
-        wanted = [scale.astype(x.dtype) * x for x in change]
+        target = [scale.astype(x.dtype) * x for x in change]
         for i, error in enumerate(values.error):
-            wanted[i] += self._settings.error_decay * error.astype(wanted[i].dtype)
-        message = lax.optimization_barrier(self._codec.encode(wanted, row))  # or XLA:CPU encodes again to decode
+            target[i] += self._settings.error_decay * error.astype(target[i].dtype)
+        message = lax.optimization_barrier(self._codec.encode(target, row))  # or XLA:CPU encodes again to decode
         quantized = self._codec.decode(message, row)
-        error = [(x - y).astype(old.dtype) for x, y, old in zip(wanted, quantized, values.error, strict=False)]
-        sizes = jnp.stack(
+        error = [(x - y).astype(old.dtype) for x, y, old in zip(target, quantized, values.error, strict=False)]
+        statistics = jnp.stack(
             [_norm(change), _norm(list(map(changes.zero_nonfinite, values.slow))), _max_finite_magnitude(fast)]
         )
-        return jnp.concatenate([message, sizes.view(jnp.uint8), _trailer(values).view(jnp.uint8)]), error
+        return jnp.concatenate([message, statistics.view(jnp.uint8), _trailer(values).view(jnp.uint8)]), error
 
     def step(
         self, row: jax.Array, values: Values, next_error: Rows, mean: jax.Array, residual: jax.Array, flags: jax.Array

@@ -258,31 +258,31 @@ class OuterSteps:
         if not self._has_compiled:  # compile now: the shardings are final, and a later stall would delay outer steps
             self._has_compiled = True
             store.compilation(donate=self._donate)()
-        ordered = {
+        requested = {
             part: local.state_on_devices(part) for part in self._background.copies.wanted[: self._sizes.parts_per_step]
         }
-        told, _ = self._hosts.tell(
+        decision, _ = self._hosts.tell(
             {
                 "plans": [store.plan(segment, its_updates) for segment, its_updates in updates.items()],
-                "stripes": sorted({(x.segment, store.stripe_of(x.row)) for x, base in ordered.items() if base}),
+                "stripes": sorted({(x.segment, store.stripe_of(x.row)) for x, base in requested.items() if base}),
                 "leaving": leaving,
                 "sent": local.sent,
                 "provisional": local.provisional,
             }
         )
-        self._leaving = told["leaving"]
-        for plan in (Plan(*plan) for plan in told["plans"]):
+        self._leaving = decision["leaving"]
+        for plan in (Plan(*plan) for plan in decision["plans"]):
             upload = self._background.uploads.pop(plan.segment, None)
             leaves = store.update(leaves, plan, updates.get(plan.segment, {}), upload, donate=self._donate)
-        store.release(sent=told["sent"], origins=told["provisional"])
-        stripes = {(segment, stripe): store.copy(segment, stripe) for segment, stripe in told["stripes"]}
-        copies: dict[Part, Copy | None] = dict.fromkeys(ordered)
-        for part, base in ordered.items():
+        store.release(sent=decision["sent"], origins=decision["provisional"])
+        stripes = {(segment, stripe): store.copy(segment, stripe) for segment, stripe in decision["stripes"]}
+        copies: dict[Part, Copy | None] = dict.fromkeys(requested)
+        for part, base in requested.items():
             if base is not None:
                 copies[part] = Copy(base, functools.partial(stripes[part.segment, store.stripe_of(part.row)], part.row))
         parts = [self.replica.segments[segment][row] for segment, rows in updates.items() for row in rows]
         self._start(self._acknowledge_updates({part: local.state_on_devices(part) for part in parts}, copies))
-        return self._parameters.with_leaves(params, leaves) if told["plans"] else params
+        return self._parameters.with_leaves(params, leaves) if decision["plans"] else params
 
     async def _acknowledge_updates(
         self, bases: Mapping[Part, State | None], copies: Mapping[Part, Copy | None]
@@ -320,10 +320,10 @@ class OuterSteps:
         leaves = self._parameters.float_leaves(params)
         is_finite = True
         for segment in range(every):
-            square = self._local.square(segment, self._store.encode(leaves, segment, {})())
+            squared_norm = self._local.square(segment, self._store.encode(leaves, segment, {})())
             self._store.release(sent=(), origins=range(every))
-            is_finite &= math.isfinite(square)
-            background.norms.measure(segment, square if is_finite else 0.0)
+            is_finite &= math.isfinite(squared_norm)
+            background.norms.measure(segment, squared_norm if is_finite else 0.0)
         keep = sum(background.shares.in_mean(background.present).values())
         if self._hosts.is_first and (not is_finite or background.shares.is_outlier(node.name)):
             log.warning("%s: its last steps are left out of the model, because they are an outlier", node.name)

@@ -25,12 +25,12 @@ class OuterFootprint:
         self.segmentation = segmentation = cached_segmentation(tuple(leaves), settings.every, settings.wire)
         arithmetic = Arithmetic(segmentation, settings)
         part, _ = jax.eval_shape(arithmetic.begin, segmentation.codec.vectors, None)
-        depth = math.ceil(segmentation.num_parts / num_devices)
+        parts_per_device = math.ceil(segmentation.num_parts / num_devices)
         num_parts = settings.every * segmentation.num_parts
 
         self.most_under_way = max(settings.every // DELAYS_IN_A_PERIOD, 1)  # segments in flight at once
-        self.state_bytes_per_device = settings.every * depth * _num_bytes(part)
-        self._sent_bytes_per_device = depth * _num_bytes([part.slow, part.error])  # of a segment
+        self.state_bytes_per_device = settings.every * parts_per_device * _num_bytes(part)
+        self._sent_bytes_per_device = parts_per_device * _num_bytes([part.slow, part.error])  # of a segment
         self.message_bytes = segmentation.num_parts * segmentation.message_bytes  # of a segment
 
         sizes = compute_sizes(segmentation, arithmetic, num_hosts)

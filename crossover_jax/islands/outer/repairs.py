@@ -83,15 +83,18 @@ class Repairs:
         """Download the outdated parts that were assigned to a peer, over several connections if they are large."""
         parts = [part for part in self._replica if part.donor == donor and part.segment in self._asking[donor]]
         parts = parts[: self._sizes.parts_per_step]
-        count = min(len(parts) * self._sizes.values_bytes // CONNECTION_BYTES, len(parts), CONNECTIONS)
-        if not count or donor not in self._node.links.members:  # a peer that only dials out has one connection
-            count = 1
+        num_connections = min(len(parts) * self._sizes.values_bytes // CONNECTION_BYTES, len(parts), CONNECTIONS)
+        # A peer that only dials out has one connection.
+        if not num_connections or donor not in self._node.links.members:
+            num_connections = 1
         now = asyncio.get_running_loop().time
         began, heads = now(), {}
         self._asking[donor] = sorted({part.segment for part in parts})
         self._announce()
         try:
-            for each in await asyncio.gather(*(self._ask(donor, parts[i::count], whole=True) for i in range(count))):
+            for each in await asyncio.gather(
+                *(self._ask(donor, parts[i::num_connections], whole=True) for i in range(num_connections))
+            ):
                 heads |= each
         finally:
             num_segments = len(self._asking.pop(donor))
@@ -178,9 +181,9 @@ class Repairs:
         for part, theirs in wanted.items():
             if not await self._send_whole(conversation, part, copies.pop(part, None)):
                 reply = messages.reply_to(part, theirs)
-                said = {"replies": [reply.as_json()], "served": part.served_tick}
+                reply_head = {"replies": [reply.as_json()], "served": part.served_tick}
                 is_busy = part in needed and _needs_whole(part, theirs)
-                await conversation.send(said | {"busy": True} if is_busy else said, *reply.messages)
+                await conversation.send(reply_head | {"busy": True} if is_busy else reply_head, *reply.messages)
             await asyncio.sleep(0)  # sending a short message never blocks, so yield to other tasks
 
     async def _wait_for_copies(self, conversation: Conversation, futures: Collection[asyncio.Future]) -> None:

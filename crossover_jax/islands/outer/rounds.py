@@ -166,8 +166,8 @@ class Rounds:
             if not awaited and not fetching:
                 return
             silent = [peer for peer in sorted(awaited) if not peers.is_sending(peer, segment)]
-            left = {peer: began + peers.allowance(peer) - now() for peer in silent}
-            overdue = [peer for peer, seconds in left.items() if seconds < 1e-3]
+            seconds_left = {peer: began + peers.allowance(peer) - now() for peer in silent}
+            overdue = [peer for peer, seconds in seconds_left.items() if seconds < 1e-3]
             for peer in overdue:
                 peers.miss_deadline(peer)
                 self._node.links.counts[MISSED] += 1
@@ -176,7 +176,7 @@ class Rounds:
                 for peer in (*silent, *sorted(fetching)):
                     self._remind(peer, part)
             elif not overdue:
-                await peers.wait_for_change(min([self._keep_alive, remind_at - now(), *left.values()]))
+                await peers.wait_for_change(min([self._keep_alive, remind_at - now(), *seconds_left.values()]))
 
     async def _average(self, part: Part, state: State, round: _Round) -> None:
         """Average a round's accepted pseudo-gradients, queue the outer step, and name the part's next owner."""

@@ -146,12 +146,15 @@ class Row:
 
     def _rebase(self, state: State, restart: Restart | None, pace: Pace) -> Outcome:
         """Move to a new global state, and keep the local progress that it has neither averaged nor refused."""
-        before, receipt = self.base.ledger.last_receipt_tick(self._name), state.ledger.last_receipt_tick(self._name)
+        old_receipt, new_receipt = (
+            self.base.ledger.last_receipt_tick(self._name),
+            state.ledger.last_receipt_tick(self._name),
+        )
         held = 0.0
         if not self.is_provisional:
             held = state.ledger.work.get(self._name, 0.0) - self.base.ledger.work.get(self._name, 0.0)
         # The usual case: the new state has averaged or refused the change that was sent.
-        if self._sent is not None and receipt == self._sent.tick:
+        if self._sent is not None and new_receipt == self._sent.tick:
             if state.ledger.receipts[self._name].is_refused:
                 return Outcome(Update(self._overwrite(state, pace), feedback=Feedback.DROP), held, is_refused=True)
             return self._after_mean(state, self._sent, pace)._replace(held=held)
@@ -161,11 +164,11 @@ class Row:
         elif self.is_provisional:
             is_comparable = state.stamp.tick >= 0  # before any outer step, φ is just some island's θ
         else:  # after a receipt for a forgotten change, it is unknown how much of θ's progress φ contains
-            is_comparable = receipt <= before or self._forked_work is not None
+            is_comparable = new_receipt <= old_receipt or self._forked_work is not None
         if not is_comparable:
             return Outcome(Update(self._overwrite(state, pace)), held)
         # An older receipt means that the new φ comes from the other side of a partition.
-        pull = self._pull(state, pace) if receipt < before or self._forked_work is not None else 0.0
+        pull = self._pull(state, pace) if new_receipt < old_receipt or self._forked_work is not None else 0.0
         write = Write(shift=1 - pull, is_from_origin=self.is_provisional)
         self.base = state
         self.is_provisional = False

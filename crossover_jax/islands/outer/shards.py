@@ -60,9 +60,9 @@ class Windows(NamedTuple):
             rows = window.reshape(-1, self._row_length)
             return lax.dynamic_slice_in_dim(rows, _offset(axes[-1], shard.shape[-1]), shard.shape[-1], axis=1)
 
-        place = shard.at[self._index(shard, axes, number)]
-        old = place.get(mode="fill", fill_value=0)
-        return place.set(_scale_and_add(old, own_columns(keep), own_columns(offset)), mode="drop")
+        selection = shard.at[self._index(shard, axes, number)]
+        old = selection.get(mode="fill", fill_value=0)
+        return selection.set(_scale_and_add(old, own_columns(keep), own_columns(offset)), mode="drop")
 
     @property
     def _leading_shape(self) -> tuple[int, ...]:
@@ -89,11 +89,11 @@ class Windows(NamedTuple):
     def _index(self, shard: jax.Array, axes: Axes, number: jax.Array) -> tuple[jax.Array, ...]:
         """Return the indices of a chunk's rows in this device's shard; out of bounds for rows that it lacks."""
         start, is_inside = self._rows(number)
-        places = jnp.unravel_index(start + jnp.arange(len(is_inside), dtype=jnp.int32), self._leading_shape)
-        places = [x - _offset(names, size) for x, names, size in zip(places, axes, shard.shape, strict=False)]
-        is_held = [(x >= 0) & (x < size) for x, size in zip(places, shard.shape, strict=False)]
+        indices = jnp.unravel_index(start + jnp.arange(len(is_inside), dtype=jnp.int32), self._leading_shape)
+        indices = [x - _offset(names, size) for x, names, size in zip(indices, axes, shard.shape, strict=False)]
+        is_held = [(x >= 0) & (x < size) for x, size in zip(indices, shard.shape, strict=False)]
         is_held = functools.reduce(jnp.logical_and, is_held, is_inside)
-        return tuple(jnp.where(is_held, x, size) for x, size in zip(places, shard.shape, strict=False))
+        return tuple(jnp.where(is_held, x, size) for x, size in zip(indices, shard.shape, strict=False))
 
 
 def _scale_and_add(old: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Array:

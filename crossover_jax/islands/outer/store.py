@@ -110,8 +110,8 @@ class Store:
         largest = 0.0
         for segment in range(self._segmentation.every):
             rows = self._read(leaves, segment), momentum and self._read(momentum, segment)
-            self._values[segment], sizes = self._programs.begin(*rows)
-            largest = max(largest, *map(float, self._gather_parts(sizes)()))
+            self._values[segment], magnitudes = self._programs.begin(*rows)
+            largest = max(largest, *map(float, self._gather_parts(magnitudes)()))
             self._values.offload_recent()
         return largest
 
@@ -307,10 +307,10 @@ class Store:
             return jax.device_put(array, programs.sharding) if programs.sharding else jnp.asarray(np.asarray(array))
 
         self._sent = jax.tree.map(moved, self._sent)
-        for shelf in self._values, self._origins:
-            for segment in shelf:
-                shelf[segment] = jax.tree.map(moved, shelf[segment])
-                shelf.offload_recent()
+        for trees in self._values, self._origins:
+            for segment in trees:
+                trees[segment] = jax.tree.map(moved, trees[segment])
+                trees.offload_recent()
 
 
 def _device_put(leaf: PyTree, sharding: jax.sharding.Sharding | None) -> jax.Array:

@@ -260,9 +260,9 @@ def _is_lossy(record: _Record) -> bool:
 
 def _describe_impairment(record: _Record, median: float) -> str:
     """Describe how slow or lossy a link is; empty if it is neither."""
-    found = []
+    problems = []
     if record.is_slow:
-        found.append(f"{8e-6 * record.pace:.3g} Mbit/s, {record.pace / median:.0%} of the other links")
+        problems.append(f"{8e-6 * record.pace:.3g} Mbit/s, {record.pace / median:.0%} of the other links")
     if record.is_lossy:
-        found.append(f"{record.resent / record.packets:.1%} of packets are sent again")
-    return "; ".join(found)
+        problems.append(f"{record.resent / record.packets:.1%} of packets are sent again")
+    return "; ".join(problems)

@@ -51,17 +51,17 @@ class Hosts:
             mesh = _find_global_mesh(like)
             self._is_cpu = mesh.devices.flat[0].platform == "cpu"
             self.rows = mesh.size
-            self.along, whole = NamedSharding(mesh, P(mesh.axis_names)), NamedSharding(mesh, P())
-            places = self.along.devices_indices_map((self.rows,))
-            starts = {device: row.start or 0 for device, (row,) in places.items()}
+            self.along, replicated = NamedSharding(mesh, P(mesh.axis_names)), NamedSharding(mesh, P())
+            indices = self.along.devices_indices_map((self.rows,))
+            starts = {device: row.start or 0 for device, (row,) in indices.items()}
             self.own = sorted(row for device, row in starts.items() if device.process_index == jax.process_index())
             self._first_row = min(row for device, row in starts.items() if device.process_index == 0)
             # Hosts are numbered by their rows: two TPU slices may number the processes along their rings differently.
             self._processes = list(dict.fromkeys([0, *(device.process_index for device in mesh.devices.flat)]))
             self.index = self._processes.index(jax.process_index())
-            self._replicated = jax.jit(lambda x: x, out_shardings=whole)
-            self._broadcast_first_row = jax.jit(lambda words: words[self._first_row], out_shardings=whole)
-            self._any = jax.jit(lambda marks: marks.max(0), out_shardings=whole)
+            self._replicated = jax.jit(lambda x: x, out_shardings=replicated)
+            self._broadcast_first_row = jax.jit(lambda words: words[self._first_row], out_shardings=replicated)
+            self._any = jax.jit(lambda marks: marks.max(0), out_shardings=replicated)
 
     @property
     def is_first(self) -> bool:
@@ -122,14 +122,14 @@ class Hosts:
         """
         if self.count == 1:
             return decision
-        message = self._last_decision
+        previous = self._last_decision
         fields = [decision.total, decision.is_away, *decision.of_state, *decision.of_params, decision.branch]
         own = np.array(fields, np.float64).view(np.uint32)  # JAX would round float64
         self._last_decision = self.in_order(self._broadcast_first_row(self.with_rows(np.tile(own, len(self.own)))))
-        found = np.asarray(
-            self._last_decision if message is None else message
+        words = np.asarray(
+            self._last_decision if previous is None else previous
         )  # the first call after `tell` has no previous one
-        total, *rest = found.view(np.float64).tolist()
+        total, *rest = words.view(np.float64).tolist()
         is_away, *orders, branch = map(int, rest)
         return StepDecision(total, bool(is_away), (orders[0], orders[1]), (orders[2], orders[3]), branch)
 
@@ -147,14 +147,14 @@ class Hosts:
         if self.count == 1:
             return head, np.frombuffer(body, np.uint8)
         self._last_decision = None  # discard a pending decision, which may be from before a new join
-        whole = _pad_with_zeros(json.dumps(head).encode() + b"\0", HEAD_BYTES)
-        message = multihost_utils.broadcast_one_to_all(whole, is_source=self.is_first)
+        padded = _pad_with_zeros(json.dumps(head).encode() + b"\0", HEAD_BYTES)
+        message = multihost_utils.broadcast_one_to_all(padded, is_source=self.is_first)
         head = _decode_padded_json(message)
-        found = _pad_with_zeros(body, head.get("body", 0))
-        for start in range(0, found.size, PART_BYTES):
-            part = found[start : start + PART_BYTES]
+        received = _pad_with_zeros(body, head.get("body", 0))
+        for start in range(0, received.size, PART_BYTES):
+            part = received[start : start + PART_BYTES]
             part[:] = multihost_utils.broadcast_one_to_all(part, is_source=self.is_first)
-        return head, found
+        return head, received
 
     def gather(self, message: str) -> list[str]:
         """All-gather one string from each host, in the order of the hosts. All hosts wait for it."""

@@ -26,8 +26,8 @@ def read(leaf: jax.Array, start: Start, shape: tuple[int, ...], sharding: Any) -
     axes = _axes(sharding)
 
     def on_device(shard: jax.Array, start: Start) -> jax.Array:
-        _, window, places = _window(shard, start, shape, axes)
-        return _psum_windows(window, lambda x: _place_in_zeros(x, places, shape), sum(axes.values(), ()))
+        _, window, offsets = _window(shard, start, shape, axes)
+        return _psum_windows(window, lambda x: _place_in_zeros(x, offsets, shape), sum(axes.values(), ()))
 
     return _on_shards(on_device, sharding, P(), leaf, tuple(start))
 
@@ -47,9 +47,9 @@ def update(
         return lax.dynamic_update_slice(leaf, combine(lax.dynamic_slice(leaf, start, values.shape), values), start)
 
     def on_device(shard: jax.Array, start: Start, values: jax.Array) -> jax.Array:
-        corner, window, places = _window(shard, start, values.shape, _axes(sharding))
-        back = {dimension: -place for dimension, place in places.items()}
-        new, is_inside = (_place_in_zeros(x, back, window.shape) for x in (values, jnp.ones(values.shape, bool)))
+        corner, window, offsets = _window(shard, start, values.shape, _axes(sharding))
+        inverse = {dimension: -offset for dimension, offset in offsets.items()}
+        new, is_inside = (_place_in_zeros(x, inverse, window.shape) for x in (values, jnp.ones(values.shape, bool)))
         return lax.dynamic_update_slice(shard, lax.select(is_inside, combine(window, new), window), corner)
 
     return _on_shards(on_device, sharding, sharding.spec, leaf, tuple(start), values)
@@ -81,21 +81,21 @@ def _window(
     """
     lengths = tuple(map(min, shape, shard.shape))
     corner = [jnp.asarray(first, jnp.int32) for first in start]
-    places = {}
+    offsets = {}
     for dimension, names in axes.items():
         size = shard.shape[dimension]
         first = corner[dimension] - lax.axis_index(names) * size
         corner[dimension] = jnp.clip(first, 0, size - lengths[dimension])
-        places[dimension] = corner[dimension] - first
-    return corner, lax.dynamic_slice(shard, corner, lengths), places
+        offsets[dimension] = corner[dimension] - first
+    return corner, lax.dynamic_slice(shard, corner, lengths), offsets
 
 
 def _place_in_zeros(x: jax.Array, places: dict[int, jax.Array], shape: tuple[int, ...]) -> jax.Array:
     """Place `x` at these offsets in zeros of `shape`, and cut off what sticks out. Slices are faster than a gather."""
-    for dimension, place in places.items():
+    for dimension, offset in places.items():
         length = shape[dimension]
         padded = jnp.pad(x, [(length, length) if d == dimension else (0, 0) for d in range(x.ndim)])
-        x = lax.dynamic_slice_in_dim(padded, jnp.maximum(length - place, 0), length, dimension)
+        x = lax.dynamic_slice_in_dim(padded, jnp.maximum(length - offset, 0), length, dimension)
     return x
 
 
@@ -104,11 +104,11 @@ def _psum_windows(window: jax.Array, into_box: Callable[[jax.Array], jax.Array],
 
     Floats are summed as integer bit patterns, because float addition would lose −0 and subnormal numbers.
     """
-    united = functools.partial(_psum_windows, into_box=into_box, names=names)
+    assemble = functools.partial(_psum_windows, into_box=into_box, names=names)
     if jnp.issubdtype(window.dtype, jnp.complexfloating):
-        return lax.complex(united(window.real), united(window.imag))
+        return lax.complex(assemble(window.real), assemble(window.imag))
     if jnp.issubdtype(window.dtype, jnp.floating):
         bits = lax.bitcast_convert_type(window, jnp.dtype(f"uint{jnp.finfo(window.dtype).bits}"))
-        return lax.bitcast_convert_type(united(bits), window.dtype)
+        return lax.bitcast_convert_type(assemble(bits), window.dtype)
     wide = window.astype(jnp.int32) if window.dtype.itemsize < 4 else window  # NCCL adds no integers of 16 bits
     return lax.psum(into_box(wide), names).astype(window.dtype)

@@ -98,13 +98,13 @@ class Pieces:
 
     def slices(self) -> list[boxes.Slice]:
         """List the distinct pairs of leaf and slice shape for which `batch` needs a compiled program, in its order."""
-        found = []
+        pairs = []
         for box in itertools.chain.from_iterable(self.boxes):
             leaf = self.leaves[box.leaf]
             if isinstance(leaf, jax.Array) and not _is_prng_key(leaf) and box.shape != leaf.shape:
                 sharding = boxes.committed_sharding(leaf)
-                found.append((jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), box.shape))
-        return list(dict.fromkeys(found))
+                pairs.append((jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), box.shape))
+        return list(dict.fromkeys(pairs))
 
     def placed(self, values: Sequence[Any]) -> PyTree:
         """Build a tree from these leaf values, with this tree's structure and shardings."""
@@ -231,18 +231,20 @@ def broadcast_leaves(hosts: Hosts, like: Pieces, values: Sequence[Any] | None) -
     received = b""
     if values is not None:
         # First broadcast one JSON entry per leaf: an array's dtype, or a scalar's value.
-        plain = [x.dtype.name if shape else _scalar_to_json(x) for x, shape in zip(values, like.shapes, strict=True)]
-        received = json.dumps(plain).encode()
+        entries = [x.dtype.name if shape else _scalar_to_json(x) for x, shape in zip(values, like.shapes, strict=True)]
+        received = json.dumps(entries).encode()
     _, received = hosts.tell({"body": len(received)}, received)
-    found = []
-    for i, (leaf, shape, word) in enumerate(zip(like.leaves, like.shapes, json.loads(received.tobytes()), strict=True)):
+    leaves = []
+    for i, (leaf, shape, entry) in enumerate(
+        zip(like.leaves, like.shapes, json.loads(received.tobytes()), strict=True)
+    ):
         if shape:
             body = b"" if values is None else as_bytes(values[i])
             _, body = hosts.tell({"body": len(body)}, body)
-            found.append(_device_put_like(body.view(jnp.dtype(word)).reshape(shape), leaf))
+            leaves.append(_device_put_like(body.view(jnp.dtype(entry)).reshape(shape), leaf))
         else:
-            found.append(_scalar_from_json(word, leaf))
-    return found
+            leaves.append(_scalar_from_json(entry, leaf))
+    return leaves
 
 
 def _shape_and_dtype(name: str, leaf: Any) -> tuple[tuple[int, ...], str]:
