@@ -32,5 +32,6 @@ def config_files(page):
 
 
 def commands_of_the_readme_s_table():
-    cells = re.findall(r"^\|.* `crossover-jax (.*)` \|$", (ROOT / "README.md").read_text(), re.MULTILINE)
-    return [shlex.split(cell) for cell in cells]
+    page = (ROOT / "README.md").read_text()
+    command = re.search(r"add its flags to\s`crossover-jax (.*)`", page)[1]
+    return [shlex.split(f"{command} {flags}") for flags in re.findall(r"^\|.* `(--.*)` \|$", page, re.MULTILINE)]

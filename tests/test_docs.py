@@ -294,7 +294,7 @@ def short_form(words):
         return [sys.executable, *words[1:]]
     short = []
     if words[1] in ("train", "sweep", "island", "launch"):
-        short = ["--config.steps=2", "--config.eval_batch_size=64"]
+        short = ["--steps=2", "--config.eval_batch_size=64"]
         if not any(word.startswith(("--data=", "--task=")) for word in words):  # these have no splits of TFDS
             short.append("--config.dataset.eval_split=test[:64]")
     return [sys.executable, "-m", "crossover_jax", *words[1:], *short]
@@ -332,7 +332,7 @@ def test_the_commands_of_a_page_run_in_a_short_form(page, images, tmp_path):
 
 def test_the_commands_of_the_readme_s_table_are_understood():
     table = commands_of_the_readme_s_table()
-    assert len(table) == 3
+    assert len(table) == 4
     for words in table:
         check_flags(ROOT / "README.md", *command_of(words))
 
@@ -373,30 +373,43 @@ def share_of_a_run(row):
     return f"1/{ring * row['step'] / (1e6 * row['megabytes_sent']):.0f}"
 
 
+def percent_above_allreduce():
+    """Return the interval of each arm of the studies behind the advice, paired with the baseline of its problem."""
+    losses = {}
+    for study in ("lm_bytes", "lm_links", "overlap"):
+        losses |= by_arm_and_seed(study, "loss")
+    intervals = {}
+    for arm, runs in losses.items():
+        if problem := re.fullmatch(r"[^,]+, (.+), \d+", arm):
+            assert len(runs) == 3
+            percents = {seed: 100 * loss / losses[f"AllReduce, {problem[1]}"][seed] for seed, loss in runs.items()}
+            intervals[arm] = paired(percents, dict.fromkeys(runs, 100.0))
+    return intervals
+
+
 def figures_of_links():
-    bandwidths = np.geomspace(0.1, 3200, 2000)
-    slowdowns = list(map(links.slowdowns, bandwidths))
-
-    def least(name):
-        gigabits = next(x for x, row in zip(bandwidths, slowdowns, strict=True) if row[name] <= 1.05)
-        return f"{float(f'{gigabits:.2g}'):g} Gbit/s"
-
-    bits = by_arm_and_seed("lm_bytes", "bits_per_byte") | by_arm_and_seed("lm_links", "bits_per_byte")
-    for name, arm in (
-        ("Crossover-SGD, three peers", "three peers overlapped, Muon, 8"),
-        ("DiLoCo, every 27 steps", "diloco, Muon"),
-    ):
-        percents = {seed: 100 * score / bits["AllReduce, Muon"][seed] for seed, score in bits[arm].items()}
-        yield f"{name}] | {least(name)} | {paired(percents, dict.fromkeys(percents, 100.0)):.1f} %"
-    yield f"AllReduce in bfloat16 | {least('AllReduce in bfloat16')}"
-    yield f"the best choice from {least('the same with perfect overlap')}"
-    yield f"{links.PARAMETERS / 1e9:g}B parameters on eight hosts, with {links.COMPUTE_SECONDS:g} s"
-    yield f"{DECODER_PARAMETERS / 1e6:.2f} million parameters"
-    yield from ("at most 5 %", "diloco.every=27")
+    rows, intervals = links.read_rows(), percent_above_allreduce()
+    arms = {
+        "allreduce": "bfloat16",
+        "crossover_overlap": "overlapped|one peer overlapped.*8|three peers overlapped.*32",  # the default peers
+        "diloco": "diloco",
+    }
+    for line, row in rows.items():
+        means = [interval.mean for arm, interval in intervals.items() if line in arms and re.match(arms[line], arm)]
+        loss = f"{min(means):+.1f} to {max(means):+.1f} %" if means else "not run"
+        yield f"{links.LABELS[line]} | {links.format_slowest_link(rows, line)} | {row['gib_per_gpu']} | {loss}"
+    exact, gossip = (links.compute_slowdown(rows, line, 50) for line in ("allreduce_overlap", "crossover_overlap"))
+    yield f"at 50 Gbit/s, its step is {exact / gossip:.1f} times"
+    parameters, seconds = (float(rows["allreduce"][key]) for key in ("parameters", "compute_seconds"))
+    yield f"{parameters / 1e9:.0f}B parameters on eight hosts, with {seconds:.1f} s"
+    yield from ("at most 5 %", "local_steps=27")
 
 
 def figures_of_the_paper():
-    return map(" | ".join, verdict_table(results("paper_fashion_mnist")))
+    yield from map(" | ".join, verdict_table(results("paper_fashion_mnist")))
+    points = by_arm_and_seed("multi_gossip", "accuracy", 100)
+    before, after = (paired(points["AllReduce"], points[arm]).mean for arm in ("one exchange", "multi_gossip"))
+    yield f"64 workers, `multi_gossip` narrows AllReduce's lead from {before:.2f} to {after:.2f} points"
 
 
 def figures_of_benchmarks():
@@ -408,7 +421,8 @@ def figures_of_benchmarks():
 def test_every_figure_of_the_readme_follows_from_a_stored_result():
     page = re.sub(r"\]\([^)]*\)", "]", (ROOT / "README.md").read_text())
     measured = (figures_of_links, figures_of_the_paper, figures_of_benchmarks)
-    claims = " ".join(page[page.index("## Choose an algorithm") : page.index("## Install")].split())
+    sections = [("## Choose an algorithm", "## Run experiments"), ("## The paper's claims", "## Install")]
+    claims = " ".join(word for start, end in sections for word in page[page.index(start) : page.index(end)].split())
     page = " ".join(page.split())
     for figure in (figure for figures in measured for figure in figures()):
         figure = re.sub(r"-(?=\d)", "\u2212", figure)
@@ -576,22 +590,28 @@ def test_the_errors_on_published_times_are_those_of_plan():
     assert f"the median error is {np.median(errors):.0f} %**" in (ROOT / "benchmarks/network/README.md").read_text()
 
 
-def costs_in_loss():
-    """The rows of that table in docs/algorithms.md."""
-    bits = by_arm_and_seed("lm_bytes", "bits_per_byte")
-    arms = by_arm_and_seed("lm_links", "bits_per_byte")
-    for line in dict.fromkeys(arm.partition(",")[0] for arm in arms):
+def costs_in_loss(lines, arm, columns):
+    """Return the rows of a table in docs/algorithms.md. `arm` is the format of an arm's name."""
+    intervals, rows = percent_above_allreduce(), []
+    for line in lines:
         row = [f"AllReduce in {line}" if line in ("bfloat16", "float32") else line]
-        for optimizer, workers in (("AdamW", 8), ("AdamW", 32), ("Muon", 8), ("Muon", 32)):
-            runs, baseline = arms.get(f"{line}, {optimizer}, {workers}", {}), bits[f"AllReduce, {optimizer}"]
-            percents = {seed: 100 * score / baseline[seed] - 100 for seed, score in runs.items()}
-            assert len(runs) in (0, 3)
-            row.append(f"{paired(percents, dict.fromkeys(runs, 0.0)):.1f}" if runs else "not run")
-        yield with_minus(f"| {' | '.join(row)} |\n")
+        for column in columns:
+            interval = intervals.get(arm.format(line, column))
+            row.append("not run" if interval is None else f"{interval:.1f}")
+        rows.append(with_minus(f"| {' | '.join(row)} |\n"))
+    return f"---|\n{''.join(rows)}\n"
 
 
-def test_the_costs_in_loss_are_those_of_their_sweep():
-    assert f"---|\n{''.join(costs_in_loss())}\n" in (ROOT / "docs/algorithms.md").read_text()
+def test_the_costs_in_loss_are_those_of_their_sweeps():
+    page = (ROOT / "docs/algorithms.md").read_text()
+    lines = dict.fromkeys(row["arm"].partition(",")[0] for row in results("lm_links"))
+    assert costs_in_loss(lines, "{}, {}", ["AdamW, 8", "AdamW, 32", "Muon, 8", "Muon, 32"]) in page
+    problems = re.findall(r"^overlapped, (.+), \d+$", "\n".join(by_arm_and_seed("overlap", "loss")), re.MULTILINE)
+    assert costs_in_loss(dict.fromkeys(problems), "overlapped, {}, {}", [8, 32]) in page
+
+
+def test_the_table_at_8b_is_that_of_the_compiled_programs():
+    assert links.format_table(links.read_rows()) in (ROOT / "docs/overlap.md").read_text()
 
 
 def test_the_decoder_with_explicit_sharding_learns_its_tokens():

@@ -17,8 +17,9 @@ Scalar = float | jax.Array  # an array inside `optax.inject_hyperparams`
 ScalarOrSchedule = Scalar | optax.Schedule
 
 # An oscillation of any frequency has a correlation of at least ½, in magnitude, with one of the two previous steps.
+# So twice the larger product counts all of it as signal.
 NUM_LAGS = 2
-LEAST_CORRELATION = 0.5
+SIGNAL_FACTOR = 2
 
 
 class ScaleByGossipAdamState(NamedTuple):
@@ -113,9 +114,9 @@ def scale_by_gossip_adam(
 
     >>> tx, params = scale_by_gossip_adam(4), {"w": jnp.zeros(1000)}
     >>> keys = jax.random.split(jax.random.key(0), 300)
-    >>> _, state = jax.lax.scan(
+    >>> state, _ = jax.lax.scan(
     ...     lambda s, key: (tx.update({"w": jax.random.normal(key, (1000,))}, s)[1], None), tx.init(params), keys
-    ... )[::-1]
+    ... )
     >>> float(state.signal[0]) < 60  # little signal in noise: of 1000 numbers of variance 1
     True
     """
@@ -146,7 +147,7 @@ def scale_by_gossip_adam(
             product = jnp.sum(jnp.real(jnp.conj(grad) * last), dtype=jnp.float32)
             if not signed:
                 square = jnp.sum(jnp.real(jnp.conj(grad) * grad), dtype=jnp.float32)
-                product = jnp.minimum(jnp.abs(product) / LEAST_CORRELATION, square)
+                product = jnp.minimum(SIGNAL_FACTOR * jnp.abs(product), square)
             return b2 * signal + (1 - b2) * product
 
         grads, treedef = jax.tree.flatten(updates, is_leaf=is_none)
@@ -188,7 +189,7 @@ def _update_sketches(grads: list, signals: tuple, histories: tuple, b2: Scalar) 
         if grad is not None:
             sketch = sketch_leaf(grad).reshape(1, -1)
             product = jnp.abs(jnp.real(jnp.conj(sketch) * history).sum(1)).max()
-            signal = b2 * signal + (1 - b2) * product / LEAST_CORRELATION
+            signal = b2 * signal + (1 - b2) * product * SIGNAL_FACTOR
             history = jnp.concatenate([sketch, history[:-1]])
         new_signals.append(signal)
         new_histories.append(history)

@@ -49,7 +49,7 @@ def verdict(winner: Mapping[int, float], loser: Mapping[int, float], lead: float
     """By the 95 % interval of the difference. "No difference" needs one that has zero, but not the paper's `lead`.
 
     >>> verdict({0: 90.0, 1: 91.1}, {0: 89.0, 1: 90.0}, lead=1.0)
-    'holds: +1.05 ± 0.64 points'
+    'reproduced: +1.05 ± 0.64 points'
     """
     if not winner.keys() & loser.keys():
         return "not run"
@@ -59,7 +59,7 @@ def verdict(winner: Mapping[int, float], loser: Mapping[int, float], lead: float
     if math.isinf(difference.half):
         return f"undecided: {difference.mean:+.2f} points with one seed"
     if abs(difference.mean) > difference.half:
-        word = "holds" if difference.mean > 0 else "fails"
+        word = "reproduced" if difference.mean > 0 else "not reproduced at this size"
     else:
         word = "no difference" if difference.mean + difference.half < lead else "undecided"
     return f"{word}: {difference:.2f} points"

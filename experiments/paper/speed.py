@@ -50,7 +50,13 @@ def speed_up(method: str) -> float:
 def verdict() -> str:
     """On the claim that Crossover-SGD scales better than SGP."""
     ours, baseline = speed_up("Crossover-SGD"), speed_up("SGP")
-    word = "holds" if ours > TIE * baseline else "fails" if baseline > TIE * ours else "no difference"
+    word = (
+        "reproduced"
+        if ours > TIE * baseline
+        else "not reproduced at this size"
+        if baseline > TIE * ours
+        else "no difference"
+    )
     return f"{word}: from 4 to 16 hosts it speeds up {ours:.2f} times, and SGP {baseline:.2f} times"
 
 

@@ -7,15 +7,17 @@ steps: 1600
 eval_every: 8  # so only at the end
 eval_workers: false
 simulate: "yes"
+gossip_adamw.sketch: false
 dataset.eval_split: "test[0%:1%]+test[10%:11%]+test[20%:21%]+test[30%:31%]+test[40%:41%]+test[50%:51%]+test[60%:61%]\
   +test[70%:71%]+test[80%:81%]+test[90%:91%]"
 arms:
   three peers overlapped, AdamW, 8:
-    {num_workers: 8, algorithm: crossover_overlap, crossover_overlap.all_pairs: false}
+    {num_workers: 8, algorithm: crossover_overlap, crossover_overlap.peers: 3, crossover_overlap.all_pairs: false}
   three peers overlapped, AdamW, 32:
     {num_workers: 32, algorithm: crossover_overlap, crossover_overlap.all_pairs: false}
   three peers overlapped, Muon, 8:
-    {num_workers: 8, algorithm: crossover_overlap, optimizer: muon, crossover_overlap.all_pairs: false}
+    {num_workers: 8, algorithm: crossover_overlap, crossover_overlap.peers: 3, optimizer: muon,
+     crossover_overlap.all_pairs: false}
   three peers overlapped, Muon, 32:
     {num_workers: 32, algorithm: crossover_overlap, optimizer: muon, crossover_overlap.all_pairs: false}
 

@@ -7,6 +7,7 @@ crossover_overlap.all_pairs: false
 eval_every: 8  # so only at the end
 eval_workers: false
 simulate: "yes"
+gossip_adamw.sketch: false
 seed: 1000
 seeds: 1
 arms:

@@ -73,9 +73,9 @@ def test_the_studies_resume_after_a_failure_and_are_tuned_and_judged(make_paper,
         assert (row["accuracy"] == "") == (row["learning_rate"] == 4)
         assert row["stage"] == TUNING or row["learning_rate"] == 2
     page = (tmp_path / "index.html").read_text()
-    assert "beats AllReduce</td><td>fails: -2.00 ± 0.00" in page
-    assert "beats Crossover-SGD</td><td>holds: +4.00 ± 0.00" in page
-    assert "in accuracy, holds: +8.00 ± 0.00" in page
+    assert "beats AllReduce</td><td>not reproduced at this size: -2.00 ± 0.00" in page
+    assert "beats Crossover-SGD</td><td>reproduced: +4.00 ± 0.00" in page
+    assert "in accuracy, reproduced: +8.00 ± 0.00" in page
     assert claims.worker_tables(rows)[1][-1] == ["hierarchy", "2", "2", "1", "80.50", "-2.00 ± 0.00", "+10.00 ± 0.00"]
     ours, theirs = plots.draw_workers(rows).axes
     points = [list(bars[0].get_ydata()) for bars in ours.containers]
@@ -93,8 +93,8 @@ def test_the_studies_resume_after_a_failure_and_are_tuned_and_judged(make_paper,
 @pytest.mark.parametrize(
     ("differences", "word"),
     [
-        ((0.5, 0.6, 0.7), "holds"),
-        ((-0.5, -0.6, -0.7), "fails"),
+        ((0.5, 0.6, 0.7), "reproduced"),
+        ((-0.5, -0.6, -0.7), "not reproduced at this size"),
         ((-0.1, 0, 0.1), "no difference"),
         ((-1, 0, 1), "undecided"),
         ((1, 1, math.nan), "undecided"),
