@@ -46,7 +46,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         if command in TRAINER_COMMANDS and not (command is tools.LAUNCH and tools.has_command(words)):
             require_trainer(command.name)
-        text = deprecated_commands.answer(words)
+        text = deprecated_commands.run_old_command(words)
     except ValueError as error:
         return _report_error(error)
     if text is not None:

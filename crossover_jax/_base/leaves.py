@@ -65,7 +65,7 @@ def wrap_static_leaves(tree: PyTree) -> PyTree:
         return leaf if isinstance(leaf, arrays) else Constant(leaf)
 
     return jax.tree.map(
-        lambda node: jax.tree.map(wrap_leaf, node) if is_frozen(node) else node, tree, is_leaf=is_frozen
+        lambda node: jax.tree.map(wrap_leaf, node) if is_equinox_node(node) else node, tree, is_leaf=is_equinox_node
     )
 
 
@@ -215,7 +215,7 @@ def is_parameter(node: Any) -> bool:
     return _is_instance_by_name(node, "Param", "flax.")
 
 
-def is_frozen(node: Any) -> bool:
+def is_equinox_node(node: Any) -> bool:
     """Return whether a node is a module or a State of Equinox, which a step replaces and never changes in place."""
     return _is_instance_by_name(node, "Module", "equinox.") or _is_instance_by_name(node, "State", "equinox.")
 

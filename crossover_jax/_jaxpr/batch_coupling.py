@@ -23,7 +23,7 @@ from crossover_jax._jaxpr.reading import (
 # Code under `jax.named_scope(BY_ROW)` is known to treat each example alone, whatever its program shows.
 BY_ROW = "by_row"
 # Primitives that never move values along a batch dimension that their result keeps.
-_HARMLESS = (
+_BATCH_PRESERVING = (
     *("broadcast_in_dim", "transpose", "squeeze", "dot_general", "sharding_constraint", "argmax", "argmin"),
     *("reduce_sum", "reduce_prod", "reduce_max", "reduce_min", "reduce_and", "reduce_or"),
 )
@@ -92,12 +92,12 @@ def _equation_coupling(one: Equation, other: Equation, sizes: tuple[int, int]) -
         inside = [detect_coupling(*pair, sizes) for pair in zip(bodies(one), bodies(other), strict=True)]
         is_loop_over_examples = one.params.get("length") != other.params.get("length")
         return max([*inside, Coupling.POSSIBLE if is_loop_over_examples else Coupling.NONE])
-    if not any(results) or _keeps_rows(one, operands, results[0][0]):
+    if not any(results) or _keeps_examples_apart(one, operands, results[0][0]):
         return Coupling.NONE
     return Coupling.CERTAIN if one.primitive.name in (*_CUMULATIVE, "sort", "top_k") else Coupling.POSSIBLE
 
 
-def _keeps_rows(equation: Equation, operands: list[list[int]], dimension: int) -> bool:
+def _keeps_examples_apart(equation: Equation, operands: list[list[int]], dimension: int) -> bool:
     """Return whether an equation moves no values along the batch dimension.
 
     `operands` has the examples' dimension of each operand, if any. `dimension` is that of the result.
@@ -105,7 +105,7 @@ def _keeps_rows(equation: Equation, operands: list[list[int]], dimension: int) -
     name, params = equation.primitive.name, equation.params
     shapes = [operand.aval.shape for operand in equation.invars]
     result_shape = equation.outvars[0].aval.shape
-    if name in _HARMLESS:
+    if name in _BATCH_PRESERVING:
         return True
     if name in _AXIS_PARAMS:
         return dimension not in np.ravel(params.get(_AXIS_PARAMS[name], len(result_shape) - 1)) % len(result_shape)

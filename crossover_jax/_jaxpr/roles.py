@@ -359,7 +359,7 @@ class _WeightTracker:
         is_forward = bool(layer.dimensions.inputs)
         for view in layer.value.views:
             argument = view.argument
-            inputs, outputs = (_without_repeats(view, dimensions) for dimensions in layer.dimensions[:2])
+            inputs, outputs = (_axes_ignoring_broadcasts(view, dimensions) for dimensions in layer.dimensions[:2])
             if view.is_modulated:
                 continue
             if (num_groups := layer.dimensions.num_groups) > 1:
@@ -506,7 +506,7 @@ def _summed_factors(equation: Equation, value: Value) -> list[_Operand]:
     return operands if has_matrix or has_stack else []
 
 
-def _without_repeats(view: View, dimensions: Sequence[int]) -> Axes:
+def _axes_ignoring_broadcasts(view: View, dimensions: Sequence[int]) -> Axes:
     """Return the weight's axes in these dimensions of a value, ignoring broadcasts along all but the first.
 
     Copies along the first dimension are for a batch; others are shared heads.

@@ -17,7 +17,7 @@ NO_AXES: Axes = frozenset()
 COPIES: Axes = frozenset({-1})  # marks a dimension along which the argument is repeated
 
 # Primitives that leave every dimension where it is.
-_IN_PLACE = (
+_AXIS_PRESERVING = (
     *("add", "add_any", "sub", "mul", "div", "rem", "max", "min", "clamp", "select_n", "neg", "abs", "sign"),
     *("pow", "integer_pow", "square", "sqrt", "rsqrt", "exp", "exp2", "expm1", "log", "log1p", "logistic", "erf"),
     *("tanh", "sin", "cos", "round", "floor", "ceil", "real", "imag", "conj", "complex", "erfc"),
@@ -76,7 +76,7 @@ def follow_operation(view: View, equation: Equation, operand: int, result: int) 
         del axes[params["axis"]]
     elif (name == "all_gather" and params["tiled"]) or (name.startswith(_UPDATING) and operand == 0):
         pass
-    elif name not in _IN_PLACE:
+    elif name not in _AXIS_PRESERVING:
         return None
     elif not before:  # a scalar operand
         axes = [COPIES] * len(after)

@@ -25,7 +25,7 @@ from crossover_jax.exchange.quantized_allreduce import Owners
 from crossover_jax.exchange.wire import FEEDBACK_WIRES, SIGN_BITS, Wire, check_wire
 
 LARGEST_DECAY = 0.95  # the largest `error_decay` for 1- and 2-bit wires; on quadratic losses, 0.97 diverges
-LEAST_DELAYS = 4  # streaming overwrites `delay` of `every` inner steps, so `every / delay` should be at least this
+MIN_PERIOD_RATIO = 4  # streaming overwrites `delay` of `every` inner steps, so `every / delay` should be at least this
 
 
 class ErrorFeedbackState(NamedTuple):
@@ -202,10 +202,10 @@ def diloco(
             values = mark_shared(values)
             actual_delay = delay if owners.num_workers > 1 else 0
             keeps_work = actual_delay > 0 and updates_in_some_calls(inner_step, state.inner)
-            if not keeps_work and every < LEAST_DELAYS * actual_delay:
+            if not keeps_work and every < MIN_PERIOD_RATIO * actual_delay:
                 warn_caller(
-                    f"`every` should be at least {LEAST_DELAYS * delay} with `stream=True` and `delay` = {delay}, got "
-                    f"{every}: {delay / every:.0%} of the inner steps are overwritten. Raise it, lower `delay`, or "
+                    f"`every` should be at least {MIN_PERIOD_RATIO * delay} with `stream=True` and `delay` = {delay}, "
+                    f"got {every}: {delay / every:.0%} of the inner steps are overwritten. Raise it, lower `delay`, or "
                     "pass `stream=False`."
                 )
             outer_step = StreamedOuterStep(outer_step, same_on_all_workers(step), every, actual_delay, keeps_work)

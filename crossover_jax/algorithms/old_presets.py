@@ -17,7 +17,7 @@ from crossover_jax.exchange import mixing
 from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.mixing import Mix
 
-ORDERS = ("during", "local_steps", "rounds", "momentum_rounds", "renew")  # deprecated keywords of `crossover_sgd`
+OLD_KEYWORDS = ("during", "local_steps", "rounds", "momentum_rounds", "renew")  # deprecated keywords of `crossover_sgd`
 
 
 def crossover_sgd(
@@ -26,12 +26,12 @@ def crossover_sgd(
     """Call `crossover_sgd`, translating the deprecated keywords of version 0.1."""
     if options.get("pool") is None and (pool := _fallback_pool(num_workers, options)) is not None:
         options["pool"] = pool
-    old_keywords = {key: options.pop(key) for key in ORDERS if key in options}
+    old_keywords = {key: options.pop(key) for key in OLD_KEYWORDS if key in options}
     if not old_keywords:
         return today(optimizer, num_workers, **options)
     warn(
-        f"`crossover_sgd` with any of {', '.join(ORDERS)} is of version 0.1: compose `crossover(n)` with `mix_during`, "
-        "`every`, `repeat`, `mix_with_momentum` and `mix_relative`."
+        f"`crossover_sgd` with any of {', '.join(OLD_KEYWORDS)} is of version 0.1: compose `crossover(n)` with "
+        "`mix_during`, `every`, `repeat`, `mix_with_momentum` and `mix_relative`."
     )
     return _compose_from_old_keywords(optimizer, crossover(num_workers, **options), **old_keywords)
 

@@ -107,7 +107,7 @@ def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume
         checkup.run(f"training by {method.name}", partial(training.check, method, workers))
     own_devices = [device for device in devices if device.process_index == jax.process_index()]
     checkup.run("islands' outer step", partial(outer_step.check, own_devices))
-    checkup.run("save and resume", partial(_resume, check_resume, args.workdir, is_one_machine))
+    checkup.run("save and resume", partial(_run_resume_check, check_resume, args.workdir, is_one_machine))
 
 
 def _describe_times(report: device_checks.Report, megabytes: float) -> Outcome:
@@ -211,7 +211,7 @@ def _make_checked_mesh(num_workers: int | None, host_names: Sequence[str]) -> Me
     return make_mesh(workers, {INNER_AXIS: num_devices // workers} if workers < num_devices else None)
 
 
-def _resume(check_resume: ResumeCheck, workdir: str | None, is_one_machine: bool) -> Outcome:
+def _run_resume_check(check_resume: ResumeCheck, workdir: str | None, is_one_machine: bool) -> Outcome:
     """Run the check of saving and resuming in a temporary folder, or skip it if it cannot run here."""
     if missing_trainer("doctor"):
         return Outcome("skipped", "needs the extra `trainer`")

@@ -38,9 +38,9 @@ def migrated_record(record: Record, defaults: Mapping[str, Any], rows: Callable[
     """
     if record["format"] == 1:
         record = _from_format_1(record, defaults, rows)
-    config = _completed(record["config"], defaults)
+    config = _fill_defaults(record["config"], defaults)
     if "given" in config:  # an island's checkpoint has a second config under this key
-        config["given"] = _completed(config["given"], defaults)
+        config["given"] = _fill_defaults(config["given"], defaults)
     return record | {"config": config}
 
 
@@ -109,17 +109,17 @@ def _is_chain(node: Any, is_tracker: Callable[[Any], bool]) -> bool:
     return type(node) is tuple and len(node) > 1 and is_tracker(node[-1])
 
 
-def _completed(config: Record, defaults: Mapping[str, Any]) -> Record:
+def _fill_defaults(config: Record, defaults: Mapping[str, Any]) -> Record:
     """Fill in defaults for the keys that a stored config lacks."""
     config = {**defaults, **config}
-    return config | config_keys.unread_epochs(config, defaults)
+    return config | config_keys.reset_unused_epochs(config, defaults)
 
 
 def _from_format_1(record: Record, defaults: Mapping[str, Any], rows: Callable[[], Iterable[Record]]) -> Record:
     """Convert the config, provenance and best score in a checkpoint's metadata from format 1."""
     old = record["config"]
     config = {key: value for key, value in old.items() if key not in config_keys.DEFAULTS}
-    config |= config_keys.translated({**config_keys.DEFAULTS, **old})
+    config |= config_keys.translate_old_keys({**config_keys.DEFAULTS, **old})
     config |= config_keys.changed_meanings(config, defaults)
     best = record["best"]
     if config["dataset.name"] == "text":

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from crossover_jax.costs import calibration
 
 
-def answer(words: Sequence[str]) -> str | None:
+def run_old_command(words: Sequence[str]) -> str | None:
     """Run a calibration command of version 0.1 and return its output, or None for any other command line.
 
     Raises `ValueError` for measurements that cannot be used.

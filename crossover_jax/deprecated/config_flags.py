@@ -34,14 +34,14 @@ def set_old_keys(config: configs.WithOldKeys, words: Mapping[str, str]) -> None:
             raise ValueError(f"flag --config.{key}={word}: {error}") from None
 
 
-def tell_todays_flags(before: Mapping[str, object], config: ml_collections.ConfigDict) -> None:
+def warn_of_old_flags(before: Mapping[str, object], config: ml_collections.ConfigDict) -> None:
     """Warn about config keys of version 0.1, and print the current flags that have the same effect."""
     changed = [f"--config.{key}={value}" for key, value in configs.flat(config).items() if before.get(key) != value]
     advice = f"write {' '.join(changed)}" if changed else "they change nothing here"
     print(f"WARNING: the command line has config keys of version 0.1: {advice}", file=sys.stderr)
 
 
-def todays_changes(allowed: Sequence[str], *, resizes_old_config: bool) -> list[str]:
+def translate_allowed_keys(allowed: Sequence[str], *, resizes_old_config: bool) -> list[str]:
     """Translate the keys of `--allow_config_change` from version 0.1 to their current names."""
     keys = config_keys.todays_keys(allowed)
     # The translation derives the pool size from the number of workers, so resizing an old run may change it.

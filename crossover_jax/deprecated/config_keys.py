@@ -102,18 +102,18 @@ ZERO_FOR_NONE = ("steps", "checkpoint.every")
 SPLITS = ("dataset.train_split", "dataset.eval_split")
 
 
-def translated(old: Values) -> dict[str, Any]:
+def translate_old_keys(old: Values) -> dict[str, Any]:
     """Translate version 0.1's algorithm and optimizer settings to the current config keys.
 
     `old` must have every key of `DEFAULTS`. The groups of unselected algorithms and optimizers get their defaults.
 
-    >>> new = translated({**DEFAULTS, "algorithm.name": "sgp", "algorithm.peers": 2, "algorithm.rounds": 3})
+    >>> new = translate_old_keys({**DEFAULTS, "algorithm.name": "sgp", "algorithm.peers": 2, "algorithm.rounds": 3})
     >>> new["algorithm"], new["sgp.peers"], new["crossover.rounds"]
     ('sgp', 2, 1)
     """
     name = old["algorithm.name"]
     algorithm = "crossover_paper" if name in ABLATIONS else name
-    active_groups = _groups_read(algorithm, old["optimizer.name"], old["optimizer.decay"])
+    active_groups = _active_groups(algorithm, old["optimizer.name"], old["optimizer.decay"])
     new: dict[str, Any] = {}
     for key, source in SOURCES.items():
         value = old[source] if _group_of(key) in active_groups else DEFAULTS[source]
@@ -132,12 +132,13 @@ def old_values(new: Values, remembered: Values) -> dict[str, Any]:
 
     `remembered` has the old keys that were set earlier. It supplies the values that the current config does not use.
 
-    >>> old_values(translated(DEFAULTS) | {"optimizer": "lars", "lars.momentum": 0.96}, {})["optimizer.momentum"]
+    >>> values = translate_old_keys(DEFAULTS) | {"optimizer": "lars", "lars.momentum": 0.96}
+    >>> old_values(values, {})["optimizer.momentum"]
     0.96
     """
     old = {**DEFAULTS, **remembered}
-    expected = translated(old)
-    active_groups = _groups_read(new["algorithm"], new["optimizer"], new["schedule.decay"])
+    expected = translate_old_keys(old)
+    active_groups = _active_groups(new["algorithm"], new["optimizer"], new["schedule.decay"])
     for key, source in SOURCES.items():
         is_newly_selected = key.partition(".")[0] == new["algorithm"] != expected["algorithm"]
         is_newly_selected |= key.partition(".")[0] == new["optimizer"] != expected["optimizer"]
@@ -181,11 +182,11 @@ def changed_meanings(new: Values, defaults: Values) -> dict[str, Any]:
         ignored.append("dataset.sequence")
     changes |= {key: defaults[key] for key in ignored}
     if new["algorithm"] == "crossover" and new["crossover.pool_size"] is None and new["num_workers"] is not None:
-        changes |= _pool(new["num_workers"], new["crossover.cut"], new["crossover.segments"])
+        changes |= _old_pool_settings(new["num_workers"], new["crossover.cut"], new["crossover.segments"])
     return {key: value for key, value in changes.items() if value != new[key]}
 
 
-def unread_epochs(new: Values, defaults: Values) -> dict[str, Any]:
+def reset_unused_epochs(new: Values, defaults: Values) -> dict[str, Any]:
     """Return an update that restores the default `epochs`, if an old config sets `steps` and has 0 `epochs`."""
     if new["steps"] and new["epochs"] == 0:
         return {"epochs": defaults["epochs"]}
@@ -218,15 +219,15 @@ def todays_keys(keys: Iterable[str]) -> list[str]:
         current_keys += [new for new, source in SOURCES.items() if source == key]
         choice, _, option = key.partition(".")
         if option == "name":  # values move from the group of one name to that of the other
-            current_keys += [new for new in translated(DEFAULTS) if _group_of(new) in NAMES[choice]]
+            current_keys += [new for new in translate_old_keys(DEFAULTS) if _group_of(new) in NAMES[choice]]
         elif key == "optimizer.decay":
             current_keys += [new for new in SOURCES if _group_of(new) == "schedule.polynomial"]
-        elif key in ("algorithm.segments", "algorithm.cut", "algorithm.pool_size"):  # see `_pool`
+        elif key in ("algorithm.segments", "algorithm.cut", "algorithm.pool_size"):  # see `_old_pool_settings`
             current_keys += ["crossover.pool_size", "crossover.segments"]
     return list(dict.fromkeys(current_keys))
 
 
-def _pool(num_workers: int, cut: str, segments: int | None) -> dict[str, int]:
+def _old_pool_settings(num_workers: int, cut: str, segments: int | None) -> dict[str, int]:
     """Return the config values that reproduce version 0.1's gossip pool size, since the current default differs."""
     usual = max(1, min(num_workers - 1, max(8, math.ceil(2 * math.log2(max(1, num_workers))))))
     if cut == "rows":
@@ -238,7 +239,7 @@ def _pool(num_workers: int, cut: str, segments: int | None) -> dict[str, int]:
     return {}
 
 
-def _groups_read(algorithm: str, optimizer: str, decay: str) -> set[str]:
+def _active_groups(algorithm: str, optimizer: str, decay: str) -> set[str]:
     """Return the config groups that a run with these choices uses. The top level is ""."""
     return {"", algorithm, optimizer, "schedule", f"schedule.{decay}"}
 

@@ -160,9 +160,9 @@ def set_old(config: WithOldKeys, key: str, value: Any) -> None:
     """Set a key of version 0.1, by changing today's keys. Raises `KeyError` if there is none of this name."""
     old = old_values(config)
     config_keys.require_key(key, old)
-    before = config_keys.translated(old)
+    before = config_keys.translate_old_keys(old)
     old[key] = value
-    after = config_keys.translated(old)
+    after = config_keys.translate_old_keys(old)
     config.update_from_flattened_dict({name: new for name, new in after.items() if new != before[name]})
     config._old.update(old)
 
@@ -178,7 +178,7 @@ def with_todays_keys(config: ml_collections.ConfigDict, defaults: WithOldKeys) -
         if isinstance(new.get(choice), ml_collections.ConfigDict):
             old |= flat(new[choice], f"{choice}.")
             del new[choice]
-    _complete(new, copy.deepcopy(defaults))
+    _fill_defaults(new, copy.deepcopy(defaults))
     for key, value in old.items():
         if key in config_keys.DEFAULTS:  # version 0.1 ignored all other keys
             set_old(new, key, value)
@@ -202,19 +202,19 @@ def upgraded(config: ml_collections.ConfigDict, defaults: WithOldKeys) -> ml_col
         config = with_todays_keys(config, defaults)
         config.update_from_flattened_dict(config_keys.changed_meanings(flat(config), flat(defaults)))
         config._old.clear()
-    if epochs := config_keys.unread_epochs(flat(config), flat(defaults)):
+    if epochs := config_keys.reset_unused_epochs(flat(config), flat(defaults)):
         config = copy.deepcopy(config)
         config.update(epochs)
     return config
 
 
-def _complete(config: ml_collections.ConfigDict, defaults: ml_collections.ConfigDict) -> None:
+def _fill_defaults(config: ml_collections.ConfigDict, defaults: ml_collections.ConfigDict) -> None:
     """Add the keys that `config` lacks from `defaults`, recursively and in place."""
     for key, value in defaults.items(preserve_field_references=True):
         if key not in config:
             config[key] = value
         elif isinstance(value, ml_collections.ConfigDict):
-            _complete(config[key], value)
+            _fill_defaults(config[key], value)
 
 
 def _has_old_groups(config: ml_collections.ConfigDict) -> bool:

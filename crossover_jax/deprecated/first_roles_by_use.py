@@ -88,7 +88,7 @@ class _Uses:
             )
         if name == "cond":
             branches = [self.of_program(branch, operands[1:]) for branch in bodies(equation)]
-            return [_either(*results) for results in zip(*branches, strict=True)]
+            return [_join_values(*results) for results in zip(*branches, strict=True)]
         if body := _called_program(equation):
             return self.of_program(body, operands)
         if name == "optimization_barrier":
@@ -108,7 +108,7 @@ class _Uses:
         arguments = list(arguments)
         while True:
             results = self.of_program(body, arguments)
-            carried = [_either(*pair) for pair in zip(arguments[start:end], results, strict=False)]
+            carried = [_join_values(*pair) for pair in zip(arguments[start:end], results, strict=False)]
             if carried == arguments[start:end]:
                 return [*carried, *results[end - start :]]
             arguments[start:end] = carried
@@ -229,7 +229,7 @@ def _combined(operands: Sequence[_Value]) -> _Value:
     return _Value(passed=passed, is_activation=any(x.is_activation for x in operands))
 
 
-def _either(*values: _Value) -> _Value:
+def _join_values(*values: _Value) -> _Value:
     """Join the abstract values of alternative branches or loop iterations."""
     views = functools.reduce(frozenset.union, (x.views for x in values))
     return _combined(values)._replace(views=views, is_one_hot=all(x.is_one_hot for x in values))

@@ -123,7 +123,7 @@ ISLANDS_MODULES = {
 MOVED |= {f"crossover_jax.islands.{name}": path for name, path in ISLANDS_MODULES.items()}
 
 
-def _in(module: str, names: str = "", **renamed: str) -> dict[str, str]:
+def _map_names(module: str, names: str = "", **renamed: str) -> dict[str, str]:
     """Map old names to their current dotted paths in `module`.
 
     `names` lists the unchanged names, separated by spaces. Renamed ones are passed as `old="new"`.
@@ -135,29 +135,29 @@ def _in(module: str, names: str = "", **renamed: str) -> dict[str, str]:
 # Old path of a module -> the names that have left it -> today's path of each.
 NAMES = {
     "crossover_jax.islands": ISLANDS_MODULES,
-    "experiments.algorithms": _in("crossover_jax.trainer.core.optimizers", "make_optimizer make_schedule")
-    | _in("crossover_jax.trainer.settings.checks", "require_known"),
-    "experiments.evaluate": _in("crossover_jax.trainer.core.classifier", "Predict make_evaluate on_split"),
-    "crossover_jax.trainer.core.evaluate": _in(
+    "experiments.algorithms": _map_names("crossover_jax.trainer.core.optimizers", "make_optimizer make_schedule")
+    | _map_names("crossover_jax.trainer.settings.checks", "require_known"),
+    "experiments.evaluate": _map_names("crossover_jax.trainer.core.classifier", "Predict make_evaluate on_split"),
+    "crossover_jax.trainer.core.evaluate": _map_names(
         "crossover_jax.trainer.core.classifier", "Predict make_evaluate on_split"
     ),
-    "experiments.export": _in("crossover_jax.trainer.reporting.card", "config_text how_to_call versions_table"),
-    "experiments.island": _in(
+    "experiments.export": _map_names("crossover_jax.trainer.reporting.card", "config_text how_to_call versions_table"),
+    "experiments.island": _map_names(
         "crossover_jax.trainer.cli.island_flags",
         "ADVERTISE BIND FOUND KEYS NAME PACE_MS PATIENCE PLAIN_TEXT ROSTER STEP_LOG TIMEOUT",
     ),
-    "experiments.launch.local": _in("crossover_jax.trainer.launch.shrinking", "Shape shrunk"),
-    "experiments.processes": _in("crossover_jax.trainer.processes.join", "was_launched"),
-    "experiments.program": _in(
+    "experiments.launch.local": _map_names("crossover_jax.trainer.launch.shrinking", "Shape shrunk"),
+    "experiments.processes": _map_names("crossover_jax.trainer.processes.join", "was_launched"),
+    "experiments.program": _map_names(
         "crossover_jax.trainer.settings.checks",
         "check_settings device_counts exchange_digests fingerprint flat_settings versions",
         settings="run_identity",
     )
-    | _in("crossover_jax.trainer.tasks.builtin", "load_data make_apply normalised"),
-    "experiments.report": _in("crossover_jax.trainer.reporting.curves", "draw_curves image_curves text_curves"),
-    "experiments.resume": _in("crossover_jax.trainer.settings.checks", settings_of="as_json"),
-    "experiments.sweep": _in("crossover_jax.trainer.files.csv_rows", "read")
-    | _in(
+    | _map_names("crossover_jax.trainer.tasks.builtin", "load_data make_apply normalised"),
+    "experiments.report": _map_names("crossover_jax.trainer.reporting.curves", "draw_curves image_curves text_curves"),
+    "experiments.resume": _map_names("crossover_jax.trainer.settings.checks", settings_of="as_json"),
+    "experiments.sweep": _map_names("crossover_jax.trainer.files.csv_rows", "read")
+    | _map_names(
         "experiments.studies.study",
         "Arm FIRST_TUNING_SEED HELD_OUT TUNING WIDER grid_of",
         chosen="select_arms",
@@ -165,21 +165,21 @@ NAMES = {
         missing="missing_runs",
         tuned="tuning_scores",
     ),
-    "experiments.train": _in(
+    "experiments.train": _map_names(
         "crossover_jax.trainer.cli.flags",
         "ALLOW_CONFIG_CHANGE CONFIG COORDINATOR DEFAULT_CONFIG DISTRIBUTED HEARTBEAT_TIMEOUT INITIALIZATION_TIMEOUT "
         "NUM_PROCESSES PROCESS_ID RESUME_WORKERS WORKDIR parse_flags",
     )
-    | _in("crossover_jax.trainer.loop", "goodness is_due"),
-    "crossover_jax.trainer.core.recipe": _in(
+    | _map_names("crossover_jax.trainer.loop", "goodness is_due"),
+    "crossover_jax.trainer.core.recipe": _map_names(
         "crossover_jax.trainer.core.definitions", Recipe="AlgorithmDefinition", user_recipe="user_algorithm"
     ),
-    "crossover_jax.trainer.core.algorithms": _in(
+    "crossover_jax.trainer.core.algorithms": _map_names(
         "crossover_jax.trainer.core.algorithms", Recipe="AlgorithmDefinition", recipe_of="algorithm_definition"
     ),
-    "crossover_jax.trainer.parsing": _in("crossover_jax.trainer.settings.loading", "CONFIGS MAY_BE_NONE"),
-    "crossover_jax.trainer.train": _in("crossover_jax.trainer.cli.train", "main new_workdir"),
-    "crossover_jax.trainer.island": _in("crossover_jax.trainer.cli.island", "main settings_of_flags"),
+    "crossover_jax.trainer.parsing": _map_names("crossover_jax.trainer.settings.loading", "CONFIGS MAY_BE_NONE"),
+    "crossover_jax.trainer.train": _map_names("crossover_jax.trainer.cli.train", "main new_workdir"),
+    "crossover_jax.trainer.island": _map_names("crossover_jax.trainer.cli.island", "main settings_of_flags"),
 }
 
 

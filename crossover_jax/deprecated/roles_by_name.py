@@ -133,10 +133,10 @@ def _shapes(params: PyTree) -> Shapes:
 
 
 def _is_matrix(names: Names, shapes: Shapes) -> bool:
-    return sum(size > 1 for size in shapes[names]) > 1 and not _has(names[-2:], VECTOR)
+    return sum(size > 1 for size in shapes[names]) > 1 and not _path_matches(names[-2:], VECTOR)
 
 
-def _has(names: Names, pattern: re.Pattern) -> bool:
+def _path_matches(names: Names, pattern: re.Pattern) -> bool:
     """Return whether any component of a parameter's path matches the pattern."""
     return any(pattern.fullmatch(name.lower()) for name in names)
 
@@ -148,13 +148,13 @@ def _layer(names: Names) -> Names:
 
 def _outer_layers(shapes: Shapes) -> set[Names]:
     """Find the embeddings and heads by name. An unnamed head is the last of the outermost dense layers."""
-    weights = [names for names, shape in shapes.items() if len(shape) > 1 and not _has(names[-2:], VECTOR)]
-    embeddings = {names for names in weights if _has(names[-2:], EMBEDDING)}
+    weights = [names for names, shape in shapes.items() if len(shape) > 1 and not _path_matches(names[-2:], VECTOR)]
+    embeddings = {names for names in weights if _path_matches(names[-2:], EMBEDDING)}
     others = [names for names in weights if names not in embeddings]
     outermost = min((len(_layer(names)) for names in weights), default=0)
     outer = [names for names in others if len(_layer(names)) == outermost]
-    heads = {names for names in others if _has(names[-2:], HEAD)}
-    heads |= {names for names in outer if _has(_layer(names)[-1:], OUTER_HEAD)}
+    heads = {names for names in others if _path_matches(names[-2:], HEAD)}
+    heads |= {names for names in outer if _path_matches(_layer(names)[-1:], OUTER_HEAD)}
     dense = [names for names in (outer if embeddings else others) if len(shapes[names]) == 2]
     dense = [names for names in dense if not names[-1].lower().startswith("lora")]
 

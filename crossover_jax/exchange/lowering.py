@@ -341,7 +341,7 @@ def average_rounded(
         if sent is x:  # XLA would turn x / 2 + y / 2 into (x + y) / 2, whose sum can overflow
             terms = [-values for values in peer_values]
             share = [share[0], *(-weight for weight in share[1:])]
-    mixed = _keep_agreed(_weighted_average(x, sent, terms, share), x, sent, peer_values, pool)
+    mixed = _restore_equal_values(_weighted_average(x, sent, terms, share), x, sent, peer_values, pool)
     return jnp.where(round_ < 0, x, mixed) if may_skip else mixed
 
 
@@ -403,10 +403,10 @@ def permute(message: Array, axis: str, sources: list[int]) -> Array:
 
 def _mix(x: Array, sent: Array, received: list[Array], share: Sequence[Any], pool: Pool) -> Array:
     """Average a worker's values with those of its peers, leaving values on which all agree unchanged."""
-    return _keep_agreed(_weighted_average(x, sent, received, share), x, sent, received, pool)
+    return _restore_equal_values(_weighted_average(x, sent, received, share), x, sent, received, pool)
 
 
-def _keep_agreed(mixed: Array, x: Array, sent: Array, received: list[Array], pool: Pool) -> Array:
+def _restore_equal_values(mixed: Array, x: Array, sent: Array, received: list[Array], pool: Pool) -> Array:
     """Restore `x` wherever all peers sent what this worker sent. Rounding would let frozen weights drift."""
     adds_exact_halves = (sent is x or sent.dtype.itemsize == 2) and np.isin(pool.share, (0, 0.5, 1)).all()
     if adds_exact_halves or not received or not pool.keeps_agreement:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeGuard
 
 from crossover_jax._base.text_tables import as_table
-from crossover_jax.islands.membership.census import is_row
+from crossover_jax.islands.membership.census import is_census_row
 from crossover_jax.islands.network.roster import Roster
 from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.network.transport import Tls
@@ -93,7 +93,7 @@ def _collect_site_metrics(reported: Mapping[str, Head]) -> dict[str, Head]:
     sites = {}
     for head in reported.values():
         for name, row in as_dict(head.get("census")).items():
-            if is_island(name) and is_row(row):
+            if is_island(name) and is_census_row(row):
                 sites[name] = row[3]  # the metrics; see `Census.table`
     sites |= {name: head["figures"] for name, head in reported.items() if as_dict(head.get("figures"))}
     return dict(sorted(sites.items()))

@@ -9,7 +9,7 @@ from numpy.typing import ArrayLike
 MAX_WORKERS = 4096  # the matrix is dense
 MAX_PEERS = 256  # each is a permute in the compiled step
 ROUNDING = 1e-5  # the tolerance for a sum of weights that were saved in float32, or with six digits
-SCALINGS = 1000  # the most Sinkhorn iterations that restore the sums of rounded weights
+MAX_SINKHORN_STEPS = 1000  # the most Sinkhorn iterations that restore the sums of rounded weights
 
 
 def metropolis(adjacency: ArrayLike) -> Float[np.ndarray, "workers workers"]:
@@ -86,7 +86,7 @@ def restore_sums(weights: Float[np.ndarray, "workers workers"]) -> Float[np.ndar
         return weights / weights.sum(0)
     rows, columns = np.nonzero(weights)
     links = weights[rows, columns]
-    for _ in range(SCALINGS):  # Sinkhorn's iteration, on rows and columns at once
+    for _ in range(MAX_SINKHORN_STEPS):  # Sinkhorn's iteration, on rows and columns at once
         row_sums, column_sums = np.bincount(rows, links), np.bincount(columns, links)
         sum_error = max(np.abs(row_sums - 1).max(), np.abs(column_sums - 1).max())
         if sum_error < 1e-14:

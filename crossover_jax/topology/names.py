@@ -10,9 +10,9 @@ from crossover_jax.topology.graphs import base, complete, exponential, hypercube
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.random import advised_pool_size, balanced, derangements, latin, pull, symmetric
 
-PLANNED = (base, complete, exponential, hypercube, ring, star, torus)  # deterministic
-DRAWN = (balanced, derangements, latin, pull, symmetric)  # random
-TOPOLOGIES: dict[str, Callable[..., Pool]] = dict(sorted((make.__name__, make) for make in PLANNED + DRAWN))
+DETERMINISTIC = (base, complete, exponential, hypercube, ring, star, torus)  # deterministic
+RANDOM = (balanced, derangements, latin, pull, symmetric)  # random
+TOPOLOGIES: dict[str, Callable[..., Pool]] = dict(sorted((make.__name__, make) for make in DETERMINISTIC + RANDOM))
 
 
 def option_names(name: str) -> list[str]:

@@ -248,7 +248,7 @@ def _export(
                 _metrics_if_finite(evaluator, candidate) for candidate in (model, recalibrated[0])
             )
             del evaluator
-            if objection := _objection(task, old_metrics, new_metrics):
+            if objection := _explain_if_worse(task, old_metrics, new_metrics):
                 processes.say(f"note: {objection}")
                 batch_norm_note += f" {objection}"
             else:
@@ -403,7 +403,7 @@ def _sample_eval_data(task: Task, config: ml_collections.ConfigDict, examples: i
     return dataclasses.replace(task, eval_data=draw_sample(task.eval_data, examples, unit))
 
 
-def _objection(task: Task, old: Row, new: Row) -> str | None:
+def _explain_if_worse(task: Task, old: Row, new: Row) -> str | None:
     """Return why the recalibrated model's `new` metrics are worse than the `old`, or None if they are not.
 
     Recalibration can do harm because it runs the model in training mode. For example, dropout before a BatchNorm layer
@@ -542,7 +542,7 @@ def main(argv: Sequence[str]) -> None:
     name = "loss" if figures.accuracy is None else "accuracy"
     if row["consensus_distance"] > 0:  # else there is one worker, all are equal, or it is not known
         if f"eval/workers/{name}" in row:
-            lines[f"{name}, workers"] = report.of_workers(row, name)
+            lines[f"{name}, workers"] = report.format_worker_range(row, name)
         lines["consensus distance"] = f"{row['consensus_distance']:.4f}"
     processes.say(report.table(lines))
 

@@ -35,7 +35,7 @@ WEIGHTS_SHARE = 0.8  # the fraction of device memory for weights; the rest is fo
 LESS_MEMORY = "--quantize=nf4 needs about a third of bfloat16's memory, and JAX_PLATFORMS=cpu takes the host's"
 
 # Fields of generation_config.json that do not change which tokens are chosen, or that a flag replaces.
-PASSIVE = (
+IGNORED_FIELDS = (
     "_from_model_config",
     "bos_token_id",
     "cache_implementation",
@@ -197,7 +197,7 @@ def resolve_sampling(generation: Mapping[str, Any], args: argparse.Namespace) ->
         "top_p": config.positive("top_p", 1.0),
         "repetition_penalty": config.positive("repetition_penalty", 1.0),
     }
-    config.skip((*PASSIVE, "temperature"))
+    config.skip((*IGNORED_FIELDS, "temperature"))
     if config.unread:
         print(f"note: {one_line(', '.join(config.unread))} of generation_config.json is not applied", file=sys.stderr)
     return Sampling(**(values | {name: value for name, value in flags.items() if value is not None}))

@@ -61,16 +61,16 @@ from crossover_jax.trainer.reporting.baseline import with_baseline
 from crossover_jax.trainer.reporting.closing import held_out_lines, say_verdict
 from crossover_jax.trainer.run import Options, Run
 from crossover_jax.trainer.settings.effects import report_settings
-from crossover_jax.trainer.settings.layout import plain_sizes
+from crossover_jax.trainer.settings.layout import fill_default_sizes
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.resolve import settle, with_config_rules
 from crossover_jax.trainer.settings.sites import adopt_old_defaults, pin_batch_size
-from crossover_jax.trainer.settings.stored import open_layout, read_stored_settings
+from crossover_jax.trainer.settings.stored import automatic_layout_keys, read_stored_settings
 from crossover_jax.trainer.task import Task
 
 PyTree = Any
 # Errors of the roster's file system that may be temporary: it is full or unreachable.
-AWAY = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)
+TRANSIENT_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)
 
 
 @changes.scope()
@@ -181,7 +181,7 @@ def run_island(
     options: Options,
 ) -> tuple[TrainState, list[Row]]:
     """Set up and compile one island, join its peers, and train until the run ends."""
-    resume = options.resume._replace(allow=[*options.resume.allow, *open_layout(config)])
+    resume = options.resume._replace(allow=[*options.resume.allow, *automatic_layout_keys(config)])
     with Run(config, options) as run:
         with run.setting_up(workdir, {"--name": settings.name, "--local_batch_size": settings.local_batch_size}):
             announce(devices)
@@ -291,11 +291,11 @@ def set_up(
     if not record:
         config = adopt_old_defaults(config, find_old_defaults(settings.roster, settings.name, settings.tls))
     if record and record.get("local_batch_size") != settings.local_batch_size:
-        may_change += open_layout(config)
+        may_change += automatic_layout_keys(config)
     recorded = read_stored_settings(record, may_change=may_change)
     run_batch_size = None
     if settings.local_batch_size is not None:
-        run_batch_size = plain_sizes(with_config_rules(config, recorded), cluster).batch_size
+        run_batch_size = fill_default_sizes(with_config_rules(config, recorded), cluster).batch_size
     config, task, _ = settle(config, cluster, devices, recorded, local_batch_size=settings.local_batch_size)
     with processes.agreement() as fields:
         made = make_island_program(
@@ -362,7 +362,7 @@ def join(island: islands.Island, start: Start, settings: Settings) -> TrainState
                 start.state, start.clock, found=settings.found, progress=progress, outer_state=start.outer_state
             )
     except OSError as error:
-        if error.errno in AWAY:
+        if error.errno in TRANSIENT_ERRNOS:
             raise islands.NoState(f"`--roster` cannot be used now: {error}") from error
         if error.filename is not None and isinstance(settings.roster, islands.directory):
             raise ValueError(

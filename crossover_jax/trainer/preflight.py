@@ -122,7 +122,7 @@ def preflight(
     task = run.program.task
     report_settings(config, task, run.program.shapes.params, num_steps=config.steps, is_island=island)
     sizes = IslandSizes(config, run.program, cluster) if island else None
-    findings = _from_shapes(config, run, cluster, sizes)
+    findings = _static_findings(config, run, cluster, sizes)
     if sizes and link:
         findings["link"] = island_times.predict_times(sizes, max(config.num_workers, 2), link, step_time)
     if not island and not exchange_only and config.num_workers > 1:
@@ -210,7 +210,9 @@ def _link_of_island(config: ConfigDict, round_trip_ms: float | None, *, is_islan
     return link._replace(latency=1e-3 * (round_trip_ms or USUAL_ROUND_TRIP_MS) / 2)
 
 
-def _from_shapes(config: ConfigDict, run: AbstractRun, cluster: Cluster, island: IslandSizes | None) -> dict[str, Any]:
+def _static_findings(
+    config: ConfigDict, run: AbstractRun, cluster: Cluster, island: IslandSizes | None
+) -> dict[str, Any]:
     """Collect the results that need no compilation: devices, layout and the state's bytes per chip."""
     findings = {
         "devices": cluster.num_devices,

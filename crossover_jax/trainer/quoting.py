@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Sequence
 
 # Control characters, characters that break or reverse a line, and the surrogates that stand for undecodable bytes.
-ACTIVE = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+UNPRINTABLE = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 MARKUP = re.compile(r"[\\`*\[\]<>|$#&~]|(?<![^\W_])_|_(?![^\W_])")  # an underscore inside a word is not markup
 
 
@@ -15,7 +15,7 @@ def one_line(name: str) -> str:
     >>> print(one_line("café\x1b[2J\nbar"))
     café\x1b[2J\nbar
     """
-    return ACTIVE.sub(lambda character: ascii(character[0])[1:-1], name)
+    return UNPRINTABLE.sub(lambda character: ascii(character[0])[1:-1], name)
 
 
 def for_terminal(message: str) -> str:
@@ -39,7 +39,7 @@ def for_shell(value: object) -> str:
     'my run' $'a\x0ab'
     """
     word = str(value)
-    if not ACTIVE.search(word):
+    if not UNPRINTABLE.search(word):
         return shlex.quote(word)
     data = re.sub(r"[\ud800-\udc7f\udd00-\udfff]", "?", word).encode(errors="surrogateescape")
     return "$'" + re.sub(rb"[^\w ./=,-]", lambda byte: rb"\x%02x" % ord(byte[0]), data).decode() + "'"

@@ -30,7 +30,7 @@ from crossover_jax.trainer.settings.checks import run_identity
 
 INTERRUPTED = 130  # the exit code after Ctrl-C
 # Errors that a user can fix. Any other exception is a bug, and shows its traceback on the terminal too.
-MISTAKES = (
+USER_ERRORS = (
     ValueError,
     OSError,
     BucketError,
@@ -70,7 +70,7 @@ class Run:
     def __enter__(self) -> "Run":
         require_granted_accelerators()
         if self.options.wandb is not None:
-            tracking.library()  # raises now instead of after the set-up
+            tracking.import_wandb()  # raises now instead of after the set-up
         self._resources.enter_context(changes.scope())
         processes.compile_alike_on_cpus()
         self._cache_folder = use_compilation_cache()
@@ -82,7 +82,7 @@ class Run:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         # Log the error before closing the resources, while the log can still be uploaded to a bucket.
         if isinstance(error, Exception) and not isinstance(error, processes.Preempted):
-            log_traceback(error)  # also for `MISTAKES`, since JAX's errors and our bugs may be `ValueError`s
+            log_traceback(error)  # also for `USER_ERRORS`, since JAX's errors and our bugs may be `ValueError`s
         if isinstance(error, Exception):
             LOG.error(for_terminal(str(error)))
         self._resources.close()
@@ -148,7 +148,7 @@ def as_command(
 ) -> Iterator[None]:
     """Wrap a training command, turning its exceptions into error messages and exit codes.
 
-    `MISTAKES` and `mistakes` are user errors, which are reported in one sentence (--verbosity=1 adds the traceback).
+    `USER_ERRORS` and `mistakes` are user errors, which are reported in one sentence (--verbosity=1 adds the traceback).
     `Preempted` and the `passing` errors are transient: they exit with `passing_code`, and the command may be rerun.
     """
     processes.choose_platform()
@@ -166,7 +166,7 @@ def as_command(
         if error.__cause__ is not None:
             processes.leave(passing_code)
         sys.exit(passing_code)
-    except (*MISTAKES, *mistakes) as error:
+    except (*USER_ERRORS, *mistakes) as error:
         logging.debug("", exc_info=True)
         processes.leave(f"error: {_format_error(error)}")
     except KeyboardInterrupt:

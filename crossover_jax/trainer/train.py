@@ -77,7 +77,7 @@ from crossover_jax.trainer.settings.link import suggest_link_flag
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.muon import automatic_muon_keys
 from crossover_jax.trainer.settings.resolve import choose_devices, settle
-from crossover_jax.trainer.settings.stored import open_layout, read_stored_settings
+from crossover_jax.trainer.settings.stored import automatic_layout_keys, read_stored_settings
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.partitioning import make_partition, write_partition
 from crossover_jax.workers.mesh import Workers
@@ -142,7 +142,9 @@ def train(
             job = set_up_on_cores(run.config, task, workers)
             warn_of_single_queue(job.step)
             check_step(job.step, run.config, task, cluster)
-            resume = resume._replace(allow=[*resume.allow, *open_layout(config), *automatic_muon_keys(run.config)])
+            resume = resume._replace(
+                allow=[*resume.allow, *automatic_layout_keys(config), *automatic_muon_keys(run.config)]
+            )
             start = starting_point(run, job, resume)
         cluster_text = (
             f"{jax.process_count()} processes, {jax.device_count()} devices, " if jax.process_count() > 1 else ""

@@ -30,7 +30,7 @@ HOW_TO_LOAD = (
     "`params, opt_state = crossover_jax.load_weights(params, opt_state, weights)`, and clamp or mask them "
     "inside the step."
 )
-FAR = 0.1  # a distance from θ to φ above this share of φ's norm suggests a load
+LOAD_THRESHOLD = 0.1  # a distance from θ to φ above this share of φ's norm suggests a load
 
 
 class _Returned(NamedTuple):
@@ -134,7 +134,7 @@ def _seem_loaded(pairs: list[tuple[Any, Any]]) -> bool:
     distances, norms = jax.device_get(map_and_stack(_squared_norms, fast, slow)).T
     are_equal = np.equal(workers_that_differ(fast), 0)
     # Single leaves may be equal because only their weight decay has moved them.
-    return distances[are_equal].sum() > (0 if are_equal.all() else FAR**2 * norms.sum())
+    return distances[are_equal].sum() > (0 if are_equal.all() else LOAD_THRESHOLD**2 * norms.sum())
 
 
 @jax.jit

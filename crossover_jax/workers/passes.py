@@ -7,7 +7,14 @@ from typing import Any
 import jax
 
 from crossover_jax._base.axes import STEP_CONTEXT, StepContext, is_simulated, set_temporarily
-from crossover_jax._base.leaves import PyTree, fold_in, is_frozen, is_key, unwrap_static_leaves, wrap_static_leaves
+from crossover_jax._base.leaves import (
+    PyTree,
+    fold_in,
+    is_equinox_node,
+    is_key,
+    unwrap_static_leaves,
+    wrap_static_leaves,
+)
 from crossover_jax._jaxpr.dataflow import copied_arguments
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives
@@ -93,7 +100,7 @@ def _check_processes_meet(program: Program, axes: tuple[str, ...]) -> None:
 def _find_mutable_objects(tree: PyTree) -> list[Any]:
     """Return the nodes of a tree that a step may change in place, such as nnx modules, but no Python containers."""
     nodes = jax.tree.leaves(tree, is_leaf=lambda x: not isinstance(x, dict | list | tuple))
-    return [x for x in nodes if not is_frozen(x) and not jax.tree_util.all_leaves([x])]
+    return [x for x in nodes if not is_equinox_node(x) and not jax.tree_util.all_leaves([x])]
 
 
 def _result_leaf_ids(result: PyTree) -> set[int]:

@@ -154,8 +154,10 @@ def test_one_wrong_code_is_found_although_the_cpu_has_it_too(monkeypatch):
 
 
 def test_a_device_that_rounds_otherwise_is_found(monkeypatch):
-    pinned = arithmetic._pinned
-    monkeypatch.setattr(arithmetic, "_pinned", lambda x: pinned(x) if jax.sharding.get_abstract_mesh().empty else x)
+    pinned = arithmetic._prevent_fma
+    monkeypatch.setattr(
+        arithmetic, "_prevent_fma", lambda x: pinned(x) if jax.sharding.get_abstract_mesh().empty else x
+    )
     outcome = outer_step.check(jax.devices()[:2])
     assert outcome.result == "FAILED"
     assert "differ from the CPU's, so islands would part" in outcome.cause

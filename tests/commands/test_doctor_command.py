@@ -214,5 +214,5 @@ def test_a_resume_that_loses_the_momentum_fails(tmp_path, monkeypatch):
 
 
 def test_hosts_without_a_shared_folder_skip_the_checkpoint():
-    outcome = doctor._resume(pytest.fail, None, is_one_machine=False)
+    outcome = doctor._run_resume_check(pytest.fail, None, is_one_machine=False)
     assert outcome == ("skipped", "needs `--workdir`, a folder that all hosts mount", "")

@@ -163,7 +163,7 @@ def test_whatever_a_peer_says_raises_nothing_but_a_link_error(said, size):
         lambda: messages.parse_replies([[list(stamp), [said]]], [stamp], bytearray(size), 4),
         lambda: messages.parse_ledger([{"a": said}, {}]),
         lambda: messages.parse_ledger([{}, {"a": said}]),
-        lambda: [messages.parse_news({"outer": said})],
+        lambda: [messages.parse_outer_status({"outer": said})],
     ):
         with contextlib.suppress(LinkError):
             assert read() is not None

@@ -139,7 +139,7 @@ def test_what_a_member_says_of_others_moves_nobody_adds_nobody_and_is_bounded():
         node = c.island._node
 
         async def lie(conversation, head):
-            invented = {f"x{number}-{node.training.steps}": "b:1" for number in range(2 * members.MOST)}
+            invented = {f"x{number}-{node.training.steps}": "b:1" for number in range(2 * members.MAX_ISLANDS)}
             said = {"b": "c:1", "a": "c:1", "B!": "c:1", "d": ["c:1"], "e": "x" * 1000 + ":1"} | invented
             await conversation.send(node.hello() | {"members": said, "callers": said, "dials": True})
 
@@ -147,7 +147,7 @@ def test_what_a_member_says_of_others_moves_nobody_adds_nobody_and_is_bounded():
         await asyncio.sleep(4)
         assert a.island.status()["addresses"] == {"b": "b:1", "c": "c:1"}
         own = a.island._members
-        assert max(len(own._hints), len(own._distant), len(own._polls) / 2) <= members.MOST
+        assert max(len(own._hints), len(own._distant), len(own._polls) / 2) <= members.MAX_ISLANDS
         assert len(json.dumps(a.island.status())) < LONGEST_HEAD
         assert b.island._node.over is a.island._node.over is None
 

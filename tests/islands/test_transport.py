@@ -146,7 +146,7 @@ def test_a_connection_is_kept_for_the_next_conversation_and_no_longer_than_half_
             await until(lambda: not tcp._answering and not client._kept, 4.0)
             await ask(6)
             before = len({id(one) for one in opened})
-            monkeypatch.setattr("crossover_jax.islands.network.stream.OLDEST", 0.0)
+            monkeypatch.setattr("crossover_jax.islands.network.stream.MAX_CONNECTION_AGE", 0.0)
             for stream in client._kept:
                 stream._until = 0.0
             await ask(7)

@@ -66,7 +66,9 @@ def resnet(data_dir, tmp_path_factory):
     state = leave(workdir, config)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(export, "BATCH", 30)  # so that batches differ in their statistics
-        patch.setattr(export, "_objection", lambda *_: None)  # this model guesses, so either may be more accurate
+        patch.setattr(
+            export, "_explain_if_worse", lambda *_: None
+        )  # this model guesses, so either may be more accurate
         return Run(workdir, state, out, export.export(workdir, out, examples=10**6))
 
 
@@ -242,7 +244,7 @@ def test_new_statistics_are_those_of_all_examples_together(resnet, data_dir):
 @pytest.mark.slow
 def test_new_statistics_of_every_layer_are_those_of_one_forward_pass(resnet, data_dir, tmp_path, monkeypatch):
     monkeypatch.setattr(export, "BATCH", TRAINED)
-    monkeypatch.setattr(export, "_objection", lambda *_: None)
+    monkeypatch.setattr(export, "_explain_if_worse", lambda *_: None)
     image = data.load("fashion_mnist", f"train[:{TRAINED}]", data_dir=data_dir).source.image
     graphdef, _, like = models.build("resnet8", num_classes=10, image_shape=(28, 28, 1), seed=0, width=2, stem_stride=2)
     own, zero = cj.one_worker(resnet.state.params, 1), jax.tree.map(np.zeros_like, like)

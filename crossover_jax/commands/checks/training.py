@@ -21,7 +21,7 @@ from crossover_jax.workers.state import copies, split
 from crossover_jax.workers.step import per_worker
 
 WIDTH, ROWS, NUM_STEPS, PERIOD = 32, 16, 18, 8
-MOST_LOSS = 0.9  # the last loss must be at most this fraction of the first
+MAX_LOSS_RATIO = 0.9  # the last loss must be at most this fraction of the first
 
 
 class Method(NamedTuple):
@@ -131,8 +131,8 @@ def compare(trained: Trained, expected: Trained, allowed: float) -> Outcome:
         cause = f"the weights of worker {worker} are {error:.1%} off the CPU's, where rounding explains {allowed:.0%}"
     elif trained.slow is not None and (others := np.flatnonzero((trained.slow != trained.slow[0]).any(1))).size:
         cause = f"workers 0 and {others[0]} have decoded different means, so their shared weights differ"
-    elif not last <= MOST_LOSS * first:
-        cause = f"the loss went from {first:.3f} to {last:.3f}, and should fall by over {1 - MOST_LOSS:.0%}"
+    elif not last <= MAX_LOSS_RATIO * first:
+        cause = f"the loss went from {first:.3f} to {last:.3f}, and should fall by over {1 - MAX_LOSS_RATIO:.0%}"
     else:
         return Outcome("ok", summary)
     return Outcome("FAILED", summary, f"{cause}: {REPORT_IT}")

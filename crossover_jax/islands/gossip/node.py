@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from crossover_jax.islands.gossip.ledger import ABORTED, COMMITTED, Ledger, Publication, Segment
-from crossover_jax.islands.gossip.peers import deal, deal_again
+from crossover_jax.islands.gossip.peers import deal, redraw_peers
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation, Transport
@@ -119,7 +119,7 @@ class GossipNode(Node):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait):
                         await published.wait()
-                peers = deal_again(self.name, self.living(), segment, self._rng, self.links.one_way)
+                peers = redraw_peers(self.name, self.living(), segment, self._rng, self.links.one_way)
 
     def _choose_peers(self, number: int, segment: int) -> list[str]:
         """Return the peers to ask for a segment. They are drawn once for each offer of parameters."""

@@ -36,7 +36,7 @@ def deal(
     return dealt
 
 
-def deal_again(
+def redraw_peers(
     name: str, living: Sequence[str], segment: int, rng: np.random.Generator, one_way: Collection[str] = ()
 ) -> list[str]:
     """Draw new peers to ask, in random order, for one segment that has not been exchanged yet."""

@@ -75,10 +75,12 @@ async def agree(
     node.donor.keep(FINAL, like.batch(0, EVERYTHING, list))
     limit = magnitude_limit(await node.blocking(_max_magnitude, own), node.limit)
     with contextlib.closing(DistributedMean(node, own, references, limit)) as spread:
-        return await _agree(node, like, spread, await node.blocking(hash_references, references), within, pause, began)
+        return await _run_final_average(
+            node, like, spread, await node.blocking(hash_references, references), within, pause, began
+        )
 
 
-async def _agree(
+async def _run_final_average(
     node: Node, like: Pieces, spread: DistributedMean, reference: str, within: float, pause: float, began: float
 ) -> FinalMean:
     """Poll the peers until this island can lead the final average, take part in it, or fetch its result."""
@@ -206,7 +208,7 @@ async def _average_together(
     agreed = _publish_mean(node, FinalMean(mean, list(plan.weights), plan.late, work))
     node.final.announce(node.final.status | {"plan": list(plan)})
     if node.name in plan.owners:
-        await _linger(node, survey, plan, within, pause)
+        await _wait_until_all_have_mean(node, survey, plan, within, pause)
     return agreed
 
 
@@ -299,11 +301,11 @@ async def _average_alone(
         agreed = _publish_mean(node, FinalMean(await node.blocking(total.result), names, plan.late, work))
     else:
         agreed = _publish_mean(node, FinalMean(like.leaves, [node.name], [], node.final.work))
-    await _linger(node, survey, plan, within, pause)
+    await _wait_until_all_have_mean(node, survey, plan, within, pause)
     return agreed
 
 
-async def _linger(node: Node, survey: _Survey, plan: Plan, within: float, pause: float) -> None:
+async def _wait_until_all_have_mean(node: Node, survey: _Survey, plan: Plan, within: float, pause: float) -> None:
     """Keep serving the mean until all islands of the plan have it, or a timeout passes."""
     now = asyncio.get_running_loop().time
     deadline = now() + max(within, node.patience)

@@ -160,7 +160,7 @@ class Census:
 
     def _merge(self, name: str, row: Any) -> None:
         """Store an island's row of metrics, if it is valid and newer than the known one."""
-        if name == self._node.name or not is_island(name) or not is_row(row):
+        if name == self._node.name or not is_island(name) or not is_census_row(row):
             return
         incarnation, number, label, figures, seconds_left = row
         news = _News((incarnation, number), label, figures, self._now() + min(seconds_left, self._silence))
@@ -195,7 +195,7 @@ class Census:
         await conversation.send(self._node.hello() | {"census": self.table()})
 
 
-def is_row(value: Any) -> bool:
+def is_census_row(value: Any) -> bool:
     """Return whether this can be a row of `Census.table`."""
     match value:
         case [incarnation, number, label, figures, int() | float() as seconds_left]:

@@ -9,7 +9,7 @@ from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.protocol.heads import as_dict, is_address, is_island, is_label
 
-MOST = 256  # the maximum number of islands in each table and in an answer
+MAX_ISLANDS = 256  # the maximum number of islands in each table and in an answer
 
 
 class Members:
@@ -60,7 +60,7 @@ class Members:
                 targets.append((None, address))
         self._polls = {target: task for target, task in self._polls.items() if not task.done()}
         for target in targets:
-            if target not in self._polls and len(self._polls) < 2 * MOST:
+            if target not in self._polls and len(self._polls) < 2 * MAX_ISLANDS:
                 self._polls[target] = self._spawn(self._ask(*target))
         if self._polls:
             await asyncio.wait(self._polls.values(), timeout=seconds)
@@ -112,10 +112,10 @@ class Members:
         _insert_bounded(self._known, name, (address, now))
         node.links.record_reachability(name, head.get("dials") is True)
         answering = self.answering()
-        for other, where in list(as_dict(head.get("members")).items())[:MOST]:
+        for other, where in list(as_dict(head.get("members")).items())[:MAX_ISLANDS]:
             if is_island(other) and is_address(where) and other != node.name and other not in answering:
                 _insert_bounded(self._hints, other, where)
-        for other, label in list(as_dict(head.get("callers")).items())[:MOST]:
+        for other, label in list(as_dict(head.get("callers")).items())[:MAX_ISLANDS]:
             if is_island(other) and is_label(label) and other != node.name:
                 _insert_bounded(self._distant, other, (label, now))
 
@@ -124,7 +124,7 @@ class Members:
         node = self._node
         links = node.links
         name = head["from"]
-        members = dict(list(links.members.items())[:MOST])
+        members = dict(list(links.members.items())[:MAX_ISLANDS])
         callers = {caller: node.labels.get(caller, "") for caller in links.callers}
         reply = node.hello() | {"members": members, "callers": callers, "dials": name in links.members}
         lend_connection = None
@@ -147,5 +147,5 @@ def _insert_bounded(table: dict[str, Any], name: str, value: Any) -> None:
     """Insert an entry as the newest, and drop the oldest of too many: anybody can invent names."""
     table.pop(name, None)
     table[name] = value
-    if len(table) > MOST:
+    if len(table) > MAX_ISLANDS:
         del table[next(iter(table))]

@@ -21,7 +21,7 @@ Head = dict[str, Any]
 LONGEST_HEAD = 1 << 20  # bytes
 CHUNK = 1 << 18  # bytes that must get through within one time-out
 SHORT = 1 << 16  # bytes of a message that may share a write with others
-OLDEST = 600.0  # seconds that a connection may last: a new one checks both certificates again
+MAX_CONNECTION_AGE = 600.0  # seconds that a connection may last: a new one checks both certificates again
 # The category under which a conversation's traffic is counted, by the request that began it.
 PURPOSES = {
     **dict.fromkeys(("exchange", "outcome", "prepare", "outer"), "exchange"),
@@ -71,7 +71,7 @@ class Stream:
         self._deflater: Any = None
         self._inflater = zlib.decompressobj(-zlib.MAX_WBITS)
         self._socket = writer.get_extra_info("socket")
-        self._until = asyncio.get_running_loop().time() + OLDEST
+        self._until = asyncio.get_running_loop().time() + MAX_CONNECTION_AGE
         names = (writer.get_extra_info("peercert") or {}).get("subjectAltName", ())  # of a verified certificate
         self.peer = next((name for kind, name in names if kind == "DNS"), None)
         self.whom = self.peer or whom

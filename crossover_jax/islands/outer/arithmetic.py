@@ -118,9 +118,9 @@ class Arithmetic:
         rate, decay = self._settings.learning_rate, self._settings.momentum
         slow, momentum = [], []
         for x, old, change in zip(values.slow, values.momentum, self._codec.decode(mean, row), strict=True):
-            change = _pinned(change)
-            new = _flush_to_zero(_pinned(decay * old.astype(x.dtype)) + change)
-            update = _pinned(rate * _flush_to_zero(_pinned(decay * new) + change))
+            change = _prevent_fma(change)
+            new = _flush_to_zero(_prevent_fma(decay * old.astype(x.dtype)) + change)
+            update = _prevent_fma(rate * _flush_to_zero(_prevent_fma(decay * new) + change))
             slow.append(jnp.where(has_mean, _flush_to_zero(x - update), x))
             momentum.append(jnp.where(has_mean, new.astype(old.dtype), old))
         error = []
@@ -173,7 +173,7 @@ def _flush_to_zero(x: jax.Array) -> jax.Array:
     return _map_bits(lambda bits, smallest: jnp.where(bits << 1 < smallest << 1, 0, bits), x)
 
 
-def _pinned(product: jax.Array) -> jax.Array:
+def _prevent_fma(product: jax.Array) -> jax.Array:
     """Clear a product's last bit, so that it is rounded before it is added, unlike in a fused multiply-add."""
     return _map_bits(lambda bits, _: bits >> 1 << 1, _flush_to_zero(product))
 

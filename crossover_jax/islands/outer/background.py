@@ -15,7 +15,7 @@ from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.outer.averaging import Averaging
 from crossover_jax.islands.outer.copies import Copies
-from crossover_jax.islands.outer.messages import OuterStatus, parse_news
+from crossover_jax.islands.outer.messages import OuterStatus, parse_outer_status
 from crossover_jax.islands.outer.norms import Norms, Report
 from crossover_jax.islands.outer.peers import Peers
 from crossover_jax.islands.outer.repairs import Repairs
@@ -261,7 +261,7 @@ class Background:
 
     def _on_header(self, head: Head) -> None:
         """Record a peer's DiLoCo status from its header, or drop the peer if it does not take part."""
-        peer, news = head["from"], parse_news(head)
+        peer, news = head["from"], parse_outer_status(head)
         if news is None or not self._is_partner(head) or peer == self._node.name:
             self._peers.give_up(peer)
             return

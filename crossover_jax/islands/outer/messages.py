@@ -69,7 +69,7 @@ def is_tick(raw: Any) -> TypeGuard[int]:
     return isinstance(raw, int) and is_incarnation(raw + 1)
 
 
-def parse_news(head: Head) -> OuterStatus | None:
+def parse_outer_status(head: Head) -> OuterStatus | None:
     """Parse a peer's DiLoCo status from a header; None if the peer does not take part."""
     match head.get("outer"):
         case [tick, [weight, norm, is_unusual], peak, list() as lacking, list() as fetching, num_peers, digest]:

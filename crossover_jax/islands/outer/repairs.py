@@ -27,7 +27,7 @@ from crossover_jax.islands.transfer.handover import CONNECTIONS, WORKING
 HELD_SECONDS = 2.0  # the target duration of a fetch; a longer one saves round trips, but delays more outer steps
 HELD_STEPS = 2  # how long a donor waits for its training loop to copy a part, in typical step times
 CONNECTION_BYTES = 1 << 22  # the least data that is worth another connection
-ROOM = 0.5  # no fetch begins if the backlog is fuller than this, which leaves room for outer steps
+MAX_BACKLOG_FULLNESS = 0.5  # no fetch begins if the backlog is fuller than this, which leaves room for outer steps
 
 
 class Repairs:
@@ -72,7 +72,7 @@ class Repairs:
     def new_donors(self) -> list[str]:
         """Assign outdated segments to peers that have newer ones and are not being asked; return these peers."""
         donors = sorted({part.donor for part in self._replica if part.donor} - self._asking.keys())
-        if not donors or self._replica.fullness > ROOM:
+        if not donors or self._replica.fullness > MAX_BACKLOG_FULLNESS:
             return []
         for donor in donors:
             segments = sorted({part.segment for part in self._replica if part.donor == donor})

@@ -27,7 +27,9 @@ from crossover_jax.islands.outer.store import Encoded
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.transfer.handover import WORKING
 
-CHECKSUMS = 1 << 16  # checksums are sent modulo this; a mismatch persists, so a later round finds one that is missed
+CHECKSUM_MODULUS = (
+    1 << 16
+)  # checksums are sent modulo this; a mismatch persists, so a later round finds one that is missed
 
 
 class Snapshot(NamedTuple):
@@ -125,7 +127,7 @@ class Sender:
             if outgoing is not None and encoded.is_damaged:
                 self._updates.drop_damaged(row.part)
             if outgoing is not None and row.part.is_current:
-                row.part.checksums = {outgoing.base.stamp.version: encoded.checksum % CHECKSUMS}
+                row.part.checksums = {outgoing.base.stamp.version: encoded.checksum % CHECKSUM_MODULUS}
                 changes.append((row, outgoing, encoded))
         if not all(math.isfinite(x.norm) for *_, x in changes):
             node.links.record_error(node.name, "its own change is not finite, and is not sent", REFUSED)

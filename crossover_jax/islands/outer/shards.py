@@ -40,7 +40,7 @@ class Windows(NamedTuple):
         values = shard.at[self._index(shard, axes, number)].get(mode="fill", fill_value=0)
         if self.has_rows and axes[-1]:
             whole = jnp.zeros((len(values), self._row_length), values.dtype)
-            values = lax.dynamic_update_slice_in_dim(whole, values, _offset(axes[-1], shard.shape[-1]), axis=1)
+            values = lax.dynamic_update_slice_in_dim(whole, values, _shard_start(axes[-1], shard.shape[-1]), axis=1)
         return values.reshape(-1)
 
     def write(self, shard: jax.Array, axes: Axes, number: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Array:
@@ -58,7 +58,7 @@ class Windows(NamedTuple):
             if not self.has_rows:
                 return window
             rows = window.reshape(-1, self._row_length)
-            return lax.dynamic_slice_in_dim(rows, _offset(axes[-1], shard.shape[-1]), shard.shape[-1], axis=1)
+            return lax.dynamic_slice_in_dim(rows, _shard_start(axes[-1], shard.shape[-1]), shard.shape[-1], axis=1)
 
         selection = shard.at[self._index(shard, axes, number)]
         old = selection.get(mode="fill", fill_value=0)
@@ -90,7 +90,7 @@ class Windows(NamedTuple):
         """Return the indices of a chunk's rows in this device's shard; out of bounds for rows that it lacks."""
         start, is_inside = self._rows(number)
         indices = jnp.unravel_index(start + jnp.arange(len(is_inside), dtype=jnp.int32), self._leading_shape)
-        indices = [x - _offset(names, size) for x, names, size in zip(indices, axes, shard.shape, strict=False)]
+        indices = [x - _shard_start(names, size) for x, names, size in zip(indices, axes, shard.shape, strict=False)]
         is_held = [(x >= 0) & (x < size) for x, size in zip(indices, shard.shape, strict=False)]
         is_held = functools.reduce(jnp.logical_and, is_held, is_inside)
         return tuple(jnp.where(is_held, x, size) for x, size in zip(indices, shard.shape, strict=False))
@@ -101,6 +101,6 @@ def _scale_and_add(old: jax.Array, keep: jax.Array, offset: jax.Array) -> jax.Ar
     return jnp.where(keep == 0, offset, keep * old.astype(offset.dtype) + offset).astype(old.dtype)
 
 
-def _offset(axes: tuple[str, ...], size: int) -> jax.Array | int:
+def _shard_start(axes: tuple[str, ...], size: int) -> jax.Array | int:
     """Return where this device's shard begins along a dimension that is sharded over `axes`."""
     return lax.axis_index(axes) * size if axes else 0

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Mapping
 from typing import Any
 
-MOST = 1e18  # the upper bound of one life's count
+MAX_COUNT = 1e18  # the upper bound of one life's count
 LIVES = 4096  # the number of counts that are kept; this many always fit into a message header
 LATEST = 64  # the number of counts that an ordinary message carries
 LIFE = re.compile("[a-z0-9-]{1,63}@[0-9]{1,19}")
@@ -65,7 +65,7 @@ class Clock:
             grown, known = {}, self.counts
             for life, count in counts.items():
                 # A larger integer would make the sum raise.
-                if not isinstance(count, int | float) or not 0 <= count < MOST:
+                if not isinstance(count, int | float) or not 0 <= count < MAX_COUNT:
                     continue
                 is_news = count > known.get(life, 0.0) or (keep_zeros and life not in known)
                 if is_news and LIFE.fullmatch(life):

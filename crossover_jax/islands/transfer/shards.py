@@ -26,7 +26,7 @@ def read(leaf: jax.Array, start: Start, shape: tuple[int, ...], sharding: Any) -
     axes = _axes(sharding)
 
     def on_device(shard: jax.Array, start: Start) -> jax.Array:
-        _, window, offsets = _window(shard, start, shape, axes)
+        _, window, offsets = _slice_overlap(shard, start, shape, axes)
         return _psum_windows(window, lambda x: _place_in_zeros(x, offsets, shape), sum(axes.values(), ()))
 
     return _on_shards(on_device, sharding, P(), leaf, tuple(start))
@@ -47,7 +47,7 @@ def update(
         return lax.dynamic_update_slice(leaf, combine(lax.dynamic_slice(leaf, start, values.shape), values), start)
 
     def on_device(shard: jax.Array, start: Start, values: jax.Array) -> jax.Array:
-        corner, window, offsets = _window(shard, start, values.shape, _axes(sharding))
+        corner, window, offsets = _slice_overlap(shard, start, values.shape, _axes(sharding))
         inverse = {dimension: -offset for dimension, offset in offsets.items()}
         new, is_inside = (_place_in_zeros(x, inverse, window.shape) for x in (values, jnp.ones(values.shape, bool)))
         return lax.dynamic_update_slice(shard, lax.select(is_inside, combine(window, new), window), corner)
@@ -72,7 +72,7 @@ def _on_shards(function: Callable, sharding: NamedSharding, out_spec: P, leaf: j
         return jax.shard_map(function, mesh=mesh, in_specs=in_specs, out_specs=out_spec, check_vma=False)(leaf, *whole)
 
 
-def _window(
+def _slice_overlap(
     shard: jax.Array, start: Start, shape: tuple[int, ...], axes: Axes
 ) -> tuple[Start, jax.Array, dict[int, jax.Array]]:
     """Slice the window of this device's shard that covers its overlap with a box.

@@ -26,10 +26,10 @@ def inspect(state: PyTree) -> tuple[jax.Array, jax.Array, jax.Array]:
 
     Returns checksums of leaves `[leaves, 2]` and of workers `[workers, 2]`, and flags `[leaves, workers]`.
     """
-    return _totals(map_and_stack(_summary_in_place, jax.tree.leaves(state)))
+    return _totals(map_and_stack(_checksum_where_stored, jax.tree.leaves(state)))
 
 
-def _summary_in_place(leaf: Any) -> jax.Array:
+def _checksum_where_stored(leaf: Any) -> jax.Array:
     """Checksum a numpy leaf on the CPU, since it may not fit on an accelerator, and any other leaf on its devices."""
     return jnp.asarray(on_host(_leaf_summary)(leaf)) if isinstance(leaf, np.ndarray) else _leaf_summary(leaf)
 

@@ -39,7 +39,7 @@ def find_earlier_shapes(was: Settings, config: ConfigDict, program: Program) -> 
     if was["optimizer"] in optimizer_family(config["optimizer"]):
         names += ["optimizer", *(name for name in DEFAULTS if name.startswith(f"{was['optimizer']}."))]
     changes = {name: was[name] for name in names if was[name] != config[name]}
-    if not changes or is_user_code(was["algorithm"]) or not _has_known_state(config, program, program.shapes):
+    if not changes or is_user_code(was["algorithm"]) or not _exposes_optimizer_state(config, program, program.shapes):
         return None
     earlier = config.copy_and_resolve_references()
     earlier.update_from_flattened_dict(changes | {"num_workers": was["num_workers"]})
@@ -47,10 +47,10 @@ def find_earlier_shapes(was: Settings, config: ConfigDict, program: Program) -> 
     optimizer = make_optimizer(earlier, num_steps=1, roles=program.task.roles)
     algorithm = make_algorithm(earlier, optimizer, params, task=program.task)
     shapes = jax.eval_shape(partial(init_state, algorithm=algorithm), params, model_state)
-    return shapes if _has_known_state(earlier, program, shapes) else None
+    return shapes if _exposes_optimizer_state(earlier, program, shapes) else None
 
 
-def _has_known_state(config: ConfigDict, program: Program, shapes: TrainState) -> bool:
+def _exposes_optimizer_state(config: ConfigDict, program: Program, shapes: TrainState) -> bool:
     """Whether `get_optimizer_state` can extract the optimizer's state from this algorithm's state."""
     optimizer = make_optimizer(config, num_steps=1, roles=program.task.roles)
     expected = jax.eval_shape(optimizer.init, shapes.params)

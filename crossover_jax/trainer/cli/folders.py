@@ -12,7 +12,7 @@ import jax
 from crossover_jax.trainer.files.paths import is_bucket, run_path
 from crossover_jax.trainer.files.storage import LOCK
 from crossover_jax.trainer.files.workdir import CONFIG
-from crossover_jax.trainer.run import MISTAKES
+from crossover_jax.trainer.run import USER_ERRORS
 
 
 def missing_folders(workdir: str | os.PathLike) -> list[pathlib.Path]:
@@ -31,7 +31,7 @@ def removed_if_refused(new_folders: list[pathlib.Path]) -> Iterator[None]:
     """
     try:
         yield
-    except MISTAKES:
+    except USER_ERRORS:
         if new_folders and jax.process_count() == 1:
             with contextlib.suppress(OSError):  # another run has taken the folder, or one above it
                 _remove(*new_folders)

@@ -51,7 +51,7 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
         # Translate the names in --allow_config_change, including those of older releases, to current config keys.
         resizes = is_old and flags.FLAGS.resume_workers is not None
         allowed = [_find_allowed_key(name, source, config) for name in flags.FLAGS.allow_config_change]
-        flags.FLAGS.allow_config_change = old_flags.todays_changes(allowed, resizes_old_config=resizes)
+        flags.FLAGS.allow_config_change = old_flags.translate_allowed_keys(allowed, resizes_old_config=resizes)
     return argv
 
 

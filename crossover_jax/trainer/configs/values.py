@@ -57,7 +57,7 @@ def typed(key: str, value: Any, own_type: type = object) -> Any:
     if isinstance(value, str | numbers.Real) and own_type in REQUIREMENTS:
         return _convert_value(key, value, own_type)
     is_single = isinstance(value, Word) and own_type is tuple
-    value = _plain(value)
+    value = _to_builtin(value)
     if isinstance(value, list | tuple):
         return tuple(value)
     return (value,) if is_single and value is not None else value
@@ -74,7 +74,7 @@ def require_json(key: str, value: Any) -> None:
         ) from None
 
 
-def _plain(value: Any) -> Any:
+def _to_builtin(value: Any) -> Any:
     """Convert flag text, paths, dates and numpy scalars to built-in Python values, recursively."""
     if isinstance(value, Word):
         try:
@@ -86,9 +86,9 @@ def _plain(value: Any) -> Any:
     if isinstance(value, datetime.date | np.dtype):
         return str(value)
     if type(value) in (list, tuple):
-        return type(value)(_plain(item) for item in value)
+        return type(value)(_to_builtin(item) for item in value)
     if isinstance(value, Mapping):
-        return {str(name) if isinstance(name, Word) else name: _plain(item) for name, item in value.items()}
+        return {str(name) if isinstance(name, Word) else name: _to_builtin(item) for name, item in value.items()}
     if getattr(value, "shape", None) == ():
         return float(str(value)) if isinstance(value.item(), float) else value.item()  # float32's 0.1 stays 0.1
     return value
@@ -98,7 +98,7 @@ def _convert_value(key: str, value: Any, value_type: type) -> Any:
     """Convert a config value to `value_type`, or raise `WrongType`."""
     if value_type is str and isinstance(value, list | tuple):
         return _join_items(key, [str(item) for item in value])
-    value = str(value) if isinstance(value, Word) else _plain(value)
+    value = str(value) if isinstance(value, Word) else _to_builtin(value)
     if isinstance(value, str) and value == "None":
         return None
     if value_type is str and isinstance(value, str):

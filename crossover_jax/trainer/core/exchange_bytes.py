@@ -18,7 +18,7 @@ from crossover_jax.trainer.core.algorithms import algorithm_definition, algorith
 
 PyTree = Any
 FEWEST_ROUNDS = 8
-LONGEST_LOOP = 32  # scans of at most this many iterations are unrolled
+MAX_UNROLLED_LENGTH = 32  # scans of at most this many iterations are unrolled
 NUM_STEPS = 100_800  # over which an unknown schedule is averaged: a multiple of most periods
 
 
@@ -122,7 +122,7 @@ def _cost_and_outputs(
 
 def _is_short_loop(equation: Equation) -> bool:
     """Whether this is a `scan` of few steps that has only constants and a carry."""
-    if equation.primitive.name != "scan" or equation.params["length"] > LONGEST_LOOP:
+    if equation.primitive.name != "scan" or equation.params["length"] > MAX_UNROLLED_LENGTH:
         return False
     body = open_jaxpr(equation.params["jaxpr"])
     pairs = zip([*equation.invars, *equation.outvars], [*body.invars, *body.outvars], strict=True)

@@ -10,7 +10,7 @@ import optax
 import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax.exchange.failures import lossy_gossip
-from crossover_jax.topology.names import DRAWN, TOPOLOGIES, option_names, pool_of, summarize_file
+from crossover_jax.topology.names import RANDOM, TOPOLOGIES, option_names, pool_of, summarize_file
 
 PyTree = Any
 NAME = "gossip"
@@ -80,6 +80,6 @@ def _load_topology(name: str, num_workers: int, seed: int) -> topology.Pool:
 
 def _schedule_rounds(name: str, pool: topology.Pool, seed: int) -> np.ndarray:
     """Return which round of the topology each step takes: shuffled for random topologies, and otherwise in turn."""
-    if TOPOLOGIES.get(name) in DRAWN:
+    if TOPOLOGIES.get(name) in RANDOM:
         return topology.shuffle(1, pool.num_rounds, seed=seed)
     return topology.cycle(1, pool.num_rounds)

@@ -67,7 +67,7 @@ def check_optimizer_use(config: ConfigDict, task: Task) -> bool:
 def _check_optimizer(config: ConfigDict, optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
     """Raise `ValueError` if the trainer cannot run the optimizer, and return the shapes of its state."""
     state = jax.eval_shape(optimizer.init, params)
-    _require_evaluation_point(config, f"the optimizer {config.optimizer}", state)
+    _check_eval_params(config, f"the optimizer {config.optimizer}", state)
     if contains_node(state, match_class_names("DifferentiallyPrivateAggregateState")):
         raise ValueError(_format_refusal(config, "the gradient of each example"))
     if _needs_loss(optimizer, state, params):
@@ -103,7 +103,7 @@ def _needs_loss(optimizer: optax.GradientTransformation, state: PyTree, params: 
     return not can_update() and any(can_update(*names) for names in FURTHER_ARGUMENTS)
 
 
-def _other_evaluation_point(state: PyTree) -> str | None:
+def _explain_eval_params(state: PyTree) -> str | None:
     """Return why an optimizer's training parameters are not the ones to evaluate (schedule-free, SAM...), or None."""
     if contains_node(state, match_class_names("ScheduleFreeState")):
         return "it is schedule-free, and trains at another point than it evaluates"
@@ -114,9 +114,9 @@ def _other_evaluation_point(state: PyTree) -> str | None:
     return None
 
 
-def _require_evaluation_point(config: ConfigDict, what: str, state: PyTree) -> None:
+def _check_eval_params(config: ConfigDict, what: str, state: PyTree) -> None:
     """Refuse an optimizer that needs separate evaluation parameters; only warn in a resumed run."""
-    cause = _other_evaluation_point(state)
+    cause = _explain_eval_params(state)
     if cause is None:
         return
     if not basis(config).stored:
@@ -147,5 +147,5 @@ def _calls_optimizer(config: ConfigDict, task: Task, params: PyTree) -> bool:
         return True
     if algorithm.model is identity_model:  # a custom `model` already selects the parameters to evaluate
         state = jax.eval_shape(algorithm.init, params)
-        _require_evaluation_point(config, f"the optimizer of the algorithm {config.algorithm}", state)
+        _check_eval_params(config, f"the optimizer of the algorithm {config.algorithm}", state)
     return is_called

@@ -39,7 +39,7 @@ PyTree = Any
 LossFn = Callable[..., tuple[jax.Array, tuple[PyTree, PyTree]]]
 # (written variables, micro-batch, its index) -> (gradient, (written variables, metrics))
 GradientFn = Callable[..., tuple[PyTree, tuple[Variables, PyTree]]]
-VITAL = ("loss", "grad_norm", "update")  # a run cannot go on unless these metrics are finite
+MUST_BE_FINITE = ("loss", "grad_norm", "update")  # a run cannot go on unless these metrics are finite
 
 
 class TrainState(NamedTuple):
@@ -305,13 +305,13 @@ def fetch(
 ) -> dict[str, np.ndarray]:
     """Copy the metrics of consecutive steps to every process, as numpy arrays `[steps, workers]`.
 
-    Raises `Diverged` as `require_finite` does, for the metrics in `VITAL`. A task's own metrics need not be finite.
+    Raises `Diverged` as `require_finite` does, for the metrics in `MUST_BE_FINITE`, but not for a task's own.
     """
     fetched = processes.fetch(metrics)
     # `[workers]` for a step, `[workers, steps]` for a period.
     by_step = [{name: x.reshape(len(x), -1).T for name, x in row.items()} for row in fetched]
     stacked = {name: np.concatenate([row[name] for row in by_step]) for name in by_step[0]}
-    require_finite(first_step, stacked, [name for name in stacked if name in VITAL], leaves)
+    require_finite(first_step, stacked, [name for name in stacked if name in MUST_BE_FINITE], leaves)
     return stacked
 
 

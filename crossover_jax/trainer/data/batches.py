@@ -66,7 +66,7 @@ def train_batches(
 
     def read(step: int, rows: np.ndarray) -> Piece:  # a pure function, so reading can start anywhere
         if partition is None:
-            indices = _places(dataset, step * batch_size + rows, seed)
+            indices = _positions_to_indices(dataset, step * batch_size + rows, seed)
         else:
             workers, worker_rows = np.divmod(rows, batch_size // num_workers)
             indices, epochs = partition.places(workers, step * (batch_size // num_workers) + worker_rows, seed)
@@ -79,7 +79,7 @@ def train_batches(
     return iterator
 
 
-def _places(dataset: Split, positions: np.ndarray, seed: int) -> np.ndarray:
+def _positions_to_indices(dataset: Split, positions: np.ndarray, seed: int) -> np.ndarray:
     """Map positions in the run's stream of examples to indices of the data set."""
     if isinstance(dataset, Ordered):
         return positions

@@ -74,7 +74,7 @@ def _prepare_on_disk(
     from_tfrecord: str | pathlib.Path | None,
     num_shards: int | None,
 ) -> tfds.core.DatasetBuilder:
-    with sources.writing(name, data_dir), _one_at_a_time(data_dir, name) as has_failed:
+    with sources.writing(name, data_dir), _lock_preparation(data_dir, name) as has_failed:
         if (builder := find(name, data_dir)) is not None:  # another process has prepared it in the meantime
             return builder
         # If every waiting process retried the download in turn, failing could take hours.
@@ -265,7 +265,7 @@ BUILDERS = {
 
 
 @contextlib.contextmanager
-def _one_at_a_time(data_dir: pathlib.Path, name: str) -> Iterator[bool]:
+def _lock_preparation(data_dir: pathlib.Path, name: str) -> Iterator[bool]:
     """Lock the preparation of a data set, and yield whether a process that this one waited for has failed.
 
     Without the lock, the second process to finish would fail at its last rename. A failure is recorded inside the lock

@@ -20,7 +20,7 @@ from crossover_jax.trainer.data.split import Draw, Split
 
 PyTree = Any
 Preprocess = Callable[[Any, np.random.Generator | None], PyTree]
-DIGESTED = 256  # the number of evenly spaced examples that are hashed; hashing all would take as long as an epoch
+NUM_HASHED = 256  # the number of evenly spaced examples that are hashed; hashing all would take as long as an epoch
 
 
 def as_split(source: Any, name: str, preprocess: Preprocess | None = None) -> Split:
@@ -115,7 +115,7 @@ class Examples:
         From then on, the digest includes only the shape of such an array, not its values.
         """
         indices = self._indices_to_hash()
-        num_reads = math.ceil(DIGESTED / len(indices))  # a few examples could be the same twice by chance
+        num_reads = math.ceil(NUM_HASHED / len(indices))  # a few examples could be the same twice by chance
         if all(
             self._sample_digest == self._hash_examples(map(self._read_example, indices), indices)
             for _ in range(num_reads)
@@ -160,7 +160,7 @@ class Examples:
         return self._to_array(column, "", 0).astype(first.dtype, copy=False)
 
     def _indices_to_hash(self) -> list[int]:
-        return np.unique(np.linspace(0, len(self) - 1, DIGESTED).astype(np.int64)).tolist()
+        return np.unique(np.linspace(0, len(self) - 1, NUM_HASHED).astype(np.int64)).tolist()
 
     @functools.cached_property
     def _sample_digest(self) -> str:

@@ -48,13 +48,15 @@ def has_random_access(pipeline: Pipeline) -> bool:
     return isinstance(pipeline, grain.MapDataset) and _last_stage(pipeline, BATCHES + FILTERS) is None
 
 
-def without_loading(pipeline: Any) -> Pipeline:
+def strip_batch_and_prefetch(pipeline: Any) -> Pipeline:
     """Remove a pipeline's last stages that only batch and prefetch. The trainer does both itself.
 
     Only the outermost batching is undone. An earlier batch stage builds one example, such as a window or a group of
     views.
     """
-    while is_instance(pipeline, "grain", *PREFETCHES) or (_only_stacks(pipeline) and not is_batched(*pipeline.parents)):
+    while is_instance(pipeline, "grain", *PREFETCHES) or (
+        _is_default_batch(pipeline) and not is_batched(*pipeline.parents)
+    ):
         (pipeline,) = pipeline.parents
     return pipeline
 
@@ -62,7 +64,7 @@ def without_loading(pipeline: Any) -> Pipeline:
 def as_in_version_2(source: Any, name: str) -> Any:
     """Unbatch a pipeline as `config.task_version` 2 did, which undoes nested batches but misses interleaved ones."""
     stage = source
-    while is_instance(stage, "grain", *PREFETCHES) or _only_stacks(stage):
+    while is_instance(stage, "grain", *PREFETCHES) or _is_default_batch(stage):
         (stage,) = stage.parents
     if (
         not isinstance(stage, Pipeline)
@@ -122,7 +124,7 @@ def _last_stage(pipeline: Any, class_names: tuple[str, ...], sources: Callable =
     return next((stage for stage in stages if stage is not None), None)
 
 
-def _only_stacks(pipeline: Any) -> bool:
+def _is_default_batch(pipeline: Any) -> bool:
     """Return whether a stage batches with grain's default function. A user's `batch_fn` may also pad or convert."""
     if not is_instance(pipeline, "grain", *BATCHES):
         return False

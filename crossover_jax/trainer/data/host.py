@@ -21,7 +21,7 @@ def available_cores() -> int:
     processes = _count_processes_on_host()
     if cores == on_host:  # otherwise the launcher has given this process cores of its own
         cores = math.ceil(cores / processes)
-    for quota in _quotas():
+    for quota in _read_cpu_quotas():
         cores = min(cores, math.ceil(quota / processes))
     return cores
 
@@ -42,7 +42,7 @@ def memory_limit() -> int:
     return min(limits)
 
 
-def _quotas() -> Iterator[float]:
+def _read_cpu_quotas() -> Iterator[float]:
     """Yield the CPU limits, in cores, of this process's control group and of the groups that contain it."""
     for folder in _list_cgroup_folders():
         cgroup_v1_quota = (

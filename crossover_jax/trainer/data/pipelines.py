@@ -73,7 +73,7 @@ def _unwrap(source: Any, name: str) -> Any:
     if isinstance(source, Pipeline):
         if grain_pipelines.is_batched(source):
             processes.say(note)
-        return grain_pipelines.without_loading(source)
+        return grain_pipelines.strip_batch_and_prefetch(source)
     if is_instance(source, "torch", "DataLoader") and _is_plain_loader(source):
         processes.say(note)
         return source.dataset

@@ -143,7 +143,7 @@ def _find(name: str, scratch: pathlib.Path) -> tuple[list[pathlib.Path] | None, 
     if os.environ.get(OFFLINE, "").lower() not in ("", "0", "false", "no"):
         fetchers.append(_refuse_download_offline)
     elif name == "fashion_mnist":
-        fetchers += [_download_debian_package, _home]
+        fetchers += [_download_debian_package, _download_from_origin]
     else:
         fetchers.append(_download_debian_package)
     for fetch in fetchers:
@@ -180,19 +180,19 @@ def _download_debian_package(name: str, scratch: pathlib.Path) -> str | pathlib.
     (lists / "partial").mkdir(parents=True)
     (cache / "archives" / "partial").mkdir(parents=True)
     private_dirs = ["-o", f"Dir::State::lists={lists}", "-o", f"Dir::Cache={cache}"]
-    if (error := _call(["apt-get", "download", package], scratch)) is not None:
-        error = _call(["apt-get", *private_dirs, "update"], scratch)
+    if (error := _run_command(["apt-get", "download", package], scratch)) is not None:
+        error = _run_command(["apt-get", *private_dirs, "update"], scratch)
         if error is None:
-            error = _call(["apt-get", *private_dirs, "download", package], scratch)
+            error = _run_command(["apt-get", *private_dirs, "download", package], scratch)
     if error is not None:
         return f"apt-get download {package} failed: {error}"
     (archive,) = scratch.glob("*.deb")
-    if (error := _call(["dpkg-deb", "-x", archive.name, "unpacked"], scratch)) is not None:
+    if (error := _run_command(["dpkg-deb", "-x", archive.name, "unpacked"], scratch)) is not None:
         return f"dpkg-deb -x {archive.name} failed: {error}"
     return scratch / "unpacked" / folder.relative_to("/")
 
 
-def _call(command: list[str], folder: pathlib.Path) -> str | None:
+def _run_command(command: list[str], folder: pathlib.Path) -> str | None:
     """Run `command` in `folder`; if it fails, returns its last line of error output."""
     if command[0] == "apt-get":
         command = ["apt-get", "-qq", "-o", "Acquire::Retries=0", "-o", "Acquire::http::Timeout=20", *command[1:]]
@@ -203,7 +203,7 @@ def _call(command: list[str], folder: pathlib.Path) -> str | None:
     return None if done.returncode == 0 else (done.stderr.strip().splitlines() or ["no message."])[-1]
 
 
-def _home(name: str, scratch: pathlib.Path) -> str | pathlib.Path:
+def _download_from_origin(name: str, scratch: pathlib.Path) -> str | pathlib.Path:
     """Download Fashion-MNIST from its original site, and return the folder or the reason for a failure."""
     print(f"{name}: fetching it from {FASHION_MNIST_HOME} ({OFFLINE}=1 refuses that).", flush=True)
     for file in SHA256[name]:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.data.examples import DIGESTED, Examples, Preprocess
+from crossover_jax.trainer.data.examples import NUM_HASHED, Examples, Preprocess
 from crossover_jax.trainer.data.split import Draw
 
 PyTree = Any
@@ -41,7 +41,7 @@ class Ordered(Examples):
         return f"{NAME}:stream:{self._sample_digest}"
 
     def _indices_to_hash(self) -> list[int]:
-        return list(range(min(DIGESTED, len(self._source))))
+        return list(range(min(NUM_HASHED, len(self._source))))
 
 
 class Stream(Ordered):
@@ -99,7 +99,7 @@ class Stream(Ordered):
                 # The seek succeeded, so nothing is skipped in the following passes.
                 position = 0
                 yield example
-        if position > DIGESTED:
+        if position > NUM_HASHED:
             processes.say(f"skipping the first {position:,} examples of the stream")
         yield from itertools.islice(self._repeat_forever(), position, None)
 
@@ -116,7 +116,9 @@ class Stream(Ordered):
 
 
 def _copy_first_examples(examples: Iterable) -> list[Any]:
-    head = [copy.deepcopy(example) for example in itertools.islice(examples, DIGESTED)]  # a stream may reuse its arrays
+    head = [
+        copy.deepcopy(example) for example in itertools.islice(examples, NUM_HASHED)
+    ]  # a stream may reuse its arrays
     if not head:
         raise ValueError(f"`{NAME}` must hold at least one example, got none.")
     return head

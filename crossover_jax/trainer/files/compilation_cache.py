@@ -110,7 +110,7 @@ def _cache_options(folder: pathlib.Path) -> dict[str, Any]:
 def _open_folder() -> pathlib.Path | None:
     """Create the private cache folder and delete old and damaged entries. Return None if it cannot be used."""
     try:
-        folder = (cache.folder() / f"compiled-{_user_and_processor()}").resolve()
+        folder = (cache.folder() / f"compiled-{_hash_user_and_cpu()}").resolve()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         _require_private(folder)
         with _cache_lock(folder):
@@ -122,7 +122,7 @@ def _open_folder() -> pathlib.Path | None:
     return folder
 
 
-def _user_and_processor() -> str:
+def _hash_user_and_cpu() -> str:
     """Return a hash of the user and the CPU, for the name of the cache folder.
 
     Hosts may share a home folder, and XLA:CPU compiles for the instructions and cores that it finds.

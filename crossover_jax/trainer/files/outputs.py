@@ -10,7 +10,7 @@ from collections.abc import Callable
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
-LAST = "README.md"  # uploaded last to mark the folder as complete, because a bucket cannot rename folders
+COMPLETION_MARKER = "README.md"  # uploaded last to mark the folder as complete, because a bucket cannot rename folders
 IN_MEMORY = 2**26  # files up to this size in bytes are uploaded from memory, in one request
 
 
@@ -56,7 +56,9 @@ def _rename_into_place(out: pathlib.Path, fill: Callable[[pathlib.Path], None]) 
 
 def _upload(folder: pathlib.Path, out: RunPath) -> None:
     """Upload a folder with its README last, and delete the uploaded part after an error."""
-    files = sorted((path for path in folder.rglob("*") if path.is_file()), key=lambda path: path == folder / LAST)
+    files = sorted(
+        (path for path in folder.rglob("*") if path.is_file()), key=lambda path: path == folder / COMPLETION_MARKER
+    )
     try:
         for path in files:
             target = out.joinpath(*path.relative_to(folder).parts)

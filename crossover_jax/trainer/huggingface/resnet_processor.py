@@ -44,8 +44,8 @@ def read(path: pathlib.Path, channels: int) -> Preprocessing:
         for key in ("size", "crop_size", "crop_pct", "rescale_factor"):
             if isinstance(fields.get(key), str):
                 raise ValueError(f"`{key}` must be a number, got {fields[key]!r}")
-        height, width, shorter_side = _geometry(kind, fields)
-        mean, std = _normalization(fields, channels)
+        height, width, shorter_side = _parse_resize_and_crop(kind, fields)
+        mean, std = _parse_mean_and_std(fields, channels)
         resample = Image.Resampling(fields["resample"]).name.lower()
         return Preprocessing(
             height=height,
@@ -105,7 +105,11 @@ def write(folder: pathlib.Path, preprocessing: Preprocessing) -> None:
     else:
         crop_pct = preprocessing.height / preprocessing.shorter_side
         convnext = {"size": {"shortest_edge": preprocessing.height}, "crop_pct": crop_pct}
-        if _geometry("ConvNext", convnext) == (preprocessing.height, preprocessing.width, preprocessing.shorter_side):
+        if _parse_resize_and_crop("ConvNext", convnext) == (
+            preprocessing.height,
+            preprocessing.width,
+            preprocessing.shorter_side,
+        ):
             fields |= {"image_processor_type": "ConvNextImageProcessor", **convnext}
         else:
             fields |= {
@@ -117,7 +121,7 @@ def write(folder: pathlib.Path, preprocessing: Preprocessing) -> None:
     hub.write_json(folder / FILE, fields)
 
 
-def _geometry(kind: str, fields: Mapping[str, Any]) -> tuple[int, int, int | None]:
+def _parse_resize_and_crop(kind: str, fields: Mapping[str, Any]) -> tuple[int, int, int | None]:
     """Return a processor's output height and width, and the shorter side to which it resizes before cropping."""
     size = fields["size"]
     if isinstance(size, int) and kind != "ViT":
@@ -153,7 +157,7 @@ def _parse_height_and_width(size: Any) -> tuple[int, int]:
     return height, width
 
 
-def _normalization(fields: Mapping[str, Any], channels: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
+def _parse_mean_and_std(fields: Mapping[str, Any], channels: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Return the mean and standard deviation for pixels in [0, 1], whatever range the processor scales them to."""
     white = 255 * fields.get("rescale_factor", 1 / 255) if fields.get("do_rescale", True) else 255
     if not fields.get("do_normalize", True):

@@ -62,7 +62,7 @@ def write_model(
     fields["dtype"] = dtype
     fields["torch_dtype"] = dtype  # its name before transformers 4.56
     hub.write_json(folder / hub.CONFIG, fields | rope_fields(fields))
-    _write_companions(folder, source, has_chats)
+    _write_tokenizer_and_generation(folder, source, has_chats)
     _write_card(folder, source, "transformers", LOAD_MODEL.format(dtype=dtype), summary, has_chats)
 
 
@@ -77,14 +77,14 @@ def rope_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
     parameters = fields.get("rope_parameters") or {}
     if fields.get("model_type") == "gemma3_text":  # full and sliding attention layers have separate RoPE settings
         full = {**(parameters.get(FULL) or {"rope_type": "default"}), **(fields.get("rope_scaling") or {})}
-        full = _completed_rope(full, fields.get("rope_theta") or 1_000_000.0)
-        sliding = _completed_rope(parameters.get(SLIDING) or {}, fields.get("rope_local_base_freq") or 10_000.0)
+        full = _fill_rope_defaults(full, fields.get("rope_theta") or 1_000_000.0)
+        sliding = _fill_rope_defaults(parameters.get(SLIDING) or {}, fields.get("rope_local_base_freq") or 10_000.0)
         extra_fields = {
             "rope_local_base_freq": sliding["rope_theta"],
             "rope_parameters": {FULL: full, SLIDING: sliding},
         }
     else:
-        full = _completed_rope(fields.get("rope_scaling") or parameters, fields.get("rope_theta") or 10_000.0)
+        full = _fill_rope_defaults(fields.get("rope_scaling") or parameters, fields.get("rope_theta") or 10_000.0)
         original_length = fields.get("original_max_position_embeddings")
         # The top-level field takes precedence, but transformers 4 reads only the nested one.
         if original_length and full["rope_type"] in ("llama3", "yarn"):
@@ -98,7 +98,7 @@ def rope_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _completed_rope(parameters: Mapping[str, Any], theta: float) -> dict[str, Any]:
+def _fill_rope_defaults(parameters: Mapping[str, Any], theta: float) -> dict[str, Any]:
     """Fill in the defaults of `rope_type` and `rope_theta` in RoPE parameters."""
     kind = parameters.get("rope_type") or parameters.get("type") or "default"
     return {**parameters, "rope_type": kind, "rope_theta": parameters.get("rope_theta") or theta}
@@ -123,14 +123,14 @@ def write_adapter(
     record = BaseRecord(quantize, digest, ",".join(source.ignored))
     tensors.write_file(folder / hub.ADAPTER_WEIGHTS, named, record.as_metadata())
     hub.write_json(folder / hub.ADAPTER_CONFIG, lora.config_fields(settings, source.name, source.revision))
-    _write_companions(folder, source, has_chats)
+    _write_tokenizer_and_generation(folder, source, has_chats)
     base = json.dumps("./base" if is_bucket(source.name) else source.name, ensure_ascii=False)
     if source.revision is not None:
         base += f', revision="{source.revision}"'
     _write_card(folder, source, "peft", LOAD_ADAPTER.format(base=base), summary, has_chats)
 
 
-def _write_companions(folder: pathlib.Path, source: Pretrained, has_chats: bool) -> None:
+def _write_tokenizer_and_generation(folder: pathlib.Path, source: Pretrained, has_chats: bool) -> None:
     """Write the tokenizer and the generation config beside the weights."""
     source.tokenizer.save(folder)
     # A model trained from scratch on plain text gets no chat template, or tools would treat it as a chat model.

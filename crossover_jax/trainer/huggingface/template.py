@@ -129,7 +129,7 @@ class Template:
         # A long chat: locate a few turns per excerpt, and use the whole chat only where an excerpt renders differently.
         spans: list[Span] = []
         num_misses = 0
-        for first, message_indices in _excerpts(messages, turns):
+        for first, message_indices in _split_into_excerpts(messages, turns):
             wanted = turns[first : first + EXCERPT_TURNS]
             excerpt_turns = [message_indices.index(turn) for turn in turns[max(first - 1, 0) : first + EXCERPT_TURNS]]
             excerpt = [messages[number] for number in message_indices]
@@ -255,7 +255,7 @@ class Template:
         return text[span.start : span.stop].rstrip().endswith(self._special_tokens)
 
 
-def _excerpts(messages: Sequence[Message], turns: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
+def _split_into_excerpts(messages: Sequence[Message], turns: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
     """Split a long chat into excerpts; yield for each an offset into `turns` and its messages' numbers.
 
     An excerpt holds a few turns, the turn before them, and the messages that templates treat specially: the first one,

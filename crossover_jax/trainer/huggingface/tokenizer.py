@@ -20,8 +20,8 @@ from crossover_jax.trainer.huggingface.template import Message, Template, Templa
 from crossover_jax.trainer.processes.identity import digest
 
 Ids = Int[np.ndarray, "tokens"]
-JOINED = 32  # documents per string in `encode_documents`
-FEW_PLACES = 7  # for up to this many offsets in a text, it is fastest to tokenize the whole prefix before each
+TEXTS_PER_JOIN = 32  # documents per string in `encode_documents`
+FEW_OFFSETS = 7  # for up to this many offsets in a text, it is fastest to tokenize the whole prefix before each
 TOKEN_FLAGS = ("single_word", "lstrip", "rstrip", "normalized", "special")
 BYTES_EOS = "<|endoftext|>"
 BYTES_TEMPLATE = (
@@ -201,7 +201,7 @@ class Tokenizer:
         if self._can_join:
             # Fast path: join several texts into one, because fetching a short text's ids takes longer than tokenizing
             # it.
-            groups = (texts[first : first + JOINED] for first in range(0, len(texts), JOINED))
+            groups = (texts[first : first + TEXTS_PER_JOIN] for first in range(0, len(texts), TEXTS_PER_JOIN))
             ids = np.concatenate(self.encode_batch([self._join_with_special_tokens(group) for group in groups]))
             stops = np.flatnonzero(ids == self.eos_id) + 1
             has_one_bos_each = not self.bos_ids or np.count_nonzero(ids == self.bos_ids[0]) == len(texts)
@@ -250,7 +250,7 @@ class Tokenizer:
             """Return the total length in bytes of the tokens of `text[start:stop]`."""
             return int(self._bytes_per_token[self.encode(text[start:stop], add_special_tokens=False)].sum())
 
-        if len(places) > FEW_PLACES:
+        if len(places) > FEW_OFFSETS:
             # Fast path: measure each piece between two offsets by how many bytes it adds to the preceding piece. Any
             # space that the tokenizer prepends cancels out in this difference.
             parts = zip([0, *places], places, [*places[1:], len(text)], strict=False)

@@ -12,7 +12,7 @@ MEMORY_SETTINGS = ("XLA_PYTHON_CLIENT_MEM_FRACTION", "XLA_CLIENT_MEM_FRACTION", 
 JAX_FRACTION = 0.75
 
 
-def divide(islands: int, environment: Mapping[str, str]) -> list[dict[str, str]]:
+def assign_accelerators(islands: int, environment: Mapping[str, str]) -> list[dict[str, str]]:
     """Return the environment variables that give each island its GPUs or TPU chip. Raises `ValueError`."""
     if islands == 1 or environment.get("JAX_PLATFORMS") == "cpu":
         return [{}] * islands

@@ -26,7 +26,7 @@ def run_members(
     if devices:
         shared |= {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices)}
     try:
-        device_envs = accelerators.divide(islands, shared)
+        device_envs = accelerators.assign_accelerators(islands, shared)
     except ValueError as error:
         refuse(f"error: {error}")
 

@@ -28,7 +28,7 @@ def run_with_restarts(job: Job, *, restarts: int, grace: float, shape: shrinking
                 if smaller is None:
                     say(f"{failures.describe_failure(blamed)}; nothing is left that could train")
                     return exit_code(code)
-                note += f" with {shrinking.difference(shape, smaller, dead=len(blamed))}"
+                note += f" with {shrinking.describe_shrinking(shape, smaller, dead=len(blamed))}"
                 shape = smaller
                 job = shrinking.resize_job(job, shape)
             say(note)

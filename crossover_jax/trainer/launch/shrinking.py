@@ -93,7 +93,7 @@ def explain_misfit(shape: Shape, processes: int) -> str:
     return ""
 
 
-def difference(before: Shape, after: Shape, dead: int) -> str:
+def describe_shrinking(before: Shape, after: Shape, dead: int) -> str:
     """Describe how many processes and workers a job has left after shrinking."""
     reason = explain_misfit(before, before.processes - dead)
     return (

@@ -16,7 +16,7 @@ from crossover_jax.trainer.hardware.cluster import Cluster, gpu_cluster
 from crossover_jax.trainer.hardware.gpus import GPUS, GpuTopology, find_card
 from crossover_jax.trainer.hardware.memory import POOL_FRACTION, as_size, is_pool_chosen, pool_fraction
 from crossover_jax.trainer.planning.footprint import Footprint, data_devices, rows_per_device, workers_per_device
-from crossover_jax.trainer.settings.layout import best_layout, plain_sizes, planned_language_task
+from crossover_jax.trainer.settings.layout import best_layout, fill_default_sizes, planned_language_task
 from crossover_jax.trainer.task import Task
 
 SHORTEST_SEQUENCE = 512
@@ -95,7 +95,7 @@ def _suggest_for_language_model(config: ConfigDict, task: Task, cluster: Cluster
     base = _Variant("", _reopen_layout(config, cluster), task, cluster)
     if other_layout := first_that_fits([base]):
         return other_layout
-    kinds = (_smaller_states, _shorter_rows, _larger_cards, _more_devices)
+    kinds = (_smaller_states, _shorter_sequences, _larger_cards, _more_devices)
     return [change for kind in kinds for change in first_that_fits(kind(base))]
 
 
@@ -130,14 +130,14 @@ def _smaller_states(base: _Variant) -> Iterator[_Variant]:
         config[group][name] = value
         flags[key] = f"{format_flag(key)}={value}"
         try:
-            task = planned_language_task(plain_sizes(config, base.cluster), base.cluster)
+            task = planned_language_task(fill_default_sizes(config, base.cluster), base.cluster)
         except ValueError:  # such as adapters for a model without pretrained weights
             return
         assert task is not None
         yield base._replace(change=" ".join(flags.values()), config=config, task=task)
 
 
-def _shorter_rows(base: _Variant) -> Iterator[_Variant]:
+def _shorter_sequences(base: _Variant) -> Iterator[_Variant]:
     """Yield variants of the run with the sequence length halved each time."""
     sequence = base.config.dataset.sequence // 2
     while sequence >= SHORTEST_SEQUENCE:

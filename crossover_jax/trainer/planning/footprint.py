@@ -118,7 +118,7 @@ class Footprint:
         backward = held.parameters * (1 if micro_batches == 1 else 2)  # gradients, and their sum
         if model := get_language_model(self._task):
             tokens = self._count_tokens(micro_batches)
-            per_worker = _pass_bytes(
+            per_worker = _forward_backward_bytes(
                 model, tokens, self._cluster.target, is_sharded=fsdp > 1, tensor=config.inner.tensor
             )
             backward += workers_per_device(config, self._cluster) * per_worker + self._saved_bytes(micro_batches)
@@ -208,7 +208,7 @@ def _sharded_bytes(shapes: PyTree, specs: PyTree, mesh: AbstractMesh) -> int:
     return total
 
 
-def _pass_bytes(model: Any, tokens: float, target: Target, *, is_sharded: bool, tensor: int) -> float:
+def _forward_backward_bytes(model: Any, tokens: float, target: Target, *, is_sharded: bool, tensor: int) -> float:
     """Estimate the temporary bytes of a language model's forward and backward pass.
 
     The constant factors are rounded from the memory analysis of compiled steps.

@@ -55,7 +55,7 @@ def held_out_lines(row: Row, history: History, *, has_peers: bool) -> dict[str, 
             lines[f"{label}, before training"] = f"{history.before[name]:.4f}"
         lines[f"{label}, {'averaged model' if has_peers else 'after training'}"] = f"{value:.4f}"
         if has_peers and f"eval/workers/{name}" in row:
-            lines[f"{label}, workers"] = report.of_workers(row, name)
+            lines[f"{label}, workers"] = report.format_worker_range(row, name)
     return lines
 
 

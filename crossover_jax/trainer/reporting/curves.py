@@ -15,7 +15,7 @@ from matplotlib.ticker import FixedLocator, NullLocator
 
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.quoting import one_line
-from crossover_jax.trainer.reporting.report import evaluated
+from crossover_jax.trainer.reporting.report import eval_metric_names
 from crossover_jax.trainer.reporting.svg import limit_to_percent
 
 MOST_METRICS = 2  # `crossover-jax report` draws all
@@ -32,7 +32,9 @@ def draw_curves(rows: list[Row], path: str | pathlib.Path, title: str, has_peers
 
 def image_curves(rows: list[Row], title: str, has_peers: bool = True) -> Figure:
     """Plot the first metrics, the loss and, with several workers, the consensus distance against epochs."""
-    names = [name for name in evaluated({key: 0.0 for row in rows for key in row}) if name != "loss"][:MOST_METRICS]
+    names = [name for name in eval_metric_names({key: 0.0 for row in rows for key in row}) if name != "loss"][
+        :MOST_METRICS
+    ]
     figure = Figure(figsize=(13 * max(3, len(names) + 2) / 3, 3.8), layout="constrained")
     (panels,) = figure.subplots(1, len(names) + 1 + has_peers, squeeze=False)
     for axes, name in zip(panels, names, strict=False):

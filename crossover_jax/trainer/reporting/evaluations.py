@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from crossover_jax.trainer.files.workdir import Row
-from crossover_jax.trainer.reporting.report import evaluated
+from crossover_jax.trainer.reporting.report import eval_metric_names
 
 MEGABYTES = "megabytes_sent"  # by a worker, in all
 # The part of that traffic which the algorithm sends. It does not depend on how often a run evaluates.
@@ -21,7 +21,7 @@ def evaluations(rows: Sequence[Row], best: str) -> list[Row]:
     scores = ("bits_per_byte", best.removeprefix("-"))  # `Task.scores` have no prefix in a row
     evaluated_rows = []
     for row, sent, exchanged in zip(rows, megabytes(rows), megabytes(rows, "exchange"), strict=True):
-        if names := evaluated(row):
+        if names := eval_metric_names(row):
             values = {name: row[name] for name in ("step", *scores) if name in row}
             values |= {name: row[f"eval/mean/{name}"] for name in names}
             values |= {f"workers_{name}": row.get(f"eval/workers/{name}") for name in names}

@@ -105,7 +105,7 @@ def row_at(workdir: RunPath, step: int) -> Row:
 
 def mean_metrics(row: Row) -> Row:
     """Extract the averaged model's held-out metrics from a logged record."""
-    return {name: row[f"eval/mean/{name}"] for name in report.evaluated(row)}
+    return {name: row[f"eval/mean/{name}"] for name in report.eval_metric_names(row)}
 
 
 def make_figures(step: int, metrics: Row, row: Row, computed: Row, consensus_distance: float) -> Figures:

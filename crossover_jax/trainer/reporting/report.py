@@ -207,10 +207,10 @@ def _format_evaluation(row: Row, has_peers: bool) -> str:
     return "  ".join(parts)
 
 
-def evaluated(row: Row) -> list[str]:
+def eval_metric_names(row: Row) -> list[str]:
     """List the names of the held-out metrics in a logged record, with the loss last.
 
-    >>> evaluated({"step": 1, "eval/mean/loss": 2.0, "eval/mean/recall": 0.5})
+    >>> eval_metric_names({"step": 1, "eval/mean/loss": 2.0, "eval/mean/recall": 0.5})
     ['recall', 'loss']
     """
     names = [key.removeprefix("eval/mean/") for key in row if key.startswith("eval/mean/")]
@@ -222,7 +222,7 @@ def headline(row: Row) -> str:
     return "accuracy" if "eval/mean/accuracy" in row else "loss"
 
 
-def of_workers(row: Row, name: str) -> str:
+def format_worker_range(row: Row, name: str) -> str:
     """Format the mean and range of a metric over the workers' own models."""
     mean, low, high = (row[f"eval/workers/{name}{end}"] for end in ("", "_min", "_max"))
     source = f", estimated from {row[SAMPLE_SIZE]} examples" if SAMPLE_SIZE in row else ""

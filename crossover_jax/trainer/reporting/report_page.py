@@ -56,7 +56,7 @@ from crossover_jax.trainer.settings.checks import as_json, config_of
 ACCURACY = "accuracy, %"
 MOST_WORKERS = 64  # more would make the matrices unreadable
 EXCHANGES = 6
-OF_ISLANDS = {  # key of a row: title and caption of its chart
+ISLAND_CHARTS = {  # key of a row: title and caption of its chart
     "train/loss": ("training loss", "of each island's own model; a gap: the island was away"),
     "eval/mean/accuracy": ("accuracy", "of each island's own model, on held-out data"),
     "eval/mean/loss": ("held-out loss", "of each island's own model"),
@@ -161,13 +161,23 @@ def page(runs: Sequence[Run]) -> str:
     if len(of_text) > 1:
         raise ValueError("`WORKDIR` must name runs of text or runs of images, got both: they share no axis.")
     title = runs[0].name if len(runs) == 1 else f"{len(runs)} {'runs' if meshes else 'islands'}"
-    body = list(map(warnings_of, runs))
+    body = list(map(render_warnings, runs))
     if meshes:
         body += [legend(meshes), results(meshes), charts(meshes, *of_text)]
     if any(run.has_peers for run in meshes):
-        body += [classes({run.name: run.partition for run in meshes}), segments(meshes), *patterns(meshes)]
+        body += [
+            render_partitions({run.name: run.partition for run in meshes}),
+            render_segment_charts(meshes),
+            *render_mixing_section(meshes),
+        ]
     if islands:
-        body += ["<h2>Islands</h2>", legend(islands), island_results(islands), island_charts(islands), errors(islands)]
+        body += [
+            "<h2>Islands</h2>",
+            legend(islands),
+            island_results(islands),
+            island_charts(islands),
+            render_link_errors(islands),
+        ]
     body += [settings(runs), *map(details, runs)]
     return document(title, body)
 
@@ -185,7 +195,7 @@ def document(title: str, body: Iterable[str]) -> str:
     )
 
 
-def warnings_of(run: Run) -> str:
+def render_warnings(run: Run) -> str:
     """Render a run's warnings as HTML paragraphs."""
     warnings = run.history.warnings_for(run.rows[-1]["step"]) if run.history else []
     return "".join(f"<p><b>Warning about {html.escape(run.name)}:</b> {html.escape(text)}</p>" for text in warnings)
@@ -234,13 +244,13 @@ def results(runs: Sequence[Run]) -> str:
 def results_table(runs: Sequence[Run]) -> list[Sequence[str]]:
     """Build the table of final results as rows of text, one column per run."""
     has_peers = any(run.has_peers for run in runs)
-    columns = [results_of(run, has_peers) for run in runs]
+    columns = [format_results(run, has_peers) for run in runs]
     names = list(dict.fromkeys(name for column in columns for name in column))
     rows = [(name, *(column.get(name, "") for column in columns)) for name in names]
     return [("", *(run.name for run in runs)), *rows]
 
 
-def results_of(run: Run, has_peers: bool = True) -> dict[str, str]:
+def format_results(run: Run, has_peers: bool = True) -> dict[str, str]:
     """Format a run's final metrics, throughput and traffic, by their labels."""
     model = "averaged model" if has_peers else "after training"
     last, evaluated_rows = run.rows[-1], [row for row in run.rows if "eval/mean/loss" in row]
@@ -250,7 +260,7 @@ def results_of(run: Run, has_peers: bool = True) -> dict[str, str]:
         if "bits_per_byte" in row:
             cells[f"bits per byte, {model}"] = f"{row['bits_per_byte']:.4f}"
             cells["lowest of the run"] = f"{min(row['bits_per_byte'] for row in evaluated_rows):.4f}"
-        for name in report.evaluated(row):
+        for name in report.eval_metric_names(row):
             if name in run.before:
                 cells[f"{name}, before training"] = f"{run.before[name]:.4f}"
             cells[f"{name}, {model}"] = f"{row[f'eval/mean/{name}']:.4f}"
@@ -316,7 +326,7 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
 
     # Each chart is (title, caption, curves, x-axis label, options of `svg.chart`).
     figures: list[tuple[str, str, list[Line], str, dict[str, bool]]] = []
-    for name in report.evaluated(keys):
+    for name in report.eval_metric_names(keys):
         if name != "loss":
             title, scale = (ACCURACY, 100.0) if name == "accuracy" else (name, 1.0)
             caption = "averaged model; the band is from the worst to the best worker"
@@ -357,7 +367,7 @@ def figure(name: str, caption: str, lines: Sequence[Line], unit: str, **scales: 
     return f"<figure><h3>{html.escape(name)}</h3>{chart}<figcaption>{html.escape(caption)}</figcaption></figure>"
 
 
-def classes(partitions: Mapping[str, dict[str, Any] | None]) -> str:
+def render_partitions(partitions: Mapping[str, dict[str, Any] | None]) -> str:
     """Render bar charts of each worker's class distribution, one for each distinct partition of the data."""
     names: dict[str, list[str]] = {}
     for name, partition in partitions.items():
@@ -372,7 +382,7 @@ def classes(partitions: Mapping[str, dict[str, Any] | None]) -> str:
     return f'{head}<div class="charts">{"".join(drawn)}</div>' if drawn else ""
 
 
-def segments(runs: Sequence[Run]) -> str:
+def render_segment_charts(runs: Sequence[Run]) -> str:
     """Render a chart of the consensus distance for each segment of the model."""
     drawn = []
     for key in dict.fromkeys(
@@ -400,7 +410,7 @@ def line(
 # Islands
 
 
-def lives(run: Run) -> list[list[Row]]:
+def split_at_restarts(run: Run) -> list[list[Row]]:
     """Split an island's records of metrics at its restarts."""
     return [list(rows) for _, rows in itertools.groupby(run.rows, lambda row: row.get("life"))]
 
@@ -418,7 +428,8 @@ def island_results(runs: Sequence[Run]) -> str:
     labels |= {"before/accuracy": "accuracy before training", "before/loss": "held-out loss before training"}
     names = {key: name for key, name in labels.items() if any(key in values for values in latest.values())}
     rows = [
-        (run.name, str(len(lives(run))), *(told_number(latest[run.name].get(key)) for key in names)) for run in runs
+        (run.name, str(len(split_at_restarts(run))), *(format_number(latest[run.name].get(key)) for key in names))
+        for run in runs
     ]
     return table(("island", "starts", *names.values()), rows)
 
@@ -432,7 +443,7 @@ def island_charts(runs: Sequence[Run]) -> str:
         """Return a curve of one metric for each start of each island."""
         curves = []
         for colour, run in with_colours(runs):
-            for life in lives(run):
+            for life in split_at_restarts(run):
                 rows = [row for row in life if key in row]
                 xs = [row[x] - first for row in rows]
                 curves.append(Line(colour, xs, [row[key] for row in rows], is_thin=len(rows) > 50))
@@ -441,13 +452,13 @@ def island_charts(runs: Sequence[Run]) -> str:
     present = {key for run in runs for row in run.rows for key in row}
     drawn = [
         figure(name, caption, lines(key), unit, from_zero=True)
-        for key, (name, caption) in OF_ISLANDS.items()
+        for key, (name, caption) in ISLAND_CHARTS.items()
         if key in present
     ]
     return f'<h2>Islands over time</h2><div class="charts">{"".join(drawn)}</div>'
 
 
-def errors(runs: Sequence[Run]) -> str:
+def render_link_errors(runs: Sequence[Run]) -> str:
     """Render the last error that each island has reported about each of its peers."""
     last = {
         (run.name, peer): f"{run.name} about {peer}, at its step {row['step']}: {why}"
@@ -462,7 +473,7 @@ def errors(runs: Sequence[Run]) -> str:
 # Who receives from whom
 
 
-def patterns(runs: Sequence[Run]) -> Iterable[str]:
+def render_mixing_section(runs: Sequence[Run]) -> Iterable[str]:
     """Yield the HTML section with the mixing matrices of all runs."""
     yield "<h2>Who receives from whom</h2>"
     yield (
@@ -471,10 +482,10 @@ def patterns(runs: Sequence[Run]) -> Iterable[str]:
         "code, on a model of twelve equal layers.</p>"
     )
     for run in runs:
-        yield f"<h3>{html.escape(run.name)}</h3>{pattern(run)}"
+        yield f"<h3>{html.escape(run.name)}</h3>{render_mixing(run)}"
 
 
-def pattern(run: Run) -> str:
+def render_mixing(run: Run) -> str:
     """Render the mixing matrices of a run's first exchanges, or the reason why they cannot be shown."""
     if not run.config:
         return '<p class="none">Nothing recorded the config of this run.</p>'
@@ -512,17 +523,17 @@ def settings(runs: Sequence[Run]) -> str:
     if len(known) == 1:
         columns, title = {"default": as_json(default.get_config()), **columns}, "What is not at its default"
     keys = sorted({key for column in columns.values() for key in column})
-    texts = {key: [told_value(column, key) for column in columns.values()] for key in keys}
+    texts = {key: [format_setting(column, key) for column in columns.values()] for key in keys}
     rows = [(key, *values) for key, values in texts.items() if len(set(values)) > 1]
     return f"<h2>{title}</h2>{table(('key', *columns), rows) if rows else '<p>Nowhere.</p>'}"
 
 
-def told_value(config: Mapping[str, Any], key: str) -> str:
+def format_setting(config: Mapping[str, Any], key: str) -> str:
     """Format a config value for a table cell, which is empty if the key is missing."""
     return str(config[key]) if key in config else ""
 
 
-def told_number(value: float | None) -> str:
+def format_number(value: float | None) -> str:
     """Format a number for a table cell, which is empty for None."""
     return "" if value is None else f"{value:.6g}"
 
@@ -531,8 +542,8 @@ def details(run: Run) -> str:
     """Render all settings and evaluations of a run as collapsible HTML sections."""
     rows = [row for row in run.rows if "eval/mean/loss" in row] or run.rows[-1:]
     names = list(dict.fromkeys(name for row in rows for name in row if name not in ("time", "life", "errors")))
-    cells = [[told_number(row.get(name)) for name in names] for row in rows]
-    config_table = table(("key", "value"), [(key, told_value(run.config, key)) for key in sorted(run.config)])
+    cells = [[format_number(row.get(name)) for name in names] for row in rows]
+    config_table = table(("key", "value"), [(key, format_setting(run.config, key)) for key in sorted(run.config)])
     name = html.escape(run.name)
     return (
         f'<details data-run="{name}"><summary>{name}: every evaluation</summary>{table(names, cells)}</details>'
@@ -540,7 +551,7 @@ def details(run: Run) -> str:
     )
 
 
-def files_of(runs: Sequence[Run], name: str) -> dict[str, bytes]:
+def render_files(runs: Sequence[Run], name: str) -> dict[str, bytes]:
     """Render the report to bytes by file name: a page, a table or figures, as the suffix of `name` asks."""
     suffix = formats.choose_format(name)
     if suffix == formats.HTML:
@@ -553,7 +564,7 @@ def files_of(runs: Sequence[Run], name: str) -> dict[str, bytes]:
     curves = [(run, evaluations(run.rows, "loss")) for run in runs]
     series = [comparison.Series(run.name, [curve], (), run.config.get("algorithm")) for run, curve in curves if curve]
     keys = {key: 0.0 for run in runs for row in run.rows for key in row}
-    first = ["bits_per_byte"] if "bits_per_byte" in keys else report.evaluated(keys)[:1]
+    first = ["bits_per_byte"] if "bits_per_byte" in keys else report.eval_metric_names(keys)[:1]
     groups = [series[start : start + comparison.MAX_SERIES] for start in range(0, len(series), comparison.MAX_SERIES)]
     return formats.figure_files(
         name, [comparison.draw(group, list(dict.fromkeys([*first, "loss"]))) for group in groups]
@@ -566,7 +577,7 @@ def run(args: argparse.Namespace) -> str:
     folders = [run_path("WORKDIR", name) for name in args.workdirs]
     out = run_path("--out", args.out or folders[0] / "report.html")
     try:
-        files = {out.parent / name: content for name, content in files_of(read_runs(folders), out.name).items()}
+        files = {out.parent / name: content for name, content in render_files(read_runs(folders), out.name).items()}
         for path, content in files.items():
             if is_bucket(path):
                 buckets.write(path, content)

@@ -77,7 +77,7 @@ def format_summary(record: Record, what: str, figures: Figures, statistics: str)
     has_peers = record["num_workers"] > 1
     cells = [["on held-out data", "this model", "its workers"], ["---"] * 3]
     for name, value in figures.metrics.items():
-        workers = report.of_workers(figures.workers, name) if f"eval/workers/{name}" in figures.workers else ""
+        workers = report.format_worker_range(figures.workers, name) if f"eval/workers/{name}" in figures.workers else ""
         cells.append([for_markdown(name), f"{value:.4f}", workers])
     if not figures.metrics:
         cells.append(["loss", "not evaluated", ""])

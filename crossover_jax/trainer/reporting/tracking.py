@@ -12,7 +12,7 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.files.workdir import WANDB_ID, Row
 
 
-def library() -> Any:
+def import_wandb() -> Any:
     """Import and return `wandb`. Raises `ValueError` if it is not installed."""
     try:
         return importlib.import_module("wandb")
@@ -29,7 +29,7 @@ class Wandb:
             id_file.write_text(secrets.token_hex(4))
         names = {"project": project, "name": name, "notes": notes, "id": id_file.read_text(), "resume": "allow"}
         self._problem = ""
-        self._run = self._try(library().init, **names, dir=str(workdir), config=config)  # None on failure
+        self._run = self._try(import_wandb().init, **names, dir=str(workdir), config=config)  # None on failure
         if self._run is not None:
             # W&B drops a row whose built-in step goes backwards, as after a resume or a rollback. So the step is logged
             # as an ordinary metric, and made the x axis of all charts.

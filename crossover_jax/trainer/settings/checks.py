@@ -50,9 +50,15 @@ from crossover_jax.trainer.processes.spare_devices import own_devices
 
 # Each of these keys selects which group of keys applies.
 CHOICES = {"algorithm": ALGORITHMS, "optimizer": OPTIMIZERS, "schedule.decay": DECAYS}
-OF_PARTITION = ("dataset.partition", "dataset.alpha")
+PARTITION_KEYS = ("dataset.partition", "dataset.alpha")
 # Prefixes of the keys that the trainer reads itself, even with a user's task.
-NEVER_OF_TASK = (*OF_PARTITION, "dataset.augment", "dataset.num_threads", "algorithm_options.", "optimizer_options.")
+TRAINER_KEY_PREFIXES = (
+    *PARTITION_KEYS,
+    "dataset.augment",
+    "dataset.num_threads",
+    "algorithm_options.",
+    "optimizer_options.",
+)
 # For keys that older checkpoints lack: the value that reproduces the behaviour of those runs.
 UNRECORDED = {name: key.unrecorded for name, key in KEYS.items() if key.unrecorded is not ABSENT}
 
@@ -119,7 +125,7 @@ def upgrade_config(config: ConfigDict) -> ConfigDict:
     if is_todays and config.epochs != 0:
         return config
     config = old_configs.upgraded(with_all_keys(config), default.get_config())
-    disown_defaults(config)
+    mark_defaults_as_unset(config)
     return config
 
 
@@ -135,11 +141,11 @@ def with_all_keys(config: ConfigDict) -> Config:
         for key, entry in settings(complete).items():  # nested groups may come from a `Config`, with origins
             if entry.replaced:
                 put(complete, key, Setting(entry.value))
-        disown_defaults(complete)
+        mark_defaults_as_unset(complete)
     return complete
 
 
-def disown_defaults(config: ConfigDict) -> None:
+def mark_defaults_as_unset(config: ConfigDict) -> None:
     """Mark default values as not set by the user, in a config that spells out every key.
 
     This applies to keys that only some runs read, which would otherwise be reported as having no effect.
@@ -194,7 +200,9 @@ def unread_keys(config: ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader
     """Yield each changed key that this run would ignore, with the condition under which it would be read."""
     run = flat_settings(config) | facts
     for key, default_value in DEFAULTS.items():
-        is_read_by_task = config.task is not None and key.startswith(("dataset.", "lora.")) and key not in OF_PARTITION
+        is_read_by_task = (
+            config.task is not None and key.startswith(("dataset.", "lora.")) and key not in PARTITION_KEYS
+        )
         if run[key] != default_value and not is_read_by_task:
             yield from ((key, reader) for reader in KEYS[key].unmet_readers(run) if reader.is_strict)
 
@@ -226,7 +234,7 @@ def _refuse_unread(config: ConfigDict) -> None:
 
 def is_left_to_task(config: ConfigDict, key: str) -> bool:
     """Return whether only the user's task, and not the trainer, can read `key`."""
-    if config.task is None or key.startswith(NEVER_OF_TASK):
+    if config.task is None or key.startswith(TRAINER_KEY_PREFIXES):
         return False
     return key.startswith(("dataset.", "model.", "lora.", "label_smoothing")) or key not in KEYS
 

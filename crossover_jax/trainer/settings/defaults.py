@@ -23,7 +23,7 @@ from crossover_jax.trainer.data.rules import get_reader_rules
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.settings.checks import flat_settings, list_model_options
 from crossover_jax.trainer.settings.old_runs import has_ignored_epochs
-from crossover_jax.trainer.settings.stored import StoredSettings, has_same_causes
+from crossover_jax.trainer.settings.stored import StoredSettings, has_same_dependencies
 
 PRESET_RECIPES = {"cifar10_resnet": "cifar10", "imagenet": "imagenet2012"}
 
@@ -32,7 +32,12 @@ def keep_pins_of_repeated_run(config: ConfigDict) -> None:
     """When repeating a run from its config.json, reuse its Hub commits and date unless model or data changed."""
     values = basis(config).repeated or {}
     for key in DEFAULTS:
-        if KEYS[key].follows and values.get(key) and is_open(config, key) and has_same_causes(config, key, values):
+        if (
+            KEYS[key].follows
+            and values.get(key)
+            and is_open(config, key)
+            and has_same_dependencies(config, key, values)
+        ):
             choose(config, key, values[key], "stored")
 
 

@@ -64,9 +64,9 @@ def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSett
         return config
     config = config.copy_and_resolve_references()
     # On a resume, restore the sizes that were rounded when the run began.
-    if recorded.values and ("num_workers" not in recorded.may_change or _has_chosen(recorded, "num_workers")):
+    if recorded.values and ("num_workers" not in recorded.may_change or _was_automatic(recorded, "num_workers")):
         for key in {"num_workers", "batch_size"}.intersection(adjustable):
-            if _has_chosen(recorded, key):
+            if _was_automatic(recorded, key):
                 choose(config, key, recorded.values[key], "stored")
     if recorded.values:
         adjustable = [key for key in adjustable if key == "eval_batch_size"]
@@ -78,7 +78,7 @@ def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSett
         if not _has_layout(config, num_workers, num_devices):
             continue
         fitted = with_values(config, {"num_workers": num_workers})
-        for key, multiple in _multiples(fitted, num_devices).items():
+        for key, multiple in _batch_size_multiples(fitted, num_devices).items():
             if key in adjustable:
                 choose(fitted, key, multiple * max(1, round(config[key] / multiple)))
         if _fits(fitted, num_devices):
@@ -86,7 +86,7 @@ def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSett
     return config
 
 
-def _has_chosen(recorded: StoredSettings, key: str) -> bool:
+def _was_automatic(recorded: StoredSettings, key: str) -> bool:
     """Return whether the stored run's user left `key` to the trainer. Before version 0.5, that is not known."""
     return recorded.given is not None and key not in recorded.given and key in recorded.values
 
@@ -96,7 +96,8 @@ def _fits(config: ConfigDict, num_devices: int) -> bool:
     if config.num_workers is None:  # there will be one worker per host, which always fits
         return True
     return _has_layout(config, config.num_workers, num_devices) and all(
-        is_open(config, key) or config[key] % multiple == 0 for key, multiple in _multiples(config, num_devices).items()
+        is_open(config, key) or config[key] % multiple == 0
+        for key, multiple in _batch_size_multiples(config, num_devices).items()
     )
 
 
@@ -109,7 +110,7 @@ def _has_layout(config: ConfigDict, num_workers: int, num_devices: int) -> bool:
     return config.simulate == "yes" or can_share or num_devices % (num_workers * inner) == 0
 
 
-def _multiples(config: ConfigDict, num_devices: int) -> dict[str, int]:
+def _batch_size_multiples(config: ConfigDict, num_devices: int) -> dict[str, int]:
     """Return the numbers by which the batch sizes of training and evaluation must be divisible."""
     has_own_devices = config.simulate != "yes" and num_devices >= config.num_workers
     shares = num_devices // config.inner.tensor if has_own_devices else config.num_workers

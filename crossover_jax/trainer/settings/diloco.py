@@ -2,7 +2,7 @@
 
 from ml_collections import ConfigDict
 
-from crossover_jax.algorithms.diloco import LEAST_DELAYS, describe_unstable_feedback
+from crossover_jax.algorithms.diloco import MIN_PERIOD_RATIO, describe_unstable_feedback
 from crossover_jax.backends import cpu_hosts
 from crossover_jax.trainer.configs.config import choose, given_values, is_open, with_values
 from crossover_jax.trainer.settings.stored import StoredSettings
@@ -13,7 +13,7 @@ BETWEEN_ISLANDS = {"diloco.stream": True, "diloco.isotropic": False, "diloco.kee
 
 def can_stream(config: ConfigDict, every: int) -> bool:
     """Return whether DiLoCo can stream its outer steps with this outer optimizer and `every` inner steps."""
-    return not config.diloco.isotropic and every >= LEAST_DELAYS * config.diloco.delay
+    return not config.diloco.isotropic and every >= MIN_PERIOD_RATIO * config.diloco.delay
 
 
 def choose_streaming(config: ConfigDict) -> None:

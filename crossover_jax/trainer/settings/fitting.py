@@ -21,7 +21,12 @@ from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.planning.footprint import data_devices, is_simulated, workers_per_device
 from crossover_jax.trainer.processes.log import silence
 from crossover_jax.trainer.settings import sites
-from crossover_jax.trainer.settings.layout import TOKENS_PER_DEVICE, best_layout, plain_sizes, planned_language_task
+from crossover_jax.trainer.settings.layout import (
+    TOKENS_PER_DEVICE,
+    best_layout,
+    fill_default_sizes,
+    planned_language_task,
+)
 from crossover_jax.trainer.settings.length import MIN_STEPS, fitted_epochs, fitted_warmup, warn_of_few_examples
 from crossover_jax.trainer.task import Task
 
@@ -48,12 +53,12 @@ GOALS = {"finetune": Goal(TEXT_STEPS, 1, None), "images": Goal(8, 8, 32), "task"
 
 def fit_to_sites(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     """Choose an island's normalization and optimizer for non-IID sites, and which keys follow its data."""
-    return sites.with_fitted_keys(config) if cluster.is_island and _has_recipe(config) else config
+    return sites.with_fitted_keys(config) if cluster.is_island and _has_adaptive_preset(config) else config
 
 
 def fit_to_text(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     """Fit a language model's sequence length, batch size, epochs and warm-up to its text, without weights."""
-    if not _has_choices(config, cluster) or not tasks.get_task_kind(config).is_language_model:
+    if not _may_fit_sizes(config, cluster) or not tasks.get_task_kind(config).is_language_model:
         return config
     with silence():  # the real task prints the data report later, and raises any error
         task = planned_language_task(config, cluster)
@@ -71,7 +76,7 @@ def fit_to_examples(config: ConfigDict, num_examples: int, cluster: Cluster, fix
 
     `fixed` are the keys that the task has read, and may rely on.
     """
-    if _has_choices(config, cluster) and not tasks.get_task_kind(config).is_language_model:
+    if _may_fit_sizes(config, cluster) and not tasks.get_task_kind(config).is_language_model:
         task = None if cluster.pool_bytes is None else planned_language_task(config, cluster)
         config = _fit_batch_and_length(config, num_examples, task, cluster, fixed)
     if config.min_evaluations is not None:
@@ -93,12 +98,12 @@ def _with_enough_evaluations(config: ConfigDict, num_examples: int, cluster: Clu
     return config
 
 
-def _has_choices(config: ConfigDict, cluster: Cluster) -> bool:
+def _may_fit_sizes(config: ConfigDict, cluster: Cluster) -> bool:
     """Return whether batch size and length may be fitted to the data.
 
     They may not if `config.steps` is set, because another batch size would change how many examples are trained.
     """
-    if not _has_recipe(config) or config.steps is not None:
+    if not _has_adaptive_preset(config) or config.steps is not None:
         return False
     if cluster.is_island:  # an island fits its own sizes even when it joins a run that has begun
         return bool(sites.fitted_keys(config))
@@ -106,7 +111,7 @@ def _has_choices(config: ConfigDict, cluster: Cluster) -> bool:
     return setting(config, "round_up_steps").origin != "stored"
 
 
-def _has_recipe(config: ConfigDict) -> bool:
+def _has_adaptive_preset(config: ConfigDict) -> bool:
     """Return whether the run has the user's own data, and a preset that adapts to them."""
     return basis(config).preset in GOALS and not tasks.get_task_kind(config).has_named_data
 
@@ -227,7 +232,7 @@ def _with_sizes(config: ConfigDict, values: dict[str, object], task: Task | None
     """Return a copy with these values, and with sharding and micro-batches chosen anew for them."""
     reopened = _reset_layout(config, values)
     if task is None or cluster.pool_bytes is None:
-        return plain_sizes(reopened, cluster)
+        return fill_default_sizes(reopened, cluster)
     return best_layout(reopened, task, cluster).config
 
 

@@ -51,8 +51,8 @@ def choose_sizes(
     if not cluster.is_island:
         config = with_preset_sizes(config, cluster.num_devices, recorded)
     elif local_batch_size is not None:  # all sizes are chosen as if every island had this one's batch
-        config = pin_batch_size(config, plain_sizes(config, cluster).num_workers * local_batch_size)
-    plain = plain_sizes(config, cluster)
+        config = pin_batch_size(config, fill_default_sizes(config, cluster).num_workers * local_batch_size)
+    plain = fill_default_sizes(config, cluster)
     if cluster.pool_bytes is None:
         return plain
     with processes.agreement():
@@ -122,7 +122,7 @@ def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
     smallest = offloading = None
     for candidate in _worker_choices(config, cluster):
         footprint = Footprint(candidate, task, cluster)
-        usual_micro_batches = plain_sizes(with_values(candidate, {"micro_batches": None}), cluster).micro_batches
+        usual_micro_batches = fill_default_sizes(with_values(candidate, {"micro_batches": None}), cluster).micro_batches
         for fsdp in _fsdp_choices(candidate, footprint, cluster):
             for micro_batches in _micro_batch_choices(config, candidate, cluster):
                 chosen = with_values(candidate, {"inner.fsdp": fsdp, "micro_batches": micro_batches})
@@ -153,7 +153,7 @@ def describe_layout(config: ConfigDict, cluster: Cluster) -> str:
     return text
 
 
-def plain_sizes(config: ConfigDict, cluster: Cluster) -> ConfigDict:
+def fill_default_sizes(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     """Choose workers and batch sizes from the number of devices alone, ignoring their memory."""
     if cluster.is_island:
         return fill_island_sizes(config, num_devices=cluster.num_devices)
@@ -175,13 +175,13 @@ def _worker_choices(config: ConfigDict, cluster: Cluster) -> Iterator[ConfigDict
     """Yield configs with ever fewer, larger workers. A worker never spans TPU slices or the links of --link."""
     is_settled = config.num_workers is not None or cluster.is_island or _has_slices_as_workers(config, cluster)
     if is_settled or config.link is not None or is_simulated(config, cluster):
-        yield plain_sizes(config, cluster)
+        yield fill_default_sizes(config, cluster)
         return
     inner = config.inner.fsdp * config.inner.tensor
     spans = _divisors(cluster.num_hosts)
     spans = [hosts for hosts in spans if hosts * cluster.devices_per_host % inner == 0] or [1]
     for hosts in spans if is_open(config, "inner.fsdp") else spans[:1]:
-        yield plain_sizes(with_values(config, {"num_workers": cluster.num_hosts // hosts}), cluster)
+        yield fill_default_sizes(with_values(config, {"num_workers": cluster.num_hosts // hosts}), cluster)
 
 
 def _fsdp_choices(config: ConfigDict, footprint: Footprint, cluster: Cluster) -> Iterator[int]:

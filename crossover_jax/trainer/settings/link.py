@@ -142,7 +142,7 @@ def choose_exchange(
     if not isinstance(workers, Mesh):  # simulated workers have no link
         return chosen, None
     if advice.is_diloco:
-        overlap = _can_hide_diloco(config, platform)
+        overlap = _can_overlap_diloco(config, platform)
     overlaps = overlap and advice.overlaps and chosen.algorithm != "outer"
     return chosen, SlowStepWatch(chosen, seconds, link, overlaps=overlaps)
 
@@ -253,10 +253,10 @@ def _plan_diloco(config: ConfigDict, workload: Workload, platform: str, every: i
     stream = None if can_stream(config, every) else False
     if is_given(config, "diloco.stream"):
         stream = config.diloco.stream
-    return plan.for_diloco(*workload, overlap=_can_hide_diloco(config, platform), every=every, stream=stream)
+    return plan.for_diloco(*workload, overlap=_can_overlap_diloco(config, platform), every=every, stream=stream)
 
 
-def _can_hide_diloco(config: ConfigDict, platform: str) -> bool:
+def _can_overlap_diloco(config: ConfigDict, platform: str) -> bool:
     """Return whether DiLoCo's messages can overlap with compute on this platform."""
     return platform != "cpu" and config.diloco.delay >= plan.DILOCO_DELAY
 

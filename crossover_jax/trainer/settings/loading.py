@@ -40,7 +40,7 @@ from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
 from crossover_jax.trainer.configs.values import expand_shorthand, typed
 from crossover_jax.trainer.files.workdir import CONFIG, ORIGINS
 from crossover_jax.trainer.settings import files as config_files
-from crossover_jax.trainer.settings.checks import disown_defaults, flat_settings, upgrade_config, with_all_keys
+from crossover_jax.trainer.settings.checks import flat_settings, mark_defaults_as_unset, upgrade_config, with_all_keys
 from crossover_jax.trainer.settings.origins import read_origins
 from crossover_jax.trainer.settings.resolve import apply_config_rules
 from crossover_jax.trainer.task import Task
@@ -190,7 +190,7 @@ def _guess_origins(config: ConfigDict) -> None:
     All values count as the user's, except defaults, pinned Hub commits and what --link chose.
     """
     set_basis(config, repeated=flat_settings(config))
-    disown_defaults(config)
+    mark_defaults_as_unset(config)
     if config.relative_steps and is_open(config, "step_factor"):  # a run of version 0.5, which had no such key
         config.step_factor = 1.0
     if config.steps is not None:
@@ -279,7 +279,7 @@ def _apply_overrides(config: Any, overrides: Overrides) -> tuple[ConfigDict, boo
     is_old = old_configs.is_old(config)
     config = upgrade_config(config)
     if old:
-        old_flags.tell_todays_flags(without_old, config)
+        old_flags.warn_of_old_flags(without_old, config)
     return config, is_old
 
 

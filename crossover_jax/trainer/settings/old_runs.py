@@ -8,12 +8,12 @@ from ml_collections import ConfigDict
 
 from crossover_jax.trainer.configs.config import is_given, is_open, setting, settings
 from crossover_jax.trainer.configs.keys import DEFAULTS, key_in_effect, optimizer_family
-from crossover_jax.trainer.settings.stored import StoredSettings, is_repeated
+from crossover_jax.trainer.settings.stored import StoredSettings, is_given_as_before
 
 
 def has_ignored_epochs(config: ConfigDict, recorded: StoredSettings) -> bool:
     """Return whether the stored run took its preset's steps despite the user's epochs, as version 0.4 did."""
-    is_same = is_repeated(config, "epochs", recorded) and recorded.values["epochs"] == config.epochs
+    is_same = is_given_as_before(config, "epochs", recorded) and recorded.values["epochs"] == config.epochs
     return is_same and recorded.values["steps"] == config.steps
 
 
@@ -33,7 +33,9 @@ def keeps_hyperparameter(config: ConfigDict, source: str, target: str, recorded:
         was_shared = source != stored_key or not source.startswith(forms[0])
         # After a dict was assigned to a config group, those versions did not even record the value as the user's.
         was_forgotten = any((entry.replaced or entry).was_merged for entry in settings(config).values())
-        is_as_before = is_repeated(config, source, recorded) or (was_forgotten and source not in (recorded.given or {}))
+        is_as_before = is_given_as_before(config, source, recorded) or (
+            was_forgotten and source not in (recorded.given or {})
+        )
         return was_shared and config[source] == DEFAULTS[source] and is_as_before
     # Those versions also gave an optimizer that the user had selected its own defaults instead of the preset's values.
     had_default = source != stored_key and recorded.values[stored_key] == DEFAULTS[stored_key]

@@ -20,7 +20,7 @@ from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, optimizer_defini
 from crossover_jax.trainer.settings.checks import drop_unread
 from crossover_jax.trainer.settings.defaults import take_new_defaults
 from crossover_jax.trainer.settings.old_runs import keeps_hyperparameter
-from crossover_jax.trainer.settings.stored import StoredSettings, has_muon_of_link, has_other_algorithm
+from crossover_jax.trainer.settings.stored import StoredSettings, has_muon_from_link, has_other_algorithm
 from crossover_jax.trainer.task import Task
 
 SKETCH = "gossip_adamw.sketch"
@@ -57,7 +57,7 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: StoredSetti
         undo(config, [SKETCH])
     may_choose = is_open(config, "optimizer") or _is_preset_adam_unsuited(config)
     needs_new_form = has_other_algorithm(config, recorded) and recorded.values["optimizer"] in ADAMS
-    if (may_choose and recorded.has("optimizer") and not needs_new_form) or has_muon_of_link(config, recorded):
+    if (may_choose and recorded.has("optimizer") and not needs_new_form) or has_muon_from_link(config, recorded):
         choose(config, "optimizer", recorded.values["optimizer"], "stored")
     elif may_choose and config.optimizer in ADAMS:
         is_gossip = gossips_at_every_step(config, num_workers) and not config.adamw.nesterov

@@ -24,7 +24,7 @@ def pin_revisions(config: ConfigDict) -> None:
     if hub_datasets.URL.fullmatch(config.dataset.data_dir or ""):
         name, revision, _ = hub_datasets.parse(config.dataset.data_dir)
         hub.require_extra()
-        _pin(config, "dataset.revision", name, revision, "dataset")
+        _pin_revision(config, "dataset.revision", name, revision, "dataset")
     if config.model.name in models.MODELS:
         return
     if config.task is None:
@@ -57,10 +57,10 @@ def _pin_if_on_hub(config: ConfigDict, key: str, name: str) -> None:
     if is_on_hub:
         hub.require_extra()
         repository_name, _, revision = name.partition("@")
-        _pin(config, key, repository_name, revision, "model")
+        _pin_revision(config, key, repository_name, revision, "model")
 
 
-def _pin(config: ConfigDict, key: str, name: str, in_name: str, kind: repository.Kind) -> None:
+def _pin_revision(config: ConfigDict, key: str, name: str, in_name: str, kind: repository.Kind) -> None:
     """Resolve a revision of the repository `name` to one commit on all processes, and store it in `config[key]`.
 
     `in_name` is the revision that followed "@" in the name, or "". Raises `ValueError` if it contradicts a revision

@@ -65,12 +65,12 @@ def read_stored_settings(
     return StoredSettings(values, record.get("given_values"), chosen_anew, roles, is_island="clock" in record)
 
 
-def open_layout(config: ConfigDict) -> list[str]:
+def automatic_layout_keys(config: ConfigDict) -> list[str]:
     """Return the sharding and batching keys that the devices decide, which may change freely on a resume."""
     return [key for key in keys_with(is_layout=True) if is_open(config, key) and key != "num_workers"]
 
 
-def has_same_causes(config: ConfigDict, key: str, values: Mapping[str, Any]) -> bool:
+def has_same_dependencies(config: ConfigDict, key: str, values: Mapping[str, Any]) -> bool:
     """Return whether the keys on which `key` depends still have the `values` of an earlier run."""
     return all(values.get(cause) == config[cause] for cause in KEYS[key].follows)
 
@@ -80,7 +80,7 @@ def has_same_link(config: ConfigDict, recorded: StoredSettings) -> bool:
     return config.link is not None and recorded.values.get("link") == config.link
 
 
-def has_muon_of_link(config: ConfigDict, recorded: StoredSettings) -> bool:
+def has_muon_from_link(config: ConfigDict, recorded: StoredSettings) -> bool:
     """Return whether the stored run uses Muon because --link chose it."""
     is_muon = recorded.values.get("optimizer") == "muon" and recorded.values.get("algorithm") == "diloco"
     return is_muon and has_same_link(config, recorded) and not is_given(config, "optimizer")
@@ -97,7 +97,7 @@ def restore_stored_settings(config: ConfigDict, recorded: StoredSettings) -> Non
     given_before = recorded.given or {}
     set_basis(config, stored=recorded.values, roles=recorded.roles)
     for key in sorted(DEFAULTS, key=lambda key: bool(KEYS[key].follows)):  # causes first, which may be open too
-        if key not in recorded.values or not has_same_causes(config, key, recorded.values):
+        if key not in recorded.values or not has_same_dependencies(config, key, recorded.values):
             continue
         if key.startswith(f"{config.algorithm}.") and has_other_algorithm(config, recorded):
             continue  # the stored run did not read it
@@ -105,14 +105,14 @@ def restore_stored_settings(config: ConfigDict, recorded: StoredSettings) -> Non
         if KEYS[key].for_new_runs is not ABSENT and value == DEFAULTS[key] and KEYS[key].unmet_readers(recorded.values):
             continue  # a run that only now begins to read it takes today's default
         is_from_link = KEYS[key].is_exchange and has_same_link(config, recorded)
-        is_from_link |= key == "optimizer" and has_muon_of_link(config, recorded)
+        is_from_link |= key == "optimizer" and has_muon_from_link(config, recorded)
         # Legacy: before version 0.6, assigning a dict to a group reset that group's other keys to their defaults.
         was_reset = setting(config, key).was_merged and value == DEFAULTS[key]
         if ((is_open(config, key) or was_reset) and recorded.has(key)) or (is_from_link and not is_given(config, key)):
             choose(config, key, value, "stored")
             if key in given_before and not was_reset:  # it stays the user's, though this command leaves it out
                 put(config, key, Setting(value, "stored", replaced=Setting(given_before[key], depth=1)))
-        elif is_repeated(config, key, recorded):
+        elif is_given_as_before(config, key, recorded):
             # The user repeats the stored run's flag. In three cases, the value that it resolved to then must be kept.
             if is_from_link:  # version 0.4 let --link replace the user's values
                 choose(config, key, value, "stored")
@@ -122,7 +122,7 @@ def restore_stored_settings(config: ConfigDict, recorded: StoredSettings) -> Non
                 choose(config, key, ObjectName(config[key].target, value), "stored")  # as version 0.4 named it
 
 
-def is_repeated(config: ConfigDict, key: str, recorded: StoredSettings) -> bool:
+def is_given_as_before(config: ConfigDict, key: str, recorded: StoredSettings) -> bool:
     """Return whether the user sets `key` to the same value as when the resumed run began.
 
     Checkpoints from before version 0.5 do not record what the user set, so for them any value counts as the same.

@@ -40,7 +40,7 @@ def assign_folders(plan: Plan, workdir: pathlib.Path) -> Sweep:
 
 def _assign_folder(arm: Arm, workdir: pathlib.Path) -> Arm:
     """Find or create the folder of one arm, and record its input files there."""
-    arm = _in_stored_folder(arm, workdir) or _in_new_folder(arm, workdir)
+    arm = _reuse_folder(arm, workdir) or _in_new_folder(arm, workdir)
     folder = workdir / arm.folder
     record = InputRecord(folder)
     if not record.header:
@@ -51,7 +51,7 @@ def _assign_folder(arm: Arm, workdir: pathlib.Path) -> Arm:
     return arm
 
 
-def _in_stored_folder(arm: Arm, workdir: pathlib.Path) -> Arm | None:
+def _reuse_folder(arm: Arm, workdir: pathlib.Path) -> Arm | None:
     """Return the arm with an existing folder of the same settings and unchanged inputs, or None."""
     for folder in _list_folders(workdir, arm.digest):
         if not InputRecord(folder).changed_paths():

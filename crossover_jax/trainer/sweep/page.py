@@ -80,8 +80,10 @@ def _page(
         body.append(_details("other metrics", _as_html(_figures(results, further), "other metrics")))
     # The partition of the data depends on the seed. Show only that of the first seed.
     first_cells = [result.cells[sweep.plan.seeds[0]] for result in results.values() if result.cells]
-    body.append(report_page.classes({cell.name: report_page.read_partition(cell.workdir) for cell in first_cells}))
-    body += [_tuning(sweep, results), _cells(sweep, results)]
+    body.append(
+        report_page.render_partitions({cell.name: report_page.read_partition(cell.workdir) for cell in first_cells})
+    )
+    body += [_render_tuning(sweep, results), _render_cells(sweep, results)]
     return report_page.document(sweep.workdir.resolve().name, body)
 
 
@@ -110,7 +112,7 @@ def _as_html(figures: Sequence[Figure], name: str) -> str:
     return "".join(comparison.as_html(figure, f"{name} {number}") for number, figure in enumerate(figures, 1))
 
 
-def _tuning(sweep: Sweep, results: Mapping[str, Result]) -> str:
+def _render_tuning(sweep: Sweep, results: Mapping[str, Result]) -> str:
     """Render the HTML table of each arm's score at each learning rate."""
 
     def score(cells: Sequence[Cell]) -> str:
@@ -118,7 +120,7 @@ def _tuning(sweep: Sweep, results: Mapping[str, Result]) -> str:
         if unfinished := [cell for cell in cells if not cell.is_finished()]:
             return numbers.read_state(unfinished[0])
         name = cells[0].status()["best"].removeprefix("-")
-        rows = [numbers.metrics_at(numbers.figures(cell), sweep.tuning_row(cell)["step"]) for cell in cells]
+        rows = [numbers.metrics_at(numbers.read_evaluations(cell), sweep.tuning_row(cell)["step"]) for cell in cells]
         return numbers.format_interval(interval([row.get(name, math.nan) for row in rows]), name)
 
     rows = [
@@ -133,7 +135,7 @@ def _tuning(sweep: Sweep, results: Mapping[str, Result]) -> str:
     return f'<h2>Tuning</h2><p class="quiet">{about}</p>{_table([head, *rows])}'
 
 
-def _cells(sweep: Sweep, results: Mapping[str, Result]) -> str:
+def _render_cells(sweep: Sweep, results: Mapping[str, Result]) -> str:
     """Render the HTML list of all runs, each with its state and command."""
     parts = [f'<h2>Cells</h2><p class="quiet">{REPEATING}</p>']
     for name, result in results.items():

@@ -39,7 +39,7 @@ def collect_results(sweep: Sweep) -> dict[str, Result]:
     for arm in sweep.plan.arms:
         cells = sweep.final_cells(arm)
         states = {seed: read_state(cells[seed]) if cells else "missing" for seed in sweep.plan.seeds}
-        curves = {seed: figures(cells[seed]) for seed, state in states.items() if state == FINISHED}
+        curves = {seed: read_evaluations(cells[seed]) for seed, state in states.items() if state == FINISHED}
         kept = {seed: metrics_at(curve, cells[seed].kept_row()["step"]) for seed, curve in curves.items()}
         results[arm.name] = Result(arm, sweep.chosen_rate(arm), cells, states, curves, kept)
     return results
@@ -50,7 +50,7 @@ def read_state(cell: Cell) -> str:
     return cell.status().get("outcome") or ("failed" if cell.error() else "missing")
 
 
-def figures(cell: Cell) -> list[Row]:
+def read_evaluations(cell: Cell) -> list[Row]:
     """Read the step and metrics of each evaluation of a finished run."""
     return evaluations(cell.rows(), cell.status()["best"])
 

@@ -71,7 +71,7 @@ def language_task(
 
     Raises `ValueError` for a model, options or data that cannot be used.
     """
-    _refuse_unread(config, has_own_loss=loss is not None)
+    _refuse_unused_settings(config, has_own_loss=loss is not None)
     if with_data:
         _require_data(config.dataset, train_data, eval_data)
     model = model_of(config)
@@ -99,7 +99,7 @@ def language_task(
         eval_data=None,
         pretrained=None if stored.params is None else Variables(stored.params),
         frozen=stored.frozen,
-        frozen_digest=None if model.lora is None else _digest(model.source, model.quantize),
+        frozen_digest=None if model.lora is None else _hash_base_model(model.source, model.quantize),
         specs=_specs(model, config.inner.fsdp, config.inner.tensor),
         export=partial(export_files, model, has_chats=True),
     )
@@ -109,7 +109,7 @@ def language_task(
         return task
     if train_data is not None:
         return dataclasses.replace(task, train_data=train_data, eval_data=eval_data)
-    model, train, held_out = _with_text(model, config.dataset, checks_end_of_turn=config.lora.check_end_of_turn)
+    model, train, held_out = _load_text(model, config.dataset, checks_end_of_turn=config.lora.check_end_of_turn)
     return dataclasses.replace(
         task,
         model=model,
@@ -142,7 +142,7 @@ def next_token_loss(model: CausalLM, batch: PyTree, *, key: jax.Array, train: bo
     return Loss(loss, is_trained.astype(jnp.float32), {"accuracy": correct})
 
 
-def _refuse_unread(config: ml_collections.ConfigDict, *, has_own_loss: bool) -> None:
+def _refuse_unused_settings(config: ml_collections.ConfigDict, *, has_own_loss: bool) -> None:
     """Raise `ValueError` for config settings that a language model would ignore."""
     if config.dataset.augment:
         raise ValueError("`config.dataset.augment` must be False for text, got True.")
@@ -164,7 +164,7 @@ def _require_data(dataset: ml_collections.ConfigDict, train_data: Any, eval_data
         raise ValueError("A language model needs text to train on, got none: pass --data=FILE.")
 
 
-def _with_text(
+def _load_text(
     model: LanguageModel, dataset: ml_collections.ConfigDict, *, checks_end_of_turn: bool
 ) -> tuple[LanguageModel, Packed, Packed]:
     """Load and tokenize the text, and return `(model, training data, held-out data)`.
@@ -208,7 +208,7 @@ def _with_kernel(model: LanguageModel, sequence: int) -> LanguageModel:
         is_present=target.is_present(),
     )
     if not target.is_planning():
-        _describe(model, choice, sequence)
+        _print_model_summary(model, choice, sequence)
     return dataclasses.replace(model, kernel=choice.kernel, is_for_gpu=target.current().platform == "gpu")
 
 
@@ -238,7 +238,7 @@ def export_files(model: LanguageModel, trained: Trained, *, has_chats: bool) -> 
         )
 
 
-def _digest(source: Pretrained, quantize: str | None) -> str:
+def _hash_base_model(source: Pretrained, quantize: str | None) -> str:
     """Hash the base model's weights, config and quantization format."""
     if target.is_planning():
         return "not read"
@@ -248,7 +248,7 @@ def _digest(source: Pretrained, quantize: str | None) -> str:
     return digest if quantize is None else f"{digest} in {quantize}"
 
 
-def _describe(model: LanguageModel, choice: kernel_choice.Choice, sequence: int) -> None:
+def _print_model_summary(model: LanguageModel, choice: kernel_choice.Choice, sequence: int) -> None:
     """Print the model's size, dtype, LoRA settings and attention kernel, with any warnings."""
     source = model.source
     _, weight_shapes, adapter_shapes = dataclasses.replace(model, quantize=None).abstract()

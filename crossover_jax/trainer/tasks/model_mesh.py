@@ -77,17 +77,19 @@ def _drop_sharding(aval: Any) -> jax.ShapeDtypeStruct:
 
 def _replay(program: Program, mesh: AbstractMesh | None, *args: Any) -> list[Any]:
     """Evaluate a jaxpr without its sharding operations. `mesh` is for derivative rules; None if none are needed."""
-    return evaluate(program, args, lambda equation, *operands: _apply(equation, mesh, *operands), _constant)
+    return evaluate(
+        program, args, lambda equation, *operands: _replay_equation(equation, mesh, *operands), _constant_to_numpy
+    )
 
 
-def _constant(value: Any, variable: Any) -> Any:
+def _constant_to_numpy(value: Any, variable: Any) -> Any:
     """Convert a jaxpr's constant to numpy, since its JAX type names the model's mesh."""
     if isinstance(value, jax.core.Tracer) or jax.dtypes.issubdtype(variable.aval.dtype, jax.dtypes.prng_key):
         return value
     return np.asarray(value, variable.aval.dtype)
 
 
-def _apply(equation: Equation, mesh: AbstractMesh | None, *operands: Any) -> list[Any]:
+def _replay_equation(equation: Equation, mesh: AbstractMesh | None, *operands: Any) -> list[Any]:
     """Evaluate one jaxpr equation without its sharding constraints or `shard_map`."""
     primitive = equation.primitive
     if primitive.name in IDENTITIES:
@@ -105,18 +107,18 @@ def _apply(equation: Equation, mesh: AbstractMesh | None, *operands: Any) -> lis
             "a Pallas kernel cannot be moved from the model's mesh to a worker's: choose the model's plain JAX "
             "implementation, or build it and the task without a mesh and give each worker one device."
         )
-    params = {name: _parameter(value, equation, mesh) for name, value in equation.params.items()}
+    params = {name: _strip_param_shardings(value, equation, mesh) for name, value in equation.params.items()}
     return bind(equation, *operands, **params)
 
 
-def _parameter(value: Any, equation: Equation, mesh: AbstractMesh | None) -> Any:
+def _strip_param_shardings(value: Any, equation: Equation, mesh: AbstractMesh | None) -> Any:
     """Remove shardings from an equation's parameter, including the jaxprs inside it."""
     if isinstance(value, NamedSharding):
         return None
     if type(value) is tuple:  # the branches of a conditional
-        return tuple(_parameter(item, equation, mesh) for item in value)
+        return tuple(_strip_param_shardings(item, equation, mesh) for item in value)
     if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return type(value)(*_parameter(tuple(value), equation, mesh))
+        return type(value)(*_strip_param_shardings(tuple(value), equation, mesh))
     if is_jaxpr(value):
         shapes = [_drop_sharding(operand.aval) for operand in open_jaxpr(value).invars]
         return trace_body(equation, partial(_replay, value, mesh), shapes)
@@ -131,7 +133,7 @@ def _with_derivative(equation: Equation, mesh: AbstractMesh) -> Callable:
     """
 
     def forward(*operands: Any) -> list[Any]:
-        return _apply(equation, None, *operands)
+        return _replay_equation(equation, None, *operands)
 
     def backward(operands: tuple[Any, ...], cotangents: list[Any]) -> tuple[Any, ...]:
         gradients = jax.vjp(partial(bind, equation), *operands)[1](cotangents)

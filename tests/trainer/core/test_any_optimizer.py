@@ -239,7 +239,7 @@ def test_a_name_that_cannot_run_is_refused_with_its_cause_before_there_is_a_mode
 def test_a_stored_schedule_free_run_resumes_with_a_warning(monkeypatch, capsys):
     config = config_with(optimizer=schedule_free, algorithm="allreduce")
     with monkeypatch.context() as as_before:
-        as_before.setattr(optimizer_use, "_other_evaluation_point", lambda state: None)
+        as_before.setattr(optimizer_use, "_explain_eval_params", lambda state: None)
         with pytest.raises(trainer.Preempted):
             trainer.train(config, "run", on_step=sigterm_at(2))
     assert "keeps parameters of its own, such as 1/z/x" in capsys.readouterr().out

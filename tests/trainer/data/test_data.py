@@ -547,7 +547,7 @@ def test_a_long_text_is_not_held_in_memory_and_must_not_change(tmp_path):
 def test_nothing_is_fetched_offline(tmp_path, monkeypatch):
     monkeypatch.setenv("CROSSOVER_JAX_OFFLINE", "1")
     monkeypatch.setitem(sources.DEBIAN, "fashion_mnist", ("dataset-fashion-mnist", tmp_path / "debian"))
-    monkeypatch.setattr(sources, "_call", lambda *_: pytest.fail("a command was run"))
+    monkeypatch.setattr(sources, "_run_command", lambda *_: pytest.fail("a command was run"))
     monkeypatch.setattr(sources.urllib.request, "urlopen", lambda *_, **__: pytest.fail("a site was asked"))
     with pytest.raises(data.DataMissing, match="Nothing is downloaded, because CROSSOVER_JAX_OFFLINE is set"):
         data.load("fashion_mnist", "train", data_dir=tmp_path)
@@ -599,7 +599,7 @@ def test_a_corrupt_file_is_named_with_both_digests(tmp_path, monkeypatch, cut):
 def test_fashion_mnist_comes_from_debian_s_folder_if_it_is_there(tmp_path, monkeypatch):
     x, y, *_ = write_idx(tmp_path, "fashion_mnist", monkeypatch)
     monkeypatch.setitem(sources.DEBIAN, "fashion_mnist", ("package", tmp_path))
-    monkeypatch.setattr(sources, "_call", lambda *_: pytest.fail("a command was run"))
+    monkeypatch.setattr(sources, "_run_command", lambda *_: pytest.fail("a command was run"))
     dataset = data.load("fashion_mnist", "train", data_dir=tmp_path / "d")
     assert as_set(*dataset.source) == as_set(x, y)
 
@@ -611,7 +611,7 @@ def test_missing_data_are_explained_with_the_commands_to_type(tmp_path, monkeypa
 
     monkeypatch.setitem(sources.DEBIAN, "fashion_mnist", ("dataset-fashion-mnist", tmp_path / "debian"))
     monkeypatch.setattr(sources.shutil, "which", lambda _: "/usr/bin/it" if debian else None)
-    monkeypatch.setattr(sources, "_call", lambda *_: "E: no such package")
+    monkeypatch.setattr(sources, "_run_command", lambda *_: "E: no such package")
     monkeypatch.setattr(sources.urllib.request, "urlopen", unreachable)
     with pytest.raises(data.DataMissing) as caught:
         data.load("fashion_mnist", "train", data_dir=tmp_path)
@@ -630,7 +630,9 @@ def test_a_download_that_breaks_off_is_explained(tmp_path, monkeypatch):
         return found
 
     monkeypatch.setattr(sources.urllib.request, "urlopen", answer)
-    assert "cannot be reached: IncompleteRead(3 bytes read, 6 more" in sources._home("fashion_mnist", tmp_path)
+    assert "cannot be reached: IncompleteRead(3 bytes read, 6 more" in sources._download_from_origin(
+        "fashion_mnist", tmp_path
+    )
 
 
 @pytest.mark.parametrize("name", ["mnist", "cifar10", "imagenet2012"])
@@ -702,7 +704,7 @@ def test_who_has_waited_for_another_tries_only_if_that_one_has_not_failed(ended_
     monkeypatch.setattr(builders.fcntl, "flock", watched)
     monkeypatch.setattr(sources, "raw_files", try_too)
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
-        with contextlib.suppress(type(ended_by)), builders._one_at_a_time(tmp_path, "fashion_mnist"):
+        with contextlib.suppress(type(ended_by)), builders._lock_preparation(tmp_path, "fashion_mnist"):
             job = pool.submit(builders.prepare, "fashion_mnist", data_dir=tmp_path)
             assert waits.wait(60)
             if ended_by:

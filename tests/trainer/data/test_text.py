@@ -47,7 +47,7 @@ def package(tmp_path, monkeypatch):
     folder.mkdir()
     (folder / "gcide.dict.dz").write_bytes(dictzip(ENTRIES))
     monkeypatch.setitem(sources.DEBIAN, "gcide", ("dict-gcide", folder))
-    monkeypatch.setattr(sources, "_call", lambda *_: pytest.fail("a command was run"))
+    monkeypatch.setattr(sources, "_run_command", lambda *_: pytest.fail("a command was run"))
     return folder
 
 

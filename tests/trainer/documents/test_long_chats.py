@@ -27,7 +27,7 @@ def chat(num_answers, *, with_tools):
 def test_masks_are_those_of_the_whole_chat(name, tiny, tmp_path, monkeypatch):
     path = write_data_file(tmp_path / "a.jsonl", chat(30, with_tools=name == "qwen"))
     (ours,) = mark_trained_text(load_whole_file(path, using=tiny[name], sequence=4096), tiny[name])
-    monkeypatch.setattr(tokenizer, "FEW_PLACES", 999)
+    monkeypatch.setattr(tokenizer, "FEW_OFFSETS", 999)
     assert [ours] == mark_trained_text(
         load_whole_file(path, using=tiny[name], sequence=4096, reader_version=2), tiny[name]
     )

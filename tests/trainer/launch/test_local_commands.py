@@ -125,7 +125,7 @@ def test_islands_divide_the_accelerators(variable, devices, parts, fraction, tmp
 
 def test_two_islands_cannot_share_a_tpu_chip():
     with pytest.raises(ValueError, match="`--islands` must be at most 1"):
-        accelerators.divide(2, {"TPU_VISIBLE_CHIPS": "0", "CUDA_VISIBLE_DEVICES": ""})
+        accelerators.assign_accelerators(2, {"TPU_VISIBLE_CHIPS": "0", "CUDA_VISIBLE_DEVICES": ""})
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def test_two_islands_cannot_share_a_tpu_chip():
     ],
 )
 def test_idle_accelerators_are_named(variable, islands, warning, capsys):
-    accelerators.divide(islands, {"CUDA_VISIBLE_DEVICES": ""} | {variable: "0,1,2,3"})
+    accelerators.assign_accelerators(islands, {"CUDA_VISIBLE_DEVICES": ""} | {variable: "0,1,2,3"})
     said = capsys.readouterr().err
     assert warning in said
     assert bool(said) == bool(warning)

@@ -170,7 +170,7 @@ def test_what_was_sent_adds_up_over_exchanges_of_different_size():
     common = {"epoch": 1.0, "examples_per_second": 1.0, "eval/mean/accuracy": 0.9}
     rows = [common | {"step": 100, "wire_bytes_per_step": 1.75e6}, common | {"step": 200, "wire_bytes_per_step": 1e6}]
     run = report_page.Run("resized", rows, {}, 200)
-    assert report_page.results_of(run)["MB sent by a worker in all"] == "275"
+    assert report_page.format_results(run)["MB sent by a worker in all"] == "275"
     assert report_page.line(0, run, "eval/mean/accuracy", "sent").x == [175.0, 275.0]
 
 
@@ -233,7 +233,7 @@ def test_a_ring_is_a_ring_and_where_gradients_travel_parameters_do_not():
 )
 def test_why_there_is_no_picture_is_said(changes, said):
     run = report_page.Run("run", [], as_json(override_config(default.get_config(), **changes)), 2000)
-    assert report_page.pattern(run) == f'<p class="none">{said}</p>'
+    assert report_page.render_mixing(run) == f'<p class="none">{said}</p>'
 
 
 def test_text_has_bits_per_byte_and_no_common_page_with_images(tmp_path, capsys):
@@ -366,7 +366,7 @@ def test_a_run_that_recorded_no_config_is_shown_without(tmp_path):
     assert "run&lt;&amp;&gt;" in text
     for other in ({"algorithm": "gone"}, {"crossover.gone": 1}):
         broken = run._replace(config=as_json(default.get_config()) | other)
-        assert "This version cannot build the algorithm" in report_page.pattern(broken)
+        assert "This version cannot build the algorithm" in report_page.render_mixing(broken)
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="no chromium or google-chrome here, and $CHROMIUM names none")

@@ -39,7 +39,7 @@ def read_parquet(path: pathlib.Path, columns: Sequence[str]) -> Iterator[pyarrow
         ]
         with open(path, "rb") as file:
             extra_bytes = {
-                chunk.path_in_schema: _repeated_bytes(file, chunk, group.num_rows, row_number) for chunk in chunks
+                chunk.path_in_schema: _dictionary_bytes(file, chunk, group.num_rows, row_number) for chunk in chunks
             }
         # Columns that may be too large to decode are read as dictionary indices.
         indexed = [name for name, size in extra_bytes.items() if size is None]
@@ -65,7 +65,7 @@ def read_arrow(path: pathlib.Path, reader: Any, columns: Sequence[str]) -> Itera
         number += len(batch)
 
 
-def _repeated_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> int | None:
+def _dictionary_bytes(file: BinaryIO, chunk: Any, num_rows: int, number: int) -> int | None:
     """Estimate the extra bytes per row that decoding a column's dictionary page can take.
 
     Returns None if even one row may be too large. The column must then stay dictionary-encoded until `_split_to_fit`

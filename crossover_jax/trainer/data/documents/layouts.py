@@ -72,7 +72,7 @@ NO_ROLE = "none"  # the role of a column that is unused, although the user has n
 
 REVISIONS = ("corrected", "critiques")  # if a row has one of these columns, its answer may be only a draft
 # A column with one of these words in its name probably matters for training, so leaving it unused gives a warning.
-TELLING = re.compile(
+IMPORTANT_NAME = re.compile(
     r"(^|_)(answer|response|output|completion|solution|target|summary|explanation|rationale|translation|hint|label|"
     r"score|rating|reward|rank|feedback|split|role|speaker|mask|skip|bad|chosen|rejected|prompt|instruction|question)s?(_\w|\d)?$"
     r"|^(op|(option|choice|ending)_?)[a-e\d]$|^[a-e]$|^is_(val|valid|test|train)$"
@@ -169,7 +169,7 @@ def schema(mapping: Mapping[str, str]) -> Schema:
 def may_affect_training(column: str) -> bool:
     """Return whether a column's name suggests that it matters for training, as "score" does."""
     name = canonical_name(column)
-    return name in WITH_ROLE or messages.is_media(name) or TELLING.search(name) is not None
+    return name in WITH_ROLE or messages.is_media(name) or IMPORTANT_NAME.search(name) is not None
 
 
 def unknown_columns(columns: Iterable[str], number: int | None = None) -> BadInput:

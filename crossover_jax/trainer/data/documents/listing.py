@@ -22,7 +22,7 @@ ABOUT_THE_DATA = re.compile(
     r"(readme|licen[cs]e|copying|changelog|citation)(\.\w+)?|(dataset_infos?|dataset_dict|metadata|state)\.json|~\$.*"
     r"|cache-[0-9a-f]{16}.*\.arrow"  # what `map` of the library `datasets` leaves beside a saved data set
 )
-OF_PROGRAMS = ("config.json", "requirements.txt")
+PROGRAM_FILES = ("config.json", "requirements.txt")
 MAY_HOLD_TEXT = (".pdf", ".doc", ".docx", ".odt", ".rtf", ".epub", ".html", ".htm", ".xml", ".tex", ".zip", ".tar")
 LINKED = "a second path to the same folder"
 NAMED_FILES = 10  # the most file names that the data report lists for each reason
@@ -103,7 +103,7 @@ def _list_location(flag: str, location: str, revision: str | None, rules: Rules)
     suffixes = FORMATS if rules.has_column_roles else version1.SUFFIXES
     # A file that the user has named directly is always read.
     for source in () if names_a_file else sources:
-        is_of_program = rules.follows_datasets and source.plain_name in OF_PROGRAMS
+        is_of_program = rules.follows_datasets and source.plain_name in PROGRAM_FILES
         if is_of_program or ABOUT_THE_DATA.fullmatch(source.plain_name) or "__MACOSX" in source.path.parts:
             skipped[source] = "about the data"
         elif not names_a_suffix and source.suffix not in suffixes:

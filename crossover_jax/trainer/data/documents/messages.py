@@ -171,13 +171,13 @@ def _append_message(
     # The message held nothing but tool results, which have just been appended.
     if parts.results and message == {"role": role, "content": ""}:
         return
-    if role in CALLS and messages and _continues(messages[-1], message):
+    if role in CALLS and messages and _should_merge_call(messages[-1], message):
         messages[-1] = {**messages[-1], "tool_calls": messages[-1].get("tool_calls", []) + tool_calls}
     else:
         messages.append(message)
 
 
-def _continues(previous: Message, call: Message) -> bool:
+def _should_merge_call(previous: Message, call: Message) -> bool:
     """Return whether a tool call should be merged into the preceding assistant message.
 
     Formats that have a role for calls write parallel calls, and the words before them, as several messages.

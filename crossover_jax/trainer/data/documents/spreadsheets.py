@@ -12,7 +12,9 @@ from crossover_jax.trainer.data.documents.sources import BadInput, Rows, Schema
 from crossover_jax.trainer.data.rules import Rules
 from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
 
-NEAR = 64  # this many leading columns are kept even if empty, because a table without a header is read by position
+MIN_KEPT_COLUMNS = (
+    64  # this many leading columns are kept even if empty, because a table without a header is read by position
+)
 
 
 class NoTable(BadInput):
@@ -36,7 +38,7 @@ def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
         filled = [(number, values) for number, values in enumerate(grid, 1) if values.count("") < len(values)]
         # Drop empty columns: one stray cell far to the right can add thousands of them.
         columns = zip(*(values for _, values in filled), strict=True)
-        is_kept = [index < NEAR or column.count("") < len(column) for index, column in enumerate(columns)]
+        is_kept = [index < MIN_KEPT_COLUMNS or column.count("") < len(column) for index, column in enumerate(columns)]
         keys = list(itertools.compress(tables.make_names_unique(header.names), is_kept))
         names = list(itertools.compress(header.names, is_kept))
         for number, whole_row in filled:

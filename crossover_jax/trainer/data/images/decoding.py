@@ -102,7 +102,7 @@ def deep_extent(file: BinaryIO) -> Extent | None:
     """
     with _translate_errors(file):
         values = _deep_values(file)
-        return None if values is None else measure_extent(deep.colours(values))
+        return None if values is None else measure_extent(deep.drop_alpha(values))
 
 
 def _deep_values(file: BinaryIO, pixel_range: PixelRange | None = None) -> np.ndarray | None:

@@ -71,7 +71,7 @@ def tiff_values(file: BinaryIO, tags: Image.Exif) -> np.ndarray:
     return _apply_exif_orientation(values, tags)
 
 
-def colours(values: np.ndarray) -> np.ndarray:
+def drop_alpha(values: np.ndarray) -> np.ndarray:
     """Drop the alpha channel of a pixel array, if it has one."""
     return values[..., :1] if values.shape[-1] < 3 else values[..., :3]
 
@@ -91,7 +91,7 @@ def scale_to_8_bits(values: np.ndarray, pixel_range: tuple[float, float]) -> Ima
 
 def _scale_to_255(values: np.ndarray, pixel_range: tuple[float, float]) -> np.ndarray:
     black, white = pixel_range
-    scaled = (colours(values).astype(np.float32) - black) * (255 / (white - black))
+    scaled = (drop_alpha(values).astype(np.float32) - black) * (255 / (white - black))
     if values.shape[-1] in (2, 4):
         opaque = 1 if values.dtype.kind == "f" else np.iinfo(values.dtype).max
         scaled = np.dstack([scaled, values[..., -1] * (255 / opaque)])

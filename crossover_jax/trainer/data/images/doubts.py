@@ -6,7 +6,7 @@ import unicodedata
 from collections.abc import Mapping
 
 from crossover_jax.trainer.data.account import Account
-from crossover_jax.trainer.data.images.examples import some
+from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.listing import Folder, printable
 from crossover_jax.trainer.data.images.path_columns import get_prefix
 from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY, Vocabulary
@@ -30,8 +30,8 @@ def check_class_folders(parent: Folder, account: Account) -> None:
 
     def refusal(sign: str, advice: str) -> ValueError:
         return ValueError(
-            f"`--data` must show which folders are the classes, got {parent.name} with {some(names)}, {sign}: "
-            f"{advice}. If the classes are {some(names)}, pass {confirmation}."
+            f"`--data` must show which folders are the classes, got {parent.name} with {join_few(names)}, {sign}: "
+            f"{advice}. If the classes are {join_few(names)}, pass {confirmation}."
         )
 
     lowered = {name.lower() for name in names}
@@ -41,14 +41,14 @@ def check_class_folders(parent: Folder, account: Account) -> None:
     inner = {printable(name): _inner_folders(folder) for name, folder in parent.folders.items()}
     for name, children in inner.items():
         if len(repeated := sorted(children.keys() & (inner.keys() - {name}))) >= max(2, len(names) / 2):
-            raise refusal(f"and {some(repeated)} again in {name}", "move that away, or pass it as --eval_data")
+            raise refusal(f"and {join_few(repeated)} again in {name}", "move that away, or pass it as --eval_data")
 
     counts = collections.Counter(name.casefold() for children in inner.values() for name in children)
     nested = [children for children in inner.values() if children]
     if len(counts) < 2 or len(nested) < max(2, len(names) / 2):
         return
     inner_depth = len(next(iter(nested[0].values())).parts)
-    inner_names = some(sorted({name for children in nested for name in children}))
+    inner_names = join_few(sorted({name for children in nested for name in children}))
     advice = f"if the classes are {inner_names}, pass --config.dataset.columns=folder{inner_depth}=label"
     are_shared = 2 * sum(count > 1 for count in counts.values()) >= len(counts)
     are_portions = all(is_portion(name, parent.vocabulary) for name in names)
@@ -59,7 +59,7 @@ def check_class_folders(parent: Folder, account: Account) -> None:
     is_suspect = are_portions or (are_shared and not all(is_portion(name, parent.vocabulary) for name in counts))
     report = account.warn if is_suspect else account.note
     fate = f"taken for classes, although they have {'the same ' if are_shared else ''}sub-folders"
-    report("folder", fate, some(names), count=len(nested), advice=f"{advice}; {confirmation} confirms this reading")
+    report("folder", fate, join_few(names), count=len(nested), advice=f"{advice}; {confirmation} confirms this reading")
 
 
 def check_file_names(parent: Folder, account: Account) -> None:

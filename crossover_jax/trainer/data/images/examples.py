@@ -26,7 +26,7 @@ from crossover_jax.trainer.data.images.pixel_range import Extent
 from crossover_jax.trainer.data.rules import LATEST, get_reader_rules
 from crossover_jax.trainer.quoting import one_line
 
-NAMED = 5  # the most names to list in a message; the log has all of them
+MAX_NAMES = 5  # the most names to list in a message; the log has all of them
 CHUNK = 256  # images that are given to the threads at a time, so that Ctrl-C is not kept waiting
 
 
@@ -110,15 +110,15 @@ def hold_out(examples: Examples, fraction: float) -> tuple[Examples, Examples]:
     return examples.select(~is_held), examples.select(is_held)
 
 
-def some(names: Sequence[str], separator: str = ", ") -> str:
+def join_few(names: Sequence[str], separator: str = ", ") -> str:
     """Join the first few names for a message, and count the rest.
 
-    >>> some("abcdefg")
+    >>> join_few("abcdefg")
     'a, b, c, d, e and 2 more'
     """
-    shown = one_line(separator.join(names[:NAMED]))
-    if len(names) > NAMED:
-        return f"{shown} and {len(names) - NAMED} more"
+    shown = one_line(separator.join(names[:MAX_NAMES]))
+    if len(names) > MAX_NAMES:
+        return f"{shown} and {len(names) - MAX_NAMES} more"
     return shown
 
 
@@ -163,10 +163,10 @@ def _check_new(
 def _report_unreadable(source: Source, problems: dict[int, str]) -> None:
     sentences = [f"{source.name_of(index)} {problem}" for index, problem in sorted(problems.items())]
     if len(problems) == len(source):
-        raise ValueError(f"{source.name} must hold an image that can be read, got none: {some(sentences, '; ')}.")
+        raise ValueError(f"{source.name} must hold an image that can be read, got none: {join_few(sentences, '; ')}.")
     if problems:
-        processes.say(f"WARNING: {len(problems)} of {len(source)} images are skipped: {some(sentences, '; ')}.")
-        for sentence in sentences[NAMED:]:
+        processes.say(f"WARNING: {len(problems)} of {len(source)} images are skipped: {join_few(sentences, '; ')}.")
+        for sentence in sentences[MAX_NAMES:]:
             processes.say(f"skipped: {sentence}", shown=False)
 
 

@@ -5,7 +5,7 @@ import os
 from collections.abc import Collection
 
 from crossover_jax.trainer.data.images.entries import Entry, Files
-from crossover_jax.trainer.data.images.examples import some
+from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.listing import Folder, printable
 from crossover_jax.trainer.data.split_names import HELD_OUT
 from crossover_jax.trainer.quoting import for_shell
@@ -30,8 +30,8 @@ def find_split_folders(root: Folder, known: Collection[str]) -> tuple[Folder, Fo
     if len(classes) < (1 if known else 2):
         raise ValueError(
             "`--data` must have one sub-folder of images for each of at least two classes, as in photos/cat/1.jpg and "
-            f"photos/dog/2.jpg, got {train.name} with {some(classes) or 'none'}: sort the images into folders, or name "
-            "a table of files and labels as --data. For names like cat.1.jpg, pass "
+            f"photos/dog/2.jpg, got {train.name} with {join_few(classes) or 'none'}: sort the images into folders, "
+            "or name a table of files and labels as --data. For names like cat.1.jpg, pass "
             "--config.dataset.columns=prefix=label."
         )
     if not candidates:
@@ -46,13 +46,13 @@ def find_evaluation_folder(root: Folder, classes: Collection[str]) -> Folder:
         folder = _skip_wrappers(candidates[0], classes)
     if not folder.folders:
         raise ValueError(
-            f"`--eval_data` must have sub-folders with the names of classes, such as {some(list(classes))}, got "
+            f"`--eval_data` must have sub-folders with the names of classes, such as {join_few(list(classes))}, got "
             f"{folder.name} with none: sort the images into folders."
         )
     return folder
 
 
-def beside_splits(root: Folder, known: Collection[str]) -> Folder | None:
+def find_classes_with_splits(root: Folder, known: Collection[str]) -> Folder | None:
     """Return the parent of the class folders if each class contains its splits, as in cat/train; otherwise None.
 
     This also applies if a Hub data set's card assigns the files of the class folders to splits.

@@ -7,13 +7,13 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images import decoding
 from crossover_jax.trainer.data.images.entries import Entry
-from crossover_jax.trainer.data.images.examples import NAMED, some
+from crossover_jax.trainer.data.images.examples import MAX_NAMES, join_few
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import File
 
 ARCHIVES = (".zip", ".tar", ".tgz", ".tar.gz", ".tar.xz", ".tar.bz2", ".7z", ".rar")
 ARRAYS = ("-ubyte", "-ubyte.gz", "data_batch_1", ".npy", ".npz", ".mat", ".h5", ".pt", ".pkl", ".lance")
-NOTABLE = 0.1  # warn above this ratio of unused to used images; a cover and a few samples are normal
+MAX_UNUSED_RATIO = 0.1  # warn above this ratio of unused to used images; a cover and a few samples are normal
 
 
 class Inventory:
@@ -39,7 +39,7 @@ class Inventory:
         if self.root.files or self.root.folders:
             return
         names = [folder.name_of(file) for folder, file in self.others]
-        got = f"only {some(names)} ({advice_for(names)})" if names else "no files"
+        got = f"only {join_few(names)} ({advice_for(names)})" if names else "no files"
         raise ValueError(f"`{flag}` must hold images in one sub-folder per class, got {self.root.name} with {got}.")
 
     def say_unused(self, entries: Sequence[Entry], tables: Collection[File], account: Account) -> None:
@@ -60,7 +60,7 @@ class Inventory:
             if name.lower().endswith(ARCHIVES):
                 account.warn("archive", "not read", name, advice="unpack what should be trained on")
         missed = [folder.name_of(file) for folder, file in images if folder.split in (None, "train")]
-        if len(missed) > NOTABLE * len(entries) and self.root.table is None:
+        if len(missed) > MAX_UNUSED_RATIO * len(entries) and self.root.table is None:
             account.warn("image", "neither trained nor evaluated on", missed[0], count=len(missed))
 
 
@@ -75,9 +75,9 @@ def advice_for(names: Sequence[str]) -> str:
 
 def _report_skipped(what: str, names: Sequence[str]) -> None:
     if names:
-        processes.say(f"{what} are passed over ({len(names)}): {some(names)}")
-    if len(names) > NAMED:
-        processes.say(f"also passed over: {', '.join(names[NAMED:])}", shown=False)
+        processes.say(f"{what} are passed over ({len(names)}): {join_few(names)}")
+    if len(names) > MAX_NAMES:
+        processes.say(f"also passed over: {', '.join(names[MAX_NAMES:])}", shown=False)
 
 
 def _remove_from_listing(root: Folder, path: pathlib.Path) -> None:

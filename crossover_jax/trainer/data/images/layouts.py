@@ -12,7 +12,7 @@ from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.column_roles import IGNORE, as_flag, normalize_name
 from crossover_jax.trainer.data.images import doubts, folders, path_columns, tables
 from crossover_jax.trainer.data.images.entries import Entry, Files
-from crossover_jax.trainer.data.images.examples import some
+from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.inventory import Inventory
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import File
@@ -84,7 +84,7 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
 def _label_by_folders(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     root = inventory.root
     inventory.require_images(reading.flag)
-    if root.rules.has_column_roles and (parent := folders.beside_splits(root, reading.classes)) is not None:
+    if root.rules.has_column_roles and (parent := folders.find_classes_with_splits(root, reading.classes)) is not None:
         depth = len(parent.parts) + 1
         layout = _label_by_paths(root, dataclasses.replace(reading, roles={f"folder{depth}": "label"}))
     elif reading.flag == "--eval_data":
@@ -130,7 +130,7 @@ def _label_by_tables(root: Folder, tabulated: Tabulated, reading: Reading, accou
     account.merge(tabulated.account)
     for error in tabulated.remarks:
         account.warn("table", "not used", str(error))
-    names = some([folder.name_of(file) for folder, file in tabulated.used])
+    names = join_few([folder.name_of(file) for folder, file in tabulated.used])
     account.note("table", f"with the classes in `{tabulated.label_column}`", names, count=len(tabulated.used))
     return Layout(_make_sources(root, splits), tables=tabulated.used, classes=tabulated.classes)
 

@@ -15,7 +15,7 @@ from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.host import available_cores
 from crossover_jax.trainer.data.images import decoding, doubts, selection, tables
 from crossover_jax.trainer.data.images.entries import Files
-from crossover_jax.trainer.data.images.examples import Examples, find_readable, hold_out, some
+from crossover_jax.trainer.data.images.examples import Examples, find_readable, hold_out, join_few
 from crossover_jax.trainer.data.images.layouts import Reading
 from crossover_jax.trainer.data.images.listing import printable
 from crossover_jax.trainer.data.images.locations import open_location
@@ -161,13 +161,13 @@ def _require_classes_of_run(name: str, labels: Sequence[str], classes: list[str]
     """Raise `ValueError` for fewer than two classes, or for labels that are not among them."""
     if len(classes) < 2:
         raise ValueError(
-            f"`--data` must have at least two classes, got {name} with {some(classes)}: add images, or choose other "
-            "labels with --config.dataset.columns."
+            f"`--data` must have at least two classes, got {name} with {join_few(classes)}: add images, or choose "
+            "other labels with --config.dataset.columns."
         )
     if unknown := sorted(set(labels) - set(classes)):
         raise ValueError(
-            f"the classes of {name} must be among those of the run, {some(classes)}, got {some(unknown)}: rename or "
-            "remove them, or begin a run with all classes in --config.dataset.classes."
+            f"the classes of {name} must be among those of the run, {join_few(classes)}, got {join_few(unknown)}: "
+            "rename or remove them, or begin a run with all classes in --config.dataset.classes."
         )
 
 
@@ -175,7 +175,7 @@ def _require_each_class(train: Examples, classes: list[str]) -> None:
     """Raise `ValueError` if a class has no readable image, so that the model does not silently lack it."""
     if lost := sorted(set(classes) - set(train.classes)):
         raise ValueError(
-            f"each class of {train.source.name} must have an image that can be read, got none for {some(lost)}: "
+            f"each class of {train.source.name} must have an image that can be read, got none for {join_few(lost)}: "
             "convert or replace the files, or remove the folder."
         )
 
@@ -183,8 +183,8 @@ def _require_each_class(train: Examples, classes: list[str]) -> None:
 def _require_known_classes(evaluation: Examples, classes: list[str]) -> None:
     if unknown := sorted(set(evaluation.classes) - set(classes)):
         raise ValueError(
-            f"the classes of {evaluation.source.name} must be among those of training, {some(classes)}, got "
-            f"{some(unknown)}: rename or remove them."
+            f"the classes of {evaluation.source.name} must be among those of training, {join_few(classes)}, got "
+            f"{join_few(unknown)}: rename or remove them."
         )
 
 
@@ -193,10 +193,10 @@ def _print_summary(train: Examples, evaluation: Examples, classes: list[str]) ->
     origin = "held out" if evaluation.source is train.source else f"of {evaluation.source.name}"
     processes.say(
         f"{len(train)} images of {train.source.name} for training, {len(evaluation)} {origin} for evaluation; "
-        f"{len(classes)} classes: {some([f'{name} ({counts[name]})' for name in classes])}"
+        f"{len(classes)} classes: {join_few([f'{name} ({counts[name]})' for name in classes])}"
     )
     if absent := [name for name in classes if not counts[name]]:
-        processes.say(f"classes without an image for training ({len(absent)}): {some(absent)}")
+        processes.say(f"classes without an image for training ({len(absent)}): {join_few(absent)}")
     _warn_of_duplicate_images(train, evaluation)
 
 

@@ -6,7 +6,7 @@ import pathlib
 from crossover_jax.trainer.data import cache, hub_datasets
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images import decoding, packed, tables
-from crossover_jax.trainer.data.images.examples import some
+from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.inventory import ARCHIVES
 from crossover_jax.trainer.data.images.listing import Folder, list_tree, printable
 from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
@@ -71,10 +71,10 @@ def _download_from_hub(flag: str, url: str, revision: str | None, account: Accou
     archives = [name for name in snapshot.skipped if name.lower().endswith(ARCHIVES)]
     advice = "download the data set, unpack it, and name its folder"
     if archives and not any(path.name.lower().endswith(decoding.ENDINGS + packed.ENDINGS) for path in snapshot.files):
-        raise ValueError(f"`{flag}` must have image files or Parquet, got {url} with {some(archives)}: {advice}.")
+        raise ValueError(f"`{flag}` must have image files or Parquet, got {url} with {join_few(archives)}: {advice}.")
     if snapshot.skipped:
         report = account.warn if archives else account.note
-        report("file", f"of {url} not downloaded", some(snapshot.skipped), count=len(snapshot.skipped))
+        report("file", f"of {url} not downloaded", join_few(snapshot.skipped), count=len(snapshot.skipped))
     root = Folder(url.rstrip("/"), snapshot.folder, is_remote=True)
     if snapshot.folder.is_file():
         root = Folder(url.rpartition("/")[0], snapshot.folder.parent, table=snapshot.folder.name, is_remote=True)

@@ -17,7 +17,7 @@ from crossover_jax.trainer.data.builders import FEATURES
 from crossover_jax.trainer.data.column_roles import normalize_name
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.images.decoding import ENDINGS, Unreadable
-from crossover_jax.trainer.data.images.examples import locked, some
+from crossover_jax.trainer.data.images.examples import join_few, locked
 from crossover_jax.trainer.data.images.listing import Folder
 
 
@@ -160,7 +160,7 @@ def find(flag: str, root: Folder, roles: Mapping[str, str]) -> Prepared | None:
             newest[folder.path.parent if _parse_version(folder) else folder.path] = folder
     if len(newest) > 1:
         names = sorted(folder.name for folder in newest.values())
-        raise ValueError(f"`{flag}` must be one data set, got {root.name} with {some(names)}: name one of them.")
+        raise ValueError(f"`{flag}` must be one data set, got {root.name} with {join_few(names)}: name one of them.")
     if not newest:
         return None
     (folder,) = newest.values()

@@ -32,9 +32,9 @@ NAMES = {
 }
 ROLES = tuple(NAMES)
 SAMPLE = 200  # the number of rows sampled to find the image column
-LONGEST_LINE = 8192  # longer lines are not matched against `LISTED`, which takes quadratic time
+LONGEST_LINE = 8192  # longer lines are not matched against `PATH_AND_LABEL`, which takes quadratic time
 NUMBERED = re.compile(r"#\d+$")  # the suffix that `table_rows` adds to empty and duplicate column names
-LISTED = re.compile(r"(.+?\.[a-z]\w{2,3})[ \t,;]+([^\t,;]+)", re.IGNORECASE)  # a line as for Caffe: "a/1.jpg 7"
+PATH_AND_LABEL = re.compile(r"(.+?\.[a-z]\w{2,3})[ \t,;]+([^\t,;]+)", re.IGNORECASE)  # a line as for Caffe: "a/1.jpg 7"
 
 
 @dataclasses.dataclass
@@ -180,7 +180,7 @@ def _read_path_list(folder: Folder, file: str) -> NumberedRows:
             for number, line in enumerate(lines, 1):
                 if not line.strip():
                     continue
-                listed = LISTED.fullmatch(line.strip()) if len(line) < LONGEST_LINE else None
+                listed = PATH_AND_LABEL.fullmatch(line.strip()) if len(line) < LONGEST_LINE else None
                 if listed is None or not has_image_ending(listed[1]):
                     return []
                 rows.append((number, {"image": listed[1], "column2": listed[2]}))

@@ -7,14 +7,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images import labels, packed, tables
 from crossover_jax.trainer.data.images.entries import Container, Entry
-from crossover_jax.trainer.data.images.examples import some
+from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import File, FileIndex
 
 # Files with these extensions usually hold captions or metadata instead of labels.
 SELDOM_TABLES = (".txt", ".json")
 # A folder with one of these names is a split, even if it holds only one class.
-NO_CLASSES = ("val", "valid", "validation", "dev", "eval", "evaluation", "test", "testing")
+SPLIT_FOLDER_NAMES = ("val", "valid", "validation", "dev", "eval", "evaluation", "test", "testing")
 # Metadata files of Hugging Face `datasets`.
 DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
 
@@ -76,7 +76,7 @@ class Tabulated:
             if isinstance(container, Folder):
                 for name in container.parts:
                     classes[name].add(label)
-        return {name for name in classes if len(classes[name]) == 1 and name.lower() not in NO_CLASSES}
+        return {name for name in classes if len(classes[name]) == 1 and name.lower() not in SPLIT_FOLDER_NAMES}
 
     def _note_unreadable(self, file: str, error: ValueError) -> None:
         """Record a table's read error, whose severity depends on how likely the file was to hold labels."""
@@ -97,7 +97,7 @@ class Tabulated:
         if image_column is None:
             error = ValueError(
                 f"{table.name} must have a column with images or with the names of image files, got "
-                f"{some(table.columns) or 'no rows'}: name the folder that has both the table and the images."
+                f"{join_few(table.columns) or 'no rows'}: name the folder that has both the table and the images."
             )
             self.asides.append(error)
             return
@@ -137,7 +137,7 @@ class Tabulated:
             self.account.warn("row", "left out for want of the image", f"{place} ({path})")
             return
         if len(files) > 1:
-            names = some([folder.name_of(file) for folder, file in files])
+            names = join_few([folder.name_of(file) for folder, file in files])
             raise ValueError(f"{place}: {path} must be one file, got {names}: write its folder and its ending.")
         if earlier := self._rows.get(files[0]):
             earlier_label, earlier_split = earlier

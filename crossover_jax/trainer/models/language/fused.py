@@ -33,11 +33,11 @@ def cudnn(
 
     length = segments.shape[1]
     arrays = (queries.swapaxes(1, 2), keys.swapaxes(1, 2), values.swapaxes(1, 2), segments)
-    outputs = _worker_by_worker(kernel)(*(_pad_to_multiple(x, axis=1, multiple=64) for x in arrays))
+    outputs = _with_sequential_vmap(kernel)(*(_pad_to_multiple(x, axis=1, multiple=64) for x in arrays))
     return outputs[:, :length].swapaxes(1, 2)
 
 
-def _worker_by_worker(kernel: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
+def _with_sequential_vmap(kernel: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
     """Wrap an attention kernel so that `vmap` runs it and its gradient in a loop.
 
     JAX's `vmap` rule for cuDNN fails on a mask that heads share.

@@ -74,9 +74,9 @@ def find_failure(kernel: str, architecture: Architecture, dtype: str, length: in
     arrays, segments = _trial_inputs(architecture, dtype, length)
     names = ("output", "gradient by queries", "gradient by keys", "gradient by values")
     for window in dict.fromkeys(architecture.windows):
-        expected = _results("blockwise", architecture.attention_scale, window, arrays, segments)
+        expected = _run_kernel("blockwise", architecture.attention_scale, window, arrays, segments)
         try:
-            results = _results(kernel, architecture.attention_scale, window, arrays, segments)
+            results = _run_kernel(kernel, architecture.attention_scale, window, arrays, segments)
         except Exception as error:  # JAX, XLA, cuDNN and Mosaic each raise their own types
             return f"fails on this device ({_summarize_error(error)})"
         for name, result, reference in zip(names, results, expected, strict=True):
@@ -134,7 +134,7 @@ def _trial_inputs(architecture: Architecture, dtype: str, length: int) -> tuple[
     return arrays, segments
 
 
-def _results(
+def _run_kernel(
     kernel: str, scale: float, window: int | None, arrays: list[np.ndarray], segments: np.ndarray
 ) -> list[np.ndarray]:
     """Run an attention kernel, and return its output and input gradients as float32 numpy arrays."""

@@ -18,9 +18,9 @@ from crossover_jax.trainer.models.preprocessing import Preprocessing
 from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.tasks.images.training import classifier_and_data
 
-LISTED = 100  # classes in the table
-DRAWN = 20  # classes on the sheet
-MEASURED = 50  # images whose sizes are read
+MAX_TABLE_CLASSES = 100  # classes in the table
+MAX_SHEET_CLASSES = 20  # classes on the sheet
+NUM_SIZE_SAMPLES = 50  # images whose sizes are read
 COLUMNS = {"training": 6, "evaluation": 2}
 TILE = 128  # pixels, like the next two
 GAP = 6
@@ -37,7 +37,7 @@ def inspect_images(config: ml_collections.ConfigDict, sheet: pathlib.Path) -> in
     processes.say(_format_class_counts(data))
     processes.say(_describe_image_sizes(data.train, preprocessing))
     processes.say(f"the model sees them as {preprocessing.describe()}")
-    classes = [data.classes[index] for index in _pick_evenly(len(data.classes), DRAWN)]
+    classes = [data.classes[index] for index in _pick_evenly(len(data.classes), MAX_SHEET_CLASSES)]
     picture = _draw_sheet(data, classes, preprocessing, config.seed if config.dataset.augment else None)
     mark = PngImagePlugin.PngInfo()
     mark.add_text("Software", SOFTWARE)
@@ -63,15 +63,17 @@ def _format_class_counts(data: images.Labelled) -> str:
     train = collections.Counter(data.train.classes)
     evaluation = collections.Counter(data.evaluation.classes)
     lines = ["", "training  evaluation  class"]
-    lines += [f"{train[name]:8,}  {evaluation[name]:10,}  {one_line(name)}" for name in data.classes[:LISTED]]
-    if rest := [train[name] for name in data.classes[LISTED:]]:
+    lines += [
+        f"{train[name]:8,}  {evaluation[name]:10,}  {one_line(name)}" for name in data.classes[:MAX_TABLE_CLASSES]
+    ]
+    if rest := [train[name] for name in data.classes[MAX_TABLE_CLASSES:]]:
         lines.append(f"and {len(rest):,} more, with {min(rest):,} to {max(rest):,} images for training")
     return "\n".join([*lines, ""])
 
 
 def _describe_image_sizes(examples: Examples, preprocessing: Preprocessing) -> str:
     sizes = []
-    for index in examples.indices[_pick_evenly(len(examples), MEASURED)].tolist():
+    for index in examples.indices[_pick_evenly(len(examples), NUM_SIZE_SAMPLES)].tolist():
         file, _ = examples.source.open(index)
         with file:
             image = decoding.decode(file, channels=3, min_side=2**16, pixel_range=preprocessing.pixel_range)

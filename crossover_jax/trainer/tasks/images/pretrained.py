@@ -17,7 +17,7 @@ from crossover_jax.trainer.tasks.images.classifier import NAMES, SIZE, Classifie
 
 PyTree = Any
 # Options that may change without invalidating trained weights.
-WITHOUT_WEIGHTS = ("dtype", "bn_groups", "norm", "dropout")
+CHANGEABLE_OPTIONS = ("dtype", "bn_groups", "norm", "dropout")
 
 
 def find(name: str, options: Mapping[str, Any]) -> Classifier:
@@ -32,7 +32,7 @@ def find(name: str, options: Mapping[str, Any]) -> Classifier:
     if not exports.is_export(config):
         return _open_hub_resnet(name, config).with_options(name, options, [SIZE, "dtype", "bn_groups", "norm"])
     classifier = exports.read(hub.model_folder(name, weights=False), config)
-    allowed = [option for option in list_model_options(str(classifier.architecture)) if option in WITHOUT_WEIGHTS]
+    allowed = [option for option in list_model_options(str(classifier.architecture)) if option in CHANGEABLE_OPTIONS]
     if classifier.architecture != "mlp":  # an MLP has weights for each pixel, so its image size is fixed
         allowed.append(SIZE)
     return classifier.with_options(name, options, allowed)
