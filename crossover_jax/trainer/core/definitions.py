@@ -183,6 +183,6 @@ def load_optimizer(name: str, options: Keys) -> tuple[Callable[..., Any], list[s
         taken = [argument for argument in list(signature.parameters)[1:] if argument not in offered]
         raise ValueError(
             f"the optimizer {name} must take the learning rate, and by name all of `config.optimizer_options` "
-            f"({error}): its options are {', '.join(taken) or 'none'}, and the rate is --config.schedule.learning_rate."
+            f"({error}): its options are {', '.join(taken) or 'none'}, and the rate is --lr."
         ) from None
     return function, offered

@@ -46,10 +46,11 @@ def require_known(name: str, data_dir: str) -> None:
     """Raise `ValueError` unless the data set is built in or has a folder in `data_dir`."""
     if name not in DATASETS and not _has_folder(name, data_dir):
         guess = "".join(f" Or did you mean {near!r}?" for near in difflib.get_close_matches(name, DATASETS, n=1))
+        is_misspelt = re.sub(r"[-_ ]", "", name.lower()) in (known.replace("_", "") for known in DATASETS)
+        advice = "" if is_misspelt else f"\n{explain_preparation(name, data_dir)}"
         raise ValueError(
             f"`--dataset` must be one of {', '.join(DATASETS)}, or a data set that TFDS has prepared in {data_dir}, "
-            f"got {name!r}: prepare it, set --data_dir, or name your own files with --data.{guess}\n"
-            + explain_preparation(name, data_dir)
+            f"got {name!r}: prepare it, set --data_dir, or name your own files with --data.{guess}{advice}"
         )
 
 

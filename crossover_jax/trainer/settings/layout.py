@@ -16,7 +16,7 @@ from crossover_jax.trainer.configs.config import Setting, choose, is_open, put, 
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import planning
-from crossover_jax.trainer.planning.footprint import (
+from crossover_jax.trainer.planning.footprint import (, workers_per_device
     Footprint,
     data_devices,
     is_simulated,
@@ -84,7 +84,9 @@ def choose_remat(config: ConfigDict, cluster: Cluster, recorded: StoredSettings 
         put(copy, REMAT, Setting(remat, origin, replaced=setting(config, REMAT).replaced or Setting(ABSENT, "default")))
         return copy
 
-    if recorded.values.get(REMAT):
+    # Workers that share a device use its spare memory to compute several gradients at once.
+    shares_devices = workers_per_device(config, cluster) > 1
+    if recorded.values.get(REMAT, shares_devices):
         return with_remat(True)
     candidate = with_remat(False)
     task = planned_language_task(candidate, cluster)

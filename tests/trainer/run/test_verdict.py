@@ -181,7 +181,7 @@ ACCURACY = LOSS._replace(best="accuracy", chance_loss=math.log(10))
         (LOSS, [2.0, 2.5], None, [0.1], "did not improve.*another kind"),
         (ACCURACY, [3.5, 2.302], [0.09, 0.11], [2.3], "did not improve.*Guessing gives 2.303. Lower"),
         (ACCURACY, [2.3, 0.3, 0.9], [0.1, 0.9, 0.8], [0.3, 0.01], "overfitted: its held-out accuracy"),
-        (LOSS, [2.0, 1.0, 1.5], None, [1.0, 1.5], "become worse.*--step=best.*learning_rate"),
+        (LOSS, [2.0, 1.0, 1.5], None, [1.0, 1.5], "become worse.*--step=best.*--lr"),
         (LOSS._replace(has_batch_norm=True), [2.0, 1.5], None, [0.4], "--batch_norm=recalibrate"),
     ],
 )
