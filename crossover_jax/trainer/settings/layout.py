@@ -16,7 +16,7 @@ from crossover_jax.trainer.configs.config import Setting, choose, is_open, put, 
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import planning
-from crossover_jax.trainer.planning.footprint import (, workers_per_device
+from crossover_jax.trainer.planning.footprint import (
     Footprint,
     data_devices,
     is_simulated,
