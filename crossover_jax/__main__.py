@@ -25,7 +25,7 @@ from crossover_jax.commands.parser import exit_after_help, parse, refuse
 from crossover_jax.commands.screens import PROGRAM, overview
 from crossover_jax.deprecated import commands as deprecated_commands
 
-LAST_SECONDS = 10  # that a failed process has to end by itself
+EXIT_GRACE_SECONDS = 10  # that a failed process has to end by itself
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -63,7 +63,7 @@ def run() -> NoReturn:
     except BaseException as error:
         code = error.code if isinstance(error, SystemExit) else 1
         if code:
-            timer = threading.Timer(LAST_SECONDS, os._exit, [code if isinstance(code, int) else 1])
+            timer = threading.Timer(EXIT_GRACE_SECONDS, os._exit, [code if isinstance(code, int) else 1])
             timer.daemon = True
             timer.start()
         raise

@@ -145,7 +145,14 @@ def assignments_to_a_node(source):
 
 
 @pytest.mark.parametrize(
-    "line", ["node.label = x", "self._node.stats.due += 1", "x, node.over = y", "node.labels[x] = y", "del node.over"]
+    "line",
+    [
+        "node.label = x",
+        "self._node.stats.due += 1",
+        "x, node.superseded_error = y",
+        "node.labels[x] = y",
+        "del node.superseded_error",
+    ],
 )
 def test_an_assignment_to_a_node_is_found(line):
     assert list(assignments_to_a_node(f"self._node = node\n{line}\nx = node.label")) == [2]

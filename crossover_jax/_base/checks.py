@@ -6,7 +6,7 @@ from types import FrameType
 
 import numpy as np
 
-INTERNAL = ("crossover_jax", "importlib", "_frozen_importlib")  # frames of these packages are not the caller's
+INTERNAL_PACKAGES = ("crossover_jax", "importlib", "_frozen_importlib")  # frames of these packages are not the caller's
 
 
 def at_least(minimum: int, **arguments: int) -> None:
@@ -32,7 +32,7 @@ def find_caller_frame() -> tuple[FrameType, int]:
     frame = inspect.currentframe()
     assert frame is not None
     level = 0
-    while frame.f_back and (package := frame.f_globals.get("__name__", "").partition(".")[0]) in INTERNAL:
+    while frame.f_back and (package := frame.f_globals.get("__name__", "").partition(".")[0]) in INTERNAL_PACKAGES:
         frame = frame.f_back
         if package == "crossover_jax":  # `warnings` does not count the frames of imports
             level += 1

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-OPERANDS = 32  # the most operands of one concatenation: XLA:CPU takes seconds to compile one of a thousand
+MAX_OPERANDS = 32  # the most operands of one concatenation: XLA:CPU takes seconds to compile one of a thousand
 
 
 def map_and_stack(function: Callable[..., jax.Array], *leaves: Sequence[Any]) -> jax.Array:
@@ -17,8 +17,8 @@ def map_and_stack(function: Callable[..., jax.Array], *leaves: Sequence[Any]) ->
     [2.0, 3.0]
     """
     results = [wait_on_cpu(function(*arguments)) for arguments in zip(*leaves, strict=True)]
-    starts = range(0, len(results), OPERANDS)
-    blocks = [wait_on_cpu(_stack_without_fusion(results[start : start + OPERANDS])) for start in starts]
+    starts = range(0, len(results), MAX_OPERANDS)
+    blocks = [wait_on_cpu(_stack_without_fusion(results[start : start + MAX_OPERANDS])) for start in starts]
     return wait_on_cpu(jnp.concatenate(blocks))
 
 

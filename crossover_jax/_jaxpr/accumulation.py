@@ -43,7 +43,7 @@ class _Is(enum.Flag):
 
 _NOTHING = _Is(0)
 _INHERITED = _Is.COUNTED | _Is.DATA | _Is.CYCLIC | _Is.PAUSED
-_COPIES = ("broadcast_in_dim", "convert_element_type", "reshape", "copy", "pvary")
+_COPY_PRIMITIVES = ("broadcast_in_dim", "convert_element_type", "reshape", "copy", "pvary")
 
 
 def skips_updates(program: Program) -> bool:
@@ -88,7 +88,7 @@ def _propagate_equation(equation: Equation, *operands: _Is) -> list[_Is]:
         return [
             _propagate_select(operands[0], xs, travels(y.aval)) for y, *xs in zip(equation.outvars, *cases, strict=True)
         ]
-    result = operands[0] if name in _COPIES else _union_flags(operands) & _INHERITED
+    result = operands[0] if name in _COPY_PRIMITIVES else _union_flags(operands) & _INHERITED
     if name == "rem" and _Is.COUNTED in result:
         result |= _Is.CYCLIC
     if name == "convert_element_type" and _Is.CYCLIC in result and equation.invars[0].aval.dtype == bool:

@@ -22,7 +22,7 @@ from crossover_jax._jaxpr.reading import (
 )
 
 # These primitives copy their first operand if they only add or remove dimensions of size 1.
-_COPIES = (
+_COPY_PRIMITIVES = (
     *("broadcast_in_dim", "squeeze", "reshape", "slice", "dynamic_slice"),
     *("copy", "stop_gradient", "name", "sharding_constraint", "reshard", "pvary"),
 )
@@ -62,7 +62,7 @@ def _propagate_copies(equation: Equation, *operands: _Copy | None) -> list[_Copy
 def _copied_operands(equation: Equation) -> list[int | None]:
     """Return, for each result of an equation, the index of the operand that it equals, or None."""
     name, params = equation.primitive.name, equation.params
-    if name in _COPIES and _squeezed_shape(equation.invars[0]) == _squeezed_shape(equation.outvars[0]):
+    if name in _COPY_PRIMITIVES and _squeezed_shape(equation.invars[0]) == _squeezed_shape(equation.outvars[0]):
         return [0]
     if name == "convert_element_type":  # weights of 4 bits may be kept in a wider dtype
         dtype = params["new_dtype"]

@@ -19,10 +19,10 @@ from crossover_jax.algorithms.push_sum import PushSumState
 from crossover_jax.algorithms.sending_ahead import AheadState
 from crossover_jax.backends.placement import broadcast_like
 
-# Field names by state type. `COPIES` hold copies of the weights, and are overwritten. `UNSENT` hold values that would
-# be added to the next message, and are zeroed.
-COPIES = {OuterState: ("slow",), RelativeOuterState: ("slow", "reference"), RelativeState: ("reference",)}
-UNSENT = {ErrorFeedbackState: ("error",), UnfilteredFeedbackState: ("error",), AheadState: ("last_update",)}
+# Field names by state type. `WEIGHT_COPY_FIELDS` hold copies of the weights, and are overwritten. `UNSENT_FIELDS`
+# hold values that would be added to the next message, and are zeroed.
+WEIGHT_COPY_FIELDS = {OuterState: ("slow",), RelativeOuterState: ("slow", "reference"), RelativeState: ("reference",)}
+UNSENT_FIELDS = {ErrorFeedbackState: ("error",), UnfilteredFeedbackState: ("error",), AheadState: ("last_update",)}
 
 
 def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | None = None) -> tuple[PyTree, PyTree]:
@@ -72,9 +72,9 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
         if not _is_algorithm_state(node):
             return node
         fields = jax.tree.map(load_into_state, node._asdict(), is_leaf=_is_algorithm_state)
-        for name in COPIES.get(type(node), ()):
+        for name in WEIGHT_COPY_FIELDS.get(type(node), ()):
             fields[name] = replace_leaves(fields[name], new.get)
-        for name in UNSENT.get(type(node), ()):
+        for name in UNSENT_FIELDS.get(type(node), ()):
             fields[name] = replace_leaves(fields[name], lambda _: 0)
         if isinstance(node, PushSumState):
             if missing := old.keys() - new.keys():
@@ -90,8 +90,8 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
 
 def _warn_of_several_algorithms(state: PyTree, weights: dict[str, Any]) -> None:
     """Warn if several algorithms in `state` keep a copy of the same leaf, since all of them get the new weights."""
-    nodes = jax.tree.leaves(state, is_leaf=lambda node: type(node) in COPIES)
-    copies = [getattr(node, COPIES[type(node)][0]) for node in nodes if type(node) in COPIES]
+    nodes = jax.tree.leaves(state, is_leaf=lambda node: type(node) in WEIGHT_COPY_FIELDS)
+    copies = [getattr(node, WEIGHT_COPY_FIELDS[type(node)][0]) for node in nodes if type(node) in WEIGHT_COPY_FIELDS]
     counts = Counter(name for copy in copies for name in _float_leaves_by_name(copy) if name in weights)
     for name, count in counts.most_common(1):
         if count > 1:
@@ -122,7 +122,7 @@ def _warn_of_master_weights(state: PyTree, params: dict[str, Any]) -> None:
 
 
 def _is_algorithm_state(node: Any) -> bool:
-    return isinstance(node, (*COPIES, *UNSENT, PushSumState))
+    return isinstance(node, (*WEIGHT_COPY_FIELDS, *UNSENT_FIELDS, PushSumState))
 
 
 def _float_leaves_by_name(tree: PyTree) -> dict[str, Any]:

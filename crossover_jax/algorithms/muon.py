@@ -26,7 +26,7 @@ TOTAL_DECAY = 1.5
 HIGHEST_RATE = 0.02
 HIGHEST_DECAY = 0.3
 MOST_GOSSIP_WORKERS = 32  # the learning rate stops growing here, since it was not measured with more workers
-NO_MATRIX = (
+NO_MATRIX_MESSAGE = (
     "`roles` has no hidden matrix among the trained weights, so Muon leaves them all to AdamW: if the model has one, "
     "pass `overrides={NAME: 'matrix'}` to `weight_roles`."
 )
@@ -80,12 +80,12 @@ def muon(
     )
     has_warned = not _has_matrix(roles.values())
     if has_warned:
-        warn_caller(NO_MATRIX)
+        warn_caller(NO_MATRIX_MESSAGE)
 
     def init(params: PyTree) -> optax.OptState:
         state, weights = optimizer.init(params), _pair_with_roles(params, roles)
         if weights and not has_warned and not _has_matrix([role for _, role in weights]):  # the matrices are frozen
-            warn_caller(NO_MATRIX)
+            warn_caller(NO_MATRIX_MESSAGE)
         if problem := _detect_worker_axis(weights):
             warn_caller(problem)
         return state
@@ -175,7 +175,7 @@ def muon_defaults(
             for name, leaf in zip(*flatten(drop_static_leaves(params))[:2], strict=True):
                 if travels(leaf):
                     get_role(name, leaf, roles)  # raises if the roles belong to another parameter tree
-            warn_caller(f"{NO_MATRIX} The learning rate {HIGHEST_RATE} does not follow from its width.")
+            warn_caller(f"{NO_MATRIX_MESSAGE} The learning rate {HIGHEST_RATE} does not follow from its width.")
         if problem := _detect_worker_axis(weights):
             raise ValueError(problem)
         learning_rate = default_rate(params, roles, gossip_workers)

@@ -14,7 +14,18 @@ from crossover_jax.exchange.segments import Segments
 
 PROBE_SIZE = 101  # an unusual leading size for traced leaves, by which their equations are recognized in the jaxpr
 # Primitives that keep an array's shape, but are not elementwise.
-COUPLING = ("sort", "rev", "cumsum", "cumprod", "cummax", "cummin", "cumlogsumexp", "gather", "dot_general", "fft")
+COUPLING_PRIMITIVES = (
+    "sort",
+    "rev",
+    "cumsum",
+    "cumprod",
+    "cummax",
+    "cummin",
+    "cumlogsumexp",
+    "gather",
+    "dot_general",
+    "fft",
+)
 
 
 class RefusalsState(NamedTuple):
@@ -138,4 +149,4 @@ def _couples_values(equation: Equation) -> bool:
     if not operands or bodies(equation):
         return False
     keeps_shape = all(var.aval.shape == operand.shape for var in equation.outvars for operand in operands)
-    return not keeps_shape or equation.primitive.name in COUPLING
+    return not keeps_shape or equation.primitive.name in COUPLING_PRIMITIVES

@@ -30,7 +30,7 @@ LEAD = 1.2
 CORRELATION_DECAY = 0.9
 # Below this correlation, updates alternate in sign, and the prediction factor turns negative, down to −½. On a
 # quadratic loss, that doubles the largest stable learning rate of plain SGD, to that of AllReduce.
-ALTERNATING = -0.5
+ALTERNATION_THRESHOLD = -0.5
 
 
 class AheadState(NamedTuple):
@@ -99,7 +99,7 @@ def mix_ahead(
 
     With a `reference` that all workers share, y is sent as its delta from that.
     """
-    factor = LEAD * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATING, 0)
+    factor = LEAD * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATION_THRESHOLD, 0)
 
     def predict(x: Any, update: jax.Array | None, r: jax.Array | None = None) -> Any:
         if update is None:

@@ -31,9 +31,16 @@ from crossover_jax.workers.step import per_worker
 
 Report = dict[str, Any]  # JSON-serializable
 # The HLO operations that are counted in a compiled exchange. The first three are forms of a permute.
-COUNTED = ("collective-permute", "collective-permute-start", "send", "conditional", "all-gather", "all-reduce")
+COUNTED_OPERATIONS = (
+    "collective-permute",
+    "collective-permute-start",
+    "send",
+    "conditional",
+    "all-gather",
+    "all-reduce",
+)
 LEAST_MEGABYTES = 0.5
-LONGEST_MESSAGE = 0.1  # in seconds; short, because `examine` sends over a hundred messages
+MAX_MESSAGE_SECONDS = 0.1  # in seconds; short, because `examine` sends over a hundred messages
 
 
 class Kind(NamedTuple):
@@ -174,14 +181,14 @@ class Trial(NamedTuple):
             "seconds": self.time_call(run, state),
             "planned": kind.planned(large, link, self.num_workers),
             "permutes": kind.permutes(),
-            "compiled": {name: len(re.findall(rf"[\])}}] {name}\(", text)) for name in COUNTED},
+            "compiled": {name: len(re.findall(rf"[\])}}] {name}\(", text)) for name in COUNTED_OPERATIONS},
         }
 
 
 def choose_megabytes(mesh: Mesh, most: float, num_hosts: int) -> float:
     """Probe the link with a small message, and choose a size for `examine` that does not take long on it."""
     link = Trial(mesh, turns=1).link(LEAST_MEGABYTES, num_hosts)
-    return min(most, max(LEAST_MEGABYTES, LONGEST_MESSAGE * link.rate / 1e6))
+    return min(most, max(LEAST_MEGABYTES, MAX_MESSAGE_SECONDS * link.rate / 1e6))
 
 
 def examine(
@@ -285,7 +292,7 @@ def advice(report: Report) -> Iterator[str]:
 
 def _count_permutes(x: Report) -> int:
     """Count the permutes and sends in an exchange's compiled program."""
-    return sum(x["compiled"][name] for name in COUNTED[:3])
+    return sum(x["compiled"][name] for name in COUNTED_OPERATIONS[:3])
 
 
 def as_text(report: Report) -> str:

@@ -32,7 +32,7 @@ Rows = list[Array]  # one array per bucket: `[rows, length]`, or `[length]` for 
 NORM_BYTES = 2  # each message of a change ends with its norm, as a bfloat16
 LEAST_RATIO = 16  # a rejected norm is more than this multiple of the median
 HARMLESS_SHARE = 0.01  # a change below this share of the outer parameters' norm is never rejected
-GROWTH = 4  # a healthy norm may grow by this factor over earlier ones
+MAX_NORM_GROWTH = 4  # a healthy norm may grow by this factor over earlier ones
 
 
 class _Bucket(NamedTuple):
@@ -205,7 +205,9 @@ def accept_by_norm(
     is_finite = jnp.isfinite(norms)
     has_changed = is_finite & (norms > 0)
     median = jnp.sort(jnp.where(has_changed, norms, jnp.inf))[jnp.maximum(has_changed.sum() - 1, 0) // 2]
-    by_history = jnp.clip(GROWTH * len(norms) * momentum_norm, HARMLESS_SHARE * weights_norm, GROWTH * weights_norm)
+    by_history = jnp.clip(
+        MAX_NORM_GROWTH * len(norms) * momentum_norm, HARMLESS_SHARE * weights_norm, MAX_NORM_GROWTH * weights_norm
+    )
     bound = jnp.maximum(max(LEAST_RATIO, len(norms)) * median, by_history)
     return is_finite & (norms <= bound)
 

@@ -25,7 +25,7 @@ from crossover_jax._base.axes import checks_types
 from crossover_jax._base.leaves import widened
 from crossover_jax.backends import cpu_hosts, gpus
 from crossover_jax.backends.cpu_forms import LARGEST_INDEX
-from crossover_jax.exchange.wire import BLOCK, LARGEST, Rounded, Seams, Wire, find_seams
+from crossover_jax.exchange.wire import BLOCK, MAX_INTEGER, Rounded, Seams, Wire, find_seams
 from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
 
@@ -52,7 +52,7 @@ def make_message_wire(
 
     The message is the one that `_read_segments` makes. `starts` says where leaves begin in the packed vector.
     """
-    if wire.name not in LARGEST or (len(arrays) == 1 and not starts):
+    if wire.name not in MAX_INTEGER or (len(arrays) == 1 and not starts):
         return wire
     seams, offset = [], 0
     for first, count in segments:

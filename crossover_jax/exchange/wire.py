@@ -21,7 +21,7 @@ from crossover_jax.exchange import signs
 
 WIRES = ("float32", "bfloat16", "float16", "int8", "int4")
 BLOCK = 256  # integers that share a scale
-LARGEST = {"int8": 127, "int4": 7}  # the largest absolute value of a quantized integer
+MAX_INTEGER = {"int8": 127, "int4": 7}  # the largest absolute value of a quantized integer
 SIGN_BITS = {"int2": 2, "int1": 1}  # bits per value; these are biased toward zero, and need error feedback
 GRADIENT_WIRES = ("float32", "bfloat16")  # the others round small gradients to zero
 FEEDBACK_WIRES = (*WIRES, *SIGN_BITS)
@@ -134,13 +134,13 @@ class Wire(NamedTuple):
 
     def has_blocks(self, x: Array | jax.ShapeDtypeStruct) -> bool:
         """Return whether the vector `x` is sent as integers, with a scale for each block of them."""
-        return self.name in LARGEST and self.is_narrower(x)
+        return self.name in MAX_INTEGER and self.is_narrower(x)
 
     def rounded(self, x: Array) -> "Rounded":
         """Quantize `x` for an exchange in memory, without packing its integers and scales into one message."""
         if not self.has_blocks(x) or self.seams is not None:
             return Rounded(self.quantize(x))
-        max_int = LARGEST[str(self.name)]
+        max_int = MAX_INTEGER[str(self.name)]
         return Rounded(*materialize(lambda x: self._quantize_blocks(_finite_blocks(x), max_int), x))
 
     def encode(self, x: Array) -> Array:
@@ -154,8 +154,8 @@ class Wire(NamedTuple):
         """
         if not self.is_narrower(x):
             return x
-        if self.name in LARGEST:
-            return self._encode_blocks(x, LARGEST[self.name])
+        if self.name in MAX_INTEGER:
+            return self._encode_blocks(x, MAX_INTEGER[self.name])
         if self.name in SIGN_BITS:
             return self._encode_signs(x, SIGN_BITS[self.name])
         info = jnp.finfo(self.name)
@@ -239,7 +239,7 @@ class Wire(NamedTuple):
             return message
         if self.name in SIGN_BITS:
             return self._decode_signs(message, x, SIGN_BITS[self.name])
-        if self.name not in LARGEST:
+        if self.name not in MAX_INTEGER:
             return lax.bitcast_convert_type(message, jnp.dtype(self.name))
         size = -(-x.size // 2) if self.name == "int4" else x.size
         integers = lax.bitcast_convert_type(message[:size], jnp.int8)

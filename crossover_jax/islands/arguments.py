@@ -9,7 +9,7 @@ from crossover_jax.islands.network.roster import Roster, through
 from crossover_jax.islands.network.stream import LONGEST_HEAD
 from crossover_jax.islands.network.transport import split_address
 from crossover_jax.islands.outer.settings import Diloco
-from crossover_jax.islands.protocol.heads import HEAVIEST, LIGHTEST, LONGEST_LABEL, is_address, is_label, is_weight
+from crossover_jax.islands.protocol.heads import LONGEST_LABEL, MAX_WEIGHT, MIN_WEIGHT, is_address, is_label, is_weight
 from crossover_jax.islands.protocol.layout import digest
 
 MOST_TERMS = 64  # entries of `terms`, the settings that must be equal on all islands
@@ -88,7 +88,7 @@ def validate_weight(weight: Any) -> float:
     """Return an averaging coefficient as a float. Raises `ValueError` if it is out of range."""
     number = weight.item() if hasattr(weight, "item") else weight
     if not is_weight(number):
-        raise ValueError(f"`weight` must be a number from {LIGHTEST:g} to {HEAVIEST:g}, got {weight!r}.")
+        raise ValueError(f"`weight` must be a number from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}, got {weight!r}.")
     return float(number)
 
 

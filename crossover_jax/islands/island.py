@@ -53,7 +53,7 @@ from crossover_jax.islands.transfer.state import Pieces, Receiver, broadcast_lea
 
 log = logging.getLogger("crossover_jax.islands")
 BUFFER = 1 << 26  # the default `buffer` in bytes, unless a sixteenth of the parameters' size is more
-_NOT_JOINED = "`join` must be called before `exchange`: an island begins with the run's state."
+_NOT_JOINED_MESSAGE = "`join` must be called before `exchange`: an island begins with the run's state."
 
 
 class LongAway(RuntimeError):
@@ -336,11 +336,11 @@ class Island:
                     is_taken = transfer.result()
             except Exception as error:
                 if hosts.count > 1:
-                    hosts.tell({"failed": str(error)[:2000], "mismatch": isinstance(error, Mismatch)})
+                    hosts.broadcast({"failed": str(error)[:2000], "mismatch": isinstance(error, Mismatch)})
                 raise
             head = {"life": node.life.incarnation, "origin": node.life.origin, "total": node.clock.total}
             head |= {"taken": is_taken, "branches": node.lineage.branches}
-        head, _ = hosts.tell(head)
+        head, _ = hosts.broadcast(head)
         if "failed" in head:
             kind = Mismatch if head["mismatch"] else NoState
             raise kind(f"the first host of this island: {head['failed']}")
@@ -386,7 +386,7 @@ class Island:
         node = self._node
         self._check_in()
         if self._must_join:
-            raise RuntimeError(_NOT_JOINED)
+            raise RuntimeError(_NOT_JOINED_MESSAGE)
         node.clock.add(self.life, self._exchange.count(float(delivered)))
         node.training.count_step()
         if delivered and not self._watchdog.is_away:
@@ -428,7 +428,7 @@ class Island:
         if not num_bytes:
             return
         try:
-            batch = Pieces(tree, parameters).batch(first, num_bytes, self._hosts.copied)
+            batch = Pieces(tree, parameters).batch(first, num_bytes, self._hosts.copy_to_host)
         except Exception as error:
             batch = f"its {what} could not be copied: {type(error).__name__}: {error}"
         self._loop.call_soon_threadsafe(self._node.donor.deliver, what, first, batch)
@@ -466,14 +466,14 @@ class Island:
             while not is_settled:  # peers may need parts of φ, which only this thread can read
                 params = self._exchange.catch_up(params)
                 is_done = bool(concurrent.futures.wait([settling], self._pause / 10).done)
-                is_settled = hosts.tell({"done": is_done})[0]["done"]
+                is_settled = hosts.broadcast({"done": is_done})[0]["done"]
             waited = settling.result()
         like, own = self._collect_final_leaves(params, model_state)
         references = self._exchange.references()
         agreed = (
             self._wait_for(self._compute_final_average(own, references, within, waited)) if hosts.is_first else None
         )
-        islands, late = hosts.tell({"names": agreed and [agreed.islands, agreed.late]})[0]["names"]
+        islands, late = hosts.broadcast({"names": agreed and [agreed.islands, agreed.late]})[0]["names"]
         mean = broadcast_leaves(hosts, like, None if agreed is None else agreed.mean)
         return self._make_ending(params, model_state, like, FinalMean(mean, islands, late, self._node.final.work))
 
@@ -483,7 +483,7 @@ class Island:
         leaves = self._payload.float_leaves(params) + [
             leaf for leaf in jax.tree.leaves(model_state) if _is_averaged(leaf)
         ]
-        return Pieces(leaves), self._hosts.copied(leaves, is_for_all=False)
+        return Pieces(leaves), self._hosts.copy_to_host(leaves, is_for_all=False)
 
     def _make_ending(self, params: PyTree, model_state: PyTree, like: Pieces, agreed: FinalMean) -> Ending:
         """Put the averaged leaves back into the trees of parameters and model state, as the result of `finish`."""
@@ -506,12 +506,12 @@ class Island:
 
     def _check_in(self) -> None:
         """Raise if this island cannot exchange any more; otherwise record that the training loop is alive."""
-        if self._node.over is not None:  # a newer process has taken this island's name
-            raise self._node.over
+        if self._node.superseded_error is not None:  # a newer process has taken this island's name
+            raise self._node.superseded_error
         if self._failure is not None:
             raise RuntimeError(f"island {self.name!r} failed in the background: {self._failure!r}") from self._failure
         if self._called_at is None or self._has_left:
-            raise RuntimeError(_NOT_JOINED)
+            raise RuntimeError(_NOT_JOINED_MESSAGE)
         if self._node.life.is_closed:
             raise RuntimeError(f"island {self.name!r} has finished: only `leave` is left to call.")
         node = self._node

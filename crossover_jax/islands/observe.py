@@ -18,8 +18,8 @@ from crossover_jax.islands.protocol.layout import Layout
 from crossover_jax.islands.transfer.parameters import Parameters
 from crossover_jax.islands.transfer.state import Pieces, Receiver, Spoiled
 
-_NOT_FINITE = "its parameters must be finite, and are not"
-_NOTHING = Layout("", "")  # the layout of a node that has no model
+_NOT_FINITE_MESSAGE = "its parameters must be finite, and are not"
+_EMPTY_LAYOUT = Layout("", "")  # the layout of a node that has no model
 
 
 def look(roster: Roster, *, tls: Tls | None, timeout: float = 10.0) -> dict[str, Head]:
@@ -44,7 +44,7 @@ def gather_mean(
 
 def settings_of(roster: Roster, name: str, *, tls: Tls | None, timeout: float = 10.0) -> Any:
     """Fetch the run's `settings` for the newcomer `name`, from the first island that answers. Raises `LinkError`."""
-    return _run(_fetch_settings(roster, Node(name, 0, _NOTHING, Tcp("127.0.0.1:0", tls=tls, timeout=timeout))))
+    return _run(_fetch_settings(roster, Node(name, 0, _EMPTY_LAYOUT, Tcp("127.0.0.1:0", tls=tls, timeout=timeout))))
 
 
 async def _fetch_settings(roster: Roster, node: Node) -> Any:
@@ -85,7 +85,7 @@ def _run(coroutine: Coroutine) -> Any:
 
 
 async def _fetch_all_statuses(roster: Roster, tls: Tls | None, timeout: float) -> dict[str, Head]:
-    node = _make_observer(_NOTHING, tls, timeout)
+    node = _make_observer(_EMPTY_LAYOUT, tls, timeout)
     statuses: dict[str, Head] = {}
 
     async def fetch_host_errors(name: str, i: int, address: str) -> dict[str, str]:
@@ -122,14 +122,14 @@ async def _fetch_and_average(roster: Roster, like: Pieces, node: Node) -> list[A
             head = await node.fetch(name, PARAMS, receiver, address)
             fetched[head["from"]] = receiver.values, head.get("weight", 1)
         except Spoiled:
-            errors.append(f"{name}: {_NOT_FINITE}")
+            errors.append(f"{name}: {_NOT_FINITE_MESSAGE}")
         except (LinkError, ValueError) as error:
             errors.append(f"{name}: {error}")
 
     await asyncio.gather(*(fetch(name, address) for name, address in (await _find_addresses(roster, node)).items()))
     await node.transport.close()
     mean = WeightedMean()
-    errors += [f"{name}: {_NOT_FINITE}" for name in sorted(fetched) if not mean.add(*fetched[name])]
+    errors += [f"{name}: {_NOT_FINITE_MESSAGE}" for name in sorted(fetched) if not mean.add(*fetched[name])]
     if not mean.count:
         raise LinkError(f"no island has handed over its parameters: {'; '.join(errors) or 'the roster is empty'}")
     return mean.result()

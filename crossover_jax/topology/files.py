@@ -22,9 +22,9 @@ from crossover_jax.topology.pool import Pool
 
 MAX_BYTES = 2**28
 # Column names that are recognized in the header of an edge list.
-SOURCES = ("source", "src", "from", "u", "i", "node1", "sender")
-TARGETS = ("target", "dst", "to", "v", "j", "node2", "receiver", "destination")
-WEIGHTS = ("weight", "weights", "w")
+SOURCE_COLUMNS = ("source", "src", "from", "u", "i", "node1", "sender")
+TARGET_COLUMNS = ("target", "dst", "to", "v", "j", "node2", "receiver", "destination")
+WEIGHT_COLUMNS = ("weight", "weights", "w")
 SPREADSHEET_ERROR = r"#(?:N/A|NAME\?|(?:DIV/0|NULL|NUM|REF|VALUE)!)"
 COMMENT = rf"(?:^| )(?!{SPREADSHEET_ERROR})#|```"  # does not match a colour such as '#ff0000' in attributes
 FORMATS = "a square matrix, or an edge list with two workers on each line"
@@ -277,7 +277,10 @@ def _could_be_edges(square: np.ndarray) -> bool:
 def _edge_columns(line: Line) -> list[int]:
     """Return the columns of source, target and any weight in an edge list's header; none for any other line."""
     names = [re.sub(r"[\W_]", "", cell.lower()) for cell in line.cells]
-    columns = [[i for i, name in enumerate(names) if name in known] for known in (SOURCES, TARGETS, WEIGHTS)]
+    columns = [
+        [i for i, name in enumerate(names) if name in known]
+        for known in (SOURCE_COLUMNS, TARGET_COLUMNS, WEIGHT_COLUMNS)
+    ]
     return [indices[0] for indices in columns if indices] if columns[0] and columns[1] else []
 
 

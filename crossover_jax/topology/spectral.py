@@ -16,7 +16,7 @@ from jaxtyping import Complex, Float, Int
 from crossover_jax.topology.pool import Pool
 
 Rounds = Iterable[int | np.integer]
-_DENSE = 128  # up to this many workers, dense matrices are faster than matrix-free methods
+_MAX_DENSE_WORKERS = 128  # up to this many workers, dense matrices are faster than matrix-free methods
 
 
 class Contraction(NamedTuple):
@@ -109,7 +109,7 @@ def decay(pool: Pool, rounds: Rounds) -> Iterator[float]:
         for p in rounds:
             remaining = remaining if p < 0 else remaining * np.abs(eigenvalues[p, 1:])
             yield float(remaining.max(initial=0.0))  # one worker has no modes of disagreement
-    elif pool.num_workers <= _DENSE:
+    elif pool.num_workers <= _MAX_DENSE_WORKERS:
         state = _subtract_mean(np.eye(pool.num_workers))
         for p in rounds:
             state = _apply_rounds(pool, [p], state)
@@ -267,7 +267,7 @@ def _disagreement_left(pool: Pool, in_turn: bool) -> Iterator[float]:
     Rounds are drawn uniformly, or taken in turn from a uniform phase.
     """
     eigenvalues = modes(pool)
-    if eigenvalues is None and pool.num_workers > _DENSE:
+    if eigenvalues is None and pool.num_workers > _MAX_DENSE_WORKERS:
         yield from _sample_disagreement_left(pool, in_turn)  # never ends
     back, gains = pool.transpose(), None if eigenvalues is None else np.abs(eigenvalues[:, 1:]) ** 2
     disagreement = _subtract_mean(np.eye(pool.num_workers)) if gains is None else 1.0

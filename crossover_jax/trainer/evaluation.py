@@ -23,7 +23,7 @@ from crossover_jax.trainer.checkpoints.model import open_stored_models, read_at_
 from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.paths import RunPath, run_path
-from crossover_jax.trainer.files.variables import WEIGHTS, read_variables
+from crossover_jax.trainer.files.variables import WEIGHTS_FOLDER, read_variables
 from crossover_jax.trainer.hardware.memory import enlarge_pool
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.processes import changes
@@ -69,7 +69,7 @@ def _score_export(args: argparse.Namespace) -> dict[str, str]:
     if (args.step, args.workers) != ("last", "mean"):
         raise ValueError(f"`--step` and `--workers` must be left out for {args.run}, an export of one model.")
     folder = hub.model_folder(args.run, weights=False)
-    is_orbax = (folder / WEIGHTS).is_dir()
+    is_orbax = (folder / WEIGHTS_FOLDER).is_dir()
     is_user_format = record["config"].get("task") and not (folder / hub.GENERATION_CONFIG).is_file()
     if is_user_format and not is_orbax:
         raise ValueError(f"`RUN` must be in a format of the trainer, got {args.run} in its task's own: name the run.")

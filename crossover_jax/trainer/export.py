@@ -55,7 +55,7 @@ from crossover_jax.trainer.core.worker_sample import draw_sample
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.outputs import check_vacant, publish
 from crossover_jax.trainer.files.paths import RunPath, run_path
-from crossover_jax.trainer.files.variables import WEIGHTS
+from crossover_jax.trainer.files.variables import WEIGHTS_FOLDER
 from crossover_jax.trainer.files.variables import to_plain_dicts as plain
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.hardware.memory import enlarge_pool
@@ -74,10 +74,10 @@ PyTree = Any
 Record = dict[str, Any]
 BATCH = 256  # examples per forward pass: a single device may export what many devices trained
 # Numbers of weights up to which a model is evaluated by default.
-ALWAYS_EVALUATED = 10**7
+ALWAYS_EVALUATED_SIZE = 10**7
 # This larger limit applies if the run has logged no metrics for the model. It does not apply to a fully fine-tuned
 # language model, whose export must need little memory.
-EVALUATED = 5 * 10**8
+MAX_EVALUATED_SIZE = 5 * 10**8
 
 
 class _Request(NamedTuple):
@@ -313,7 +313,7 @@ def _should_evaluate(
         return True
     num_weights = sum(math.prod(leaf.shape) for leaf in jax.tree.leaves((stored.shapes.params, task.frozen)))
     is_whole_language_model = get_language_model(task) is not None and task.frozen is None
-    return num_weights <= (ALWAYS_EVALUATED if has_figures or is_whole_language_model else EVALUATED)
+    return num_weights <= (ALWAYS_EVALUATED_SIZE if has_figures or is_whole_language_model else MAX_EVALUATED_SIZE)
 
 
 def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task | None) -> Task:
@@ -490,7 +490,7 @@ def write(out: RunPath, tree: PyTree, readme: str, config: str, record: Record |
 
     def fill(folder: pathlib.Path) -> None:
         with ocp.StandardCheckpointer() as checkpointer:
-            checkpointer.save(folder / WEIGHTS, tree, save_args=chunked_save_args(tree))
+            checkpointer.save(folder / WEIGHTS_FOLDER, tree, save_args=chunked_save_args(tree))
         (folder / "README.md").write_text(readme)
         (folder / "config.json").write_text(config)
         if record is not None:

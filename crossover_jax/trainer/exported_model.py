@@ -9,7 +9,7 @@ import jax
 
 from crossover_jax.trainer import models
 from crossover_jax.trainer.files.paths import is_bucket
-from crossover_jax.trainer.files.variables import WEIGHTS, read_variables
+from crossover_jax.trainer.files.variables import WEIGHTS_FOLDER, read_variables
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.tasks.images import exports, prediction
 
@@ -30,7 +30,7 @@ def load_model(folder: str | os.PathLike) -> Callable[[jax.typing.ArrayLike], ja
     name = os.fspath(folder)
     local = hub.model_folder(name, weights=False) if is_bucket(name) else pathlib.Path(name).expanduser()
     config = hub.read_json(local / hub.CONFIG) if (local / hub.CONFIG).is_file() else {}
-    if config.get("task") or not ((local / WEIGHTS).is_dir() or config.get("model_type") == "resnet"):
+    if config.get("task") or not ((local / WEIGHTS_FOLDER).is_dir() or config.get("model_type") == "resnet"):
         raise ValueError(
             f"`folder` must be the export of a built-in model, got {name}: run `crossover-jax export` on a run first, "
             "and load any other export by the code in its README.md."

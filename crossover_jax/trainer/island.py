@@ -7,7 +7,7 @@ The run's clock counts the examples that all islands together have trained on. I
 evaluations and the end of the run. The roster tells an island who its peers are. After a crash, the same command
 resumes from a peer's state, or from the island's own checkpoint if no peer is left.
 
-`run_island` is the main path: `set_up` builds the `IslandProgram` (the argument `made`), `starting_point` restores the
+`run_island` is the main path: `set_up` builds the `IslandProgram`, `starting_point` restores the
 state, `join` connects to the peers, and `train_from` runs the loop.
 """
 
@@ -187,23 +187,23 @@ def run_island(
             announce(devices)
             cluster = survey(devices, is_island=True)
             record = island_joining.last_record(workdir)
-            made = set_up(run, settings, record, cluster, devices)
+            island_program = set_up(run, settings, record, cluster, devices)
             if isinstance(settings.roster, islands.through):
                 # Without a shared roster, also try the peer addresses that the checkpoint remembers.
                 known = islands.through(*settings.roster.addresses, *record.get("members", ()))
                 settings = settings._replace(roster=known)
-            start, reference = starting_point(run, made, resume)
-            start = continuation.with_fingerprint(start, made.config, made.program.task)
-            if must_offload(made.compile, made.config, made.program.task, cluster):
+            start, reference = starting_point(run, island_program, resume)
+            start = continuation.with_fingerprint(start, island_program.config, island_program.program.task)
+            if must_offload(island_program.compile, island_program.config, island_program.program.task, cluster):
                 processes.say("the outer state rests in the hosts' memory (config.diloco.offload): steps are slower")
-                made = made._replace(
-                    exchange={"algorithm": dataclasses.replace(made.exchange["algorithm"], offload=True)}
+                island_program = island_program._replace(
+                    exchange={"algorithm": dataclasses.replace(island_program.exchange["algorithm"], offload=True)}
                 )
-            island = make_island(made, settings, start.state, reference)
+            island = make_island(island_program, settings, start.state, reference)
             del reference  # the island has a copy
             run.at_end(island.leave)
             sites = Sites(
-                made,
+                island_program,
                 island,
                 weight=settings.weight,
                 wait=settings.wait,
@@ -213,24 +213,24 @@ def run_island(
             )
             if has_nothing_left(run.storage.root, int(sites.turn.total), settings, start):
                 warn_if_missed_the_mean(record, settings.name)
-                continuation.warn_of_unused_changes(start, run.storage.root, tasks.get_task_kind(made.config))
+                continuation.warn_of_unused_changes(start, run.storage.root, tasks.get_task_kind(island_program.config))
                 return start.state, []
             # Compile before joining: from then on, the peers count on this island.
-            check_step(made.compile(), made.config, made.program.task, cluster)
+            check_step(island_program.compile(), island_program.config, island_program.program.task, cluster)
             island.compile()
-            start = with_baseline(start, made.evaluate, made.program.task)
+            start = with_baseline(start, island_program.evaluate, island_program.program.task)
             start = start._replace(state=join(island, start, settings), outer_state=None)
-            mark_roster(made.config, settings.roster)
+            mark_roster(island_program.config, settings.roster)
             checkpoints.set_aside(run.storage.root, start.damaged)
         processes.say(f"{island.life} begins from {island.status()['origin']}, at {island.clock:.0f} examples")
-        job = IslandJob(made, settings, island, sites, record)
+        job = IslandJob(island_program, settings, island, sites, record)
         if record.get("examples", 0) >= sites.turn.total:
             job.mean_of = record.get("mean_of")
         if job.mean_of is None:
             continuation.warn_of_new_site_data(start)
             sites.begin()
         else:  # the final averaging is already done, so do not wait for the peers again
-            continuation.warn_of_unused_changes(start, run.storage.root, tasks.get_task_kind(made.config))
+            continuation.warn_of_unused_changes(start, run.storage.root, tasks.get_task_kind(island_program.config))
             warn_if_missed_the_mean(record, settings.name)
         state = train_from(run, job, start)
         mark_ended(settings.roster, int(sites.turn.total))
@@ -298,37 +298,41 @@ def set_up(
         run_batch_size = fill_default_sizes(with_config_rules(config, recorded), cluster).batch_size
     config, task, _ = settle(config, cluster, devices, recorded, local_batch_size=settings.local_batch_size)
     with processes.agreement() as fields:
-        made = make_island_program(
+        island_program = make_island_program(
             config,
             place_workers(single_island_config(config), devices),
             task=task,
             run_batch_size=run_batch_size,
             is_pooled_length=not record or record.get("is_pooled_length", False),
         )
-        fields |= {"data": made.record["data"]}
+        fields |= {"data": island_program.record["data"]}
     run.config = config if run_batch_size is None else pin_batch_size(config, run_batch_size)
-    report_settings(run.config, task, made.program.shapes.params, num_steps=made.fixed_steps, is_island=True)
-    return made
+    report_settings(
+        run.config, task, island_program.program.shapes.params, num_steps=island_program.fixed_steps, is_island=True
+    )
+    return island_program
 
 
-def starting_point(run: Run, made: IslandProgram, resume: Resume) -> tuple[Start, PyTree]:
+def starting_point(run: Run, island_program: IslandProgram, resume: Resume) -> tuple[Start, PyTree]:
     """Restore or initialize the training state, and return it with the reference weights for deltas.
 
     It never holds two states at once.
     """
-    initial = made.init()
-    reference = initial_reference(made, initial)
+    initial = island_program.init()
+    reference = initial_reference(island_program, initial)
     if not checkpoints.steps(run.storage.root):
         return Start(initial), reference
     shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=leaf.sharding), initial)
     del initial
-    start = restore_island(run.storage.root, made.record, shapes, resume)
+    start = restore_island(run.storage.root, island_program.record, shapes, resume)
     if start.clock is None:  # all checkpoints are damaged
-        start = start._replace(state=made.init())
+        start = start._replace(state=island_program.init())
     return start, reference
 
 
-def make_island(made: IslandProgram, settings: Settings, state: TrainState, reference: PyTree = None) -> islands.Island:
+def make_island(
+    island_program: IslandProgram, settings: Settings, state: TrainState, reference: PyTree = None
+) -> islands.Island:
     """Create the `islands.Island` that exchanges this process's parameters with its peers."""
     return islands.Island(
         settings.roster,
@@ -339,15 +343,17 @@ def make_island(made: IslandProgram, settings: Settings, state: TrainState, refe
         advertise=settings.advertise,
         patience=settings.patience,
         timeout=settings.timeout,
-        seed=made.config.seed,
+        seed=island_program.config.seed,
         transport=settings.transport,
         reference=reference,
-        reference_is_seeded=is_seeded(made),
-        terms=connection_terms(made.config, made.program.task),
+        reference_is_seeded=is_seeded(island_program),
+        terms=connection_terms(island_program.config, island_program.program.task),
         donate=True,
-        label=site_label(made),
-        settings=made.record["given"] | {"steps": made.fixed_steps} | data_settings(made.config, made.program.task),
-        **made.exchange,
+        label=site_label(island_program),
+        settings=island_program.record["given"]
+        | {"steps": island_program.fixed_steps}
+        | data_settings(island_program.config, island_program.program.task),
+        **island_program.exchange,
     )
 
 

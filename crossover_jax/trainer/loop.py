@@ -183,7 +183,7 @@ class Loop:
         """Dispatch the training step `compute(*args)`, which ends with step `number`, and keep its metrics to log."""
         began = time.perf_counter()
         self._repaired_state = None
-        with self._profile.named(number):
+        with self._profile.trace_step(number):
             state, metrics = self._dispatch(number, compute, args)
         self._profile.end(number, metrics)
         self.window.add(metrics)
@@ -242,7 +242,7 @@ class Loop:
         def stop_if_asked() -> None:
             preemption = self._run.preemption
             # With several processes, `poll` runs a collective, which must not interleave with the evaluation's.
-            self._is_stopping = preemption.poll() if jax.process_count() == 1 else preemption.reached()
+            self._is_stopping = preemption.poll() if jax.process_count() == 1 else preemption.is_stop_agreed()
             if self._is_stopping:
                 raise _Stopping
 
@@ -351,7 +351,7 @@ class Loop:
         progress = {"log": log, "evaluation_due": self._is_evaluation_due, "history": self.history.as_json()}
         wins_tie = self.history.is_best(position.step)
         with warn_on_write_error(METRICS):  # no checkpoint may be newer than its rows
-            self.log.retry()
+            self.log.write_pending()
         self._run.storage.sync()
         if self._checkpoints.last == position.step:  # this step was saved before a resume, without its evaluation
             self._checkpoints.amend(position.step, progress, score=score, wins_tie=wins_tie)

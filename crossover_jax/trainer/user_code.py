@@ -28,7 +28,7 @@ LIBRARIES = (
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
     "<",
 )
-FORBIDDEN = "<forbidden "  # the prefix for names of code that --no_user_code forbids to import
+FORBIDDEN_PREFIX = "<forbidden "  # the prefix for names of code that --no_user_code forbids to import
 MOST_ITEMS = 16  # longer lists and arrays count as data, and are left out of an object's name
 
 
@@ -124,10 +124,10 @@ def load(name: str, key: str) -> Any:
     """
     if isinstance(name, ObjectName):
         return name.target
-    if name.startswith(FORBIDDEN):
+    if name.startswith(FORBIDDEN_PREFIX):
         raise Unavailable(
-            f"`--no_user_code` must be left out, since this needs the run's {key}, {name[len(FORBIDDEN) : -1]}: read "
-            "that code first."
+            f"`--no_user_code` must be left out, since this needs the run's {key}, {name[len(FORBIDDEN_PREFIX) : -1]}: "
+            "read that code first."
         )
     if is_in_no_file(name):
         raise Unavailable(

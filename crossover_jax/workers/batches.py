@@ -23,7 +23,7 @@ from crossover_jax._base.leaves import PyTree, unwrap_static_leaves, wrap_static
 from crossover_jax.workers.arguments import Place
 
 Step = Callable[[PyTree, PyTree], PyTree]  # (per-worker arguments by position or name, replicated arguments) -> results
-ABOUT_SHARDING = re.compile(r"[Ss]harding|Spec|Auto|Explicit|mesh")  # JAX exports no class for these errors
+SHARDING_ERROR_PATTERN = re.compile(r"[Ss]harding|Spec|Auto|Explicit|mesh")  # JAX exports no class for these errors
 
 
 def shard_within_worker(batch: PyTree, axis: str, dimension: int) -> PyTree:
@@ -87,7 +87,7 @@ def call_with_sharded_batches(step: Step, dimensions: Mapping[Place, int], own: 
         try:
             return strategy(own, shared)
         except Exception as error:
-            if not ABOUT_SHARDING.search(f"{type(error).__name__}: {error}"):
+            if not SHARDING_ERROR_PATTERN.search(f"{type(error).__name__}: {error}"):
                 raise
             errors.append(str(error).partition("\n")[0])
     # No strategy applies, so the batch stays replicated within the worker.

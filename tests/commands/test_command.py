@@ -229,7 +229,7 @@ def test_a_failed_command_ends_although_a_thread_is_left():
     code = """
 import threading
 from crossover_jax import __main__ as entry
-entry.LAST_SECONDS = 0.5
+entry.EXIT_GRACE_SECONDS = 0.5
 threading.Thread(target=threading.Event().wait).start()
 entry.run()
 """

@@ -34,7 +34,7 @@ GOOD = {
             "seconds": seconds,
             "planned": seconds,
             "permutes": 3,
-            "compiled": {**dict.fromkeys(device_checks.COUNTED, 0), "collective-permute-start": 3},
+            "compiled": {**dict.fromkeys(device_checks.COUNTED_OPERATIONS, 0), "collective-permute-start": 3},
         }
         for name, seconds in [("crossover", 1e-2), ("crossover in int8", 3e-3)]
     ],

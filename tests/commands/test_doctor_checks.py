@@ -73,7 +73,7 @@ def test_products_of_bfloat16_use_at_most_half_of_the_tolerance(method, num_work
 def test_the_overlapped_step_tolerates_products_of_bfloat16(monkeypatch):
     with with_short_products(monkeypatch):
         errors = overlapped_step.measure_errors(overlapped_step.make_model(mesh_of(16)))
-    assert errors.max() < overlapped_step.ALLOWED / 2
+    assert errors.max() < overlapped_step.TOLERANCE / 2
 
 
 def test_training_fails_if_two_workers_hear_each_other_s_peers(monkeypatch):

@@ -22,7 +22,7 @@ def make_mesh(num_workers, num_shards=2):
 
 def make_times(alone, allreduce, blocking, overlapped, noise=0.0, seed=0):
     names = verdict.ALONE, verdict.ALLREDUCE, verdict.BLOCKING, verdict.OVERLAPPED, step_times.DILOCO
-    delays = np.random.default_rng(seed).exponential(noise, (len(names), verdict.TURNS))
+    delays = np.random.default_rng(seed).exponential(noise, (len(names), verdict.NUM_TIMED_STEPS))
     return dict(zip(names, (np.c_[[alone, allreduce, blocking, overlapped, alone]] + delays).tolist(), strict=True))
 
 
@@ -32,7 +32,7 @@ def make_times(alone, allreduce, blocking, overlapped, noise=0.0, seed=0):
 @pytest.mark.parametrize("shape", [(6, 2), (9, 1), pytest.param((2, 3), marks=pytest.mark.slow)])
 def test_sharded_workers_agree_with_numpy(shape):
     errors = overlapped_step.measure_errors(overlapped_step.make_model(make_mesh(*shape)))
-    assert 1e-3 < errors.max() < overlapped_step.ALLOWED / 2
+    assert 1e-3 < errors.max() < overlapped_step.TOLERANCE / 2
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from crossover_jax import topology
-from crossover_jax.exchange.wire import BLOCK, LARGEST, Wire
+from crossover_jax.exchange.wire import BLOCK, MAX_INTEGER, Wire
 
 WORKERS = st.integers(2, 40)
 SIZES = st.integers(1, 12)
@@ -152,7 +152,7 @@ def test_integers_err_by_a_step_of_their_own_leaf_and_block(name, toward_zero, v
     assert message.nbytes == {"int8": LENGTH, "int4": (LENGTH + 1) // 2}[name] + 4 * (len(edges) - 1)
     error = np.abs(received.astype(float) - vector)
     for start, end in itertools.pairwise(edges):
-        step = float(np.abs(vector[start:end]).max()) / LARGEST[name]
+        step = float(np.abs(vector[start:end]).max()) / MAX_INTEGER[name]
         assert error[start:end].max() <= (1.001 if toward_zero else 0.501) * step + 128 * TINY
     if toward_zero:
         assert (np.abs(received) <= np.abs(vector)).all()

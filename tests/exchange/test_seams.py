@@ -6,7 +6,7 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax.costs.traced import wire_bytes
-from crossover_jax.exchange.wire import LARGEST, Wire
+from crossover_jax.exchange.wire import MAX_INTEGER, Wire
 from tests.oracles import quantize_in_blocks
 
 WORKERS = 4
@@ -24,13 +24,13 @@ MIXES = {
 }
 
 
-@pytest.mark.parametrize("name", LARGEST)
+@pytest.mark.parametrize("name", MAX_INTEGER)
 @pytest.mark.parametrize("starts", [(), (256, 512), (1, 2, 255, 256, 300, 699)])
 def test_each_leaf_in_a_block_has_its_own_scale_for_four_bytes(name, starts):
     sizes = 10.0 ** np.searchsorted(starts, np.arange(700), side="right")
     x = (np.random.default_rng(0).normal(size=700) * sizes).astype(np.float32)
     wire = Wire(name).with_seams(starts)
-    expected = quantize_in_blocks(x[None], LARGEST[name], starts)[0]
+    expected = quantize_in_blocks(x[None], MAX_INTEGER[name], starts)[0]
     np.testing.assert_allclose(jax.jit(wire.quantize)(x), expected, rtol=1e-6)
     num_scales = 3 + np.count_nonzero(np.mod(starts, 256))
     assert jax.eval_shape(wire.encode, x).size == {"int8": 700, "int4": 350}[name] + 4 * num_scales
@@ -45,7 +45,7 @@ def place(name):
 
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("form", MIXES)
-@pytest.mark.parametrize("wire", LARGEST)
+@pytest.mark.parametrize("wire", MAX_INTEGER)
 @pytest.mark.parametrize("where", ["mesh", "simulated", "workers of two devices"])
 def test_a_leaf_that_is_equal_on_all_workers_stays_so_beside_leaves_that_differ(form, wire, where):
     rng = np.random.default_rng(0)

@@ -18,7 +18,7 @@ def test_merging_is_idempotent_and_in_any_order():
 
 
 def test_of_too_many_lives_those_that_delivered_most_count_and_ones_own(monkeypatch):
-    monkeypatch.setattr("crossover_jax.islands.protocol.clock.LIVES", 10)
+    monkeypatch.setattr("crossover_jax.islands.protocol.clock.MAX_LIVES", 10)
     rng = np.random.default_rng(0)
     clock, totals = Clock(), [10.0 * 9]
     clock.merge({f"b@{i}": 10.0 for i in range(10)})  # as many as there is room for, before an own one

@@ -194,6 +194,6 @@ def test_damaged_answers_leave_an_island_as_able_as_before(seed):
                 for _ in range(50):
                     with contextlib.suppress(OSError):
                         await a.node.status("h")
-            assert a.node.over is None or "newer process" in str(a.node.over)
+            assert a.node.superseded_error is None or "newer process" in str(a.node.superseded_error)
 
     run(talk())

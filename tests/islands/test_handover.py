@@ -25,7 +25,7 @@ PARAMS = {"x": np.zeros(1, np.float32)}
 def small_pieces(monkeypatch):
     monkeypatch.setattr(boxes, "LARGEST_MESSAGE", PIECE // 4)
     monkeypatch.setattr(handover, "SMALLEST_BATCH", 4 * PIECE)
-    monkeypatch.setattr(handover, "FAST", 2 * PIECE)
+    monkeypatch.setattr(handover, "FAST_BYTES_PER_SECOND", 2 * PIECE)
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from crossover_jax.islands.gossip.ledger import Publication
 from crossover_jax.islands.gossip.payload import Payload
 from crossover_jax.islands.network import keys
 from crossover_jax.islands.network.stream import LinkError
-from crossover_jax.islands.network.transport import WAITING, Tls, split_address
+from crossover_jax.islands.network.transport import MAX_PENDING_CONNECTIONS, Tls, split_address
 from crossover_jax.islands.protocol.layout import PROTOCOL
 from tests.islands.sockets import SEGMENTS, SIZE, Peer, exchanges, layout, pair, receiver, run, until
 
@@ -145,7 +145,7 @@ def test_an_answer_in_the_name_of_another_is_not_believed(how):
                 with pytest.raises(LinkError, match=f"'c' was asked, and {name} has answered"):
                     await a.node.status("c")
                 a.node.links.members.pop("c")
-            assert a.node.over is None
+            assert a.node.superseded_error is None
             assert a.node.incarnations == {"b": 1}
             await c.stop()
 
@@ -228,8 +228,8 @@ def test_a_thousand_silent_connections_hold_up_nobody(how, source):
             await connecting
             assert len(sockets) == 1000
             await exchanges(a, b)
-            assert len(a.tcp._waiting) <= WAITING + 1
-            assert len(a.tcp._answering) <= WAITING + 2 * SEGMENTS
+            assert len(a.tcp._waiting) <= MAX_PENDING_CONNECTIONS + 1
+            assert len(a.tcp._answering) <= MAX_PENDING_CONNECTIONS + 2 * SEGMENTS
             for one in sockets:
                 one.close()
             a.node.links.errors.clear(), b.node.links.errors.clear()  # a connection of a or b may have been the oldest
@@ -579,7 +579,7 @@ def test_of_two_processes_of_one_name_the_older_ends(certified):
         for one in islands:
             one.patience = 60.0  # a short one ends the joins soon, but would take a busy machine for an absence
         end = time.monotonic() + 60
-        while older._node.over is None:
+        while older._node.superseded_error is None:
             assert time.monotonic() < end
             for one in islands:
                 with contextlib.suppress(Superseded):

@@ -31,7 +31,7 @@ class Site:
         self.island = SimulatedIsland(self.network, self.roster, self.name, **keys)
         self.island._node.life.incarnation = next(LIVES)
         if figures:
-            self.island.census.tell(figures)
+            self.island.census.set_metrics(figures)
         self.task = asyncio.create_task(self.live())
         return self
 

@@ -241,7 +241,7 @@ def test_the_newer_of_two_processes_of_one_name_goes_on(begin):
     newer = begin("a")
     newer.join(own, clock={})
 
-    until(lambda: older._node.over is not None)
+    until(lambda: older._node.superseded_error is not None)
     with pytest.raises(Superseded, match="newer process"):
         older.exchange(own["params"], own)
     newer.exchange(own["params"], own)
@@ -323,7 +323,7 @@ def test_a_dns_name_may_list_two_hosts_of_an_island(begin, monkeypatch):
     second._node.life.hosts = [f"127.0.7.{i}:{roster.port}" for i in (2, 3)]
     first._hosts.gather = lambda address: second._node.life.hosts
     first.join(state(1), found=True)
-    assert first._node.over is second._node.over is None
+    assert first._node.superseded_error is second._node.superseded_error is None
     other = begin("b", roster=roster)
     other._hosts.count = 2
     other._wait_for(other._look_around())

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from crossover_jax.islands.protocol import links as links_module
-from crossover_jax.islands.protocol.links import TRIED, Links
+from crossover_jax.islands.protocol.links import TRIAL_EXCHANGES, Links
 from crossover_jax.islands.simulated import Network
 from tests.islands.helpers import exchange, run
 from tests.islands.sockets import run as run_with_sockets
@@ -24,8 +24,8 @@ class Worse(Network):
 
 @pytest.mark.parametrize("worse", ["", "i02"])
 def test_a_link_of_half_the_rate_is_named_by_all_others_and_nobody_else_is(worse, monkeypatch):
-    monkeypatch.setattr(links_module, "TRIED", 16)
-    monkeypatch.setattr(links_module, "KNOWN", 0.63 * 16)
+    monkeypatch.setattr(links_module, "TRIAL_EXCHANGES", 16)
+    monkeypatch.setattr(links_module, "MIN_DECAYED_COUNT", 0.63 * 16)
     network = Worse(rate=4e3, timeout=30.0)
     network.worse = worse
     islands, _ = run(exchange(4, 30, num_segments=4, network=network))
@@ -53,14 +53,14 @@ def test_noise_is_not_named_and_half_of_the_pace_and_lost_packets_soon_are(seed,
     assert counted(links, rng, calm) == {}
     first = counted(links, rng, calm, lost=0.01)
     assert set(first) == {"d"}
-    assert first["d"] < 3 * TRIED
+    assert first["d"] < 3 * TRIAL_EXCHANGES
     assert "packets are sent again" in links.impaired["d"]
     assert "Mbit/s" not in links.impaired["d"]
     counted(links, rng, calm)
     assert not links.impaired
     first = counted(links, rng, calm | {"d": 0.054})
     assert set(first) == {"d"}
-    assert first["d"] < 5 * TRIED
+    assert first["d"] < 5 * TRIAL_EXCHANGES
     assert "of the other links" in links.impaired["d"]
     counted(links, rng, calm)
     assert not links.impaired
@@ -80,7 +80,7 @@ def test_what_costs_a_few_milliseconds_is_not_named():
 def test_who_has_left_is_nothing_to_compare_with_and_names_without_end_are_forgotten():
     links = Links("a")
     links.members = dict.fromkeys("bc", "")
-    for _ in range(2 * TRIED):
+    for _ in range(2 * TRIAL_EXCHANGES):
         links.count("b", 1000, 0.1, (0, 0)), links.count("c", 1000, 0.01, (0, 0))
     assert set(links.impaired) == {"b"}
     del links.members["c"]

@@ -140,7 +140,7 @@ def test_of_two_processes_of_one_name_the_older_is_told_to_end():
         (a, b), _ = await pair(network)
         b.node.incarnations["a"] = 7  # b knows a newer process named a
         assert not await a.node.exchange(0, "b")
-        return a.node.over, b.node.over
+        return a.node.superseded_error, b.node.superseded_error
 
     over, other = run(scene())
     assert "must end" in str(over)

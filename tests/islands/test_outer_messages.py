@@ -194,7 +194,7 @@ def test_heads_are_deflated_from_the_first_outer_step_on_and_cannot_explode():
             assert heard[-1] == head | {"do": do}
         _, writer = await asyncio.open_connection(*address.split(":"))
         bomb = zlib.compress(json.dumps({"x": " " * 10**7}).encode(), wbits=-15)
-        writer.write(struct.pack("!IQ", stream.DEFLATED + len(bomb), 0) + bomb)
+        writer.write(struct.pack("!IQ", stream.DEFLATED_BIT + len(bomb), 0) + bomb)
         error = await errors.get()
         writer.close()
         await client.close()

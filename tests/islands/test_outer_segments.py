@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 
 from crossover_jax.islands import Diloco
 from crossover_jax.islands.outer import offload, segments
-from crossover_jax.islands.outer.arithmetic import SMALLEST, Feedback, Write
+from crossover_jax.islands.outer.arithmetic import MIN_MAGNITUDE, Feedback, Write
 from crossover_jax.islands.outer.ledger import Ledger
 from crossover_jax.islands.outer.programs import Programs
 from crossover_jax.islands.outer.replica import Mean, Restart
@@ -120,7 +120,7 @@ def test_outer_steps_have_the_bits_of_numpy_until_the_momentum_has_decayed():
     """numpy keeps subnormal numbers, as GPUs do, and fuses nothing. XLA:CPU flushes them, and fuses."""
 
     def flushed(x):
-        return np.where(np.abs(x) < SMALLEST, np.float32(0), x)
+        return np.where(np.abs(x) < MIN_MAGNITUDE, np.float32(0), x)
 
     def pinned(x):
         return (flushed(x).view(np.uint32) >> 1 << 1).view(np.float32)

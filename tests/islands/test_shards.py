@@ -182,17 +182,19 @@ tree = [jax.make_array_from_callback(x.shape, place, x.__getitem__) for x, place
 hosts, like = Hosts(tree), state.Pieces([*tree, 0])
 replicated = hosts._replicated
 hosts._replicated = lambda x: replicated(x) if x.size <= 20 else sys.exit("a leaf is gathered")
-jax.tree.map(np.testing.assert_array_equal, hosts.copied(tree), values)
+jax.tree.map(np.testing.assert_array_equal, hosts.copy_to_host(tree), values)
 negated = [*(-x for x in values), 1 << 70] if hosts.is_first else None
 *taken, count = like.placed(state.broadcast_leaves(hosts, like, negated))
 assert [x.sharding for x in taken] == places and count == 1 << 70
-jax.tree.map(np.testing.assert_array_equal, hosts.copied(taken), [-x for x in values])
+jax.tree.map(np.testing.assert_array_equal, hosts.copy_to_host(taken), [-x for x in values])
 batch, receiver = state.Pieces([*values, 0]).batch(0, 1 << 20, list), state.Receiver(like)
 receiver.begin(batch.description)
 for number, piece in enumerate(batch.pieces):
     receiver.take(number, bytearray().join((2 * x).tobytes() for x in piece))
 assert sum(x.size for x in receiver.values[1]._shards.values()) == values[1].size // 2
-jax.tree.map(np.testing.assert_array_equal, hosts.copied(like.placed(receiver.values)[:-1]), [2 * x for x in values])
+jax.tree.map(
+    np.testing.assert_array_equal, hosts.copy_to_host(like.placed(receiver.values)[:-1]), [2 * x for x in values]
+)
 """
 
 

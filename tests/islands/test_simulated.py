@@ -464,7 +464,7 @@ def test_a_checkpoint_from_before_the_founders_first_step_is_of_its_run(case, fo
 @pytest.mark.parametrize(("theirs", "expected"), [(0.5, 0.25), (1e9, 0.0), (np.inf, 0.0)])
 def test_parameters_that_are_all_zero_are_averaged_with_plausible_ones_only(how, theirs, expected, monkeypatch):
     if how == "a spread average":
-        monkeypatch.setattr("crossover_jax.islands.lifecycle.ending.SMALL", 0)
+        monkeypatch.setattr("crossover_jax.islands.lifecycle.ending.SMALL_MODEL_BYTES", 0)
 
     async def scene():
         network = Network(latency=0.01)

@@ -149,7 +149,7 @@ def test_what_a_member_says_of_others_moves_nobody_adds_nobody_and_is_bounded():
         own = a.island._members
         assert max(len(own._hints), len(own._distant), len(own._polls) / 2) <= members.MAX_ISLANDS
         assert len(json.dumps(a.island.status())) < LONGEST_HEAD
-        assert b.island._node.over is a.island._node.over is None
+        assert b.island._node.superseded_error is a.island._node.superseded_error is None
 
     run(scene())
 

@@ -22,7 +22,7 @@ WEIGHTS = np.array([10.0, 3, 1, 2])
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch):
-    monkeypatch.setattr(ending, "SMALL", 0)
+    monkeypatch.setattr(ending, "SMALL_MODEL_BYTES", 0)
     monkeypatch.setattr(spreading, "CHUNK", 600)
 
 

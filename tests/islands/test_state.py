@@ -93,7 +93,7 @@ def test_a_further_host_raises_an_error_that_the_first_has_not_had(monkeypatch):
         raise MemoryError
 
     heads = iter([{"do": "take", "number": 0}, {"do": "stop"}])
-    second_host = types.SimpleNamespace(is_first=False, tell=lambda *_: (next(heads), np.zeros(16, np.uint8)))
+    second_host = types.SimpleNamespace(is_first=False, broadcast=lambda *_: (next(heads), np.zeros(16, np.uint8)))
     monkeypatch.setattr(Receiver, "take", run_out_of_memory)
     with pytest.raises(MemoryError):
         MirroredReceiver(Pieces(jnp.zeros(4)), second_host, None, replace=True).serve(None)

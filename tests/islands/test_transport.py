@@ -17,7 +17,7 @@ import pytest
 
 from crossover_jax.islands.network import keys
 from crossover_jax.islands.network.stream import CHUNK, LONGEST_HEAD, LinkError, Stream
-from crossover_jax.islands.network.transport import WAITING, Tcp, Tls, split_address
+from crossover_jax.islands.network.transport import MAX_PENDING_CONNECTIONS, Tcp, Tls, split_address
 from tests.islands.sockets import run, until
 
 
@@ -153,7 +153,7 @@ def test_a_connection_is_kept_for_the_next_conversation_and_no_longer_than_half_
             await ask(8)
             assert len({id(one) for one in opened}) == before + 2  # because each earlier connection was too old
             monkeypatch.undo()
-            monkeypatch.setattr("crossover_jax.islands.network.transport.KEPT", 3)
+            monkeypatch.setattr("crossover_jax.islands.network.transport.MAX_IDLE_CONNECTIONS", 3)
             await asyncio.gather(*map(ask, range(6)))
             assert len(client._kept) == 3
             await client.close()
@@ -473,12 +473,17 @@ def test_of_those_who_say_nothing_the_host_with_most_loses_its_oldest(tls_of):
             host, port = split_address(address)
             honest = await asyncio.open_connection(host, port, local_addr=("127.0.0.1", 0))
             await until(lambda: len(tcp._waiting) == 1)
-            crowd = [await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0)) for _ in range(2 * WAITING)]
-            await until(lambda: len(tcp._waiting) == WAITING and len(tcp._answering) == WAITING)
+            crowd = [
+                await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0))
+                for _ in range(2 * MAX_PENDING_CONNECTIONS)
+            ]
+            await until(
+                lambda: len(tcp._waiting) == MAX_PENDING_CONNECTIONS and len(tcp._answering) == MAX_PENDING_CONNECTIONS
+            )
             assert "127.0.0.1" in tcp._waiting.values()  # although its connection is the oldest
             read = [asyncio.create_task(reader.read()) for reader, _ in crowd]
-            await until(lambda: sum(task.done() for task in read) == WAITING + 1)
-            assert all(task.done() for task in read[:WAITING])  # they were closed, not just forgotten
+            await until(lambda: sum(task.done() for task in read) == MAX_PENDING_CONNECTIONS + 1)
+            assert all(task.done() for task in read[:MAX_PENDING_CONNECTIONS])  # they were closed, not just forgotten
             await asyncio.gather(*(tcp_end(task) for task in read if task.done()))
             for _, writer in (honest, *crowd):
                 writer.close()

@@ -104,7 +104,7 @@ def test_product_is_the_product_of_the_matrices_of_a_tables_column(pool):
 @pytest.mark.parametrize("dense", [0, 128])
 @pytest.mark.parametrize("pool", POOLS.values(), ids=POOLS)
 def test_decay_is_the_norm_of_the_dense_product(pool, dense, monkeypatch):
-    monkeypatch.setattr(spectral, "_DENSE", dense)
+    monkeypatch.setattr(spectral, "_MAX_DENSE_WORKERS", dense)
     rounds = np.append(np.array([0, 1, 2, 1, 0]) % pool.num_rounds, -1)  # a column of a table
     n = pool.num_workers
     for t, left in enumerate(decay(pool, rounds), start=1):
@@ -210,7 +210,7 @@ def test_effective_neighbors_are_the_ratio_of_the_variances_of_two_random_walks(
 def test_effective_neighbors_of_many_workers_are_sampled_to_a_percent(in_turn, monkeypatch):
     pool = derangements(100, 8)
     exact = effective_neighbors(pool, 0.95, in_turn=in_turn)
-    monkeypatch.setattr(spectral, "_DENSE", 0)
+    monkeypatch.setattr(spectral, "_MAX_DENSE_WORKERS", 0)
     assert effective_neighbors(pool, 0.95, in_turn=in_turn) == pytest.approx(exact, rel=0.02)
 
 

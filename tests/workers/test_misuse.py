@@ -20,7 +20,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax._base.leaves import flatten
 from crossover_jax.costs.traced import wire_bytes
-from crossover_jax.exchange.wire import LARGEST, Wire
+from crossover_jax.exchange.wire import MAX_INTEGER, Wire
 from tests.cases import slow_except
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -174,7 +174,7 @@ def test_a_message_rounded_towards_zero_lies_between_zero_and_its_value(wire):
     assert (np.abs(q) <= np.abs(x)).all()
     assert (q * x >= 0).all()
     block = np.abs(np.pad(x, (0, -len(x) % 256)).reshape(-1, 256)).max(1).repeat(256)[: len(x)]
-    integers = LARGEST.get(wire)
+    integers = MAX_INTEGER.get(wire)
     step = (
         block / integers
         if integers
@@ -202,7 +202,7 @@ def test_nothing_finite_becomes_infinite(pool, wire, dtype):
             for t in range(3):
                 mixed = step(mixed, jnp.int32(t))
                 assert jnp.isfinite(mixed).all()
-        if wire not in LARGEST:
+        if wire not in MAX_INTEGER:
             np.testing.assert_allclose(
                 step(jnp.asarray(x), jnp.int32(0)).astype(float), x.astype(float), rtol=0.01, atol=1e-5
             )

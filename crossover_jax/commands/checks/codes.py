@@ -16,7 +16,7 @@ from crossover_jax.workers.state import split
 from crossover_jax.workers.step import per_worker
 
 SIZE = 4096  # elements in each worker's random vector
-ALLOWED = 0.05  # the tolerance for a sum of standard normal values, whose quantization levels are at least 0.9 apart
+TOLERANCE = 0.05  # the tolerance for a sum of standard normal values, whose quantization levels are at least 0.9 apart
 
 
 def mean_and_error(change: jax.Array) -> tuple[jax.Array, ...]:
@@ -35,7 +35,7 @@ def check(workers: Workers) -> Outcome:
     (n,) = axis_sizes(workers, "worker")
     changes = np.random.default_rng(0).standard_normal((n, SIZE), np.float32)
     means, errors = hosts.on_host(per_worker(mean_and_error, workers, donate=False)(split(changes.ravel(), workers)))
-    is_wrong = ~(np.abs(n * means - (changes - errors).sum(0, dtype=np.float64)) <= ALLOWED)
+    is_wrong = ~(np.abs(n * means - (changes - errors).sum(0, dtype=np.float64)) <= TOLERANCE)
     if not is_wrong.any():
         return Outcome("ok", f"{changes.size:,} arrive as they were sent")
     worker = is_wrong.sum(1).argmax()

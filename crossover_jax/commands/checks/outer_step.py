@@ -29,7 +29,7 @@ SETTINGS = Diloco(every=2, delay=1, learning_rate=0.7, momentum=0.9)
 MEANS = (0, 1, 1)
 SMALL_CHANGE = 2.0**-8
 # The tolerance against numpy. It allows for momentum in bfloat16; a wrong code causes an error 25 times as large.
-ALLOWED = SMALL_CHANGE / 4
+TOLERANCE = SMALL_CHANGE / 4
 
 
 class Inputs(NamedTuple):
@@ -121,7 +121,7 @@ def check(devices: Sequence[jax.Device]) -> Outcome:
             cause = f"{count:,} of {values.size:,} values of the {name} differ from the CPU's, so islands would part"
             return Outcome("FAILED", f"other bits in the {name}", f"{cause}: {REPORT_IT}")
     errors = np.abs(actual["weights"] - compute_weights_in_numpy(inputs))
-    if count := np.count_nonzero(~(errors <= ALLOWED)):
+    if count := np.count_nonzero(~(errors <= TOLERANCE)):
         cause = f"{count:,} of {errors.size:,} weights are up to {errors.max():.2g} off numpy's, on the CPU too"
         return Outcome("FAILED", "wrong codes or arithmetic", f"{cause}: {REPORT_IT}")
     return Outcome("ok", f"the CPU's bits in {errors.size:,} weights")

@@ -28,7 +28,7 @@ from crossover_jax.workers.state import copies
 
 WIDTH, ROWS, NUM_STEPS = 64, 4, 3
 LEARNING_RATE, CORRELATION = 0.5, 0.5  # so large that a lost update or prediction exceeds the tolerance
-ALLOWED = 0.05  # the tolerance, relative to the largest weight; it allows for int8 messages and bfloat16 matmuls
+TOLERANCE = 0.05  # the tolerance, relative to the largest weight; it allows for int8 messages and bfloat16 matmuls
 
 
 def make_algorithm(optimizer: optax.GradientTransformation, model: Model) -> Algorithm:
@@ -70,9 +70,9 @@ def check(workers: Mesh | int) -> Outcome:
     errors = measure_errors(model)
     error, worker = errors.max(), errors.argmax()  # both select a NaN if there is one
     found = f"weights {error:.2%} off numpy's, on {model.num_workers} workers of {model.num_shards} device(s)"
-    if error <= ALLOWED:
+    if error <= TOLERANCE:
         return Outcome("ok", found)
-    cause = f"a weight of worker {worker} is {error:.1%} off numpy's, where rounding explains {ALLOWED:.0%}"
+    cause = f"a weight of worker {worker} is {error:.1%} off numpy's, where rounding explains {TOLERANCE:.0%}"
     return Outcome("FAILED", found, f"{cause}: {REPORT_IT}")
 
 

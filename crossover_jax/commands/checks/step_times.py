@@ -18,7 +18,7 @@ from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.presets import allreduce_sgd
 from crossover_jax.commands.checks import hosts, overlapped_step
 from crossover_jax.commands.checks.sharded_model import NUM_LAYERS, Model, count_shards
-from crossover_jax.commands.checks.verdict import ALLREDUCE, ALONE, BLOCKING, OVERLAPPED, TURNS, decide
+from crossover_jax.commands.checks.verdict import ALLREDUCE, ALONE, BLOCKING, NUM_TIMED_STEPS, OVERLAPPED, decide
 from crossover_jax.commands.device_checks import Report
 from crossover_jax.costs import plan, profiles
 
@@ -82,7 +82,9 @@ def measure(model: Model, link: plan.Link | None, profile: str | None, begin_sta
         begin_stage(name)
         programs[name] = Program(model, algorithm, batch)
     seconds: dict[str, list[float]] = {name: [] for name in programs}
-    for turn in range(TURNS):  # interleave the programs, so that changes in the machine's load affect all alike
+    for turn in range(
+        NUM_TIMED_STEPS
+    ):  # interleave the programs, so that changes in the machine's load affect all alike
         begin_stage(f"timed step {turn + 1}")
         for name, program in programs.items():
             seconds[name].append(program.time_step())

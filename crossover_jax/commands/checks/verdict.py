@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 ALONE, ALLREDUCE, BLOCKING, OVERLAPPED = "no exchange", "AllReduce", "blocking Crossover", "Crossover"
-TURNS = 9  # timed steps per algorithm
+NUM_TIMED_STEPS = 9  # timed steps per algorithm
 # The shortest measurable exchange, as a fraction of compute. Two compilations of one step may differ by nearly as much.
 LEAST_EXCHANGE = 0.1
 LEAST_HIDDEN = 0.5  # the share that overlap must save for the verdict "hidden"
@@ -65,4 +65,4 @@ def _is_significant(holds: np.ndarray) -> bool:
 
     This is a sign test: a fair coin shows heads in at least eight of nine tosses with a probability of 2 %.
     """
-    return bool(holds.sum() >= TURNS - 1)
+    return bool(holds.sum() >= NUM_TIMED_STEPS - 1)

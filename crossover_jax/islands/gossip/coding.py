@@ -14,7 +14,7 @@ import numpy as np
 
 from crossover_jax._base.host import cpu_device
 from crossover_jax._base.leaves import widened
-from crossover_jax.exchange.wire import BLOCK, LARGEST, Wire
+from crossover_jax.exchange.wire import BLOCK, MAX_INTEGER, Wire
 from crossover_jax.islands.protocol.layout import Segment
 from crossover_jax.islands.transfer import shards
 from crossover_jax.islands.transfer.boxes import Box
@@ -36,7 +36,7 @@ class Vector(NamedTuple):
     @property
     def block(self) -> int:
         """The number of values that share a quantization scale."""
-        return BLOCK if self.wire.name in LARGEST and self.is_narrowed else 1
+        return BLOCK if self.wire.name in MAX_INTEGER and self.is_narrowed else 1
 
     @property
     def offsets(self) -> list[int]:
@@ -99,10 +99,10 @@ class Vector(NamedTuple):
         largest_level = 1
         if not self.is_narrowed:
             dtype = np.zeros(0, self.dtype).real.dtype
-        elif self.wire.name in LARGEST:
+        elif self.wire.name in MAX_INTEGER:
             bits = bits[-4 * -(-self.row.size // BLOCK) :]  # the scales
             dtype = np.dtype(np.float32)
-            largest_level = LARGEST[self.wire.name]
+            largest_level = MAX_INTEGER[self.wire.name]
         else:
             dtype = np.dtype(jnp.dtype(self.wire.name))
         # Without the sign bit, floats have the same order as the integers with their bits, even infinities and NaN.
@@ -190,7 +190,7 @@ def _add_to_slice(leaf: jax.Array, move: jax.Array, box: Box, shift: Any, shardi
 def _encode(wire: Wire, row: jax.Array) -> jax.Array:
     """Encode a row. If it is not finite, its quantization scales become NaN, so that peers refuse the segment."""
     bits = wire.encode(row)
-    if wire.name not in LARGEST or not wire.is_narrower(row):
+    if wire.name not in MAX_INTEGER or not wire.is_narrower(row):
         return bits
     return jnp.where(jnp.isfinite(row).all(), bits, jnp.uint8(255))
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from crossover_jax.islands.protocol.layout import Mixed, Segment
 
 COMMITTED, ABORTED = "committed", "aborted"
-KEPT = 1 << 16  # outcomes that are remembered
+MAX_OUTCOMES = 1 << 16  # outcomes that are remembered
 
 
 class Publication(NamedTuple):
@@ -133,7 +133,7 @@ class Ledger:
 
     def _record_outcome(self, id: str, outcome: str) -> None:
         self._outcomes[id] = outcome
-        if len(self._outcomes) > KEPT:
+        if len(self._outcomes) > MAX_OUTCOMES:
             self._outcomes.popitem(last=False)
 
     def arrived(self) -> set[int]:

@@ -50,7 +50,8 @@ class GossipNode(Node):
         self.handlers.add_answer("exchange", self._answer_exchange)
         self.handlers.add_answer("outcome", self._answer_outcome)
         self._published = asyncio.Event()
-        self._dealt: tuple[int, list[list[str]]] = -1, []  # a publication's number, and the peers for each segment
+        # A publication's number, and the peers for each segment.
+        self._drawn_peers: tuple[int, list[list[str]]] = -1, []
         self._rng = np.random.default_rng([seed, incarnation % (1 << 32), *name.encode()])
         self._ids = itertools.count()
 
@@ -123,10 +124,10 @@ class GossipNode(Node):
 
     def _choose_peers(self, number: int, segment: int) -> list[str]:
         """Return the peers to ask for a segment. They are drawn once for each offer of parameters."""
-        if self._dealt[0] != number:
+        if self._drawn_peers[0] != number:
             count = len(self.layout.segments)
-            self._dealt = number, deal(self.name, self.living(), count, self._rng, self.links.one_way)
-        return self._dealt[1][segment]
+            self._drawn_peers = number, deal(self.name, self.living(), count, self._rng, self.links.one_way)
+        return self._drawn_peers[1][segment]
 
     # Asking
 
@@ -176,7 +177,7 @@ class GossipNode(Node):
         num_bytes, began = self.layout.size(segment), asyncio.get_running_loop().time()
         sending = asyncio.ensure_future(conversation.send({}, *publication.segments[segment]))
         try:
-            with self.links.carrying(peer, num_bytes, asyncio.get_running_loop().time):
+            with self.links.time_transfer(peer, num_bytes, asyncio.get_running_loop().time):
                 _, body = await conversation.receive(num_bytes)
                 await sending
             seconds = asyncio.get_running_loop().time() - began

@@ -22,7 +22,7 @@ from crossover_jax.islands.transfer import boxes
 from crossover_jax.islands.transfer.boxes import Box
 from crossover_jax.islands.transfer.parameters import Parameters, named_sharding
 
-SMALL = 4  # a model is small, and packed whole, if it fits into this number of maximum-size messages
+SMALL_MODEL_MESSAGES = 4  # a model is small, and packed whole, if it fits into this number of maximum-size messages
 Squares = dict[range, Any]  # ‖theirs − mine‖² of some segments
 
 
@@ -73,7 +73,7 @@ class Payload(Parameters):
         """Cut the model into segments, each a list of leaf slices. Also return whether the model counts as large."""
         shapes = [leaf.shape for leaf in self.shapes]
         packings = cut.packings(self.names, self.shapes)
-        if sum(leaf.size for leaf in self.shapes) <= SMALL * boxes.LARGEST_MESSAGE:
+        if sum(leaf.size for leaf in self.shapes) <= SMALL_MODEL_MESSAGES * boxes.LARGEST_MESSAGE:
             segments = boxes.from_packings(packings, shapes)
             if all(sum(box.size for box in segment) <= boxes.LARGEST_MESSAGE for segment in segments):
                 return segments, False
@@ -216,7 +216,7 @@ class Payload(Parameters):
     def references_on_host(self) -> list[np.ndarray | None]:
         """Copy the reference weights of the quantized leaves to the host. All hosts must call this."""
         return [
-            self.hosts.copied([reference])[0] if reference is not None and self._wire.is_narrower(leaf) else None
+            self.hosts.copy_to_host([reference])[0] if reference is not None and self._wire.is_narrower(leaf) else None
             for leaf, reference in zip(self.shapes, self._reference.leaves, strict=True)
         ]
 

@@ -19,10 +19,10 @@ from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation
 
 IN_FLIGHT = 4  # exchanges that an island asks for at once
-WITH_ONE_PEER = 2  # the limit per peer: one exchange sends while the other waits for an answer
+IN_FLIGHT_PER_PEER = 2  # the limit per peer: one exchange sends while the other waits for an answer
 MOST_IN_FLIGHT = 32  # the hard limit, including the extra exchanges that hide the latency of long links
-TRIPS = 3  # round trips in which an exchange sends no data: two, and one to spare
-FEWEST = 2  # segments in the window, however slow the link
+IDLE_ROUND_TRIPS = 3  # round trips in which an exchange sends no data: two, and one to spare
+MIN_WINDOW = 2  # segments in the window, however slow the link
 
 
 @dataclasses.dataclass
@@ -52,7 +52,7 @@ class Sweep:
         self._rng = rng
         count = len(node.layout.segments)
         self._size = sum(map(node.layout.size, range(count))) / count  # the mean bytes of a segment
-        self._most = max(int(buffer / self._size), 2 * FEWEST)  # the largest window
+        self._max_window = max(int(buffer / self._size), 2 * MIN_WINDOW)  # the largest window
         self._queue = dict.fromkeys(range(count))  # the segment that has waited longest comes first
         self._asked: dict[int, _Appointment] = {}  # by segment: appointments that this island has proposed
         self._promised: dict[int, _Appointment] = {}  # by segment: appointments that it has accepted
@@ -89,8 +89,8 @@ class Sweep:
         """Return how many segments may be scheduled at once, by the links' throughput and the buffer."""
         links = self._node.links
         in_flight = sum(map(links.bytes_in_flight, links.peers))
-        carried = 2 * links.meter.rate * self._node.stats.interval + 2 * TRIPS * in_flight
-        return min(FEWEST + math.ceil(carried / self._size), self._most)
+        carried = 2 * links.meter.rate * self._node.stats.interval + 2 * IDLE_ROUND_TRIPS * in_flight
+        return min(MIN_WINDOW + math.ceil(carried / self._size), self._max_window)
 
     def _update_wanted(self) -> None:
         """Update the set of segments that the training loop should pack, and wake the waiting tasks."""
@@ -202,11 +202,13 @@ class Sweep:
         """Return a scheduled segment that is packed and whose link has room, or None."""
         under_way = collections.Counter(each.peer for each in self._asked.values() if each.is_under_way)
         living = self._node.living()
-        extra_slots = {peer: round(TRIPS * self._node.links.bytes_in_flight(peer) / self._size) for peer in living}
+        extra_slots = {
+            peer: round(IDLE_ROUND_TRIPS * self._node.links.bytes_in_flight(peer) / self._size) for peer in living
+        }
         if under_way.total() >= min(IN_FLIGHT + sum(extra_slots.values()), MOST_IN_FLIGHT):
             return None
         for segment, appointment in self._asked.items():
-            peer_limit = WITH_ONE_PEER + extra_slots.get(appointment.peer, 0)
+            peer_limit = IN_FLIGHT_PER_PEER + extra_slots.get(appointment.peer, 0)
             is_free = not appointment.is_under_way and under_way[appointment.peer] < peer_limit
             is_due = appointment.not_before <= now and appointment.peer in living
             if is_free and is_due and self._node.ledger.is_offered(segment):
@@ -225,7 +227,7 @@ class Sweep:
         kept = set(head["kept"])
         self._promised = {k: each for k, each in self._promised.items() if each.peer != peer or k in kept}
         taken = {*self._asked, *self._promised}
-        most = min(2 * self._window(), self._most)
+        most = min(2 * self._window(), self._max_window)
         share = math.ceil(most / len({peer, *node.links.peers}))
         promised = sum(each.peer == peer for each in self._promised.values())
         # One appointment is granted beyond the window, or an island that only dials out might never find room.

@@ -35,7 +35,7 @@ from crossover_jax.islands.outer.settings import Diloco
 
 log = logging.getLogger("crossover_jax.islands")
 SEGMENTS = 8  # the number of segments in gossip; a large model gets more
-POLL = 0.1  # seconds between two exchanges of an island that waits
+POLL_SECONDS = 0.1  # seconds between two exchanges of an island that waits
 # Two limits, as fractions of the run's steps. Each is at least `FEWEST_STEPS`, because step counts arrive late.
 LARGEST_LEAD = 0.01  # how far an island may run ahead of one with other data
 LARGEST_LAG = 0.25  # how far the run may advance during a stall before the island must join again
@@ -373,7 +373,7 @@ class Member:
     def _report_to_peers(self, **figures: float) -> None:
         """Add these metrics to those that this island publishes in the census."""
         self._figures |= figures
-        self.island.census.tell(self._figures)
+        self.island.census.set_metrics(self._figures)
 
     def _training_peers(self) -> list[str]:
         """Return the peers that are there, and have not ended."""
@@ -404,7 +404,7 @@ class Member:
         """Keep exchanging and serving newcomers, without training, while the first host's `must_wait()` holds."""
         while not self.is_done and _broadcast_decision(bool(must_wait())):
             state = self._exchange_or_rejoin(state, 0)
-            time.sleep(POLL)
+            time.sleep(POLL_SECONDS)
         return state
 
     def _warn_of_same_data(self, state: State) -> None:

@@ -20,7 +20,7 @@ from crossover_jax._base.leaves import PyTree, drop_static_leaves, travels, wide
 from crossover_jax.islands.outer.saved import OuterState
 
 # Outer states are kept for three checkpoints: the new one, one that is still being written, and the last complete one.
-KEPT = 3
+NUM_KEPT_STATES = 3
 FIELDS = ("slow", "momentum")
 Box = tuple[tuple[int, int], ...]  # start and stop along each axis
 Shards = dict[Box, Callable[[], np.ndarray]]  # for each saved shard of a leaf, a function that loads it
@@ -68,7 +68,7 @@ class Records:
         new = self._folder / "new"
         new.write_text(json.dumps(record | {"step": step, "outer": outer_state and outer_state.record}))
         new.replace(self._folder / f"{step}.json")
-        self._kept = [*(kept for kept in self._kept if kept != stem), stem][-KEPT:]
+        self._kept = [*(kept for kept in self._kept if kept != stem), stem][-NUM_KEPT_STATES:]
         for path in self._folder.glob("*.npz"):
             if path.name.rsplit(".", 2)[0] not in self._kept:
                 path.unlink()

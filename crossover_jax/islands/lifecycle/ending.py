@@ -30,10 +30,10 @@ READY, AVERAGING, AVERAGED = "ready", "averaging", "averaged"
 TRIES = 3  # to get a status, or the mean, from one peer
 # Parameter snapshots that a peer may still offer before it finishes: one for its current step, and more until all its
 # hosts know that the run has ended.
-SNAPSHOTS = 3
+MAX_SNAPSHOTS = 3
 LONGEST_WAIT = 60  # times `within`: for a peer whose steps, evaluation or save take long
-SMALL = 1 << 18  # up to this size in bytes, one island averages the model faster than all together
-EVERYTHING = 1 << 62  # a batch size in bytes that covers any tree
+SMALL_MODEL_BYTES = 1 << 18  # up to this size in bytes, one island averages the model faster than all together
+UNLIMITED_BYTES = 1 << 62  # a batch size in bytes that covers any tree
 
 
 class Ending(NamedTuple):
@@ -72,7 +72,7 @@ async def agree(
     """
     began = asyncio.get_running_loop().time() - waited
     like = Pieces(own)
-    node.donor.keep(FINAL, like.batch(0, EVERYTHING, list))
+    node.donor.keep(FINAL, like.batch(0, UNLIMITED_BYTES, list))
     limit = magnitude_limit(await node.blocking(_max_magnitude, own), node.limit)
     with contextlib.closing(DistributedMean(node, own, references, limit)) as spread:
         return await _run_final_average(
@@ -136,7 +136,11 @@ async def _run_final_average(
         if AVERAGING not in phases.values() and not awaited and (is_leader or waited > 2 * longest + node.patience):
             ready[node.name] = node.final.status
             plan, works = _make_plan(node.name, ready), {name: _parse_work(ending) for name, ending in ready.items()}
-            if spread.plan is not None or len(ready) == 1 or sum(array.nbytes for array in like.leaves) <= SMALL:
+            if (
+                spread.plan is not None
+                or len(ready) == 1
+                or sum(array.nbytes for array in like.leaves) <= SMALL_MODEL_BYTES
+            ):
                 spread.close()  # free the reference weights, to make room for the sums
                 if spread.plan is not None:
                     gc.collect()  # tracebacks of the failed attempt keep those weights in reference cycles
@@ -214,7 +218,7 @@ async def _average_together(
 
 def _publish_mean(node: Node, agreed: FinalMean) -> FinalMean:
     """Offer the mean to whoever asks, until this island leaves."""
-    node.donor.keep(MEAN, Pieces(agreed.mean).batch(0, EVERYTHING, list))
+    node.donor.keep(MEAN, Pieces(agreed.mean).batch(0, UNLIMITED_BYTES, list))
     node.final.announce({"phase": AVERAGED, "islands": agreed.islands, "late": agreed.late, "work": agreed.work})
     node.final.note_work(agreed.work)
     return agreed
@@ -231,7 +235,7 @@ class _Survey:
         self._node = node
         self._within = within
         self._now = asyncio.get_running_loop().time
-        self._said: dict[str, Head] = {}  # each peer's last "ending" status
+        self._statuses: dict[str, Head] = {}  # each peer's last "ending" status
         self._misses: collections.Counter[str] = collections.Counter()
         self._excused_until = dict.fromkeys(node.links.callers, self._now() + within)
         self._snapshot: dict[str, Any] = {}  # the number of each peer's last parameter snapshot
@@ -240,7 +244,7 @@ class _Survey:
     async def poll(self, peers: Collection[str]) -> dict[str, Head]:
         """Fetch the final status of each peer that is alive. It is empty for one that still trains."""
         await asyncio.gather(*(self._ask(peer) for peer in peers if self.is_alive(peer)))
-        return {peer: self._said[peer] for peer in peers if peer in self._said and self.is_alive(peer)}
+        return {peer: self._statuses[peer] for peer in peers if peer in self._statuses and self.is_alive(peer)}
 
     def is_alive(self, peer: str) -> bool:
         """Return whether a peer has answered recently enough to be waited for."""
@@ -248,7 +252,7 @@ class _Survey:
 
     def may_still_finish(self, peer: str) -> bool:
         """Return whether a peer has taken too few steps since the first poll to have noticed that the run has ended."""
-        return self._snapshots[peer] < SNAPSHOTS
+        return self._snapshots[peer] < MAX_SNAPSHOTS
 
     async def _ask(self, peer: str) -> None:
         """Fetch and record one peer's final status, or count that it has not answered."""
@@ -256,22 +260,22 @@ class _Survey:
             head = await self._node.status(peer)
         except LinkError:
             self._misses[peer] += 1
-            self._said.setdefault(peer, {})
+            self._statuses.setdefault(peer, {})
             return
         self._misses[peer] = 0
-        self._said.pop(peer, None)
+        self._statuses.pop(peer, None)
         self._excused_until.pop(peer, None)
         if not self._node.is_same_run(head) or not head.get("origin"):  # another run, or no state yet
             return
-        self._said[peer] = as_dict(head.get("ending"))
-        if self._said[peer].get("phase") == READY:
+        self._statuses[peer] = as_dict(head.get("ending"))
+        if self._statuses[peer].get("phase") == READY:
             is_judged = self._node.lineage.is_related(head) or self._node.lineage.overtaken_by
-            if is_judged or self._said[peer].get("behind") is True:
+            if is_judged or self._statuses[peer].get("behind") is True:
                 # The weight in the header has been validated.
-                self._said[peer] = self._said[peer] | {"weight": head.get("weight", 1)}
+                self._statuses[peer] = self._statuses[peer] | {"weight": head.get("weight", 1)}
             else:  # one of us may be stale, which a comparison is about to show
-                self._said[peer] = {}
-        if not self._said[peer]:
+                self._statuses[peer] = {}
+        if not self._statuses[peer]:
             self._excused_until[peer] = self._now() + self._within
         snapshot = head.get("publication")
         self._snapshots[peer] += snapshot != self._snapshot.get(peer, snapshot)

@@ -32,16 +32,16 @@ from crossover_jax.islands.transfer import handover
 from crossover_jax.islands.transfer.state import Receiver, Spoiled
 
 CHECKPOINT = "a checkpoint"
-_NO_STATE = (
+_NO_STATE_MESSAGE = (
     "island {name!r} found nothing to begin with in {seconds:g} s: it has no checkpoint, may not begin the run, and "
     "got the run's state from nobody ({why}). Start an island that has a checkpoint, or begin a new run: in an empty "
     "directory or, with a list, DNS or a bucket, by `found=True` on one island."
 )
-_SECOND_RUN = (
+_SECOND_RUN_MESSAGE = (
     "{peer!r} has begun a second run, which the checkpoint of island {name!r} is no part of: end it, and start it "
     "again without `found=True` once this island runs."
 )
-_HALF_REPLACED = (
+_HALF_REPLACED_MESSAGE = (
     "island {name!r} has lost its donor halfway through the state, and nobody else has one: start it again."
 )
 SEED = "the run's seed"
@@ -229,13 +229,15 @@ async def acquire_initial_state(
                 return False
             elif action is Action.SEED:
                 if receiver.has_replaced:
-                    raise NoState(_HALF_REPLACED.format(name=node.name))
+                    raise NoState(_HALF_REPLACED_MESSAGE.format(name=node.name))
                 if await node.blocking(roster.may_found, node.name, found):
                     node.life.begin_from(SEED, is_founder=True)
                     return False
                 poll.has_tried_founding = True
             else:
-                raise NoState(_NO_STATE.format(name=node.name, seconds=2 * node.patience, why=_explain_no_state(poll)))
+                raise NoState(
+                    _NO_STATE_MESSAGE.format(name=node.name, seconds=2 * node.patience, why=_explain_no_state(poll))
+                )
         if not is_restored:
             deadlines = _extend_deadlines(deadlines, poll, now(), node.patience)
         await asyncio.sleep(min(1.0, node.patience / 10))
@@ -341,7 +343,7 @@ def _check_same_run(node: Node, poll: Poll) -> None:
     for peer, head in poll.heads.items():
         is_founder = head.get("donor") and head.get("origin") == SEED
         if is_founder and not _shares_history(node.clock.counts, peer, head):
-            raise NoState(_SECOND_RUN.format(peer=peer, name=node.name))
+            raise NoState(_SECOND_RUN_MESSAGE.format(peer=peer, name=node.name))
 
 
 def _shares_history(counts: Counts, founder: str, status: Head) -> bool:

@@ -2,7 +2,7 @@
 
 import math
 
-STALL = 4  # a gap between two calls is a stall if it exceeds the usual interval by this factor
+STALL_FACTOR = 4  # a gap between two calls is a stall if it exceeds the usual interval by this factor
 
 
 class Lag:
@@ -33,7 +33,7 @@ class Lag:
         """
         since = self._before_stall
         self._before_stall = None
-        if now - self._called_at > STALL * interval:
+        if now - self._called_at > STALL_FACTOR * interval:
             self._before_stall = self._total
         if since is None:
             since = self._before_stall

@@ -16,7 +16,7 @@ from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError, as_bytes
 from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.protocol.heads import is_island, is_weight, printable
-from crossover_jax.islands.transfer.handover import WORKING
+from crossover_jax.islands.transfer.handover import MAX_WORKING_PATIENCES
 
 CHUNK = 1 << 18  # values in a message
 BLOCK = 256  # deltas that share a quantization scale
@@ -199,11 +199,11 @@ class DistributedMean:
             return
         now = asyncio.get_running_loop().time
         async with self._node.ask(name, "part", plan=list(plan), mean=is_mean) as (conversation, head):
-            deadline = now() + WORKING * self._node.patience
+            deadline = now() + MAX_WORKING_PATIENCES * self._node.patience
             while "wait" in head and now() < deadline:
                 head, _ = await conversation.receive()
                 if self._node.donor.active:  # no deadline applies while this island is still sending on a slow link
-                    deadline = now() + WORKING * self._node.patience
+                    deadline = now() + MAX_WORKING_PATIENCES * self._node.patience
             if "ready" not in head:
                 raise LinkError(
                     f"{name} has not handed over its part: {printable(head.get('refused', 'it took too long'))}"

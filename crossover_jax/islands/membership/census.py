@@ -17,9 +17,9 @@ from crossover_jax.islands.network.transport import Conversation
 from crossover_jax.islands.protocol.heads import as_dict, is_count, is_incarnation, is_island, is_label
 
 MOST_ISLANDS = 256
-MOST_FIGURES = 16
+MAX_METRICS = 16
 PAUSED = "paused"  # a metric that is 1 while an island evaluates or saves for longer than a step
-SILENCE = 15.0  # seconds without news after which an island is absent, unless `patience` is shorter
+SILENCE_SECONDS = 15.0  # seconds without news after which an island is absent, unless `patience` is shorter
 
 
 class Entry(NamedTuple):
@@ -54,7 +54,7 @@ class Census:
         self._node = node
         self._now = now
         self._pause = pause
-        self._silence = min(SILENCE, node.patience)
+        self._silence = min(SILENCE_SECONDS, node.patience)
         self._news: dict[str, _News] = {}  # replaced, not changed: the training loop reads it
         self._figures: Mapping[str, float] = {}
         self._message: Head = {}  # this island's figures, as each first message carries them
@@ -66,12 +66,10 @@ class Census:
         node.handlers.add_to_hello(lambda: self._message)
         node.handlers.add_to_status(lambda: {"census": self.table()})
 
-    def tell(self, figures: Mapping[str, float]) -> None:
+    def set_metrics(self, figures: Mapping[str, float]) -> None:
         """Set the metrics that this island reports to all peers. Raises `ValueError` if they would not accept them."""
-        if not _are_valid_metrics(dict(figures)) or len(figures) == MOST_FIGURES:
-            raise ValueError(
-                f"`figures` must be fewer than {MOST_FIGURES} named numbers from 0 to 1e18, got {figures}."
-            )
+        if not _are_valid_metrics(dict(figures)) or len(figures) == MAX_METRICS:
+            raise ValueError(f"`figures` must be fewer than {MAX_METRICS} named numbers from 0 to 1e18, got {figures}.")
         self._figures = dict(figures)
         self._renew()
 
@@ -205,7 +203,7 @@ def is_census_row(value: Any) -> bool:
 
 
 def _are_valid_metrics(value: Any) -> bool:
-    if not isinstance(value, dict) or not 0 < len(value) <= MOST_FIGURES:
+    if not isinstance(value, dict) or not 0 < len(value) <= MAX_METRICS:
         return False
     return _are_valid_metric_names(tuple(value)) and all(map(is_count, value.values()))
 

@@ -21,7 +21,7 @@ from crossover_jax.islands.network.stream import Head, LinkError, OtherVersion
 from crossover_jax.islands.network.transport import Conversation, Transport
 from crossover_jax.islands.protocol.clock import Clock
 from crossover_jax.islands.protocol.heads import (
-    TREES,
+    TREE_REQUESTS,
     describe_model_mismatch,
     describe_version_mismatch,
     is_incarnation,
@@ -37,7 +37,7 @@ from crossover_jax.islands.protocol.links import Links
 from crossover_jax.islands.transfer import handover
 from crossover_jax.islands.transfer.state import Receiver
 
-TURN = 10.0  # seconds for which a request waits for a caller to connect
+CALLER_WAIT_SECONDS = 10.0  # seconds for which a request waits for a caller to connect
 
 
 class _Loan(NamedTuple):
@@ -92,7 +92,7 @@ class Node:
 
         self.incarnations: dict[str, int] = {}  # the newest known one, by name
         self.labels: dict[str, str] = {}  # of others, by name
-        self.over: Superseded | None = None  # set once a newer process has this island's name
+        self.superseded_error: Superseded | None = None  # set once a newer process has this island's name
         self._turns: dict[str, list[asyncio.Future[_Loan]]] = {}  # requests that wait for a caller's next call
         self.answer_seconds = 0.0  # a moving average of the time from a request to its answer
 
@@ -104,7 +104,7 @@ class Node:
 
     def note_superseded(self, error: Superseded) -> None:
         """Record that a newer process has this island's name. The training loop's next call raises the error."""
-        self.over = error
+        self.superseded_error = error
 
     @property
     def longest_pause(self) -> float:
@@ -231,7 +231,7 @@ class Node:
         self._turns.setdefault(caller, []).append(loan)
         has_completed = False
         try:
-            await asyncio.wait([loan], timeout=min(TURN, self.patience))
+            await asyncio.wait([loan], timeout=min(CALLER_WAIT_SECONDS, self.patience))
             if not loan.done():
                 self.links.callers = {peer: at for peer, at in self.links.callers.items() if peer != caller}
                 raise LinkError(f"{caller} only dials out, and has not called again")
@@ -277,7 +277,7 @@ class Node:
         self.hear(head)
         if head["do"] == "status":
             await conversation.send(self.hello() | self.describe(asyncio.get_running_loop().time()))
-        elif head["do"] in TREES:
+        elif head["do"] in TREE_REQUESTS:
             await self._answer_fetch(conversation, head)
         elif answer := self.handlers.answer_to(head["do"]):
             await answer(conversation, head)
@@ -350,7 +350,7 @@ class Node:
     def _check_superseded(self, incarnation: Any) -> None:
         """Mark this process as replaced if `incarnation` is newer than its own."""
         if is_incarnation(incarnation) and incarnation > self.life.incarnation:
-            self.over = Superseded(
+            self.superseded_error = Superseded(
                 f"a newer process has the name {self.name!r} (incarnation {incarnation}, this one is "
                 f"{self.life.incarnation}): this one must end."
             )

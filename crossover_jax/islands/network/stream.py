@@ -20,7 +20,7 @@ import numpy as np
 Head = dict[str, Any]
 LONGEST_HEAD = 1 << 20  # bytes
 CHUNK = 1 << 18  # bytes that must get through within one time-out
-SHORT = 1 << 16  # bytes of a message that may share a write with others
+SHORT_MESSAGE_BYTES = 1 << 16  # bytes of a message that may share a write with others
 MAX_CONNECTION_AGE = 600.0  # seconds that a connection may last: a new one checks both certificates again
 # The category under which a conversation's traffic is counted, by the request that began it.
 PURPOSES = {
@@ -29,12 +29,12 @@ PURPOSES = {
     **dict.fromkeys(("part", "last parameters", "mean"), "end"),
     "params": "evaluation",
 }
-OTHER = "logging"
+DEFAULT_PURPOSE = "logging"
 # DiLoCo's messages are so small that plain headers would add 25 % to the traffic. So after the first such request, a
 # connection compresses its headers, as one deflate stream in each direction. Gossip never triggers this, so it stays
 # compatible with older versions.
-DEFLATING = "outer"
-DEFLATED = 1 << 31  # the flag bit in the length of a compressed header
+DEFLATING_REQUEST = "outer"
+DEFLATED_BIT = 1 << 31  # the flag bit in the length of a compressed header
 
 
 class LinkError(OSError):
@@ -66,7 +66,7 @@ class Stream:
         self._begun = b""  # first byte of the next message
         self._packets = 0, 0
         self._sent = collections.Counter() if sent is None else sent  # bytes, by purpose
-        self._purpose = OTHER
+        self._purpose = DEFAULT_PURPOSE
         self._unwritten: list[Any] = []
         self._deflater: Any = None
         self._inflater = zlib.decompressobj(-zlib.MAX_WBITS)
@@ -92,14 +92,14 @@ class Stream:
         self._note_purpose(head)
         coded, flag = json.dumps(head).encode(), 0
         if self._deflater is not None:
-            coded, flag = self._deflater.compress(coded) + self._deflater.flush(zlib.Z_SYNC_FLUSH), DEFLATED
+            coded, flag = self._deflater.compress(coded) + self._deflater.flush(zlib.Z_SYNC_FLUSH), DEFLATED_BIT
         views = [as_bytes(part) for part in body]
         with as_link_error(self.whom, self.if_mute):
             lengths = struct.pack("!IQ", flag + len(coded), sum(map(len, views)))
             chunks = (view[start : start + CHUNK] for view in views for start in range(0, len(view), CHUNK))
             parts = [lengths + coded, *chunks]
             self._sent[self._purpose] += sum(map(len, parts))
-            if self._deflater is not None and sum(map(len, parts)) <= SHORT:
+            if self._deflater is not None and sum(map(len, parts)) <= SHORT_MESSAGE_BYTES:
                 # Each write would be a packet with its own headers, so messages that follow each other share one.
                 self._unwritten += parts
                 asyncio.get_running_loop().call_soon(self._flush)
@@ -122,7 +122,7 @@ class Stream:
                 begun, self._begun = self._begun, b""
                 lengths = begun + await self.reader.readexactly(12 - len(begun))
             head_bytes, body_bytes = struct.unpack("!IQ", lengths)
-            is_deflated, head_bytes = divmod(head_bytes, DEFLATED)
+            is_deflated, head_bytes = divmod(head_bytes, DEFLATED_BIT)
             if head_bytes > LONGEST_HEAD or body_bytes > longest:
                 raise LinkError(
                     f"{self.whom}: a message of {head_bytes} + {body_bytes} bytes where {longest} were expected"
@@ -145,8 +145,8 @@ class Stream:
     def _note_purpose(self, head: Head) -> None:
         """Attribute the following bytes to this kind of request, and turn on header compression for DiLoCo."""
         if isinstance(head.get("do"), str):
-            self._purpose = PURPOSES.get(head["do"], OTHER)
-        if head.get("do") == DEFLATING and self._deflater is None:
+            self._purpose = PURPOSES.get(head["do"], DEFAULT_PURPOSE)
+        if head.get("do") == DEFLATING_REQUEST and self._deflater is None:
             self._deflater = zlib.compressobj(wbits=-zlib.MAX_WBITS)
 
     def _decompress_header(self, coded: bytes) -> bytes:

@@ -20,10 +20,11 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 from crossover_jax.islands.network.stream import CHUNK, Head, LinkError, Stream, as_link_error
 
 log = logging.getLogger("crossover_jax.islands")
-WAITING = 64  # the maximum number of accepted connections that have not sent a header yet
-OPEN = 512  # connections answered at once: each takes a file descriptor, and a process often has only 1024
+MAX_PENDING_CONNECTIONS = 64  # the maximum number of accepted connections that have not sent a header yet
+# Connections answered at once: each takes a file descriptor, and a process often has only 1024.
+MAX_OPEN_CONNECTIONS = 512
 HOSTS = 64  # hosts whose last refusal is remembered
-KEPT = 64  # the size of the pool of idle connections
+MAX_IDLE_CONNECTIONS = 64  # the size of the pool of idle connections
 
 
 @runtime_checkable
@@ -112,10 +113,10 @@ class Tcp:
     def __init__(self, bind: str, *, tls: Tls | None, timeout: float = 10.0):
         self.host, self.port = split_address(bind)
         if self.host in ("", "0.0.0.0", "::", "*"):  # other spellings are found by `serve`
-            raise ValueError(_NOT_ONE.format(bind, "all of them"))
+            raise ValueError(_BAD_BIND_MESSAGE.format(bind, "all of them"))
         self.tls, self.timeout = tls, timeout
         # asyncio does not send OpenSSL's alerts to the other side.
-        self._if_mute = ": it may have refused our certificate" if tls else ""
+        self._no_reply_hint = ": it may have refused our certificate" if tls else ""
         self.refused: dict[str, str] = {}
         self.sent_bytes: collections.Counter[str] = collections.Counter()  # of messages, by purpose
         # The remote host of each connection that has sent no header yet, oldest first.
@@ -126,17 +127,17 @@ class Tcp:
         # it.
         self._kept: dict[Stream, tuple[Any, asyncio.TimerHandle]] = {}
         self._listener: socket.socket | None = None
-        self._again: asyncio.TimerHandle | None = None  # resumes accepting after an error
+        self._accept_retry_timer: asyncio.TimerHandle | None = None  # resumes accepting after an error
 
     async def serve(self, answer: Callable[[Conversation], Awaitable[None]]) -> str:
         loop = asyncio.get_running_loop()
         family, _, _, _, address = (await loop.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM))[0]
         ip = ipaddress.ip_address(str(address[0]).partition("%")[0])
         if ip.is_unspecified:
-            raise ValueError(_NOT_ONE.format(f"{self.host}:{self.port}", "all of them"))
+            raise ValueError(_BAD_BIND_MESSAGE.format(f"{self.host}:{self.port}", "all of them"))
         # Debian's /etc/hosts maps a host's own name to 127.0.1.1.
         if ip.is_loopback and self.host != str(ip) and "localhost" not in self.host:
-            raise ValueError(_NOT_ONE.format(f"{self.host}:{self.port}", f"{ip}, and only for this machine"))
+            raise ValueError(_BAD_BIND_MESSAGE.format(f"{self.host}:{self.port}", f"{ip}, and only for this machine"))
         self._tls_arguments(server=True)  # errors in the files are raised here
         self._listener = socket.create_server(address, family=family, backlog=1024)
         self._listener.setblocking(False)
@@ -154,16 +155,18 @@ class Tcp:
         except OSError as error:  # perhaps all file descriptors are in use
             log.warning("a connection could not be accepted: %s", error)
             loop.remove_reader(listener)
-            self._again = loop.call_later(1.0, loop.add_reader, listener, self._accept, listener, answer)
+            self._accept_retry_timer = loop.call_later(1.0, loop.add_reader, listener, self._accept, listener, answer)
             return
-        if len(self._answering) >= OPEN:
+        if len(self._answering) >= MAX_OPEN_CONNECTIONS:
             sock.close()
-            self._record_refusal(host, f"a connection from {host}: {OPEN} others are being answered")
+            self._record_refusal(host, f"a connection from {host}: {MAX_OPEN_CONNECTIONS} others are being answered")
             return
         task = self._spawn(self._answering, self._serve_connection(sock, host, answer))
         task.add_done_callback(lambda _: sock.close())
         self._waiting[task] = host
-        if len(self._waiting) > WAITING:  # drop the oldest silent connection of the host that has the most
+        if (
+            len(self._waiting) > MAX_PENDING_CONNECTIONS
+        ):  # drop the oldest silent connection of the host that has the most
             ((crowded, _),) = collections.Counter(self._waiting.values()).most_common(1)
             oldest = next(task for task, host in self._waiting.items() if host == crowded)
             del self._waiting[oldest]
@@ -182,7 +185,7 @@ class Tcp:
 
         close_timeout = 0.0  # stays 0 if the peer never sends a header, or if this transport is closed
         try:
-            with as_link_error(whom, self._if_mute):
+            with as_link_error(whom, self._no_reply_hint):
                 stream = Stream(
                     *await self._open_streams(sock), whom, self.timeout, on_head=on_head, sent=self.sent_bytes
                 )
@@ -239,7 +242,7 @@ class Tcp:
                 tls_arguments |= {"server_hostname": name or ""} if self.tls else {}
                 async with asyncio.timeout(self.timeout):
                     opened = await asyncio.open_connection(host, port, limit=CHUNK, **tls_arguments)
-                stream = Stream(*opened, whom, self.timeout, self._if_mute, sent=self.sent_bytes)
+                stream = Stream(*opened, whom, self.timeout, self._no_reply_hint, sent=self.sent_bytes)
         try:
             yield stream
             has_completed = True
@@ -247,7 +250,7 @@ class Tcp:
             if has_completed:  # no unread message is left, so the connection can be reused
                 timer = asyncio.get_running_loop().call_later(self.timeout / 2, self._close_in_background, stream)
                 self._kept[stream] = (address, name or stream.peer, context), timer
-                if len(self._kept) > KEPT:
+                if len(self._kept) > MAX_IDLE_CONNECTIONS:
                     self._close_in_background(next(iter(self._kept)))
             else:
                 self._close_in_background(stream)
@@ -273,8 +276,8 @@ class Tcp:
         self._spawn(self._ending, stream.end(self.timeout))
 
     async def close(self) -> None:
-        if self._again:
-            self._again.cancel()
+        if self._accept_retry_timer:
+            self._accept_retry_timer.cancel()
         if self._listener:
             asyncio.get_running_loop().remove_reader(self._listener)
             self._listener.close()
@@ -306,7 +309,7 @@ def split_address(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-_NOT_ONE = (
+_BAD_BIND_MESSAGE = (
     "`bind` must name one interface that others reach, got {!r}, which is {}: pass the address at which the other "
     'islands reach this one, as "10.0.3.7:7000".'
 )

@@ -8,7 +8,7 @@ import ssl
 from crossover_jax.islands.network.stream import LinkError, as_link_error
 from crossover_jax.islands.network.transport import Tls
 
-SOON = datetime.timedelta(days=14)
+EXPIRY_NOTICE = datetime.timedelta(days=14)
 _UTC_TIME = 0x17  # DER's tag for a date with two digits for the year
 _VERSION = 0xA0  # DER's tag for a certificate's optional first field
 
@@ -33,7 +33,7 @@ def check_keys(tls: Tls, name: str) -> str:
             _shake_hands(tls, name)
     except LinkError as error:
         raise ValueError(f"{', '.join(tls)} must belong together and to this island ({error}): {renew}.") from error
-    if ends - now < SOON:
+    if ends - now < EXPIRY_NOTICE:
         return f"{tls.certificate} expires on {ends:%Y-%m-%d %H:%M} UTC: {renew}; a running island reads it again."
     return ""
 

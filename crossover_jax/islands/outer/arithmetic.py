@@ -22,11 +22,11 @@ from jax import lax
 from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.exchange import changes
 from crossover_jax.exchange.changes import Rows
-from crossover_jax.exchange.wire import LARGEST, SIGN_BITS
+from crossover_jax.exchange.wire import MAX_INTEGER, SIGN_BITS
 from crossover_jax.islands.outer.segments import Segmentation
 from crossover_jax.islands.outer.settings import Diloco
 
-SMALLEST = 2.0**-100  # smaller magnitudes in φ, the momentum and a mean become +0
+MIN_MAGNITUDE = 2.0**-100  # smaller magnitudes in φ, the momentum and a mean become +0
 STATISTICS = np.dtype(  # appended to an encoded pseudo-gradient
     [("norm", "f4"), ("slow_norm", "f4"), ("largest", "f4"), ("checksum", "u4"), ("is_damaged", "u4")]
 )
@@ -72,7 +72,7 @@ class Arithmetic:
         self._settings = settings
         self.has_error = segmentation.message_bytes != segmentation.row_bytes and settings.error_decay > 0
         # If means are quantized to eight bits or fewer, bfloat16 is precise enough for momentum and error feedback.
-        self.is_coarse = is_coarse = settings.wire in (*SIGN_BITS, *LARGEST)
+        self.is_coarse = is_coarse = settings.wire in (*SIGN_BITS, *MAX_INTEGER)
         self._narrow = [
             x.update(dtype=jnp.bfloat16) if is_coarse and x.dtype == np.float32 else x for x in codec.vectors
         ]
@@ -162,11 +162,11 @@ def write_offset(write: Write, slow: jax.Array, earlier: jax.Array, origin: jax.
 
 
 def _map_bits(function: Callable[[jax.Array, jax.Array], jax.Array], x: jax.Array) -> jax.Array:
-    """Apply `function(bits, bits of SMALLEST)` to the bit pattern of each real number in `x`."""
+    """Apply `function(bits, bits of MIN_MAGNITUDE)` to the bit pattern of each real number in `x`."""
     if jnp.iscomplexobj(x):
         return lax.complex(_map_bits(function, x.real), _map_bits(function, x.imag))
     words = jnp.dtype(f"uint{8 * x.dtype.itemsize}")
-    return function(x.view(words), jnp.asarray(SMALLEST, x.dtype).view(words)).view(x.dtype)
+    return function(x.view(words), jnp.asarray(MIN_MAGNITUDE, x.dtype).view(words)).view(x.dtype)
 
 
 def _flush_to_zero(x: jax.Array) -> jax.Array:

@@ -29,8 +29,8 @@ from crossover_jax.islands.outer.store import Upload
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.protocol.heads import is_island, is_label
 
-HOLD = 2  # how long a due segment waits for the training loop, in typical step times
-SILENCE = 5  # a peer counts as dead after this number of polling intervals; a live one calls in each
+HOLD_STEPS = 2  # how long a due segment waits for the training loop, in typical step times
+MAX_SILENT_POLLS = 5  # a peer counts as dead after this number of polling intervals; a live one calls in each
 
 
 class Background:
@@ -168,7 +168,7 @@ class Background:
         island has greeted it regularly.
         """
         seconds = asyncio.get_running_loop().time() - self._settling_since
-        return [peer for peer in peers if min(self.shares.silence(peer), seconds) < SILENCE * self._pause]
+        return [peer for peer in peers if min(self.shares.silence(peer), seconds) < MAX_SILENT_POLLS * self._pause]
 
     async def send(self, tick: int, snapshot: Snapshot | None) -> None:
         """Take part in the outer step of the segment that is due."""
@@ -223,7 +223,7 @@ class Background:
         """Join outer steps without a pseudo-gradient while the training loop is busy, so that no peer waits for it."""
         while True:
             await self._has_ticked.wait()
-            seconds = self.called_at + HOLD * self._node.stats.interval - asyncio.get_running_loop().time()
+            seconds = self.called_at + HOLD_STEPS * self._node.stats.interval - asyncio.get_running_loop().time()
             if seconds > 1e-3:
                 await asyncio.sleep(seconds)
                 continue

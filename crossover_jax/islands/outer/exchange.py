@@ -39,7 +39,7 @@ from crossover_jax.islands.outer.store import Plan, Store
 log = logging.getLogger("crossover_jax.islands")
 # Optimizers with these states update only in some steps. An outer step that overwrote the latest local steps would
 # always discard those updates in the same segments.
-ACCUMULATING = optax.MultiStepsState, optax.ApplyEvery, optax.ConditionallyMaskState
+ACCUMULATING_STATES = optax.MultiStepsState, optax.ApplyEvery, optax.ConditionallyMaskState
 
 
 class OuterSteps:
@@ -104,7 +104,7 @@ class OuterSteps:
 
     def prepare(self, state: PyTree, outer_state: OuterState | None) -> None:
         """Validate a saved outer state, and detect whether the optimizer accumulates gradients."""
-        self._local.keeps_all_steps = contains_node(state, lambda node: isinstance(node, ACCUMULATING))
+        self._local.keeps_all_steps = contains_node(state, lambda node: isinstance(node, ACCUMULATING_STATES))
         if outer_state is not None:
             saved.check(outer_state, self._parameters)
 
@@ -114,7 +114,7 @@ class OuterSteps:
             return
         self._has_begun, self._has_bases = True, False
         total = self._node.clock.total
-        is_fetched = self._hosts.tell({"fetched": is_taken and total > 0})[0]["fetched"]
+        is_fetched = self._hosts.broadcast({"fetched": is_taken and total > 0})[0]["fetched"]
         if outer_state is not None:
             self._restore(outer_state, has_its_steps=not is_taken)
         for part in self.replica:
@@ -178,7 +178,7 @@ class OuterSteps:
     def outer_state(self) -> OuterState | None:
         """Return the devices' global parameters and momentum for a checkpoint; None until all are fetched."""
         local, store, hosts = self._local, self._store, self._hosts
-        if not hosts.tell({"has": self._has_bases and not local.provisional})[0]["has"]:
+        if not hosts.broadcast({"has": self._has_bases and not local.provisional})[0]["has"]:
             return None
         record = saved.states_to_record([state for states in local.bases for state in states], store.checksums())
         record |= {
@@ -189,7 +189,7 @@ class OuterSteps:
             "peers": self._background.shares.record(),
         }
         text = json.dumps(record).encode() if hosts.is_first else b""
-        record = json.loads(hosts.tell({"body": len(text)}, text)[1].tobytes())
+        record = json.loads(hosts.broadcast({"body": len(text)}, text)[1].tobytes())
 
         def read_tree(field: str) -> PyTree:
             leaves = store.leaves(field)
@@ -261,7 +261,7 @@ class OuterSteps:
         requested = {
             part: local.state_on_devices(part) for part in self._background.copies.wanted[: self._sizes.parts_per_step]
         }
-        decision, _ = self._hosts.tell(
+        decision, _ = self._hosts.broadcast(
             {
                 "plans": [store.plan(segment, its_updates) for segment, its_updates in updates.items()],
                 "stripes": sorted({(x.segment, store.stripe_of(x.row)) for x, base in requested.items() if base}),
@@ -320,7 +320,7 @@ class OuterSteps:
         leaves = self._parameters.float_leaves(params)
         is_finite = True
         for segment in range(every):
-            squared_norm = self._local.square(segment, self._store.encode(leaves, segment, {})())
+            squared_norm = self._local.squared_norm(segment, self._store.encode(leaves, segment, {})())
             self._store.release(sent=(), origins=range(every))
             is_finite &= math.isfinite(squared_norm)
             background.norms.measure(segment, squared_norm if is_finite else 0.0)
@@ -339,7 +339,7 @@ class OuterSteps:
 
         The deltas are quantized at least as finely as the run's pseudo-gradients.
         """
-        slow = self._hosts.copied(self._store.leaves("slow"), is_for_all=False)
+        slow = self._hosts.copy_to_host(self._store.leaves("slow"), is_for_all=False)
         return References([*slow], np.int8 if self._store.arithmetic.is_coarse else np.int16)
 
     # What the operator sees

@@ -47,7 +47,7 @@ class OuterFootprint:
         """Predict whether the outer state is offloaded to the host, if training alone takes `peak_bytes` per device."""
         if self.settings.offload is not None:
             return self.settings.offload
-        free_bytes = offload.FULLEST * pool_bytes - peak_bytes - self._working_bytes(offload.OBSERVED_STEPS)
+        free_bytes = offload.USABLE_FRACTION * pool_bytes - peak_bytes - self._working_bytes(offload.OBSERVED_STEPS)
         return offload.HEADROOM * self.state_bytes_per_device > free_bytes
 
     def _working_bytes(self, num_sent: int) -> int:

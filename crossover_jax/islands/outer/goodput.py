@@ -12,7 +12,7 @@ class Goodput:
     >>> account = Goodput(every=2)
     >>> [account.count(10.0) for _ in range(5)]
     [10.0, 10.0, 10.0, 10.0, 10.0]
-    >>> account.book(held=15.0, overwritten=0.0, lost=35.0)
+    >>> account.record_samples(held=15.0, overwritten=0.0, lost=35.0)
     >>> account.share, [round(account.count(10.0)) for _ in range(3)]
     (0.3, [0, 6, 10])
     """
@@ -46,7 +46,7 @@ class Goodput:
         self._debt = max(self._debt - repaid, -tolerance)
         return samples - repaid
 
-    def book(self, *, held: float, overwritten: float, lost: float) -> None:
+    def record_samples(self, *, held: float, overwritten: float, lost: float) -> None:
         """Record how many samples have reached the global parameters, were overwritten by a mean, or were lost."""
         self._held += held
         self._settled += held + overwritten + lost

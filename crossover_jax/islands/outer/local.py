@@ -133,7 +133,7 @@ class LocalModel:
         for _, row in self._parts_with_rows(oldest):
             row.forget_sent()
 
-    def square(self, segment: int, changes: Sequence[Encoded]) -> float:
+    def squared_norm(self, segment: int, changes: Sequence[Encoded]) -> float:
         """Return the squared norm of a segment's pseudo-gradient, scaled as if it had taken `every` steps."""
         pace, pairs = self._pace(), zip(self._rows[segment], changes, strict=True)
         return sum((change.norm * row.to_period(pace) * (not row.is_provisional)) ** 2 for row, change in pairs)
@@ -198,4 +198,4 @@ class LocalModel:
         """Split the `samples` that are no longer pending in a part into used, overwritten and lost; record them."""
         num_rows = len(self._rows) * len(self._rows[0])
         held, overwritten = (outcome.held / num_rows, outcome.overwritten / num_rows) if outcome else (0.0, 0.0)
-        self.goodput.book(held=held, overwritten=overwritten, lost=samples / num_rows - held - overwritten)
+        self.goodput.record_samples(held=held, overwritten=overwritten, lost=samples / num_rows - held - overwritten)

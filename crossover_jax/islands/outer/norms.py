@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from crossover_jax.exchange.changes import GROWTH, HARMLESS_SHARE, LEAST_RATIO
+from crossover_jax.exchange.changes import HARMLESS_SHARE, LEAST_RATIO, MAX_NORM_GROWTH
 from crossover_jax.islands.outer.ledger import round_for_header
-from crossover_jax.islands.protocol.heads import LIGHTEST
+from crossover_jax.islands.protocol.heads import MIN_WEIGHT
 
-HISTORY = 5  # periods; a shorter history would take the small norms of a warm-up as the baseline
+HISTORY_PERIODS = 5  # periods; a shorter history would take the small norms of a warm-up as the baseline
 
 
 class Report(NamedTuple):
@@ -51,7 +51,7 @@ class Norms:
         self._slow_norm = 0.0
         self.usual: float | None = None  # the baseline: the largest norm in the history, without its last period
         self._usual_scale: float | None = None  # the oldest gradient scale in the history
-        self._accepted: collections.deque[_Accepted] = collections.deque(maxlen=HISTORY * every)
+        self._accepted: collections.deque[_Accepted] = collections.deque(maxlen=HISTORY_PERIODS * every)
 
     def measure(self, segment: int, change_square: float, slow_square: float | None = None) -> None:
         """Update the whole model's norms with one segment's squared pseudo-gradient and parameter norms."""
@@ -68,7 +68,7 @@ class Norms:
         below the outlier bound would raise that bound.
         """
         norm = self.norm
-        if self.usual is not None and self._is_history_full() and norm > GROWTH * max(self.usual, median):
+        if self.usual is not None and self._is_history_full() and norm > MAX_NORM_GROWTH * max(self.usual, median):
             norm = self.usual
         self._accepted.append(_Accepted(norm, scale))
         self._usual_scale = self._accepted[0].scale or self._usual_scale
@@ -89,11 +89,11 @@ class Norms:
             self._usual_scale = scale
         norm, usual_scale = self.norm, self._usual_scale
         if self._refuses and scale and usual_scale and (leap := scale / usual_scale) > LEAST_RATIO:
-            weight, norm = max(weight / leap, LIGHTEST), norm * leap
+            weight, norm = max(weight / leap, MIN_WEIGHT), norm * leap
         if self.usual is None:
             bound = LEAST_RATIO * max(self.peak, self._slow_norm)
         elif has_peers and self._is_history_full():
-            bound = GROWTH * self.usual
+            bound = MAX_NORM_GROWTH * self.usual
         else:
             bound = LEAST_RATIO * max(self.peak, self.usual)
         is_unusual = self._refuses and norm > max(bound, HARMLESS_SHARE * self._slow_norm)

@@ -12,7 +12,7 @@ from crossover_jax._base.memory_stats import peak_bytes
 log = logging.getLogger("crossover_jax.islands")
 OBSERVED_STEPS = 3  # training steps after which peak device memory is taken as known
 HEADROOM = 1.25  # the free memory needed, as a multiple of the state's size, to allow for segments in flight
-FULLEST = 0.9  # the usable fraction of a device's memory
+USABLE_FRACTION = 0.9  # the usable fraction of a device's memory
 Tree = TypeVar("Tree")
 
 
@@ -124,4 +124,4 @@ def _on_devices(array: Any) -> jax.Array:
 def _free_bytes() -> list[float]:
     """Return the free memory of each local accelerator at its peak usage so far."""
     statistics = [device.memory_stats() or {} for device in jax.local_devices()]
-    return [FULLEST * x["bytes_limit"] - peak_bytes(x) for x in statistics if "bytes_limit" in x]
+    return [USABLE_FRACTION * x["bytes_limit"] - peak_bytes(x) for x in statistics if "bytes_limit" in x]

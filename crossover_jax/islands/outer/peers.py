@@ -15,8 +15,8 @@ from crossover_jax.islands.outer.messages import OuterStatus
 from crossover_jax.islands.outer.replica import Part
 
 MOST_PEERS = 256
-TIMED = 16  # the number of a peer's last pseudo-gradients whose median lateness sets its deadline
-MARGIN = 3  # a peer's deadline is this factor times the sum of its median lateness and the polling interval
+LATENESS_SAMPLES = 16  # the number of a peer's last pseudo-gradients whose median lateness sets its deadline
+DEADLINE_FACTOR = 3  # a peer's deadline is this factor times the sum of its median lateness and the polling interval
 
 
 class Peers:
@@ -81,7 +81,7 @@ class Peers:
     @contextlib.contextmanager
     def sending(self, peer: str, segment: int, lateness: float) -> Iterator[None]:
         """Mark a peer's pseudo-gradient as arriving during the `with` block, `lateness` seconds after our own."""
-        self._lateness.setdefault(peer, collections.deque(maxlen=TIMED)).append(lateness)
+        self._lateness.setdefault(peer, collections.deque(maxlen=LATENESS_SAMPLES)).append(lateness)
         self._node.links.evict_oldest(self._lateness)
         self._sending[peer, segment] += 1
         try:
@@ -93,10 +93,10 @@ class Peers:
         """Return whether a peer's pseudo-gradient of this segment is arriving now."""
         return (peer, segment) in self._sending
 
-    def allowance(self, peer: str) -> float:
+    def seconds_to_wait(self, peer: str) -> float:
         """Return the seconds to wait for a peer's pseudo-gradient to begin arriving."""
         lateness = statistics.median(self._lateness.get(peer, [0.0]))
-        return MARGIN * (self._pause + min(lateness, self._node.longest_pause))
+        return DEADLINE_FACTOR * (self._pause + min(lateness, self._node.longest_pause))
 
     # Owners
 

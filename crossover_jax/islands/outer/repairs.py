@@ -22,7 +22,7 @@ from crossover_jax.islands.outer.replica import Part, Replica, Stamp
 from crossover_jax.islands.outer.sizes import Sizes
 from crossover_jax.islands.outer.updates import Updates
 from crossover_jax.islands.protocol.heads import printable
-from crossover_jax.islands.transfer.handover import CONNECTIONS, WORKING
+from crossover_jax.islands.transfer.handover import CONNECTIONS, MAX_WORKING_PATIENCES
 
 HELD_SECONDS = 2.0  # the target duration of a fetch; a longer one saves round trips, but delays more outer steps
 HELD_STEPS = 2  # how long a donor waits for its training loop to copy a part, in typical step times
@@ -144,7 +144,10 @@ class Repairs:
         """Receive and store one part's missed outer steps or its full copy, and return the header."""
         message_bytes, values_bytes = self._sizes.message_bytes, self._sizes.values_bytes
         now = asyncio.get_running_loop().time
-        longest, until = values_bytes + self._sizes.num_means * message_bytes, now() + WORKING * self._node.patience
+        longest, until = (
+            values_bytes + self._sizes.num_means * message_bytes,
+            now() + MAX_WORKING_PATIENCES * self._node.patience,
+        )
         head, body = await conversation.receive(longest)
         while "wait" in head and now() < until:
             head, body = await conversation.receive(longest)

@@ -166,7 +166,7 @@ class Rounds:
             if not awaited and not fetching:
                 return
             silent = [peer for peer in sorted(awaited) if not peers.is_sending(peer, segment)]
-            seconds_left = {peer: began + peers.allowance(peer) - now() for peer in silent}
+            seconds_left = {peer: began + peers.seconds_to_wait(peer) - now() for peer in silent}
             overdue = [peer for peer, seconds in seconds_left.items() if seconds < 1e-3]
             for peer in overdue:
                 peers.miss_deadline(peer)

@@ -17,7 +17,7 @@ from crossover_jax.islands.outer.replica import Mean, Restart, State
 from crossover_jax.islands.outer.store import Update
 from crossover_jax.islands.protocol.lineage import lead
 
-LONG = 2  # the outer momentum extrapolates at most so many times the usual steps of a pseudo-gradient
+MAX_EXTRAPOLATION = 2  # the outer momentum extrapolates at most so many times the usual steps of a pseudo-gradient
 
 
 class Progress(NamedTuple):
@@ -126,8 +126,9 @@ class Row:
         # retracts the excess: if it were scaled down, θ would fall back and relearn what the momentum still adds.
         scale, retracted = 1 / max(pace.gain, 1.0), 0.0
         if self._forked_work is None:
-            has_stalled = period_steps > LONG * pace.usual_steps  # then all islands may have learned the same
-            extrapolated = 0.0 if has_stalled else min(1.0, LONG * pace.usual_steps / max(steps, 1))
+            # After a stall, all islands may have learned the same.
+            has_stalled = period_steps > MAX_EXTRAPOLATION * pace.usual_steps
+            extrapolated = 0.0 if has_stalled else min(1.0, MAX_EXTRAPOLATION * pace.usual_steps / max(steps, 1))
             scale, retracted = 1.0, (1 - scale) * (1 - extrapolated)
         self._sent = _Sent(tick, pace.progress, retracted)
         terms = [(scale, {self._name: own_work})]

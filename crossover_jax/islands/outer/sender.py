@@ -25,7 +25,7 @@ from crossover_jax.islands.outer.rows import Outgoing
 from crossover_jax.islands.outer.shares import Shares
 from crossover_jax.islands.outer.store import Encoded
 from crossover_jax.islands.outer.updates import Updates
-from crossover_jax.islands.transfer.handover import WORKING
+from crossover_jax.islands.transfer.handover import MAX_WORKING_PATIENCES
 
 CHECKSUM_MODULUS = (
     1 << 16
@@ -204,8 +204,8 @@ class Sender:
             for row, change in zip(rows, changes, strict=True)
         ]
         request, body = Request(tick, offers), [change.message for change in changes if change]
-        until = now() + WORKING * node.longest_pause
-        with node.links.carrying(owner, len(body) * size, now):
+        until = now() + MAX_WORKING_PATIENCES * node.longest_pause
+        with node.links.time_transfer(owner, len(body) * size, now):
             async with node.ask(owner, "outer", body=body, request=request) as (conversation, head):
                 while "wait" in head and now() < until:
                     head, _ = await conversation.receive()

@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from crossover_jax.exchange.changes import LEAST_RATIO
-from crossover_jax.islands.protocol.heads import LIGHTEST
+from crossover_jax.islands.protocol.heads import MIN_WEIGHT
 
 MOST_MEMBERS = 256
-REMEMBERED = 10  # a silent island's norm is used in outlier detection for this multiple of `patience`
+NORM_EXPIRY_PATIENCES = 10  # a silent island's norm is used in outlier detection for this multiple of `patience`
 
 
 class Participant(NamedTuple):
@@ -79,12 +79,12 @@ class Shares:
         return weight / (weight + sum(peer.weight for peer in self._peers.values()))
 
     def last_known_weight(self, name: str) -> float:
-        return self._recent_members(math.inf).get(name, Participant("", LIGHTEST)).weight
+        return self._recent_members(math.inf).get(name, Participant("", MIN_WEIGHT)).weight
 
     def in_mean(self, senders: Collection[str]) -> dict[str, float]:
         """Return each sender's coefficient in the mean pseudo-gradient. A site without a sender counts as zeros."""
         known = self._recent_members(math.inf)
-        members = self._recent_members() | {name: known.get(name, Participant("", LIGHTEST)) for name in senders}
+        members = self._recent_members() | {name: known.get(name, Participant("", MIN_WEIGHT)) for name in senders}
         sites = {name: member.label or (name,) for name, member in members.items()}
         planned: dict[object, float] = collections.defaultdict(float)
         sent: dict[object, float] = collections.defaultdict(float)
@@ -97,7 +97,7 @@ class Shares:
     @property
     def median_norm(self) -> float:
         """The weighted median of the islands' pseudo-gradient norms. Islands without any do not lower it."""
-        members = sorted((x.norm, x.weight) for x in self._recent_members(REMEMBERED).values() if x.norm > 0)
+        members = sorted((x.norm, x.weight) for x in self._recent_members(NORM_EXPIRY_PATIENCES).values() if x.norm > 0)
         rest = sum(weight for _, weight in members) / 2
         for norm, weight in members:
             rest -= weight
@@ -111,7 +111,7 @@ class Shares:
         A healthy site may meet any two of these conditions. For example, a newcomer to a converged run is far above the
         median. So is a small site whose gradient balances that of a large one, but weight × norm is the same for both.
         """
-        members = self._recent_members(REMEMBERED)
+        members = self._recent_members(NORM_EXPIRY_PATIENCES)
         bound = LEAST_RATIO * self.median_norm
         member = members.get(name)
         if member is None or not member.is_unusual or member.norm <= bound:

@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from typing import Any
 
 MAX_COUNT = 1e18  # the upper bound of one life's count
-LIVES = 4096  # the number of counts that are kept; this many always fit into a message header
-LATEST = 64  # the number of counts that an ordinary message carries
-LIFE = re.compile("[a-z0-9-]{1,63}@[0-9]{1,19}")
+MAX_LIVES = 4096  # the number of counts that are kept; this many always fit into a message header
+LIVES_PER_MESSAGE = 64  # the number of counts that an ordinary message carries
+LIFE_PATTERN = re.compile("[a-z0-9-]{1,63}@[0-9]{1,19}")
 
 
 class Clock:
@@ -44,7 +44,7 @@ class Clock:
 
         Repeating older counts lets a peer that has missed them catch up.
         """
-        half, known = LATEST // 2, [*self.counts.items()]
+        half, known = LIVES_PER_MESSAGE // 2, [*self.counts.items()]
         self._turn = (self._turn + half) % max(len(known) - half, 1)
         return dict(known[:-half][self._turn : self._turn + half] + known[-half:])
 
@@ -58,7 +58,7 @@ class Clock:
     def merge(self, counts: Mapping[str, Any], *, keep_zeros: bool = False) -> None:
         """Merge another island's counts; entries that cannot be counts are left out.
 
-        Beyond `LIVES` entries, the largest counts are kept, so the total never decreases. Pass `keep_zeros` for the
+        Beyond `MAX_LIVES` entries, the largest counts are kept, so the total never decreases. Pass `keep_zeros` for the
         counts that come with a state: the founder's life identifies the run, even if the founder has not trained yet.
         """
         with self._lock:
@@ -68,7 +68,7 @@ class Clock:
                 if not isinstance(count, int | float) or not 0 <= count < MAX_COUNT:
                     continue
                 is_news = count > known.get(life, 0.0) or (keep_zeros and life not in known)
-                if is_news and LIFE.fullmatch(life):
+                if is_news and LIFE_PATTERN.fullmatch(life):
                     grown[life] = float(count)
             self._store_counts(grown)
 
@@ -76,7 +76,7 @@ class Clock:
         """Store the counts that have grown as the most recent. The own count comes last, so it is always sent."""
         grown |= self._own
         counts = {life: count for life, count in self.counts.items() if life not in grown} | grown
-        if len(counts) >= LIVES:  # one entry is reserved for this island, even before it has trained
-            for life in sorted(counts.keys() - self._own.keys(), key=counts.__getitem__)[: 1 - LIVES]:
+        if len(counts) >= MAX_LIVES:  # one entry is reserved for this island, even before it has trained
+            for life in sorted(counts.keys() - self._own.keys(), key=counts.__getitem__)[: 1 - MAX_LIVES]:
                 del counts[life]
         self.counts = counts  # replaced atomically, because other threads read it

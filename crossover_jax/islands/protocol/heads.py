@@ -14,13 +14,23 @@ from crossover_jax.islands.protocol.layout import PROTOCOL, VERSIONS, Layout
 
 STATE, PARAMS = "state", "params"
 FINAL, MEAN = "last parameters", "mean"  # available once an island has finished
-TREES = (STATE, PARAMS, FINAL, MEAN)  # the requests that download a pytree
-OF_GOSSIP, OF_OUTER_STEPS = ("exchange", "outcome", "prepare"), ("outer", "repair", "greet")
-REQUESTS = (*OF_GOSSIP, *OF_OUTER_STEPS, "status", "members", "settings", "compare", "census", "part", *TREES)
-LIGHTEST, HEAVIEST = 1e-9, 1e15  # the range of an island's averaging coefficient
+TREE_REQUESTS = (STATE, PARAMS, FINAL, MEAN)  # the requests that download a pytree
+GOSSIP_REQUESTS, OUTER_STEP_REQUESTS = ("exchange", "outcome", "prepare"), ("outer", "repair", "greet")
+REQUESTS = (
+    *GOSSIP_REQUESTS,
+    *OUTER_STEP_REQUESTS,
+    "status",
+    "members",
+    "settings",
+    "compare",
+    "census",
+    "part",
+    *TREE_REQUESTS,
+)
+MIN_WEIGHT, MAX_WEIGHT = 1e-9, 1e15  # the range of an island's averaging coefficient
 SAME_VERSION = "install the same version on all"
 LONGEST_LABEL = 64
-OTHERS = 64  # how many names outside the roster have their last error kept
+MAX_UNKNOWN_NAMES = 64  # how many names outside the roster have their last error kept
 
 
 def is_name(value: Any) -> TypeGuard[str]:
@@ -55,14 +65,14 @@ def is_count(value: Any) -> TypeGuard[float]:
 
 def is_weight(value: Any) -> TypeGuard[float]:
     """Return whether this can be an island's weight."""
-    return is_count(value) and LIGHTEST <= value <= HEAVIEST
+    return is_count(value) and MIN_WEIGHT <= value <= MAX_WEIGHT
 
 
 def weight_problem(head: Head) -> str:
     """Return why the averaging coefficient in a header is invalid; empty if it is valid."""
     if is_weight(head.get("weight", 1)):
         return ""
-    return f"a weight must be a number from {LIGHTEST:g} to {HEAVIEST:g}, got {printable(head['weight'])}"
+    return f"a weight must be a number from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}, got {printable(head['weight'])}"
 
 
 def printable(value: Any) -> str:
@@ -136,7 +146,7 @@ def refusal(head: Head, certified: str | None, layout: Layout, incarnations: Map
     id, life = head.get("id"), f"{name}@{incarnation}:"
     if do in ("exchange", "outcome") and not (isinstance(id, str) and id.startswith(life) and len(id) < 200):
         return {"refused": f"{printable(id)} is no exchange of this asker"}
-    is_exchange = do in ("exchange", "prepare", *OF_OUTER_STEPS)
+    is_exchange = do in ("exchange", "prepare", *OUTER_STEP_REQUESTS)
     return _validate_exchange(head, layout, incarnations.get(name, 0)) if is_exchange else None
 
 
@@ -146,7 +156,7 @@ def _validate_exchange(head: Head, layout: Layout, newest: int) -> Head | None:
         return {"refused": "another cut, wire or version of the protocol: fingerprints differ"}
     if head["incarnation"] < newest:
         return {"refused": f"a newer process has the name {head['from']!r}", "superseded": newest}
-    if head["do"] in OF_OUTER_STEPS:
+    if head["do"] in OUTER_STEP_REQUESTS:
         return None
     if head["do"] == "exchange":
         segments = [head.get("segment")]

@@ -12,9 +12,9 @@ from crossover_jax.islands.protocol.heads import as_dict
 from crossover_jax.islands.protocol.layout import digest
 
 Counts = Mapping[str, float]
-LEAD = 2  # a state is stale if another has trained more than this factor as much since they diverged
-GRACE = 8  # steps after a restore that are not counted, because islands that start together do not step together
-BRANCHES = 64  # the number of related branches that are remembered
+LEAD_FACTOR = 2  # a state is stale if another has trained more than this factor as much since they diverged
+GRACE_STEPS = 8  # steps after a restore that are not counted, because islands that start together do not step together
+MAX_BRANCHES = 64  # the number of related branches that are remembered
 
 
 def is_stale(counts: Counts, other: Counts) -> bool:
@@ -24,7 +24,7 @@ def is_stale(counts: Counts, other: Counts) -> bool:
     >>> is_stale(evening, night), is_stale(night, evening), is_stale(evening | {"a@2": 40}, night)
     (True, False, False)
     """
-    return lead(other, counts) > LEAD * lead(counts, other)
+    return lead(other, counts) > LEAD_FACTOR * lead(counts, other)
 
 
 def lead(counts: Counts, other: Counts) -> float:
@@ -42,7 +42,7 @@ def parse_counts(head: Head) -> Counts:
 def parse_branches(head: Head) -> list[int]:
     """Return the ids of the training histories that a peer's state may be averaged with."""
     value = head.get("branches")
-    return list(filter(_is_valid_branch_id, value[-BRANCHES:])) if isinstance(value, list) else []
+    return list(filter(_is_valid_branch_id, value[-MAX_BRANCHES:])) if isinstance(value, list) else []
 
 
 def _is_valid_branch_id(value: Any) -> TypeGuard[int]:
@@ -73,7 +73,7 @@ class Lineage:
         self.branch = int(digest([life, self.branch, sum(counts.values())])[:12], 16)
         self.branches = [self.branch]
         self.counts = counts
-        self._grace = GRACE if is_restored else 0
+        self._grace = GRACE_STEPS if is_restored else 0
 
     def adopt(self, branches: list[int], counts: Counts) -> None:
         """Take over the branches and sample counts of a peer whose state has replaced this island's."""
@@ -87,7 +87,7 @@ class Lineage:
         related = list(dict.fromkeys([*self.branches, *branches]))
         self.branch = min(related, default=0)
         related.sort(key=lambda branch: branch == self.branch)
-        self.branches = related[-BRANCHES:]
+        self.branches = related[-MAX_BRANCHES:]
 
     def forget_overtaking(self) -> None:
         """Forget that a peer was far ahead, once the island has joined with the best state that it could get."""

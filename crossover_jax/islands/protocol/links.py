@@ -8,23 +8,23 @@ import statistics
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from crossover_jax.islands.protocol.heads import OTHERS
+from crossover_jax.islands.protocol.heads import MAX_UNKNOWN_NAMES
 
 log = logging.getLogger("crossover_jax.islands")
-TRIED = 64  # exchanges before a link is judged, and the time constant of its decaying sums
-KNOWN = 0.63 * TRIED  # the decayed count after `TRIED` exchanges: 0.63 is 1 − 1/e
+TRIAL_EXCHANGES = 64  # exchanges before a link is judged, and the time constant of its decaying sums
+MIN_DECAYED_COUNT = 0.63 * TRIAL_EXCHANGES  # the decayed count after `TRIAL_EXCHANGES` exchanges: 0.63 is 1 − 1/e
 # Three pairs of thresholds follow. A link becomes impaired at the first of a pair, and recovers only at the second, so
 # that its status does not flicker.
-SLOW = 0.55  # throughput, as a fraction of the other links' median
-FAST = 0.75
-COSTLY = 0.015  # extra seconds per exchange; without this floor, CPU time would decide for small messages
-CHEAP = 0.0075
-LOSSY = 0.005  # the share of packets that are sent again
-CLEAN = 0.0025
-CALLERS = 256  # the maximum number of peers that only dial out
-RECENT = 16  # exchanges over which a rate is measured
-ACHIEVED = 64  # exchanges over which the rate that includes pauses is measured
-TRIPS = 256  # round-trip samples per peer; their minimum is taken to be free of queueing delay
+SLOW_THRESHOLD = 0.55  # throughput, as a fraction of the other links' median
+FAST_THRESHOLD = 0.75
+COSTLY_SECONDS = 0.015  # extra seconds per exchange; without this floor, CPU time would decide for small messages
+CHEAP_SECONDS = 0.0075
+LOSSY_SHARE = 0.005  # the share of packets that are sent again
+CLEAN_SHARE = 0.0025
+MAX_CALLERS = 256  # the maximum number of peers that only dial out
+RATE_WINDOW = 16  # exchanges over which a rate is measured
+ACHIEVED_RATE_WINDOW = 64  # exchanges over which the rate that includes pauses is measured
+ROUND_TRIP_SAMPLES = 256  # round-trip samples per peer; their minimum is taken to be free of queueing delay
 NUMBER = re.compile(r"\d[\d.e+-]*")
 
 
@@ -46,7 +46,7 @@ class _Record(NamedTuple):
 
     def with_exchange(self, num_bytes: int, seconds: float, packets: int, resent: int) -> "_Record":
         """Return the decayed sums plus one more exchange."""
-        keep = 1 - 1 / TRIED
+        keep = 1 - 1 / TRIAL_EXCHANGES
         return self._replace(
             exchanges=keep * self.exchanges + 1,
             num_bytes=keep * self.num_bytes + num_bytes,
@@ -79,7 +79,7 @@ class Meter:
         return self._num_bytes / max(self._seconds, 1e-9)
 
     @contextlib.contextmanager
-    def carrying(self, num_bytes: int, now: Callable[[], float]) -> Iterator[None]:
+    def time_transfer(self, num_bytes: int, now: Callable[[], float]) -> Iterator[None]:
         """Time the transfer inside the `with` block. The bytes of one that fails do not count."""
         if not self._open:
             self._since = now()
@@ -87,11 +87,11 @@ class Meter:
         self._transfers = self._transfers or [(now(), 0)]
         try:
             yield
-            keep = 1 - 1 / RECENT
+            keep = 1 - 1 / RATE_WINDOW
             self._num_bytes = keep * self._num_bytes + num_bytes
             self._seconds = keep * self._seconds + now() - self._since
             self._since = now()
-            self._transfers = [*self._transfers[-ACHIEVED:], (now(), num_bytes)]
+            self._transfers = [*self._transfers[-ACHIEVED_RATE_WINDOW:], (now(), num_bytes)]
         finally:
             self._open -= 1
 
@@ -105,7 +105,7 @@ class Links:
 
     >>> links = Links("a")
     >>> links.members = {"b": "host:1", "c": "host:2", "d": "host:3"}
-    >>> for _ in range(TRIED):
+    >>> for _ in range(TRIAL_EXCHANGES):
     ...     for peer, seconds in ("b", 0.1), ("c", 0.11), ("d", 0.2):
     ...         links.count(peer, 1000, seconds, packets=(4, 0))
     >>> links.impaired
@@ -133,7 +133,7 @@ class Links:
 
     def record_call(self, peer: str, now: float) -> None:
         """Record when a peer last connected, if this island has no address for it."""
-        if peer not in self.members and (peer in self.callers or len(self.callers) < CALLERS):
+        if peer not in self.members and (peer in self.callers or len(self.callers) < MAX_CALLERS):
             self.callers = self.callers | {peer: now}
 
     def prune_callers(self, since: float) -> None:
@@ -149,11 +149,11 @@ class Links:
             self.one_way.add(peer)
 
     @contextlib.contextmanager
-    def carrying(self, peer: str, num_bytes: int, now: Callable[[], float]) -> Iterator[None]:
+    def time_transfer(self, peer: str, num_bytes: int, now: Callable[[], float]) -> Iterator[None]:
         """Time the `with` block as a transfer of `num_bytes` in each direction, to measure the link's throughput."""
         meter = self._meters[peer] = self._meters.pop(peer, None) or Meter()
         self.evict_oldest(self._meters)
-        with self.meter.carrying(num_bytes, now), meter.carrying(num_bytes, now):
+        with self.meter.time_transfer(num_bytes, now), meter.time_transfer(num_bytes, now):
             yield
 
     def rates(self) -> dict[str, float]:
@@ -168,7 +168,7 @@ class Links:
 
     def record_round_trip(self, peer: str, seconds: float) -> None:
         """Note how long a peer took to answer on an open connection."""
-        self._trips[peer] = [*self._trips.pop(peer, [])[-TRIPS:], seconds]
+        self._trips[peer] = [*self._trips.pop(peer, [])[-ROUND_TRIP_SAMPLES:], seconds]
         self.evict_oldest(self._trips)
 
     def round_trip(self, peer: str) -> float:
@@ -213,7 +213,7 @@ class Links:
         """Record an exchange's bytes, seconds and packets (sent, resent), and log if the link turns slow or lossy."""
         record = self._records.pop(peer, _Record()).with_exchange(num_bytes, seconds, *packets)
         median = self._median_pace(without=peer)
-        is_judged = record.exchanges > KNOWN and peer in self.members
+        is_judged = record.exchanges > MIN_DECAYED_COUNT and peer in self.members
         record = record._replace(
             is_slow=is_judged and _is_slow(record, median),
             is_lossy=is_judged and _is_lossy(record),
@@ -233,13 +233,13 @@ class Links:
 
     def evict_oldest(self, by_peer: dict[str, Any]) -> None:
         """Drop the oldest entry of an oversized per-peer table, so that invented names cannot fill the memory."""
-        if len(by_peer) > OTHERS + len(self.members) + len(self.callers):
+        if len(by_peer) > MAX_UNKNOWN_NAMES + len(self.members) + len(self.callers):
             del by_peer[next(iter(by_peer))]
 
     def _median_pace(self, without: str) -> float:
         """Return the median throughput of the other links that have enough measurements, or 0."""
         others = [self._records[peer] for peer in self.members if peer != without and peer in self._records]
-        return statistics.median([record.pace for record in others if record.exchanges > KNOWN] or [0.0])
+        return statistics.median([record.pace for record in others if record.exchanges > MIN_DECAYED_COUNT] or [0.0])
 
 
 def _is_slow(record: _Record, median: float) -> bool:
@@ -248,13 +248,13 @@ def _is_slow(record: _Record, median: float) -> bool:
         return False
     extra_seconds = (record.seconds - record.num_bytes / median) / record.exchanges
     if record.is_slow:
-        return record.pace < FAST * median and extra_seconds > CHEAP
-    return record.pace < SLOW * median and extra_seconds > COSTLY
+        return record.pace < FAST_THRESHOLD * median and extra_seconds > CHEAP_SECONDS
+    return record.pace < SLOW_THRESHOLD * median and extra_seconds > COSTLY_SECONDS
 
 
 def _is_lossy(record: _Record) -> bool:
     """Return whether a link retransmits too many packets, with hysteresis."""
-    limit = CLEAN if record.is_lossy else LOSSY
+    limit = CLEAN_SHARE if record.is_lossy else LOSSY_SHARE
     return record.packets > 0 and record.resent / record.packets > limit
 
 

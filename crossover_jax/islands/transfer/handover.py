@@ -23,10 +23,11 @@ from crossover_jax.islands.protocol.heads import PARAMS, STATE, printable
 from crossover_jax.islands.transfer.state import Batch, Receiver, checksum
 
 SMALLEST_BATCH = 1 << 24  # bytes; a state up to this size is copied in a single step
-AT_ONCE = 32  # the maximum number of concurrent handovers, each of which holds two batches
-WORKING = 60  # times `patience`: how long a donor may say that it is evaluating or saving
+MAX_HANDOVERS = 32  # the maximum number of concurrent handovers, each of which holds two batches
+MAX_WORKING_PATIENCES = 60  # times `patience`: how long a donor may say that it is evaluating or saving
 CONNECTIONS = 8  # of one handover: with Linux's default buffers, each carries under 3 MB per round trip
-FAST = 1 << 21  # the bytes per second from which more connections are opened; on a slower link one could time out
+# The bytes per second from which more connections are opened; on a slower link one could time out.
+FAST_BYTES_PER_SECOND = 1 << 21
 
 Receive = Callable[[int], Awaitable[tuple[Head, bytearray]]]  # returns the next message, given its maximum size
 # Opens another connection, given a handover's number.
@@ -115,8 +116,8 @@ class Donor:
         with self.serving():
             if "handover" in request:
                 await self._serve_extra_connection(conversation, request, waiting)
-            elif len(self._handovers) >= AT_ONCE:
-                await conversation.send({"refused": f"it hands something over to {AT_ONCE} others"})
+            elif len(self._handovers) >= MAX_HANDOVERS:
+                await conversation.send({"refused": f"it hands something over to {MAX_HANDOVERS} others"})
             else:
                 await self._serve_first_connection(conversation, request, waiting, last)
 
@@ -302,7 +303,7 @@ async def _skip_keep_alives(
         if "wait" not in head:
             return head, body
         if head.get("working") is True:
-            seconds = patience * WORKING
+            seconds = patience * MAX_WORKING_PATIENCES
         if now() - began > seconds:
             raise LinkError(f"{what} was asked for, and not handed over within {seconds:g} s")
 
@@ -362,7 +363,7 @@ class _Inbox:
             if head["piece"] == self._last:
                 return
             number += 1
-            if len(self._tasks) == 1 and self._connect and num_bytes >= FAST * max(now() - began, 1):
+            if len(self._tasks) == 1 and self._connect and num_bytes >= FAST_BYTES_PER_SECOND * max(now() - began, 1):
                 for _ in range(min(CONNECTIONS - 1, self._last - number - 1)):
                     self._tasks.append(asyncio.create_task(self._run_reader(self._read_further, self._connect)))
 

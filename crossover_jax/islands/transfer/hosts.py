@@ -88,7 +88,7 @@ class Hosts:
 
         return jax.make_array_from_callback((self.rows, parts.shape[1]), self.along, part, dtype=parts.dtype)
 
-    def copied(self, arrays: Iterable[Any], *, is_for_all: bool = True) -> list[np.ndarray]:
+    def copy_to_host(self, arrays: Iterable[Any], *, is_for_all: bool = True) -> list[np.ndarray]:
         """Copy arrays into every host's memory, or only the first's while the others get zeros. All must call this."""
         is_kept = is_for_all or self.is_first
         return [
@@ -128,7 +128,7 @@ class Hosts:
         self._last_decision = self.in_order(self._broadcast_first_row(self.with_rows(np.tile(own, len(self.own)))))
         words = np.asarray(
             self._last_decision if previous is None else previous
-        )  # the first call after `tell` has no previous one
+        )  # the first call after `broadcast` has no previous one
         total, *rest = words.view(np.float64).tolist()
         is_away, *orders, branch = map(int, rest)
         return StepDecision(total, bool(is_away), (orders[0], orders[1]), (orders[2], orders[3]), branch)
@@ -142,7 +142,7 @@ class Hosts:
         self._last_union = self.in_order(self._any(self.with_rows(np.tile(own, len(self.own)))))
         return set() if marked is None else set(np.flatnonzero(np.asarray(marked)).tolist())
 
-    def tell(self, head: dict[str, Any], body: bytes | bytearray | memoryview = b"") -> tuple[dict, np.ndarray]:
+    def broadcast(self, head: dict[str, Any], body: bytes | bytearray | memoryview = b"") -> tuple[dict, np.ndarray]:
         """Broadcast the first host's JSON `head`, and its `body` of `head["body"]` bytes. All hosts wait for it."""
         if self.count == 1:
             return head, np.frombuffer(body, np.uint8)

@@ -56,7 +56,7 @@ class MirroredReceiver(Receiver):
             with contextlib.suppress(queue.Empty):
                 call = self._calls.get(timeout=HEARTBEAT) if self._hosts.is_first else call
             head, body, result = call or ({"do": "stop"}, b"", concurrent.futures.Future())
-            head, body = self._hosts.tell(head | {"body": len(body)}, body)
+            head, body = self._hosts.broadcast(head | {"body": len(body)}, body)
             if head["do"] == "stop":
                 return
             try:

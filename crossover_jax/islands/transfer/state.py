@@ -24,7 +24,7 @@ from crossover_jax.islands.transfer.hosts import Hosts
 from crossover_jax.islands.transfer.staging import StagedShards
 
 PYTHON = (bool, int, float, complex, str)
-WIDE = ("int64", "uint64", "float64", "complex128")  # numpy has them, and JAX by default narrows them
+WIDE_DTYPES = ("int64", "uint64", "float64", "complex128")  # numpy has them, and JAX by default narrows them
 MOST_CHECKSUMS = 1 << 15  # the number of checksums that fit into a request's header
 
 
@@ -151,7 +151,9 @@ class Receiver:
         for i in (i for i, shape in enumerate(like.shapes) if shape):
             own = like.dtypes[i]
             received = wide.get(str(i), own) if isinstance(wide, dict) else None
-            if received != own and not (received in WIDE and jax.dtypes.canonicalize_dtype(received).name == own):
+            if received != own and not (
+                received in WIDE_DTYPES and jax.dtypes.canonicalize_dtype(received).name == own
+            ):
                 raise LinkError("a description of arrays that is not in this protocol")
             dtypes[i] = jnp.dtype(received)
         self.num_attempts += 1
@@ -233,14 +235,14 @@ def broadcast_leaves(hosts: Hosts, like: Pieces, values: Sequence[Any] | None) -
         # First broadcast one JSON entry per leaf: an array's dtype, or a scalar's value.
         entries = [x.dtype.name if shape else _scalar_to_json(x) for x, shape in zip(values, like.shapes, strict=True)]
         received = json.dumps(entries).encode()
-    _, received = hosts.tell({"body": len(received)}, received)
+    _, received = hosts.broadcast({"body": len(received)}, received)
     leaves = []
     for i, (leaf, shape, entry) in enumerate(
         zip(like.leaves, like.shapes, json.loads(received.tobytes()), strict=True)
     ):
         if shape:
             body = b"" if values is None else as_bytes(values[i])
-            _, body = hosts.tell({"body": len(body)}, body)
+            _, body = hosts.broadcast({"body": len(body)}, body)
             leaves.append(_device_put_like(body.view(jnp.dtype(entry)).reshape(shape), leaf))
         else:
             leaves.append(_scalar_from_json(entry, leaf))

@@ -26,4 +26,4 @@ from crossover_jax.trainer.checkpoints.reading import (
     try_newest_first,
     verify,
 )
-from crossover_jax.trainer.checkpoints.saving import SMALL, Best, Checkpoints, NotSaved
+from crossover_jax.trainer.checkpoints.saving import SMALL_LEAF_BYTES, Best, Checkpoints, NotSaved

@@ -16,8 +16,8 @@ from crossover_jax.trainer.hardware import memory
 PyTree = Any
 GB = 10**9
 TIMEOUT = 1200  # seconds for any save, as in orbax
-SLOWEST = 20e6  # the lowest total write rate, in bytes per second, that the timeout allows for
-NOTICE = "CROSSOVER_JAX_NOTICE"  # seconds between SIGTERM and the kill; the launch files set it
+MIN_WRITE_RATE = 20e6  # the lowest total write rate, in bytes per second, that the timeout allows for
+NOTICE_VARIABLE = "CROSSOVER_JAX_NOTICE"  # seconds between SIGTERM and the kill; the launch files set it
 DEFAULT_NOTICE = 30.0  # that of Kubernetes, and of Slurm's KillWait
 
 
@@ -27,7 +27,7 @@ def timeout(num_bytes: int) -> int:
     >>> timeout(771 * 10**9) // 3600
     11
     """
-    return TIMEOUT + math.floor(num_bytes / SLOWEST)
+    return TIMEOUT + math.floor(num_bytes / MIN_WRITE_RATE)
 
 
 def concurrent_write_gigabytes(state: PyTree) -> int:
@@ -43,9 +43,11 @@ def concurrent_read_gigabytes(state: PyTree) -> int:
 def read_grace_period() -> float:
     """Return the seconds between SIGTERM and the kill, as the environment gives them."""
     try:
-        return float(os.environ.get(NOTICE) or DEFAULT_NOTICE)
+        return float(os.environ.get(NOTICE_VARIABLE) or DEFAULT_NOTICE)
     except ValueError:
-        raise ValueError(f"{NOTICE} must be a number of seconds, got {os.environ[NOTICE]!r}.") from None
+        raise ValueError(
+            f"{NOTICE_VARIABLE} must be a number of seconds, got {os.environ[NOTICE_VARIABLE]!r}."
+        ) from None
 
 
 def report_save(num_bytes: int, seconds: float, notice_seconds: float) -> None:
@@ -55,7 +57,7 @@ def report_save(num_bytes: int, seconds: float, notice_seconds: float) -> None:
         if seconds > notice_seconds:
             processes.say(
                 f"WARNING: {cost}. A kill {notice_seconds:g} s after SIGTERM would lose the steps since the last one: "
-                f"ask the scheduler for a longer notice and set {NOTICE} to it, or use faster storage."
+                f"ask the scheduler for a longer notice and set {NOTICE_VARIABLE} to it, or use faster storage."
             )
         else:
             processes.say(cost, shown=num_bytes >= omissions.LARGE)

@@ -42,8 +42,8 @@ from crossover_jax.trainer.files.workdir import rewrite
 from crossover_jax.trainer.processes.log import log_traceback
 
 PyTree = Any
-SMALL = 2**22  # bytes of a leaf, over all workers
-CHUNK = 2**24  # bytes that are compressed together, and so the least that an export must read at once
+SMALL_LEAF_BYTES = 2**22  # bytes of a leaf, over all workers
+CHUNK_BYTES = 2**24  # bytes that are compressed together, and so the least that an export must read at once
 # Gives each save's barriers a unique prefix. orbax names them by step, and a step may be saved twice.
 _saves = itertools.count()
 
@@ -153,7 +153,7 @@ class Checkpoints:
         inspected = inspect(state)
         # The loop donates the state to the next step. It continues at once if the writer has a copy on the devices,
         # otherwise when orbax has its own copy on the host.
-        is_copied = jax.process_count() == 1 and all(leaf.nbytes < SMALL for leaf in jax.tree.leaves(state))
+        is_copied = jax.process_count() == 1 and all(leaf.nbytes < SMALL_LEAF_BYTES for leaf in jax.tree.leaves(state))
         begun = self._thread.submit(self._begin, _copy_on_devices(state) if is_copied else state, record, inspected)
         self._saving = _PendingSave(step, best, self._thread.submit(self._finish, begun, best), time.monotonic())
         if not is_copied:
@@ -326,8 +326,10 @@ def _make_handler(state: PyTree) -> ocp.CompositeCheckpointHandler:
 
 
 def chunked_save_args(tree: PyTree) -> PyTree:
-    """Return `SaveArgs` that limit chunks to `CHUNK` bytes. By default, a chunk is a device's shard, up to 2 GB."""
-    return jax.tree.map(lambda leaf: ocp.SaveArgs(chunk_byte_size=CHUNK if leaf.nbytes > CHUNK else None), tree)
+    """Return `SaveArgs` that limit chunks to `CHUNK_BYTES`. By default, a chunk is a device's shard, up to 2 GB."""
+    return jax.tree.map(
+        lambda leaf: ocp.SaveArgs(chunk_byte_size=CHUNK_BYTES if leaf.nbytes > CHUNK_BYTES else None), tree
+    )
 
 
 def _count_bytes(tree: PyTree) -> int:
@@ -371,9 +373,9 @@ def _fetch_small_leaves(state: PyTree) -> PyTree:
     """
     if jax.process_count() > 1:
         return state
-    small = [leaf for leaf in jax.tree.leaves(state) if leaf.nbytes < SMALL]
+    small = [leaf for leaf in jax.tree.leaves(state) if leaf.nbytes < SMALL_LEAF_BYTES]
     copies = map(np.array, jax.device_get(small))
-    return jax.tree.map(lambda x: next(copies) if x.nbytes < SMALL else x, state)
+    return jax.tree.map(lambda x: next(copies) if x.nbytes < SMALL_LEAF_BYTES else x, state)
 
 
 def _copy_on_devices(state: PyTree) -> PyTree:

@@ -53,7 +53,7 @@ def rebuild_config(
     for key in ("task", "algorithm", "optimizer"):
         if no_user_code and user_code.needs_import(config[key]):
             processes.say(f"--no_user_code: going by the run's config, without its {key} {one_line(config[key])}")
-            config[key] = f"{user_code.FORBIDDEN}{config[key]}>"
+            config[key] = f"{user_code.FORBIDDEN_PREFIX}{config[key]}>"
     set_basis(config, roles=stored_roles(record))
     return config.lock()
 

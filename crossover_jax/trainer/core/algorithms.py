@@ -36,7 +36,7 @@ from crossover_jax.trainer.tasks.variables import count_parameters
 PyTree = Any
 CUTS = {"size": cj.by_size, "rows": cj.by_rows}
 POOLS = {"latin": topology.latin, "balanced": topology.balanced, "derangements": topology.derangements}
-ROWS = 8  # default segments of `by_rows`: 8 divides most layers, and the remaining leaves are packed
+NUM_ROW_SEGMENTS = 8  # default segments of `by_rows`: 8 divides most layers, and the remaining leaves are packed
 
 
 def make_algorithm(
@@ -207,7 +207,7 @@ def _crossover(
     if segments:
         segments_per_step = max(1, segments // stream)
     elif pool_size is None and cut == "rows":
-        segments_per_step = ROWS
+        segments_per_step = NUM_ROW_SEGMENTS
     num_rounds = pool_size or topology.advised_pool_size(num_workers, segments_per_step)
     permutations = POOLS[pool](num_workers, num_rounds, seed)
     _require_enough_parameters(params, "crossover.segments" if segments else "crossover.stream", segments or stream)

@@ -9,9 +9,10 @@ from crossover_jax.algorithms.sending_ahead import is_ahead_state, update_correl
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.files.workdir import Row
 
-OSCILLATING = -0.2  # on a quadratic, diverging workers have a correlation below −0.35; momentum 0.9 alone gives 0.9
-MUCH_HIGHER = 0.25  # a rise in loss counts only if it exceeds this fraction of the lower loss
-NEGLIGIBLE = 0.02  # and this fraction of the improvement since step 0: a loss near zero may double harmlessly
+# On a quadratic, diverging workers have a correlation below −0.35; momentum 0.9 alone gives 0.9.
+OSCILLATION_THRESHOLD = -0.2
+MIN_RELATIVE_RISE = 0.25  # a rise in loss counts only if it exceeds this fraction of the lower loss
+NEGLIGIBLE_SHARE = 0.02  # and this fraction of the improvement since step 0: a loss near zero may double harmlessly
 REMEDY = (
     "Overlapped gossip may not take AllReduce's highest learning rates. Halve the learning rate (--lr), or take the "
     "blocking form, --algorithm=multi_gossip; this run resumes in it with --allow_config_change=algorithm."
@@ -45,7 +46,7 @@ class InstabilityWatch:
     def _describe_oscillation(self, loss: float, correlation: float) -> str | None:
         """Return a message if successive updates alternate in sign while the loss has risen."""
         # Without momentum, updates also alternate in a run that converges, so the loss must have risen too.
-        if correlation < OSCILLATING and self._is_much_higher(loss, self._lowest_loss):
+        if correlation < OSCILLATION_THRESHOLD and self._is_much_higher(loss, self._lowest_loss):
             return (
                 f"the workers oscillate: the correlation of successive updates is {correlation:.2f}, and the loss has "
                 f"risen from {self._lowest_loss:.4g} to {loss:.4g}"
@@ -64,4 +65,4 @@ class InstabilityWatch:
     def _is_much_higher(self, loss: float, reference: float) -> bool:
         """Whether `loss - reference` is large compared with both `reference` and the improvement since step 0."""
         gain = 0.0 if self._initial_loss is None else self._initial_loss - reference
-        return loss - reference > max(MUCH_HIGHER * abs(reference), NEGLIGIBLE * gain)
+        return loss - reference > max(MIN_RELATIVE_RISE * abs(reference), NEGLIGIBLE_SHARE * gain)

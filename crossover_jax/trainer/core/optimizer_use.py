@@ -22,7 +22,7 @@ from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import first_variables
 
 PyTree = Any
-RATE = "schedule.learning_rate"
+RATE_KEY = "schedule.learning_rate"
 # Extra arguments of `update`, in three groups: for line searches, Polyak's step and plateau detection; for Sophia; and
 # for SAM. The groups are tried separately, because some optimizers reject arguments that they do not know.
 FURTHER_ARGUMENTS = (("value", "grad", "value_fn"), ("obj_fn",), ("grad_fn",))
@@ -51,10 +51,10 @@ def check_optimizer_use(config: ConfigDict, task: Task) -> bool:
     if config.optimizer not in (*OPTIMIZERS, NO_OPTIMIZER):
         optimizer = trial_optimizer(config)
         state = _check_optimizer(config, optimizer, params)
-        if contains_node(state, finds_step_size) and config[RATE] != 1 and not is_given(config, RATE):
+        if contains_node(state, finds_step_size) and config[RATE_KEY] != 1 and not is_given(config, RATE_KEY):
             processes.say(
                 f"WARNING: {config.optimizer} finds its own step size, and multiplies it by the learning rate, which "
-                f"is {config[RATE]:g} in this config: pass --lr=1."
+                f"is {config[RATE_KEY]:g} in this config: pass --lr=1."
             )
         if user_code.is_user_code(config.optimizer) and (kept := find_parameter_copies(optimizer, params)):
             processes.say(

@@ -23,7 +23,7 @@ from crossover_jax.trainer.core.algorithms import (
 from crossover_jax.trainer.task import Task
 
 PyTree = Any
-SAMPLE = 1 << 14  # values of each shard from which its rounding error is estimated
+SAMPLE_SIZE = 1 << 14  # values of each shard from which its rounding error is estimated
 
 
 class RoundingWatch:
@@ -94,7 +94,7 @@ def _squared_errors(params: PyTree, wire: str, shardings: tuple[Sharding, ...]) 
         squared = jnp.zeros(1)
         for shard, size in zip(shards, sizes, strict=True):
             if travels(shard) and size:
-                sample = shard.reshape(-1)[:SAMPLE]
+                sample = shard.reshape(-1)[:SAMPLE_SIZE]
                 squared += size / sample.size * jnp.sum(jnp.abs(Wire(wire).quantize(sample) - sample) ** 2)
         return squared
 

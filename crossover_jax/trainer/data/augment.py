@@ -15,7 +15,7 @@ from jaxtyping import Int, UInt8
 from PIL import Image
 
 # These tags follow the seed in each RNG key, so that shuffling, shifts and crops never share random numbers.
-SHUFFLE, SHIFT, CROP = range(3)
+SHUFFLE_SALT, SHIFT_SALT, CROP_SALT = range(3)
 # The frame header of a non-progressive JPEG with three channels. The height and width follow it.
 BASELINE_FRAME = b"\xff\xc0\x00\x11\x08"
 Box = tuple[float, float, float, float]  # left, top, right, bottom
@@ -40,7 +40,7 @@ def shift_and_flip(
     (2, 2)
     """
     _, height, width, _ = images.shape
-    rng = np.random.default_rng((seed, SHIFT, step))
+    rng = np.random.default_rng((seed, SHIFT_SALT, step))
     down, right = rng.integers(0, 2 * pad + 1, (batch_size, 2))[rows].T
     mirrored = rng.random(batch_size)[rows] < (0.5 if flip else 0)
     padded = np.pad(images, ((0, 0), (pad, pad), (pad, pad), (0, 0)))
@@ -68,7 +68,7 @@ def random_crops(
     planned_crops = []
     for content, row in zip(encoded, rows, strict=True):
         full_size = Image.open(io.BytesIO(content)).size
-        rng = np.random.default_rng((seed, CROP, step, row))
+        rng = np.random.default_rng((seed, CROP_SALT, step, row))
         mirrored = flip and rng.random() < 0.5
         box = _random_box(rng, *full_size)
         planned_crops.append((_open_down_to(box, content, full_size, size), full_size, box, mirrored))

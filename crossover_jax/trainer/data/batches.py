@@ -24,7 +24,7 @@ from crossover_jax.trainer.data.prefetch import PIECE, Piece, Prefetched
 from crossover_jax.trainer.data.split import Draw, Split
 from crossover_jax.trainer.data.streams import Ordered, Stream
 
-_DRAWING = threading.Lock()  # one thread computes each epoch's permutation while the others wait for it
+_PERMUTATION_LOCK = threading.Lock()  # one thread computes each epoch's permutation while the others wait for it
 
 
 def train_batches(
@@ -193,7 +193,7 @@ def shuffle_indices(positions: Int[np.ndarray, "rows"], num_examples: int, seed:
     epochs, within = np.divmod(positions, num_examples)
     examples = np.empty_like(within)
     for epoch in np.unique(epochs):
-        with _DRAWING:
+        with _PERMUTATION_LOCK:
             permutation = _draw_epoch_permutation(num_examples, seed, int(epoch))
         examples[epochs == epoch] = permutation[within[epochs == epoch]]
     return examples
@@ -220,7 +220,7 @@ def end_of_whole_epoch(position: int, num_examples: int) -> int:
 @functools.lru_cache(maxsize=2)  # a batch can span two epochs; drawing a permutation again takes 20 ms for 1.28 million
 def _draw_epoch_permutation(num_examples: int, seed: int, epoch: int) -> np.ndarray:
     order = np.arange(num_examples, dtype=np.min_scalar_type(num_examples))  # half the memory of `permutation`
-    np.random.default_rng((seed, augmentation.SHUFFLE, epoch)).shuffle(order)
+    np.random.default_rng((seed, augmentation.SHUFFLE_SALT, epoch)).shuffle(order)
     return order
 
 

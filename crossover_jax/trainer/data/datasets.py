@@ -222,7 +222,7 @@ def _open_text_split(
     files = text.open_text(data_dir)
     starts = text.starts(len(files), sequence)
     infos = {name: tfds.core.SplitInfo(name, [len(offsets)], num_bytes=0) for name, offsets in starts.items()}
-    if len(files) <= text.IN_MEMORY:
+    if len(files) <= text.MAX_IN_MEMORY_BYTES:
         windows = text.splits(data_dir, sequence)
         return _slice_splits(split, infos, lambda name: Arrays(*windows[name])), starts
     return text.OnDisk(files, sequence, tuple(overlap.select(split, starts))), starts

@@ -21,7 +21,7 @@ BATCHES = ("BatchMapDataset", "BatchIterDataset", "RebatchIterDataset")
 PREFETCHES = ("PrefetchIterDataset", "ThreadPrefetchIterDataset")
 FILTERS = ("FilterMapDataset", "FlatMapMapDataset")  # they give None where there is no example
 # A pipeline of this length is endless: `repeat()` reports `sys.maxsize`, which batching and slicing reduce.
-ENDLESS = 2**44
+ENDLESS_LENGTH = 2**44
 
 
 class Epochs(Examples):
@@ -36,7 +36,7 @@ class Epochs(Examples):
 
 
 def is_endless(source: Any) -> bool:
-    return isinstance(source, grain.MapDataset) and len(source) >= ENDLESS
+    return isinstance(source, grain.MapDataset) and len(source) >= ENDLESS_LENGTH
 
 
 def is_batched(pipeline: Pipeline) -> bool:

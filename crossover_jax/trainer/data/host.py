@@ -11,7 +11,7 @@ CGROUPS = pathlib.Path("/sys/fs/cgroup")
 OWN_CGROUPS = pathlib.Path("/proc/self/cgroup")
 # In these variables a launcher says how many processes it started on this host. Slurm writes "8(x2)" for two hosts.
 PROCESSES_ON_HOST = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "SLURM_STEP_TASKS_PER_NODE")
-OTHER_FILES = 256  # file descriptors reserved for checkpoints, logs, sockets and devices
+RESERVED_DESCRIPTORS = 256  # file descriptors reserved for checkpoints, logs, sockets and devices
 
 
 def available_cores() -> int:
@@ -72,7 +72,7 @@ def allow_open_files(number: int, purpose: str) -> None:
 
     Raises `ValueError`, which names the `purpose` of the files, if the hard limit is too low.
     """
-    needed = number + OTHER_FILES
+    needed = number + RESERVED_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and hard < needed:
         raise ValueError(

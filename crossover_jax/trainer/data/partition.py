@@ -10,7 +10,8 @@ import hashlib
 import numpy as np
 from jaxtyping import Int
 
-SHARES, ORDER = 101, 102  # tags in the RNG keys, which separate these random numbers from others with the same seed
+# Tags in the RNG keys, which separate these random numbers from others with the same seed.
+SHARES_SALT, ORDER_SALT = 101, 102
 
 
 class Partition:
@@ -32,7 +33,7 @@ class Partition:
             raise ValueError(
                 f"`--num_workers` must be at most the {len(labels)} examples to partition, got {num_workers}."
             )
-        rng = np.random.default_rng((seed, SHARES))
+        rng = np.random.default_rng((seed, SHARES_SALT))
         self.classes, labels, class_sizes = np.unique(labels, return_inverse=True, return_counts=True)
         share_sizes = (len(labels) + np.arange(num_workers)[::-1]) // num_workers
         if alpha is None:
@@ -65,7 +66,7 @@ class Partition:
 
     def _shuffle(self, worker: int, epoch: int, seed: int) -> np.ndarray:
         """Permute a worker's examples for one epoch."""
-        return np.random.default_rng((seed, ORDER, worker, epoch)).permutation(self.shares[worker])
+        return np.random.default_rng((seed, ORDER_SALT, worker, epoch)).permutation(self.shares[worker])
 
 
 def _dirichlet_counts(

@@ -23,9 +23,9 @@ from crossover_jax.trainer.files.paths import is_bucket, run_path
 from crossover_jax.trainer.processes import say
 
 Windows = tuple[UInt8[np.ndarray, "examples sequence"], Int32[np.ndarray, "examples sequence"]]
-IN_MEMORY = 8 * 2**20  # bytes; a longer text stays on disk, because its windows take five times its size
+MAX_IN_MEMORY_BYTES = 8 * 2**20  # bytes; a longer text stays on disk, because its windows take five times its size
 BLOCK = 2**20  # bytes that are read at a time when all are needed
-LARGEST = 2**50  # bytes; more than any text has
+MAX_TEXT_BYTES = 2**50  # bytes; more than any text has
 STRUCTURED_SUFFIXES = (".json", ".jsonl", ".ndjson", ".csv", ".tsv")
 STRUCTURED_BEGINNING = re.compile(rb'\xef\xbb\xbf|\s*(\[\s*)?{\s*"')  # a byte order mark, or JSON
 
@@ -155,8 +155,8 @@ def require_enough(data_dir: str | pathlib.Path, sequence: int, splits: Sequence
     def is_enough(num_bytes: int) -> bool:
         return all(all(_select_window_offsets(num_bytes, sequence, split)) for split in splits)
 
-    if is_enough(LARGEST):  # otherwise the split would be empty for any amount of text
-        needed = bisect.bisect_left(range(LARGEST), True, lo=size, key=is_enough)
+    if is_enough(MAX_TEXT_BYTES):  # otherwise the split would be empty for any amount of text
+        needed = bisect.bisect_left(range(MAX_TEXT_BYTES), True, lo=size, key=is_enough)
         raise ValueError(
             f"{data_dir} has {size:,} bytes of text, and needs {needed:,} to train and evaluate on windows of "
             f"{sequence} bytes: add text, or lower `config.dataset.sequence`."

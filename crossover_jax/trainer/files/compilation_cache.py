@@ -29,8 +29,8 @@ from crossover_jax.trainer.processes.join import keep_xla_caches_off_buckets
 MAX_BYTES = 2**28  # every start of a run reads the whole cache to verify its checksums
 MAX_ENTRIES = 500  # JAX scans all entries each time it writes one
 LOCK_SECONDS = 3
-DIRECTORY = "jax_compilation_cache_dir"
-IS_ENABLED = "jax_enable_compilation_cache"
+DIRECTORY_OPTION = "jax_compilation_cache_dir"
+ENABLE_OPTION = "jax_enable_compilation_cache"
 DEFAULTS = {  # option name -> (JAX's default, our default)
     "jax_compilation_cache_max_size": (-1, MAX_BYTES),
     "jax_persistent_cache_min_compile_time_secs": (1.0, 0.04),  # a single operation compiles faster than it is stored
@@ -49,7 +49,7 @@ def use_compilation_cache() -> pathlib.Path | None:
     changes.undo_later(reset_cache)  # JAX reads its options only once
     processes.avoid_cache_on_cpus()
     keep_xla_caches_off_buckets()
-    needs_default_folder = jax.config.values[IS_ENABLED] and jax.config.values[DIRECTORY] is None
+    needs_default_folder = jax.config.values[ENABLE_OPTION] and jax.config.values[DIRECTORY_OPTION] is None
     # Several processes need a shared folder: see `turn_off_unless_shared`.
     folder = _open_folder() if needs_default_folder and jax.process_count() == 1 else None
     if folder is not None:
@@ -69,7 +69,7 @@ def turn_off_unless_shared() -> None:
     """
     if jax.process_count() == 1:
         return
-    directory = (jax.config.values[IS_ENABLED] and jax.config.values[DIRECTORY]) or ""
+    directory = (jax.config.values[ENABLE_OPTION] and jax.config.values[DIRECTORY_OPTION]) or ""
     is_url = "://" in directory
     # Compare buckets by the hash of their URL. For a local folder, compare only whether one is set, because hosts may
     # mount the same folder under different paths.
@@ -81,7 +81,7 @@ def turn_off_unless_shared() -> None:
         "WARNING: compiled programs are not kept: JAX_COMPILATION_CACHE_DIR must be one folder that all processes "
         f"share and process 0 can write, got {directory or None} here. Name a folder that all hosts mount, or a bucket."
     )
-    changes.set_jax_option(IS_ENABLED, False)
+    changes.set_jax_option(ENABLE_OPTION, False)
     reset_cache()
 
 
@@ -98,7 +98,7 @@ def add_checksums(folder: pathlib.Path | None) -> None:
 
 def _cache_options(folder: pathlib.Path) -> dict[str, Any]:
     """Return the JAX options for a cache in `folder`, without those that the user has set."""
-    options: dict[str, Any] = {DIRECTORY: os.fspath(folder)}
+    options: dict[str, Any] = {DIRECTORY_OPTION: os.fspath(folder)}
     for name, (jax_default, ours) in DEFAULTS.items():
         if jax.config.values[name] == jax_default and name.upper() not in os.environ:
             options[name] = ours

@@ -11,7 +11,7 @@ from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
 COMPLETION_MARKER = "README.md"  # uploaded last to mark the folder as complete, because a bucket cannot rename folders
-IN_MEMORY = 2**26  # files up to this size in bytes are uploaded from memory, in one request
+MAX_IN_MEMORY_BYTES = 2**26  # files up to this size in bytes are uploaded from memory, in one request
 
 
 def check_vacant(out: RunPath) -> None:
@@ -62,7 +62,7 @@ def _upload(folder: pathlib.Path, out: RunPath) -> None:
     try:
         for path in files:
             target = out.joinpath(*path.relative_to(folder).parts)
-            if path.stat().st_size > IN_MEMORY:
+            if path.stat().st_size > MAX_IN_MEMORY_BYTES:
                 buckets.upload_large(path, target)
             else:
                 buckets.write(target, path.read_bytes())

@@ -10,7 +10,7 @@ import numpy as np
 import orbax.checkpoint as ocp
 
 PyTree = Any
-WEIGHTS = "model"  # the checkpoint's folder in an export
+WEIGHTS_FOLDER = "model"  # the checkpoint's folder in an export
 
 
 def to_plain_dicts(tree: PyTree) -> PyTree:
@@ -37,14 +37,14 @@ def read_variables(folder: pathlib.Path, name: str, params: PyTree, state: PyTre
 
     try:
         with ocp.StandardCheckpointer() as checkpointer:
-            saved: PyTree = checkpointer.restore(folder.resolve() / WEIGHTS)
+            saved: PyTree = checkpointer.restore(folder.resolve() / WEIGHTS_FOLDER)
         num_saved, num_wanted = len(jax.tree.leaves(saved)), len(jax.tree.leaves(shapes))
         variables = jax.tree.map_with_path(take, shapes)
     except Exception as error:  # orbax and tensorstore raise errors of many types, with pages of text
         cause = str(error).strip().partition("\n")[0][:200]
         raise ValueError(
-            f"{folder / WEIGHTS} must hold the weights of its {name} ({cause}): copy the whole export, or export the "
-            "run again."
+            f"{folder / WEIGHTS_FOLDER} must hold the weights of its {name} ({cause}): copy the whole export, or "
+            "export the run again."
         ) from error
     return variables["params"], variables["model_state"]
 

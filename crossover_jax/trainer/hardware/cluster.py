@@ -37,7 +37,7 @@ class Cluster(NamedTuple):
     @property
     def usable_bytes(self) -> float:
         """Return the bytes of each device's memory that a run may plan to use."""
-        return np.inf if self.pool_bytes is None else memory.USABLE * self.pool_bytes
+        return np.inf if self.pool_bytes is None else memory.USABLE_FRACTION * self.pool_bytes
 
 
 def summarize_devices(devices: Sequence[jax.Device], pool_bytes: int | None, *, is_island: bool = False) -> Cluster:

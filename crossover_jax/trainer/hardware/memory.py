@@ -21,7 +21,7 @@ FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION
 POOL_FRACTION = 0.9  # fraction of GPU memory; CUDA's context, its kernels and NCCL's buffers need the rest
 # The fraction of the pool that a run may plan to use. The rest allows for fragmentation: a program's temporaries need
 # one contiguous block.
-USABLE = 0.9
+USABLE_FRACTION = 0.9
 
 
 def enlarge_pool() -> None:

@@ -12,7 +12,7 @@ from crossover_jax.trainer.models.language.lora import LINEAR, Lora
 
 ALL_LINEAR = "all-linear"
 # Fields that do not change what a trained adapter computes. All others must be off.
-HARMLESS = (
+HARMLESS_FIELDS = (
     "auto_mapping",
     "inference_mode",
     "lora_dropout",
@@ -22,11 +22,11 @@ HARMLESS = (
     "runtime_config",
 )
 # Fields that select the layers to adapt. We ignore them, and infer the adapted layers from the tensors' names.
-PLACEMENT = ("target_modules", "exclude_modules", "layers_to_transform", "layers_pattern")
+PLACEMENT_FIELDS = ("target_modules", "exclude_modules", "layers_to_transform", "layers_pattern")
 TENSOR = re.compile(
     r"(?P<stack>base_model\.model\.model\.layers)\.\d+\.(?P<rest>\w+\.(?P<target>\w+)\.lora_[AB]\.weight)"
 )
-MERGE = "merge the adapter into its base model with peft, and name the result"
+MERGE_ADVICE = "merge the adapter into its base model with peft, and name the result"
 NAME_THE_BASE = "name a base that is not quantized by --config.model.base=MODEL, or for `generate` by --base=MODEL"
 # The other ways to initialize, such as PiSSA, also change the base model.
 INITIALIZATIONS = (True, False, "gaussian", "eva", "orthogonal")
@@ -94,10 +94,10 @@ def read_adapter(name: str) -> tuple[Lora, dict[str, tensors.Stored]]:
     alpha = config.positive("lora_alpha", 8)
     if config.switch("use_rslora", False):
         alpha *= math.sqrt(rank)
-    config.skip((*HARMLESS, *PLACEMENT, "base_model_name_or_path", "revision"))
+    config.skip((*HARMLESS_FIELDS, *PLACEMENT_FIELDS, "base_model_name_or_path", "revision"))
     # Accept unknown fields that are switched off or empty.
     config.skip([field for field, value in values.items() if value is False or value in ({}, [])])
-    config.refuse_unread(MERGE)
+    config.refuse_unread(MERGE_ADVICE)
 
     file = hub.model_file(name, hub.ADAPTER_WEIGHTS)
     if file is None:
@@ -123,7 +123,7 @@ def _find_adapted_layers(stored: Mapping[str, Any], adapter: str) -> tuple[str, 
     for name in stored:
         match = TENSOR.fullmatch(name)
         if match is None or match["target"] not in LINEAR:
-            raise ValueError(f"{adapter} must adapt only {', '.join(LINEAR)}, got the tensor {name}: {MERGE}.")
+            raise ValueError(f"{adapter} must adapt only {', '.join(LINEAR)}, got the tensor {name}: {MERGE_ADVICE}.")
         for factor in ("lora_A", "lora_B"):
             if (needed := re.sub("lora_[AB]", factor, name)) not in stored:
                 raise ValueError(f"{adapter} lacks the tensor {needed}: fetch the whole adapter again.")

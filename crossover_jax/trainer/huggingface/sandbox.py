@@ -16,7 +16,7 @@ from jinja2 import nodes
 from crossover_jax.trainer.limits import MAX_RENDER_SECONDS, MAX_RENDERED, OverBudget
 
 DICT_ATTRIBUTES = frozenset(dir(dict))
-STEPS = 64  # budget checks between two readings of the clock
+CHECKS_PER_CLOCK_READ = 64  # budget checks between two readings of the clock
 SEQUENCES = (str, list, tuple)
 MAX_BITS = 2**14  # largest size of an integer; Python refuses to print longer ones
 
@@ -102,9 +102,11 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         if type(value) in SEQUENCES and len(value) > MAX_RENDERED:
             raise self._make_length_error()
         self._num_steps += 1
-        if self._num_steps == STEPS:  # start the timer only now, so that short renderings never read the clock
+        if (
+            self._num_steps == CHECKS_PER_CLOCK_READ
+        ):  # start the timer only now, so that short renderings never read the clock
             self._deadline = time.thread_time() + MAX_RENDER_SECONDS
-        elif self._num_steps % STEPS == 0 and time.thread_time() > self._deadline:
+        elif self._num_steps % CHECKS_PER_CLOCK_READ == 0 and time.thread_time() > self._deadline:
             raise self._make_budget_error(f"{MAX_RENDER_SECONDS} seconds")
         return value
 

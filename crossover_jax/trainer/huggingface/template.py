@@ -18,8 +18,8 @@ from crossover_jax.trainer.limits import MAX_ENTANGLED_MESSAGES, OverBudget
 
 Message = Mapping[str, Any]
 # Unicode reserves these noncharacters for a program's own use.
-OPEN = "\ufdd0"
-CLOSE = "\ufdd1"
+OPEN_MARKER = "\ufdd0"
+CLOSE_MARKER = "\ufdd1"
 PLACEHOLDER = "\ufdd2"
 REASONING = ("reasoning_content", "thinking", "reasoning")  # alternative names of a message's reasoning field
 EXCERPT_TURNS = 4  # turns to locate per excerpt of a long chat
@@ -178,12 +178,14 @@ class Template:
         """Find the spans inside `generation` tags, by message number; empty unless each assistant turn has one."""
         if not self._has_tags:
             return {}
-        marked = self.render(messages, False, {**options, "generation_open": OPEN, "generation_close": CLOSE})
-        marks = re.finditer(f"[{OPEN}{CLOSE}]", marked)
+        marked = self.render(
+            messages, False, {**options, "generation_open": OPEN_MARKER, "generation_close": CLOSE_MARKER}
+        )
+        marks = re.finditer(f"[{OPEN_MARKER}{CLOSE_MARKER}]", marked)
         # Subtracting the number of earlier markers gives offsets in the text without markers.
         offsets = [mark.start() - earlier for earlier, mark in enumerate(marks)]
         turns = [turn for turn, message in enumerate(messages) if message["role"] == "assistant"]
-        if len(offsets) != 2 * len(turns) or marked.replace(OPEN, "").replace(CLOSE, "") != text:
+        if len(offsets) != 2 * len(turns) or marked.replace(OPEN_MARKER, "").replace(CLOSE_MARKER, "") != text:
             return {}
         return dict(zip(turns, map(Span, offsets[::2], offsets[1::2]), strict=True))
 

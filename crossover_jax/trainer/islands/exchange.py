@@ -6,7 +6,7 @@ from ml_collections import ConfigDict
 
 from crossover_jax import islands
 from crossover_jax.trainer.configs.config import is_given
-from crossover_jax.trainer.core.algorithms import CUTS, ROWS
+from crossover_jax.trainer.core.algorithms import CUTS, NUM_ROW_SEGMENTS
 from crossover_jax.trainer.settings.diloco import BETWEEN_ISLANDS, island_refuses_outliers
 
 ALGORITHMS = ("crossover", "diloco")
@@ -21,7 +21,7 @@ def exchange_arguments(config: ConfigDict) -> dict[str, Any]:
         raise ValueError(f"`config.algorithm` must be 'crossover' or 'diloco' for islands, got {config.algorithm!r}.")
     if config.algorithm == "crossover":
         keys = config.crossover
-        cut = CUTS[keys.cut](keys.segments or ROWS)
+        cut = CUTS[keys.cut](keys.segments or NUM_ROW_SEGMENTS)
         return {"cut": cut, "wire": keys.wire, "every": keys.local_steps, "rounds": keys.rounds}
     for key, value in BETWEEN_ISLANDS.items():
         if is_given(config, key) and config[key] != value:

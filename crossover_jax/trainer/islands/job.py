@@ -1,7 +1,7 @@
 """Runs one island's training steps and exchanges, and builds its metrics and checkpoint metadata.
 
 The clock counts the examples that all islands together have trained on. `sites.turn` is the plan for the next step,
-which includes the run's length and whether to wait for peers. `made` holds the compiled step and the data.
+which includes the run's length and whether to wait for peers. `island_program` holds the compiled step and the data.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ import numpy as np
 
 from crossover_jax import islands
 from crossover_jax._base.leaves import travels, widened
-from crossover_jax.islands.network.stream import OTHER, PURPOSES
+from crossover_jax.islands.network.stream import DEFAULT_PURPOSE, PURPOSES
 from crossover_jax.trainer import hooks, processes
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.core.step import TrainState
@@ -35,30 +35,41 @@ from crossover_jax.trainer.reporting.window import Metrics, Summary
 from crossover_jax.trainer.settings.checks import device_counts, versions
 
 PyTree = Any
-POLL = 0.05  # seconds between two looks at the peers while an island waits
-IDLE_EXCHANGE = 5.0  # seconds between exchanges while waiting, unless a joining peer needs the state
+POLL_SECONDS = 0.05  # seconds between two looks at the peers while an island waits
+IDLE_EXCHANGE_SECONDS = 5.0  # seconds between exchanges while waiting, unless a joining peer needs the state
 
 
 class IslandJob:
     """The `loop.Job` of an island. `record` is the metadata of the checkpoint that it resumes, or empty."""
 
     def __init__(
-        self, made: IslandProgram, settings: Settings, island: islands.Island, sites: Sites, record: Mapping[str, Any]
+        self,
+        island_program: IslandProgram,
+        settings: Settings,
+        island: islands.Island,
+        sites: Sites,
+        record: Mapping[str, Any],
     ):
-        self.made = made
-        self.task = made.program.task
+        self.island_program = island_program
+        self.task = island_program.program.task
         self.settings = settings
         self.island = island
         self.sites = sites
         self.rows: list[Row] = []
-        self.leaves = made.program.leaves
-        self.evaluator = made.evaluate
+        self.leaves = island_program.program.leaves
+        self.evaluator = island_program.evaluate
         self.mean_of: list[str] | None = None  # the islands that have ended with the same model as this one
-        self._criteria = make_criteria(made.config, self.task, made.program.shapes.model_state, is_island=True)
+        self._criteria = make_criteria(
+            island_program.config, self.task, island_program.program.shapes.model_state, is_island=True
+        )
         self._sent_before = record.get("sent_bytes", {})
-        self._state_bytes = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(made.program.shapes))
-        if "algorithm" in made.exchange:  # only DiLoCo has this key; it also saves slow weights and outer momentum
-            leaves = filter(travels, jax.tree.leaves(made.program.shapes.params))
+        self._state_bytes = sum(
+            leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(island_program.program.shapes)
+        )
+        if (
+            "algorithm" in island_program.exchange
+        ):  # only DiLoCo has this key; it also saves slow weights and outer momentum
+            leaves = filter(travels, jax.tree.leaves(island_program.program.shapes.params))
             self._state_bytes += 2 * sum(leaf.size * np.dtype(widened(leaf.dtype)).itemsize for leaf in leaves)
         self._last: Step | None = None
         # For each step since the last logged row: (total seconds, seconds in the exchange).
@@ -66,11 +77,11 @@ class IslandJob:
 
     @property
     def num_steps(self) -> int:
-        return max(1, round(self.sites.turn.total / self.made.batch_size))
+        return max(1, round(self.sites.turn.total / self.island_program.batch_size))
 
     @property
     def steps_per_epoch(self) -> float:
-        return self.sites.turn.epoch / self.made.batch_size
+        return self.sites.turn.epoch / self.island_program.batch_size
 
     @property
     def criteria(self) -> Criteria:
@@ -80,13 +91,15 @@ class IslandJob:
     def position(self, step: int) -> Position:
         """Return the run's progress, measured by the examples that all islands have trained on."""
         clock = self.island.clock  # read once: it advances in the background
-        return Position(step, clock / self.made.batch_size, is_last=clock >= self.sites.turn.total)
+        return Position(step, clock / self.island_program.batch_size, is_last=clock >= self.sites.turn.total)
 
     def batches(self) -> Generator[PyTree, None, None]:
         """Yield this island's part of each batch, which changes as islands with the same data come or go."""
         while True:
             rows = self.sites.rows
-            with contextlib.closing(self.made.batches(self.island.life, self.sites.turn.site_trained, rows)) as batches:
+            with contextlib.closing(
+                self.island_program.batches(self.island.life, self.sites.turn.site_trained, rows)
+            ) as batches:
                 yield next(batches)
                 while self.sites.rows == rows:
                     yield next(batches)
@@ -97,8 +110,8 @@ class IslandJob:
         while self.sites.turn.is_waiting and not is_stopping():
             if processes.any_process(self.island.is_asked or time.monotonic() >= due):
                 state = self._exchange_or_rejoin(state, 0)
-                due = time.monotonic() + min(IDLE_EXCHANGE, self.settings.patience / 4)
-            time.sleep(POLL)
+                due = time.monotonic() + min(IDLE_EXCHANGE_SECONDS, self.settings.patience / 4)
+            time.sleep(POLL_SECONDS)
             self.sites.refresh()
         return state
 
@@ -128,7 +141,7 @@ class IslandJob:
         """Run one training step, at the learning rate for the progress of all islands together."""
         began = time.perf_counter()
         rate = self.sites.rate(self.island.clock)
-        state, metrics = self.made.step(state, batch, steps_before, rate, self.island.life)
+        state, metrics = self.island_program.step(state, batch, steps_before, rate, self.island.life)
         self._last = Step(steps_before + 1, metrics, began)
         if self.settings.pace:
             hooks.pace(self._last, self.settings.pace)
@@ -183,7 +196,7 @@ class IslandJob:
             "step_seconds_p99": float(np.quantile(step_seconds, 0.99)),
             "exchange_seconds": float(np.median(exchange_seconds)),
             **({"period": status["period"], "refused_changes": status["resets"]} if "period" in status else {}),
-            **self.sites.measured(status),
+            **self.sites.share_metrics(status),
             "errors": status["errors"],
             "share": self.sites.share,
             "own_epochs": self.sites.epochs,
@@ -196,7 +209,8 @@ class IslandJob:
         """Return the bytes that this host has sent, by purpose, including those before a resume."""
         sent = self.island.status()["sent_bytes"]
         return {
-            purpose: self._sent_before.get(purpose, 0) + sent.get(purpose, 0) for purpose in (*PURPOSES.values(), OTHER)
+            purpose: self._sent_before.get(purpose, 0) + sent.get(purpose, 0)
+            for purpose in (*PURPOSES.values(), DEFAULT_PURPOSE)
         }
 
     def record(self, position: Position) -> dict[str, Any]:
@@ -206,14 +220,14 @@ class IslandJob:
             "examples": int(self.island.clock),
             "rollbacks": 0,
             "num_workers": 1,
-            "config": self.made.record,
+            "config": self.island_program.record,
             "provenance": versions() | {"devices of each process": device_counts()},
-            "model": model_facts(self.task, self.made.program.algorithm),
+            "model": model_facts(self.task, self.island_program.program.algorithm),
             "clock": self.island.counts,
             "members": sorted(self.island.status()["addresses"].values()),
             "mean_of": self.mean_of,
             "sent_bytes": self._sent_bytes(),
-            "is_pooled_length": self.made.fixed_steps == self.made.config.steps,
+            "is_pooled_length": self.island_program.fixed_steps == self.island_program.config.steps,
             "local_batch_size": self.settings.local_batch_size,
             **self.sites.record(),
         }

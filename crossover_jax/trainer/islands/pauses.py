@@ -14,14 +14,14 @@ from crossover_jax.trainer.islands.objective import Member
 LARGEST_DEFICIT = 0.01  # as a fraction of the remaining run, whose steps must make up for the deficit
 # A site with a larger share of the objective is waited for even if it is unreachable, since training without it would
 # only undo its work.
-DOMINANT = 2 / 3
+DOMINANT_SHARE = 2 / 3
 
 
 class Pauses:
     """Tracks the examples that each site has missed in its pauses.
 
     No pause is waited for longer than `wait` seconds. A site that has been absent for `patience` seconds may still be
-    training behind a network partition, so it is not waited for unless it is `DOMINANT`.
+    training behind a network partition, so it is not waited for unless it is `DOMINANT_SHARE`.
 
     >>> pauses, own = Pauses("data", wait=300.0, patience=60.0), Member("x", 100, 1, 1, 32)
     >>> members = [own, own._replace(site="y", paused=1.0)]
@@ -58,7 +58,7 @@ class Pauses:
             self._missed[site] = share * (clock - self._last_steps[site][1])
             if is_paused:
                 self._began[site] = paused_before.get(site, now)
-                is_cut_off = min(member.absence for member in site_members) > self._patience and share <= DOMINANT
+                is_cut_off = min(member.absence for member in site_members) > self._patience and share <= DOMINANT_SHARE
                 if now < self._began[site] + self._wait and not is_cut_off:
                     awaited.append(site)
         return any(self._deficits[x] + self._missed[x] > LARGEST_DEFICIT * (total - clock) > 0 for x in awaited)

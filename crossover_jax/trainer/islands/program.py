@@ -246,32 +246,34 @@ def single_island_config(config: ConfigDict) -> ConfigDict:
     return alone
 
 
-def site_label(made: IslandProgram) -> str:
+def site_label(island_program: IslandProgram) -> str:
     """Return a hash of the training data, which identifies islands that share a dataset."""
-    return processes.digest(made.program.task.train_data.digest.encode())[:32]
+    return processes.digest(island_program.program.task.train_data.digest.encode())[:32]
 
 
-def initial_reference(made: IslandProgram, first: TrainState) -> dict[str, jax.Array] | None:
+def initial_reference(island_program: IslandProgram, first: TrainState) -> dict[str, jax.Array] | None:
     """Return the initial weights from which deltas are computed, or None if no deltas are sent.
 
     Pretrained weights keep their own dtypes.
     """
-    if quantized_wire(made.config) is None or not sends_differences(made.config, made.program.task):
+    if quantized_wire(island_program.config) is None or not sends_differences(
+        island_program.config, island_program.program.task
+    ):
         return None
     reference = by_name(first.params)
-    for name, given in _pretrained(made).items():
+    for name, given in _pretrained(island_program).items():
         reference[name] = reference[name].astype(jax.dtypes.canonicalize_dtype(given.dtype))
     return reference
 
 
-def is_seeded(made: IslandProgram) -> bool:
+def is_seeded(island_program: IslandProgram) -> bool:
     """Whether some parameters are initialized randomly, such as new adapters or a new head."""
-    return len(_pretrained(made)) < len(made.program.leaves)
+    return len(_pretrained(island_program)) < len(island_program.program.leaves)
 
 
-def _pretrained(made: IslandProgram) -> dict[str, Any]:
+def _pretrained(island_program: IslandProgram) -> dict[str, Any]:
     """Return the task's pretrained parameters by name, if it has any."""
-    pretrained = made.program.task.pretrained
+    pretrained = island_program.program.task.pretrained
     return {} if pretrained is None else by_name(pretrained.params)
 
 

@@ -16,7 +16,7 @@ STRETCHES = 9  # per run
 SHORTEST_STRETCH = 4  # in periods, since a site's updates arrive only once per period
 LASTING_GAP = 0.5  # a site below this fraction of its planned share causes a warning at once
 FINAL_GAP = 0.85  # a site below this fraction causes a warning at the end of the run
-LATE = 2 / 3  # after this fraction of the run, too few steps may be left to make up for an absence
+LATE_FRACTION = 2 / 3  # after this fraction of the run, too few steps may be left to make up for an absence
 
 
 class Share(NamedTuple):
@@ -93,13 +93,13 @@ class ShareWatch:
         overall = compute_shares(members, held, self._weighting)
         shares_text = "; ".join(f"{share.site} {share.actual:.1%} (planned {share.planned:.1%})" for share in overall)
         lines = [f"shares of the model's work: {shares_text}"] if overall else []
-        earlier = [held_then for clock, _, held_then in self._marks if 0 < clock <= LATE * total]
+        earlier = [held_then for clock, _, held_then in self._marks if 0 < clock <= LATE_FRACTION * total]
         late = compute_shares(members, held, self._weighting, earlier[-1]) if earlier else []
         warnings = {}
         for when, shares in (("in the last third of the run", late), ("in this run", overall)):
             short = [share for share in shares if share.actual < FINAL_GAP * share.planned]
             warnings |= {share.site: _warning(share, when, members) for share in short}
-        if away := [name for name, clock in sorted(self._away_at.items()) if clock > LATE * total]:
+        if away := [name for name, clock in sorted(self._away_at.items()) if clock > LATE_FRACTION * total]:
             lines.append(f"away in the last third of the run, so the model may favour other sites: {', '.join(away)}")
         return lines + list(warnings.values()) * (self._weighting != "speed")
 

@@ -21,7 +21,7 @@ import numpy as np
 
 from crossover_jax import islands
 from crossover_jax.islands.lifecycle.joining import CHECKPOINT
-from crossover_jax.islands.protocol.heads import HEAVIEST, LIGHTEST
+from crossover_jax.islands.protocol.heads import MAX_WEIGHT, MIN_WEIGHT
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.islands import objective
@@ -36,7 +36,7 @@ from crossover_jax.trainer.settings.sites import fitted_keys
 
 # An island rejoins if it has missed, in one stall, both this fraction of the run and this number of global batches.
 LARGEST_LAG = 0.25
-FEWEST_MISSED = 8
+MIN_MISSED_STEPS = 8
 # After this multiple of `patience`, an absent site no longer sets the others' step rate, even if `wait` is longer.
 PLANNED_PATIENCES = 5
 # The step time is a moving average over this many seconds or this many steps, whichever is longer.
@@ -70,7 +70,7 @@ class Sites:
     Create it before the island joins.
 
     Args:
-      made: the island's program.
+      island_program: the island's program.
       island: the connection to the peers. This class updates its census, weight and `max_lag`.
       weight: the user's factor for this island's data.
       wait: seconds to wait for a missing island.
@@ -82,7 +82,7 @@ class Sites:
 
     def __init__(
         self,
-        made: IslandProgram,
+        island_program: IslandProgram,
         island: islands.Island,
         *,
         weight: float = 1.0,
@@ -92,32 +92,32 @@ class Sites:
         now: Callable[[], float] = time.monotonic,
         say: Callable[[str], None] = processes.say,
     ):
-        task = made.program.task
+        task = island_program.program.task
         record = record or {}
         self.share = 1.0
-        self._made = made
+        self._island_program = island_program
         self._island = island
         self._wait = wait
         self._expected = expected
         self._now = now
         self._say = say
-        self._normalization = Normalization(made.config)
-        self._algorithm: islands.Diloco | None = made.exchange.get("algorithm")  # None with gossip
-        self._share_watch = ShareWatch(made.config.weighting, self._algorithm.every if self._algorithm else 1)
+        self._normalization = Normalization(island_program.config)
+        self._algorithm: islands.Diloco | None = island_program.exchange.get("algorithm")  # None with gossip
+        self._share_watch = ShareWatch(island_program.config.weighting, self._algorithm.every if self._algorithm else 1)
         self._extra_statistics: dict[str, float] = {}  # published to the peers
         # Only DiLoCo waits for paused sites. With gossip, a pause lowers the island's measured speed, and the balancing
         # of step rates makes up for it later.
-        self._waits_for_pauses = self._algorithm is not None and made.config.weighting != "speed"
+        self._waits_for_pauses = self._algorithm is not None and island_program.config.weighting != "speed"
         self._num_steps = 0
         self._lives: set[str] = set()  # "name@incarnation" of each start of an island
-        self._pauses = Pauses(made.config.weighting, wait, island.patience)
+        self._pauses = Pauses(island_program.config.weighting, wait, island.patience)
         self._paused_seconds = 0.0  # of this island, up to its last step
         self._member = Member(
-            site_label(made),
+            site_label(island_program),
             examples=len(task.train_data),
             terms_per_example=float(np.clip(task.mean_weight or 1.0, *objective.BOUNDS["terms_per_example"])),
             weight=weight,
-            batch_size=made.examples,
+            batch_size=island_program.examples,
             trained=record.get("trained", 0.0),
         )
         self._gathers_until = -math.inf  # the deadline for peers to arrive before the first step
@@ -132,7 +132,7 @@ class Sites:
         island.census.restore(record.get("sites", {}))
         members = self._members()
         self.turn = self._plan_turn(members, dropped=(), is_waiting=False)
-        self._tell(members)
+        self._publish_statistics(members)
 
     @property
     def rows(self) -> Rows:
@@ -151,7 +151,7 @@ class Sites:
 
     def rate(self, clock: float) -> float:
         """The learning rate, which is the same function of the clock on all islands."""
-        return self._made.rate(clock, self.turn.total, self.turn.batch_size)
+        return self._island_program.rate(clock, self.turn.total, self.turn.batch_size)
 
     def record(self) -> dict[str, Any]:
         """Return the known islands' statistics and this one's example count, to save in a checkpoint."""
@@ -175,7 +175,7 @@ class Sites:
     def after_step(self, state: TrainState, metrics: Metrics) -> None:
         """Update this island's example count, step time and averaging weight after a step and its pause."""
         now = self._now()
-        member = self._member._replace(trained=self._member.trained + self._made.examples)
+        member = self._member._replace(trained=self._member.trained + self._island_program.examples)
         paused_seconds, self._paused_seconds = self._paused_seconds, self._island.census.paused_seconds
         if self._waits_for_pauses and self._paused_seconds > paused_seconds:
             self.interrupt()
@@ -204,7 +204,7 @@ class Sites:
     def _measure_shares(self) -> None:
         """Update this island's goodput, and warn of sites that contribute less than planned."""
         status = self._island.status()
-        self._extra_statistics |= self.measured(status) | {"resets": status["resets"]}
+        self._extra_statistics |= self.share_metrics(status) | {"resets": status["resets"]}
         self._member = self._member._replace(
             goodput=self._extra_statistics.get("goodput", 1.0), resets=status["resets"]
         )
@@ -213,12 +213,12 @@ class Sites:
             for warning in self._share_watch.warnings(*position, self._members(), status["work"]):
                 self._say(warning)
 
-    def measured(self, status: Mapping[str, Any]) -> dict[str, float]:
+    def share_metrics(self, status: Mapping[str, Any]) -> dict[str, float]:
         """Return this island's goodput and actual share of training as metrics. Only DiLoCo has them."""
         members, held, name = self._members(), status.get("work", {}), self._island.name
         # Treat each island as a site of its own, to get shares by island.
         own_sites = {each: member._replace(site=each) for each, member in members.items()}
-        shares = compute_shares(own_sites, held, self._made.config.weighting)
+        shares = compute_shares(own_sites, held, self._island_program.config.weighting)
         actual_share = next((share.actual for share in shares if share.site == name), None)
         metrics = {"actual_share": actual_share, "goodput": status.get("goodput")}
         return {key: round(value, 4) for key, value in metrics.items() if value is not None}
@@ -244,9 +244,9 @@ class Sites:
             do_others_wait = any(member.waiting for member in planned if not member.absence)
             is_waiting |= is_too_long or (do_others_wait and any(member.paused for member in planned))
         self.turn = _broadcast_from_first_host(self._plan_turn(members, dropped, is_waiting))
-        self._island.max_lag = max(LARGEST_LAG * self.turn.total, FEWEST_MISSED * self.turn.batch_size)
+        self._island.max_lag = max(LARGEST_LAG * self.turn.total, MIN_MISSED_STEPS * self.turn.batch_size)
         self._set_weight()
-        self._tell(members)
+        self._publish_statistics(members)
         if self.turn.is_waiting:
             self.interrupt()
         self._announce(members, dropped)
@@ -272,7 +272,7 @@ class Sites:
 
     def pace(self, member: Member, present: Collection[Member]) -> Pace:
         """Compute an island's averaging weight and pause per step under the config's weighting."""
-        return objective.compute_pace(member, present, self._made.config.weighting)
+        return objective.compute_pace(member, present, self._island_program.config.weighting)
 
     def _members(self) -> dict[str, Member]:
         """Return the statistics of all known islands by name, estimating step times not yet reported."""
@@ -305,7 +305,7 @@ class Sites:
         batch_sizes = [int(members[name].batch_size) for name in readers]
         is_one_site = len(site_islands) == len(members)
         pace = self.pace(self._member, present)
-        self.share = objective.planned_share(self._member, present, self._made.config.weighting)
+        self.share = objective.planned_share(self._member, present, self._island_program.config.weighting)
         total = self._total_examples(members, dropped)
         return Turn(
             total=total,
@@ -318,13 +318,13 @@ class Sites:
             first_row=sum(batch_sizes[: readers.index(self._island.name)]),
             site_batch=sum(batch_sizes),
             site_trained=self._island.clock if is_one_site else sum(members[name].trained for name in site_islands),
-            is_weighted=not is_one_site and self._made.config.weighting != "speed",
+            is_weighted=not is_one_site and self._island_program.config.weighting != "speed",
             is_waiting=is_waiting,
         )
 
     def _batch_size(self, members: Mapping[str, Member]) -> int:
         """Return the global batch size that the learning-rate schedule assumes."""
-        return self._made.batch_size_for([member.batch_size for member in members.values()])
+        return self._island_program.batch_size_for([member.batch_size for member in members.values()])
 
     def _total_examples(self, members: Mapping[str, Member], missing: Collection[str]) -> float:
         """Return the run's length in examples, less the untrained part of `missing` sites.
@@ -332,7 +332,7 @@ class Sites:
         Other sites do not take that part over, because their own data would then count more.
         """
         pooled = objective.pooled_examples(members.values())
-        total = self._made.total_for(pooled, self._batch_size(members))
+        total = self._island_program.total_for(pooled, self._batch_size(members))
         if not missing:
             return total
         absent = objective.pooled_examples([members[name] for name in missing])
@@ -350,7 +350,7 @@ class Sites:
 
     def _find_missing(self, members: Mapping[str, Member], seconds: float) -> list[str]:
         """List the islands whose whole site has been absent for more than `seconds`."""
-        if self._made.config.weighting == "speed":
+        if self._island_program.config.weighting == "speed":
             return []
         active_sites = {member.site for member in members.values() if member.absence <= seconds}
         return [name for name, member in members.items() if member.site not in active_sites]
@@ -368,15 +368,15 @@ class Sites:
         """Set this island's averaging weight, corrected for how its optimizer scales gradients."""
         weight = min(self.turn.weight * self._normalization.factor, self.turn.weight_limit)
         gradient_scale = self._normalization.factor if self._normalization.is_measured else None
-        self._island.weigh(min(max(weight, LIGHTEST), HEAVIEST), gradient_scale)
+        self._island.weigh(min(max(weight, MIN_WEIGHT), MAX_WEIGHT), gradient_scale)
 
-    def _tell(self, members: Mapping[str, Member]) -> None:
+    def _publish_statistics(self, members: Mapping[str, Member]) -> None:
         """Publish this island's data size, speed and progress to its peers."""
         statistics = {key: getattr(self._member, key) for key in objective.BOUNDS}
         statistics |= {"share": round(self.share, 6), "epochs": round(self.epochs, 4), "islands": len(members)}
         if self._member.step_seconds:  # until then, its weight is a guess
-            statistics["weight_per_share"] = min(self.turn.weight * self._normalization.factor / self.share, HEAVIEST)
-        self._island.census.tell(statistics | self._extra_statistics)
+            statistics["weight_per_share"] = min(self.turn.weight * self._normalization.factor / self.share, MAX_WEIGHT)
+        self._island.census.set_metrics(statistics | self._extra_statistics)
 
     # Waiting
 
@@ -401,7 +401,7 @@ class Sites:
                 return "news of all islands"  # the run's length depends on them
             return ", ".join(self._find_missing(members, 0.0)) if self._is_from_checkpoint else ""
         present = [name for name, member in members.items() if not member.absence]
-        count = self._made.config.num_workers
+        count = self._island_program.config.num_workers
         if len(present) >= count:
             return ""
         names = ", ".join(sorted({*self._expected, *members}.difference(present)))
@@ -424,11 +424,11 @@ class Sites:
         self._last_lines.pop("wait", None)
         if len(objective.by_site(members.values())) > 1:
             sizes = ", ".join(f"{name} {member.examples:,.0f}" for name, member in members.items())
-            weighting = self._made.config.weighting
+            weighting = self._island_program.config.weighting
             self._say_once("sites", f"examples: {sizes}; an epoch has {self.turn.epoch:,.0f}; weighting={weighting}")
-        if fitted_keys(self._made.config) and not dropped:
+        if fitted_keys(self._island_program.config) and not dropped:
             num_steps = round(self.turn.total / self.turn.batch_size)
-            config = self._made.config
+            config = self._island_program.config
             if "epochs" in fitted_keys(config) and "recipe" not in self._last_lines:
                 sizes = config.epochs, self.turn.epoch, self.turn.batch_size
                 warn_of_few_examples(*sizes, unit="examples", num_parts=config.num_workers, part="island")

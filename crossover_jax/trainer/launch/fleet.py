@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 
 from crossover_jax.trainer.launch import failures
 from crossover_jax.trainer.launch.failures import say
-from crossover_jax.trainer.launch.supervisor import POLL, ProcessGroup, Terminations, exit_code
+from crossover_jax.trainer.launch.supervisor import POLL_SECONDS, ProcessGroup, Terminations, exit_code
 
 
 def keep_running(
@@ -60,7 +60,7 @@ def keep_running(
                 for name, group in alive.items():
                     say(f"island {name} has not ended within {grace:g} s (--grace), and is killed")
                     group.send_signal(signal.SIGKILL)
-            time.sleep(POLL)
+            time.sleep(POLL_SECONDS)
     return exit_code(first_failure)
 
 

@@ -5,7 +5,7 @@ import time
 from crossover_jax.trainer.launch import failures, shrinking
 from crossover_jax.trainer.launch.failures import say
 from crossover_jax.trainer.launch.job import Job
-from crossover_jax.trainer.launch.supervisor import POLL, ProcessGroup, Terminations, exit_code
+from crossover_jax.trainer.launch.supervisor import POLL_SECONDS, ProcessGroup, Terminations, exit_code
 
 
 def run_with_restarts(job: Job, *, restarts: int, grace: float, shape: shrinking.Shape | None = None) -> int:
@@ -40,5 +40,5 @@ def run(job: Job, grace: float, terminations: Terminations) -> dict[int, int]:
         job.start(group)
         while not group.poll(grace=grace):
             terminations.pass_on([group])
-            time.sleep(POLL)
+            time.sleep(POLL_SECONDS)
     return failures.find_root_failures(group.first_failures)

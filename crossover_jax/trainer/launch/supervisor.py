@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Self
 
-POLL = 0.05  # seconds; processes that fail within one interval count as failing at once
+POLL_SECONDS = 0.05  # seconds; processes that fail within one interval count as failing at once
 # On Linux a process can ask to be killed when its parent dies, so not even SIGKILL leaves processes behind. The child
 # asks for it itself, before it becomes the command. `preexec_fn` would run between fork and exec, where threads of an
 # imported JAX may hold locks.
@@ -77,7 +77,7 @@ class ProcessGroup:
         while not self.poll(grace=grace):
             if time.monotonic() >= deadline:
                 return False
-            time.sleep(POLL)
+            time.sleep(POLL_SECONDS)
         return True
 
     def send_signal(self, number: int) -> None:

@@ -26,7 +26,8 @@ from crossover_jax.trainer.models.segments import fine as fine
 
 PyTree = Any
 HEAD = "fc"  # the last layer of every classifier
-WEIGHTS = 0x57E16475  # folded into the seed, so that the initialization key differs from the keys of steps and workers
+# Folded into the seed, so that the initialization key differs from the keys of steps and workers.
+INIT_SEED_SALT = 0x57E16475
 
 MODELS: dict[str, Callable[..., nnx.Module]] = {
     "mlp": mlp,
@@ -62,7 +63,7 @@ def weights_key(seed: int | jax.Array) -> jax.Array:
     The key is separate from the training keys. Otherwise the first step's dropout masks would correlate with the
     weights.
     """
-    return jax.random.fold_in(jax.random.key(seed), WEIGHTS)
+    return jax.random.fold_in(jax.random.key(seed), INIT_SEED_SALT)
 
 
 def build_from(

@@ -57,7 +57,7 @@ def has_room(config: ConfigDict, task: Task, cluster: Cluster) -> bool:
     """
     if cluster.pool_bytes is None:
         return True
-    is_roomy = Footprint(config, task, cluster).is_roomy(config.inner.fsdp, config.micro_batches)
+    is_roomy = Footprint(config, task, cluster).fits_with_margin(config.inner.fsdp, config.micro_batches)
     return not processes.any_process(not is_roomy)
 
 
@@ -104,7 +104,7 @@ def check_before_download(config: ConfigDict, cluster: Cluster, devices: Sequenc
             config
         ).is_user_code:  # a user's real task may need less memory than this placeholder
             _require_room_for_state(footprint, config, task, cluster)
-        if footprint.is_roomy(config.inner.fsdp, config.micro_batches):
+        if footprint.fits_with_margin(config.inner.fsdp, config.micro_batches):
             return
         processes.say("memory may be short: compiling the run from shapes, before any weight is downloaded")
         with planning(cluster.target), contextlib.redirect_stdout(io.StringIO()):  # avoid printing messages twice

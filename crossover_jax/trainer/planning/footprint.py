@@ -170,7 +170,7 @@ class Footprint:
         )
         return 2 * self.held(fsdp).parameters + workers_per_device(config, self._cluster) * stack
 
-    def is_roomy(self, fsdp: int, micro_batches: int, *, with_outer_state: bool = False) -> bool:
+    def fits_with_margin(self, fsdp: int, micro_batches: int, *, with_outer_state: bool = False) -> bool:
         """Return whether the run fits into device memory even if the estimate is much too low.
 
         If `with_outer_state` is set, an island's DiLoCo outer state must also fit on the devices, without offloading.

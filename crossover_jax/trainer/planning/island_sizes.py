@@ -22,7 +22,7 @@ from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.islands.exchange import exchange_arguments
 from crossover_jax.trainer.tasks.variables import by_name
 
-SAMPLE = 1 << 20  # encoded sizes are extrapolated from an array of this many values
+SAMPLE_SIZE = 1 << 20  # encoded sizes are extrapolated from an array of this many values
 
 
 class HostPhases(NamedTuple):
@@ -171,5 +171,5 @@ class IslandSizes:
 def _encoded_bytes(leaves: list[jax.ShapeDtypeStruct], wire: Wire) -> int:
     """Compute the size of the arrays after encoding them in the given wire format."""
     dtypes = {leaf.dtype for leaf in leaves}
-    samples = {dtype: jax.eval_shape(wire.encode, jax.ShapeDtypeStruct((SAMPLE,), dtype)) for dtype in dtypes}
-    return sum(leaf.size * num_bytes(samples[leaf.dtype]) for leaf in leaves) // SAMPLE
+    samples = {dtype: jax.eval_shape(wire.encode, jax.ShapeDtypeStruct((SAMPLE_SIZE,), dtype)) for dtype in dtypes}
+    return sum(leaf.size * num_bytes(samples[leaf.dtype]) for leaf in leaves) // SAMPLE_SIZE

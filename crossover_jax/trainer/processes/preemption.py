@@ -24,9 +24,9 @@ from crossover_jax.trainer.processes.arrays import fetch
 from crossover_jax.trainer.processes.log import is_first, say
 
 PREEMPTED = 75  # exit code, EX_TEMPFAIL: start the same command again
-POLL = 0.1  # seconds between checks for a signal during set-up
-GRACE = 5.0  # seconds between a signal during set-up and a forced exit
-IN_SET_UP = "ended by SIGTERM during set-up: nothing is lost, the same command goes on."
+POLL_SECONDS = 0.1  # seconds between checks for a signal during set-up
+GRACE_SECONDS = 5.0  # seconds between a signal during set-up and a forced exit
+SET_UP_MESSAGE = "ended by SIGTERM during set-up: nothing is lost, the same command goes on."
 
 
 class Preempted(Exception):
@@ -96,7 +96,7 @@ class Preemption:
         """Return the exception to raise once the state is saved: `Interrupted` after Ctrl-C, or else `Preempted`."""
         return Interrupted(message) if self._is_ctrl_c else Preempted(message)
 
-    def reached(self) -> bool:
+    def is_stop_agreed(self) -> bool:
         """Whether a signal has requested a stop, and all processes have agreed to stop at this call.
 
         All processes must call this equally often.
@@ -111,7 +111,7 @@ class Preemption:
 
     def poll(self, state: Any = None) -> bool:
         """Whether a signal or the caller's `should_stop` ends the run. `state` is what the devices are computing."""
-        if not self.reached() and self._polls_should_stop:
+        if not self.is_stop_agreed() and self._polls_should_stop:
             wants_to_stop = self._should_stop is not None and bool(self._should_stop())
             if any_process(wants_to_stop, after=state):
                 self._is_stop_requested = self._is_stopped_by_caller = True
@@ -122,7 +122,7 @@ class Preemption:
         """Mark a block as set-up, in which nothing needs saving, so SIGTERM raises `Preempted` as soon as it can.
 
         Reading data and compiling may take longer than a scheduler's notice, and cannot always be interrupted. If the
-        block has not ended `GRACE` seconds after the signal, the process exits with `PREEMPTED`.
+        block has not ended `GRACE_SECONDS` seconds after the signal, the process exits with `PREEMPTED`.
         """
         try:
             with self._watch_for_sigterm():
@@ -133,14 +133,14 @@ class Preemption:
                     self._is_setting_up = False
                 barrier()  # a process that waits here for a slower one is still watched
         except _Interrupt:
-            raise Preempted(IN_SET_UP) from None
+            raise Preempted(SET_UP_MESSAGE) from None
         except Exception as error:
             if self._is_stop_requested:  # the error was caused by a peer that has already exited
-                raise Preempted(IN_SET_UP) from error
+                raise Preempted(SET_UP_MESSAGE) from error
             raise
         self._synchronize_call_counts()
         if self._is_stop_requested:
-            raise Preempted(IN_SET_UP)
+            raise Preempted(SET_UP_MESSAGE)
         self._polls_should_stop = any_process(self._polls_should_stop)
 
     def _on_ctrl_c(self, *_: object) -> None:
@@ -177,15 +177,15 @@ class Preemption:
             with contextlib.suppress(BlockingIOError):
                 if signal.SIGTERM in wakeup_reader.recv(64):
                     return True
-            return self.reached()
+            return self.is_stop_agreed()
 
         def watch() -> None:
             while not has_signal():
-                if has_ended.wait(POLL):
+                if has_ended.wait(POLL_SECONDS):
                     return
             # Process 0 exits last, because it hosts the coordination service, without which the others abort.
-            if not has_ended.wait(2 * GRACE if is_first() and jax.process_count() > 1 else GRACE):
-                say(IN_SET_UP)
+            if not has_ended.wait(2 * GRACE_SECONDS if is_first() and jax.process_count() > 1 else GRACE_SECONDS):
+                say(SET_UP_MESSAGE)
                 logging.shutdown()
                 os._exit(PREEMPTED)
 
@@ -210,4 +210,4 @@ class Preemption:
             ).max(0)
             self._is_stop_requested = bool(any_stop_requested)
             while not self._is_stop_requested and Preemption._calls < max_calls:
-                self.reached()
+                self.is_stop_agreed()

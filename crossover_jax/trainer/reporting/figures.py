@@ -29,15 +29,19 @@ from crossover_jax.trainer.tasks import variables
 
 PyTree = Any
 # Per forward pass: a single device may export what many devices trained.
-EXAMPLES = 256
-TOKENS = 512
+EXAMPLES_PER_PASS = 256
+TOKENS_PER_PASS = 512
 
 
 class HeldOut:
     """Evaluates single models on a task's held-out data. `shapes` are those of its parameters."""
 
     def __init__(self, config: ml_collections.ConfigDict, task: Task, shapes: PyTree):
-        fitting = EXAMPLES if get_language_model(task) is None else max(1, TOKENS // config.dataset.sequence)
+        fitting = (
+            EXAMPLES_PER_PASS
+            if get_language_model(task) is None
+            else max(1, TOKENS_PER_PASS // config.dataset.sequence)
+        )
         self._batch_size = config.eval_batch_size if task.couples_examples else min(fitting, config.eval_batch_size)
         self._task = task
         self._num_threads = config.dataset.num_threads

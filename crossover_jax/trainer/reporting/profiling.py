@@ -8,21 +8,21 @@ import jax
 
 from crossover_jax.trainer import processes
 
-FIRST, LAST = 10, 15  # counted in this process; the first steps still include set-up
+FIRST_STEP, LAST_STEP = 10, 15  # counted in this process; the first steps still include set-up
 
 
 class Profile:
-    """Records the programs that compute steps `FIRST` to `LAST`; with many processes, only on the first."""
+    """Records the programs that compute steps `FIRST_STEP` to `LAST_STEP`; with many processes, only on the first."""
 
     def __init__(self, workdir: pathlib.Path, first_step: int, *, is_wanted: bool):
         self._folder = workdir / "profile"
-        self._first, self._last = first_step + FIRST, first_step + LAST
-        self._waits, self._is_on = is_wanted and processes.is_first(), False
+        self._first, self._last = first_step + FIRST_STEP, first_step + LAST_STEP
+        self._is_pending, self._is_on = is_wanted and processes.is_first(), False
 
-    def named(self, step: int) -> contextlib.AbstractContextManager[Any]:
+    def trace_step(self, step: int) -> contextlib.AbstractContextManager[Any]:
         """Return the profiler's annotation for a training step, and start the trace if it is due."""
-        if self._waits and step >= self._first:
-            self._waits, self._is_on = False, True
+        if self._is_pending and step >= self._first:
+            self._is_pending, self._is_on = False, True
             jax.profiler.start_trace(self._folder)
         return jax.profiler.StepTraceAnnotation("train", step_num=step)
 

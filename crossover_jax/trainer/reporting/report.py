@@ -143,12 +143,12 @@ class Log:
             self._wandb.add(numbers)
         self._unwritten += json.dumps(row) + "\n"
         with warn_on_write_error(METRICS):
-            self.retry()  # if the disk is full, the next row or checkpoint tries again
+            self.write_pending()  # if the disk is full, the next row or checkpoint tries again
         self._status["step"] = row["step"]
         with warn_on_write_error(STATUS):
             rewrite(self._workdir / STATUS, json.dumps(self._status))
 
-    def retry(self) -> None:
+    def write_pending(self) -> None:
         """Append the records that are not yet in metrics.jsonl. Raises `OSError`, as on a full disk."""
         if self._workdir is not None and self._unwritten:
             append(self._workdir / METRICS, self._unwritten)
@@ -157,7 +157,7 @@ class Log:
     def end(self) -> None:
         """Write any remaining records of metrics at the end of the run. Raises `Unwritten`."""
         try:
-            self.retry()
+            self.write_pending()
         except OSError as error:
             lost = self._unwritten.count("\n")
             raise Unwritten(f"the last {lost} rows of {METRICS} could not be written: {error.strerror}.") from None

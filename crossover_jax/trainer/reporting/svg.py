@@ -17,7 +17,7 @@ from matplotlib.figure import Figure
 
 from crossover_jax.trainer.reporting.colours import COLOURS
 
-POINTS = 1000  # per line: more would not be visible
+MAX_POINTS = 1000  # per line: more would not be visible
 MOST_PARTS = 30  # of a stacked bar: more colours could not be told apart
 NAMESPACES = ' xmlns="http://www.w3.org/2000/svg" xmlns:xlink="http://www.w3.org/1999/xlink"'
 # matplotlib knows no CSS variables. It draws in these stand-ins, which `chart` replaces, so that dark pages work too.
@@ -67,7 +67,7 @@ def clean(line: Line, is_log: bool) -> Line:
     """Drop values that cannot be drawn, and thin out long lines."""
     columns = [np.asarray(column, float) for column in (line.x, line.y, line.low, line.high) if column is not None]
     keep = np.all([np.isfinite(column) & (column > 0 if is_log and i else True) for i, column in enumerate(columns)], 0)
-    every = math.ceil(max(keep.sum(), 1) / POINTS)
+    every = math.ceil(max(keep.sum(), 1) / MAX_POINTS)
     x, y, *band = ([*map(float, column[keep][::every])] for column in columns)
     return line._replace(x=x, y=y, low=band[0] if band else None, high=band[1] if band else None)
 

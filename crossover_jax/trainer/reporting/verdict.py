@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 
 Figures = Mapping[str, float]  # the held-out loss, metrics and scores of one model, by name
 LEAST_GAIN = 0.005  # training must lower the initial loss by this fraction to count as an improvement
-WORSE = 0.05  # the relative increase of a loss that counts as worse
-MUCH_WORSE = 0.25  # the relative increase that counts as much worse
-NEGLIGIBLE = 0.02  # increases below this fraction of the gain are ignored: a loss near zero may double harmlessly
+WORSE_THRESHOLD = 0.05  # the relative increase of a loss that counts as worse
+MUCH_WORSE_THRESHOLD = 0.25  # the relative increase that counts as much worse
+NEGLIGIBLE_SHARE = 0.02  # increases below this fraction of the gain are ignored: a loss near zero may double harmlessly
 SETTLING_STEPS = 300  # after which a running average with flax's momentum of 0.99 has forgotten its start
 LARGE_GAP = 0.2  # standard deviations; the noise of a running mean over batches of eight is below 0.1
 # A run is still improving fast if its second half brings this fraction of the gain. For comparison, a cosine schedule
 # has 0.18 of its area there.
-STILL_GAINING = 0.1
+LATE_GAIN_SHARE = 0.1
 
 
 class Evaluation(NamedTuple):
@@ -136,7 +136,7 @@ class History:
         (middle, middle_loss), (last, last_loss) = self.recent_losses[0], self.recent_losses[-1]
         gain = self.before["loss"] - last_loss
         is_lowest = all(last_loss <= loss for _, loss in self.recent_losses)
-        if not is_lowest or not 0 < STILL_GAINING * gain < middle_loss - last_loss:
+        if not is_lowest or not 0 < LATE_GAIN_SHARE * gain < middle_loss - last_loss:
             return None
         return (
             f"the model was still improving fast: its held-out loss fell from {middle_loss:.4g} at step {middle} to "
@@ -145,7 +145,11 @@ class History:
 
     def warnings_for(self, step: int, loss: float = math.nan) -> list[str]:
         """Return the warnings about the model after `step`, unless recalibration has much lowered its `loss`."""
-        if self.last is None or self.last.step != step or _is_higher(self.last.figures["loss"], loss, MUCH_WORSE, None):
+        if (
+            self.last is None
+            or self.last.step != step
+            or _is_higher(self.last.figures["loss"], loss, MUCH_WORSE_THRESHOLD, None)
+        ):
             return []
         return self.warnings
 
@@ -163,7 +167,7 @@ def extract_metrics(row: Mapping[str, Any], metric: str) -> dict[str, float]:
 def _is_higher(loss: float, reference: float, fraction: float, before: Figures | None) -> bool:
     """Return whether a loss exceeds a reference by `fraction`, and by a notable part of what training gained."""
     gain = 0.0 if before is None else before["loss"] - reference
-    return loss - reference > max(fraction * abs(reference), NEGLIGIBLE * gain)
+    return loss - reference > max(fraction * abs(reference), NEGLIGIBLE_SHARE * gain)
 
 
 def _diagnose_site_statistics(criteria: Criteria) -> str | None:
@@ -180,7 +184,7 @@ def _diagnose_site_statistics(criteria: Criteria) -> str | None:
 def _diagnose_average(before: Figures | None, last: Evaluation, criteria: Criteria) -> str | None:
     """Return a warning if the averaged model is much worse than the workers' own models."""
     loss = last.figures["loss"]
-    if last.workers_loss is None or not _is_higher(loss, last.workers_loss, MUCH_WORSE, before):
+    if last.workers_loss is None or not _is_higher(loss, last.workers_loss, MUCH_WORSE_THRESHOLD, before):
         return None
     sentences = [
         f"the averaged model is much worse than the workers' own models: its held-out loss is {loss:.4g}, against "
@@ -203,7 +207,7 @@ def _diagnose_overfitting(
     if best is None or best.step >= last.step:
         return None
     if criteria.metric == "loss":
-        is_worse = _is_higher(last.figures["loss"], best.figures["loss"], WORSE, before)
+        is_worse = _is_higher(last.figures["loss"], best.figures["loss"], WORSE_THRESHOLD, before)
     else:
         is_worse = criteria.is_clearly_better(best.figures, last.figures)
     if not is_worse:
@@ -245,12 +249,14 @@ def _diagnose_no_gain(before: Figures | None, last: Evaluation, criteria: Criter
         return None
     if criteria.metric != "loss" and criteria.is_clearly_better(last.figures, before):
         return None
-    if _is_higher(reference, last.train_loss, MUCH_WORSE, None):
+    if _is_higher(reference, last.train_loss, MUCH_WORSE_THRESHOLD, None):
         advice = (
             f"The training loss is {last.train_loss:.4g}, so the model has overfitted, or the held-out data are of "
             "another kind: add data, or lower --config.eval_every and `export --step=best`."
         )
-    elif _is_higher(loss, before["loss"], WORSE, None) or _is_higher(before["loss"], loss, WORSE, None):
+    elif _is_higher(loss, before["loss"], WORSE_THRESHOLD, None) or _is_higher(
+        before["loss"], loss, WORSE_THRESHOLD, None
+    ):
         advice = "Lower --lr, and check the labels."
     else:
         advice = "Raise --lr, or take more steps by --epochs or a smaller --batch_size."

@@ -16,7 +16,7 @@ from crossover_jax.trainer.core.step import fetch
 from crossover_jax.trainer.tasks.loss import WEIGHT
 
 Metrics = dict[str, jax.Array]
-FOR_ERRORS = ("bad_leaves", "first_bad", "update")  # used only to explain a divergence, and never logged
+DIVERGENCE_METRICS = ("bad_leaves", "first_bad", "update")  # used only to explain a divergence, and never logged
 
 
 class Summary(NamedTuple):
@@ -74,7 +74,7 @@ class Window:
         self._timed_steps += len(fetched["loss"])
         self._timed_seconds += self.lap("training")
         for name, values in fetched.items():
-            if name not in FOR_ERRORS:
+            if name not in DIVERGENCE_METRICS:
                 self._means.setdefault(name, []).extend(values.mean(1, dtype=np.float64).tolist())
 
     def close(self) -> Summary:

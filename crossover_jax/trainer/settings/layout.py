@@ -98,7 +98,7 @@ def choose_remat(config: ConfigDict, cluster: Cluster, recorded: StoredSettings 
         max_micro_batches = rows * config.dataset.sequence // TOKENS_PER_DEVICE
         counts += [count for count in _divisors(rows) if config.micro_batches < count <= max_micro_batches]
     for count in counts:
-        if footprint.is_roomy(fsdp, count, with_outer_state=True):
+        if footprint.fits_with_margin(fsdp, count, with_outer_state=True):
             processes.say(f"recipe: {REMAT}=False, which is faster, since the activations fit in memory")
             return with_values(candidate, {"micro_batches": count})
     return with_remat(True)
@@ -130,9 +130,9 @@ def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
                     rows = max(1, rows_per_device(chosen, cluster) // micro_batches)
                     choose(chosen, "eval_batch_size", chosen.eval_batch_size // rows_at_a_time(chosen) * rows)
                 layout = Layout(chosen, footprint.estimate(fsdp, micro_batches))
-                if footprint.is_roomy(fsdp, micro_batches, with_outer_state=True):
+                if footprint.fits_with_margin(fsdp, micro_batches, with_outer_state=True):
                     return layout
-                if offloading is None and footprint.is_roomy(fsdp, micro_batches):
+                if offloading is None and footprint.fits_with_margin(fsdp, micro_batches):
                     offloading = layout
                 if smallest is None or layout.estimated_bytes < smallest.estimated_bytes:
                     smallest = layout

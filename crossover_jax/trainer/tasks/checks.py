@@ -30,7 +30,7 @@ from crossover_jax.trainer.tasks.variables import first_variables, hash_tree, on
 from crossover_jax.trainer.tasks.writes import with_writes, written_names
 
 PyTree = Any
-SAMPLE = 1024  # examples from which the mean weight is estimated
+SAMPLE_SIZE = 1024  # examples from which the mean weight is estimated
 OLD_RUN_NOTICE = ", as in all of this run so far. A run in another `workdir` does it right."
 
 
@@ -237,7 +237,9 @@ def _estimate_mean_weight(task: Task, variables: Variables, rows: int, seed: int
         values = [jnp.asarray(initial[name], leaf.dtype) for name, leaf in needed.items()]
 
     run = jax.jit(as_function(program))
-    sample = np.random.default_rng(0).choice(len(task.train_data), min(SAMPLE, len(task.train_data)), replace=False)
+    sample = np.random.default_rng(0).choice(
+        len(task.train_data), min(SAMPLE_SIZE, len(task.train_data)), replace=False
+    )
     sums = []
     for number, indices in enumerate(np.resize(sample, (-(-len(sample) // rows), rows))):
         batch_and_key = jax.tree.leaves(

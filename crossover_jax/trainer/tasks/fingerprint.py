@@ -25,7 +25,7 @@ from crossover_jax.trainer.tasks.variables import first_variables, to_shape_dtyp
 
 PyTree = Any
 Fingerprint = Mapping[str, Any]
-AUGMENTED = 8  # augmented examples to hash, in order to detect changes in `preprocess`
+NUM_AUGMENTED = 8  # augmented examples to hash, in order to detect changes in `preprocess`
 MOST_BYTES = 2**26  # most bytes to hash per array; a larger array is sampled at evenly spaced rows
 
 
@@ -51,8 +51,8 @@ def compute_fingerprint(task: Task, rows: int, *, augments: bool) -> Fingerprint
             fields[name] = _hash_arrays(split.columns)
     train_data = task.train_data
     if augments and isinstance(train_data, Examples) and train_data.has_preprocess and not train_data.is_random:
-        draw = Draw(seed=0, step=0, rows=np.arange(AUGMENTED), batch_size=AUGMENTED)
-        fields["preprocess"] = _hash_arrays(stack_columns(train_data.read(np.zeros(AUGMENTED, np.int64), draw)))
+        draw = Draw(seed=0, step=0, rows=np.arange(NUM_AUGMENTED), batch_size=NUM_AUGMENTED)
+        fields["preprocess"] = _hash_arrays(stack_columns(train_data.read(np.zeros(NUM_AUGMENTED, np.int64), draw)))
     tracer = f"JAX {jax.__version__} and flax {importlib.metadata.version('flax')} on a {jax.default_backend()}"
     return {"rows": rows, "tracer": tracer, "fields": fields}
 

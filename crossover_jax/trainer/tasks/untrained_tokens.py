@@ -13,11 +13,11 @@ from crossover_jax.trainer.huggingface import weights
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 
-COLUMNS = 64  # columns of the head to read; they are enough to tell its rows apart
+NUM_COLUMNS = 64  # columns of the head to read; they are enough to tell its rows apart
 # Rows count as equal within this fraction of a typical row's distance from the mean. SmolLM2's unseen tokens are below
 # 0.001, and its end of turn is at 0.2.
-NEAR = 0.03
-SAMPLE = 256  # training sequences to search for untrained target tokens
+ROW_TOLERANCE = 0.03
+SAMPLE_SIZE = 256  # training sequences to search for untrained target tokens
 
 
 class FrozenHead:
@@ -26,8 +26,8 @@ class FrozenHead:
     def __init__(self, source: Pretrained):
         assert source.stored is not None
         head = source.stored.get(weights.HEAD) or source.stored[weights.EMBEDDING]
-        self._rows = head[:, :COLUMNS].astype(np.float32)
-        self._least_distance = NEAR * np.median(np.linalg.norm(self._rows - self._rows.mean(0), axis=1))
+        self._rows = head[:, :NUM_COLUMNS].astype(np.float32)
+        self._least_distance = ROW_TOLERANCE * np.median(np.linalg.norm(self._rows - self._rows.mean(0), axis=1))
         self._stop_ids = set(source.tokenizer.stop_ids(is_chat=True))
 
     def is_untrained(self, token: int) -> bool:
@@ -68,7 +68,7 @@ def report_end_of_turn(original: Tokenizer, tokenizer: Tokenizer, head: FrozenHe
 
 def warn_of_untrained_targets(tokenizer: Tokenizer, head: FrozenHead, train_data: Split) -> None:
     """Warn of special tokens among the targets, such as <tool_call>, that the frozen head cannot learn."""
-    batch = train_data.read(np.unique(np.linspace(0, len(train_data) - 1, SAMPLE).astype(np.int64)), None)
+    batch = train_data.read(np.unique(np.linspace(0, len(train_data) - 1, SAMPLE_SIZE).astype(np.int64)), None)
     targets = np.intersect1d(batch["tokens"][batch["trained"]], tokenizer.added_ids).tolist()
     if untrained := [tokenizer.decode([token]) for token in targets if head.is_untrained(token)]:
         processes.say(

@@ -671,7 +671,7 @@ def test_a_set_up_that_cannot_be_interrupted_is_ended_from_outside():
     code = """
 import ctypes, os, signal, threading
 from crossover_jax.trainer import processes
-processes.preemption.GRACE = 0.1
+processes.preemption.GRACE_SECONDS = 0.1
 libc, mutex = ctypes.CDLL(None), ctypes.create_string_buffer(64)
 with processes.Preemption() as preemption, preemption.setting_up():
     libc.pthread_mutex_lock(mutex)
@@ -679,7 +679,7 @@ with processes.Preemption() as preemption, preemption.setting_up():
     libc.pthread_mutex_lock(mutex)  # like a compilation, it does not return to Python for a signal
 """
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=300)
-    assert (done.returncode, done.stdout) == (75, processes.preemption.IN_SET_UP + "\n"), done.stderr
+    assert (done.returncode, done.stdout) == (75, processes.preemption.SET_UP_MESSAGE + "\n"), done.stderr
 
 
 @pytest.mark.parametrize("step", [pytest.param(3, marks=pytest.mark.slow), STEPS])
@@ -736,9 +736,9 @@ def test_a_second_signal_ends_at_once():
 import os, signal
 from crossover_jax.trainer import processes
 with processes.Preemption() as preemption:
-    assert not preemption.reached()
+    assert not preemption.is_stop_agreed()
     os.kill(os.getpid(), signal.SIGTERM)
-    assert preemption.reached()
+    assert preemption.is_stop_agreed()
     os.kill(os.getpid(), signal.SIGTERM)
     os._exit(0)
 """
@@ -818,7 +818,7 @@ def test_a_state_that_is_not_finite_is_never_saved(config, tmp_path):
 
 @pytest.mark.parametrize("large", [False, True])  # copied on the devices, or not
 def test_a_save_names_what_is_not_finite(large, tmp_path, monkeypatch):
-    monkeypatch.setattr(checkpoints.saving, "SMALL", 0 if large else checkpoints.SMALL)
+    monkeypatch.setattr(checkpoints.saving, "SMALL_LEAF_BYTES", 0 if large else checkpoints.SMALL_LEAF_BYTES)
     state = {"a": jnp.zeros((4, 3)), "b": jnp.zeros((4, 2)).at[2, 1].set(jnp.inf)}
     with contextlib.closing(checkpoints.Checkpoints(tmp_path, 2)) as saves:
 

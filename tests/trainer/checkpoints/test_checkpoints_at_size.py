@@ -57,7 +57,7 @@ def save(workdir, steps=(1,), state=STATE):
 def saved(tmp_path_factory):
     workdir = tmp_path_factory.mktemp("run")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(saving, "CHUNK", 400)
+        patch.setattr(saving, "CHUNK_BYTES", 400)
         save(workdir, (1, 2))
     return workdir
 
@@ -167,8 +167,8 @@ def test_a_save_has_time_for_its_bytes_and_warns_if_it_outlasts_the_notice(tmp_p
     monkeypatch.setattr(ocp.PyTreeCheckpointHandler, "async_save", slowly)
     with pytest.raises(checkpoints.NotSaved, match="within its time-out; use faster storage"):
         save(tmp_path / "small")
-    monkeypatch.setattr(costs, "SLOWEST", 1.0)  # as if it had 140 GB
-    monkeypatch.setenv(costs.NOTICE, "0.001")
+    monkeypatch.setattr(costs, "MIN_WRITE_RATE", 1.0)  # as if it had 140 GB
+    monkeypatch.setenv(costs.NOTICE_VARIABLE, "0.001")
     save(tmp_path / "large", (1, 2))
     assert checkpoints.steps(tmp_path / "large") == [1, 2]
     assert capsys.readouterr().out.count("A kill 0.001 s after SIGTERM would lose") == 1
@@ -220,7 +220,7 @@ def test_a_rate_limit_at_the_end_keeps_neither_logs_nor_lock(bucket, monkeypatch
 
 
 def test_a_large_file_of_an_export_is_uploaded_from_the_disk(bucket, monkeypatch):
-    monkeypatch.setattr(outputs, "IN_MEMORY", 3)
+    monkeypatch.setattr(outputs, "MAX_IN_MEMORY_BYTES", 3)
     monkeypatch.delattr(buckets, "write")
     outputs.publish(bucket, lambda folder: (folder / "weights").write_text("large"))
     assert (bucket / "weights").read_text() == "large"

@@ -11,7 +11,7 @@ from crossover_jax.trainer.checkpoints import outer_state
 from crossover_jax.trainer.core.step import TrainState
 
 
-@pytest.mark.parametrize("size", [8, checkpoints.SMALL // 4])
+@pytest.mark.parametrize("size", [8, checkpoints.SMALL_LEAF_BYTES // 4])
 def test_it_is_restored_bit_for_bit(size, tmp_path):
     rng = np.random.default_rng(0)
     state = TrainState({"w": jnp.ones((1, size), jnp.bfloat16), "ids": jnp.zeros((1, 2), int)}, {}, jnp.zeros(1))

@@ -58,8 +58,8 @@ def saved(workdir, place):
 @pytest.mark.parametrize("place", PLACES)
 def test_equal_leaves_take_one_workers_room_and_come_back_in_any_layout(place, tmp_path, monkeypatch):
     monkeypatch.setattr(omissions, "LARGE", 0)
-    monkeypatch.setattr(saving, "SMALL", 0)
-    monkeypatch.setattr(saving, "CHUNK", 1 << 15)
+    monkeypatch.setattr(saving, "SMALL_LEAF_BYTES", 0)
+    monkeypatch.setattr(saving, "CHUNK_BYTES", 1 << 15)
     record, num_models = saved(tmp_path, place)
     assert record["stored_once"] == ["algorithm/slow/w", "algorithm/outer/trace"]
     assert num_models < 2 * N + 2.5  # less where the nearly equal workers share a chunk, which is compressed

@@ -63,7 +63,7 @@ def count_stored_bytes(workdir, step):
     ids=["sharded", "simulated", "undivided"],
 )
 def test_any_workers_resume_from_a_checkpoint_as_small_as_allreduce_s(keys, changes, tmp_path, monkeypatch):
-    monkeypatch.setattr(saving, "SMALL", 0)  # orbax reads from the devices, as for a large model
+    monkeypatch.setattr(saving, "SMALL_LEAF_BYTES", 0)  # orbax reads from the devices, as for a large model
     old = store(tmp_path, SINGLE | keys)
     assert count_stored_bytes(tmp_path, STEP) <= 1.1 * 3 * MODEL_BYTES
     new = resume(tmp_path, keys | changes)

@@ -393,7 +393,7 @@ def test_crops_have_the_pixels_that_pillow_gives_for_the_whole_image(encoding, s
     whole = Image.open(io.BytesIO(content)).convert("RGB")
     crops = augment.random_crops([content] * 60, size=size, flip=True, seed=5, step=2, rows=range(60))
     for row, crop in enumerate(crops):
-        rng = np.random.default_rng((5, augment.CROP, 2, row))
+        rng = np.random.default_rng((5, augment.CROP_SALT, 2, row))
         direction = -1 if rng.random() < 0.5 else 1
         expected = whole.resize(size[::-1], Image.Resampling.BILINEAR, box=augment._random_box(rng, 90, 157))
         np.testing.assert_array_equal(crop, np.asarray(expected)[:, ::direction])
@@ -422,7 +422,7 @@ def test_a_process_decodes_only_its_rows_of_the_validation_set(imagenet, monkeyp
 
 def test_the_order_of_an_epoch_is_numpy_s_permutation():
     for size in (200, 70_000):
-        expected = np.random.default_rng((3, augment.SHUFFLE, 1)).permutation(size)
+        expected = np.random.default_rng((3, augment.SHUFFLE_SALT, 1)).permutation(size)
         np.testing.assert_array_equal(batches.shuffle_indices(size + np.arange(size), size, 3), expected)
 
 
@@ -515,7 +515,7 @@ def write_text(folder, sizes):
 def test_text_on_disk_is_the_data_set_that_it_is_in_memory(split, tmp_path, monkeypatch):
     write_text(tmp_path, [501, 0, 3, 2, 495])
     in_memory = data.load("text", split, data_dir=tmp_path, sequence=8)
-    monkeypatch.setattr(text, "IN_MEMORY", 1000)
+    monkeypatch.setattr(text, "MAX_IN_MEMORY_BYTES", 1000)
     monkeypatch.setattr(text, "BLOCK", 50)
     on_disk = data.load("text", split, data_dir=tmp_path, sequence=8)
     assert (in_memory.in_memory, on_disk.in_memory) == (True, False)

@@ -243,7 +243,7 @@ def test_processes_give_the_tokens_account_and_errors_of_one_even_if_one_is_kill
 
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", os.fspath(tmp_path / "cache"))
     monkeypatch.setattr(tokenizing, "BATCH", 8000)
-    monkeypatch.setattr(parallel, "WORTH_STARTING", -1)
+    monkeypatch.setattr(parallel, "START_AFTER_SECONDS", -1)
     monkeypatch.setattr(parallel, "num_cores", lambda: 2)
     monkeypatch.setattr(parallel._Process, "is_ready", lambda process: process._output.read(1))
     monkeypatch.setattr(parallel._Process, "receive", received)

@@ -88,7 +88,7 @@ def test_the_same_rows_give_the_same_tokens_and_the_same_held_out_part(name, tmp
     expected = load(write_data_file(tmp_path / "plain.jsonl", LINES))
     if name in SAME:
         monkeypatch.setattr(sources, "BLOCK", 7)  # so that blocks end inside characters, strings and line breaks
-        monkeypatch.setattr(json_rows, "SMALL", 40)
+        monkeypatch.setattr(json_rows, "SMALL_OBJECT_LENGTH", 40)
     train, held_out = load(write_data_file(tmp_path / name, (SAME | MISNAMED)[name]))
     assert sorted(texts(train) + texts(held_out)) == sorted(TEXTS)
     assert [train.digest, held_out.digest] == [split.digest for split in expected]

@@ -53,10 +53,12 @@ LAYOUTS = [row for row, _ in READ.values()] + [
     {"messages": [user("Q"), *each, assistant("A")]} for each in CALLS.values()
 ]
 COLUMNS = st.sampled_from([*sorted(layouts.KNOWN), "id", "notes"])
-FIELDS = st.sampled_from([*messages.CONTENT, *messages.REASONING, *messages.WEIGHTS, "name", "id", "notes"])
+FIELDS = st.sampled_from(
+    [*messages.CONTENT_KEYS, *messages.REASONING_KEYS, *messages.WEIGHT_KEYS, "name", "id", "notes"]
+)
 # What the account calls the fields that are renamed for templates.
 RENAMED = {
-    "content": (*messages.CONTENT, "system", "system_prompt", "history"),
+    "content": (*messages.CONTENT_KEYS, "system", "system_prompt", "history"),
     "reasoning_content": (*layouts.NAMES["reasoning"], "value"),
     "tool_calls": (*messages.CALLS, "name", "arguments", "input", "id", "call_id"),
     "tool_call_id": ("tool_use_id", "call_id"),

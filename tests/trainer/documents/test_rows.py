@@ -223,7 +223,7 @@ def test_memory_does_not_grow_with_the_text(name, tmp_path, monkeypatch):
     monkeypatch.setattr(pieces, "BATCH", 2**14)
     monkeypatch.setattr(tokenizing, "BATCH", 2**14)
     monkeypatch.setattr(sources, "BLOCK", 2**12)
-    monkeypatch.setattr(json_rows, "SMALL", 2**12)
+    monkeypatch.setattr(json_rows, "SMALL_OBJECT_LENGTH", 2**12)
     monkeypatch.setattr(packing, "WINDOW", 2**7)
     monkeypatch.setattr(packing, "hold_out", lambda *_: packing.HeldOut(2**13))  # its tables would hide any growth
 
@@ -262,9 +262,9 @@ def tokenized(monkeypatch):
     return names
 
 
-@pytest.mark.parametrize("large", [0, store.LARGE])
+@pytest.mark.parametrize("large", [0, store.LARGE_FILE_BYTES])
 def test_an_entry_follows_the_content_and_not_the_name_or_the_time(large, tmp_path, tokenized, monkeypatch):
-    monkeypatch.setattr(store, "LARGE", large)
+    monkeypatch.setattr(store, "LARGE_FILE_BYTES", large)
     path = write_data_file(tmp_path / "a.txt", "one")
     load_whole_file(path)
     assert texts(load_whole_file(write_data_file(tmp_path / "moved" / "b.txt", "one"))) == ["one"]

@@ -22,9 +22,11 @@ def home(tmp_path, monkeypatch):
     monkeypatch.setattr(jax, "device_count", lambda: 1)
     monkeypatch.setitem(module.DEFAULTS, "jax_persistent_cache_min_compile_time_secs", (1.0, 0.0))
     options = {
-        name: value for name, value in jax.config.values.items() if name in (module.DIRECTORY, module.IS_ENABLED)
+        name: value
+        for name, value in jax.config.values.items()
+        if name in (module.DIRECTORY_OPTION, module.ENABLE_OPTION)
     }
-    jax.config.update(module.IS_ENABLED, True)  # a command that ran in this process has turned it off
+    jax.config.update(module.ENABLE_OPTION, True)  # a command that ran in this process has turned it off
     yield tmp_path / "home"
     for name, value in options.items():
         jax.config.update(name, value)
@@ -126,12 +128,12 @@ def test_several_cpu_devices_or_processes_get_none(home, count, monkeypatch):
     with Run(default.get_config(), Options()):
         compute()
     assert not home.exists()
-    assert jax.config.values[module.IS_ENABLED]
+    assert jax.config.values[module.ENABLE_OPTION]
 
 
-@pytest.mark.parametrize("option", [module.DIRECTORY, module.IS_ENABLED])
+@pytest.mark.parametrize("option", [module.DIRECTORY_OPTION, module.ENABLE_OPTION])
 def test_the_user_s_own_setting_wins(home, tmp_path, option):
-    jax.config.update(option, str(tmp_path / "mine") if option == module.DIRECTORY else False)
+    jax.config.update(option, str(tmp_path / "mine") if option == module.DIRECTORY_OPTION else False)
     options = dict(jax.config.values)
     with Run(default.get_config(), Options()):
         assert jax.config.values == options

@@ -57,7 +57,7 @@ def test_ctrl_c_saves_the_step_that_it_interrupts(train, tmp_path):
 def test_a_second_ctrl_c_ends_at_once():
     with Preemption() as preemption:
         signal.raise_signal(signal.SIGINT)
-        assert preemption.reached()
+        assert preemption.is_stop_agreed()
         with pytest.raises(KeyboardInterrupt):
             signal.raise_signal(signal.SIGINT)
 

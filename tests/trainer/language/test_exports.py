@@ -112,7 +112,7 @@ def test_an_export_needs_neither_the_data_nor_the_weights_of_the_base(dtype, fin
 
 def test_a_large_model_is_evaluated_only_on_request(finished, tmp_path, monkeypatch, capsys):
     folder, _, row = finished
-    monkeypatch.setattr(export, "ALWAYS_EVALUATED", 0)
+    monkeypatch.setattr(export, "ALWAYS_EVALUATED_SIZE", 0)
     export.main([str(folder / "run"), str(tmp_path / "a"), "--step=2"])
     assert "This model was not evaluated. --evaluate=yes" in capsys.readouterr().out
     assert math.isnan(export.export(folder / "run", tmp_path / "b", workers=1).loss)

@@ -67,5 +67,5 @@ def test_the_gpus_that_trained_a_model_hold_it_and_exchange_no_weights(case, tmp
     mesh = jax.tree.leaves(shapes)[0].sharding.mesh
     tokens = jax.ShapeDtypeStruct((1, 1), "int32", sharding=NamedSharding(mesh, P()))
     compiled = sampling._extend.lower(model, tokens, 0, 0, jax.eval_shape(lambda: model.empty_cache(1, 256))).compile()
-    assert memory.total_bytes(compiled.memory_analysis()) < memory.USABLE * memory.available_memory(devices[0])
+    assert memory.total_bytes(compiled.memory_analysis()) < memory.USABLE_FRACTION * memory.available_memory(devices[0])
     assert sum(row.bytes_per_chip for row in traffic(compiled.as_text(), mesh, "fsdp")) < memory.num_bytes(shapes) / 100

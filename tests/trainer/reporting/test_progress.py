@@ -110,7 +110,7 @@ def profiled_run(folder):
 def profiled_loop(folder):
     recording = profiling.Profile(folder, 100, is_wanted=True)
     for step in (109, 110, 111):
-        with recording.named(step):
+        with recording.trace_step(step):
             result = jax.numpy.zeros(3) + step
         recording.end(step, result)
         assert not (folder / "profile").exists()

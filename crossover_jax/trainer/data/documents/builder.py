@@ -157,7 +157,7 @@ class Builder:
             first_trained += len(turns) - num_turns
         if "reasoning" in self._layout and turns and turns[-1]["role"] == "assistant":
             is_new = isinstance(self._cell("reasoning"), str) and not is_repeated(self._cell("reasoning"), turns[-1])
-            has_thoughts = "</think>" in turns[-1].get("content", "") or turns[-1].keys() & messages.REASONING
+            has_thoughts = "</think>" in turns[-1].get("content", "") or turns[-1].keys() & messages.REASONING_KEYS
             if is_new and not has_thoughts and self._cell("reasoning").lower() not in ("on", "off", "true", "false"):
                 turns[-1] = {**turns[-1], "reasoning_content": self._read_text("reasoning")}
         return calls.remove_null_padding(Chat(turns, self._read_template_options(), first_trained), self._remarks)

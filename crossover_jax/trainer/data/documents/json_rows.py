@@ -17,7 +17,7 @@ NOT_BLANK = re.compile("[^ \t\n\xa0\ufeff\x1a]")  # concatenated files have byte
 # A value that ends or fails within this many characters of the buffer's end may continue in the next block.
 LOOKAHEAD = 64
 # Objects up to this many characters are parsed whole; larger ones are streamed, as they may hold all rows.
-SMALL = 2**20
+SMALL_OBJECT_LENGTH = 2**20
 # These name the messages of a chat in some files, and the list of all rows in others.
 CHAT_OR_ROWS = frozenset(("conversations", "contents", "chat", "dialog", "dialogue", "turns"))
 DECODER = json.JSONDecoder()
@@ -96,7 +96,11 @@ class _Cursor:
                 row, stop = DECODER.raw_decode(text, self._at + 1)
             except (ValueError, RecursionError):
                 return
-            if stop - self._at > SMALL or text.find("\n", self._at + 1) != stop or not _is_row(row, schema):
+            if (
+                stop - self._at > SMALL_OBJECT_LENGTH
+                or text.find("\n", self._at + 1) != stop
+                or not _is_row(row, schema)
+            ):
                 return
             self._at = stop
             self.line += 1
@@ -160,7 +164,7 @@ def read(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
 def _try_read_row(cursor: _Cursor, schema: Schema) -> dict[str, Any] | None:
     """Read the next object if it is small and clearly one row, as nearly all are; otherwise return None."""
     try:
-        row, stop = cursor.look(SMALL)
+        row, stop = cursor.look(SMALL_OBJECT_LENGTH)
     except _Unfinished:
         return None
     if not _is_row(row, schema):

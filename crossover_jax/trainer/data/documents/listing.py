@@ -24,8 +24,8 @@ ABOUT_THE_DATA = re.compile(
 )
 PROGRAM_FILES = ("config.json", "requirements.txt")
 MAY_HOLD_TEXT = (".pdf", ".doc", ".docx", ".odt", ".rtf", ".epub", ".html", ".htm", ".xml", ".tex", ".zip", ".tar")
-LINKED = "a second path to the same folder"
-NAMED_FILES = 10  # the most file names that the data report lists for each reason
+LINKED_REASON = "a second path to the same folder"
+MAX_NAMED_FILES = 10  # the most file names that the data report lists for each reason
 
 
 class Listing(NamedTuple):
@@ -91,7 +91,7 @@ def _list_location(flag: str, location: str, revision: str | None, rules: Rules)
         sources = [Source(path, _display_name(location, path)) for path in text.files(location, flag)]
         skipped = dict.fromkeys(_find_hidden(location), "hidden")
         if rules.skips_linked_copies:
-            skipped |= dict.fromkeys(_find_linked_copies(sources), LINKED)
+            skipped |= dict.fromkeys(_find_linked_copies(sources), LINKED_REASON)
     if not sources:
         raise ValueError(
             f"`{flag}` must be a file, a folder with files, or a pattern such as 'texts/**/*.txt', got {location}, "
@@ -135,12 +135,12 @@ def _report_unread_files(
     for location in locations:
         splits = {source: f"{split or 'no'} split" for split, sources in location.splits.items() for source in sources}
         for source, reason in (splits | location.stray).items():
-            if _canonical_path(source) not in handled or reason == LINKED:
+            if _canonical_path(source) not in handled or reason == LINKED_REASON:
                 handled.add(_canonical_path(source))
                 unread.setdefault(reason, []).append(source)
     account = Account()
     for reason, sources in unread.items():
-        fate = f"not read ({reason}): {join_names(sources, NAMED_FILES)}"
+        fate = f"not read ({reason}): {join_names(sources, MAX_NAMED_FILES)}"
         if reason == "no split":
             account.warn("file", fate, None, count=len(sources), advice="to train on them, put them in a folder train")
         elif reason.removeprefix("suffix ") in MAY_HOLD_TEXT:

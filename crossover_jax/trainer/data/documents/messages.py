@@ -3,7 +3,7 @@
 Unknown fields stay in their message, so that `audit` can report them if the template does not render them. A part is
 one element of a content that is a list, such as `{"type": "text", "text": "Hi"}`.
 
-An assistant's turn whose `weight`, or another of `WEIGHTS`, is 0 or false stays as context but is not trained.
+An assistant's turn whose `weight`, or another of `WEIGHT_KEYS`, is 0 or false stays as context but is not trained.
 """
 
 import re
@@ -24,14 +24,14 @@ OTHER_ROLES = {
     **dict.fromkeys(("gpt", "chatgpt", "bot", "chatbot", "model", "ai", "answer"), "assistant"),
     **dict.fromkeys(("observation", "function_result", "tool_output", *RESULTS), "tool"),
 }
-SPEAKER = ("role", "from", "speaker", "author", "sender", "type")
-CONTENT = ("content", "value", "text", "parts", "message", "utterance", "output", "refusal")
-REASONING = ("reasoning_content", "thinking", "reasoning")
-WEIGHTS = ("weight", "loss_weight", "loss", "loss_mask", "train", "training", "trainable", "label")
-MASKS = ("mask", "masked", "rejected", "skip")  # the opposite of a weight
+SPEAKER_KEYS = ("role", "from", "speaker", "author", "sender", "type")
+CONTENT_KEYS = ("content", "value", "text", "parts", "message", "utterance", "output", "refusal")
+REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
+WEIGHT_KEYS = ("weight", "loss_weight", "loss", "loss_mask", "train", "training", "trainable", "label")
+MASK_KEYS = ("mask", "masked", "rejected", "skip")  # the opposite of a weight
 # Keys of the question and of the answer, in an object that holds both.
-ASKING = ("user", "human", "input", "question", "prompt", "query", "instruction")
-ANSWERING = ("assistant", "gpt", "bot", "output", "answer", "response", "completion")
+QUESTION_KEYS = ("user", "human", "input", "question", "prompt", "query", "instruction")
+ANSWER_KEYS = ("assistant", "gpt", "bot", "output", "answer", "response", "completion")
 MEDIA = re.compile(r"(image|img|picture|photo|video|audio)s?(_(url|path|file|base64|bytes|\d+)s?)?")
 HAS_ROLE = re.compile(
     rf"""["'](role|from)\\?["']\s*:\s*\\?["']({"|".join([*ROLES, *OTHER_ROLES, *CALLS])})\\?["']""", re.IGNORECASE
@@ -80,13 +80,13 @@ def holds_messages(cell: Any) -> bool:
         return False
     fields = {normalize_name(str(key)): value for key, value in cell.items()}
     role = normalize_name(str(fields.get("role") or fields.get("from")))
-    return role in (*ROLES, *OTHER_ROLES, *CALLS) and not fields.keys().isdisjoint(CONTENT + CALLS)
+    return role in (*ROLES, *OTHER_ROLES, *CALLS) and not fields.keys().isdisjoint(CONTENT_KEYS + CALLS)
 
 
 def has_speaker(fields: Iterable[Any], mapping: Mapping[str, str]) -> bool:
     """Return whether one of a message's keys identifies its speaker, as "role" and "from" do."""
     names = [normalize_name(str(key)) for key in fields]
-    return any(name in SPEAKER or mapping.get(name) == "role" for name in names)
+    return any(name in SPEAKER_KEYS or mapping.get(name) == "role" for name in names)
 
 
 def is_media(name: str) -> bool:
@@ -115,7 +115,7 @@ def _split_into_turns(given: Any, mapping: Mapping[str, str]) -> list[dict[str, 
     if has_speaker(fields, mapping):
         return [fields]
     turns = []
-    for role, keys in (("system", ("system",)), ("user", ASKING), ("assistant", ANSWERING)):
+    for role, keys in (("system", ("system",)), ("user", QUESTION_KEYS), ("assistant", ANSWER_KEYS)):
         if (content := _take(fields, keys)) is not None:
             turns.append({"role": role, "content": content})
     return [*turns[:-1], fields | turns[-1]] if turns else [fields]
@@ -126,7 +126,7 @@ def _apply_mapping(fields: dict[str, Any], mapping: Mapping[str, str], remarks: 
     for key, value in list(fields.items()):
         role = mapping.get(key)
         # `text=ignore` refers to a column, and must not delete a message's text.
-        if role == IGNORE and key not in SPEAKER + CONTENT:
+        if role == IGNORE and key not in SPEAKER_KEYS + CONTENT_KEYS:
             remarks.append(Remark(f"with the field `{key}` of a message, which is ignored as asked"))
             del fields[key]
         elif role in ("role", "content", "reasoning", "label") and role != key:
@@ -143,20 +143,22 @@ def _append_message(
 ) -> None:
     """Convert one message's fields to the standard format, and append it with any tool results that it holds."""
     keys = [key for key, value in fields.items() if value is not None]
-    speaker = _take(fields, SPEAKER)
-    if speaker is None or fields.keys().isdisjoint((*CONTENT, *CALLS, *REASONING, "arguments")):
+    speaker = _take(fields, SPEAKER_KEYS)
+    if speaker is None or fields.keys().isdisjoint((*CONTENT_KEYS, *CALLS, *REASONING_KEYS, "arguments")):
         raise BadInput(
             f"must have a `role` and a `content`, got {cells.shown(keys)}: name them, as in "
             f"{MAPPING}=KEY=role,KEY=content"
         )
     role = _normalize_role(speaker, mapping)
-    content = _take(fields, CONTENT)
+    content = _take(fields, CONTENT_KEYS)
     tool_calls = [call for key in CALLS if (cell := _take(fields, (key,))) for call in calls.read_calls(cell)]
     if role in CALLS and content is not None:
         tool_calls += calls.read_calls(content)
         content = None
     elif role in CALLS and not tool_calls:
-        tool_calls = calls.read_calls({key: fields.pop(key) for key in list(fields) if key not in WEIGHTS + MASKS})
+        tool_calls = calls.read_calls(
+            {key: fields.pop(key) for key in list(fields) if key not in WEIGHT_KEYS + MASK_KEYS}
+        )
     message: Message = {"role": "assistant" if role in CALLS else role}
     message.update((key, value) for key, value in fields.items() if value is not None)
     if tool_calls:
@@ -214,7 +216,7 @@ class _Parts:
     def read(self, content: Any) -> None:
         """Store a content, given as text, JSON or a list of parts, in the message."""
         message = self._message
-        for key in REASONING:
+        for key in REASONING_KEYS:
             if isinstance(message.get(key), list):
                 for part in message.pop(key):
                     self._add_part(part, key)
@@ -245,10 +247,10 @@ class _Parts:
             self._add_tool_result(cells.parse(kind, part.pop(kind, {}), dict) | part)
             return
         else:
-            if kind in REASONING or part.get("thought") is True:
+            if kind in REASONING_KEYS or part.get("thought") is True:
                 field = "reasoning_content"
-            is_text = kind in ("text", "refusal", *REASONING) or isinstance(part.get("text"), str)
-            keys = ("text", "value", "content", "refusal", *REASONING)
+            is_text = kind in ("text", "refusal", *REASONING_KEYS) or isinstance(part.get("text"), str)
+            keys = ("text", "value", "content", "refusal", *REASONING_KEYS)
             text = _take(part, keys)
             if not is_text or not isinstance(text, str):
                 raise BadInput(f"must hold only text, got the part {cells.shown(given)}: remove it")
@@ -307,9 +309,9 @@ def _set_weight(message: Message, part_weights: set[float | None], remarks: list
 def _pop_weight(fields: dict[str, Any]) -> float | None:
     """Remove the loss weights and masks from a message or part, and return the lowest weight, or None."""
     weights = []
-    for key in WEIGHTS + MASKS:
+    for key in WEIGHT_KEYS + MASK_KEYS:
         if key in fields and not cells.is_empty(fields[key]) and (value := cells.to_number(fields[key])) is not None:
-            weights.append(float(not value) if key in MASKS else max(value, 0.0))
+            weights.append(float(not value) if key in MASK_KEYS else max(value, 0.0))
             del fields[key]
     return min(weights, default=None)
 

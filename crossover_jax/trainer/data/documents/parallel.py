@@ -17,7 +17,7 @@ from collections.abc import Callable
 from crossover_jax.trainer.data.documents.encoder import Batch, Encoded, Encoder, Masked
 
 MAX_PROCESSES = 8  # about as many as one reader can feed
-WORTH_STARTING = 2.0  # start subprocesses after this many CPU seconds on chats, which is about their startup time
+START_AFTER_SECONDS = 2.0  # start subprocesses after this many CPU seconds on chats, which is about their startup time
 
 
 class Pool:
@@ -81,7 +81,7 @@ class Pool:
         if encoded.documents and isinstance(encoded.documents[0], Masked):
             self._seconds += time.thread_time() - start
         self._consume(encoded)
-        if self._processes is None and self._seconds > WORTH_STARTING and num_cores() > 1:
+        if self._processes is None and self._seconds > START_AFTER_SECONDS and num_cores() > 1:
             self._processes = []
             self._encoder_file.write_bytes(pickle.dumps(self._encoder))
             with contextlib.suppress(OSError):  # go on with the processes that did start

@@ -18,7 +18,7 @@ from typing import IO
 from crossover_jax.trainer.data.documents.sources import BLOCK, BadInput, read_varint
 from crossover_jax.trainer.limits import MAX_SHEET_CELLS, MAX_SHEET_SPARSITY, expands_too_far
 
-DAMAGE = (zipfile.BadZipFile, zlib.error, EOFError, OSError, RuntimeError)
+CORRUPTION_ERRORS = (zipfile.BadZipFile, zlib.error, EOFError, OSError, RuntimeError)
 ODS_CONTENT = "content.xml"  # has all sheets
 START_TAG = re.compile(r"""<([\w:.-]++)((?:[^<>"']++|"[^<"]*+"|'[^<']*+')*+)>""")  # a quoted value may hold ">"
 ATTRIBUTE = re.compile(r"""\s([\w:.-]++)\s*+=\s*+("[^"]*+"|'[^']*+')""")
@@ -33,14 +33,14 @@ def require_bounded(path: pathlib.Path) -> None:
     Damaged files are left for calamine to report. The .xls format needs no check, because its sheets cannot be that
     large.
     """
-    with contextlib.suppress(*DAMAGE), zipfile.ZipFile(path) as archive:
+    with contextlib.suppress(*CORRUPTION_ERRORS), zipfile.ZipFile(path) as archive:
         unpacked = sum(member.file_size for member in archive.infolist())
         if cause := expands_too_far(unpacked, unpacked / path.stat().st_size):
             raise BadInput(f"a workbook {cause}: save it as CSV")
         for name in filter(_holds_sheets, archive.namelist()):
             extent = _Extent(pathlib.PurePath(name).stem)
             # Damage in a hidden sheet does not keep the others from being read.
-            with contextlib.suppress(*DAMAGE), archive.open(name) as file:
+            with contextlib.suppress(*CORRUPTION_ERRORS), archive.open(name) as file:
                 _visit_cells(file, name, extent)
             extent.finish_sheet()
 

@@ -13,7 +13,7 @@ from crossover_jax.trainer.data.split_names import Vocabulary
 
 Splits = dict[str | None, list[Source]]
 # The order in which Hugging Face `datasets` breaks ties between formats with equally many files.
-PREFERRED = ("parquet", "arrow", "json", "csv")
+FORMAT_PREFERENCE = ("parquet", "arrow", "json", "csv")
 
 
 class _Label(NamedTuple):
@@ -58,7 +58,7 @@ def assign_hub_splits(sources: Sequence[Source], vocabulary: Vocabulary) -> Spli
         labels = [label or "train" for label in labels]
     formats = [FORMATS.get(source.suffix) for source in sources]
     counts = collections.Counter(name for name, label in zip(formats, labels, strict=True) if label == "train")
-    commonest = max([*PREFERRED, *counts], key=counts.__getitem__)
+    commonest = max([*FORMAT_PREFERENCE, *counts], key=counts.__getitem__)
     splits = _make_empty_splits()
     for source, label, name in zip(sources, labels, formats, strict=True):
         splits[None if label == "train" and name != commonest else label].append(source)

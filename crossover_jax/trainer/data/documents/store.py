@@ -30,7 +30,7 @@ from crossover_jax.trainer.processes.identity import digest
 
 PARTS = ("train", "held_out")
 OFFSET = np.dtype("<i8")
-LARGE = 2**24  # bytes; the digest of a larger file is cached
+LARGE_FILE_BYTES = 2**24  # bytes; the digest of a larger file is cached
 TRAINER = pathlib.Path(__file__).parents[2]
 CODE = (  # the source files that affect the tokens or the data report
     "data/account.py",
@@ -210,7 +210,7 @@ def _content_digest(source: Source, root: pathlib.Path) -> str:
             sha256 = hashlib.file_digest(file, "sha256").hexdigest()
     except OSError as error:
         raise _make_read_error(source, error) from None
-    if source.path.stat().st_size > LARGE:
+    if source.path.stat().st_size > LARGE_FILE_BYTES:
         with contextlib.suppress(OSError):
             cache_file.parent.mkdir(parents=True, exist_ok=True)
             cache_file.write_text(sha256)

@@ -15,7 +15,7 @@ from crossover_jax.trainer.data.documents.sources import BadInput, Source
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 
 BATCH = 2**19  # the approximate number of characters in a batch
-PER_ELEMENT = 1000  # the minimum size, in characters, assumed for a row or a message
+MIN_ELEMENT_LENGTH = 1000  # the minimum size, in characters, assumed for a row or a message
 
 
 def write(
@@ -83,12 +83,12 @@ def _read_rows(
 
 
 def _estimate_characters(row: Any) -> int:
-    size = PER_ELEMENT
+    size = MIN_ELEMENT_LENGTH
     for cell in row.values() if type(row) is dict else (row,):
         if type(cell) in (str, bytes):
             size += len(cell)
         elif type(cell) in (list, dict):
-            size += max(PER_ELEMENT * len(cell), _count_nested_characters(cell))
+            size += max(MIN_ELEMENT_LENGTH * len(cell), _count_nested_characters(cell))
     return size
 
 

@@ -14,11 +14,11 @@ import numpy as np
 from PIL import ExifTags, Image, ImageOps
 
 from crossover_jax.trainer.data.images import deep
-from crossover_jax.trainer.data.images.pixel_range import FULL, Extent, PixelRange, measure_extent
+from crossover_jax.trainer.data.images.pixel_range import FULL_RANGE, Extent, PixelRange, measure_extent
 from crossover_jax.trainer.limits import MAX_PIXELS
 from crossover_jax.trainer.processes import changes
 
-LARGE = 50_000_000  # pixels; such images are decoded one at a time, because each takes gigabytes
+LARGE_IMAGE_PIXELS = 50_000_000  # pixels; such images are decoded one at a time, because each takes gigabytes
 # Pillow's other formats are excluded: some start external programs, and some have no signature and match any file.
 FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF", "AVIF", "JPEG2000", "PPM")
 ENDINGS = (
@@ -30,7 +30,7 @@ RAW_ENDINGS = (".dng", ".cr2", ".cr3", ".nef", ".arw", ".orf", ".raf", ".rw2")
 UNSUPPORTED_ENDINGS = (".heic", ".heif", ".jxl", ".svg", ".psd", ".tga", ".exr", ".dcm", *RAW_ENDINGS)
 TOO_LARGE = f"has more than {MAX_PIXELS:,} pixels: scale it down"
 
-_DECODING_LARGE = threading.Lock()
+_LARGE_IMAGE_LOCK = threading.Lock()
 
 
 class Unreadable(Exception):
@@ -117,7 +117,7 @@ def _deep_values(file: BinaryIO, pixel_range: PixelRange | None = None) -> np.nd
         with _lock_if_large(*size):
             return deep.tiff_values(file, tags)
     _check_pixel_limit(*image.size)
-    if pixel_range == FULL and deep.has_upper_bits(image):
+    if pixel_range == FULL_RANGE and deep.has_upper_bits(image):
         return None
     with _lock_if_large(*image.size):
         return deep.read_values(image, file)
@@ -129,7 +129,7 @@ def _check_pixel_limit(width: int, height: int) -> None:
 
 
 def _lock_if_large(width: int, height: int) -> contextlib.AbstractContextManager:
-    return _DECODING_LARGE if width * height > LARGE else contextlib.nullcontext()
+    return _LARGE_IMAGE_LOCK if width * height > LARGE_IMAGE_PIXELS else contextlib.nullcontext()
 
 
 @contextlib.contextmanager

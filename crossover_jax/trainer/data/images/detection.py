@@ -8,16 +8,17 @@ from crossover_jax.trainer.data.documents import formats, layouts
 from crossover_jax.trainer.data.images import packed, tables
 from crossover_jax.trainer.data.images.listing import Folder
 
-FILES = 1000  # the most files to inspect
+MAX_INSPECTED_FILES = 1000  # the most files to inspect
 
 
 def looks_like_images(path: str) -> bool:
     """Return whether `path` is a prepared set of TFDS, a folder of images, or a table that holds or names images."""
     if os.path.isfile(path):
         return _holds_images(pathlib.Path(path)) or _names_images(pathlib.Path(path))
-    folders = itertools.islice(os.walk(path, followlinks=True), 10 * FILES)  # links may lead on without end
+    # Links may lead on without end.
+    folders = itertools.islice(os.walk(path, followlinks=True), 10 * MAX_INSPECTED_FILES)
     all_files = (pathlib.Path(folder, name) for folder, _, names in folders for name in names)
-    files = list(itertools.islice((file for file in all_files if not file.name.startswith(".")), FILES))
+    files = list(itertools.islice((file for file in all_files if not file.name.startswith(".")), MAX_INSPECTED_FILES))
     if {"features.json", "dataset_info.json"} <= {file.name for file in files}:
         return True
     # A quarter is enough, because each image may have caption files beside it.

@@ -42,7 +42,7 @@ class Inventory:
         got = f"only {join_few(names)} ({advice_for(names)})" if names else "no files"
         raise ValueError(f"`{flag}` must hold images in one sub-folder per class, got {self.root.name} with {got}.")
 
-    def say_unused(self, entries: Sequence[Entry], tables: Collection[File], account: Account) -> None:
+    def note_unused(self, entries: Sequence[Entry], tables: Collection[File], account: Account) -> None:
         """Report all files and folders other than these images and tables."""
         used = {*tables, *((entry.container, entry.key) for entry in entries)}
         others = [folder.name_of(file) for folder, file in self.others if (folder, file) not in used]

@@ -14,10 +14,11 @@ import numpy as np
 from crossover_jax.trainer.data.account import Account
 
 PixelRange = tuple[float, float]
-FULL = (0, 65535)
-USUAL = {"uint16": FULL, "int32": (0, 255), "float32": (0, 1)}  # the default range of each dtype in `decode`
+FULL_RANGE = (0, 65535)
+# The default range of each dtype in `decode`.
+DEFAULT_RANGES = {"uint16": FULL_RANGE, "int32": (0, 255), "float32": (0, 1)}
 FEW_LEVELS = 16  # warn if an image keeps fewer than this number of the 256 grey levels
-SAMPLE = 2**14  # values of an image from which its contrast is estimated
+SAMPLE_SIZE = 2**14  # values of an image from which its contrast is estimated
 ADVICE = "choose the range with --config.dataset.pixel_range=BLACK,WHITE"
 
 
@@ -35,7 +36,7 @@ def measure_extent(values: np.ndarray) -> Extent:
     finite = values[np.isfinite(values)] if values.dtype.kind == "f" else values.ravel()
     if not finite.size:
         return Extent(values.dtype.name, 0, 0, 0)
-    dark, bright = np.percentile(finite[:: 1 + finite.size // SAMPLE].astype(float), [1, 99])
+    dark, bright = np.percentile(finite[:: 1 + finite.size // SAMPLE_SIZE].astype(float), [1, 99])
     return Extent(values.dtype.name, finite.min().item(), finite.max().item(), float(bright - dark))
 
 
@@ -72,7 +73,7 @@ def fit(extents: Collection[Extent], of_model: PixelRange | None = None) -> Pixe
     by_dtype = {
         dtype: _round_enclosing_range([extent for extent in extents if extent.dtype == dtype]) for dtype in dtypes
     }
-    if len(dtypes) > 1 and by_dtype.items() <= USUAL.items():
+    if len(dtypes) > 1 and by_dtype.items() <= DEFAULT_RANGES.items():
         return None
     return _round_enclosing_range(extents)
 

@@ -136,4 +136,4 @@ def _report_unused_files(inventory: Inventory, layout: Layout, used: list[Files]
             report = account.note if VOCABULARY.split_of(name) else account.warn
             report("image", f"of the unused split `{name}`", files.name_of(0), count=len(files))
     labelled = [entry for files in layout.splits.values() for entry in files.entries]
-    inventory.say_unused(labelled, layout.tables, account)
+    inventory.note_unused(labelled, layout.tables, account)

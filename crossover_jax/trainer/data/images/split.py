@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import jax
 import numpy as np
 
-from crossover_jax.trainer.data.augment import CROP
+from crossover_jax.trainer.data.augment import CROP_SALT
 from crossover_jax.trainer.data.images import crops
 from crossover_jax.trainer.data.images.decoding import Unreadable
 from crossover_jax.trainer.data.images.examples import Examples
@@ -31,7 +31,7 @@ class Images:
         self._labels = np.array([label_of[name] for name in examples.classes], np.int32)
         self.preprocessing = preprocessing
         self._kept: dict[int, np.ndarray] = {}
-        self._keeps = len(examples) * np.prod(preprocessing.shape) <= KEPT_BYTES
+        self._caches_crops = len(examples) * np.prod(preprocessing.shape) <= KEPT_BYTES
         hasher = hashlib.sha256(json.dumps(list(classes)).encode())
         hasher.update(self._labels.astype("<i4").tobytes())
         hasher.update(examples.hashes.astype("<u8").tobytes())
@@ -53,7 +53,7 @@ class Images:
         if draw is None:
             images = [self._read_central_crop(place) for place in places.tolist()]
         else:
-            rngs = [np.random.default_rng((draw.seed, CROP, draw.step, row)) for row in draw.rows.tolist()]
+            rngs = [np.random.default_rng((draw.seed, CROP_SALT, draw.step, row)) for row in draw.rows.tolist()]
             images = [self._decode_and_crop(place, rng) for place, rng in zip(places.tolist(), rngs, strict=True)]
         return {"image": images, "label": self._labels[places]}
 
@@ -61,7 +61,7 @@ class Images:
         if place in self._kept:
             return self._kept[place]
         image = self._decode_and_crop(place, None)
-        if self._keeps:
+        if self._caches_crops:
             self._kept[place] = image
         return image
 

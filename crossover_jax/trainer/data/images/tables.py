@@ -31,7 +31,7 @@ NAMES = {
     "split": ("split", "subset", "partition", "set", "dataset", "usage", "phase", "isvalid"),
 }
 ROLES = tuple(NAMES)
-SAMPLE = 200  # the number of rows sampled to find the image column
+SAMPLE_ROWS = 200  # the number of rows sampled to find the image column
 LONGEST_LINE = 8192  # longer lines are not matched against `PATH_AND_LABEL`, which takes quadratic time
 NUMBERED = re.compile(r"#\d+$")  # the suffix that `table_rows` adds to empty and duplicate column names
 PATH_AND_LABEL = re.compile(r"(.+?\.[a-z]\w{2,3})[ \t,;]+([^\t,;]+)", re.IGNORECASE)  # a line as for Caffe: "a/1.jpg 7"
@@ -133,7 +133,7 @@ def image_column(table: Table, roles: Mapping[str, str], index: FileIndex) -> st
     ):
         return [*find_by_name("image", encoded), *encoded][0]
     by_name = find_by_name("image", unassigned)
-    sample = list(table.rows.values())[:: 1 + len(table.rows) // SAMPLE]
+    sample = list(table.rows.values())[:: 1 + len(table.rows) // SAMPLE_ROWS]
     evidence = {}
     for column in dict.fromkeys([*by_name, *unassigned]):
         cells = {to_text(row.get(column)) for row in sample} - {""}

@@ -25,7 +25,7 @@ ACTIVATIONS = {
     "relu": jax.nn.relu,
 }
 # Fields that leave the logits and their gradients as they are.
-BOOKKEEPING = """
+BOOKKEEPING_FIELDS = """
     _attn_implementation _attn_implementation_autoset _commit_hash _flash_attn_2_enabled _from_model_config
     _name_or_path attn_implementation chunk_size_feed_forward dtype finetuning_task gradient_checkpointing id2label
     is_decoder is_llama_config label2id max_sequence_length name_or_path num_labels output_attentions
@@ -33,7 +33,7 @@ BOOKKEEPING = """
     tokenizer_class torch_dtype torchscript transformers.js_config transformers_version unsloth_fixed unsloth_version
     use_bfloat16 use_cache cache_implementation
 """
-GENERATION = """
+GENERATION_FIELDS = """
     bad_words_ids begin_suppress_tokens bos_token_id decoder_start_token_id diversity_penalty do_sample early_stopping
     encoder_no_repeat_ngram_size eos_token_id exponential_decay_length_penalty forced_bos_token_id forced_eos_token_id
     length_penalty max_length min_length no_repeat_ngram_size num_beam_groups num_beams num_return_sequences
@@ -41,9 +41,9 @@ GENERATION = """
     temperature top_k top_p typical_p unk_token_id
 """
 # In these fields, null has a meaning of its own. In all others, null selects the default.
-NULLABLE = ("num_key_value_heads", "pad_token_id", "sliding_window")
+NULLABLE_FIELDS = ("num_key_value_heads", "pad_token_id", "sliding_window")
 # Fields that change the mathematics, with the one value that is implemented.
-FIXED = {
+FIXED_FIELDS = {
     "add_cross_attention": False,
     "is_causal": True,
     "is_encoder_decoder": False,
@@ -95,7 +95,7 @@ class Architecture:
 def read(values: Mapping[str, Any], source: str) -> Architecture:
     """Parse the fields of a config.json, which errors call `source`, into an architecture. Raises `ValueError`."""
     family = _read_family(Fields(values, source))
-    given = {name: value for name, value in values.items() if value is not None or name in NULLABLE}
+    given = {name: value for name, value in values.items() if value is not None or name in NULLABLE_FIELDS}
     config = Fields({**family.defaults, **given}, source)
     config.skip(("model_type",))
     _refuse_other_models(config, family)
@@ -121,7 +121,7 @@ def read(values: Mapping[str, Any], source: str) -> Architecture:
         "attention_scale": head_dim**-0.5,
     }
     architecture = Architecture(**(shared | family.read(config, shared)))
-    config.skip(BOOKKEEPING.split() + GENERATION.split())
+    config.skip(BOOKKEEPING_FIELDS.split() + GENERATION_FIELDS.split())
     config.refuse_unread(
         "if it leaves the mathematics as it is, pass --config.model.options.ignore=NAME,... (to `generate`: --ignore)"
     )
@@ -160,7 +160,7 @@ def _refuse_other_models(config: Fields, family: Family) -> None:
     accepted = [str([other.model_class]).lower() for other in FAMILIES.values() if other.read is family.read]
     if str(config.get("architectures", [family.model_class])).lower() not in accepted:
         config.refuse("architectures", f'["{family.model_class}"]', "no other head is implemented")
-    for name, value in FIXED.items():
+    for name, value in FIXED_FIELDS.items():
         config.require(name, value)
 
 

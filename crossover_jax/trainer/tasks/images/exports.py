@@ -17,7 +17,7 @@ from typing import Any
 import orbax.checkpoint as ocp
 
 from crossover_jax.trainer import data
-from crossover_jax.trainer.files.variables import WEIGHTS, read_variables, to_plain_dicts
+from crossover_jax.trainer.files.variables import WEIGHTS_FOLDER, read_variables, to_plain_dicts
 from crossover_jax.trainer.huggingface import hub, resnet, resnet_processor
 from crossover_jax.trainer.models.preprocessing import Preprocessing
 from crossover_jax.trainer.task import Trained
@@ -43,7 +43,7 @@ def write(trained: Trained, *, name: str, classifier: Classifier, classes: Seque
     else:
         with ocp.StandardCheckpointer() as checkpointer:
             checkpointer.save(
-                folder.resolve() / WEIGHTS, to_plain_dicts({"params": params, "model_state": state or {}})
+                folder.resolve() / WEIGHTS_FOLDER, to_plain_dicts({"params": params, "model_state": state or {}})
             )
         description = {
             "architecture": classifier.architecture,
