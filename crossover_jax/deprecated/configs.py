@@ -218,4 +218,5 @@ def _fill_defaults(config: ml_collections.ConfigDict, defaults: ml_collections.C
 
 
 def _has_old_groups(config: ml_collections.ConfigDict) -> bool:
+    """Whether `config.algorithm` or `config.optimizer` is a nested config, as in version 0.1, instead of a name."""
     return any(isinstance(config.get(choice), ml_collections.ConfigDict) for choice in CHOICES)

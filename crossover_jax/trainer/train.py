@@ -263,7 +263,7 @@ class MeshJob:
 
     @functools.cached_property
     def busiest_bytes(self) -> dict[str, float]:
-        """The metrics of the bytes per step of the worker with the most traffic."""
+        """The most bytes that any worker sends per step, as a metrics dict; {} except for gossip on a graph."""
         return busiest_bytes(self.config, self.wire_bytes)
 
     def position(self, step: int) -> Position:

@@ -65,7 +65,7 @@ class Upload(NamedTuple):
     arrays: list[jax.Array]
 
     def matches(self, means: Mapping[int, Mean], relay: Relay) -> bool:
-        """Return whether this upload holds exactly these means, in the current device layout."""
+        """Return whether these mean pseudo-gradients are the ones already uploaded, in the device layout of `relay`."""
         is_alike = relay is self.relay and means.keys() == self.means.keys()
         return is_alike and all(mean is self.means[row] for row, mean in means.items())
 

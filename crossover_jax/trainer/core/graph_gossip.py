@@ -46,7 +46,7 @@ def messages_per_step(config: ml_collections.ConfigDict) -> np.ndarray:
 
 
 def busiest_bytes(config: ml_collections.ConfigDict, mean_bytes: float) -> dict[str, float]:
-    """Return the metric of the bytes per step that the busiest worker sends, or {} for other algorithms."""
+    """Return the most bytes that any worker sends per step, as a metrics dict; {} except for gossip on a graph."""
     if config.algorithm != NAME or not mean_bytes:
         return {}
     messages = messages_per_step(config)

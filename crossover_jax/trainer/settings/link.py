@@ -309,7 +309,7 @@ def _format_choice(chosen: ConfigDict, given: ConfigDict) -> str:
 
 
 def _with_keys(config: ConfigDict, keys: Mapping[str, Any]) -> ConfigDict:
-    """Return a copy with these keys chosen, and with the keys that depend on them updated."""
+    """Return a copy of `config` with the values in `keys` set, and the defaults that depend on them recomputed."""
     config = with_values(config, keys)
     take_new_defaults(config)
     drop_unread(config)

@@ -252,7 +252,10 @@ class Builder:
 
 @functools.lru_cache(maxsize=256)
 def describe_reading(kind: type, used: tuple[tuple[str, str], ...]) -> Remark:
-    """Make the remark that says which kind of document was read from the `used` (column, role) pairs."""
+    """Make the data report's note on how a row was parsed: as which kind of document, and from which columns.
+
+    `used` holds (column, role) pairs.
+    """
     names = [f"`{column}`" if canonical_name(column) == role else f"`{column}` ({role})" for column, role in used]
     return Remark(f"read as {KINDS[kind]}, from {', '.join(names)}")
 

@@ -56,7 +56,7 @@ class Prepared:
         return Records(self, split, records)
 
     def evaluation(self, train_split: str = "", *, prefer_test: bool) -> "Records | None":
-        """Return the split for evaluation, if there is one that `train_split` does not name.
+        """Open a labelled TFDS split that is not used for training, to evaluate on; None if there is none.
 
         By default that is "validation", or else "test" if it has labels.
         """
