@@ -1,6 +1,6 @@
 """Gossip topologies, which say who receives from whom at each step. They use only numpy, and are equal on all hosts.
 
-Start at `pool`. This package imports only the argument checks of `_base`.
+This package is built on the module `pool`. It imports only the argument checks of `_base`.
 """
 # ruff: noqa: F401  # imported for callers
 
