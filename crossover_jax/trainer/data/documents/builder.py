@@ -157,7 +157,7 @@ class Builder:
             first_trained += len(turns) - num_turns
         if "reasoning" in self._layout and turns and turns[-1]["role"] == "assistant":
             is_new = isinstance(self._cell("reasoning"), str) and not is_repeated(self._cell("reasoning"), turns[-1])
-            has_thoughts = "</think>" in turns[-1].get("content", "") or turns[-1].keys() & messages.REASONING
+            has_thoughts = "</think>" in turns[-1].get("content", "") or turns[-1].keys() & messages.REASONING_KEYS
             if is_new and not has_thoughts and self._cell("reasoning").lower() not in ("on", "off", "true", "false"):
                 turns[-1] = {**turns[-1], "reasoning_content": self._read_text("reasoning")}
         return calls.remove_null_padding(Chat(turns, self._read_template_options(), first_trained), self._remarks)
@@ -252,7 +252,10 @@ class Builder:
 
 @functools.lru_cache(maxsize=256)
 def describe_reading(kind: type, used: tuple[tuple[str, str], ...]) -> Remark:
-    """Make the remark that says which kind of document was read from the `used` (column, role) pairs."""
+    """Make the data report's note on how a row was parsed: as which kind of document, and from which columns.
+
+    `used` holds (column, role) pairs.
+    """
     names = [f"`{column}`" if canonical_name(column) == role else f"`{column}` ({role})" for column, role in used]
     return Remark(f"read as {KINDS[kind]}, from {', '.join(names)}")
 
