@@ -55,6 +55,8 @@ def _score_checkpoint(root: RunPath, args: argparse.Namespace, step: int) -> dic
     """Evaluate the model in a run's checkpoint, and return the lines of the results table."""
     record = checkpoints.read_record(root, step)
     worker = parse_worker(args.workers, record)
+    if "clock" in record and not record.get("mean_of"):  # an island that has not taken part in a final average
+        processes.say("WARNING: this is one island's own model, not the mean of all: it may be older than the run's.")
     config, task = _load_task(record, args, args.base)
     stored = open_stored_models(root, record, config, task)
     scores = _score(config, task, stored.read(worker), stored.shapes.params)

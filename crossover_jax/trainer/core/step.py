@@ -162,7 +162,10 @@ def _can_overlap(gradient: GradientFn, written: Variables, batch: PyTree, micro_
         lambda: gradient(written, jax.tree.map(lambda x: x[0], _split_batch(batch, micro_batches)), 0)
     )
     if obstacle is not None:
-        processes.say(f"WARNING: `config.allreduce.overlap` has no effect, and AllReduce blocks: {obstacle}.")
+        processes.say(
+            f"WARNING: `config.allreduce.overlap` has no effect, and AllReduce blocks: {obstacle}. If --link chose "
+            "it, begin a new run with --config.allreduce.overlap=False, so that --link counts on no such overlap."
+        )
     return obstacle is None
 
 

@@ -224,7 +224,8 @@ def _get_advice(
     if is_given(config, "algorithm") and config.algorithm == "diloco":
         return plan.for_diloco(*workload)
     allows_allreduce = not is_given(config, "algorithm") and not _has_fixed_gossip_optimizer(config)
-    may_overlap_allreduce = allows_allreduce and isinstance(workers, Mesh) and not is_given(config, "allreduce.overlap")
+    must_block = is_given(config, "allreduce.overlap") and not config.allreduce.overlap
+    may_overlap_allreduce = allows_allreduce and isinstance(workers, Mesh) and not must_block
     micro_batches = config.micro_batches if may_overlap_allreduce else None
     advice = plan.recommend(*workload, overlap=overlap, from_scratch=from_scratch, micro_batches=micro_batches)
     if advice.is_diloco and not _allows_diloco(config):

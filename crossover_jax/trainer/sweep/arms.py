@@ -198,12 +198,20 @@ def _flags(settings: Settings) -> list[str]:
     return [f"--config.{key}={text}" for key, text in settings.items()]
 
 
+def select_hashed_values(config: ConfigDict) -> dict[str, Any]:
+    """Return the values that differ from their defaults, for the name of an arm's folder."""
+    # Version 0.9 lacked these keys, so their automatic values must not rename its folders.
+    later_keys = {"gossip_adamw.sketch", "crossover.all_pairs", "crossover_overlap.all_pairs"}
+    ignored = later_keys - given_values(config).keys()
+    return {key: x for key, x in as_json(config).items() if x != DEFAULTS.get(key, ...) and key not in ignored}
+
+
 def _digest(config: ConfigDict) -> str:
     """Hash an arm's values, the keys that the user has set, and the preset, all of which decide how it trains.
 
     Default values are left out, so keys that a later release adds do not change the hash.
     """
-    values = {key: value for key, value in as_json(config).items() if value != DEFAULTS.get(key, ...)}
+    values = select_hashed_values(config)
     given = given_values(config)
     for settings in (values, given):
         settings.pop("seed", None)

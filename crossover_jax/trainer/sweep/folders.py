@@ -9,10 +9,9 @@ import os
 import pathlib
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.keys import DEFAULTS
 from crossover_jax.trainer.files.workdir import STATUS
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.sweep.arms import CURVE_FLAG, load_settings
+from crossover_jax.trainer.sweep.arms import CURVE_FLAG, load_settings, select_hashed_values
 from crossover_jax.trainer.sweep.grid import LEARNING_RATE, parse_settings
 from crossover_jax.trainer.sweep.inputs import InputRecord, named_inputs
 from crossover_jax.trainer.sweep.plan import Arm, Plan, Sweep
@@ -88,8 +87,8 @@ def _cells_in(folder: pathlib.Path) -> list[pathlib.Path]:
 
 def _digest_of_format_1(arm: Arm) -> str:
     """Compute the hash by which version 0.6 named an arm's folder, from its values and their files."""
-    values = as_json(load_settings(*parse_settings([flag for flag in arm.flags if flag != CURVE_FLAG])))
-    settings = {key: value for key, value in values.items() if key != "seed" and value != DEFAULTS.get(key, ...)}
+    values = select_hashed_values(load_settings(*parse_settings([flag for flag in arm.flags if flag != CURVE_FLAG])))
+    settings = {key: value for key, value in values.items() if key != "seed"}
     names = [value for key, value in sorted(settings.items()) if isinstance(value, str) and "dataset." not in key]
     paths = [path for name in names if os.path.isfile(path := name.rpartition(":")[0] or name)]
     contents = (pathlib.Path(path).read_bytes() for path in paths)

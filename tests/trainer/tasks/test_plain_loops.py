@@ -96,7 +96,8 @@ def test_parameters_state_and_scores_are_those_of_the_plain_loop(name, layout, t
         scores = {metric: rows[-1][key.format(metric)] for metric in expected.held_out}
         assert scores == pytest.approx(expected.held_out, rel=1e-4)
     assert figures.metrics == pytest.approx(expected.held_out, rel=1e-4)
-    warnings = [warning for warning in warnings_in(capsys) if "config." not in warning]  # others are about this setting
+    about_settings = r"config\.|--algorithm=allreduce has no effect"
+    warnings = [warning for warning in warnings_in(capsys) if not re.search(about_settings, warning)]
     assert [re.search(r"\S*mape|$", warning)[0] for warning in warnings] == (
         ["train/mape", "eval/mean/mape"] if name == "infinite metric" else []
     )
