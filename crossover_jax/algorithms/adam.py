@@ -11,15 +11,10 @@ from crossover_jax._base.axes import check_num_workers
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import OwnGradient, PyTree, is_none
 from crossover_jax._base.promotion import with_standard_promotion
-from crossover_jax.algorithms.sketches import sketch_leaf
+from crossover_jax.algorithms.sketches import estimate_signal_share, init_history, update_history
 
 Scalar = float | jax.Array  # an array inside `optax.inject_hyperparams`
 ScalarOrSchedule = Scalar | optax.Schedule
-
-# An oscillation of any frequency has a correlation of at least ½, in magnitude, with one of the two previous steps.
-# So twice the larger product counts all of it as signal.
-NUM_LAGS = 2
-SIGNAL_FACTOR = 2
 
 
 class ScaleByGossipAdamState(NamedTuple):
@@ -27,7 +22,7 @@ class ScaleByGossipAdamState(NamedTuple):
     mu: PyTree
     nu: PyTree
     signal: PyTree  # Σ EMA(q) of each leaf, shape=(), dtype=float32
-    last: OwnGradient  # the previous gradient, or a tuple with the last `NUM_LAGS` sketches of each leaf
+    last: OwnGradient  # the previous gradient, or a tuple with a `History` of sketches for each leaf
 
 
 def gossip_adamw(
@@ -98,9 +93,10 @@ def scale_by_gossip_adam(
     whole leaf, because the magnitude of a noisy number is biased upwards. EMA(q) has the b2 of EMA(g²) and starts one
     step later; at the first step v' = v. The state keeps the previous gradient: a third model besides the two of Adam.
 
-    With `sketch`, random projections of each leaf onto at most 4,096 values replace that gradient in the state, and
-    q_t = 2 max(|g_t · g_(t−1)|, |g_t · g_(t−2)|), which also sees an oscillation with a period of four steps. With
-    `signed`, q_t = g_t · g_(t−1). That is unbiased for a steady μ, but feeds an oscillation with √n times longer steps.
+    With `sketch`, random projections of each leaf onto at most 4,096 values replace that gradient in the state, and q_t
+    comes from the products with two earlier gradients (`sketches.estimate_signal_share`). It counts a steady μ once,
+    and an oscillation of any period twice. With `signed`, q_t = g_t · g_(t−1). That is unbiased for a steady μ, but
+    feeds an oscillation with √n times longer steps.
 
     The estimate is wrong if the workers' gradients differ by more than batch noise (private data). If each worker clips
     its gradients, the moment is that of an average of clipped gradients. With one worker, the steps are Adam's.
@@ -131,9 +127,10 @@ def scale_by_gossip_adam(
 
     def init(params: PyTree) -> ScaleByGossipAdamState:
         mu, nu = optax.tree.zeros_like(params), optax.tree.zeros_like(params)
-        last = _init_sketches(params) if sketch else optax.tree.zeros_like(params)
+        leaves = jax.tree.leaves(params, is_leaf=is_none)
+        last = tuple(jax.tree.map(init_history, leaves)) if sketch else optax.tree.zeros_like(params)
         # flax would shard a scalar in a parameter's place like the parameter, so the scalars have a tuple of their own.
-        signal = tuple(jnp.zeros((), jnp.float32) for _ in jax.tree.leaves(params, is_leaf=is_none))
+        signal = tuple(jnp.zeros((), jnp.float32) for _ in leaves)
         return ScaleByGossipAdamState(jnp.zeros((), jnp.int32), mu, nu, signal, OwnGradient(last))
 
     def update(updates: PyTree, state: Any, params: PyTree = None) -> tuple[PyTree, ScaleByGossipAdamState]:
@@ -144,15 +141,18 @@ def scale_by_gossip_adam(
         def update_signal(grad: Any, last: Any, signal: jax.Array) -> jax.Array:
             if grad is None:
                 return signal
-            product = jnp.sum(jnp.real(jnp.conj(grad) * last), dtype=jnp.float32)
-            if not signed:
-                square = jnp.sum(jnp.real(jnp.conj(grad) * grad), dtype=jnp.float32)
-                product = jnp.minimum(SIGNAL_FACTOR * jnp.abs(product), square)
-            return b2 * signal + (1 - b2) * product
+            if sketch:
+                q = estimate_signal_share(last) * _inner_product(grad, grad)
+            elif signed:
+                q = _inner_product(grad, last)
+            else:
+                q = jnp.minimum(2 * jnp.abs(_inner_product(grad, last)), _inner_product(grad, grad))
+            return b2 * signal + (1 - b2) * q
 
         grads, treedef = jax.tree.flatten(updates, is_leaf=is_none)
         if sketch:
-            signal, last = _update_sketches(grads, state.signal, state.last.tree, b2)
+            last = tuple(map(update_history, state.last.tree, grads))
+            signal = tuple(map(update_signal, grads, last, state.signal))
         else:
             signal = tuple(map(update_signal, grads, treedef.flatten_up_to(state.last.tree), state.signal))
             last = updates
@@ -177,20 +177,5 @@ def scale_by_gossip_adam(
     return with_standard_promotion(optax.GradientTransformation(init, update))
 
 
-def _init_sketches(params: PyTree) -> tuple[jax.Array | None, ...]:
-    shapes = jax.eval_shape(lambda leaves: jax.tree.map(sketch_leaf, leaves), jax.tree.leaves(params, is_leaf=is_none))
-    return tuple(jax.tree.map(lambda sketch: jnp.zeros((NUM_LAGS, sketch.size), sketch.dtype), shapes))
-
-
-def _update_sketches(grads: list, signals: tuple, histories: tuple, b2: Scalar) -> tuple[tuple, tuple]:
-    """Return each leaf's moving average of q, and its latest sketches, after these gradients."""
-    new_signals, new_histories = [], []
-    for grad, signal, history in zip(grads, signals, histories, strict=True):
-        if grad is not None:
-            sketch = sketch_leaf(grad).reshape(1, -1)
-            product = jnp.abs(jnp.real(jnp.conj(sketch) * history).sum(1)).max()
-            signal = b2 * signal + (1 - b2) * product * SIGNAL_FACTOR
-            history = jnp.concatenate([sketch, history[:-1]])
-        new_signals.append(signal)
-        new_histories.append(history)
-    return tuple(new_signals), tuple(new_histories)
+def _inner_product(x: jax.Array, y: jax.Array) -> jax.Array:
+    return jnp.sum(jnp.real(jnp.conj(x) * y), dtype=jnp.float32)

@@ -1,6 +1,7 @@
-"""Computes sketches, small random projections of gradients, to compare successive gradients without storing them."""
+"""Tells the signal in a gradient from its noise by sketches, which are small random projections of earlier gradients."""
 
 import math
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -9,6 +10,51 @@ from jax.sharding import PartitionSpec as P
 
 SKETCH_SIZE = 4096  # the most values in the sketch of a leaf
 MAX_LENGTH = 64  # the longest axis of a sketch, which bounds the FLOPs per element of the leaf
+NUM_LAGS = 2  # how many earlier gradients are kept; one alone misses an oscillation with a period of four steps
+PRODUCT_DECAY = 0.9
+
+
+class History(NamedTuple):
+    """What one worker remembers of the gradients of one leaf."""
+
+    sketches: jax.Array  # shape=(lags, size): of the latest gradients, the newest first
+    products: jax.Array  # shape=(1 + lags,), dtype=float32: moving averages c_k of g_t · g_(t−k)
+
+
+def init_history(leaf: jax.Array) -> History:
+    sketch = jax.eval_shape(sketch_leaf, leaf)
+    return History(jnp.zeros((NUM_LAGS, sketch.size), sketch.dtype), jnp.zeros(1 + NUM_LAGS, jnp.float32))
+
+
+def update_history(history: History, grad: jax.Array | None) -> History:
+    """Add a gradient to the history of its leaf."""
+    if grad is None:
+        return history
+    sketch = sketch_leaf(grad).reshape(1, -1)
+    sketches = jnp.concatenate([sketch, history.sketches])
+    products = jnp.real(jnp.conj(sketch) * sketches).sum(1)
+    return History(sketches[:-1], PRODUCT_DECAY * history.products + (1 - PRODUCT_DECAY) * products)
+
+
+def estimate_signal_share(history: History) -> jax.Array:
+    """Estimate which share of the gradient's squared norm c₀ is not noise. The result may exceed 1.
+
+    The noise of different batches is independent, so it cancels in the average products c₁ and c₂. A signal of squared
+    norm s and frequency ω gives c₁ = s cos ω and c₂ = s cos 2ω. Solved for s, that is
+
+        s = max(c₂, (√(c₂² + 8 c₁²) − c₂) / 2),
+
+    where c₂ covers the sum of a steady and an alternating signal (Pisarenko's harmonic decomposition). For other sums
+    of frequencies, s is too low, and steps that are too long would feed them. So all but the steady part counts twice.
+
+    >>> steady, alternating = (History(jnp.zeros((2, 0)), jnp.array(c)) for c in ([1, 0.3, 0.3], [1, -0.3, 0.3]))
+    >>> [round(estimate_signal_share(history).item(), 3) for history in (steady, alternating)]
+    [0.3, 0.6]
+    """
+    c0, c1, c2 = history.products
+    signal = jnp.maximum(c2, (jnp.hypot(c2, math.sqrt(8) * c1) - c2) / 2)
+    steady = jnp.maximum(jnp.minimum(c1, c2), 0)
+    return (2 * signal - steady) / jnp.maximum(c0, 1e-30)
 
 
 def sketch_shape(shape: tuple[int, ...]) -> tuple[int, ...]:

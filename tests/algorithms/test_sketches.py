@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
@@ -17,9 +18,13 @@ def test_a_leaf_that_fits_into_its_sketch_follows_the_equation():
     gradients = np.random.default_rng(0).normal(size=(6, 30, 4)) + 0.3
     _, updates = run(cj.scale_by_gossip_adam(n, b1, b2, eps=0.0, sketch=True), gradients)
     m = v = signal = 0.0
+    products = np.zeros(3)
     for t, g in enumerate(gradients):
-        products = [abs(np.sum(g * earlier)) for earlier in gradients[:t][-2:]]
-        signal = b2 * signal + (1 - b2) * 2 * max(products, default=0)
+        products = 0.9 * products + [np.sum(g * gradients[t - lag]) if lag <= t else 0 for lag in range(3)]
+        _, c1, c2 = products / products[0]
+        # The least power that makes these products an autocorrelation.
+        power = -np.linalg.eigvalsh([[0, c1, c2], [c1, 0, c1], [c2, c1, 0]])[0]
+        signal = b2 * signal + (1 - b2) * (2 * power - max(min(c1, c2), 0)) * np.sum(g * g)
         m, v = b1 * m + (1 - b1) * g, b2 * v + (1 - b2) * g**2
         m_hat, v_hat = m / (1 - b1 ** (t + 1)), v / (1 - b2 ** (t + 1))
         r = min(signal / (1 - b2**t) / v_hat.sum(), 1) if t else 1.0
@@ -34,6 +39,23 @@ def test_an_oscillation_gets_the_steps_of_plain_adam_and_noise_those_of_the_mean
         gradients = np.sqrt(2) * np.cos(2 * np.pi * (np.arange(60)[:, None, None] / period + rng.random((150, 70))))
     moment = np.nanmean(second_moment(cj.scale_by_gossip_adam(8, sketch=True), gradients))
     assert moment == pytest.approx(share, abs=0.06)
+
+
+@pytest.mark.parametrize(("shape", "steady"), [((16, 16), 0.0), ((16, 16), 0.5), ((150, 70), 0.5)])
+def test_a_steady_signal_gets_the_second_moment_of_the_average_gradient(shape, steady):
+    """Too large a moment shortens the steps, which costs loss wherever the learning rate is low."""
+    rng = np.random.default_rng(0)
+    gradients = rng.normal(size=(200, *shape)) + steady * rng.choice([-1, 1], shape)
+    moment = second_moment(cj.scale_by_gossip_adam(8, sketch=True), gradients).mean()
+    assert moment == pytest.approx(steady**2 + 1 / 8, abs=0.05)
+
+
+def test_a_leaf_that_is_unfrozen_late_is_not_taken_for_noise():
+    gradients = np.zeros((110, 16, 16))
+    gradients[100:] = np.random.default_rng(0).normal(size=(16, 16))
+    _, updates = run(cj.scale_by_gossip_adam(8, sketch=True), gradients)
+    _, plain = run(optax.scale_by_adam(b2=0.99), gradients)
+    assert (np.abs(updates) <= 1.2 * np.abs(plain)).all()
 
 
 @pytest.mark.parametrize("axis_type", [AxisType.Auto, AxisType.Explicit])
