@@ -49,6 +49,8 @@ def with_muon_defaults(
         for key in keys:
             choose(config, key, defaults[key])
         processes.say(f"recipe: {', '.join(f'{key}={config[key]:g}' for key in keys)}, for Muon on this model")
+    if RATE not in keys and task.roles is not None and not (stored or is_island or config.link):
+        _note_low_rate(config, task)
     return config
 
 
@@ -62,6 +64,19 @@ def automatic_muon_keys(config: ConfigDict) -> list[str]:
 def _count_gossip_workers(config: ConfigDict) -> int:
     """Return the number of workers if they gossip in every step, and 1 otherwise."""
     return config.num_workers if gossips_at_every_step(config, config.num_workers) else 1
+
+
+def _note_low_rate(config: ConfigDict, task: Task) -> None:
+    """Tell the user if their learning rate is below gossip's default, as one that was tuned for AllReduce is."""
+    num_workers = _count_gossip_workers(config)
+    if num_workers == 1:
+        return
+    alone, gossiping = (_compute_defaults(config, task, True, None, count)[RATE] for count in (1, num_workers))
+    if config[RATE] < gossiping:
+        processes.say(
+            f"note: with {num_workers} workers that gossip, Muon needs about {gossiping / alone:.2g} times AllReduce's "
+            f"learning rate. If {config[RATE]:g} was tuned for AllReduce, raise it, or leave it out for {gossiping:g}."
+        )
 
 
 def _has_other_algorithm(config: ConfigDict) -> bool:

@@ -52,6 +52,15 @@ def test_the_defaults_follow_width_and_length_unless_the_user_sets_them(keys, ra
     assert (config[RATE], config[DECAY], config[B2]) == (rate, decay, 0.99)
 
 
+@pytest.mark.parametrize(
+    ("algorithm", "rate", "is_noted"),
+    [("crossover_overlap", 0.032, True), ("crossover_overlap", 0.09, False), ("allreduce", 0.01, False)],
+)
+def test_a_rate_that_is_too_low_for_gossip_is_kept_with_a_note(algorithm, rate, is_noted, capsys):
+    assert with_defaults(config="lm", algorithm=algorithm, num_workers=8, **{RATE: rate})[RATE] == rate
+    assert ("Muon needs about 2.8 times AllReduce's learning rate" in capsys.readouterr().out) == is_noted
+
+
 def test_pretrained_weights_keep_the_rate_and_the_decay_of_their_config(tmp_path):
     tiny.write("llama", tmp_path / "base")
     config = with_defaults(model=str(tmp_path / "base"), data="chat.jsonl", lora=2)
