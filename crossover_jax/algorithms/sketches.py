@@ -1,4 +1,4 @@
-"""Tells the signal in a gradient from its noise by sketches, which are small random projections of earlier gradients."""
+"""Tells the signal in a gradient from its noise by sketches: small random projections of earlier gradients."""
 
 import math
 from typing import NamedTuple

@@ -11,7 +11,7 @@ _TABLE = (
         "--algorithm",
         "NAME",
         "crossover (default), crossover_overlap (cloud links), allreduce (fast links), diloco (slow links), "
-        "multi_gossip (32 workers or more), or your own as FILE:FUNCTION. Baselines: sgp, gossip (any graph), ...",
+        "multi_gossip (32+ workers, blocking), or your own as FILE:FUNCTION. Baselines: sgp, gossip (any graph), ...",
         keys=("algorithm",),
     ),
     Flag(

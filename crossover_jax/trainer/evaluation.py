@@ -20,7 +20,7 @@ from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model
 from crossover_jax.trainer.checkpoints.model import open_stored_models, read_at_step
-from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker
+from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker, warn_of_island_model
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.files.variables import WEIGHTS_FOLDER, read_variables
@@ -55,8 +55,7 @@ def _score_checkpoint(root: RunPath, args: argparse.Namespace, step: int) -> dic
     """Evaluate the model in a run's checkpoint, and return the lines of the results table."""
     record = checkpoints.read_record(root, step)
     worker = parse_worker(args.workers, record)
-    if "clock" in record and not record.get("mean_of"):  # an island that has not taken part in a final average
-        processes.say("WARNING: this is one island's own model, not the mean of all: it may be older than the run's.")
+    warn_of_island_model(record)
     config, task = _load_task(record, args, args.base)
     stored = open_stored_models(root, record, config, task)
     scores = _score(config, task, stored.read(worker), stored.shapes.params)

@@ -324,16 +324,19 @@ def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task |
     return task
 
 
+def warn_of_island_model(record: Record) -> None:
+    """Warn if a checkpoint is that of an island that has not taken part in a final average."""
+    # Only an island's checkpoint has "clock". "mean_of" lists the islands that share the final average.
+    if "clock" in record and not record.get("mean_of"):
+        processes.say("WARNING: this is one island's own model, not the mean of all: it may be older than the run's.")
+
+
 def _read_model(stored: StoredModels, record: Record, request: _Request) -> Model:
     """Read the requested model: one worker's, the workers' mean, or the mean of running islands."""
     # With --merge the cast comes later, so that the sum of base and adapter is rounded only once.
     dtype = None if request.dtype is None or request.merge else jnp.dtype(request.dtype)
     if request.gather is None:
-        # Only an island's checkpoint has "clock". "mean_of" lists the islands that share the final average.
-        if "clock" in record and not record.get("mean_of"):
-            processes.say(
-                "WARNING: this is one island's own model, not the mean of all: it may be older than the run's."
-            )
+        warn_of_island_model(record)
         return stored.read(request.worker, dtype=dtype)
     model = stored.read()
     mean = request.gather(like=jax.tree.map(lambda leaf: jnp.asarray(leaf[None]), model.params))

@@ -108,6 +108,7 @@ def train(
       config: from `load_config` or a config file. It is not changed: `workdir/config.json` has what was chosen.
       workdir: a folder, or gs://BUCKET/FOLDER. If it has checkpoints, the run resumes from the newest undamaged one.
       task: replaces the config's model and data: a `Task`, a function that returns one, or "FILE:FUNCTION".
+        The other keys stay; for the defaults of --task, pass the task to `load_config` instead.
       algorithm: replaces the config's: one of ours by its name, "FILE:FUNCTION", or a function that takes the optimizer
         and any of `num_workers`, `params` and `specs`, and returns a `crossover_jax.Algorithm`.
       devices: the devices to train on. None: all.

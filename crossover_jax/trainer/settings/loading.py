@@ -285,9 +285,11 @@ def _apply_overrides(config: Any, overrides: Overrides) -> tuple[ConfigDict, boo
 
 def _set_key(config: ConfigDict, key: str, value: Any) -> None:
     """Set one key as the user's. Raises `ValueError` for an unknown key or a wrong type."""
-    # A key such as "hidden[0]" replaces one item of a list.
+    # A key such as "hidden[0]" replaces one item of a list, or appends the next.
     if (item := re.fullmatch(r"(.+)\[(\d+)\]", key)) and isinstance(items := config.get(item[1]), list | tuple):
         index = int(item[2])
+        if index > len(items):
+            raise ValueError(f"`config.{key}` must have an index of at most {len(items)}: set the whole list, {items}.")
         key, value = item[1], [*items[:index], value, *items[index + 1 :]]
     present = setting(config, key).value
     path, _, name = key.rpartition(".")

@@ -204,7 +204,8 @@ def _check_state(before: Variables, after: Variables) -> None:
     for name in {**old, **new}:
         part, _, path = name.partition("/")
         # Unlike the state, written parameters may be absent or have another dtype. Only their shapes are compared.
-        is_allowed = part != "state" and (name not in new or old.get(name, "").endswith(new[name].partition("[")[2]))
+        old_shape, new_shape = (types.get(name, "").partition("[")[2] for types in (old, new))
+        is_allowed = part != "state" and (name not in new or old_shape == new_shape)
         if old.get(name) != new.get(name) and not is_allowed:
             raise ValueError(
                 f"`Loss.state` must be like the {part} that `init` makes, where {path or 'it'} is "

@@ -166,3 +166,10 @@ def test_a_value_stays_the_user_s_when_a_resume_leaves_it_out():
     store(load_config(**SMALL), recorded=StoredSettings(as_json(first), given_values(first)))
     config = load_config("config.json")
     assert (config.schedule.learning_rate, config.origin("schedule.learning_rate")) == (0.5, "user")
+
+
+def test_an_item_of_a_list_is_set_at_its_index_or_refused():
+    sizes = {"model": "mlp", "model.options.hidden": [8, 8]}
+    assert list(load_config(**sizes, **{"model.options.hidden[1]": 4}).model.options.hidden) == [8, 4]
+    with pytest.raises(ValueError, match=r"hidden\[9\]` must have an index of at most 2"):
+        load_config(**sizes, **{"model.options.hidden[9]": 4})

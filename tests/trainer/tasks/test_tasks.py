@@ -29,6 +29,7 @@ from crossover_jax.trainer.data.split import Draw
 from crossover_jax.trainer.islands.program import make_island_program
 from crossover_jax.trainer.reporting import report_page
 from crossover_jax.trainer.task import Loss, Task, Variables
+from crossover_jax.trainer.tasks.checks import _check_state
 from tests.cases import slow_except
 from tests.trainer.helpers import assert_same_bits, drop_timings, override_config, sigterm_at
 
@@ -367,3 +368,8 @@ def test_a_mistake_in_a_task_s_file_is_one_sentence(source, changes, message, tm
         (tmp_path / "mine.py").write_text(source)
     with pytest.raises(ValueError, match=message):
         tasks.make_task(example_config("", task=f"{tmp_path / 'mine.py'}", **changes))
+
+
+def test_a_loss_that_writes_a_parameter_of_another_shape_is_refused():
+    with pytest.raises(ValueError, match=r"w is float32\[13\], got float32\[3\]"):
+        _check_state(Variables({"w": np.zeros(13, np.float32)}), Variables({"w": np.zeros(3, np.float32)}))
