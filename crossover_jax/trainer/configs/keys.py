@@ -120,7 +120,7 @@ GENERAL = [
         is_open=True,
         on_resume="free",
     ),
-    Key("log_every", 20, "steps", COUNT, scope="site"),
+    Key("log_every", 20, "steps between logged metrics, and between checks for NaN", COUNT, scope="site"),
     Key("eval_every", 1.0, "epochs; less if `early_stopping` could not act otherwise", POSITIVE, is_open=True),
     Key("min_evaluations", int, "lower `eval_every` until the run has so many, as sweeps do", COUNT, (MESH,)),
     Key(
@@ -503,7 +503,7 @@ ALGORITHMS = [
         _exchange("every", 16, "inner steps, after which SGD with momentum takes an outer step on their change", COUNT),
         *_OUTER_STEP,
         Key("nesterov", True, "Nesterov momentum in the outer step"),
-        Key("overlap", False, "exchange what the inner steps began with, so that the exchange can overlap them"),
+        Key("overlap", False, "exchange what the inner steps began with; it overlaps them if `period` is `every`"),
         _exchange("stream", False, "at each step, one of `every` segments takes its outer step"),
         _wire(is_exchange=True),
         _rounds(is_exchange=True),
