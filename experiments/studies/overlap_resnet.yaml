@@ -7,7 +7,7 @@ model.options: {width: 4, stem_stride: 4}
 num_workers: 8
 batch_size: 2048
 steps: 200
-schedule.learning_rate: 3.2
+schedule.learning_rate: 1.6
 eval_every: 100  # so only at the end
 eval_workers: false
 simulate: "yes"
