@@ -391,7 +391,7 @@ def figures_of_links():
     rows, intervals = links.read_rows(), percent_above_allreduce()
     arms = {
         "allreduce": "bfloat16",
-        "crossover_overlap": "overlapped, (AdamW|Muon)|one peer overlapped.*8|three peers overlapped.*32",
+        "crossover_overlap": "overlapped, |one peer overlapped, Muon, 8|three peers overlapped, Muon, 32",
         "diloco": "diloco",
     }
     for line, row in rows.items():
