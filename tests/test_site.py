@@ -76,7 +76,7 @@ def test_the_reference_has_every_config_key_with_its_default(sources):
         key: ast.literal_eval(value) for key, value in re.findall(r"^\| `(\S+)` \| `(.*?)` \|", page, re.MULTILINE)
     }
     assert shown == flat_settings(default.get_config())
-    assert "| `log_every` | `20` | steps |" in page
+    assert "| `log_every` | `20` | steps between logged metrics, and between checks for NaN |" in page
     assert re.search(r"`model.options`.* \| the model's own options", page)
 
 
