@@ -40,7 +40,10 @@ def train(i):
     state = island.join(state, clock={})  # new
     while island.clock < workers * steps:  # was: while t < steps:
         state, _ = step(state, jax.random.normal(jax.random.fold_in(key, t), (128, 16)))
-        state = island.exchange(jax.block_until_ready(state[0]), state), state[1]  # new
+        try:  # new
+            state = island.exchange(jax.block_until_ready(state[0]), state), state[1]  # new
+        except islands.LongAway:  # the other island is far ahead, so this one takes its state  # new
+            state = island.join(state, island.counts)  # new
         t += 1
         time.sleep(0.004 * (1 + i))  # a step of a real model takes longer
     print(f"island {i} took {t} steps")

@@ -45,7 +45,8 @@ def test_an_island_joins_by_one_address_and_both_end_with_one_model(config, tmp_
             shown.append(view.as_text(view.overview(view.ask(roster, None))))
 
     def train(name, own, roster, bind, **options):
-        settings = island.Settings(roster, name, None, bind, patience=20.0, pace=0.05, wait=240.0)
+        # An island that stalls for a quarter of the run must join again, so the run must be long beside a save.
+        settings = island.Settings(roster, name, None, bind, patience=20.0, pace=0.25, wait=240.0)
         return island.train(own, tmp_path / name, settings, devices=jax.devices()[:1], **options)
 
     with concurrent.futures.ThreadPoolExecutor() as pool:
