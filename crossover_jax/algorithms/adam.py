@@ -95,8 +95,8 @@ def scale_by_gossip_adam(
 
     With `sketch`, random projections of each leaf onto at most 4,096 values replace that gradient in the state, and q_t
     comes from the products with two earlier gradients (`sketches.estimate_signal_share`). It counts a steady μ once,
-    and an oscillation of any period twice. With `signed`, q_t = g_t · g_(t−1). That is unbiased for a steady μ, but
-    feeds an oscillation with √n times longer steps.
+    and an oscillation of any period up to twice. With `signed`, q_t = g_t · g_(t−1). That is unbiased for a steady μ,
+    but feeds an oscillation with √n times longer steps.
 
     The estimate is wrong if the workers' gradients differ by more than batch noise (private data). If each worker clips
     its gradients, the moment is that of an average of clipped gradients. With one worker, the steps are Adam's.
@@ -142,7 +142,7 @@ def scale_by_gossip_adam(
             if grad is None:
                 return signal
             if sketch:
-                q = estimate_signal_share(last) * _inner_product(grad, grad)
+                q = estimate_signal_share(last, num_workers) * _inner_product(grad, grad)
             elif signed:
                 q = _inner_product(grad, last)
             else:

@@ -36,7 +36,7 @@ def update_history(history: History, grad: jax.Array | None) -> History:
     return History(sketches[:-1], PRODUCT_DECAY * history.products + (1 - PRODUCT_DECAY) * products)
 
 
-def estimate_signal_share(history: History) -> jax.Array:
+def estimate_signal_share(history: History, num_workers: int) -> jax.Array:
     """Estimate which share of the gradient's squared norm c₀ is not noise. The result may exceed 1.
 
     The noise of different batches is independent, so it cancels in the average products c₁ and c₂. A signal of squared
@@ -47,14 +47,20 @@ def estimate_signal_share(history: History) -> jax.Array:
     where c₂ covers the sum of a steady and an alternating signal (Pisarenko's harmonic decomposition). For other sums
     of frequencies, s is too low, and steps that are too long would feed them. So all but the steady part counts twice.
 
+    With n > 8 workers, that part's first 1/8 − 1/n of c₀ counts only once. So weak an oscillation is mostly a worker's
+    own noise, and doubling it would shorten the steps much more than with few workers.
+
     >>> steady, alternating = (History(jnp.zeros((2, 0)), jnp.array(c)) for c in ([1, 0.3, 0.3], [1, -0.3, 0.3]))
-    >>> [round(estimate_signal_share(history).item(), 3) for history in (steady, alternating)]
+    >>> [round(estimate_signal_share(history, 8).item(), 3) for history in (steady, alternating)]
     [0.3, 0.6]
+    >>> round(estimate_signal_share(alternating, 40).item(), 3)
+    0.5
     """
     c0, c1, c2 = history.products
     signal = jnp.maximum(c2, (jnp.hypot(c2, math.sqrt(8) * c1) - c2) / 2)
     steady = jnp.maximum(jnp.minimum(c1, c2), 0)
-    return (2 * signal - steady) / jnp.maximum(c0, 1e-30)
+    weak = jnp.minimum(signal - steady, max(1 / 8 - 1 / num_workers, 0) * c0)
+    return (2 * signal - steady - weak) / jnp.maximum(c0, 1e-30)
 
 
 def sketch_shape(shape: tuple[int, ...]) -> tuple[int, ...]:

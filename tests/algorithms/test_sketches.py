@@ -13,9 +13,12 @@ from crossover_jax.costs.compiled import collectives
 from tests.algorithms.test_adam import run, second_moment
 
 
-def test_a_leaf_that_fits_into_its_sketch_follows_the_equation():
-    n, b1, b2 = 8, 0.8, 0.95
-    gradients = np.random.default_rng(0).normal(size=(6, 30, 4)) + 0.3
+@pytest.mark.parametrize(("n", "counted_once"), [(4, 0), (40, 0.1)])
+def test_a_leaf_that_fits_into_its_sketch_follows_the_equation(n, counted_once):
+    b1, b2 = 0.8, 0.95
+    gradients = np.random.default_rng(0).normal(size=(10, 30, 4)) + 0.3
+    gradients[6::2] += 1
+    gradients[7::2] -= 1
     _, updates = run(cj.scale_by_gossip_adam(n, b1, b2, eps=0.0, sketch=True), gradients)
     m = v = signal = 0.0
     products = np.zeros(3)
@@ -24,7 +27,8 @@ def test_a_leaf_that_fits_into_its_sketch_follows_the_equation():
         _, c1, c2 = products / products[0]
         # The least power that makes these products an autocorrelation.
         power = -np.linalg.eigvalsh([[0, c1, c2], [c1, 0, c1], [c2, c1, 0]])[0]
-        signal = b2 * signal + (1 - b2) * (2 * power - max(min(c1, c2), 0)) * np.sum(g * g)
+        oscillation = power - max(min(c1, c2), 0)
+        signal = b2 * signal + (1 - b2) * (power + max(oscillation - counted_once, 0)) * np.sum(g * g)
         m, v = b1 * m + (1 - b1) * g, b2 * v + (1 - b2) * g**2
         m_hat, v_hat = m / (1 - b1 ** (t + 1)), v / (1 - b2 ** (t + 1))
         r = min(signal / (1 - b2**t) / v_hat.sum(), 1) if t else 1.0
