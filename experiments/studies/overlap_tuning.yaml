@@ -23,8 +23,6 @@ arms:
   batch 256, Muon, 0.064: {steps: 250, batch_size: 256, optimizer: muon, schedule.learning_rate: 0.064}
 
   # Gossip at other learning rates than the study's. They chose nothing.
-  batch 256, AdamW, 32 workers, 0.016:
-    {steps: 250, batch_size: 256, schedule.learning_rate: 0.016, num_workers: 32, algorithm: crossover_overlap}
   batch 256, Muon, 8 workers, 0.032:
     {steps: 250, batch_size: 256, optimizer: muon, schedule.learning_rate: 0.032, num_workers: 8,
      algorithm: crossover_overlap}
