@@ -4,6 +4,7 @@ import pathlib
 import pytest
 
 from crossover_jax.trainer import data
+from crossover_jax.trainer.checkpoints import omissions
 from crossover_jax.trainer.data import builders
 from crossover_jax.trainer.reporting import curves
 from tests.needs import skip_or_fail_in_ci
@@ -19,6 +20,12 @@ def draw_curves():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(curves, "draw_curves", lambda rows, path, *_: path.touch())
         yield function
+
+
+@pytest.fixture(autouse=True)
+def _restore_limit_of_large_checkpoints(monkeypatch):
+    """Undo what `large.py`, the task of some stored runs, sets when it is imported."""
+    monkeypatch.setattr(omissions, "LARGE", omissions.LARGE)
 
 
 @pytest.fixture
