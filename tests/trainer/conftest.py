@@ -23,9 +23,11 @@ def draw_curves():
 
 
 @pytest.fixture(autouse=True)
-def _restore_limit_of_large_checkpoints(monkeypatch):
+def _restore_limit_of_large_checkpoints():
     """Undo what `large.py`, the task of some stored runs, sets when it is imported."""
-    monkeypatch.setattr(omissions, "LARGE", omissions.LARGE)
+    limit = omissions.LARGE
+    yield
+    omissions.LARGE = limit
 
 
 @pytest.fixture
