@@ -114,6 +114,9 @@ ON_FILES = {
     "0.8-allreduce": f"{_TRAIN} --task=large.py --config.num_workers=4 --algorithm=allreduce",
     "0.9-overlap": f"{_TRAIN} --task=heads.py --config.num_workers=4 --algorithm=crossover_overlap",
     "0.9-allreduce": f"{_TRAIN} --task=large.py --config.num_workers=4 --algorithm=allreduce",
+    "0.10-overlap": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap --optimizer=adamw",
+    "0.10-single-replica": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap "
+    "--config.checkpoint.single_replica=True",
 }
 SWEEPS = {
     "0.6-sweep": "-m crossover_jax sweep --workdir=sweep --task=slope.py --grid algorithm=allreduce,crossover "
@@ -176,6 +179,12 @@ def started(name, folder, tree):
             process.wait()
 
 
+def keep_one_checkpoint(folder):
+    for checkpoint in (folder / "run/checkpoints").iterdir():
+        if checkpoint.name != str(KEPT_STEP):
+            shutil.rmtree(checkpoint)
+
+
 def write_run(name, folder, tree):
     with started(name, folder, tree) as processes:
         if name.endswith("island"):
@@ -188,11 +197,13 @@ def write_run(name, folder, tree):
             assert {process.wait() for process in processes} == {os.EX_TEMPFAIL}
             return
         assert processes[0].wait() == 0
+    if name.endswith("single-replica"):  # a resumed run starts from the mean, so record that run's later rows
+        keep_one_checkpoint(folder)
+        with started(name, folder, tree) as (process,):
+            assert process.wait() == 0
     if name in ON_FILES:
         np.savez(folder / "last.npz", **parameters_in(folder / "run/checkpoints/6/state"))
-    for checkpoint in (folder / "run/checkpoints").iterdir():
-        if checkpoint.name != str(KEPT_STEP):
-            shutil.rmtree(checkpoint)
+    keep_one_checkpoint(folder)
     if name == "0.2-images":
         subprocess.run([sys.executable, *EXPORT.split()], cwd=folder, env=environment(tree), check=True)
 

@@ -1,4 +1,4 @@
-"""Runs of versions 0.3 to 0.9 on a user's files resume by the same command, as they began, and export and report."""
+"""Runs of versions 0.3 to 0.10 on a user's files resume by the same command, as they began, and export and report."""
 
 import json
 import pathlib
@@ -67,6 +67,8 @@ def resume(name, record):
         "0.8-allreduce",
         "0.9-overlap",
         "0.9-allreduce",
+        "0.10-overlap",
+        "0.10-single-replica",
     ),
 )
 def test_the_same_command_goes_on_as_that_version_did(name, record):
@@ -151,7 +153,8 @@ def test_it_exports_what_that_version_did(name, record):
     arrays, expected = arrays_in(pathlib.Path("again")), arrays_in(pathlib.Path("exported"))
     assert arrays.keys() == expected.keys()
     # Versions before 0.6 kept recomputed BatchNorm statistics even where the workers' average is better.
-    keeps_average = name < "0.6" and "statistics were not kept" in pathlib.Path("again/README.md").read_text()
+    is_before_0_6 = name.startswith(("0.3-", "0.4-", "0.5-"))
+    keeps_average = is_before_0_6 and "statistics were not kept" in pathlib.Path("again/README.md").read_text()
     if keeps_average:
         state = make.by_plain_orbax(RUN / f"checkpoints/{record['step']}/state")
         expected |= {key: state[key].mean(0) for key in expected if key.startswith("model_state/")}
@@ -159,7 +162,7 @@ def test_it_exports_what_that_version_did(name, record):
         np.testing.assert_allclose(array, expected[key], rtol=1e-4, atol=1e-6 * np.abs(array).max(), err_msg=key)
     on_card = re.search(r"\| loss \| (\S+) \|(?: (\S+),)?", pathlib.Path("exported/README.md").read_text())
     loss = float(on_card[1])
-    if name < "0.6" or not name.endswith("island"):  # the cards of later islands have one model
+    if is_before_0_6 or not name.endswith("island"):  # the cards of later islands have one model
         assert figures.workers["eval/workers/loss"] == pytest.approx(float(on_card[2]), abs=2e-4)
     if keeps_average:
         assert figures.loss < loss
