@@ -11,6 +11,7 @@ import jax
 # Events have the name of their HLO operation, or on GPUs of their kernel. NCCL's kernel for permutes and all-to-alls is
 # SendRecv.
 MESSAGE = re.compile(r"%?(ppermute|collective-permute|all[-_]to[-_]all|send|recv|nccl\w*SendRecv)")
+SUM = re.compile(r"%?psum\b")
 # Other collectives, such as FSDP's gathers or a barrier, count neither as gossip nor as compute.
 COLLECTIVE = re.compile(r"%?(all[-_]|psum|reduce[-_]scatter|nccl)")
 CONTROL_FLOW = re.compile(r"%?(while|conditional)\b")  # ignored: such an event spans its body, including waits
@@ -23,10 +24,11 @@ def read_newest(folder: str) -> Any:
     return jax.profiler.ProfileData.from_file(str(newest))
 
 
-def waiting_share(profile: Any) -> float | None:
+def waiting_share(profile: Any, *, sums_are_messages: bool = False) -> float | None:
     """Return the share of the devices' busy time in which a gossip message travels and nothing computes.
 
-    Returns None if the profile has no permute or all-to-all.
+    Returns None if the profile has no message. Messages are permutes and all-to-alls, and with `sums_are_messages` all
+    `psum`s too: that is how CPU hosts swap their messages.
     """
     messages, compute = collections.defaultdict(list), collections.defaultdict(list)  # spans, by device
     for plane in profile.planes:
@@ -39,7 +41,7 @@ def waiting_share(profile: Any) -> float | None:
                 continue
             device = plane.name, stats.get("device_ordinal")
             span = event.start_ns, max(event.end_ns, ends.get(stats.get("_p", ""), 0))
-            if MESSAGE.match(event.name):
+            if MESSAGE.match(event.name) or (sums_are_messages and SUM.match(event.name)):
                 messages[device].append(span)
             elif not (COLLECTIVE.match(event.name) or CONTROL_FLOW.match(event.name)):
                 compute[device].append(span)

@@ -136,6 +136,13 @@ def test_the_collectives_and_loops_of_fsdp_are_neither_messages_nor_compute(mess
     assert profiles.waiting_share(profile_of(*[(*event, {"hlo_op": ""}) for event in events])) == 0.25
 
 
+def test_a_sum_is_a_message_where_hosts_swap_by_sums():
+    events = [("fusion", 0, 30), ("psum.21", 0, 40), ("psum_scatter.3", 30, 100)]
+    profile = profile_of(*[(*event, {"hlo_op": ""}) for event in events])
+    assert profiles.waiting_share(profile, sums_are_messages=True) == 0.25
+    assert profiles.waiting_share(profile) is None
+
+
 def test_a_real_profile_shows_a_worker_that_waits_for_a_late_peer(tmp_path):
     """One of two devices works for 0.5 s while the other waits. A process of its own has not loaded libtpu."""
     code = f"""if True:

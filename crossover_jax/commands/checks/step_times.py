@@ -16,6 +16,7 @@ from jax.sharding import Mesh
 from crossover_jax.algorithms.algorithm import Algorithm, mix_after
 from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.presets import allreduce_sgd
+from crossover_jax.backends import cpu_hosts
 from crossover_jax.commands.checks import hosts, overlapped_step
 from crossover_jax.commands.checks.sharded_model import NUM_LAYERS, Model, count_shards
 from crossover_jax.commands.checks.verdict import ALLREDUCE, ALONE, BLOCKING, NUM_TIMED_STEPS, OVERLAPPED, decide
@@ -137,4 +138,4 @@ def _profile_waiting(program: Program, folder: str) -> float | None:
         hosts.from_each_process(None)  # a barrier, or the first message would wait for the slowest profiler to start
         for _ in range(3):
             program.time_step()
-    return profiles.waiting_share(profiles.read_newest(folder))
+    return profiles.waiting_share(profiles.read_newest(folder), sums_are_messages=cpu_hosts.are_in_use())
