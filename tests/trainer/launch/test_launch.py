@@ -18,6 +18,7 @@ import tempfile
 import threading
 from typing import NamedTuple
 
+import jaxlib.version
 import pytest
 from absl import flags
 
@@ -544,6 +545,8 @@ def python(code, **env):
 def test_xla_knows_the_flags_of_gpus_and_none_is_its_default():
     page = (ROOT / "docs" / "gpus.md").read_text()
     found = sorted(set(re.findall(r"--xla_gpu_\w+=\w+", TEXT + page)))
+    if jaxlib.version.__version_info__ < (0, 12, 1):  # as the page says; test_watchdogs.py tries it on later versions
+        found.remove("--xla_gpu_device_execution_terminate_timeout=7200s")
     assert len(found) > 3
     plain = python(XLA, XLA_FLAGS="")
     for flag in found:
