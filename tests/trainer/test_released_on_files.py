@@ -162,7 +162,8 @@ def test_it_exports_what_that_version_did(name, record):
         np.testing.assert_allclose(array, expected[key], rtol=1e-4, atol=1e-6 * np.abs(array).max(), err_msg=key)
     on_card = re.search(r"\| loss \| (\S+) \|(?: (\S+),)?", pathlib.Path("exported/README.md").read_text())
     loss = float(on_card[1])
-    if is_before_0_6 or not name.endswith("island"):  # the cards of later islands have one model
+    # The cards of later islands and of a single replica have one model.
+    if is_before_0_6 or not name.endswith(("island", "single-replica")):
         assert figures.workers["eval/workers/loss"] == pytest.approx(float(on_card[2]), abs=2e-4)
     if keeps_average:
         assert figures.loss < loss
