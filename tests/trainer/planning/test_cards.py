@@ -220,9 +220,8 @@ def test_no_message_of_the_overlapped_form_waits_for_the_gradient(model, micro_b
     run = planned_run(config, devices, cluster)
     compiled = run.trace_step().lower().compile(run.compiler_options | {"xla_gpu_enable_triton_gemm": False})
     schedule = overlap(compiled.as_text(), run.mesh)
-    # The nine permutes have six distinct shifts, and XLA combines small messages that go to the same peer.
-    num_messages, num_params = {"8B": (9, 8.03e9), "resnet50": (6, 25.56e6)}[model]
-    assert (schedule.messages, schedule.dependent) == (num_messages, 0)
+    assert (schedule.messages, schedule.dependent) == (1, 0)  # workers of several GPUs send one all-to-all
+    num_params = {"8B": 8.03e9, "resnet50": 25.56e6}[model]
     sent_bytes = sum(kind.bytes_per_worker for kind in traffic(compiled.as_text(), run.mesh))
     assert sent_bytes == pytest.approx(3 * 65 / 64 * num_params, rel=0.02)  # three models in int8
     assert schedule.byte_share > 0.9
