@@ -1,11 +1,11 @@
 """Gossip training in JAX: workers exchange parameters, segment by segment, along load-balanced random permutations.
 
-Most programs need only these twelve names:
+Most programs need only these names:
 
-* `crossover_sgd` adds gossip to an optax optimizer. With `overlap=True` it communicates while the gradient is
-  computed, and with `relative=True` it sends weight deltas.
-* `diloco` and `allreduce_sgd` are the alternatives: DiLoCo, and ordinary data parallelism.
-* `as_optax` turns any of the three into an optax optimizer.
+* `crossover_adamw` replaces `optax.adamw`, and gossips while the gradient is computed. `with_crossover` adds the same
+  gossip to any other optimizer.
+* `diloco` and `allreduce_sgd` are the alternatives: DiLoCo, and ordinary data parallelism. `as_optax` turns them into
+  optax optimizers, and also `crossover_sgd`, whose every part you can choose.
 * `make_mesh` gives each worker devices of its own, and `on_devices` puts several workers on each device.
 * `copies` copies the training state for all workers.
 * `per_worker` compiles one worker's step for all workers, and `in_place` adapts a step of flax.nnx to it.
@@ -50,6 +50,7 @@ from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.resize import average_matrix, overlap_matrix, resize
 from crossover_jax.algorithms.roles import Role, decay_mask, matrix_axes, weight_roles
 from crossover_jax.algorithms.sending_ahead import update_correlation
+from crossover_jax.algorithms.transforms import crossover_adamw, with_crossover
 from crossover_jax.backends import gpus
 from crossover_jax.costs import plan
 from crossover_jax.deprecated import names as _old_names

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import DTypeLike
 
 from crossover_jax._base.axes import check_num_workers
 from crossover_jax._base.checks import at_least
@@ -31,15 +32,18 @@ def gossip_adamw(
     b1: Scalar = 0.9,
     b2: Scalar = 0.99,
     eps: Scalar = 1e-8,
-    weight_decay: Scalar = 1e-4,
+    weight_decay: ScalarOrSchedule = 1e-4,
     mask: Callable[[PyTree], PyTree] | PyTree | None = None,
     *,
+    eps_root: Scalar = 0.0,
+    mu_dtype: DTypeLike | None = None,
+    nesterov: bool = False,
     sketch: bool = False,
     signed: bool = False,
 ) -> optax.GradientTransformation:
     """Create an AdamW for gossip that corrects for the noise in one worker's gradient (`scale_by_gossip_adam`).
 
-    Use it with `crossover_sgd` and the other algorithms that exchange parameters at every step or so, with
+    `crossover_adamw` contains it. Use it yourself with algorithms that exchange parameters at every step or so, with
     the learning rate of AllReduce; plain AdamW under gossip needs one up to √n times as high. `allreduce_sgd`, whose
     optimizer sees the average gradient, refuses it.
 
@@ -51,6 +55,9 @@ def gossip_adamw(
       eps: is added to the second moment's root.
       weight_decay: is multiplied by the learning rate, as in `optax.adamw`.
       mask: which leaves decay, as a tree of booleans or a function of the parameters. None: all.
+      eps_root: is added to the second moment, under the root.
+      mu_dtype: the dtype in which the first moment is kept; by default that of the parameters.
+      nesterov: use Nesterov's momentum, as `optax.nadamw` does.
       sketch: keep small sketches of earlier gradients instead of a copy of the last one. Take it for new runs, as the
         trainer does. It is off by default only so that stored states keep their shapes.
       signed: use the estimate of versions up to 0.9, which takes an oscillation for noise, to repeat their runs.
@@ -63,10 +70,11 @@ def gossip_adamw(
     >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8, sketch=True), num_workers=8)
     >>> state = algorithm.init({"w": jnp.zeros((100, 100))})
     """
+    adam = scale_by_gossip_adam(
+        num_workers, b1, b2, eps, eps_root=eps_root, mu_dtype=mu_dtype, nesterov=nesterov, sketch=sketch, signed=signed
+    )
     chained = optax.chain(
-        scale_by_gossip_adam(num_workers, b1, b2, eps, sketch=sketch, signed=signed),
-        optax.add_decayed_weights(weight_decay, mask),
-        optax.scale_by_learning_rate(learning_rate),
+        adam, optax.add_decayed_weights(weight_decay, mask), optax.scale_by_learning_rate(learning_rate)
     )
     return with_standard_promotion(chained)
 
@@ -77,6 +85,9 @@ def scale_by_gossip_adam(
     b2: Scalar = 0.99,
     eps: Scalar = 1e-8,
     *,
+    eps_root: Scalar = 0.0,
+    mu_dtype: DTypeLike | None = None,
+    nesterov: bool = False,
     sketch: bool = False,
     signed: bool = False,
 ) -> optax.GradientTransformation:
@@ -126,7 +137,7 @@ def scale_by_gossip_adam(
         raise ValueError("`signed` needs the whole previous gradient, got `sketch=True`: leave out one of the two.")
 
     def init(params: PyTree) -> ScaleByGossipAdamState:
-        mu, nu = optax.tree.zeros_like(params), optax.tree.zeros_like(params)
+        mu, nu = optax.tree.zeros_like(params, dtype=mu_dtype), optax.tree.zeros_like(params)
         leaves = jax.tree.leaves(params, is_leaf=is_none)
         last = tuple(jax.tree.map(init_history, leaves)) if sketch else optax.tree.zeros_like(params)
         # flax would shard a scalar in a parameter's place like the parameter, so the scalars have a tuple of their own.
@@ -159,6 +170,9 @@ def scale_by_gossip_adam(
         mu = optax.tree.update_moment(updates, state.mu, b1, 1)
         nu = optax.tree.update_moment_per_elem_norm(updates, state.nu, b2, 2)
         m_hat, v_hat = optax.tree.bias_correction(mu, b1, count), optax.tree.bias_correction(nu, b2, count)
+        if nesterov:
+            ahead = optax.tree.bias_correction(mu, b1, jnp.asarray(optax.safe_increment(count)))
+            m_hat = optax.tree.update_moment(optax.tree.bias_correction(updates, b1, count), ahead, b1, 1)
 
         def scale_leaf(m: Any, v: Any, s: jax.Array) -> jax.Array | None:
             if m is None:
@@ -169,9 +183,9 @@ def scale_by_gossip_adam(
             r = jnp.where(s == 0, 1.0, r)  # no two gradients yet: the first ones may be zero, or left out
             # An overflow would stay in v and hide the signal for ever. With NaN, algorithms leave this step out.
             r = jnp.where(jnp.isfinite(total), r, jnp.nan)
-            return m / (jnp.sqrt(v * (1 / num_workers + (1 - 1 / num_workers) * r).astype(v.dtype)) + eps)
+            return m / (jnp.sqrt(v * (1 / num_workers + (1 - 1 / num_workers) * r).astype(v.dtype) + eps_root) + eps)
 
-        new_state = ScaleByGossipAdamState(count, mu, nu, signal, OwnGradient(last))
+        new_state = ScaleByGossipAdamState(count, optax.tree.cast(mu, mu_dtype), nu, signal, OwnGradient(last))
         return jax.tree.map(scale_leaf, m_hat, v_hat, treedef.unflatten(signal), is_leaf=is_none), new_state
 
     return with_standard_promotion(optax.GradientTransformation(init, update))

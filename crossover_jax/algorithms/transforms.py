@@ -1,0 +1,155 @@
+"""The advised form of Crossover-SGD as one optax transformation, for a training loop of your own.
+
+It is built while the step is traced, when the number of workers is known. Its state does not depend on that number.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import optax
+from jax import lax
+from jax.typing import DTypeLike
+
+from crossover_jax._base.axes import axis_or_default, check_axis
+from crossover_jax._base.checks import warn_caller
+from crossover_jax._base.leaves import PyTree, contains_node
+from crossover_jax.algorithms.adam import Scalar, ScalarOrSchedule, gossip_adamw
+from crossover_jax.algorithms.algorithm import Optimizer, as_optax
+from crossover_jax.algorithms.optimizers import as_optimizer, match_class_names
+from crossover_jax.algorithms.presets import crossover_sgd
+from crossover_jax.costs.plan import default_peers
+from crossover_jax.exchange.packing import Leaves
+
+
+def crossover_adamw(
+    learning_rate: ScalarOrSchedule,
+    b1: Scalar = 0.9,
+    b2: Scalar = 0.999,
+    eps: Scalar = 1e-8,
+    eps_root: Scalar = 0.0,
+    mu_dtype: DTypeLike | None = None,
+    weight_decay: ScalarOrSchedule = 1e-4,
+    mask: Callable[[PyTree], PyTree] | PyTree | None = None,
+    *,
+    nesterov: bool = False,
+    overlap: bool = True,
+    pretrained: bool = False,
+    axis: str | None = None,
+    leaves: Leaves = None,
+    specs: PyTree = None,
+) -> optax.GradientTransformationExtraArgs:
+    """Create an AdamW whose workers gossip their parameters. It replaces `optax.adamw`, with the same learning rate.
+
+    It is `with_crossover` around `gossip_adamw`, which corrects Adam for the noise in one worker's gradient. Like
+    `optax.adamw`, it may end an `optax.chain` that clips the gradient.
+
+    Args:
+      learning_rate: a number or a schedule.
+      b1: decay of the first moment.
+      b2: decay of the second moment.
+      eps: is added to the second moment's root.
+      eps_root: is added to the second moment, under the root.
+      mu_dtype: the dtype in which the first moment is kept; by default that of the parameters.
+      weight_decay: is multiplied by the learning rate.
+      mask: which leaves decay, as a tree of booleans or a function of the parameters. None: all.
+      nesterov: use Nesterov's momentum, as `optax.nadamw` does.
+      overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits.
+      pretrained: send deltas from the weights that `init` gets, and keep a copy of those.
+      axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
+      leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
+      specs: PartitionSpecs of the parameters, if they are sharded inside a worker.
+
+    Returns:
+      An optax optimizer for one worker, as `with_crossover` describes it.
+
+    >>> import crossover_jax as cj, jax, jax.numpy as jnp
+    >>> tx, x = cj.crossover_adamw(0.1, weight_decay=0.0), jnp.zeros(())
+    >>> def train_step(state, target):
+    ...     x, opt_state = state
+    ...     updates, opt_state = tx.update(x - target, opt_state, x)
+    ...     return optax.apply_updates(x, updates), opt_state
+    >>> state, step = cj.copies((x, tx.init(x)), 4), cj.per_worker(train_step, 4)
+    >>> for _ in range(200):
+    ...     state = step(state, jnp.ones(4))
+    >>> round(cj.mean_over_workers(state[0]).item(), 2)
+    1.0
+    """
+
+    def make_adamw(num_workers: int) -> Optimizer:
+        moments: dict[str, Any] = {"eps_root": eps_root, "mu_dtype": mu_dtype, "nesterov": nesterov}
+        return gossip_adamw(learning_rate, num_workers, b1, b2, eps, weight_decay, mask, sketch=True, **moments)
+
+    return _add_gossip(make_adamw, axis, overlap=overlap, relative=pretrained, leaves=leaves, specs=specs)
+
+
+def with_crossover(
+    optimizer: Optimizer,
+    *,
+    overlap: bool = True,
+    pretrained: bool = False,
+    axis: str | None = None,
+    leaves: Leaves = None,
+    specs: PyTree = None,
+) -> optax.GradientTransformationExtraArgs:
+    """Wrap an optax optimizer so that its workers gossip their parameters, by Crossover-SGD with the advised settings.
+
+    Each segment of the model is averaged in int8 with one peer, or with three if there are more than eight workers.
+    These settings may improve between releases; `as_optax(crossover_sgd(...))` fixes them.
+
+    Its updates contain the exchange, so no transformation may follow it. `init` warns of plain Adam, whose steps are
+    too short under gossip: take `crossover_adamw`.
+
+    Args:
+      optimizer: any optimizer of optax, with its schedule and clipping.
+      overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits. With
+        overlap, SGD with momentum but without `nesterov` is stable only up to half of AllReduce's largest rate.
+      pretrained: send deltas from the weights that `init` gets, and keep a copy of those.
+      axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
+      leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
+      specs: PartitionSpecs of the parameters, if they are sharded inside a worker.
+
+    Returns:
+      An optax optimizer for one worker: `update(grads, state, params)` gives `(updates, state)`. It raises `ValueError`
+      outside a step of workers. After `resize`, the same optimizer trains on with another number of workers.
+
+    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> tx, x = cj.with_crossover(optax.sgd(1.0)), jnp.zeros(())
+    >>> def train_step(state, grads):
+    ...     x, opt_state = state
+    ...     updates, opt_state = tx.update(grads, opt_state, x)
+    ...     return optax.apply_updates(x, updates), opt_state
+    >>> x, opt_state = cj.per_worker(train_step, 4)(cj.copies((x, tx.init(x)), 4), jnp.arange(4.0))
+    >>> x.mean().item()
+    -1.5
+    """
+    optimizer = as_optimizer(optimizer)
+    tx = _add_gossip(lambda _: optimizer, axis, overlap=overlap, relative=pretrained, leaves=leaves, specs=specs)
+
+    def init(params: PyTree) -> PyTree:
+        state = tx.init(params)
+        # Beside a second kind of momentum, as in Muon, Adam trains only some leaves, and cannot be replaced alone.
+        is_mixed = contains_node(state, match_class_names("TraceState", "MuonState"))
+        if contains_node(state, lambda node: isinstance(node, optax.ScaleByAdamState)) and not is_mixed:
+            warn_caller(
+                "`optimizer` has the state of plain Adam, whose steps under gossip are up to √n times too short for n "
+                "workers: replace both calls by `crossover_adamw(learning_rate)`, or tune the learning rate anew."
+            )
+        return state
+
+    return tx._replace(init=init)
+
+
+def _add_gossip(
+    make_optimizer: Callable[[int], Optimizer], axis: str | None, **options: Any
+) -> optax.GradientTransformationExtraArgs:
+    """Return a transformation that builds its optimizer and its exchange for the size of the workers' axis."""
+
+    def build(n: int) -> optax.GradientTransformationExtraArgs:
+        return as_optax(crossover_sgd(make_optimizer(n), n, peers=default_peers(n), wire="int8", axis=axis, **options))
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> tuple[PyTree, PyTree]:
+        name = axis_or_default(axis)
+        check_axis(name)
+        return build(lax.axis_size(name)).update(updates, state, params, **extra)
+
+    return optax.GradientTransformationExtraArgs(build(1).init, update)
