@@ -9,7 +9,7 @@ As in `gossip`, `axis` is the mesh axis of the workers, and `specs` say how leav
 """
 
 import dataclasses
-from typing import cast
+from typing import Any, cast
 
 import jax
 import optax
@@ -172,9 +172,9 @@ def crossover_sgd(
     By default x <- W_s(x + u), which is `mix_after(optimizer, crossover(num_workers, ...))`; see arXiv:2012.15198.
 
     Its segments are equal, and its permutations are shifts. `crossover_sgd_paper` is the paper's exact algorithm.
-    Between hosts with GPUs or TPUs, take `wire="int8", overlap=True`, so that no message waits for the gradient, and
-    `peers=3` for more than eight workers. With `overlap`, plain and Nesterov SGD are stable up to about AllReduce's
-    largest learning rate, but heavy-ball momentum only up to half of it. `update_correlation` shows the oscillation.
+    This is the form for research, with every part open. `crossover_adamw` and `with_crossover` have the advised
+    settings. With `overlap`, plain and Nesterov SGD are stable up to about AllReduce's largest learning rate, but
+    heavy-ball momentum only up to half of it. `update_correlation` shows the oscillation.
 
     Args:
       optimizer: any optimizer of optax, with its schedule and clipping.
@@ -244,11 +244,17 @@ def crossover_sgd(
 
 
 def multi_gossip(
-    num_workers: int, *, rounds: int = 3, wire: str | None = "int8", axis: str | None = None, specs: PyTree = None
+    num_workers: int,
+    *,
+    rounds: int = 3,
+    wire: str | None = "int8",
+    axis: str | None = None,
+    leaves: Leaves = None,
+    specs: PyTree = None,
 ) -> Mix:
-    """Create an exchange for many workers: several quantized gossip rounds per step along the exponential graph.
+    """Create the advised blocking exchange: quantized gossip rounds along the exponential graph.
 
-    The default of three rounds in int8 sends 0.76 of a float32 model.
+    The default of three rounds in int8 sends 0.76 of a float32 model. Up to eight workers need only one round.
 
     Segments take the hops 1, 2, 4, ... in turn, each in its own phase. For 2**k workers, any k rounds in a row average
     them exactly, up to the wire's rounding. Rounds wait for each other, so a step pays the link's latency for each.
@@ -258,6 +264,7 @@ def multi_gossip(
       rounds: exchanges per step.
       wire: the dtype of messages, as in `crossover`. To fine-tune with it, put the exchange into `mix_relative`.
       axis: the mesh axis along which to exchange; by default that of the workers.
+      leaves: chooses what is sent by name, as in `crossover`.
       specs: PartitionSpecs of the leaves, if they are sharded inside a worker.
 
     Returns:
@@ -270,8 +277,10 @@ def multi_gossip(
     [10.5, 11.5, 12.5]
     """
     at_least(1, rounds=rounds)
-    once = crossover(num_workers, pool=exponential(num_workers), table=rotate, wire=wire, axis=axis, specs=specs)
-    return repeat(rounds, once)
+    pool = exponential(num_workers)
+    return repeat(
+        rounds, crossover(num_workers, pool=pool, table=rotate, wire=wire, axis=axis, leaves=leaves, specs=specs)
+    )
 
 
 def advised(
@@ -293,11 +302,9 @@ def advised(
         return diloco(optimizer, every=advice.every, stream=advice.stream > 1, axis=axis, specs=specs)
     relative = relative and wire is not None
     if advice.ahead:
-        n, peers = advice.gossiping, advice.peers
-        return crossover_sgd(
-            optimizer, n, peers=peers, wire=wire, overlap=True, relative=relative, axis=axis, specs=specs
-        )
-    if advice.rounds > 1:
+        messages: dict[str, Any] = {"peers": advice.peers, "wire": wire, "stream": advice.stream, "relative": relative}
+        return crossover_sgd(optimizer, advice.gossiping, overlap=True, axis=axis, specs=specs, **messages)
+    if advice.rounds > 1 or not (advice.overlaps or advice.stream > 1 or advice.every):
         mix = multi_gossip(advice.gossiping, rounds=advice.rounds, wire=wire, axis=axis, specs=specs)
     else:
         all_pairs = advice.overlaps and dense.needs_all_pairs(advice.gossiping)

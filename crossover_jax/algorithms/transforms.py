@@ -14,10 +14,10 @@ from crossover_jax._base.axes import axis_or_default, check_axis
 from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, contains_node
 from crossover_jax.algorithms.adam import Scalar, ScalarOrSchedule, gossip_adamw
-from crossover_jax.algorithms.algorithm import Optimizer, as_optax
+from crossover_jax.algorithms.algorithm import Optimizer, as_optax, mix_after, mix_relative
 from crossover_jax.algorithms.optimizers import as_optimizer, match_class_names
-from crossover_jax.algorithms.presets import crossover_sgd
-from crossover_jax.costs.plan import default_peers
+from crossover_jax.algorithms.presets import crossover_sgd, multi_gossip
+from crossover_jax.costs.plan import GOSSIP_WIRE, default_peers
 from crossover_jax.exchange.packing import Leaves
 
 
@@ -140,12 +140,16 @@ def with_crossover(
 
 
 def _add_gossip(
-    make_optimizer: Callable[[int], Optimizer], axis: str | None, **options: Any
+    make_optimizer: Callable[[int], Optimizer], axis: str | None, *, overlap: bool, relative: bool, **sent: Any
 ) -> optax.GradientTransformationExtraArgs:
     """Return a transformation that builds its optimizer and its exchange for the size of the workers' axis."""
 
     def build(n: int) -> optax.GradientTransformationExtraArgs:
-        return as_optax(crossover_sgd(make_optimizer(n), n, peers=default_peers(n), wire="int8", axis=axis, **options))
+        optimizer, peers, options = make_optimizer(n), default_peers(n), {"wire": GOSSIP_WIRE, "axis": axis, **sent}
+        if overlap:
+            return as_optax(crossover_sgd(optimizer, n, peers=peers, overlap=True, relative=relative, **options))
+        mix = multi_gossip(n, rounds=peers, **options)
+        return as_optax(mix_relative(optimizer, mix) if relative else mix_after(optimizer, mix))
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> tuple[PyTree, PyTree]:
         name = axis_or_default(axis)

@@ -10,8 +10,8 @@ _TABLE = (
     Flag(
         "--algorithm",
         "NAME",
-        "crossover (default), crossover_overlap (cloud links), allreduce (fast links), diloco (slow links), "
-        "multi_gossip (32+ workers, blocking), or your own as FILE:FUNCTION. Baselines: sgp, gossip (any graph), ...",
+        "crossover_overlap (default between hosts), multi_gossip (blocking), crossover (default in one process), "
+        "allreduce (fast links), diloco (slow links), or your own as FILE:FUNCTION. Also sgp, gossip (any graph), ...",
         keys=("algorithm",),
     ),
     Flag(

@@ -7,7 +7,7 @@ from crossover_jax._base.text_tables import as_table
 from crossover_jax.commands.declaration import Command, Flag, switch
 from crossover_jax.commands.parser import require
 from crossover_jax.costs import plan
-from crossover_jax.costs.advice_keys import name_algorithm, translate_advice
+from crossover_jax.costs.advice_keys import format_flags, name_algorithm, translate_advice
 
 COMMAND = Command(
     "plan",
@@ -22,7 +22,7 @@ COMMAND = Command(
         Flag("--micro-batches", "N", "micro-batches of a step; AllReduce overlaps only with the last", int, 1),
         Flag("--every", "N", "show outer steps too, every N steps", int, (), nargs="+"),
         Flag("--tokens", "N", "tokens per worker and step, to show bytes per token too", float),
-        switch("--after", "advise an exchange after the step, as on CPUs, and not one that overlaps with compute"),
+        switch("--after", "advise an exchange after the step, and not one that overlaps with compute"),
         Flag("--steps", "N", "steps of a run, to show all that a worker sends in it", int),
         Flag("--evaluations", "N", "evaluations in that run", int, 4),
         Flag("--chips", "N", "chips of a worker, which average gradients (default: 1)", int),
@@ -99,6 +99,9 @@ def _format_advice(workload: _Workload, args: argparse.Namespace, *, from_scratc
         advice.reason,
     ]
     keys = translate_advice(advice, name_algorithm(advice))
+    if advice.take == plan.default_gossip(args.workers, overlap=advice.overlaps).take:
+        option = "" if advice.overlaps else ", overlap=False"
+        lines.append(f"In your own loop, that is `crossover_adamw(lr{option})` or `with_crossover(opt{option})`.")
     if keys.get("differences"):
         lines.append("The flags send weight deltas, as `advised(opt, advice, relative=True)` does in your own loop.")
     if keys.get("allreduce.overlap"):
@@ -106,7 +109,7 @@ def _format_advice(workload: _Workload, args: argparse.Namespace, *, from_scratc
         lines.append(f"That holds for --micro-batches {args.micro_batches}: only the last one hides messages.")
         lines.append(f"In your own loop, AllReduce blocks: take {own_loop.take} there.")
     if advice.overlaps and not args.after:
-        lines.append("This counts on overlap with compute, which CPUs lack: for them, pass --after.")
+        lines.append("This counts on full overlap with compute. CPUs reach only a part: --after gives their bound.")
     if args.steps is not None:
         sent = plan.sent_in_a_run(args.params, args.workers, advice, args.steps, args.evaluations)
         parts = ", ".join(f"{purpose} {size / 1e6:,.1f}" for purpose, size in sent.items())
@@ -157,25 +160,21 @@ def _format_slowest_links(workload: _Workload, every: int) -> str:
 def _format_table(ways: list[plan.Way], tokens: float | None) -> str:
     """Format each algorithm's bytes, exchange time and step time as a table."""
     rows = [
-        (way.name, way.wire, f"{way.sent / 1e6:.4g} MB", _format_seconds(way.transfer), _format_seconds(way.step))
+        (way.name, way.wire, _format_bytes(way.sent), _format_seconds(way.transfer), _format_seconds(way.step))
         + ((f"{way.sent / tokens:.4g} B",) if tokens else ())
         for way in ways
     ]
     return as_table(("algorithm", "wire", "sent", "exchange", "step", *(["per token"] if tokens else [])), rows)
 
 
-def format_flags(advice: plan.Advice) -> str:
-    """Return the flags by which `train` runs the advice, also where a shipped config has another exchange."""
-    algorithm = name_algorithm(advice)
-    keys = translate_advice(advice, algorithm)
-    flags = [f"--algorithm={algorithm}", *(f"--config.{key}={value}" for key, value in keys.items())]
-    if advice.is_diloco:
-        flags.append("--optimizer=muon")
-    return " ".join(flags)
+def _format_bytes(size: float) -> str:
+    return f"{size / 1e6:.4g} MB" if size < 1e9 else f"{size / 1e9:,.2f} GB"
 
 
 def _format_seconds(seconds: float) -> str:
-    return f"{1e3 * seconds:.4g} ms" if seconds < 10 else f"{seconds:.4g} s"
+    return (
+        f"{1e3 * seconds:.4g} ms" if seconds < 9.999 else f"{seconds:.4g} s" if seconds < 999 else f"{seconds:,.0f} s"
+    )
 
 
 def _format_bandwidth_range(pays: tuple[float, float] | None) -> str:

@@ -54,38 +54,28 @@ class Advice(_AdviceFields):
         >>> Advice.of(8, "int4", step=1.0, reason="", stream=4).take
         'mix_after(opt, crossover(8, wire="int4", stream=4))'
         """
-        mix = _mix_code(gossiping, wire, rounds, stream, all_pairs=overlaps and needs_all_pairs(gossiping))
+        messages = f'wire="{wire}"' + (f", stream={stream}" if stream > 1 else "")
+        all_pairs = ", all_pairs=True" if overlaps and needs_all_pairs(gossiping) else ""
+        mix = f"crossover({gossiping}, {messages}{all_pairs})"
         if gossiping == 1:  # AllReduce
             take = "allreduce_sgd(opt)" if wire == "float32" else f'allreduce_sgd(opt, wire="{wire}")'
             if overlaps:
                 take += TRAINER_OVERLAPS
         elif ahead:
-            take = f'crossover_sgd(opt, {gossiping}, peers={peers}, wire="{wire}", overlap=True)'
+            take = f"crossover_sgd(opt, {gossiping}, peers={peers}, {messages}, overlap=True)"
         elif is_diloco:
             take = f"diloco(opt, every={every}{', stream=True' if stream > 1 else ''})"
         elif every is not None:
             take = f"outer(opt, outer_opt, {mix}, every={every})"
-        else:
+        elif overlaps or stream > 1:
             take = f"{'mix_during' if overlaps else 'mix_after'}(opt, {mix})"
+        else:
+            take = f"mix_after(opt, multi_gossip({gossiping}, rounds={rounds}, {messages}))"
         advice = cls(take, gossiping, members, wire, step, reason)
         vars(advice).update(
             rounds=rounds, stream=stream, every=every, overlaps=overlaps, is_diloco=is_diloco, peers=peers, ahead=ahead
         )
         return advice
-
-
-def _mix_code(workers: int, wire: str, rounds: int, parts: int, *, all_pairs: bool) -> str:
-    """Return the Python expression that builds a gossip exchange with these settings."""
-    if rounds > 1:
-        return f"multi_gossip({workers})"
-    arguments = [str(workers)]
-    if wire != "float32":
-        arguments.append(f'wire="{wire}"')
-    if parts > 1:
-        arguments.append(f"stream={parts}")
-    if all_pairs:
-        arguments.append("all_pairs=True")
-    return f"crossover({', '.join(arguments)})"
 
 
 def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evaluations: int) -> dict[str, float]:

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from crossover_jax.costs.plan import Advice, default_peers
+from crossover_jax.costs.plan import GOSSIP_WIRE, MULTI_GOSSIP_ROUNDS, Advice, default_peers
 
 
 def name_algorithm(advice: Advice) -> str:
@@ -15,7 +15,7 @@ def name_algorithm(advice: Advice) -> str:
         return "outer"
     if advice.ahead:
         return "crossover_overlap"
-    return "multi_gossip" if advice.rounds > 1 else "crossover"
+    return "crossover" if advice.overlaps or advice.stream > 1 else "multi_gossip"
 
 
 def translate_advice(advice: Advice, algorithm: str) -> dict[str, Any]:
@@ -31,19 +31,32 @@ def translate_advice(advice: Advice, algorithm: str) -> dict[str, Any]:
             options["wire"] = wire
         if advice.overlaps:
             options["overlap"] = True
-    elif algorithm == "crossover_overlap" and advice.peers != default_peers(advice.gossiping):
-        options = {"peers": advice.peers}
+    elif algorithm == "crossover_overlap":
+        usual = {"peers": default_peers(advice.gossiping), "wire": GOSSIP_WIRE, "stream": 1}
+        options = {key: getattr(advice, key) for key in usual if getattr(advice, key) != usual[key]}
+    elif algorithm == "multi_gossip" and advice.rounds != MULTI_GOSSIP_ROUNDS:
+        options = {"rounds": advice.rounds}
     elif algorithm == "diloco":
         options = {"every": advice.every, "stream": advice.stream > 1}
     elif algorithm == "outer" and advice.every is not None:
         options = {"every": advice.every, "wire": wire}
-    elif algorithm == "crossover":  # set default values too, since the shipped configs override them
-        options = {"wire": wire, "rounds": advice.rounds, "stream": advice.stream, "during": advice.overlaps}
-        if advice.ahead:
-            options |= {"peers": advice.peers, "ahead": True}
+    elif algorithm == "crossover":  # set `rounds` even to its default, since the config `lm` has another
+        options = {"wire": wire, "rounds": advice.rounds, "stream": advice.stream}
+        if advice.overlaps:
+            options |= {"during": True, "peers": advice.peers, "ahead": advice.ahead}
     keys = {f"{algorithm}.{key}": value for key, value in options.items()}
     # Send weight deltas: int4 is too coarse for whole weights, and exact averages for evaluation would dominate the
     # traffic of so small an exchange.
     if (advice.stream > 1 or advice.every is not None) and not advice.is_diloco:
         keys["differences"] = True
     return keys
+
+
+def format_flags(advice: Advice) -> str:
+    """Return the flags by which `train` runs the advice, also where a shipped config has another exchange."""
+    algorithm = name_algorithm(advice)
+    keys = translate_advice(advice, algorithm)
+    flags = [f"--algorithm={algorithm}", *(f"--config.{key}={value}" for key, value in keys.items())]
+    if advice.is_diloco:
+        flags.append("--optimizer=muon")
+    return " ".join(flags)

@@ -64,6 +64,7 @@ __all__ = [
     "Link",
     "Way",
     "allreduce_seconds",
+    "default_gossip",
     "default_peers",
     "diloco_seconds",
     "diloco_step",
@@ -87,13 +88,14 @@ TIE = 1.01  # the accepted slowdown of streamed `diloco` against blocking, since
 MANY = 32  # with this many workers or more, one exchange per step costs accuracy: experiments/paper/README.md
 MULTI_GOSSIP_ROUNDS = 3
 # Pairs (wire, k) that send 1/k of the model per step. No study has tested a smaller part: docs/results.md.
-STREAMS = (("int8", 2), ("int8", 3), ("int8", 4), ("int4", 4))
+STREAMS = (("int4", 4),)
+GOSSIP_WIRE = "int8"
 
 
 def default_peers(num_workers: int) -> int:
-    """Return to how many peers overlapped Crossover sends each segment by default.
+    """Return to how many peers each segment goes in a step by default: at once with overlap, and otherwise in turn.
 
-    With eight workers one peer reaches the loss of three. With 32 it costs about 0.6 % of the loss.
+    With eight workers one peer reaches the loss of three. With 32 it costs 0.6 to 1 % of the loss.
 
     >>> default_peers(8), default_peers(9)
     (1, 3)
@@ -104,34 +106,49 @@ def default_peers(num_workers: int) -> int:
 class _Gossip(NamedTuple):
     """The settings of a candidate algorithm that gossips at every step."""
 
-    wire: str
-    rounds: int = 1
+    overlaps: bool
+    peers: int = 1
+    wire: str = GOSSIP_WIRE
     stream: int = 1
     max_slowdown: float = HIDDEN  # if step time / compute time exceeds this, the next candidate is tried
-    peers: int = 1
-    ahead: bool = False
+
+    def as_advice(self, workers: int, step: float, reason: str) -> Advice:
+        # Only the first of several rounds would overlap, so overlapped gossip sends to all its peers at once.
+        peers, rounds = (self.peers, 1) if self.overlaps else (1, self.peers)
+        form = {"overlaps": self.overlaps, "ahead": self.overlaps}
+        return Advice.of(workers, self.wire, step, reason, peers=peers, rounds=rounds, stream=self.stream, **form)
 
 
-_LEAST_GOSSIP = _Gossip(STREAMS[-1][0], stream=STREAMS[-1][1], max_slowdown=DOUBLED)
+def default_gossip(num_workers: int, *, overlap: bool = True) -> Advice:
+    """Return the gossip to take if the link is unknown. The advice has no step time.
+
+    It is that of `crossover_adamw`, of the trainer between processes, and the first that `recommend` considers.
+
+    >>> default_gossip(16).take
+    'crossover_sgd(opt, 16, peers=3, wire="int8", overlap=True)'
+    >>> default_gossip(16, overlap=False).take
+    'mix_after(opt, multi_gossip(16, rounds=3, wire="int8"))'
+    """
+    return _Gossip(overlap, default_peers(num_workers)).as_advice(num_workers, math.nan, "The link is unknown.")
+
+
+def can_hide_gossip(num_workers: int) -> bool:
+    """Return whether so many workers can send a step's messages as one collective. Further ones would queue."""
+    return num_workers <= MAX_ALL_PAIRS_WORKERS
 
 
 def _list_gossip_choices(workers: int, *, overlap: bool, from_scratch: bool) -> list[_Gossip]:
     """List the gossip settings to consider where AllReduce is too slow, the most accurate first.
 
-    docs/algorithms.md has the thresholds.
+    Blocking gossip leads, because overlap delays the mixing of each update, which causes most of its loss.
     """
-    if overlap:  # use several peers at once, since only the first of several rounds would overlap
-        most_accurate = _Gossip("int8", peers=default_peers(workers), ahead=True)
-    else:
-        most_accurate = _Gossip("int8", MULTI_GOSSIP_ROUNDS)
-    for_many = [most_accurate] if workers >= MANY else []
-    if from_scratch and overlap:
-        return [most_accurate, _Gossip("int8", ahead=True)]
-    if from_scratch:  # with few workers, three rounds take longer than one and reach no lower loss
-        return [choice._replace(max_slowdown=DOUBLED) for choice in (*for_many, _Gossip("int8"))]
-    whole_models = [_Gossip(wire) for wire in BYTES]
-    parts = [_Gossip(wire, stream=stream) for wire, stream in STREAMS[:-1]]
-    return [*for_many, *whole_models, *parts, _LEAST_GOSSIP]
+    # The next choice from scratch is `diloco`, whose loss is worth a slower step to avoid.
+    max_slowdown = DOUBLED if from_scratch and not overlap else HIDDEN
+    peers = default_peers(workers)
+    choices = [_Gossip(False, peers), *(_Gossip(overlap, k, max_slowdown=max_slowdown) for k in (peers, 1))]
+    if from_scratch:
+        return choices
+    return choices + [_Gossip(overlap, 1, wire, stream, DOUBLED) for wire, stream in STREAMS]
 
 
 def recommend(
@@ -148,10 +165,9 @@ def recommend(
 ) -> Advice:
     """Recommend the most accurate algorithm whose communication adds at most 5 % to a step.
 
-    The first choice is AllReduce, in float32 and then in bfloat16. Next is gossip in the most precise format that fits;
-    from 32 workers on, three peers in int8 are tried first. Then each step sends only a part of the model in int8, down
-    to a quarter in int4, which may double the step time. On still slower links, workers take outer steps, with a period
-    at which communication takes as long as compute.
+    The first choice is AllReduce, in float32 and then in bfloat16. Next is `default_gossip`, blocking and then
+    overlapped, and then one peer. Then each step sends a quarter of the model in int4, which may double the step time.
+    On still slower links, workers take outer steps, with a period at which communication takes as long as compute.
 
     Sending less saves no latency. So an earlier choice wins if its step time is within 5 % both of the selected
     choice's and of a step with an empty message.
@@ -159,10 +175,9 @@ def recommend(
     Pass `micro_batches` for a run of the trainer, which can overlap AllReduce with the last of them. That form then
     comes between blocking AllReduce and gossip. `advised` makes the algorithm of any other advice.
 
-    With `from_scratch`, for AdamW or Muon and random weights, AllReduce is followed by `default_peers` peers in int8,
-    one peer, and `diloco`. Each is taken where the messages of the one before it would take longer than compute.
-    With `overlap=False` every exchange follows its step and adds to its time, as on CPUs. Three peers are then only
-    for 32 workers or more. `in_groups` has no effect: `groups` wait for more bytes than AllReduce in bfloat16 does.
+    With `from_scratch`, for AdamW or Muon and random weights, one peer is followed by `diloco`, where its messages
+    would take longer than compute. With `overlap=False` every exchange follows its step and adds to its time.
+    `in_groups` has no effect: `groups` wait for more bytes than AllReduce in bfloat16 does.
     Gossip of more than 128 workers never counts as overlapped, since its messages queue.
     Memory is ignored. Raises `ValueError` as `ways` does, and without compute.
 
@@ -180,9 +195,9 @@ def recommend(
     fastest = min(allreduces, key=lambda way: (way.step, way.sent))
     reason = f"{_describe_allreduce(fastest)} would make a step {fastest.step / work:.3g} times as long as its compute"
 
-    gossip_overlaps = overlap and workers <= MAX_ALL_PAIRS_WORKERS
+    gossip_overlaps = overlap and can_hide_gossip(workers)
     choices = _list_gossip_choices(workers, overlap=gossip_overlaps, from_scratch=from_scratch)
-    gossips = [_advise_gossip(choice, params, workers, work, link, gossip_overlaps, reason) for choice in choices]
+    gossips = [_advise_gossip(choice, params, workers, work, link, reason) for choice in choices]
     fitting = [each for choice, each in zip(choices, gossips, strict=True) if each.step <= choice.max_slowdown * work]
     if fitting:
         advice = fitting[0]
@@ -242,9 +257,9 @@ def for_least_gossip(params: float, workers: int, compute: float, link: Link, *,
     'mix_after(opt, crossover(8, wire="int4", stream=4))'
     """
     reason = "No exchange at each step is much faster"
-    overlap = overlap and workers <= MAX_ALL_PAIRS_WORKERS
+    overlap = overlap and can_hide_gossip(workers)
     choices = _list_gossip_choices(workers, overlap=overlap, from_scratch=False)
-    *others, least = (_advise_gossip(choice, params, workers, compute, link, overlap, reason) for choice in choices)
+    *others, least = (_advise_gossip(choice, params, workers, compute, link, reason) for choice in choices)
     return _prefer_accuracy(least, others, compute, link, overlap)
 
 
@@ -288,16 +303,15 @@ def for_diloco(
     return Advice.of(workers, "int2", step, reason, stream=parts, every=every, overlaps=stream, is_diloco=True)
 
 
-def _advise_gossip(
-    choice: _Gossip, params: float, workers: int, work: float, link: Link, overlap: bool, reason: str
-) -> Advice:
+def _advise_gossip(choice: _Gossip, params: float, workers: int, work: float, link: Link, reason: str) -> Advice:
     """Predict the step time of one gossip setting, and return it as an `Advice`."""
-    wire, rounds, stream, _, peers, ahead = choice
-    seconds = gossip_seconds(peers * ALL_BYTES[wire] * params / stream, link, rounds)
-    step = max(work, seconds) if overlap else work + seconds
-    models = rounds * peers
-    amount = f"{models} models" if models > 1 else f"1/{stream} of the model" if stream > 1 else "the model"
-    reason += f"; gossip of {amount} in {wire} makes a step {step / work:.3g} times as long."
-    return Advice.of(
-        workers, wire, step, reason, rounds=rounds, stream=stream, overlaps=overlap, peers=peers, ahead=ahead
-    )
+    overlaps, peers, wire, stream, _ = choice
+    num_bytes = ALL_BYTES[wire] * params / stream
+    if overlaps:
+        step = max(work, gossip_seconds(peers * num_bytes, link))
+    else:
+        step = work + gossip_seconds(num_bytes, link, peers)
+    amount = f"{peers} models" if peers > 1 else f"1/{stream} of the model" if stream > 1 else "the model"
+    form = "overlapped" if overlaps else "blocking"
+    reason += f"; {form} gossip of {amount} in {wire} makes a step {step / work:.3g} times as long."
+    return choice.as_advice(workers, step, reason)

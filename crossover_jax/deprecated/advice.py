@@ -24,8 +24,9 @@ def setting_from_code(advice: Advice, name: str) -> Any:
     streams = "stream=True" in advice.take
     # `gossiping == 1` means AllReduce. Gossip at every step overlaps with compute unless it uses `mix_after`.
     gossips_during = advice.gossiping > 1 and every is None and not advice.take.startswith("mix_after")
+    usual_rounds = MULTI_GOSSIP_ROUNDS if "multi_gossip(" in advice.take else 1
     settings = {
-        "rounds": MULTI_GOSSIP_ROUNDS if "multi_gossip(" in advice.take else number_after("repeat(") or 1,
+        "rounds": number_after("rounds=") or number_after("repeat(") or usual_rounds,
         "stream": every if streams else number_after("stream=") or 1,
         "every": every,
         "overlaps": streams or gossips_during or advice.take.endswith(TRAINER_OVERLAPS),

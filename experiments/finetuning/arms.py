@@ -21,6 +21,7 @@ QUARTER = "a quarter in int4"
 PER_LEAF = "ratio per leaf"
 AFTER = "after the update"
 OVERLAPPED = "overlapped"
+DELTAS = "weight deltas"
 
 
 def adamw(rate: Scalar, b1: float = 0.9) -> optax.GradientTransformation:
@@ -62,6 +63,17 @@ def diloco(optimizer: optax.GradientTransformation) -> cj.Algorithm:
     return cj.outer(optimizer, nesterov, cj.average(wire="bfloat16"), OUTER_EVERY, relative=True)
 
 
+def one_call(rate: Scalar, *, pretrained: bool) -> cj.Algorithm:
+    """Run `crossover_adamw` as a user's loop does, with the hyperparameters of `adamw`."""
+    tx = cj.crossover_adamw(rate, b2=0.99, weight_decay=0, pretrained=pretrained)
+
+    def update(grads: PyTree, state: PyTree, params: PyTree, step: jax.Array) -> tuple[PyTree, PyTree]:
+        updates, state = tx.update(grads, state, params, step=step)
+        return optax.apply_updates(params, updates), state
+
+    return cj.Algorithm(tx.init, update)
+
+
 EXCHANGES: dict[str, Callable[[Scalar], cj.Algorithm]] = {
     ALLREDUCE: lambda rate: cj.allreduce_sgd(adamw(rate)),
     ONE_AVERAGE: lambda rate: cj.mix_after(adamw(rate), cj.chain()),
@@ -85,4 +97,8 @@ REMEDIES: dict[str, Callable[[Scalar], cj.Algorithm]] = {
     "stream=1": lambda rate: overlapped(rate, stream=1),
     f"{ALLREDUCE}, b1=0.8": lambda rate: cj.allreduce_sgd(adamw(rate, b1=0.8)),  # is the gain one of gossip alone?
 }
-ARMS = EXCHANGES | ADAMS | ORDERS | REMEDIES
+CALLS: dict[str, Callable[[Scalar], cj.Algorithm]] = {
+    DELTAS: lambda rate: one_call(rate, pretrained=True),
+    "whole weights": lambda rate: one_call(rate, pretrained=False),
+}
+ARMS = EXCHANGES | ADAMS | ORDERS | REMEDIES | CALLS

@@ -13,7 +13,7 @@ from crossover_jax.commands import doctor
 from crossover_jax.commands.checks import overlapped_step, sharded_model, step_times, summary, verdict
 from crossover_jax.costs.plan import Link, recommend
 
-OVERLAP, BLOCK = "--algorithm=crossover_overlap", "--link=auto --config.crossover.during=False"
+OVERLAP, BLOCK = "--algorithm=crossover_overlap", "--algorithm=multi_gossip"
 
 
 def make_mesh(num_workers, num_shards=2):
@@ -69,21 +69,22 @@ def test_the_timed_model_gathers_one_layer_at_a_time():
         pytest.param((4, 12, 8, 7.6), "not hidden", 0.1, BLOCK, id="only the last message overlaps"),
         pytest.param((4, 12, 8, 9), "not hidden", 0.0, BLOCK, id="slower than blocking"),
         pytest.param((4, 4.5, 6, 6), "not hidden", 0.0, "--algorithm=allreduce", id="encoding outlasts the link"),
-        pytest.param((4, 5, 4.2, 4), "unknown", None, "--link=auto", id="short exchange"),
+        pytest.param((4, 5, 4.3, 4), "unknown", None, "--link=auto", id="short exchange"),
+        pytest.param((4, 5, 4.2, 4), "unknown", None, BLOCK, id="blocking adds 5 %"),
         pytest.param((4, 4, 4, 4), "unknown", None, "--algorithm=allreduce", id="free exchange"),
         pytest.param((1, 30, 11, 10), "unknown", None, "--link=auto", id="short compute that overlaps"),
         pytest.param((1, 30, 11, 11), "not hidden", 0.0, BLOCK, id="short compute that waits"),
     ],
 )
 def test_the_verdict_on_given_times(times, overlap, hidden, flags):
-    found = verdict.decide(make_times(*times))
+    found = verdict.decide(make_times(*times), 16)
     assert (found.overlap, found.hidden, found.flags) == (overlap, pytest.approx(hidden), flags)
 
 
 @pytest.mark.parametrize(("overlapped", "truth"), [(4, "hidden"), (5, "not hidden")])
 def test_noise_makes_the_verdict_unknown_and_not_wrong(overlapped, truth):
     def decide_often(noise):
-        return [verdict.decide(make_times(4, 8, 5, overlapped, noise, seed)).overlap for seed in range(200)]
+        return [verdict.decide(make_times(4, 8, 5, overlapped, noise, seed), 16).overlap for seed in range(200)]
 
     assert set(decide_often(0.05)) == {truth}
     assert set(decide_often(0.5)) == {truth, "unknown"}
@@ -93,12 +94,20 @@ def test_noise_makes_the_verdict_unknown_and_not_wrong(overlapped, truth):
 def test_one_stalled_step_changes_no_verdict():
     times = make_times(4, 12, 8, 4)
     times[verdict.OVERLAPPED][3] = 100
-    assert verdict.decide(times) == verdict.decide(make_times(4, 12, 8, 4))
+    assert verdict.decide(times, 16) == verdict.decide(make_times(4, 12, 8, 4), 16)
+
+
+def test_gossip_that_is_faster_only_now_and_then_is_not_advised():
+    times = make_times(1, 1.02, 1.2, 1.2)
+    times[verdict.ALLREDUCE][:2] = [1.4, 1.4]
+    found = verdict.decide(times, 16)
+    assert found.flags == "--algorithm=allreduce"
+    assert "1200 ms against 1020 ms" in found.reason
 
 
 def test_the_report_ends_with_the_flags_unless_a_check_has_failed():
     report = {"versions": {}, "checks": [], "hosts": ["a", "b"], "workers": [[], []]}
-    report |= step_times.summarize(make_times(4, 12, 8, 5), has_link=True)
+    report |= step_times.summarize(make_times(4, 12, 8, 5), 2, has_link=True)
     assert report["beside"] == {"compute": 4, "exchange": 4, "both": 5, "hidden": 0.75}
     assert summary.as_text(report).endswith(f"\nTrain with: {OVERLAP} --num_workers=2")
     report["checks"] = [{"name": "exchanges", "result": "FAILED", "found": "", "cause": "", "seconds": 1}]
@@ -108,7 +117,7 @@ def test_the_report_ends_with_the_flags_unless_a_check_has_failed():
 def test_the_verdict_names_the_compute_from_which_plan_prefers_the_overlapped_allreduce():
     link = Link(50e9, 5e-5)
     report = {"hosts": ["a", "b"], "workers": [[]] * 8, "link": link._asdict()}
-    text = summary._format_verdict(report | step_times.summarize(make_times(4, 12, 8, 5), has_link=True))
+    text = summary._format_verdict(report | step_times.summarize(make_times(4, 12, 8, 5), 8, has_link=True))
     seconds = float(re.search(r"over (\S+) s per billion.*allreduce.overlap=True", text)[1])
     assert [recommend(1e9, 8, factor * seconds, link, micro_batches=1).gossiping for factor in (0.99, 1.01)] == [8, 1]
 

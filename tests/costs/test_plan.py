@@ -1,5 +1,6 @@
 """Predicted step times on given links, compared with calculations by hand."""
 
+import itertools
 import math
 import pathlib
 import pickle
@@ -162,12 +163,10 @@ def by_trying_all(params, workers, compute, link, inside):
     for rank, wire in enumerate(["float32", "bfloat16"]):
         ring = 2 * (workers - 1) / workers * bits[wire] / 8 * params / link.rate
         choices[0, rank] = ("allreduce", 1, wire, work + math.ceil(math.log2(workers)) * link.latency + ring)
-    for rank, (wire, peers) in enumerate([("int8", 3)] * (workers >= 32) + [(wire, 1) for wire in bits]):
-        step = max(work, link.latency + peers * bits[wire] / 8 * params / link.rate)
-        choices[1, rank] = (f"{peers} peers", workers, wire, step)
-    for parts in (2, 3, 4):
-        step = max(work, link.latency + bits["int8"] / 8 * params / parts / link.rate)
-        choices[2, parts] = (f"stream {parts}", workers, "int8", step)
+    peers, seconds = 3 if workers > 8 else 1, bits["int8"] / 8 * params / link.rate
+    choices[1, 0] = (f"{peers} rounds", workers, "int8", work + peers * (link.latency + seconds))
+    for rank, count in enumerate([peers, 1], 1):
+        choices[1, rank] = (f"{count} peers", workers, "int8", max(work, link.latency + count * seconds))
     step = max(work, link.latency + (4 + 32 / 256) / 8 * params / 4 / link.rate)
     choices[2, 5] = ("stream 4", workers, "int4", step)
     for every in range(1, 3000):
@@ -185,15 +184,16 @@ def by_trying_all(params, workers, compute, link, inside):
         (2, 0.015, {"overlap": False}, "allreduce_sgd(opt)"),  # 218 ms; a quarter in int4 takes 215
         (2, 0.0098, {"overlap": False}, "allreduce_sgd(opt)"),  # 213 ms; only that quarter stays below 210
         (2, 0.015, {"overlap": False, "from_scratch": True}, "allreduce_sgd(opt)"),
-        (8, 0.015, {"overlap": False}, "mix_after(opt, crossover(8))"),  # AllReduce waits three times
-        (8, 0.3, {}, "mix_during(opt, crossover(8))"),
+        # AllReduce waits three times.
+        (8, 0.015, {"overlap": False}, 'mix_after(opt, multi_gossip(8, rounds=1, wire="int8"))'),
+        (8, 0.3, {}, 'crossover_sgd(opt, 8, peers=1, wire="int8", overlap=True)'),
         (8, 0.3, {"from_scratch": True}, "diloco(opt, every=20)"),  # 260 ms; any gossip takes 300
     ],
 )
 def test_no_accuracy_is_given_up_for_bytes_where_latency_dominates(workers, latency, options, take):
     link = plan.Link(10e9 / 8, latency)
     assert plan.recommend(1e6, workers, 0.2, link, **options).take == take
-    assert plan.for_least_gossip(1e6, workers, 0.2, link).take == f"mix_after(opt, crossover({workers}))"
+    assert plan.for_least_gossip(1e6, workers, 0.2, link).take == plan.default_gossip(workers, overlap=False).take
 
 
 def test_what_is_recommended_is_found_by_trying_all():
@@ -207,15 +207,13 @@ def test_what_is_recommended_is_found_by_trying_all():
         assert (advice.gossiping, advice.wire) == (gossiping, wire)
         assert advice.step == pytest.approx(step)
         assert advice.gossiping * advice.members == workers
-        peers = 3 if "peers=3" in advice.take else 1
         seldom = re.search(r"(every|stream)=(\d+)", advice.take)
-        shown = f"{seldom[1]} {seldom[2]}" if seldom else f"{peers} peers"
-        assert ("allreduce" if "allreduce" in advice.take else shown) == name
+        shown = seldom or re.search(r"(peers|rounds)=(\d+)", advice.take)
+        assert shown.expand(r"\1 \2" if seldom else r"\2 \1") == name if shown else name == "allreduce"
         seen.add((name.split()[0] if seldom else name, wire))
-    whole = {("3 peers", "int8"), ("allreduce", "bfloat16")} | {
-        ("1 peers", wire) for wire in ("float32", "bfloat16", "int8")
-    }
-    assert seen == whole | {("allreduce", "float32"), ("every", "int8"), ("stream", "int8"), ("stream", "int4")}
+    whole = {(f"{count} {kind}", "int8") for count in (1, 3) for kind in ("peers", "rounds")}
+    allreduces = {("allreduce", "float32"), ("allreduce", "bfloat16")}
+    assert seen == whole | allreduces | {("every", "int8"), ("stream", "int4")}
 
 
 @pytest.mark.parametrize("rate", [1e10, 1.25e9, 2.5e8, 1e8, 5e7, 2e7, 1e5])
@@ -261,7 +259,7 @@ BFLOAT16 = "--algorithm=allreduce --config.allreduce.wire=bfloat16"
         ("--workers 8 --dcn-gbps 400 --micro-batches 4", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --dcn-gbps 200", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --dcn-gbps 200 --micro-batches 4", "--algorithm=crossover_overlap"),
-        ("--workers 8 --dcn-gbps 400 --dcn-us 20000", "--algorithm=crossover_overlap"),
+        ("--workers 8 --dcn-gbps 400 --dcn-us 20000", "--algorithm=multi_gossip --config.multi_gossip.rounds=1"),
         ("--workers 8 --dcn-gbps 16", "--algorithm=crossover_overlap"),
         ("--workers 9 --dcn-gbps 50", "--algorithm=crossover_overlap"),
         ("--workers 9 --dcn-gbps 16", "--algorithm=crossover_overlap --config.crossover_overlap.peers=1"),
@@ -272,6 +270,15 @@ def test_the_flags_for_8b_from_scratch(given, flags, capsys):
     shown = capsys.readouterr().out
     assert re.findall(r"Flags (.*) --num_workers", shown)[-1] == flags
     assert ("In your own loop, AllReduce blocks" in shown) == ("allreduce.overlap" in flags)
+
+
+@pytest.mark.parametrize("gbps", [50, 5])
+def test_overlapped_advice_is_the_preset_that_sends_ahead(gbps, capsys):
+    assert main(["plan", *f"--params 8e9 --workers 32 --compute-ms 3600 --dcn-gbps {gbps}".split()]) == 0
+    take, flags, *_ = lines = capsys.readouterr().out.splitlines()
+    assert re.match(r"Take  crossover_sgd\(.*overlap=True\)", take)
+    assert flags.startswith("Flags --algorithm=crossover_overlap")
+    assert [line for line in lines if "e+0" in line] == []
 
 
 @pytest.mark.parametrize("options", [{}, {"micro_batches": 1, "overlap": False}])
@@ -341,15 +348,11 @@ def test_many_workers_take_their_mean_more_often():
 def tables_of_the_guide():
     """For `from_scratch` and `overlap`, the lines of docs/algorithms.md as (least models per step, code)."""
     page = (pathlib.Path(__file__).parents[2] / "docs" / "algorithms.md").read_text()
-    tables = page.split("| models per step |")[1:]
-    for from_scratch, table in zip((True, False), tables, strict=True):
-        lines = re.findall(r"^\| ([\d.]+|less|never) \| ([\d.]+|less|never) \| `(.*?)`", table, re.MULTILINE)
-        for overlap in (False, True):
-            yield (
-                from_scratch,
-                overlap,
-                [(float(line[overlap].replace("less", "0")), line[2]) for line in lines if line[overlap] != "never"],
-            )
+    cell = r"\| ([\d.]+|less|never) "
+    lines = re.findall(rf"^{cell * 4}\| `(.*?)`", page, re.MULTILINE)
+    for column, (from_scratch, overlap) in enumerate(itertools.product((True, False), (False, True))):
+        own = [line for line in lines if line[column] != "never"]
+        yield from_scratch, overlap, [(float(line[column].replace("less", "0")), line[-1]) for line in own]
 
 
 @pytest.mark.parametrize(("from_scratch", "overlap", "lines"), list(tables_of_the_guide()))

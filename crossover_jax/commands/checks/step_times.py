@@ -89,14 +89,14 @@ def measure(model: Model, link: plan.Link | None, profile: str | None, begin_sta
         begin_stage(f"timed step {turn + 1}")
         for name, program in programs.items():
             seconds[name].append(program.time_step())
-    report = summarize(seconds, has_link=isinstance(model.workers, Mesh))
+    report = summarize(seconds, model.num_workers, has_link=isinstance(model.workers, Mesh))
     if profile and report["beside"]:
         begin_stage("the profile")
         report["beside"]["waiting"] = _profile_waiting(programs[OVERLAPPED], profile)
     return report
 
 
-def summarize(seconds: Mapping[str, list[float]], *, has_link: bool) -> Report:
+def summarize(seconds: Mapping[str, list[float]], num_workers: int, *, has_link: bool) -> Report:
     """Turn the timed steps into the report's median times and its verdict on overlap.
 
     For each algorithm, "both" is the time of a step with compute and communication. "beside" repeats the entry of
@@ -109,7 +109,7 @@ def summarize(seconds: Mapping[str, list[float]], *, has_link: bool) -> Report:
     }
     report: Report = {"step_seconds": dict(seconds), "beside": None, "verdict": None}
     if has_link:
-        verdict = decide(seconds)
+        verdict = decide(seconds, num_workers)
         steps[OVERLAPPED] |= {"exchange": verdict.exchange, "hidden": verdict.hidden}
         report |= {"beside": steps[OVERLAPPED], "verdict": verdict._asdict()}
     return report | {"steps": [{"name": name, **step} for name, step in steps.items()]}

@@ -9,12 +9,14 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
+from crossover_jax.costs.advice_keys import format_flags
+from crossover_jax.costs.plan import HIDDEN, default_gossip
+
 ALONE, ALLREDUCE, BLOCKING, OVERLAPPED = "no exchange", "AllReduce", "blocking Crossover", "Crossover"
 NUM_TIMED_STEPS = 9  # timed steps per algorithm
 # The shortest measurable exchange, as a fraction of compute. Two compilations of one step may differ by nearly as much.
 LEAST_EXCHANGE = 0.1
 LEAST_HIDDEN = 0.5  # the share that overlap must save for the verdict "hidden"
-ALLREDUCE_MARGIN = 1.05  # AllReduce's exact mean is worth a step that is longer by this factor
 
 
 class Verdict(NamedTuple):
@@ -24,17 +26,25 @@ class Verdict(NamedTuple):
     reason: str
     exchange: float  # seconds
     hidden: float | None  # the fraction of `exchange` that overlap saves, if known
-    flags: str  # the recommended flags for `train`
+    flags: str = "--link=auto"  # the recommended flags for `train`
 
 
-def decide(seconds: Mapping[str, Sequence[float]]) -> Verdict:
-    """Decide from repeated step timings whether gossip overlaps with compute, and which algorithm to advise."""
+def decide(seconds: Mapping[str, Sequence[float]], num_workers: int) -> Verdict:
+    """Decide from repeated step timings whether gossip overlaps with compute, and which algorithm to advise.
+
+    As in `plan`, a more accurate algorithm is worth a step that is 5 % longer. It also has the benefit of any doubt.
+    """
     alone, allreduce, blocking, overlapped = (np.array(seconds[x]) for x in (ALONE, ALLREDUCE, BLOCKING, OVERLAPPED))
     verdict = _judge_overlap(alone, blocking - alone, blocking - overlapped)
-    if _is_significant(allreduce < ALLREDUCE_MARGIN * np.minimum(blocking, overlapped)):
-        reason = f"{verdict.reason} AllReduce is about as fast as gossip here, or faster."
+    gossip = min(blocking, overlapped, key=np.median)
+    if not _is_significant(HIDDEN * gossip < allreduce):
+        medians = f"{1e3 * np.median(gossip):.4g} ms against {1e3 * np.median(allreduce):.4g} ms"
+        reason = f"{verdict.reason} Gossip is not clearly faster than AllReduce here: its median step takes {medians}."
         return verdict._replace(reason=reason, flags="--algorithm=allreduce")
-    return verdict
+    adds_little = _is_significant(blocking <= HIDDEN * alone)
+    if verdict.overlap == "unknown" and not adds_little:
+        return verdict
+    return verdict._replace(flags=format_flags(default_gossip(num_workers, overlap=verdict.overlap == "hidden")))
 
 
 def _judge_overlap(compute: np.ndarray, exchange: np.ndarray, saved: np.ndarray) -> Verdict:
@@ -42,13 +52,13 @@ def _judge_overlap(compute: np.ndarray, exchange: np.ndarray, saved: np.ndarray)
     seconds = max(0.0, float(np.median(exchange)))
     if not _is_significant(exchange > LEAST_EXCHANGE * compute):
         reason = "The exchange is too short to tell from noise: raise `--megabytes`, or stop other work on these hosts."
-        return Verdict("unknown", reason, seconds, None, "--link=auto")
+        return Verdict("unknown", reason, seconds, None)
     share = float(np.clip(np.median(saved) / seconds, 0, 1))
     reason = f"Overlap saves {100 * share:.0f} % of the {1e3 * seconds:.4g} ms that blocking gossip adds to a step."
     if _is_significant(saved > LEAST_HIDDEN * exchange):
-        return Verdict("hidden", reason, seconds, share, "--algorithm=crossover_overlap")
+        return Verdict("hidden", reason, seconds, share)
     if _is_significant(saved < LEAST_HIDDEN * np.minimum(exchange, compute)):  # no more than the compute can be saved
-        return Verdict("not hidden", reason, seconds, share, "--link=auto --config.crossover.during=False")
+        return Verdict("not hidden", reason, seconds, share)
     if np.median(compute) < seconds:
         reason = "The timed step computes too briefly to cover the exchange."
     else:
@@ -57,7 +67,7 @@ def _judge_overlap(compute: np.ndarray, exchange: np.ndarray, saved: np.ndarray)
             f"Overlap saves between {low:.3g} and {high:.3g} ms of {1e3 * seconds:.4g} ms: "
             "raise `--megabytes`, or stop other work on these hosts."
         )
-    return Verdict("unknown", reason, seconds, None, "--link=auto")
+    return Verdict("unknown", reason, seconds, None)
 
 
 def _is_significant(holds: np.ndarray) -> bool:

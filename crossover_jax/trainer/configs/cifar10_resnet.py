@@ -17,6 +17,7 @@ from crossover_jax.trainer.configs.config import preset
 @preset
 def get_config() -> ml_collections.ConfigDict:
     config = default.get_config()
+    config.algorithm = "crossover"  # also between hosts, where the trainer would choose another form
     config.num_workers = 16
     config.batch_size = 1024
     config.eval_batch_size = 2000

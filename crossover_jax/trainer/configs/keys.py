@@ -470,7 +470,8 @@ ALGORITHMS = [
     *_algorithm(
         "crossover_overlap",
         _exchange("peers", 3, "workers that get each segment; new runs of up to 8 workers take 1", COUNT, is_open=True),
-        Key("wire", "int8", "the dtype of messages", WIRE),
+        _exchange("wire", "int8", "the dtype of messages", WIRE),
+        _exchange("stream", 1, "4: each step sends a quarter of the model", COUNT),
         _all_pairs(),
         Key("collective", str, "None: all_to_all for workers of several GPUs", one_of(*COLLECTIVES), on_resume="free"),
     ),
@@ -485,7 +486,7 @@ ALGORITHMS = [
     *_algorithm("crossover_phases", _during()),
     *_algorithm(
         "multi_gossip",
-        Key("rounds", 3, "exchanges in a row, along the exponential graph", COUNT),
+        _exchange("rounds", 3, "exchanges in a row, along the exponential graph", COUNT),
         Key("wire", "int8", "the dtype of messages", WIRE),
     ),
     *_algorithm(

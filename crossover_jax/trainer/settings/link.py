@@ -67,13 +67,12 @@ def choose_exchange(
     task: Task,
     workers: Workers,
     recorded: StoredSettings,
-    fits: Callable[[ConfigDict], bool] = lambda config: True,
+    find_obstacle: Callable[[ConfigDict], str | None] = lambda config: None,
 ) -> tuple[ConfigDict, SlowStepWatch | None]:
     """Choose the algorithm for the bandwidth in --link; return the config, and a check of its step time.
 
     All processes must call this, and all get the same result. A resumed run (`recorded`) with the same --link keeps its
-    earlier choice. `fits` says whether the devices have room for a config: an overlapped exchange holds its messages
-    beside the activations.
+    earlier choice. `find_obstacle` says why the gossip of a config should not overlap, such as a lack of memory.
     """
     link = parse_link(config.link)
     if has_same_link(config, recorded):
@@ -95,17 +94,17 @@ def choose_exchange(
         assert isinstance(workers, Mesh)
         link = probe.measure_link(workers, num_params)
         processes.say(f"--link=auto: {8e-6 * link.rate:,.1f} Mbit/s, and a latency of {1e3 * link.latency:,.1f} ms")
-    platform = workers.devices.flat[0].platform if isinstance(workers, Mesh) else jax.default_backend()
+    platform = _find_platform(workers)
     workload = num_params, config.num_workers, seconds, link
     from_scratch = is_pretraining(config, task)
-    overlap = platform != "cpu" and _allows_overlap(config)  # XLA:CPU cannot overlap messages with matmuls
+    # Between CPU hosts, overlap hides a part of gossip's time. In one CPU process there is nothing to wait for.
+    overlap = (platform != "cpu" or jax.process_count() > 1) and _allows_overlap(config)
     advice = _get_advice(config, workload, workers, overlap=overlap, from_scratch=from_scratch)
-    # Fall back to blocking gossip if the buffers of overlapped gossip do not fit in memory.
-    if advice.overlaps and advice.gossiping > 1 and not advice.is_diloco and not is_given(config, "crossover.during"):
-        overlapped = _with_keys(config, advice_to_keys(advice, config) | {"link": None})
+    if advice.ahead and not is_given(config, "crossover.during"):
+        overlapped = with_keys(config, advice_to_keys(advice, config) | {"link": None})
         _adapt_optimizer(overlapped, recorded)
-        if not fits(overlapped):
-            processes.say("note: an overlapped exchange may not fit in memory; --config.crossover.during=True tries it")
+        if obstacle := find_obstacle(overlapped):
+            processes.say(f"note: gossip does not overlap, since {obstacle}; --config.crossover.during=True tries it")
             overlap = False
             advice = _get_advice(config, workload, workers, overlap=False, from_scratch=from_scratch)
     keys = advice_to_keys(advice, config)
@@ -121,7 +120,7 @@ def choose_exchange(
     if advice.is_diloco:
         advice = _plan_diloco(config, workload, platform, keys.get(every_key, config.diloco.every))
         keys, reason = advice_to_keys(advice, config), advice.reason
-    chosen = _with_keys(config, keys)
+    chosen = with_keys(config, keys)
     _adapt_optimizer(chosen, recorded)
     if advice.is_diloco and from_scratch and not recorded.values:
         _prefer_muon(chosen)
@@ -143,13 +142,14 @@ def choose_exchange(
         return chosen, None
     if advice.is_diloco:
         overlap = _can_overlap_diloco(config, platform)
-    overlaps = overlap and advice.overlaps and chosen.algorithm != "outer"
+    overlaps = overlap and advice.overlaps and chosen.algorithm != "outer" and platform != "cpu"
     return chosen, SlowStepWatch(chosen, seconds, link, overlaps=overlaps)
 
 
 def suggest_link_flag(config: ConfigDict, task: Task, num_hosts: int) -> None:
     """Tell a run on several hosts that has no `--link` what that flag would do."""
-    if num_hosts == 1 or config.num_workers == 1 or config.link is not None:
+    is_announced = setting(config, "algorithm").origin == "chosen"  # its line names the flag
+    if num_hosts == 1 or config.num_workers == 1 or config.link is not None or is_announced:
         return
     note = "note: if the network between the hosts is slow, --link=auto measures it and chooses what to send"
     if is_pretraining(config, task) and _allows_diloco(config) and config.algorithm != "diloco":
@@ -189,7 +189,7 @@ def _choose_algorithm(advice: plan.Advice, config: ConfigDict) -> str:
     needs_crossover = {
         "allreduce": _has_fixed_gossip_optimizer(config),
         "crossover_overlap": has_crossover_keys,
-        "multi_gossip": has_crossover_keys or advice.rounds == config.crossover.rounds,
+        "multi_gossip": has_crossover_keys,
     }
     return "crossover" if needs_crossover.get(algorithm) else algorithm
 
@@ -201,7 +201,7 @@ def _has_fixed_gossip_optimizer(config: ConfigDict) -> bool:
 
 def measure(config: ConfigDict, task: Task, workers: Workers) -> tuple[int, float]:
     """Return the number of trained parameters, and the measured seconds of a step without communication."""
-    alone = _with_keys(config, {"algorithm": "alone", "differences": None, "period": 1})
+    alone = with_keys(config, {"algorithm": "alone", "differences": None, "period": 1})
     with processes.agreement():
         program = build_program(alone, task, workers, 1 + TIMED_STEPS)
         with contextlib.closing(train_batches(alone, task.train_data, program.batch_part)) as batches:
@@ -225,7 +225,8 @@ def _get_advice(
         return plan.for_diloco(*workload)
     allows_allreduce = not is_given(config, "algorithm") and not _has_fixed_gossip_optimizer(config)
     must_block = is_given(config, "allreduce.overlap") and not config.allreduce.overlap
-    may_overlap_allreduce = allows_allreduce and isinstance(workers, Mesh) and not must_block
+    has_accelerators = isinstance(workers, Mesh) and _find_platform(workers) != "cpu"
+    may_overlap_allreduce = allows_allreduce and has_accelerators and not must_block
     micro_batches = config.micro_batches if may_overlap_allreduce else None
     advice = plan.recommend(*workload, overlap=overlap, from_scratch=from_scratch, micro_batches=micro_batches)
     if advice.is_diloco and not _allows_diloco(config):
@@ -233,6 +234,10 @@ def _get_advice(
     if is_given(config, "algorithm") and config.algorithm == "crossover" and advice.every is not None:
         return plan.for_least_gossip(*workload, overlap=overlap)
     return advice
+
+
+def _find_platform(workers: Workers) -> str:
+    return workers.devices.flat[0].platform if isinstance(workers, Mesh) else jax.default_backend()
 
 
 def _allows_overlap(config: ConfigDict) -> bool:
@@ -309,7 +314,7 @@ def _format_choice(chosen: ConfigDict, given: ConfigDict) -> str:
     return " ".join(f"{format_flag(key)}={chosen[key]}" for key in shown)
 
 
-def _with_keys(config: ConfigDict, keys: Mapping[str, Any]) -> ConfigDict:
+def with_keys(config: ConfigDict, keys: Mapping[str, Any]) -> ConfigDict:
     """Return a copy of `config` with the values in `keys` set, and the defaults that depend on them recomputed."""
     config = with_values(config, keys)
     take_new_defaults(config)

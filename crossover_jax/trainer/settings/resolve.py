@@ -24,7 +24,18 @@ from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning import admission
-from crossover_jax.trainer.settings import checks, defaults, diloco, effects, fitting, layout, link, muon, optimizer
+from crossover_jax.trainer.settings import (
+    checks,
+    defaults,
+    diloco,
+    effects,
+    fitting,
+    gossip,
+    layout,
+    link,
+    muon,
+    optimizer,
+)
 from crossover_jax.trainer.settings.devices import usable_devices
 from crossover_jax.trainer.settings.pretrained import protect_pretrained_layers
 from crossover_jax.trainer.settings.revisions import pin_revisions
@@ -60,7 +71,7 @@ def settle(
     choose_sizes = partial(layout.choose_sizes, cluster=cluster, recorded=recorded, local_batch_size=local_batch_size)
     config = as_given(config)  # defaults, preset, file and flags, without earlier choices
     apply_config_rules(config, recorded)
-    config = apply_device_rules(config, choose_sizes, recorded)
+    config = apply_device_rules(config, choose_sizes, recorded, cluster)
     if devices is not None:
         effects.announce_run(config, cluster)
         admission.check_before_reading(config, cluster, devices)
@@ -87,8 +98,13 @@ def apply_config_rules(config: ConfigDict, recorded: StoredSettings = NEW_RUN) -
     defaults.choose_lora_learning_rate(config)
 
 
-def apply_device_rules(config: ConfigDict, choose_sizes: ChooseSizes, recorded: StoredSettings) -> ConfigDict:
-    """Apply stage 2: the rules that need the devices, the other processes or the Hub."""
+def apply_device_rules(
+    config: ConfigDict, choose_sizes: ChooseSizes, recorded: StoredSettings, cluster: Cluster | None = None
+) -> ConfigDict:
+    """Apply stage 2: the rules that need the devices, the other processes or the Hub.
+
+    Without a `cluster`, the algorithm stays that of a run in one process.
+    """
     checks.check_values(config)
     effects.warn_of_unknown_changes(config, recorded.may_change)
     pin_revisions(config)
@@ -97,7 +113,12 @@ def apply_device_rules(config: ConfigDict, choose_sizes: ChooseSizes, recorded: 
     diloco.choose_streaming(config)
     diloco.check_error_decay(config, recorded)
     protect_pretrained_layers(config)
-    config = optimizer.choose_optimizer_and_sizes(config, choose_sizes, recorded)
+    choose_sizes = partial(optimizer.choose_optimizer_and_sizes, choose_sizes=choose_sizes, recorded=recorded)
+    config = (
+        choose_sizes(config)
+        if cluster is None
+        else gossip.choose_gossip_and_sizes(config, choose_sizes, cluster, recorded)
+    )
     defaults.choose_peers(config)
     checks.check_settings(config)
     return config
@@ -125,16 +146,19 @@ def apply_task_rules(
         config = muon.with_muon_defaults(config, task, is_island=cluster.is_island, target=cluster.target)
         config = layout.choose_sharding(config, task, cluster)
         config = optimizer.drop_unused_optimizer(config, task)
-        if devices is None:
-            return FinalSettings(config, task)
+        if devices is not None:
+            fields |= tasks.device_choices(task)
+    config = gossip.confirm_gossip(config, task, cluster)
+    if devices is None:
+        return FinalSettings(config, task)
+    with processes.agreement():
         admission.check_state_fits(config, task, cluster)
-        fields |= tasks.device_choices(task)
     processes.say(f"layout: {layout.describe_layout(config, cluster)}")
     if config.link is None:
         return FinalSettings(config, task)
     with processes.busy_with("choosing the exchange for the link"):
-        fits = partial(admission.has_room, task=task, cluster=cluster)
-        config, slow_steps = link.choose_exchange(config, task, place_workers(config, devices), recorded, fits)
+        obstacle = partial(gossip.find_obstacle, task=task, cluster=cluster)
+        config, slow_steps = link.choose_exchange(config, task, place_workers(config, devices), recorded, obstacle)
     return FinalSettings(config, task, slow_steps)
 
 

@@ -13,7 +13,16 @@ from typing import Any, NamedTuple
 from ml_collections import ConfigDict
 
 from crossover_jax.deprecated.config_keys import todays_keys
-from crossover_jax.trainer.configs.config import Setting, choose, is_given, is_open, put, set_basis, setting
+from crossover_jax.trainer.configs.config import (
+    Setting,
+    choose,
+    given_values,
+    is_given,
+    is_open,
+    put,
+    set_basis,
+    setting,
+)
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
@@ -80,6 +89,21 @@ def has_same_link(config: ConfigDict, recorded: StoredSettings) -> bool:
     return config.link is not None and recorded.values.get("link") == config.link
 
 
+def is_algorithm_open(config: ConfigDict) -> bool:
+    """Return whether no user or preset has chosen an algorithm or one of its keys, and there is no --link."""
+    entry = setting(config, "algorithm")
+    groups = ("algorithm_options.", *(f"{name}." for name in ALGORITHMS))
+    has_keys = any(key.startswith(groups) for key in given_values(config))
+    return (entry.replaced or entry).origin == "default" and not has_keys and config.link is None
+
+
+def has_default_gossip(config: ConfigDict, recorded: StoredSettings) -> bool:
+    """Return whether the stored run has gossip that the trainer chose for its processes, and keeps it."""
+    was_open = recorded.given is not None and "algorithm" not in recorded.given and not recorded.values["link"]
+    is_gossip = was_open and recorded.values["algorithm"] in ("crossover_overlap", "multi_gossip")
+    return is_gossip and recorded.has("algorithm") and is_algorithm_open(config)
+
+
 def has_muon_from_link(config: ConfigDict, recorded: StoredSettings) -> bool:
     """Return whether the stored run uses Muon because --link chose it."""
     is_muon = recorded.values.get("optimizer") == "muon" and recorded.values.get("algorithm") == "diloco"
@@ -95,6 +119,7 @@ def has_other_algorithm(config: ConfigDict, recorded: StoredSettings) -> bool:
 def restore_stored_settings(config: ConfigDict, recorded: StoredSettings) -> None:
     """Restore the stored run's values for the keys that the user leaves to the trainer."""
     given_before = recorded.given or {}
+    keeps_exchange = has_same_link(config, recorded) or has_default_gossip(config, recorded)
     set_basis(config, stored=recorded.values, roles=recorded.roles)
     for key in sorted(DEFAULTS, key=lambda key: bool(KEYS[key].follows)):  # causes first, which may be open too
         if key not in recorded.values or not has_same_dependencies(config, key, recorded.values):
@@ -104,17 +129,17 @@ def restore_stored_settings(config: ConfigDict, recorded: StoredSettings) -> Non
         value = recorded.values[key]
         if KEYS[key].for_new_runs is not ABSENT and value == DEFAULTS[key] and KEYS[key].unmet_readers(recorded.values):
             continue  # a run that only now begins to read it takes today's default
-        is_from_link = KEYS[key].is_exchange and has_same_link(config, recorded)
-        is_from_link |= key == "optimizer" and has_muon_from_link(config, recorded)
+        was_chosen = KEYS[key].is_exchange and keeps_exchange
+        was_chosen |= key == "optimizer" and has_muon_from_link(config, recorded)
         # Legacy: before version 0.6, assigning a dict to a group reset that group's other keys to their defaults.
         was_reset = setting(config, key).was_merged and value == DEFAULTS[key]
-        if ((is_open(config, key) or was_reset) and recorded.has(key)) or (is_from_link and not is_given(config, key)):
+        if ((is_open(config, key) or was_reset) and recorded.has(key)) or (was_chosen and not is_given(config, key)):
             choose(config, key, value, "stored")
             if key in given_before and not was_reset:  # it stays the user's, though this command leaves it out
                 put(config, key, Setting(value, "stored", replaced=Setting(given_before[key], depth=1)))
         elif is_given_as_before(config, key, recorded):
             # The user repeats the stored run's flag. In three cases, the value that it resolved to then must be kept.
-            if is_from_link:  # version 0.4 let --link replace the user's values
+            if was_chosen:  # version 0.4 let --link replace the user's values
                 choose(config, key, value, "stored")
             elif KEYS[key].follows and (key in given_before or config[key] == value):  # a branch may have moved since
                 put(config, key, Setting(value, "stored", replaced=setting(config, key)))

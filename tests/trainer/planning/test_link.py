@@ -4,7 +4,6 @@ import dataclasses
 import json
 import pathlib
 import re
-import types
 from functools import partial
 
 import jax
@@ -55,23 +54,19 @@ def traced(algorithm, num_workers=4):
     ("models_per_step", "overlap", "words"),
     [
         (16, True, 'allreduce_sgd(opt, wire="bfloat16")'),
-        (9, True, "peers=1"),
-        (0.3, True, "peers=1"),
-        (1.1, True, "crossover(4)"),
-        (0.3, True, '"int8")'),
-        (0.07, True, "stream=4"),
+        (9, True, 'multi_gossip(4, rounds=1, wire="int8")'),
+        (1.1, True, 'peers=1, wire="int8", overlap=True'),
+        (0.3, True, 'peers=1, wire="int8", overlap=True'),
+        (0.07, True, "stream=4, overlap=True"),
         (0.01, True, "every=26"),
         (31, False, "allreduce"),
-        (14, False, 'mix_after(opt, crossover(4, wire="bfloat16"))'),
-        (1.3, False, 'mix_after(opt, crossover(4, wire="int8", stream=4))'),
+        (14, False, 'multi_gossip(4, rounds=1, wire="int8")'),
+        (1.3, False, 'mix_after(opt, crossover(4, wire="int4", stream=4))'),
         (0.03, False, "every=9"),
     ],
 )
 def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_per_step, overlap, words):
-    from_scratch = words.startswith("peers")
-    advice = plan.recommend(
-        1e6, 4, 1.0, plan.Link(4e6 * models_per_step, 0.0), overlap=overlap, from_scratch=from_scratch
-    )
+    advice = plan.recommend(1e6, 4, 1.0, plan.Link(4e6 * models_per_step, 0.0), overlap=overlap)
     assert words in advice.take
     opt = optax.sgd(0.1)
     names = vars(cj) | {"opt": opt, "outer_opt": optax.sgd(0.7, momentum=0.5, nesterov=True)}
@@ -98,7 +93,7 @@ def test_the_guide_s_overlapped_form_is_the_trainer_s():
 
 def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover():
     advice = plan.recommend(1e6, 64, 1.0, plan.Link(4e6 * 18, 0.0), overlap=False)
-    assert advice.take == "mix_after(opt, multi_gossip(64))"
+    assert advice.take == 'mix_after(opt, multi_gossip(64, rounds=3, wire="int8"))'
     opt = optax.sgd(0.1)
     expected = traced(cj.mix_after(opt, cj.multi_gossip(64)), 64)
     assert traced(cj.advised(opt, advice), 64) == expected
@@ -164,8 +159,8 @@ def test_the_choice_has_the_optimizer_that_it_needs_and_a_stored_run_keeps_both(
         ({}, {"algorithm": "diloco", "optimizer": "muon"}),
         ({"optimizer": "adamw"}, {"algorithm": "diloco", "optimizer": "adamw"}),
         ({"optimizer": "sgd"}, STUDIED | {"algorithm": "crossover", "optimizer": "sgd"}),
-        ({"link": "10mbit"}, {"algorithm": "crossover", "crossover.wire": "int8", "optimizer": "gossip_adamw"}),
-        ({"link": "30mbit"}, {"algorithm": "crossover", "crossover.rounds": 1, "crossover.wire": "int8"}),
+        ({"link": "10mbit"}, {"algorithm": "multi_gossip", "optimizer": "gossip_adamw"}),
+        ({"link": "30mbit"}, {"algorithm": "multi_gossip", "multi_gossip.rounds": 1}),
         ({"link": "30mbit", "num_workers": 32}, {"algorithm": "multi_gossip", "optimizer": "gossip_adamw"}),
     ],
 )
@@ -247,8 +242,9 @@ def test_pretraining_on_a_slow_link_takes_diloco_and_muon_unless_the_user_has_ch
 def test_the_decoder_gets_the_gossip_and_the_optimizer_that_were_studied(keys, rate, num_workers, rounds, monkeypatch):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 0.2))  # 160 Mbit/s are one model per step
     chosen = chosen_for_lm(keys | {"link": rate, "num_workers": num_workers})
-    exchange = [chosen[key] for key in ("algorithm", "crossover.wire", "crossover.rounds", "crossover.stream")]
-    assert exchange == ["crossover", "int8", rounds, 1]
+    name = keys.get("algorithm", "multi_gossip")
+    exchange = [chosen[key] for key in ("algorithm", f"{name}.wire", f"{name}.rounds", "crossover.stream")]
+    assert exchange == [name, "int8", rounds, 1]
     assert (chosen["optimizer"], chosen[RATE]) == ("gossip_adamw", 0.016)
 
 
@@ -276,7 +272,7 @@ def test_a_stored_run_of_the_decoder_keeps_its_three_rounds_and_plain_adamw():
 def test_diloco_streams_unless_that_is_slower(platform, latency, keys, streams, monkeypatch, capsys):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
     monkeypatch.setattr(link, "LATENCY", latency)
-    monkeypatch.setattr(link, "jax", types.SimpleNamespace(default_backend=lambda: platform))
+    monkeypatch.setattr(link, "_find_platform", lambda _: platform)
     chosen = chosen_for_lm(keys)
     assert (chosen["algorithm"], chosen["diloco.stream"]) == ("diloco", streams)
     assert chosen["diloco.delay"] < chosen["diloco.every"]
@@ -288,7 +284,7 @@ def test_diloco_streams_unless_that_is_slower(platform, latency, keys, streams, 
     ("keys", "fits", "expected"),
     [
         ({}, True, {"algorithm": "crossover_overlap", "optimizer": "gossip_adamw", "gossip_adamw.weight_decay": 0.1}),
-        ({}, False, {"algorithm": "crossover", "crossover.during": False}),
+        ({}, False, {"algorithm": "multi_gossip", "multi_gossip.rounds": 1}),
         ({"crossover.during": True}, False, {"crossover.peers": 1, "crossover.rounds": 1, "crossover.ahead": True}),
         ({"num_workers": 16}, True, {"algorithm": "crossover_overlap", "crossover_overlap.peers": 3}),
         ({"num_workers": 16, "link": "10mbit"}, True, {"algorithm": "crossover_overlap", "crossover_overlap.peers": 1}),
@@ -300,15 +296,16 @@ def test_diloco_streams_unless_that_is_slower(platform, latency, keys, streams, 
 )
 def test_accelerators_overlap_where_memory_and_the_users_keys_allow_it(keys, fits, expected, monkeypatch):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
-    monkeypatch.setattr(link, "jax", types.SimpleNamespace(default_backend=lambda: "gpu"))
+    monkeypatch.setattr(link, "_find_platform", lambda _: "gpu")
     keys = {"link": "30mbit"} | keys
-    chosen = chosen_for_lm(keys, fits=lambda config: fits)
+    chosen = chosen_for_lm(keys, find_obstacle=lambda config: None if fits else "memory is short")
     assert {key: chosen[key] for key in expected} == expected
     assert chosen_for_lm(keys, chosen) == chosen
 
 
 @pytest.mark.parametrize("keys", [{}, {"allreduce.overlap": False}, {"optimizer": "gossip_adamw"}], ids=str)
-def test_allreduce_overlaps_unless_the_users_keys_rule_it_out(keys):
+def test_allreduce_overlaps_unless_the_users_keys_rule_it_out(keys, monkeypatch):
+    monkeypatch.setattr(link, "_find_platform", lambda _: "gpu")
     config = load_config("lm", **keys)
     workload = 1_000_000, 8, 1.0, plan.Link(4e6 * 10, 0.0)  # a blocking all-reduce adds 9 % in bfloat16
     mesh = cj.make_mesh(8, devices=jax.devices()[:8])
