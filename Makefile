@@ -7,7 +7,7 @@ INSTALL := $(BIN)/python $(PIP_INSTALL) --constraint constraints.txt
 PARTS := test-library test-islands test-trainer test-tools
 TRAINERS := tunix maxtext keras levanter
 
-.PHONY: train lm finetune paper oracles gpu-compiler storm drill test test-wheel test-rest test-newest test-gpus test-oldest test-all $(PARTS) lint format docs linkcheck .venv
+.PHONY: train lm finetune paper oracles gpu-compiler storm drill test test-wheel test-rest durations test-newest test-gpus test-oldest test-all $(PARTS) lint format docs linkcheck .venv
 
 .NOTPARALLEL:  # two pips must not write into .venv at once
 
@@ -149,9 +149,14 @@ test: .venv/for-tests
 test-wheel:
 	$(PYTHON) -m tests.from_wheel
 
-# What CI runs after the quick tier: all other tests that are neither `slow` nor `tools`.
+# What CI runs after the quick tier: the other tests that are neither `slow` nor `tools`. Heavy ones take turns.
+TURN ?= commit
 test-rest: .venv/for-tests .venv/for-gpu-compiler
-	$(PYTEST) --tier=rest
+	$(PYTEST) --tier=rest --turn=$(TURN) --junitxml=build/rest.xml
+
+# Runs all turns, and stores in tests/durations.txt which cases are heavy. Needs an idle machine.
+durations: .venv/for-tests .venv/for-gpu-compiler
+	$(PYTEST) --tier=rest --store-durations
 
 # The library on the newest JAX: its quick tests that use JAX, and users' programs through every pass over jaxprs.
 NOT_FOR_NEWEST := trainer/|jaxpr/|topology/|test_(extras|architecture)|islands/test_(clock|fuzz|joining|ledger|hours)

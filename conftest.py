@@ -19,7 +19,7 @@ from jaxtyping import install_import_hook
 from tests.cases import thin_out_products
 from tests.executables import cache_executables, wrap_compiler
 
-pytest_plugins = ["tests.tiers", "tests.slowest_files"]
+pytest_plugins = ["tests.tiers", "tests.slowest_files", "tests.turns"]
 
 jax.config.update("jax_num_cpu_devices", 64)
 jax.config.update("jax_numpy_rank_promotion", "raise")

@@ -7,10 +7,15 @@ import pytest
 ROOT = pathlib.Path(__file__).parents[1]
 PARTS = ("library", "islands", "trainer", "tools")  # every test is in one of them
 TIERS = ("quick", "rest", *PARTS)
-# The beginnings of the ids of the quick tests.
-QUICK = tuple(
-    line for line in (ROOT / "tests" / "quick.txt").read_text().splitlines() if line and not line.startswith("#")
-)
+
+
+def read_prefixes(name):
+    """Return the beginnings of tests' ids that a file beside this one lists."""
+    lines = (ROOT / "tests" / name).read_text().splitlines()
+    return tuple(line for line in lines if line and not line.startswith("#"))
+
+
+QUICK = read_prefixes("quick.txt")
 
 
 def pytest_addoption(parser):
