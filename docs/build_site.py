@@ -71,7 +71,9 @@ PARTS = {
     for name in ("crossover_jax", "crossover_jax.topology", "crossover_jax.islands")
 }
 COMMON_NAMES = {
-    "crossover_sgd": "add gossip to an optimizer",
+    "crossover_adamw": "replace `optax.adamw`, and gossip with the advised settings",
+    "with_crossover": "add that gossip to any other optimizer",
+    "crossover_sgd": "Crossover-SGD with every part open, for research",
     "allreduce_sgd": "average gradients exactly, on fast links",
     "diloco": "exchange only every few steps, on slow links",
     "as_optax": "use an algorithm as an optax optimizer",

@@ -7,7 +7,7 @@ import optax
 import crossover_jax as cj  # new
 
 workers, steps = 8, 200  # simulated; copies and per_worker also take cj.make_mesh(workers): a device for each
-tx = cj.as_optax(cj.crossover_sgd(optax.adam(1e-2), workers))  # was: tx = optax.adam(1e-2)
+tx = cj.crossover_adamw(1e-2)  # was: tx = optax.adamw(1e-2)
 params = {"hidden": 0.1 * jax.random.normal(jax.random.key(0), (16, 32)), "out": jnp.zeros((32, 1))}
 
 

@@ -27,7 +27,7 @@ def make_batch(i, size=256):
 
 
 net = Net()
-tx = cj.as_optax(cj.crossover_sgd(optax.adam(3e-3), workers))  # was: tx = optax.adam(3e-3)
+tx = cj.crossover_adamw(3e-3)  # was: tx = optax.adamw(3e-3)
 
 
 def train_step(state, x, label, key):

@@ -41,7 +41,7 @@ def train_step(net, optimizer, x, label):
 
 
 net = Net(nnx.Rngs(0))
-tx = cj.as_optax(cj.crossover_sgd(optax.adam(3e-3), workers))  # was: tx = optax.adam(3e-3)
+tx = cj.crossover_adamw(3e-3)  # was: tx = optax.adamw(3e-3)
 optimizer = nnx.Optimizer(net, tx, wrt=nnx.Param)
 state = cj.copies((net, optimizer), workers)  # new
 step = cj.per_worker(cj.in_place(train_step), workers, split=["x", "label"])  # was: step = nnx.jit(train_step)

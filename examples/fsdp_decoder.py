@@ -43,8 +43,7 @@ def make_batch(i, size=32):
 net = Decoder()
 params = net.init(jax.random.key(0), make_batch(0)[:, :-1])
 specs = cj.fsdp_specs(params, mesh, min_size=2048)  # new
-# Between hosts, add `wire="int8", overlap=True`: messages are then sent while the gradient is computed.
-tx = cj.as_optax(cj.crossover_sgd(optax.adam(1e-2), workers, specs=specs))  # was: tx = optax.adam(1e-2)
+tx = cj.crossover_adamw(1e-2, specs=specs)  # was: tx = optax.adamw(1e-2)
 
 
 def loss_fn(params, windows):

@@ -1,4 +1,4 @@
-"""LoRA: only the adapters train and gossip (`leaves=`); the base does not change and is not sent."""
+"""LoRA: only the adapters train and gossip; the base does not change and is not sent."""
 
 import jax
 import jax.numpy as jnp
@@ -27,9 +27,8 @@ def loss_fn(params, x):
     return jnp.mean((apply(layers, x) - apply(base + change, x)) ** 2)
 
 
-tx = optax.multi_transform({"train": optax.adam(1e-2), "keep": optax.set_to_zero()}, {"base": "keep", "lora": "train"})
-# To fine-tune with a `wire` such as "int4", add `relative=True`, which sends deltas from the initial weights.
-tx = cj.as_optax(cj.crossover_sgd(tx, workers, leaves=lambda name: "lora" in name))  # new
+adamw = cj.crossover_adamw(1e-2)  # was: adamw = optax.adamw(1e-2)
+tx = optax.partition({"train": adamw, "keep": optax.set_to_zero()}, {"base": "keep", "lora": "train"})
 
 
 def train_step(state, x):

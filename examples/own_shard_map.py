@@ -17,7 +17,7 @@ jax.config.update("jax_num_cpu_devices", 8)
 devices, steps = 8, 200
 mesh = jax.sharding.Mesh(jax.devices()[:devices], ("data",))
 state_spec = P("data")  # was: state_spec = P()
-tx = cj.as_optax(cj.crossover_sgd(optax.adam(1e-2), devices, axis="data"))  # was: tx = optax.adam(1e-2)
+tx = cj.crossover_adamw(1e-2, axis="data")  # was: tx = optax.adamw(1e-2)
 params = {"hidden": 0.1 * jax.random.normal(jax.random.key(0), (16, 32)), "out": jnp.zeros((32, 1))}
 
 

@@ -26,9 +26,9 @@ def train_step(state, x, label):
     return state.apply_gradients(grads=grads), loss
 
 
-# Clipping and the schedule belong inside: anything after `as_optax` would clip or scale the exchange.
-tx = optax.chain(optax.clip_by_global_norm(1.0), optax.adam(optax.cosine_decay_schedule(1e-2, steps)))
-tx = cj.as_optax(cj.crossover_sgd(tx, workers))  # new
+schedule = optax.cosine_decay_schedule(1e-2, steps)
+adamw = cj.crossover_adamw(schedule)  # was: adamw = optax.adamw(schedule)
+tx = optax.chain(optax.clip_by_global_norm(1.0), adamw)  # gossip comes last: its updates contain the exchange
 state = TrainState.create(apply_fn=net.apply, params=net.init(jax.random.key(0), patterns), tx=tx)
 state = cj.copies(state, workers)  # new
 step = cj.per_worker(train_step, workers, split=["x", "label"])  # was: step = jax.jit(train_step, donate_argnums=0)

@@ -17,7 +17,7 @@ def make_batch(i, size=256):
 
 
 net = eqx.nn.MLP(64, 10, 32, depth=1, key=jax.random.key(0))
-tx = cj.as_optax(cj.crossover_sgd(optax.adam(1e-2), workers))  # was: tx = optax.adam(1e-2)
+tx = cj.crossover_adamw(1e-2)  # was: tx = optax.adamw(1e-2)
 opt_state = tx.init(eqx.filter(net, eqx.is_inexact_array))
 
 

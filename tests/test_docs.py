@@ -13,7 +13,9 @@ import subprocess
 import sys
 import tomllib
 
+import jax
 import numpy as np
+import optax
 import pytest
 
 import crossover_jax as cj
@@ -182,22 +184,37 @@ def test_the_programs_of_a_page_run(page, tmp_path, monkeypatch):
 def test_the_readmes_workers_learn_and_agree_only_with_gossip():
     (program,) = blocks(ROOT / "README.md", "python")
     exec(program, gossiping := {})
-    exec(re.sub(r"crossover_sgd\((.*), num_workers=8", r"mix_after(\1, cj.chain()", program), isolated := {})
+    exec(program.replace("cj.crossover_adamw", "optax.adamw"), isolated := {"optax": optax})
     x, distance = gossiping["x"], gossiping["cj"].consensus_distance
     targets = np.sin(2 * x[:, :1])
     assert np.square(gossiping["model"].apply(gossiping["params"], x) - targets).mean() < 0.1 * targets.var()
     assert distance(gossiping["state"].params) < 0.1 * distance(isolated["state"].params)
 
 
+@pytest.mark.each_value_once
+@pytest.mark.parametrize("num_workers", [1, 8, 32])
+@pytest.mark.parametrize("is_simulated", [True, False])
+def test_the_readmes_program_gives_the_bits_of_the_long_form(num_workers, is_simulated):
+    (program,) = blocks(ROOT / "README.md", "python")
+    workers = num_workers if is_simulated else f"cj.make_mesh({num_workers}, devices=jax.devices()[:{num_workers}])"
+    program = program.replace("workers = 8", f"workers = {workers}").replace("range(300)", "range(20)")
+    adamw, peers = f"cj.gossip_adamw(1e-2, {num_workers}, b2=0.999, sketch=True)", 3 if num_workers > 8 else 1
+    long_form = f"cj.as_optax(cj.crossover_sgd({adamw}, {num_workers}, peers={peers}, wire='int8', overlap=True))"
+    exec(program, found := {})
+    exec(re.sub(r"tx = \S+", f"tx = {long_form}", program), expected := {})
+    assert found["loss"].shape == (num_workers,)
+    jax.tree.map(np.testing.assert_array_equal, found["state"].params, expected["state"].params)
+
+
 @pytest.mark.parametrize("row", [0, 1])
 def test_the_first_program_ends_where_the_start_page_says(row):
     """With gossip, and with isolated workers: the second is what a broken exchange would give."""
     start = (ROOT / "docs" / "start.md").read_text()
-    rows = re.findall(r"^\| `(cj\.\w+\(.*\))`.* \| ([\d.]+) \| ([\d.]+) \|$", start, re.MULTILINE)
-    algorithm, loss, distance = rows[row]
+    rows = re.findall(r"^\| `(\w+\.\w+\(.*\))`.* \| ([\d.]+) \| ([\d.]+) \|$", start, re.MULTILINE)
+    optimizer, loss, distance = rows[row]
     program = "".join(list(blocks(ROOT / "docs" / "start.md", "python"))[:2])
     first = {}
-    exec(re.sub(r"as_optax\(.*?\)\)", f"as_optax({algorithm})", program, count=1), first)
+    exec(re.sub(r"tx = \S+", f"tx = {optimizer}", program, count=1), first)
     assert first["loss"].mean() == pytest.approx(float(loss), rel=0.05)
     assert first["cj"].consensus_distance(first["state"][0]) == pytest.approx(float(distance), rel=0.05)
 
@@ -603,9 +620,9 @@ def costs_in_loss(lines, arm, columns):
 
 
 def test_the_costs_in_loss_are_those_of_their_sweeps():
-    page = (ROOT / "docs/algorithms.md").read_text()
+    page, study = ((ROOT / name).read_text() for name in ("docs/algorithms.md", "experiments/studies/README.md"))
     lines = dict.fromkeys(row["arm"].partition(",")[0] for row in results("lm_links"))
-    assert costs_in_loss(lines, "{}, {}", ["AdamW, 8", "AdamW, 32", "Muon, 8", "Muon, 32"]) in page
+    assert costs_in_loss(lines, "{}, {}", ["AdamW, 8", "AdamW, 32", "Muon, 8", "Muon, 32"]) in study
     problems = re.findall(r"^overlapped, (.+), \d+$", "\n".join(by_arm_and_seed("overlap", "loss")), re.MULTILINE)
     assert costs_in_loss(dict.fromkeys(problems), "overlapped, {}, {}", [8, 32]) in page
 

@@ -143,9 +143,10 @@ def _add_gossip(
     make_optimizer: Callable[[int], Optimizer], axis: str | None, *, overlap: bool, relative: bool, **sent: Any
 ) -> optax.GradientTransformationExtraArgs:
     """Return a transformation that builds its optimizer and its exchange for the size of the workers' axis."""
+    options: dict[str, Any] = {"wire": GOSSIP_WIRE, "axis": axis, **sent}
 
     def build(n: int) -> optax.GradientTransformationExtraArgs:
-        optimizer, peers, options = make_optimizer(n), default_peers(n), {"wire": GOSSIP_WIRE, "axis": axis, **sent}
+        optimizer, peers = make_optimizer(n), default_peers(n)
         if overlap:
             return as_optax(crossover_sgd(optimizer, n, peers=peers, overlap=True, relative=relative, **options))
         mix = multi_gossip(n, rounds=peers, **options)

@@ -9,6 +9,7 @@
     adam    `gossip_adamw` with its ratio per leaf, layer and row, on shuffled data at the rate of AllReduce
     order   the quarter with `gossip_adamw` at that rate, after the update and overlapped; paired with `seeds`
     gap     the overlapped quarter at the sites, with another momentum or without streaming; paired with `order`
+    call    `crossover_adamw` at that rate, with and without `pretrained`, and on LoRA; paired with `seeds` and `lora`
 
 A run that is in runs.csv is not repeated. `python -m experiments.finetuning.report` prints and draws that file.
 """
@@ -25,7 +26,7 @@ from experiments.finetuning import arms, training
 from experiments.finetuning.model import Model
 from experiments.finetuning.training import Run
 
-STAGES = ("seeds", "long", "lora", "adam", "order", "gap")
+STAGES = ("seeds", "long", "lora", "adam", "order", "gap", "call")
 RATES = (1e-4, 3e-4, 5e-4, 1e-3, 2e-3, 3e-3, 1e-2)
 TUNING_SEED = 100
 LONG = 4  # times the steps
@@ -72,6 +73,11 @@ def runs_of(stage: str, rates: Mapping[str, float], steps: int, seeds: int) -> I
     elif stage == "gap" and arms.ALLREDUCE in rates:
         for seed, arm in itertools.product(range(seeds), arms.REMEDIES):
             yield Run(stage, "sites", arm, steps, rates[arms.ALLREDUCE], seed)
+    elif stage == "call" and arms.ALLREDUCE in rates:
+        for seed, arm in itertools.product(range(seeds), arms.CALLS):
+            yield Run(stage, "shuffled", arm, steps, rates[arms.ALLREDUCE], seed)
+        for seed in range(min(LORA_SEEDS, seeds)):
+            yield Run("lora", "sites", arms.DELTAS, steps, rates[arms.ALLREDUCE], seed)
     elif arms.ALLREDUCE in rates:
         for arm in arms.ADAMS:
             yield Run(stage, "shuffled", arm, steps, rates[arms.ALLREDUCE], 0)

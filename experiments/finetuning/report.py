@@ -76,6 +76,10 @@ def as_text(rows: Sequence[Row]) -> str:
             if baseline := by_arm(rows, stage, "sites").get(arm):
                 groups[arm] = baseline
         tables.append(table("changed setting", groups, (arms.ALLREDUCE, arms.OVERLAPPED)))
+    if groups := by_arm(rows, "call", "shuffled"):
+        if baseline := by_arm(rows, "seeds", "shuffled").get(arms.ALLREDUCE):
+            groups[arms.ALLREDUCE] = baseline
+        tables.append(table("`crossover_adamw` sends", groups, (arms.ALLREDUCE, arms.DELTAS)))
     return "\n\n".join(tables)
 
 

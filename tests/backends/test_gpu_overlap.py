@@ -154,7 +154,10 @@ def lines_of_advice():
     advice = plan.Advice.of(4, for_many.wire, for_many.step, for_many.reason, rounds=for_many.rounds)
     lines[advice.take] = advice, rate
     for name, line in lines.items():
-        is_in_ci = "peers=1" in name or "multi_gossip" in name or name == 'allreduce_sgd(opt, wire="bfloat16")'
+        is_in_ci = (
+            name.endswith(('"int8", overlap=True)', 'rounds=3, wire="int8"))'))
+            or name == 'allreduce_sgd(opt, wire="bfloat16")'
+        )
         yield pytest.param(*line, id=name, marks=() if is_in_ci else pytest.mark.slow)
 
 

@@ -14,11 +14,15 @@ import crossover_jax as cj
 from crossover_jax.backends import gpus
 from crossover_jax.costs.overlap import Overlap, overlap
 from tests.backends import test_gpu_overlap as toy
+from tests.cases import slow_except
 from tests.gpus import gpu_devices
 from tests.launches import advice_with_overlap, compile_and_read_launches, hides_its_only_message
 
 pytestmark = [pytest.mark.gpus, pytest.mark.full_compilation]
-IN_CI = ('crossover_sgd(opt, 6, peers=1, wire="int8", overlap=True)', "mix_during(opt, crossover(2))")
+IN_CI = (
+    'crossover_sgd(opt, 6, peers=1, wire="int8", overlap=True)',
+    'crossover_sgd(opt, 2, peers=1, wire="int8", overlap=True)',
+)
 
 
 @pytest.fixture
@@ -70,8 +74,7 @@ def test_a_permute_of_the_model_waits_for_one_of_the_exchange(compile_step, monk
     assert (reported.own_permutes, reported.queued, reported.byte_share) == (1, 1, 0)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("case", ["two dtypes", "replicated", "explicit", "own jit"])
+@pytest.mark.parametrize("case", slow_except(["fsdp", "two dtypes", "replicated", "explicit", "own jit"], "fsdp"))
 def test_an_unchanged_optax_loop_has_one_message_in_flight(case, tmp_path):
     axis_types = (AxisType.Explicit if case == "explicit" else AxisType.Auto,) * 2
     mesh = Mesh(np.reshape(gpu_devices("h100:12x2"), (12, 2)), ("worker", "fsdp"), axis_types=axis_types)
@@ -80,7 +83,7 @@ def test_an_unchanged_optax_loop_has_one_message_in_flight(case, tmp_path):
         "layers": jax.ShapeDtypeStruct((4, 510, 510), "float32"),
         "head": jax.ShapeDtypeStruct((510, 30), "bfloat16" if case == "two dtypes" else "float32"),
     }
-    tx = cj.as_optax(cj.crossover_sgd(toy.ADAM, 12, peers=3, wire="int8", overlap=True, specs=specs))
+    tx = optax.chain(optax.clip_by_global_norm(1.0), cj.crossover_adamw(1e-3, specs=specs))
     state = params, jax.eval_shape(tx.init, params)
     state_specs = specs, cj.state_specs(state[1], params, specs)
     loss = toy.loss

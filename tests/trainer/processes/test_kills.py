@@ -3,11 +3,15 @@
 import os
 import pathlib
 import re
+import shutil
 import subprocess
 import sys
+import threading
+import time
 
 import jax
 import numpy as np
+import psutil
 import pytest
 
 from crossover_jax import trainer
@@ -125,3 +129,29 @@ def test_a_killed_island_returns_and_both_end_with_the_optimum(algorithm, tmp_pa
     a, b = (read_model(tmp_path / "run" / name)[2] for name in "ab")
     jax.tree.map(lambda x, y: np.testing.assert_array_equal(x, y, err_msg=output), a.params, b.params)
     assert_is_the_optimum(a)
+
+
+@pytest.mark.slow
+def test_four_processes_take_the_advice_by_default_and_keep_it_after_a_kill_and_in_one_process(tmp_path):
+    keys, how = {"steps": 60, "checkpoint.every": 20, "checkpoint.keep": 3, "batch_size": 16}, ["--processes=4"]
+    flags = ["--config=lm", "--num_workers=4"]  # on the text of Python's library
+    assert "--algorithm=crossover_overlap" in launch(how, "whole", keys, *flags)
+    whole = checkpoints.read_record(tmp_path / "whole", 60)
+    last = read_rows(tmp_path / "whole")[-1]
+    assert last["bits_per_byte"] < 5  # guessing takes 8
+    assert last["sent_bytes/exchange"] / 60 < 0.3 * 4 * 151_872
+
+    def kill_a_process_after_a_checkpoint():
+        while not (tmp_path / "killed" / "checkpoints" / "20").exists():
+            time.sleep(0.01)
+        (launcher,) = psutil.Process().children()
+        launcher.children()[-1].kill()
+
+    threading.Thread(target=kill_a_process_after_a_checkpoint, daemon=True).start()
+    assert "killed by SIGKILL" in launch(how, "killed", keys, *flags)
+    assert checkpoints.read_record(tmp_path / "killed", 60)["leaves"] == whole["leaves"]
+
+    shutil.rmtree(tmp_path / "killed" / "checkpoints" / "60")
+    _, rows = trainer.train(trainer.load_config("lm", num_workers=4, **keys), "killed", devices=jax.devices()[:4])
+    assert trainer.load_config(tmp_path / "killed" / "config.json").algorithm == "crossover_overlap"
+    assert rows[-1]["bits_per_byte"] == pytest.approx(last["bits_per_byte"], rel=1e-3)

@@ -1,0 +1,121 @@
+"""`crossover_adamw` and `with_crossover`. Their oracles are optax, and the long form that they abbreviate."""
+
+import inspect
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import crossover_jax as cj
+from crossover_jax.costs import plan
+
+TARGET = np.linspace(-1, 1, 600, dtype=np.float32).reshape(20, 30)
+PARAMS = {"w": np.zeros_like(TARGET), "b": np.ones(3, np.float32)}
+
+
+def make_step(tx):
+    def step(state, noise):
+        params, opt_state = state
+        grads = {"w": params["w"] - TARGET + noise, "b": params["b"]}
+        updates, opt_state = tx.update(grads, opt_state, params)
+        return optax.apply_updates(params, updates), opt_state
+
+    return step
+
+
+def train(tx, workers, steps=6, state=None, params=PARAMS):
+    n = workers if isinstance(workers, int) else workers.shape["worker"]
+    state, step = state or cj.copies((params, tx.init(params)), workers), cj.per_worker(make_step(tx), workers)
+    for noise in np.random.default_rng(0).standard_normal((steps, n, *TARGET.shape), np.float32):
+        state = step(state, noise)
+    return state
+
+
+def assert_same_bits(found, expected):
+    jax.tree.map(np.testing.assert_array_equal, jax.device_get(found), jax.device_get(expected))
+
+
+def test_it_has_the_arguments_and_defaults_of_optax():
+    ours, theirs = (inspect.signature(make).parameters.values() for make in (cj.crossover_adamw, optax.adamw))
+    described = [[(each.name, each.default, each.kind) for each in arguments] for arguments in (ours, theirs)]
+    assert described[0][: len(theirs)] == described[1]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"b1": 0.5, "b2": 0.8, "eps": 0.1, "eps_root": 0.2, "weight_decay": 0.3, "mask": {"w": False, "b": True}},
+        {"nesterov": True, "mu_dtype": jnp.bfloat16},
+    ],
+    ids=["defaults", "numbers", "momentum"],
+)
+def test_one_worker_trains_as_with_optax(options):
+    found, expected = (train(make(0.1, **options), 1)[0] for make in (cj.crossover_adamw, optax.adamw))
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), found, expected)
+
+
+@pytest.mark.each_value_once
+@pytest.mark.parametrize("num_workers", [8, 9])
+@pytest.mark.parametrize("overlap", [True, False])
+@pytest.mark.parametrize("pretrained", [True, False])
+def test_it_gives_the_bits_of_the_advice(num_workers, overlap, pretrained):
+    adamw = cj.gossip_adamw(0.1, num_workers, b2=0.999, sketch=True)
+    advised = cj.advised(adamw, plan.default_gossip(num_workers, overlap=overlap), relative=pretrained)
+    expected = train(cj.as_optax(advised), num_workers)
+    assert_same_bits(train(cj.crossover_adamw(0.1, overlap=overlap, pretrained=pretrained), num_workers), expected)
+
+
+def test_any_optimizer_gets_the_same_exchange():
+    sgd = optax.sgd(0.1, momentum=0.9, nesterov=True)
+    expected = train(cj.as_optax(cj.advised(sgd, plan.default_gossip(4))), 4)
+    assert_same_bits(train(cj.with_crossover(sgd), 4), expected)
+
+
+def test_a_stored_state_trains_on_with_four_times_the_workers(tmp_path):
+    ocp = pytest.importorskip("orbax.checkpoint")
+    tx = cj.crossover_adamw(optax.cosine_decay_schedule(0.1, 100))
+    with ocp.StandardCheckpointer() as checkpointer:
+        checkpointer.save(tmp_path / "state", train(tx, 8))
+        checkpointer.wait_until_finished()
+        restored = checkpointer.restore(tmp_path / "state", cj.abstract_copies((PARAMS, tx.init(PARAMS)), 8))
+    assert np.abs(cj.mean_over_workers(restored[0])["w"] - TARGET).mean() > 0.15
+    params, _ = train(tx, 32, steps=94, state=cj.resize(restored, cj.overlap_matrix(8, 32)))
+    assert np.abs(cj.mean_over_workers(params)["w"] - TARGET).mean() < 0.04
+    assert np.std(np.asarray(params["w"]), axis=0).max() < 0.01
+
+
+def test_pretrained_weights_with_outliers_keep_the_workers_together():
+    """The scale of a block follows its largest weight, beside which int8 cannot show what training changes."""
+    params = {"w": np.where(np.arange(600).reshape(20, 30) % 50, 0, np.float32(-1e4)), "b": PARAMS["b"]}
+
+    def spread(tx):
+        return np.std(np.asarray(train(tx, 16, steps=30, params=params)[0]["w"])[:, params["w"] == 0], axis=0).mean()
+
+    sgd = optax.chain(optax.clip(1.0), optax.sgd(0.01))
+    exact = spread(cj.as_optax(cj.crossover_sgd(sgd, 16, peers=3, overlap=True)))
+    assert spread(cj.with_crossover(sgd, pretrained=True)) == pytest.approx(exact, rel=0.05)
+    assert spread(cj.with_crossover(sgd)) > 2 * exact
+
+
+@pytest.mark.parametrize("tx", [cj.crossover_adamw(0.1), cj.with_crossover(optax.sgd(0.1))], ids=["adamw", "sgd"])
+def test_outside_a_step_of_workers_the_error_says_what_to_do(tx):
+    with pytest.raises(ValueError, match=r"'worker'.*per_worker"):
+        jax.jit(tx.update)(PARAMS, tx.init(PARAMS), PARAMS)
+
+
+def test_plain_adam_is_warned_of_but_not_the_adam_inside_muon():
+    with pytest.warns(UserWarning, match="plain Adam.*crossover_adamw"):
+        cj.with_crossover(optax.chain(optax.clip(1.0), optax.adamw(0.1))).init(PARAMS)
+    cj.with_crossover(optax.contrib.muon(0.1)).init(PARAMS)  # a warning would be an error
+
+
+@pytest.mark.parametrize("how", ["leaves", "partition"])
+def test_frozen_weights_are_not_sent(how):
+    sgd, labels = optax.sgd(0.1), {"w": "keep", "b": "train"}
+    tx = cj.with_crossover(sgd, leaves=lambda name: name == "b")
+    if how == "partition":
+        tx = optax.partition({"train": cj.with_crossover(sgd), "keep": sgd}, labels)
+    np.testing.assert_allclose(train(tx, 4)[0]["w"], train(sgd, 4)[0]["w"], atol=1e-6)
