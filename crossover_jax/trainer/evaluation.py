@@ -20,6 +20,7 @@ from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model
 from crossover_jax.trainer.checkpoints.model import open_stored_models, read_at_step
+from crossover_jax.trainer.configs.config import as_stored, recording_reads
 from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker, warn_of_island_model
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.paths import RunPath, run_path
@@ -114,21 +115,32 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
     kind = tasks.get_task_kind(config)
     if args.eval_data is not None and kind.has_named_data:
         raise ValueError(f"`--eval_data` needs a run on --data, got one on {config.dataset.name}: pass --split.")
-    if args.split is not None and kind.is_language_model:
-        raise ValueError(f"`--split` must be left out for text in --data, got {args.split}: pass --eval_data=FILE.")
     values = {"dataset.eval_split": args.split or "test", "dataset.prefer_test": args.split == "test"}
+    values |= {"dataset.requires_test": True}
     if args.eval_data is not None:  # a relative path would be looked for where the run was started
         values["dataset.eval_data"] = args.eval_data if "://" in args.eval_data else os.path.abspath(args.eval_data)
-    eval_data = tasks.make_task(load_config(values | kind.data_settings(task))).eval_data
-    if not kind.has_named_data and eval_data.digest == task.eval_data.digest:
-        processes.say(f"WARNING: for {args.split or args.eval_data}, the task has given the run's own held-out data.")
-    return config, dataclasses.replace(task, eval_data=eval_data)
+    asked = as_stored(load_config(values | kind.data_settings(task)))
+    with recording_reads() as read_keys:
+        eval_data = tasks.make_task(asked).eval_data
+    for flag, key in (("split", "dataset.eval_split"), ("eval_data", "dataset.eval_data")):
+        if kind.is_user_code and vars(args)[flag] is not None and key not in read_keys:
+            raise tasks.make_unread_error(f"--{flag}={vars(args)[flag]}", config.task, key)
+    is_other_split = args.split not in (None, config.dataset.eval_split) and args.eval_data is None
+    if (
+        kind.is_user_code
+        and task.language_model is None
+        and is_other_split
+        and eval_data.digest == task.eval_data.digest
+    ):
+        raise ValueError(
+            f"`--split` must name a split that the task {config.task} knows, got {args.split}, for which it gives the "
+            f"data of {config.dataset.eval_split}: leave it out to score those."
+        )
+    return asked, dataclasses.replace(task, eval_data=eval_data)
 
 
 def _score(config: ConfigDict, task: Task, model: Model, shapes: Any) -> dict[str, str]:
     """Evaluate the model, and return the table's lines for its data and metrics."""
     metrics = HeldOut(config, task, shapes).metrics(model)
     metrics |= task.scores(metrics) if task.scores else {}
-    kind = tasks.get_task_kind(config)
-    origin = f" of {config.dataset.name}, {task.eval_data.split}" if kind.has_named_data else ""
-    return {"data": f"{len(task.eval_data)} {kind.example_unit}{origin}"} | {k: f"{x:.4f}" for k, x in metrics.items()}
+    return {"data": tasks.describe_eval_data(config, task)} | {name: f"{x:.4f}" for name, x in metrics.items()}

@@ -267,9 +267,9 @@ def train_from(run: Run, job: IslandJob, start: Start) -> TrainState:
     job.rows = loop.log.rows
     if job.rows:
         row = job.rows[-1]
-        say_verdict(
-            held_out_lines(row, loop.history, has_peers=False) | format_sent_bytes(row), loop.history, row["step"]
-        )
+        lines = {"held-out data": tasks.describe_eval_data(run.config, job.task)}
+        lines |= held_out_lines(row, loop.history, has_peers=False) | format_sent_bytes(row)
+        say_verdict(lines, loop.history, row["step"])
     return state
 
 

@@ -222,7 +222,9 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
     if rows and "eval/mean/loss" in rows[-1]:
         seconds = {"set-up": run.setup_seconds, **loop.window.seconds}
         row_length = None if job.task.language_model is None else run.config.dataset.sequence
-        say_verdict(results(run.config, rows[-1], seconds, loop.history, row_length), loop.history, rows[-1]["step"])
+        lines = {"held-out data": tasks.describe_eval_data(run.config, job.task)}
+        lines |= results(run.config, rows[-1], seconds, loop.history, row_length)
+        say_verdict(lines, loop.history, rows[-1]["step"])
     return state, rows
 
 

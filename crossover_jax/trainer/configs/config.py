@@ -274,6 +274,15 @@ def as_given(config: ConfigDict) -> ConfigDict:
     return config
 
 
+def as_stored(plain: ConfigDict) -> Config:
+    """Return a stored run's plain config as one whose reads are recorded, and of which the user has set nothing."""
+    config = Config(plain)
+    for key, entry in settings(config).items():
+        put(config, key, Setting(entry.value, "stored"))
+    set_basis(config, **basis(plain)._asdict())
+    return config
+
+
 def given_values(config: ConfigDict) -> dict[str, Any]:
     """Return the values that the user has set, by dotted key, even if the trainer has replaced them."""
     originals = {key: entry.replaced or entry for key, entry in settings(config).items()}

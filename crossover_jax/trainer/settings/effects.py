@@ -136,14 +136,16 @@ def find_ignored_settings(config: ConfigDict, facts: Mapping[str, bool]) -> dict
     return reasons
 
 
-def warn_of_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -> None:
-    """Warn of settings of model and data that the user's task never read."""
+def check_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -> None:
+    """Warn of settings of model and data that the user's task never read. Refuse a new run's choice of splits."""
     if isinstance(getattr(config.task, "target", None), Task) and task.language_model is not None:
         return  # the task object was built from the config earlier, so its reads were not recorded
     has_files = config.dataset.name == tasks.FILES  # launch files set `data_dir` for any task
     for key, value in given_values(config).items():
         is_implied = key == "dataset.name" if has_files else key == "dataset.data_dir"
         if is_left_to_task(config, key) and key not in read_keys and not is_implied:
+            if key in tasks.SPLIT_KEYS and not basis(config).stored:
+                raise tasks.make_unread_error(f"{format_flag(key)}={value}", config.task, key)
             processes.say(f"WARNING: {format_flag(key)}={value} has no effect: the task {config.task} has not read it.")
 
 

@@ -84,13 +84,13 @@ def apply_config_rules(config: ConfigDict, recorded: StoredSettings = NEW_RUN) -
     for key, value in checks.flat_settings(config).items():
         require_json(key, value)
     restore_stored_settings(config, recorded)  # first, since the other rules leave stored values alone
+    defaults.prefer_given_test_split(config)
     defaults.take_new_defaults(config)
     defaults.keep_pins_of_repeated_run(config)
     defaults.prefer_given_epochs(config, recorded)
     defaults.reset_keys_of_other_dataset(config)
     defaults.locate_tfds_dataset(config)
     defaults.choose_augmentation(config)
-    defaults.prefer_given_test_split(config)
     defaults.drop_options_of_other_model(config, recorded)
     if not is_open(config, "optimizer"):
         optimizer.share_hyperparameters(config, recorded)
@@ -140,7 +140,7 @@ def apply_task_rules(
         with_data = devices is not None or not tasks.get_task_kind(config).has_named_data
         with recording_reads() as read_keys:
             task = tasks.make_task(config, with_data=with_data)
-        effects.warn_of_unread(config, task, read_keys)
+        effects.check_unread(config, task, read_keys)
         if with_data:
             config = fitting.fit_to_examples(config, len(task.train_data), cluster, read_keys)
         config = muon.with_muon_defaults(config, task, is_island=cluster.is_island, target=cluster.target)

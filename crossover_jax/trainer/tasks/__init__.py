@@ -12,6 +12,7 @@ from typing import Any
 import ml_collections
 
 from crossover_jax.trainer.task import Task, get_language_model
+from crossover_jax.trainer.tasks.held_out import SPLIT_KEYS, describe_eval_data, make_unread_error  # noqa: F401
 from crossover_jax.trainer.tasks.kinds import FILES, Kind, get_task_kind, kind_of_model  # noqa: F401  # for callers
 from crossover_jax.trainer.tasks.roles import with_roles
 

@@ -148,12 +148,11 @@ def _refuse_unused_settings(config: ml_collections.ConfigDict, *, has_own_loss: 
         raise ValueError("`config.dataset.augment` must be False for text, got True.")
     if config.label_smoothing and not has_own_loss:
         raise ValueError(f"`config.label_smoothing` must be 0 for a language model, got {config.label_smoothing}.")
-    for key in ("train_split", "eval_split"):
-        if config.dataset[key] != default.get_config().dataset[key]:
-            raise ValueError(
-                f"`config.dataset.{key}` must be left out for text in --data, got {config.dataset[key]!r}: use "
-                "--eval_data or `config.dataset.held_out`."
-            )
+    if config.dataset.train_split != default.get_config().dataset.train_split:
+        raise ValueError(
+            f"`config.dataset.train_split` must be left out for text in --data, got {config.dataset.train_split!r}: "
+            "name the files to train on by --data."
+        )
 
 
 def _require_data(dataset: ml_collections.ConfigDict, train_data: Any, eval_data: Any) -> None:

@@ -195,7 +195,7 @@ def test_what_is_no_folder_of_images_gets_a_sentence(folder, tmp_path):
         load(folder, tmp_path / "missing")
     with pytest.raises(ValueError, match="`--eval_data` must have sub-folders with the names of classes"):
         load(folder, photos.write(tmp_path, {"flat": 1}) / "flat")
-    with pytest.raises(ValueError, match=r"`config.dataset.train_split` must be left out for the image files"):
+    with pytest.raises(ValueError, match=r"`config.dataset.train_split` must be one of the labelled splits"):
         load(folder, train_split="train[:50%]")
 
 

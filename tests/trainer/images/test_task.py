@@ -112,7 +112,10 @@ def test_the_lines_of_the_card_run(mlp, tmp_path):
 def test_eval_scores_other_photos_of_fewer_classes(mlp, tmp_path, capsys):
     other = photos.write(tmp_path / "other", {"val/dog": 3, "val/eel": 2})
     table = run_eval(capsys, mlp.out, f"--eval_data={other / 'val'}")
-    assert (table["data"], table["loss"]) == ("5 images", pytest.approx(held_out_loss(mlp.out, other), abs=1e-4))
+    assert (table["data"], table["loss"]) == (
+        f"5 images of {other / 'val'}",
+        pytest.approx(held_out_loss(mlp.out, other), abs=1e-4),
+    )
 
 
 def test_an_export_keeps_its_head_for_its_classes_and_gets_a_new_one_for_others(mlp, data):

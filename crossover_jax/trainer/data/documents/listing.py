@@ -46,10 +46,16 @@ class _Location(NamedTuple):
     selection: hub_datasets.Selection | None
 
 
-def files(data: str, eval_data: str | None, revision: str | None = None, rules: Rules = LATEST_RULES) -> Listing:
+def files(
+    data: str,
+    eval_data: str | None,
+    revision: str | None = None,
+    rules: Rules = LATEST_RULES,
+    eval_split: str | None = None,
+) -> Listing:
     """List the training and evaluation files of --data and --eval_data, downloading them if needed.
 
-    Raises `ValueError` if either has none that can be read.
+    Raises `ValueError` if either has none that can be read, or if there is no `eval_split`. None lets the files decide.
     """
     locations = [_list_location("--data", data, revision, rules)]
     readable, splits, _, selection = locations[0]
@@ -61,12 +67,17 @@ def files(data: str, eval_data: str | None, revision: str | None = None, rules: 
     if not train:
         train = readable
         held_out = []
+    if eval_split is not None and eval_data is None:
+        held_out = _get_named_split({**(splits if held_out else {}), "train": train}, eval_split, data)
     if eval_data is not None:
         locations.append(
             _list_location("--eval_data", eval_data, hub_datasets.revision_for(eval_data, data, revision), rules)
         )
         readable, splits, _, _ = locations[1]
         held_out = splits["validation"] or splits["test"] or readable
+        # Files that name no held-out split are the test data that the user means.
+        if eval_split is not None and (eval_split != "test" or splits["validation"]):
+            held_out = _get_named_split(splits, eval_split, eval_data)
         eval_paths = set(map(_canonical_path, held_out))
         train = [source for source in train if _canonical_path(source) not in eval_paths] or train
     account = _report_unread_files(locations, train, held_out)
@@ -78,6 +89,18 @@ def files(data: str, eval_data: str | None, revision: str | None = None, rules: 
         paths = snapshot.download(name for name in selection.names if snapshot.folder / name in used)
         account.note("file", f"from {snapshot.repository} at commit {snapshot.commit}", None, count=len(paths))
     return Listing(train, held_out, account)
+
+
+def _get_named_split(splits: Splits, split: str, location: str) -> list[Source]:
+    """Return the files of the split that the user names. Raises `ValueError`."""
+    named = {name: sources for name, sources in splits.items() if name and sources}
+    name = VOCABULARY.split_of(split) if split.isalpha() else None
+    if name not in named:
+        raise ValueError(
+            f"`config.dataset.eval_split` must be one of the splits of {location}, {', '.join(named) or 'none'}, got "
+            f"{split!r}: name a whole one, or other files by --eval_data."
+        )
+    return named[name]
 
 
 def _list_location(flag: str, location: str, revision: str | None, rules: Rules) -> _Location:

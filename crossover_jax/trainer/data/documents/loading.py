@@ -6,7 +6,7 @@ import os
 import ml_collections
 
 from crossover_jax.trainer.configs.config import is_given
-from crossover_jax.trainer.data import column_roles
+from crossover_jax.trainer.data import asked_splits, column_roles
 from crossover_jax.trainer.data.documents import code_pages, layouts, listing, report, store, version1
 from crossover_jax.trainer.data.documents.packed import Packed
 from crossover_jax.trainer.data.documents.reading import Reading
@@ -27,6 +27,7 @@ def load(
     sequence: int,
     held_out: float,
     is_held_out_given: bool = False,
+    eval_split: str | None = None,
     columns: str | None = None,
     encoding: str | None = None,
     revision: str | None = None,
@@ -44,6 +45,7 @@ def load(
       sequence: the number of tokens in a packed sequence.
       held_out: the fraction of `data` for evaluation, if there is no other text for it.
       is_held_out_given: whether the user has set `held_out`, and so gets a warning if it has no effect.
+      eval_split: the split to evaluate on. None chooses by the files' names.
       columns: roles for columns, as in "body=text,id=ignore". None: by their names.
       encoding: the encoding of files that are not Unicode. None: Windows-1252, where that is plausible.
       revision: the commit of a data set of the Hub.
@@ -70,7 +72,7 @@ def load(
         vocab_size=vocab_size if vocab_size is not None and vocab_size < tokenizer.vocab_size else None,
         date=_parse_date(date) if tokenizer.prints_date else None,
     )
-    files = listing.files(str(data), None if eval_data is None else str(eval_data), revision, reading.rules)
+    files = listing.files(str(data), None if eval_data is None else str(eval_data), revision, reading.rules, eval_split)
     for line in files.account.lines():
         say(line)
     if is_held_out_given and files.held_out and eval_data is None:
@@ -82,11 +84,11 @@ def load(
     entry = _tokenize_and_report(files.train, tokenizer, reading, held_out=0.0 if files.held_out else held_out)
     if files.held_out:
         eval_entry = _tokenize_and_report(files.held_out, tokenizer, reading, held_out=0.0)
-        evaluation = Packed(eval_entry, eval_entry.train, sequence)
         origin = listing.join_names(files.held_out)
+        evaluation = Packed(eval_entry, eval_entry.train, sequence, origin)
     else:
         eval_entry = entry
-        evaluation = Packed(entry, entry.held_out, sequence)
+        evaluation = Packed(entry, entry.held_out, sequence, f"a held-out part of {listing.join_names(files.train)}")
         origin = "pieces, as there are few different documents" if entry.by_piece else "whole documents"
     _require_columns(reading, entry.counts.seen | eval_entry.counts.seen)
     train = Packed(entry, entry.train, sequence)
@@ -101,13 +103,14 @@ def load_dataset(
     dataset: ml_collections.ConfigDict, tokenizer: Tokenizer, *, vocab_size: int | None = None, num_examples: int = 1
 ) -> tuple[Packed, Packed]:
     """Load the packed training and evaluation sequences that `config.dataset` describes."""
-    return load(
+    train, evaluation = load(
         dataset.data_dir,
         dataset.eval_data,
         tokenizer,
         sequence=dataset.sequence,
         held_out=dataset.held_out,
         is_held_out_given=is_given(dataset, "held_out"),
+        eval_split=asked_splits.find_eval_split(dataset),
         columns=dataset.columns,
         encoding=dataset.encoding,
         revision=dataset.revision,
@@ -116,6 +119,8 @@ def load_dataset(
         vocab_size=vocab_size,
         num_examples=num_examples,
     )
+    asked_splits.warn_of_stored_choice(dataset, evaluation.origin)
+    return train, evaluation
 
 
 def _tokenize_and_report(

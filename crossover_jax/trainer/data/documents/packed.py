@@ -25,19 +25,21 @@ class Packed:
     those before it. A document's first token is never a target.
 
     Attributes:
+      origin: names the files, for the scores of an evaluation.
       mean_weight: the trained tokens per row.
       has_chats: whether any row went through the chat template.
     """
 
     is_encoded = False
 
-    def __init__(self, entry: Entry, part: Part, sequence: int):
+    def __init__(self, entry: Entry, part: Part, sequence: int, origin: str = ""):
         self._sequence = sequence
         self._tokens = _Mapped(entry.folder / "tokens", TOKEN)
         self._pieces = _Mapped(entry.folder / f"{part.name}.pieces", PIECE)
         self._rows = _Mapped(entry.folder / f"{part.name}.rows", OFFSET)
         self._longest_left_out = entry.counts.longest
         self.part = part
+        self.origin = origin
         self.digest = f"text:{part.rows}:{part.hash}"
         self.mean_weight = part.trained / part.rows
         self.has_chats = entry.counts.chats > 0

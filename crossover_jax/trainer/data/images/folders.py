@@ -10,11 +10,13 @@ from crossover_jax.trainer.data.images.listing import Folder, printable
 from crossover_jax.trainer.data.split_names import HELD_OUT
 from crossover_jax.trainer.quoting import for_shell
 
+UNNAMED = "all"  # the only split of --eval_data whose folders name none
 
-def find_split_folders(root: Folder, known: Collection[str]) -> tuple[Folder, Folder | None]:
-    """Return the folder with the classes for training, and that for evaluation if there is one. Raises `ValueError`.
 
-    Two class folders are required, or one if the class names are already `known`.
+def find_split_folders(root: Folder, known: Collection[str]) -> tuple[Folder, dict[str, Folder]]:
+    """Return the folder with the classes for training, and those for evaluation by split, validation first.
+
+    Raises `ValueError` without two class folders, or one if the class names are already `known`.
     """
     top = _skip_wrappers(root, set(known) - {"train", "training"})
     train = _training_folder(top)
@@ -34,22 +36,27 @@ def find_split_folders(root: Folder, known: Collection[str]) -> tuple[Folder, Fo
             "or name a table of files and labels as --data. For names like cat.1.jpg, pass "
             "--config.dataset.columns=prefix=label."
         )
-    if not candidates:
-        return train, None
-    return train, _skip_wrappers(candidates[0], known or classes)
+    return train, _name_splits(candidates, known or classes)
 
 
-def find_evaluation_folder(root: Folder, classes: Collection[str]) -> Folder:
-    """Return the folder of --eval_data that has some of the `classes` of training. Raises `ValueError`."""
+def find_evaluation_folders(root: Folder, classes: Collection[str]) -> dict[str, Folder]:
+    """Return by split the folders of --eval_data that have some of the `classes` of training. Raises `ValueError`."""
     folder = _skip_wrappers(root, classes)
-    if candidates := _evaluation_folders(folder, classes):
-        folder = _skip_wrappers(candidates[0], classes)
     if not folder.folders:
         raise ValueError(
             f"`--eval_data` must have sub-folders with the names of classes, such as {join_few(list(classes))}, got "
             f"{folder.name} with none: sort the images into folders."
         )
-    return folder
+    return _name_splits(_evaluation_folders(folder, classes), classes) or {UNNAMED: folder}
+
+
+def _name_splits(candidates: list[Folder], classes: Collection[str]) -> dict[str, Folder]:
+    """Return the class folders' parent in the first of the `candidates` for each split."""
+    splits: dict[str, Folder] = {}
+    for folder in candidates:
+        is_validation = "validation" in folder.vocabulary.splits_in(folder.parts[-1])
+        splits.setdefault("validation" if is_validation else "test", _skip_wrappers(folder, classes))
+    return splits
 
 
 def find_classes_with_splits(root: Folder, known: Collection[str]) -> Folder | None:

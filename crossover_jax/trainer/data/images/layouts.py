@@ -30,6 +30,7 @@ class Reading:
     classes: Sequence[str]  # if they are known already
     encoding: str | None
     prefer_test: bool = False  # whether to evaluate on the test split even if there is a validation split
+    lists_all_splits: bool = False  # of class folders; otherwise only the first for evaluation is listed
 
 
 class Layout(NamedTuple):
@@ -88,18 +89,21 @@ def _label_by_folders(inventory: Inventory, reading: Reading, account: Account) 
         depth = len(parent.parts) + 1
         layout = _label_by_paths(root, dataclasses.replace(reading, roles={f"folder{depth}": "label"}))
     elif reading.flag == "--eval_data":
-        parent = folders.find_evaluation_folder(root, reading.classes)
-        layout = Layout({"validation": folders.list_labelled_images(parent)})
+        held = folders.find_evaluation_folders(root, reading.classes)
+        parent, layout = next(iter(held.values())), Layout(_list_held_out(held, reading))
     else:
         parent, held = folders.find_split_folders(root, reading.classes)
-        layout = Layout({"train": folders.list_labelled_images(parent)})
-        if held is not None:
-            layout.splits["validation"] = folders.list_labelled_images(held)
-        else:
+        layout = Layout({"train": folders.list_labelled_images(parent), **_list_held_out(held, reading)})
+        if not held:
             doubts.check_file_names(parent, account)
     if root.rules.has_column_roles and not reading.classes:
         doubts.check_class_folders(parent, account)
     return layout._replace(depth=len(parent.parts) + 1)
+
+
+def _list_held_out(held: Mapping[str, Folder], reading: Reading) -> dict[str, Files]:
+    splits = list(held) if reading.lists_all_splits else list(held)[:1]
+    return {split: folders.list_labelled_images(held[split]) for split in splits}
 
 
 def _label_by_paths(root: Folder, reading: Reading) -> Layout:

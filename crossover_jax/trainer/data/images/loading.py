@@ -30,6 +30,7 @@ class Labelled(NamedTuple):
     evaluation: Examples
     classes: list[str]
     shape: tuple[int | None, ...]  # (height, width, channels) of all images; None where no metadata say it
+    origin: str  # of the images for evaluation
 
 
 def load(
@@ -58,8 +59,8 @@ def load(
       eval_data: the same, for evaluation. None: the data's own split for it, or else a part that is held out.
       held_out: the fraction of each class to hold out if there are no evaluation data.
       is_held_out_given: whether the user has set `held_out`, and so gets a warning if it has no effect.
-      train_split: the split of a table or of TFDS to train on. None chooses by their names.
-      eval_split: the same, for evaluation.
+      train_split: the split to train on. None chooses by their names.
+      eval_split: the same, for evaluation. Data that lack it are refused.
       prefer_test: whether `test` is preferred to a validation split when `eval_split` is None.
       num_threads: the number of threads that check the images. None: one for each core.
       columns: the roles of columns, as "breed=label".
@@ -70,7 +71,7 @@ def load(
     """
     decoding.configure_pillow()
     account = Account()
-    reading = Reading("--data", _parse_column_roles(columns), classes, encoding, prefer_test=prefer_test)
+    reading = Reading("--data", _parse_column_roles(columns), classes, encoding, prefer_test, eval_split is not None)
     rules = get_reader_rules(reader_version)
     root = open_location("--data", data, revision, account, rules)
     eval_root = None
@@ -106,7 +107,8 @@ def load(
         evaluation = find_readable(eval_source, num_threads, reader_version)
         _require_known_classes(evaluation, classes)
     _print_summary(train, evaluation, classes)
-    return Labelled(train, evaluation, classes, selected.shape)
+    origin = f"a held-out part of {train.source.name}" if eval_source is None else eval_source.name
+    return Labelled(train, evaluation, classes, selected.shape, origin)
 
 
 def choose_pixel_range(data: Labelled, given: PixelRange | None, of_model: PixelRange | None) -> PixelRange | None:

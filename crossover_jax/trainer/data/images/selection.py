@@ -11,7 +11,7 @@ from crossover_jax.trainer.data.images.examples import Source
 from crossover_jax.trainer.data.images.inventory import Inventory
 from crossover_jax.trainer.data.images.layouts import Layout, Reading
 from crossover_jax.trainer.data.images.listing import Folder
-from crossover_jax.trainer.data.split_names import VOCABULARY
+from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
 
 if TYPE_CHECKING:
     from crossover_jax.trainer.data.images.prepared import Prepared
@@ -85,7 +85,9 @@ def select_eval_data(root: Folder, reading: Reading, account: Account, *, eval_s
 
     inventory = Inventory(root)
     layout = layouts.read(inventory, reading, account)
-    if eval_split is not None:
+    # Data that name no held-out split are the test data that the user means.
+    is_unnamed = len(layout.splits) == 1 and layout.splits.keys().isdisjoint(HELD_OUT)
+    if eval_split is not None and not (is_unnamed and eval_split == "test"):
         eval_files = _get_named_split(layout, "eval_split", eval_split, root)
     elif len(layout.splits) == 1:
         (eval_files,) = layout.splits.values()
@@ -113,12 +115,6 @@ def _choose_evaluation_split(splits: Mapping[str, Files], reading: Reading) -> F
 
 def _get_named_split(layout: Layout, key: str, split: str, root: Folder) -> Files:
     """Return the split that the config's `key` names."""
-    # `depth` is set only if the labels come from class folders.
-    if layout.depth is not None:
-        raise ValueError(
-            f"`config.dataset.{key}` must be left out for the image files of {root.name}, got {split!r}: it selects "
-            "from tables and from data sets of TFDS. Name folders with --data and --eval_data."
-        )
     name = split.removesuffix("[:]")
     if name not in layout.splits and name.isalpha():
         name = root.vocabulary.split_of(name) or name

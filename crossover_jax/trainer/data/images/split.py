@@ -25,11 +25,12 @@ class Images:
 
     is_encoded = True
 
-    def __init__(self, examples: Examples, classes: Sequence[str], preprocessing: Preprocessing):
+    def __init__(self, examples: Examples, classes: Sequence[str], preprocessing: Preprocessing, origin: str = ""):
         label_of = {name: label for label, name in enumerate(classes)}
         self._examples = examples
         self._labels = np.array([label_of[name] for name in examples.classes], np.int32)
         self.preprocessing = preprocessing
+        self.origin = origin
         self._kept: dict[int, np.ndarray] = {}
         self._caches_crops = len(examples) * np.prod(preprocessing.shape) <= KEPT_BYTES
         hasher = hashlib.sha256(json.dumps(list(classes)).encode())

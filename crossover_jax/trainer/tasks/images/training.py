@@ -12,7 +12,7 @@ import ml_collections
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import is_given
-from crossover_jax.trainer.data import Dataset, images
+from crossover_jax.trainer.data import Dataset, asked_splits, images
 from crossover_jax.trainer.data.images import loading, pixel_range
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.processes.log import silence
@@ -37,7 +37,6 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
         classifier = make_untrained(name, options)
     else:
         classifier = pretrained.find(hub.at_revision(name, config.model.revision), options)
-    splits = {key: config.dataset[key] for key in ("train_split", "eval_split") if config.dataset[key] != defaults[key]}
     given_range = None if config.dataset.pixel_range is None else pixel_range.parse(config.dataset.pixel_range)
     dataset = images.load(
         config.dataset.data_dir,
@@ -51,8 +50,10 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
         encoding=config.dataset.encoding,
         revision=config.dataset.revision,
         reader_version=config.dataset.reader_version,
-        **splits,
+        train_split=None if config.dataset.train_split == defaults.train_split else config.dataset.train_split,
+        eval_split=asked_splits.find_eval_split(config.dataset),
     )
+    asked_splits.warn_of_stored_choice(config.dataset, dataset.origin)
     if name in NAMES:
         # Now that the images' shape is known, fit the built-in model's input to it.
         classifier = make_untrained(name, options, dataset.shape)
@@ -84,7 +85,7 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
         init=partial(_init_variables, classifier, classes),
         loss=Classification(partial(classifier.apply, graphdef), config.label_smoothing),
         train_data=images.Images(dataset.train, classes, classifier.preprocessing),
-        eval_data=images.Images(dataset.evaluation, classes, classifier.preprocessing),
+        eval_data=images.Images(dataset.evaluation, classes, classifier.preprocessing, dataset.origin),
         pretrained=pretrained_variables,
         mean_weight=1.0,
         best="accuracy",

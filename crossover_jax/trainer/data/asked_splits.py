@@ -1,0 +1,24 @@
+"""Says which split of --data the user has asked for. A reader must give that split, or refuse."""
+
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer.configs.config import is_given
+from crossover_jax.trainer.processes import say
+
+
+def find_eval_split(dataset: ConfigDict) -> str | None:
+    """Return the split that `config.dataset` names for evaluation, or None if the data decide.
+
+    The key's default, "test", counts only if the user has repeated it.
+    """
+    is_named = dataset.eval_split != "test" or (dataset.prefer_test and dataset.requires_test)
+    return dataset.eval_split if is_named else None
+
+
+def warn_of_stored_choice(dataset: ConfigDict, origin: str) -> None:
+    """Tell a stored run that asks for the test split which data it really scores."""
+    if (dataset.prefer_test or is_given(dataset, "eval_split")) and find_eval_split(dataset) is None:
+        say(
+            f"WARNING: this run keeps the held-out data that it began with, {origin}, whether or not they are the "
+            "split `test`; `crossover-jax eval --split=test` scores the test split."
+        )
