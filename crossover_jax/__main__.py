@@ -9,6 +9,7 @@ import difflib
 import gc
 import importlib
 import os
+import signal
 import sys
 import threading
 from collections.abc import Callable, Sequence
@@ -20,6 +21,7 @@ from crossover_jax import __version__
 from crossover_jax.commands import describe, inspection, plan, sweep, tools, training
 from crossover_jax.commands.declaration import Command
 from crossover_jax.commands.describe import TOPOLOGIES  # noqa: F401  # for callers
+from crossover_jax.commands.exits import PREEMPTED, ExitAtOnce, exit_at_once
 from crossover_jax.commands.extra import require_trainer
 from crossover_jax.commands.parser import exit_after_help, parse, refuse
 from crossover_jax.commands.screens import PROGRAM, overview
@@ -58,8 +60,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run() -> NoReturn:
     """Run `main` and exit the process. After a failure, force the exit even if other threads are still running."""
     gc.set_threshold(50_000, 10, 10)  # imports and traces make a million objects, of which few are garbage
+    if sys.argv[1:2] in (["train"], ["island"]):  # until the run takes the signal over, there is nothing to save
+        signal.signal(signal.SIGTERM, lambda *_: exit_at_once(PREEMPTED))
     try:
         sys.exit(main())
+    except ExitAtOnce as error:
+        exit_at_once(error.args[0])
     except BaseException as error:
         code = error.code if isinstance(error, SystemExit) else 1
         if code:

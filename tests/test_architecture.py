@@ -187,6 +187,7 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     },
     {
         "train",
+        "dry_run",
         "island",
         "evaluation",
         "export",

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import sys
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -12,6 +11,7 @@ import jax
 import ml_collections
 from absl import flags, logging
 
+from crossover_jax.commands.exits import ExitAtOnce
 from crossover_jax.trainer import checkpoints, data, processes, tasks
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
@@ -165,12 +165,14 @@ def as_command(
         # An error with a cause was raised only in this process, and a regular exit would wait for all the others.
         if error.__cause__ is not None:
             processes.leave(passing_code)
-        sys.exit(passing_code)
+        raise (ExitAtOnce if isinstance(error, processes.SetUpPreempted) else SystemExit)(passing_code) from None
     except (*USER_ERRORS, *mistakes) as error:
         logging.debug("", exc_info=True)
         processes.leave(f"error: {_format_error(error)}")
     except KeyboardInterrupt:
-        processes.leave(INTERRUPTED)
+        if jax.process_count() > 1:
+            processes.leave(INTERRUPTED)
+        raise ExitAtOnce(INTERRUPTED) from None  # another thread may still be compiling
     except Exception as error:
         if isinstance(error, jax.errors.JaxRuntimeError) and "RESOURCE_EXHAUSTED" in str(error):
             logging.debug("", exc_info=True)

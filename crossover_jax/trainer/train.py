@@ -14,7 +14,7 @@ import os
 import runpy
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -22,9 +22,9 @@ from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, processes, tasks
-from crossover_jax.trainer.checkpoints import continuation, single_replica
+from crossover_jax.trainer.checkpoints import continuation, single_replica, stored_run
 from crossover_jax.trainer.checkpoints.facts import model_facts
-from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, first_or_restored
+from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, check_record, first_or_restored
 from crossover_jax.trainer.core.algorithms import streams_between_workers
 from crossover_jax.trainer.core.applied_rate import applied_schedule
 from crossover_jax.trainer.core.evaluate import Evaluator, evaluator_for_training
@@ -40,9 +40,11 @@ from crossover_jax.trainer.core.program import (
 )
 from crossover_jax.trainer.core.rounding import RoundingWatch
 from crossover_jax.trainer.core.sent_bytes import Traffic, count_traffic
+from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.data.streams import Ordered
+from crossover_jax.trainer.files.paths import RunPath
 from crossover_jax.trainer.files.workdir import (
     DIVERGED,
     FINISHED,
@@ -76,7 +78,7 @@ from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.link import suggest_link_flag
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.muon import automatic_muon_keys
-from crossover_jax.trainer.settings.resolve import choose_devices, settle
+from crossover_jax.trainer.settings.resolve import choose_devices, settle, with_config_rules
 from crossover_jax.trainer.settings.stored import automatic_layout_keys, read_stored_settings
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.partitioning import make_partition, write_partition
@@ -139,13 +141,18 @@ def train(
             announce(devices)
             resume_hint = "" if config.checkpoint.every is None else f"; --workdir={for_shell(workdir)} resumes it"
             processes.say(f"this run is in {workdir}{resume_hint}")
-            run.config, task, workers, cluster = settle_config(run, devices)
+            with processes.agreement():
+                if processes.is_first():
+                    require_no_orphaned_rows(run)
+            settled = settle_config(config, run.storage.root, devices, resume)
+            run.config, task, cluster, resume = settled.config, settled.task, settled.cluster, settled.resume
+            run.slow_steps = settled.slow_steps
+            with processes.agreement():
+                workers = place_workers(run.config, settled.devices)
+            workers = spread_over_cores(run.config, task, cluster, workers, settled.stored_cores)
             job = set_up_on_cores(run.config, task, workers)
             warn_of_single_queue(job.step)
             check_step(job.step, run.config, task, cluster)
-            resume = resume._replace(
-                allow=[*resume.allow, *automatic_layout_keys(config), *automatic_muon_keys(run.config)]
-            )
             start = starting_point(run, job, resume)
         cluster_text = (
             f"{jax.process_count()} processes, {jax.device_count()} devices, " if jax.process_count() > 1 else ""
@@ -322,21 +329,49 @@ class MeshJob:
         """Return None, because on a mesh DiLoCo's outer state is part of the training state."""
 
 
-def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ConfigDict, Task, Workers, Cluster]:
-    """Choose all automatic settings, and return the final config, task, workers and cluster."""
-    resume = run.options.resume
+class Settled(NamedTuple):
+    """A run's final settings, with what was built to choose them."""
+
+    config: ConfigDict
+    task: Task
+    slow_steps: SlowStepWatch | None
+    cluster: Cluster
+    devices: Sequence[jax.Device]  # those that the workers fit
+    resume: Resume  # which also allows the changes that the trainer has made
+    stored_cores: int | None  # over which the resumed run had spread its simulated workers
+
+
+def settle_config(
+    given: ConfigDict, root: RunPath | None, devices: Sequence[jax.Device], resume: Resume, *, with_data: bool = True
+) -> Settled:
+    """Choose all automatic settings, and raise `ValueError` if they cannot resume the run in `root`."""
+    record = None
     with processes.agreement():
-        if processes.is_first():
-            require_no_orphaned_rows(run)
-        record, _ = checkpoints.try_newest_first(run.storage.root, partial(checkpoints.read_record, run.storage.root))
-    recorded = read_stored_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
-    cluster, devices = choose_devices(run.config, devices, recorded)
-    config, task, run.slow_steps = settle(run.config, cluster, devices, recorded)
-    with processes.agreement():
-        workers = place_workers(config, devices)
+        if root is not None:
+            record, _ = checkpoints.try_newest_first(root, partial(checkpoints.read_record, root))
+        recorded = read_stored_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
+        if record is not None:
+            config = with_config_rules(given, recorded)
+            stored_run.admit_stored_code(config, recorded.values, no_user_code=resume.no_user_code)
+    cluster, devices = choose_devices(given, devices, recorded)
+    config, task, slow_steps = settle(given, cluster, devices if with_data else None, recorded)
+    resume = resume._replace(allow=[*resume.allow, *automatic_layout_keys(given), *automatic_muon_keys(config)])
+    if root is not None and record is not None and with_data:
+        with processes.agreement():
+            check_record(root, record, as_json(config) | {"data": tasks.digests(task)}, resume)
+            require_steps_ahead(config, record["step"], count_steps(config, task.train_data))
     suggest_link_flag(config, task, jax.process_count())
     stored_cores = record["provenance"].get(CORES, 1) if record else None
-    return config, task, spread_over_cores(config, task, cluster, workers, stored_cores), cluster
+    return Settled(config, task, slow_steps, cluster, devices, resume, stored_cores)
+
+
+def require_steps_ahead(config: ConfigDict, step: int, num_steps: int) -> None:
+    """Raise `ValueError` unless a run of `num_steps` can go on after `step`."""
+    behind = "that the run in `workdir` has behind it"
+    if step > num_steps:
+        raise ValueError(f"`config.steps` must be at least the {step} {behind}, got {num_steps}.")
+    if step % config.period:
+        raise ValueError(f"`config.period` must divide the {step} steps {behind}, got {config.period}.")
 
 
 def set_up_on_cores(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
@@ -353,8 +388,18 @@ def set_up_on_cores(config: ConfigDict, task: Task, workers: Workers) -> MeshJob
     return set_up(config, task, workers)
 
 
-def set_up(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
-    """Build the job and compile its step and evaluation, checking that all processes agree on them."""
+class CheckedJob(NamedTuple):
+    """What is known of a job before it is compiled."""
+
+    program: Program
+    num_steps: int
+    schedule: Callable[[np.int32], jax.Array] | None
+    partition: Partition | None
+    digests: dict[str, Any]  # on which all processes agree
+
+
+def check_job(config: ConfigDict, task: Task, workers: Workers) -> CheckedJob:
+    """Trace the optimizer and the exchange, and check that all processes agree on them. Raises `ValueError`."""
     with processes.busy_with("tracing the optimizer and the exchange"), processes.agreement() as fields:
         num_steps = count_steps(config, task.train_data)
         program = build_program(config, task, workers, num_steps)
@@ -365,6 +410,12 @@ def set_up(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
         fields |= fingerprint(config, program) | {"data": tasks.digests(task)}
         if (partition := make_partition(config, task)) is not None:
             fields["the partition of the data"] = partition.digest
+    return CheckedJob(program, num_steps, schedule, partition, fields)
+
+
+def set_up(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
+    """Build the job, and compile its step and evaluation."""
+    program, num_steps, schedule, partition, fields = check_job(config, task, workers)
     state = cj.abstract_copies(program.shapes, workers, specs=program.specs)
     batch = abstract_batch(config, task.train_data, workers)
     with processes.busy_with("reading the frozen weights"):
@@ -413,11 +464,7 @@ def starting_point(run: Run, job: MeshJob, resume: Resume) -> Start:
     """
     config = run.config
     start = first_or_restored(run.storage.root, config, job.program, job.workers, job.provenance, resume)
-    behind = "that the run in `workdir` has behind it"
-    if start.step > job.num_steps:
-        raise ValueError(f"`config.steps` must be at least the {start.step} {behind}, got {job.num_steps}.")
-    if start.step % config.period:
-        raise ValueError(f"`config.period` must divide the {start.step} steps {behind}, got {config.period}.")
+    require_steps_ahead(config, start.step, job.num_steps)
     start = continuation.with_fingerprint(start, config, job.task)
     return with_baseline(start, job.evaluator, job.task)
 

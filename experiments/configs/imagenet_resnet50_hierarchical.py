@@ -8,10 +8,12 @@ paper's top-1: 75.73. We have not run it. Everything else: `imagenet_resnet50_cr
 
 import ml_collections
 
-from experiments.configs import imagenet_resnet50_crossover
+from crossover_jax.trainer.configs import imagenet
 
 
 def get_config() -> ml_collections.ConfigDict:
-    config = imagenet_resnet50_crossover.get_config()
+    config = imagenet.as_the_paper()
+    config.algorithm = "crossover_paper"
+    config.schedule.learning_rate = 11.0
     config.model.options.bn_groups = 8
     return config

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.sharding import SingleDeviceSharding
 
@@ -46,6 +47,18 @@ def drop_leaves(state: PyTree, omitted: Collection[str]) -> PyTree:
     """Return the state with None in place of the named leaves."""
     names, leaves, treedef = flatten(state)
     return treedef.unflatten(None if name in omitted else leaf for name, leaf in zip(names, leaves, strict=True))
+
+
+def replace_empty_leaves(state: PyTree) -> PyTree:
+    """Put a single zero in the place of each leaf without elements, which orbax cannot store."""
+    return jax.tree.map(lambda x: x if x.size else np.zeros(1, np.int32), state)
+
+
+def restore_empty_leaves(stored: PyTree, like: PyTree) -> PyTree:
+    """Undo `replace_empty_leaves`."""
+    return jax.tree.map(
+        lambda x, own: x if own.size else jnp.zeros(own.shape, own.dtype, device=own.sharding), stored, like
+    )
 
 
 def restore_reference(saved: PyTree, like: PyTree, first_params: PyTree) -> PyTree:

@@ -86,6 +86,8 @@ class StoredLeaves:
         The checksum is compared after the last piece. It covers all workers, so the first pass reads them all.
         """
         shape, _ = self._described[name]["array"]
+        if not math.prod(shape):
+            return
         is_verified = name in self._verified
         sums = np.zeros(2, np.uint32)
         with classify_read_errors(self._folder, name):
@@ -121,7 +123,7 @@ def boxes(shape: Sequence[int], box_shape: Sequence[int]) -> list[Box]:
 
 def blocks(shape: Sequence[int]) -> list[Box]:
     """Return the slices that split an array into contiguous blocks of at most `BLOCK` elements."""
-    return boxes(shape, [max(1, BLOCK // math.prod(shape[axis + 1 :])) for axis in range(len(shape))])
+    return boxes(shape, [max(1, BLOCK // max(1, math.prod(shape[axis + 1 :]))) for axis in range(len(shape))])
 
 
 def _checksums(chunk: np.ndarray, box: Box, leaf_shape: Sequence[int]) -> np.ndarray:

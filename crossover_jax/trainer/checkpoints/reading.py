@@ -131,7 +131,7 @@ def _read_state(workdir: RunPath, record: dict[str, Any], like: PyTree) -> PyTre
     require_leaves(record, like)
     like = omissions.drop_leaves(like, record.get("omitted", ()))
     path = workdir / FOLDER / str(record["step"]) / "state"
-    stored = replicas.deduplicate(like, record.get(replicas.KEY, ()))
+    stored = omissions.replace_empty_leaves(replicas.deduplicate(like, record.get(replicas.KEY, ())))
     args = ocp.args.PyTreeRestore(stored, restore_args=ocp.checkpoint_utils.construct_restore_args(stored))
     with (
         classify_read_errors(path.parent),
@@ -141,6 +141,7 @@ def _read_state(workdir: RunPath, record: dict[str, Any], like: PyTree) -> PyTre
         jax.transfer_guard("allow"),
     ):
         stored = handler.restore(epath.Path(path if is_bucket(path) else os.path.abspath(path)), args=args)
+        stored = omissions.restore_empty_leaves(stored, like)
     return replicas.repeat_for_workers(stored, like) if record.get(replicas.KEY) else stored
 
 

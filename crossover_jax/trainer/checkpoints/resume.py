@@ -43,6 +43,7 @@ class Resume(NamedTuple):
 
     matrix: str | None = None  # "overlap" or "average": how a different number of workers takes over
     allow: Sequence[str] = ()  # the config keys that may differ from the checkpoint's
+    no_user_code: bool = False  # refuse Python code that the run names, unless a flag or an argument names it too
 
 
 SAME = Resume()
@@ -82,9 +83,7 @@ def first_or_restored(
     now = as_json(config) | {"data": provenance["data"]}
 
     def restore_target(record: dict[str, Any]) -> TrainState:
-        if "clock" in record:  # only islands record a clock
-            raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
-        check_config(record["config"], now, resume)
+        check_record(workdir, record, now, resume)
         return _restore_target(record, config, program, workers)
 
     pretrained = program.task.pretrained
@@ -115,6 +114,13 @@ def first_or_restored(
         fingerprint=record.get("fingerprint"),
         history=record.get("history") if _has_same_eval_data(record, provenance["data"]) else None,
     )
+
+
+def check_record(workdir: RunPath, record: dict[str, Any], now: dict[str, Any], resume: Resume) -> None:
+    """Raise `ValueError` unless a run on a mesh with the settings `now` may resume this checkpoint."""
+    if "clock" in record:  # only islands record a clock
+        raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
+    check_config(record["config"], now, resume)
 
 
 def _initialize_new_run(program: Program, workers: Workers) -> Start:

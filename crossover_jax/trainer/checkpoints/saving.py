@@ -239,6 +239,7 @@ class Checkpoints:
             record["omitted"] = omissions.omitted_leaves(record, self._last_record, _count_bytes(state))
             record["digest"] = record_digest(record)
             saved = replicas.deduplicate(omissions.drop_leaves(state, record["omitted"]), record[replicas.KEY])
+            saved = omissions.replace_empty_leaves(saved)
             items: dict[str, Any] = {"record": ocp.args.JsonSave(record)}
             if omissions.has_state(record):
                 items["state"] = ocp.args.PyTreeSave(_fetch_small_leaves(saved), save_args=chunked_save_args(saved))

@@ -3,13 +3,14 @@
 import dataclasses
 import glob
 import os
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
 import ml_collections
 
 from crossover_jax.trainer import models, processes, tasks, user_code
-from crossover_jax.trainer.configs.config import set_basis
+from crossover_jax.trainer.configs.config import Setting, set_basis, setting
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.settings.checks import config_of
@@ -19,6 +20,7 @@ from crossover_jax.trainer.tasks.kinds import without_user_task
 from crossover_jax.trainer.tasks.roles import stored_roles
 
 Record = dict[str, Any]
+CODE_KEYS = ("task", "algorithm", "optimizer")
 NOT_SETTINGS = ("data", "given")
 DEVICE_SPECIFIC_KEYS = ("model.options.attention",)  # this machine may lack the kernel
 
@@ -50,11 +52,11 @@ def rebuild_config(
         if os.fspath(base) != config.model.name:
             config.model.revision = None
         config.model.name = os.fspath(base)
-    for key in ("task", "algorithm", "optimizer"):
+    for key in CODE_KEYS:
         if no_user_code and user_code.needs_import(config[key]):
             processes.say(f"--no_user_code: going by the run's config, without its {key} {one_line(config[key])}")
             config[key] = f"{user_code.FORBIDDEN_PREFIX}{config[key]}>"
-    set_basis(config, roles=stored_roles(record))
+    set_basis(config, roles=stored_roles(record), stored=record["config"])
     return config.lock()
 
 
@@ -63,6 +65,16 @@ def announce_import(name: str | None, key: str) -> None:
     if name is not None and user_code.needs_import(name):
         source = one_line(user_code.split(name, key)[0])
         processes.say(f"importing {source}, the Python code of the run's {key}; --no_user_code forbids that")
+
+
+def admit_stored_code(config: ml_collections.ConfigDict, stored: Mapping[str, Any], *, no_user_code: bool) -> None:
+    """Name or refuse the code that a resumed run has `stored`, unless a flag or an argument names it too."""
+    for key in CODE_KEYS:
+        name = config[key]
+        if name == stored.get(key) and user_code.needs_import(name) and setting(config, key).rank < Setting(name).rank:
+            if no_user_code:
+                user_code.load(f"{user_code.FORBIDDEN_PREFIX}{name}>", key)  # raises
+            announce_import(name, key)
 
 
 def is_available(name: str | None) -> bool:

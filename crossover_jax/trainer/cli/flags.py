@@ -42,6 +42,7 @@ WORKDIR = define(training.WORKDIR)
 RESUME_WORKERS = define(training.RESUME_WORKERS)
 ALLOW_CONFIG_CHANGE = define(training.ALLOW_CONFIG_CHANGE)
 DRY_RUN = define(training.DRY_RUN)
+NO_USER_CODE = define(training.NO_USER_CODE)
 PROFILE = define(training.PROFILE)
 WANDB = define(training.WANDB)
 COORDINATOR = define(training.COORDINATOR)
@@ -60,7 +61,7 @@ def parse_flags(argv: Sequence[str], command: Command | None = None) -> list[str
             command = candidate
             exit_after_help(command, words)
     names = [f"--{negation}{name}" for name in flags.FLAGS for negation in ("", "no")]
-    rest = parsing.parse_flags([program, *normalize_spelling(words, names)])
+    rest = parsing.parse_flags([program, *normalize_spelling(words, names)], resumes=command in (None, training.TRAIN))
     # This must be an error: after a mere warning, an island would start training.
     if DRY_RUN.value and command not in (None, training.TRAIN):
         sys.exit("error: --dry_run must be given to `train`; `preflight --island` checks the settings of an island.")

@@ -14,6 +14,7 @@ from crossover_jax.commands.foreign_flags import advise_on_foreign_name, suggest
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS
 from crossover_jax.deprecated import config_flags as old_flags
 from crossover_jax.deprecated import config_keys as old_keys
+from crossover_jax.trainer.cli.stored_command import load_command
 from crossover_jax.trainer.configs.hints import key_advice
 from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT  # noqa: F401  # for callers
 from crossover_jax.trainer.configs.values import Word
@@ -27,8 +28,11 @@ CONFIG = config_flags.DEFINE_config_file(
 _config_name = DEFAULT_CONFIG.stem
 
 
-def parse_flags(argv: Sequence[str]) -> list[str]:
-    """Parse absl's flags and load the config. Exits with a one-line error, and a suggestion, on a mistake."""
+def parse_flags(argv: Sequence[str], *, resumes: bool = False) -> list[str]:
+    """Parse absl's flags and load the config. Exits with a one-line error, and a suggestion, on a mistake.
+
+    If the command `resumes` the run in its --workdir, that run supplies the settings that the flags leave out.
+    """
     global _config_name
     try:
         words = flags.FLAGS.read_flags_from_files(argv[1:])
@@ -37,7 +41,8 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
         if argv[1:]:  # absl takes `--switch False` for `--switch=True` and a word of its own
             sys.exit(f"error: {argv[1]!r} belongs to no flag: write --flag=value, without spaces.")
         with contextlib.redirect_stdout(sys.stderr if getattr(flags.FLAGS, "dry_run", False) else sys.stdout):
-            config, is_old, name = load_flags(source, overrides, getattr(flags.FLAGS, "workdir", None))
+            load = load_command if resumes else load_flags
+            config, is_old, name = load(source, overrides, getattr(flags.FLAGS, "workdir", None))
     except flags.UnrecognizedFlagError as error:
         name = error.flagname.replace("-", "_")
         advice = advise_on_foreign_name(name) or key_advice(name) or suggest_similar_flag(name, flags.FLAGS)

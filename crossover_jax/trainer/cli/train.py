@@ -14,13 +14,13 @@ from crossover_jax.trainer.checkpoints import NotSaved
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli import flags, parsing
 from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refused
+from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.planning.cores import prepare_simulation
 from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.reporting.closing import show_next_commands
 from crossover_jax.trainer.run import as_command
 from crossover_jax.trainer.settings.checks import check_values
-from crossover_jax.trainer.settings.dry_run import describe_settings
 from crossover_jax.trainer.sweep.watch import watching_inputs
 from crossover_jax.trainer.train import train
 
@@ -52,18 +52,18 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
     can_resume = config.checkpoint.every is not None  # launchers must not restart a run without checkpoints
     with as_command(passing_code=processes.PREEMPTED if can_resume else 128 + signal.SIGTERM):
         workdir = flags.WORKDIR.value
-        resume = Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value)
+        resume = Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value, flags.NO_USER_CODE.value)
         flags.join_processes(before_start=partial(prepare_simulation, config))
-        if flags.DRY_RUN.value:
-            with stdout_to_stderr():
-                text = describe_settings(config, workdir, may_change=resume.allow, resizes=resume.matrix is not None)
-            print(text if processes.is_first() else "", end="")
-            return
         new_folders = missing_folders(pathlib.Path("runs") if workdir is None else workdir)
         if workdir is None or new_folders:  # check only new runs: an older run may have a value that is now invalid
             check_values(config)
+        tasks.require_outside_data(config, workdir or "runs")
+        if flags.DRY_RUN.value:
+            with stdout_to_stderr():
+                text = describe_settings(config, workdir, resume=resume)
+            print(text if processes.is_first() else "", end="")
+            return
         if workdir is None:
-            tasks.require_outside_data(config, "runs")
             workdir = new_workdir(parsing.config_name())
             new_folders.insert(0, workdir)
         try:

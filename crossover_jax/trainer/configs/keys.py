@@ -478,7 +478,14 @@ ALGORITHMS = [
     ),
     *_algorithm(
         "crossover_overlap",
-        _exchange("peers", 3, "workers that get each segment; new runs of up to 8 workers take 1", COUNT, is_open=True),
+        _exchange(
+            "peers",
+            3,
+            "workers that get each segment; new runs of up to 8 workers take 1",
+            COUNT,
+            is_open=True,
+            on_resume="resize",
+        ),
         _exchange("wire", "int8", "the dtype of messages", WIRE),
         _exchange("stream", 1, "4: each step sends a quarter of the model", COUNT),
         _all_pairs(),
@@ -495,7 +502,7 @@ ALGORITHMS = [
     *_algorithm("crossover_phases", _during()),
     *_algorithm(
         "multi_gossip",
-        _exchange("rounds", 3, "exchanges in a row, along the exponential graph", COUNT),
+        _exchange("rounds", 3, "exchanges in a row, along the exponential graph", COUNT, on_resume="resize"),
         Key("wire", "int8", "the dtype of messages", WIRE),
     ),
     *_algorithm(

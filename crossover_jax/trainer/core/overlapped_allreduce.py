@@ -34,6 +34,7 @@ from crossover_jax.exchange.shards import on_parts
 PyTree = Any
 Gradient = Callable[[], tuple[PyTree, PyTree]]  # returns one micro-batch's gradient, and any other results
 Leaves = dict[int, jax.Array]  # leaves of the gradient, or slices of them, by the leaf's index
+MAX_LATE_SHARE = 0.75  # of the gradient that may wait for the end of the backward pass without a warning
 
 
 class OverlappedAllReduce(NamedTuple):
@@ -56,9 +57,17 @@ def find_obstacle(gradient: Gradient) -> str | None:
     if not plan_buckets(program, len(leaves)):
         return (
             "nearly all of this model's gradient is complete only at the end of the backward pass, as with alternating "
-            "kinds of layers or a `jit` around the whole model"
+            "kinds of layers, 16-bit parameters with float32 master weights, or a `jit` around the whole model"
         )
     return None
+
+
+def measure_late_share(gradient: Gradient) -> float:
+    """Return the share of a gradient's elements that can leave only after the backward pass."""
+    program, (grads, _) = _trace(gradient)
+    sizes = [leaf.size for leaf in jax.tree.leaves(grads)]
+    early = [i for bucket in plan_buckets(program, len(sizes)).values() for i in (*bucket.complete, *bucket.stacked)]
+    return 1 - sum(sizes[i] for i in early) / sum(sizes)
 
 
 def average_during_backward_pass(

@@ -26,9 +26,11 @@ from crossover_jax.algorithms.optimizers import is_track_finite_state
 from crossover_jax.backends.cpu_forms import concatenate
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.core.overlapped_allreduce import (
+    MAX_LATE_SHARE,
     OverlappedAllReduce,
     average_during_backward_pass,
     find_obstacle,
+    measure_late_share,
 )
 from crossover_jax.trainer.task import Variables, by_name, replace_leaves
 from crossover_jax.workers.mesh import Workers, get_mesh
@@ -158,9 +160,16 @@ def _average_locally(
 
 def _can_overlap(gradient: GradientFn, written: Variables, batch: PyTree, micro_batches: int) -> bool:
     """Whether AllReduce can overlap with this gradient. If not, tell the user why."""
-    obstacle = find_obstacle(
-        lambda: gradient(written, jax.tree.map(lambda x: x[0], _split_batch(batch, micro_batches)), 0)
-    )
+
+    def first_gradient() -> tuple[PyTree, PyTree]:
+        return gradient(written, jax.tree.map(lambda x: x[0], _split_batch(batch, micro_batches)), 0)
+
+    obstacle = find_obstacle(first_gradient)
+    if obstacle is None and (late := measure_late_share(first_gradient)) > MAX_LATE_SHARE:
+        processes.say(
+            f"WARNING: `config.allreduce.overlap` hides little: {late:.0%} of the gradient is complete only after the "
+            "backward pass. If the layers are scanned, stack their parameters along the first axis."
+        )
     if obstacle is not None:
         processes.say(
             f"WARNING: `config.allreduce.overlap` has no effect, and AllReduce blocks: {obstacle}. If --link chose "

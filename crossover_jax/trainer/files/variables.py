@@ -16,13 +16,16 @@ WEIGHTS_FOLDER = "model"  # the checkpoint's folder in an export
 def to_plain_dicts(tree: PyTree) -> PyTree:
     """Convert a pytree to dicts with string keys and numpy arrays, which orbax restores on any device.
 
+    Arrays without elements are left out, since orbax cannot store them.
+
     >>> to_plain_dicts({"layers": [np.float32(1)], "state": {}})
     {'layers': {'0': array(1., dtype=float32)}, 'state': {}}
     """
     if jax.tree_util.all_leaves([tree]):
         return np.asarray(jax.device_get(tree))
     children, _ = jax.tree.flatten_with_path(tree, is_leaf=lambda node: node is not tree)
-    return {_key_name(key): to_plain_dicts(child) for (key,), child in children if child is not None}
+    kept = [(key, child) for (key,), child in children if child is not None and 0 not in getattr(child, "shape", ())]
+    return {_key_name(key): to_plain_dicts(child) for key, child in kept}
 
 
 def read_variables(folder: pathlib.Path, name: str, params: PyTree, state: PyTree) -> tuple[PyTree, PyTree]:
@@ -30,6 +33,8 @@ def read_variables(folder: pathlib.Path, name: str, params: PyTree, state: PyTre
     shapes = {"params": params, "model_state": state}
 
     def take(path: tuple, like: Any) -> np.ndarray:
+        if not like.size:
+            return np.zeros(like.shape, like.dtype)
         leaf = np.asarray(functools.reduce(operator.getitem, map(_key_name, path), saved), like.dtype)
         if leaf.shape != like.shape or num_saved != num_wanted:
             raise ValueError("their shapes differ")
@@ -38,7 +43,7 @@ def read_variables(folder: pathlib.Path, name: str, params: PyTree, state: PyTre
     try:
         with ocp.StandardCheckpointer() as checkpointer:
             saved: PyTree = checkpointer.restore(folder.resolve() / WEIGHTS_FOLDER)
-        num_saved, num_wanted = len(jax.tree.leaves(saved)), len(jax.tree.leaves(shapes))
+        num_saved, num_wanted = len(jax.tree.leaves(saved)), sum(leaf.size > 0 for leaf in jax.tree.leaves(shapes))
         variables = jax.tree.map_with_path(take, shapes)
     except Exception as error:  # orbax and tensorstore raise errors of many types, with pages of text
         cause = str(error).strip().partition("\n")[0][:200]

@@ -31,4 +31,4 @@ from crossover_jax.trainer.processes.join import (
     take_cpu,
 )
 from crossover_jax.trainer.processes.log import is_first, log_name, log_to, say, show
-from crossover_jax.trainer.processes.preemption import PREEMPTED, Preempted, Preemption
+from crossover_jax.trainer.processes.preemption import PREEMPTED, Preempted, Preemption, SetUpPreempted

@@ -2,16 +2,17 @@
 
 import glob
 import importlib.util
-import logging
 import os
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from typing import NoReturn
 
 import jax
 
 from crossover_jax.backends.accelerators import ACCELERATORS, TPUS
+from crossover_jax.commands.exits import exit_at_once
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.processes.spare_devices import spare_devices
 from crossover_jax.trainer.quoting import for_terminal
@@ -130,7 +131,9 @@ def join(
         require_address("--coordinator", coordinator, host="")
     jax.config.update("jax_cpu_collectives_implementation", "gloo")  # for CPU devices; others have their own
     try:
-        jax.distributed.initialize(
+        # In a thread, because Python handles no signal while it waits for the others in native code.
+        ThreadPoolExecutor(1).submit(
+            jax.distributed.initialize,
             coordinator,
             num_processes,
             process_id,
@@ -139,7 +142,7 @@ def join(
             initialization_timeout=initialization_timeout,
             heartbeat_timeout_seconds=heartbeat_timeout,
             shutdown_timeout_seconds=heartbeat_timeout,
-        )
+        ).result()
     except (ValueError, RuntimeError) as error:  # JAX supports only Open MPI 4, or Open MPI 5 with mpi4py
         hint = f"; pass {', '.join(by_hand)} yourself" if missing else ""
         raise ValueError(f"cannot join the other processes: {error}{hint}") from error
@@ -208,7 +211,4 @@ def leave(code: int | str) -> NoReturn:
     if isinstance(code, str):
         print(f"process {jax.process_index()}: {code}", file=sys.stderr)
         code = 1
-    logging.shutdown()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(code)
+    exit_at_once(code)

@@ -7,7 +7,6 @@ An evaluation stops at its next batch, and the next start repeats it.
 """
 
 import contextlib
-import logging
 import os
 import signal
 import socket
@@ -19,11 +18,11 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
+from crossover_jax.commands.exits import PREEMPTED, exit_at_once
 from crossover_jax.trainer.processes.agreement import any_process, barrier
 from crossover_jax.trainer.processes.arrays import fetch
 from crossover_jax.trainer.processes.log import is_first, say
 
-PREEMPTED = 75  # exit code, EX_TEMPFAIL: start the same command again
 POLL_SECONDS = 0.1  # seconds between checks for a signal during set-up
 GRACE_SECONDS = 5.0  # seconds between a signal during set-up and a forced exit
 SET_UP_MESSAGE = "ended by SIGTERM during set-up: nothing is lost, the same command goes on."
@@ -35,6 +34,10 @@ class Preempted(Exception):
 
 class Interrupted(Preempted, KeyboardInterrupt):
     """The run was ended by Ctrl-C, so nothing should restart it automatically."""
+
+
+class SetUpPreempted(Preempted):
+    """The run was told to end during set-up. Another thread may still be compiling."""
 
 
 class _Interrupt(KeyboardInterrupt):
@@ -133,7 +136,7 @@ class Preemption:
                     self._is_setting_up = False
                 barrier()  # a process that waits here for a slower one is still watched
         except _Interrupt:
-            raise Preempted(SET_UP_MESSAGE) from None
+            raise SetUpPreempted(SET_UP_MESSAGE) from None
         except Exception as error:
             if self._is_stop_requested:  # the error was caused by a peer that has already exited
                 raise Preempted(SET_UP_MESSAGE) from error
@@ -186,8 +189,7 @@ class Preemption:
             # Process 0 exits last, because it hosts the coordination service, without which the others abort.
             if not has_ended.wait(2 * GRACE_SECONDS if is_first() and jax.process_count() > 1 else GRACE_SECONDS):
                 say(SET_UP_MESSAGE)
-                logging.shutdown()
-                os._exit(PREEMPTED)
+                exit_at_once(PREEMPTED)
 
         previous_fd = signal.set_wakeup_fd(wakeup_writer.fileno()) if self._handles_sigterm else None
         thread = threading.Thread(target=watch, name="preemption", daemon=True)

@@ -26,6 +26,7 @@ from crossover_jax.trainer.settings.old_runs import has_ignored_epochs
 from crossover_jax.trainer.settings.stored import StoredSettings, has_same_dependencies
 
 PRESET_RECIPES = {"cifar10_resnet": "cifar10", "imagenet": "imagenet2012"}
+PEER_KEYS = {"crossover_overlap": "crossover_overlap.peers", "multi_gossip": "multi_gossip.rounds"}
 
 
 def keep_pins_of_repeated_run(config: ConfigDict) -> None:
@@ -42,9 +43,9 @@ def keep_pins_of_repeated_run(config: ConfigDict) -> None:
 
 
 def prefer_given_epochs(config: ConfigDict, recorded: StoredSettings) -> None:
-    """Unset a preset's number of steps if the user has set the epochs."""
-    has_preset_steps = setting(config, "steps").origin == "preset"
-    if is_given(config, "epochs") and has_preset_steps and not has_ignored_epochs(config, recorded):
+    """Unset the number of steps if the user has set the epochs with a higher precedence."""
+    is_outranked = setting(config, "steps").rank < setting(config, "epochs").rank
+    if is_given(config, "epochs") and is_outranked and not has_ignored_epochs(config, recorded):
         choose(config, "steps", None)
 
 
@@ -144,10 +145,19 @@ def take_new_defaults(config: ConfigDict) -> None:
             choose(config, name, key.for_new_runs)
 
 
-def choose_peers(config: ConfigDict) -> None:
-    """Choose to how many peers `crossover_overlap` sends, from the number of workers."""
-    if config.algorithm == "crossover_overlap" and is_open(config, "crossover_overlap.peers"):
-        choose(config, "crossover_overlap.peers", default_peers(config.num_workers))
+def choose_peers(config: ConfigDict, recorded: StoredSettings) -> None:
+    """Choose to how many peers the advised gossip sends. A run that grows takes more, unless somebody has chosen."""
+    key = PEER_KEYS.get(config.algorithm)
+    if key is None:
+        return
+    was = default_peers(recorded.values.get("num_workers", config.num_workers))
+    is_automatic = (
+        setting(config, key).origin == "stored"
+        and key not in ([key] if recorded.given is None else recorded.given)
+        and not config.link
+    )
+    if is_open(config, key) or (is_automatic and config[key] == was < default_peers(config.num_workers)):
+        choose(config, key, default_peers(config.num_workers))
 
 
 def pin_date(config: ConfigDict) -> None:

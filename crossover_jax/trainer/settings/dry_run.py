@@ -1,66 +1,21 @@
 """Describes the settings that a run would use, as a config file that gives the same run."""
 
-import contextlib
 import json
-import os
-import sys
-from collections.abc import Iterable, Mapping
-from functools import partial
+from collections.abc import Mapping
 
-import jax
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer import checkpoints, processes, tasks
+from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs.config import basis, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, OPTION_GROUPS
-from crossover_jax.trainer.files.paths import run_path
-from crossover_jax.trainer.hardware.environment import prepare_gpus
-from crossover_jax.trainer.processes import changes
-from crossover_jax.trainer.processes.spare_devices import own_devices
 from crossover_jax.trainer.settings.checks import as_json, is_left_to_task
-from crossover_jax.trainer.settings.effects import collect_run_facts, warn_without_effect
-from crossover_jax.trainer.settings.loading import load_config, with_arguments
-from crossover_jax.trainer.settings.resolve import Devices, choose_devices, settle
-from crossover_jax.trainer.settings.stored import read_stored_settings
-from crossover_jax.trainer.tasks.variables import first_variables
+from crossover_jax.trainer.settings.loading import load_config
 
 ORIGINS = {"user": "yours", "chosen": "chosen automatically", "stored": "of the stored run"}
 
 
-@changes.scope()
-def describe_settings(
-    config: ConfigDict,
-    workdir: str | os.PathLike | None = None,
-    *,
-    devices: Devices | None = None,
-    may_change: Iterable[str] = (),
-    resizes: bool = False,
-) -> str:
-    """Return the settings that `train` would use as YAML, with the origin of each in a comment.
-
-    This reads the data and the model, and times a step for --link. `workdir` is only read; `may_change` and `resizes`
-    say how its run would be resumed. All processes must call this. Its messages go to the standard error.
-    """
-    prepare_gpus()
-    config = with_arguments(config)
-    record = None
-    with contextlib.redirect_stdout(sys.stderr):
-        with processes.agreement():
-            if workdir is not None:
-                root = run_path("workdir", workdir)
-                record, _ = checkpoints.try_newest_first(root, partial(checkpoints.read_record, root))
-        recorded = read_stored_settings(record, may_change=may_change, resizes=resizes)
-        cluster, devices = choose_devices(config, devices or own_devices(), recorded)
-        config, task, _ = settle(config, cluster, devices, recorded)
-        facts = collect_run_facts(
-            config, task, jax.eval_shape(partial(first_variables, task, 0)).params, is_island=False
-        )
-        warn_without_effect(config, facts)
-    return _format_yaml(config, facts)
-
-
-def _format_yaml(config: ConfigDict, facts: Mapping[str, bool]) -> str:
+def format_settings(config: ConfigDict, facts: Mapping[str, bool]) -> str:
     """Format a config as YAML, with each value's origin in a comment.
 
     A key is left out if it has no effect in this run and the base config or a rule would give it the same value again.

@@ -122,6 +122,7 @@ def choose_exchange(
         keys, reason = advice_to_keys(advice, config), advice.reason
     chosen = with_keys(config, keys)
     _adapt_optimizer(chosen, recorded)
+    _require_flags_kept(chosen, config)
     if advice.is_diloco and from_scratch and not recorded.values:
         _prefer_muon(chosen)
     if from_scratch and not recorded.values:  # Muon's rate follows the algorithm
@@ -144,6 +145,17 @@ def choose_exchange(
         overlap = _can_overlap_diloco(config, platform)
     overlaps = overlap and advice.overlaps and chosen.algorithm != "outer" and platform != "cpu"
     return chosen, SlowStepWatch(chosen, seconds, link, overlaps=overlaps)
+
+
+def _require_flags_kept(chosen: ConfigDict, given: ConfigDict) -> None:
+    """Raise `ValueError` if the chosen algorithm would ignore the segments, peers or local steps of the user."""
+    for name in ("segments", "peers", "local_steps"):
+        key = f"crossover.{name}"
+        if is_given(given, key) and given[key] != DEFAULTS[key] and chosen.algorithm != "crossover":
+            raise ValueError(
+                f"--{name} must be left out, got {given[key]}, since --link={given.link} chooses {chosen.algorithm}: "
+                "to keep it, add --algorithm=crossover, or name another algorithm that has it."
+            )
 
 
 def suggest_link_flag(config: ConfigDict, task: Task, num_hosts: int) -> None:

@@ -45,6 +45,11 @@ def read_origins(path: pathlib.Path, values: Mapping[str, Any]) -> tuple[ConfigD
     return config, {key: value for key, value in values.items() if is_edited[key]}
 
 
+def list_given_keys(content: Mapping[str, Any]) -> set[str]:
+    """Return the keys that the user had set, by the content of an origins.json."""
+    return {key for key, fields in content["keys"].items() if fields.get("replaced", fields)["origin"] == "user"}
+
+
 def _setting_to_json(entry: Setting) -> dict[str, Any]:
     fields = {name: value for name, value in entry._asdict().items() if name == "value" or value}
     if entry.value is ABSENT:

@@ -119,7 +119,7 @@ def apply_device_rules(
         if cluster is None
         else gossip.choose_gossip_and_sizes(config, choose_sizes, cluster, recorded)
     )
-    defaults.choose_peers(config)
+    defaults.choose_peers(config, recorded)
     checks.check_settings(config)
     return config
 

@@ -10,9 +10,10 @@ from typing import Any
 
 import ml_collections
 
+from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs import default, fashion_mnist
-from crossover_jax.trainer.configs.config import recording_reads
+from crossover_jax.trainer.configs.config import recording_reads, setting, settings
 from crossover_jax.trainer.data.grain_pipelines import as_in_version_2
 from crossover_jax.trainer.data.pipelines import evaluation_split, training_split
 from crossover_jax.trainer.data.streams import Ordered
@@ -110,15 +111,17 @@ def _flags_for_the_task(config: ml_collections.ConfigDict) -> list[str]:
     # The options of fashion_mnist count as unset, because it is the default config.
     unset_options = ({}, fashion_mnist.get_config().model.options.to_dict())
     defaults = default.get_config()
-    given = {
-        "--model": config.model.name != defaults.model.name,
-        "--data": config.dataset.name == "files",
-        "--eval_data": config.dataset.eval_data is not None,
-        "--lora": config.lora.rank is not None,
-        "--config.label_smoothing": config.label_smoothing != 0,
-        "--config.model.options": config.model.options.to_dict() not in unset_options,
+    differs = {
+        "model.name": config.model.name != defaults.model.name,
+        "dataset.name": config.dataset.name == "files",
+        "dataset.eval_data": config.dataset.eval_data is not None,
+        "lora.rank": config.lora.rank is not None,
+        "label_smoothing": config.label_smoothing != 0,
     }
     # `data_dir` is not checked, because launch files set it.
     for key in ("train_split", "held_out", "sequence", "columns", "encoding"):
-        given[f"--config.dataset.{key}"] = config.dataset[key] != defaults.dataset[key]
-    return [flag for flag, is_given in given.items() if is_given]
+        differs[f"dataset.{key}"] = config.dataset[key] != defaults.dataset[key]
+    keys = [key for key in differs if differs[key] and setting(config, key).origin != "preset"]
+    flags = ["--data" if key == "dataset.name" else format_flag(key) for key in keys]
+    has_options = any(entry.origin != "preset" for entry in settings(config.model.options).values())
+    return flags + ["--config.model.options"] * (has_options and config.model.options.to_dict() not in unset_options)

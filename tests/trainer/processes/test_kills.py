@@ -153,5 +153,5 @@ def test_four_processes_take_the_advice_by_default_and_keep_it_after_a_kill_and_
 
     shutil.rmtree(tmp_path / "killed" / "checkpoints" / "60")
     _, rows = trainer.train(trainer.load_config("lm", num_workers=4, **keys), "killed", devices=jax.devices()[:4])
-    assert trainer.load_config(tmp_path / "killed" / "config.json").algorithm == "crossover_overlap"
+    assert checkpoints.read_record(tmp_path / "killed", 60)["config"]["algorithm"] == "crossover_overlap"
     assert rows[-1]["bits_per_byte"] == pytest.approx(last["bits_per_byte"], rel=1e-3)

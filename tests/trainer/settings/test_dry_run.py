@@ -8,9 +8,9 @@ import pytest
 import yaml
 
 from crossover_jax import trainer
+from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.dry_run import describe_settings
 from crossover_jax.trainer.settings.resolve import choose_devices, settle
 from crossover_jax.trainer.settings.stored import NEW_RUN
 from tests.cases import slow_except

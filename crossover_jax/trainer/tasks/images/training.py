@@ -11,7 +11,7 @@ import ml_collections
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.config import is_given
+from crossover_jax.trainer.configs.config import basis, is_given
 from crossover_jax.trainer.data import Dataset, asked_splits, images
 from crossover_jax.trainer.data.images import loading, pixel_range
 from crossover_jax.trainer.huggingface import hub
@@ -80,7 +80,8 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
             origin = "its weights and a new head"
             del params[HEAD]
         pretrained_variables = Variables(*weights.read((params, state)))
-    processes.say(f"{name} begins with {origin}; images are {classifier.preprocessing.describe()}")
+    start = f"{name} began with" if basis(config).stored else f"{name} begins with"
+    processes.say(f"{start} {origin}; images are {classifier.preprocessing.describe()}")
     return Task(
         init=partial(_init_variables, classifier, classes),
         loss=Classification(partial(classifier.apply, graphdef), config.label_smoothing),
