@@ -246,7 +246,7 @@ def differences(workdir: pathlib.Path, reference: pathlib.Path, step: int) -> st
         return f"there are {len(found)} rows of metrics, not {len(wanted)}"
     if unequal := [i for i, (row, same) in enumerate(zip(found, wanted, strict=True)) if row != same]:
         return f"{len(unequal)} rows of metrics differ, first row {unequal[0] + 1}"
-    record, same = (checkpoints.read_record(path, step) for path in (workdir, reference))
+    record, same = (checkpoints.read_metadata(path, step) for path in (workdir, reference))
     for name in ("leaves", "workers", "examples", "rollbacks", "best"):
         if record[name] != same[name]:
             return f"{name} in the record of step {step} differ"

@@ -119,7 +119,7 @@ def one_model(folder: pathlib.Path, codes: Mapping[str, int | None]) -> Finding:
         leaves = jax.tree.leaves(read_model(workdir)[2].params)
         size = sum(leaf.size for leaf in leaves)
         digests[name] = hashlib.sha256(b"".join(leaf.tobytes() for leaf in leaves)).hexdigest()[:8]
-        means_of[name] = checkpoints.read_record(workdir, max(checkpoints.steps(workdir)))["mean_of"]
+        means_of[name] = checkpoints.read_metadata(workdir, max(checkpoints.steps(workdir)))["mean_of"]
     if len(set(digests.values())) > 1 or any(names != sorted(codes) for names in means_of.values()):
         return Finding(f"the models at the end: {_listed(digests)}; they are the means of: {_listed(means_of)}", False)
     row = json.loads((folder / min(codes) / METRICS).read_text().splitlines()[-1])

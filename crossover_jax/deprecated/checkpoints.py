@@ -44,6 +44,16 @@ def migrated_record(record: Record, defaults: Mapping[str, Any], rows: Callable[
     return record | {"config": config}
 
 
+def fill_later_entries(record: Mapping[str, Any]) -> Record:
+    """Add the entries that a checkpoint or an export of an earlier release lacks."""
+    config, best = record.get("config", {}), record.get("best")
+    model = record.get("model", {"is_known": False})
+    if model.get("roles") is None:  # version 0.7 used roles without storing them
+        model = model | {"roles": None if config.get("given", config).get("roles_by_use") else {}}
+    is_scored = best is not None and math.isfinite(best[1])  # version 0.4 kept a first score of NaN
+    return {**record, "config": config, "model": model, "best": best if is_scored else None}
+
+
 def migrated_rows(rows: list[Record], config: Mapping[str, Any]) -> list[Record]:
     """Add to a run's rows of metrics the language-model metrics that version 0.1 did not write."""
     if config.get("dataset.name") != "text":

@@ -8,7 +8,7 @@ from functools import partial
 import jax
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer import data, processes, train
+from crossover_jax.trainer import data, processes
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume
 from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.files.paths import run_path
@@ -21,6 +21,7 @@ from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.resolve import Devices
 from crossover_jax.trainer.tasks import get_task_kind
 from crossover_jax.trainer.tasks.variables import first_variables
+from crossover_jax.trainer.train import check_job, settle_config
 
 
 @changes.scope()
@@ -39,7 +40,7 @@ def describe_settings(
     prepare_gpus()
     config = with_arguments(config)
     root = None if workdir is None else run_path("workdir", workdir)
-    settle = partial(train.settle_config, config, root, devices or own_devices(), resume)
+    settle = partial(settle_config, config, root, devices or own_devices(), resume)
     with contextlib.redirect_stdout(sys.stderr):
         try:
             settled = settle()
@@ -56,5 +57,5 @@ def describe_settings(
             warn_without_effect(config, collect_run_facts(config, task, shapes.params, is_island=False))
         else:
             config, task = settled.config, settled.task
-            shapes = train.check_job(config, task, place_workers(config, settled.devices)).program.shapes
+            shapes = check_job(config, task, place_workers(config, settled.devices)).program.shapes
     return format_settings(config, collect_run_facts(config, task, shapes.params, is_island=False))

@@ -24,6 +24,7 @@ from crossover_jax.trainer.configs.config import as_stored, recording_reads
 from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker, warn_of_island_model
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.paths import RunPath, run_path
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.files.variables import WEIGHTS_FOLDER, read_variables
 from crossover_jax.trainer.hardware.memory import enlarge_pool
 from crossover_jax.trainer.huggingface import hub
@@ -33,8 +34,6 @@ from crossover_jax.trainer.reporting.figures import HeldOut
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import first_variables, on_host
 from crossover_jax.trainer.user_code import with_objects
-
-Record = dict[str, Any]
 
 
 @changes.scope(undo=False)
@@ -72,7 +71,7 @@ def _score_export(args: argparse.Namespace) -> dict[str, str]:
         raise ValueError(f"`--step` and `--workers` must be left out for {args.run}, an export of one model.")
     folder = hub.model_folder(args.run, weights=False)
     is_orbax = (folder / WEIGHTS_FOLDER).is_dir()
-    is_user_format = record["config"].get("task") and not (folder / hub.GENERATION_CONFIG).is_file()
+    is_user_format = record.config.get("task") and not (folder / hub.GENERATION_CONFIG).is_file()
     if is_user_format and not is_orbax:
         raise ValueError(f"`RUN` must be in a format of the trainer, got {args.run} in its task's own: name the run.")
     if is_orbax:
@@ -90,21 +89,22 @@ def _score_export(args: argparse.Namespace) -> dict[str, str]:
 def _start_from_export(record: Record, export: str, base: str | None) -> Record:
     """Rewrite a run's recorded config so that the task loads the export as its pretrained model."""
     kept = ("model.options.dtype", "model.options.ignore")  # the export's files define all other options
-    values = {key: x for key, x in record["config"].items() if key in kept or not key.startswith("model.options.")}
+    values = {key: x for key, x in record.config.items() if key in kept or not key.startswith("model.options.")}
     values |= {"model.name": export if "://" in export else os.path.abspath(export), "model.revision": None}
     values |= {"model.base": base, "model.base_revision": None}
+    data = record.data
     # A LoRA run whose export has no adapter file was exported with --merge.
     if hub.model_file(export, hub.ADAPTER_CONFIG) is None and values.get("lora.rank") is not None:
         values = {key: x for key, x in values.items() if not key.startswith("lora.")}
-        values["data"] = values["data"].partition(", ")[2]  # without the digest of the frozen base
-    return {"config": values}
+        data = data.partition(", ")[2]  # without the digest of the frozen base
+    return Record(values, values, data)
 
 
 def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tuple[ConfigDict, Task]:
     """Rebuild the run's config and task, with the evaluation data that the flags ask for."""
 
     def load_config(values: dict[str, Any]) -> ConfigDict:
-        changed = record | {"config": record["config"] | values}
+        changed = record._replace(config=record.config | values)
         config = stored_run.rebuild_config(changed, base=base, data_dir=args.data_dir, no_user_code=args.no_user_code)
         return with_objects(config, task=args.task, algorithm=args.algorithm)
 

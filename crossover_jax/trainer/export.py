@@ -33,6 +33,7 @@ import numpy as np
 import orbax.checkpoint as ocp
 from absl import logging
 
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.reporting.verdict import History
 from crossover_jax.trainer.tasks.master_weights import in_task_dtypes
@@ -46,7 +47,7 @@ from crossover_jax.commands.parser import parse
 from crossover_jax.commands.tools import BATCH_NORM, EVALUATE, EXPORT, EXPORT_DTYPES
 from crossover_jax.islands.observe import OBSERVER
 from crossover_jax.trainer import checkpoints, data, models, processes, tasks
-from crossover_jax.trainer.checkpoints import Damaged, single_replica, stored_run
+from crossover_jax.trainer.checkpoints import Damaged, stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
 from crossover_jax.trainer.checkpoints.model import Restored, open_stored_models, read_at_step, restore  # noqa: F401  # for callers
 from crossover_jax.trainer.checkpoints.saving import chunked_save_args
@@ -71,7 +72,6 @@ from crossover_jax.trainer.tasks.variables import place, to_shape_dtype
 from crossover_jax.trainer.user_code import with_objects
 
 PyTree = Any
-Record = dict[str, Any]
 BATCH = 256  # examples per forward pass: a single device may export what many devices trained
 # Numbers of weights up to which a model is evaluated by default.
 ALWAYS_EVALUATED_SIZE = 10**7
@@ -177,13 +177,13 @@ def parse_worker(workers: str | int, record: Record) -> int | None:
         return None
     if not str(workers).isdecimal():
         raise ValueError(f"`--workers` must be 'mean' or the number of a worker, got {workers!r}.")
-    if record.get(single_replica.KEY):
+    if record.single_replica:
         raise ValueError(
-            f"`--workers` must be 'mean' for step {record['step']}, which was stored as a single replica, got "
+            f"`--workers` must be 'mean' for step {record.step}, which was stored as a single replica, got "
             f"{workers}: leave it out."
         )
-    if int(workers) >= record["num_workers"]:
-        raise ValueError(f"`--workers` must be 'mean' or from 0 to {record['num_workers'] - 1}, got {workers}.")
+    if int(workers) >= record.num_workers:
+        raise ValueError(f"`--workers` must be 'mean' or from 0 to {record.num_workers - 1}, got {workers}.")
     return int(workers)
 
 
@@ -209,12 +209,12 @@ def _export(
 ) -> Figures:
     """Read one model from a checkpoint, recalibrate and evaluate it as requested, and write it to `out`.
 
-    `record` is the checkpoint's JSON metadata. The card's metrics come from a new evaluation, or else from the row of
+    `record` is the checkpoint's. The card's metrics come from a new evaluation, or else from the row of
     metrics.jsonl that the run logged at this step.
     """
     task = stored_run.task_without_data(record, config, with_frozen=request.merge)
     stored = open_stored_models(workdir, record, config, task)
-    row = row_at(workdir, record["step"])
+    row = row_at(workdir, record.step)
     recalibrates = _should_recalibrate(record, config, task, stored, request)
     # The logged metrics describe only the workers' mean with its original BatchNorm statistics.
     is_logged_model = request.worker is None and request.gather is None and not recalibrates
@@ -230,7 +230,7 @@ def _export(
             evaluates = False
 
     held_out = HeldOut(config, task, stored.shapes.params) if task is not None and evaluates else None
-    is_single_replica = record.get(single_replica.KEY)
+    is_single_replica = record.single_replica
     has_other_models = not is_single_replica and (stored.num_workers > 1 or not is_logged_model)
     worker_metrics = {}
     if held_out is not None and has_other_models and "eval/workers/loss" not in row:
@@ -266,14 +266,14 @@ def _export(
             worker_metrics = worker_metrics or workers_row([metrics])
         del held_out  # frees its copy of the frozen weights
     distance = row.get("consensus_distance", math.nan) if is_single_replica else model.consensus_distance
-    figures = make_figures(record["step"], metrics, row, worker_metrics, distance)
+    figures = make_figures(record.step, metrics, row, worker_metrics, distance)
     if caveat := _describe_metrics_caveat(request, evaluates, bool(metrics)):
         how = "--evaluate=yes" if stored_run.is_available(config.task) else "Passing `task=`"
         processes.say(caveat if evaluates else f"{caveat} {how} evaluates it here.")
     if task is not None and request.dtype is None:
         model = model._replace(params=in_task_dtypes(task, model.params))
-    history = History.from_json(record.get("history"))
-    warnings = history.warnings_for(record["step"], figures.loss) if request.worker is None else []
+    history = History.from_json(record.history)
+    warnings = history.warnings_for(record.step, figures.loss) if request.worker is None else []
     for warning in warnings:
         processes.say(f"WARNING: {warning}")
     remarks = f"{batch_norm_note} {caveat}".strip() + verdict_text(history.before, figures.metrics, warnings)
@@ -292,7 +292,7 @@ def _should_recalibrate(
     # Islands have averaged their statistics. Recalibrating on local data would give each island a different model.
     if _is_mean_of_islands(record):
         return False
-    if tasks.get_task_kind(config).is_user_code and (task is None or tasks.digests(task) != record["config"]["data"]):
+    if tasks.get_task_kind(config).is_user_code and (task is None or tasks.digests(task) != record.data):
         processes.say(
             "WARNING: BatchNorm keeps the running statistics of training: recalibrating them needs `task=` with the "
             "data of the run."
@@ -327,7 +327,7 @@ def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task |
 def warn_of_island_model(record: Record) -> None:
     """Warn if a checkpoint is that of an island that has not taken part in a final average."""
     # Only an island's checkpoint has "clock". "mean_of" lists the islands that share the final average.
-    if "clock" in record and not record.get("mean_of"):
+    if record.island and not record.mean_of:
         processes.say("WARNING: this is one island's own model, not the mean of all: it may be older than the run's.")
 
 
@@ -350,7 +350,7 @@ def _has_frozen_statistics(config: ml_collections.ConfigDict) -> bool:
 
 def _is_mean_of_islands(record: Record) -> bool:
     """Return whether a checkpoint holds the final average of several islands' models."""
-    return len(record.get("mean_of") or ()) > 1
+    return len(record.mean_of) > 1
 
 
 def _describe_kept_statistics(
@@ -446,9 +446,9 @@ def _describe_model(record: Record, request: _Request) -> str:
     """Say whose model is exported, as the beginning of the card's first sentence."""
     if request.gather is not None or _is_mean_of_islands(record):
         return "The average of the models of all islands"
-    if record["num_workers"] == 1:
+    if record.num_workers == 1:
         return "The model of one worker"
-    workers = f"{record['num_workers']} workers"
+    workers = f"{record.num_workers} workers"
     return (
         f"The average of the models of {workers}"
         if request.worker is None
@@ -461,8 +461,8 @@ def _publish(
 ) -> None:
     """Write the model and its card, by the task's own `export` or as an orbax checkpoint."""
     what = _describe_model(record, request)
-    if record.get(single_replica.KEY) and "eval/workers/loss" not in figures.workers:
-        record = record | {"num_workers": 1}  # the card then leaves out the workers' metrics, which are not known
+    if record.single_replica and "eval/workers/loss" not in figures.workers:
+        record = record._replace(num_workers=1)  # the card then leaves out the workers' metrics, which are not known
     summary = format_summary(record, what, figures, remarks)
     if task is not None and task.export is not None:
         variables = Variables(model.params, model.state, task.frozen)
@@ -474,15 +474,15 @@ def _publish(
 
         publish(out, fill)
         return
-    if task is None and record.get("model", {}).get("has_own_export"):
+    if task is None and record.model.has_own_export:
         processes.say("WARNING: only the variables are written. For the task's own files, pass `task=` to `export`.")
     tree = plain({"params": model.params, "model_state": model.state})
-    if task is not None and record["config"].get("task") is None:
+    if task is not None and record.config.get("task") is None:
         readme = card.builtin_card(record, task.eval_data, summary)
     else:
-        is_partial = record["config"]["data"].startswith("frozen")
+        is_partial = record.data.startswith("frozen")
         readme = task_card(record, summary, card.leaf_table(tree), is_partial=is_partial)
-    write(out, tree, readme, json.dumps(card.given_config(record), indent=2) + "\n", record)
+    write(out, tree, readme, json.dumps(record.run_config, indent=2) + "\n", record)
 
 
 def write(out: RunPath, tree: PyTree, readme: str, config: str, record: Record | None = None) -> None:
@@ -509,9 +509,9 @@ def _needs_accelerator(workdir: RunPath, evaluate: str, batch_norm: str) -> bool
     for step in checkpoints.steps(workdir):
         with contextlib.suppress(Damaged):
             record = checkpoints.read_record(workdir, step)
-            if "language" in record.get("model", {}):  # by default, only small ones are evaluated
+            if record.model.language:  # by default, only small ones are evaluated
                 return False
-            has_statistics = any(name.startswith("model_state") for name in record["leaves"])
+            has_statistics = any(name.startswith("model_state") for name in record.leaves)
             return evaluate == "auto" or (batch_norm == "recalibrate" and has_statistics)
     return False
 

@@ -116,8 +116,8 @@ def _may_be_language_model(workdir: RunPath) -> bool:
 
     Checkpoints before format 4 do not record the kind of model, so they give True.
     """
-    record, _ = checkpoints.try_newest_first(workdir, lambda step: checkpoints.read_record(workdir, step))
-    return record is None or "model" not in record or "language" in record["model"]
+    record = checkpoints.read_newest_record(workdir)
+    return record is None or not record.model.is_known or record.model.language is not None
 
 
 def _choose_quantization(option: str | None, as_trained: str | None) -> str | None:

@@ -29,6 +29,7 @@ from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, restor
 from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.core.sent_bytes import format_sent_bytes
 from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.hardware.announcement import announce
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
@@ -187,10 +188,11 @@ def run_island(
             announce(devices)
             cluster = survey(devices, is_island=True)
             record = island_joining.last_record(workdir)
+            stored = record.island if record else None
             island_program = set_up(run, settings, record, cluster, devices)
             if isinstance(settings.roster, islands.through):
                 # Without a shared roster, also try the peer addresses that the checkpoint remembers.
-                known = islands.through(*settings.roster.addresses, *record.get("members", ()))
+                known = islands.through(*settings.roster.addresses, *(stored.members if stored else ()))
                 settings = settings._replace(roster=known)
             start, reference = starting_point(run, island_program, resume)
             start = continuation.with_fingerprint(start, island_program.config, island_program.program.task)
@@ -207,12 +209,12 @@ def run_island(
                 island,
                 weight=settings.weight,
                 wait=settings.wait,
-                record=record,
+                record={"sites": stored.sites, "trained": stored.trained} if stored else None,
                 expected=expected_names(settings),
                 say=say_above_bar,
             )
             if has_nothing_left(run.storage.root, int(sites.turn.total), settings, start):
-                warn_if_missed_the_mean(record, settings.name)
+                warn_if_missed_the_mean(stored, settings.name)
                 continuation.warn_of_unused_changes(start, run.storage.root, tasks.get_task_kind(island_program.config))
                 return start.state, []
             # Compile before joining: from then on, the peers count on this island.
@@ -223,15 +225,15 @@ def run_island(
             mark_roster(island_program.config, settings.roster)
             checkpoints.set_aside(run.storage.root, start.damaged)
         processes.say(f"{island.life} begins from {island.status()['origin']}, at {island.clock:.0f} examples")
-        job = IslandJob(island_program, settings, island, sites, record)
-        if record.get("examples", 0) >= sites.turn.total:
-            job.mean_of = record.get("mean_of")
+        job = IslandJob(island_program, settings, island, sites, stored)
+        if record and stored and record.examples >= sites.turn.total:
+            job.mean_of = stored.mean_of
         if job.mean_of is None:
             continuation.warn_of_new_site_data(start)
             sites.begin()
         else:  # the final averaging is already done, so do not wait for the peers again
             continuation.warn_of_unused_changes(start, run.storage.root, tasks.get_task_kind(island_program.config))
-            warn_if_missed_the_mean(record, settings.name)
+            warn_if_missed_the_mean(stored, settings.name)
         state = train_from(run, job, start)
         mark_ended(settings.roster, int(sites.turn.total))
         return state, job.rows
@@ -274,7 +276,7 @@ def train_from(run: Run, job: IslandJob, start: Start) -> TrainState:
 
 
 def set_up(
-    run: Run, settings: Settings, record: dict[str, Any], cluster: Cluster, devices: Sequence[jax.Device]
+    run: Run, settings: Settings, record: Record | None, cluster: Cluster, devices: Sequence[jax.Device]
 ) -> IslandProgram:
     """Complete `run.config` from the run's settings and this machine's devices, and build the island's program."""
     may_change = list(run.options.resume.allow)
@@ -285,12 +287,13 @@ def set_up(
             # With --join, the island adopts the settings of the run that it joins.
             seconds = max(2 * settings.patience, settings.wait)
             config = island_joining.config_of_run(
-                config, {} if may_change else record, settings.roster, settings.name, settings.tls, seconds
+                config, None if may_change else record, settings.roster, settings.name, settings.tls, seconds
             )
         check_island_settings(with_config_rules(config))
     if not record:
         config = adopt_old_defaults(config, find_old_defaults(settings.roster, settings.name, settings.tls))
-    if record and record.get("local_batch_size") != settings.local_batch_size:
+    stored = record.island if record else None
+    if stored and stored.local_batch_size != settings.local_batch_size:
         may_change += automatic_layout_keys(config)
     recorded = read_stored_settings(record, may_change=may_change)
     run_batch_size = None
@@ -303,7 +306,7 @@ def set_up(
             place_workers(single_island_config(config), devices),
             task=task,
             run_batch_size=run_batch_size,
-            is_pooled_length=not record or record.get("is_pooled_length", False),
+            is_pooled_length=not stored or stored.is_pooled_length,
         )
         fields |= {"data": island_program.record["data"]}
     run.config = config if run_batch_size is None else pin_batch_size(config, run_batch_size)

@@ -13,11 +13,11 @@ import itertools
 import os
 import runpy
 from collections.abc import Callable, Generator, Iterator, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+import optax
 from ml_collections import ConfigDict
 
 import crossover_jax as cj
@@ -345,10 +345,8 @@ def settle_config(
     given: ConfigDict, root: RunPath | None, devices: Sequence[jax.Device], resume: Resume, *, with_data: bool = True
 ) -> Settled:
     """Choose all automatic settings, and raise `ValueError` if they cannot resume the run in `root`."""
-    record = None
     with processes.agreement():
-        if root is not None:
-            record, _ = checkpoints.try_newest_first(root, partial(checkpoints.read_record, root))
+        record = None if root is None else checkpoints.read_newest_record(root)
         recorded = read_stored_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
         if record is not None:
             config = with_config_rules(given, recorded)
@@ -359,9 +357,9 @@ def settle_config(
     if root is not None and record is not None and with_data:
         with processes.agreement():
             check_record(root, record, as_json(config) | {"data": tasks.digests(task)}, resume)
-            require_steps_ahead(config, record["step"], count_steps(config, task.train_data))
+            require_steps_ahead(config, record.step, count_steps(config, task.train_data))
     suggest_link_flag(config, task, jax.process_count())
-    stored_cores = record["provenance"].get(CORES, 1) if record else None
+    stored_cores = record.provenance.get(CORES, 1) if record else None
     return Settled(config, task, slow_steps, cluster, devices, resume, stored_cores)
 
 
@@ -393,7 +391,7 @@ class CheckedJob(NamedTuple):
 
     program: Program
     num_steps: int
-    schedule: Callable[[np.int32], jax.Array] | None
+    schedule: optax.Schedule | None
     partition: Partition | None
     digests: dict[str, Any]  # on which all processes agree
 

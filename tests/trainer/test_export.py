@@ -219,9 +219,11 @@ def test_the_step_is_the_last_the_best_or_the_one_that_was_asked_for(mlp, tmp_pa
     close(saved(tmp_path / "0")["params"], pure(first))
     assert export.restore(mlp.workdir, "last").record["step"] == 2
     read_record = checkpoints.read_record
-    monkeypatch.setattr(checkpoints, "read_record", lambda *args: read_record(*args) | {"best": [1, 0.9]})
+    monkeypatch.setattr(
+        checkpoints, "read_record", lambda *args: read_record(*args)._replace(best=checkpoints.Best(1, 0.9))
+    )
     assert export.restore(mlp.workdir, "best").record["step"] == 1
-    monkeypatch.setattr(checkpoints, "read_record", lambda *args: read_record(*args) | {"best": None})
+    monkeypatch.setattr(checkpoints, "read_record", lambda *args: read_record(*args)._replace(best=None))
     with pytest.raises(ValueError, match=r"must not be 'best' where .* has no evaluation up to step 2: name one"):
         export.restore(mlp.workdir, "best")
 

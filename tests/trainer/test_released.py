@@ -55,9 +55,9 @@ def rows():
 
 def restored(step, on_mesh=False):
     record = checkpoints.read_record(RUN, step)
-    config = config_of({key: value for key, value in record["config"].items() if key not in ("data", "given")})
+    config = config_of(record.config)
     dataset = data.describe(config.dataset.name, sequence=config.dataset.sequence)
-    workers = record["num_workers"]
+    workers = record.num_workers
     if on_mesh:
         workers = cj.make_mesh(workers, devices=jax.devices()[:workers])
     program = make_program(config, dataset, workers, 6)
@@ -130,7 +130,7 @@ def test_its_own_command_goes_on_as_that_version_did(name, unpack):
         for key in [key for key in old if key.endswith(("step", "loss", "consensus_distance"))]:
             assert row[key] == pytest.approx(old[key], rel=1e-3, abs=1e-6), key  # processors round differently
     assert [row["examples_per_second"] for row in found[:step]] == [r["examples_per_second"] for r in expected[:step]]
-    record = checkpoints.read_record(RUN, 6)
+    record = checkpoints.read_metadata(RUN, 6)
     assert record["format"] == checkpoints.FORMAT
     if name.endswith("text"):  # its score was the accuracy
         best = min((row for row in found if "eval/mean/loss" in row), key=lambda row: row["eval/mean/loss"])
@@ -166,10 +166,10 @@ def test_a_simulated_run_of_the_first_version_goes_on_in_two_processes(unpack):
 def test_an_island_goes_on_with_its_roster(unpack):
     step = unpack("0.2-island")
     before = rows()
-    clock = checkpoints.read_record(RUN, step)["clock"]
+    clock = checkpoints.read_metadata(RUN, step)["clock"]
     run_command("0.2-island")
     assert rows()[: len(before)] == before
-    record = checkpoints.read_record(RUN, checkpoints.steps(RUN)[-1])
+    record = checkpoints.read_metadata(RUN, checkpoints.steps(RUN)[-1])
     assert record["examples"] == 20 * 64
     assert clock.items() <= record["clock"].items()  # the examples of its earlier life still count
     assert rows()[len(before)]["step"] > step

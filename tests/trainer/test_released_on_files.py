@@ -13,7 +13,6 @@ from crossover_jax.__main__ import main
 from crossover_jax.trainer import checkpoints, export
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting import report_page
-from crossover_jax.trainer.reporting.card import given_config
 from tests.cases import slow_except
 from tests.released import make, sources
 from tests.released.archives import unpack_archive
@@ -47,9 +46,9 @@ def newest_record():
 def resume(name, record):
     with make.started(name, ".", ROOT) as processes:
         assert {process.wait(900) for process in processes} == {0}
-    began, now = given_config(record), given_config(newest_record())
+    began, now = record.run_config, newest_record().run_config
     assert {key: now[key] for key in began} == began
-    assert newest_record()["config"]["data"] == record["config"]["data"]
+    assert newest_record().data == record.data
 
 
 @pytest.mark.usefixtures("compiled_alike")
@@ -73,7 +72,7 @@ def resume(name, record):
 )
 def test_the_same_command_goes_on_as_that_version_did(name, record):
     expected = read_rows(RUN)
-    (RUN / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in expected[: record["step"]]))
+    (RUN / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in expected[: record.step]))
     resume(name, record)
     for row, old in zip(read_rows(RUN), expected, strict=True):
         for key in {"step", "learning_rate", "train/loss", "eval/mean/loss"} & old.keys():
@@ -84,12 +83,12 @@ def test_the_same_command_goes_on_as_that_version_did(name, record):
         moved, missed = (sum(np.abs(last[key] - tree[key]).sum() for key in last) for tree in (before, after))
     assert missed < 0.02 * moved
     if name == "0.7-roles":  # and for good, since they are recorded now
-        kinds = {name: kind for name, (kind, _, _) in newest_record()["model"]["roles"].items()}
+        kinds = {name: kind for name, (kind, _, _) in newest_record().model.roles.items()}
         assert kinds == {"depthwise": "matrix", "hidden": "matrix", "last": "matrix", "rates": "unknown"}
     if name in ("0.8-stream", "0.9-allreduce"):
-        assert record["stored_once"]
+        assert record.stored_once
     if name == "0.3-lora-by-path":
-        assert newest_record()["config"]["schedule.learning_rate"] == 2e-5
+        assert newest_record().config["schedule.learning_rate"] == 2e-5
 
 
 @pytest.mark.slow
@@ -114,8 +113,8 @@ def test_an_island_goes_on_to_its_end(name, record):
     before = read_rows(RUN)
     resume(name, record)
     assert read_rows(RUN)[: len(before)] == before
-    assert newest_record()["examples"] == 10 * given_config(record)["batch_size"]
-    assert record["clock"].items() <= newest_record()["clock"].items()  # the examples of its earlier life still count
+    assert newest_record().examples == 10 * record.run_config["batch_size"]
+    assert record.island.clock.items() <= newest_record().island.clock.items()  # its earlier life still counts
 
 
 @pytest.mark.usefixtures("compiled_alike")
@@ -131,8 +130,8 @@ def test_weighted_islands_go_on_to_the_optimum_of_their_weighted_data(name, smal
     before = read_rows(RUN)
     resume(name, record)
     assert read_rows(RUN)[: len(before)] == before
-    assert record["clock"].keys() < newest_record()["clock"].keys()
-    assert newest_record()["mean_of"] == ["a", "b"]
+    assert record.island.clock.keys() < newest_record().island.clock.keys()
+    assert newest_record().mean_of == ["a", "b"]
     export.export("run", "again")
     slope = arrays_in(pathlib.Path("again"))["params/slope"].sum()
     assert slope == pytest.approx((768 - small_weight) / (768 + small_weight), abs=0.1)  # 0 if the sites were equal
@@ -156,7 +155,7 @@ def test_it_exports_what_that_version_did(name, record):
     is_before_0_6 = name.startswith(("0.3-", "0.4-", "0.5-"))
     keeps_average = is_before_0_6 and "statistics were not kept" in pathlib.Path("again/README.md").read_text()
     if keeps_average:
-        state = make.by_plain_orbax(RUN / f"checkpoints/{record['step']}/state")
+        state = make.by_plain_orbax(RUN / f"checkpoints/{record.step}/state")
         expected |= {key: state[key].mean(0) for key in expected if key.startswith("model_state/")}
     for key, array in arrays.items():
         np.testing.assert_allclose(array, expected[key], rtol=1e-4, atol=1e-6 * np.abs(array).max(), err_msg=key)
@@ -176,7 +175,7 @@ def test_it_exports_what_that_version_did(name, record):
 )
 def test_it_reports_its_optimizer_and_last_loss(name, record):
     page = report_page.page([report_page.read_run(RUN, name)])
-    assert record["config"]["optimizer"] in page
+    assert record.config["optimizer"] in page
     assert f"{read_rows(RUN)[-1]['eval/mean/loss']:.4f}" in page
 
 

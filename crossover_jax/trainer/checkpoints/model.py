@@ -1,6 +1,5 @@
 """Loads the model, or the whole state, from a run's last, best or numbered checkpoint."""
 
-import math
 import os
 from collections.abc import Callable
 from functools import partial
@@ -29,6 +28,7 @@ from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import Program, build_program
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, run_path
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks.variables import first_variables
 
@@ -38,7 +38,7 @@ T = TypeVar("T")
 class Restored(NamedTuple):
     """A checkpoint and everything built from its config. One device simulates the workers, whatever trained them."""
 
-    record: dict[str, Any]
+    record: dict[str, Any]  # its JSON metadata
     config: ml_collections.ConfigDict
     train_set: data.Split
     eval_set: data.Split
@@ -63,14 +63,14 @@ def read_model(
 
 
 def open_stored_models(
-    workdir: RunPath, record: dict[str, Any], config: ml_collections.ConfigDict, task: Task | None
+    workdir: RunPath, record: Record, config: ml_collections.ConfigDict, task: Task | None
 ) -> StoredModels:
     """Return a reader of a checkpoint's models, which gives trees like the task's, or without a task nested dicts.
 
     The algorithm is built only if its `model` function may be needed to compute the model from the stored parameters.
     """
     require_state(record)
-    num_workers = single_replica.count_stored_workers(record)
+    num_workers = 1 if record.single_replica else record.num_workers
     leaves = StoredLeaves(workdir, record)
     if task is None:
         shapes = TrainState(leaves.nested_shapes("params"), leaves.nested_shapes("model_state"), None)
@@ -78,17 +78,15 @@ def open_stored_models(
         params, state, _ = jax.eval_shape(partial(first_variables, task, 0))
         shapes = TrainState(params, state, None)
         require_leaves(record, cj.abstract_copies(shapes, num_workers), ("params", "model_state"))
-    facts = record.get("model", {})
-    if facts.get("is_shared_weights"):
+    if record.model.is_shared_weights:
         processes.say(
-            f"note: at step {record['step']} outer steps were streaming, so the model of all workers is the weights "
+            f"note: at step {record.step} outer steps were streaming, so the model of all workers is the weights "
             "that they share, as in that step's evaluation"
         )
-    if record.get(single_replica.KEY):
+    if record.single_replica:
         return StoredModels(leaves, num_workers, shapes)
-    # The stored parameters are the model itself. That always holds for an island, whose record has a "clock".
-    if facts.get("is_params") or "clock" in record:
-        return StoredModels(leaves, num_workers, shapes, takes_shared_weights=facts.get("is_shared_weights", False))
+    if record.model.is_params or record.island:  # the stored parameters are the model itself
+        return StoredModels(leaves, num_workers, shapes, takes_shared_weights=record.model.is_shared_weights)
     announce_import(config.algorithm, "algorithm")
     is_built_in = not user_code.is_user_code(config.algorithm)
     if is_built_in and user_code.is_user_code(config.optimizer):
@@ -111,15 +109,18 @@ def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restore
         record = checkpoints.read_record(workdir, number)
         config = rebuild_config(record, data_dir=data_dir)
         task = task_with_data(record, config)
-        program = build_program(config, task, record["num_workers"], 1)
-        like = outer_state.stored_like(record, cj.abstract_copies(program.shapes, record["num_workers"]))
-        if record.get(single_replica.KEY):
+        program = build_program(config, task, record.num_workers, 1)
+        like = outer_state.stored_like(record, cj.abstract_copies(program.shapes, record.num_workers))
+        if record.single_replica:
             like = single_replica.abstract_replica(cj.abstract_copies(program.shapes, 1))
         state = checkpoints.restore(workdir, record, like, None if task.pretrained is None else task.pretrained.params)
         checkpoints.verify(record, state)
-        if record.get(single_replica.KEY):
-            state = start_workers(state, record["config"], record["config"], program, record["num_workers"])
-        return Restored(record, config, task.train_data, task.eval_data, program, outer_state.split(record, state)[0])
+        if record.single_replica:
+            state = start_workers(state, record.config, record.config, program, record.num_workers)
+        state, _ = outer_state.split(record, state)
+        return Restored(
+            checkpoints.read_metadata(workdir, number), config, task.train_data, task.eval_data, program, state
+        )
 
     return read_at_step(workdir, step, read)
 
@@ -152,14 +153,13 @@ def read_at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
         record, damaged = checkpoints.try_newest_first(workdir, lambda number: checkpoints.read_record(workdir, number))
         if record is None:
             raise Damaged(all_damaged + describe_common_cause(damaged.values())) from damaged[max(damaged)]
-        # "best" is a pair of step and score.
-        if record["best"] is None or not math.isfinite(record["best"][1]):  # version 0.4 kept a first score of NaN
+        if record.best is None:
             raise ValueError(
-                f"`--step` must not be 'best' where {workdir} has no evaluation up to step {record['step']}: name one. "
+                f"`--step` must not be 'best' where {workdir} has no evaluation up to step {record.step}: name one. "
                 "A score that is not finite does not count."
             )
-        step = str(record["best"][0])
-        if not (history := record.get("history") or {}).get("is_best_saved", True):
+        step = str(record.best.step)
+        if not (history := record.history or {}).get("is_best_saved", True):
             processes.say(
                 f"WARNING: step {step} is the best one that was saved. Step {history['best'][0]} was better, but saves "
                 "had taken a tenth of the run's time; with --config.checkpoint.every=STEPS every best model is saved."

@@ -17,30 +17,24 @@ import numpy as np
 from jax.sharding import SingleDeviceSharding
 
 from crossover_jax._base.leaves import flatten
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.tasks.variables import by_name
 
 PyTree = Any
-Record = dict[str, Any]
 LARGE = 2**28  # bytes of a state, over all workers
 REFERENCE = "algorithm/reference/"
 
 
 def omitted_leaves(record: Record, previous: Record | None, num_bytes: int) -> list[str]:
     """Return the names of the leaves that this checkpoint need not store, given the `previous` checkpoint's record."""
-    # A "clock" marks an island, whose initial state may come from a peer and cannot be recreated.
-    if num_bytes < LARGE or "clock" in record:
+    if num_bytes < LARGE or record.island:  # an island's initial state may come from a peer
         return []
-    if record["step"] == 0 and "model" in record:
-        return list(record["leaves"])
-    if previous is None or not record.get("model", {}).get("starts_from_files"):
+    if record.step == 0 and record.model.is_known:
+        return list(record.leaves)
+    if previous is None or not record.model.starts_from_files:
         return []
-    candidates = [name for name in previous.get("omitted", ()) if name.startswith(REFERENCE)]
-    return [name for name in candidates if record["leaves"].get(name) == previous["leaves"][name]]
-
-
-def has_state(record: Record) -> bool:
-    """Whether a checkpoint stores any arrays, and not only its record."""
-    return len(record.get("omitted", ())) < len(record["leaves"])
+    candidates = [name for name in previous.omitted if name.startswith(REFERENCE)]
+    return [name for name in candidates if record.leaves.get(name) == previous.leaves[name]]
 
 
 def drop_leaves(state: PyTree, omitted: Collection[str]) -> PyTree:

@@ -8,6 +8,7 @@ import numpy as np
 from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax._base.outer_state import OuterState
 from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.files.record import Record
 
 KEY = "outer_state"  # present in a checkpoint's record if the checkpoint stores the outer state
 
@@ -31,9 +32,9 @@ def attach_outer_state(
     return IslandState(*state, outer_state.slow, outer_state.momentum), {KEY: outer_state.record}
 
 
-def stored_like(record: dict[str, Any], like: TrainState) -> TrainState | IslandState:
+def stored_like(record: Record, like: TrainState) -> TrainState | IslandState:
     """Return the shapes to restore: `like`, plus slow weights and outer momentum if the checkpoint has them."""
-    if KEY not in record:
+    if record.island is None or record.island.outer_state is None:
         return like
     slow = jax.tree.map(lambda leaf: _outer_like(leaf) if travels(leaf) else None, like.params)
     return IslandState(*like, slow, slow)
@@ -50,9 +51,11 @@ def _outer_like(leaf: jax.ShapeDtypeStruct) -> Any:
     return np.broadcast_to(np.zeros((), widened(leaf.dtype)), leaf.shape)
 
 
-def split(record: dict[str, Any], stored: TrainState | IslandState) -> tuple[TrainState, OuterState | None]:
+def split(record: Record, stored: TrainState | IslandState) -> tuple[TrainState, OuterState | None]:
     """Split a restored tree into the training state and the outer optimizer's state, if it has one."""
     if isinstance(stored, TrainState):
         return stored, None
+    assert record.island is not None
+    assert record.island.outer_state is not None
     state = TrainState(stored.params, stored.model_state, stored.algorithm)
-    return state, OuterState(stored.slow, stored.momentum, record[KEY])
+    return state, OuterState(stored.slow, stored.momentum, record.island.outer_state)

@@ -17,11 +17,11 @@ import orbax.checkpoint as ocp
 import tensorstore as ts
 from etils import epath
 
-from crossover_jax.trainer.checkpoints import replicas
 from crossover_jax.trainer.checkpoints.checksums import piece_checksums
 from crossover_jax.trainer.checkpoints.errors import Damaged, classify_read_errors
 from crossover_jax.trainer.checkpoints.folders import FOLDER
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.record import Record
 
 Box = tuple[slice, ...]
 BLOCK = 2**16  # elements that are worked on at once: they stay in the processor's cache
@@ -30,10 +30,10 @@ BLOCK = 2**16  # elements that are worked on at once: they stay in the processor
 class StoredLeaves:
     """The leaves of one checkpoint, by the names in its record. Every method raises `Damaged` and `Unreadable`."""
 
-    def __init__(self, workdir: RunPath, record: dict[str, Any]):
-        self._described = record["leaves"]
-        self._stored_once = record.get(replicas.KEY, ())
-        self._folder = workdir / FOLDER / str(record["step"])
+    def __init__(self, workdir: RunPath, record: Record):
+        self._described = record.leaves
+        self._stored_once = record.stored_once
+        self._folder = workdir / FOLDER / str(record.step)
         self._verified: set[str] = set()
         state = str(self._folder / "state") if is_bucket(workdir) else os.path.abspath(self._folder / "state")
         self._store = f"{state}/" if is_bucket(workdir) else {"driver": "file", "path": f"{state}/"}

@@ -24,6 +24,7 @@ from crossover_jax.trainer.checkpoints.errors import Damaged, classify_read_erro
 from crossover_jax.trainer.checkpoints.folders import FOLDER, steps
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.record import Record, parse_record
 from crossover_jax.trainer.files.workdir import read_rows
 from crossover_jax.trainer.settings.checks import complete_recorded_values
 from crossover_jax.workers.mesh import Workers, get_mesh
@@ -53,8 +54,18 @@ def try_newest_first(
     return None, damaged
 
 
-def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
-    """Read and verify a checkpoint's record (its JSON metadata), and migrate it if its format is an earlier one.
+def read_record(workdir: RunPath, step: int) -> Record:
+    """Read a checkpoint's record. Raises as `read_metadata` does."""
+    return parse_record(read_metadata(workdir, step))
+
+
+def read_newest_record(workdir: RunPath) -> Record | None:
+    """Read the newest undamaged record, if there is one."""
+    return try_newest_first(workdir, lambda step: read_record(workdir, step))[0]
+
+
+def read_metadata(workdir: RunPath, step: int) -> dict[str, Any]:
+    """Read and verify a checkpoint's JSON metadata, and migrate it if its format is an earlier one.
 
     Raises `Damaged`, `Unreadable`, and `ValueError` for a format of a later version.
     """
@@ -78,7 +89,7 @@ def read_record(workdir: RunPath, step: int) -> dict[str, Any]:
     return record
 
 
-def restore(workdir: RunPath, record: dict[str, Any], like: PyTree, first_params: PyTree = None) -> PyTree:
+def restore(workdir: RunPath, record: Record, like: PyTree, first_params: PyTree = None) -> PyTree:
     """Restore a checkpoint's state, with each array placed as its ShapeDtypeStruct in `like` says.
 
     `first_params` are the task's pretrained parameters. If the checkpoint omits the reference weights for weight
@@ -86,52 +97,52 @@ def restore(workdir: RunPath, record: dict[str, Any], like: PyTree, first_params
     and `ValueError` if `like` has other leaves than the checkpoint.
     """
     require_state(record)
-    if record.get("omitted"):
+    if record.omitted:
         with jax.transfer_guard("allow"):
             return omissions.restore_reference(_read_state(workdir, record, like), like, first_params)
-    if record["format"] not in old_formats.FORMATS:
+    if record.format not in old_formats.FORMATS:
         return _read_state(workdir, record, like)
     # Legacy formats: read the state in its old structure, and then migrate it.
-    stored_like = old_formats.stored_like(like, record["format"], is_track_finite_state)
+    stored_like = old_formats.stored_like(like, record.format, is_track_finite_state)
     stored = _read_state(workdir, record, stored_like)
     with jax.transfer_guard("allow"):
         _verify_replaced(record, stored_like, stored)
-        state = old_formats.migrated_state(stored, like, record["format"], is_track_finite_state)
+        state = old_formats.migrated_state(stored, like, record.format, is_track_finite_state)
         return jax.tree.map(_put_on_devices, state, like)
 
 
-def require_state(record: dict[str, Any]) -> None:
+def require_state(record: Record) -> None:
     """Raise `ValueError` if a checkpoint has only metadata, as that of a large model has at step 0."""
-    if not omissions.has_state(record):
+    if not record.has_state:
         raise ValueError(
-            f"the checkpoint of step {record['step']} is only a record, since nothing had been trained: take a later "
+            f"the checkpoint of step {record.step} is only a record, since nothing had been trained: take a later "
             "one, or the model that the run began from."
         )
 
 
-def require_leaves(record: dict[str, Any], like: PyTree, parts: tuple[str, ...] = ("",)) -> None:
+def require_leaves(record: Record, like: PyTree, parts: tuple[str, ...] = ("",)) -> None:
     """Raise `ValueError` unless `like` matches the checkpoint's leaves in names, shapes and dtypes.
 
     Only stored leaves whose names begin with one of the prefixes `parts` are compared.
     """
     names, leaves, _ = flatten(like)
     wanted = {name: [list(leaf.shape), str(leaf.dtype)] for name, leaf in zip(names, leaves, strict=True)}
-    saved = {name: leaf["array"] for name, leaf in record["leaves"].items() if name.startswith(parts)}
+    saved = {name: leaf["array"] for name, leaf in record.leaves.items() if name.startswith(parts)}
     if wrong := [name for name in {**saved, **wanted} if saved.get(name) != wanted.get(name)]:
         name = wrong[0]
         raise ValueError(
-            f"the checkpoint of step {record['step']} must have the leaves of this config's state, but {len(wrong)} "
+            f"the checkpoint of step {record.step} must have the leaves of this config's state, but {len(wrong)} "
             f"differ: {name} is {_array_type(saved.get(name))} there and {_array_type(wanted.get(name))} here. If "
             "you have changed the model, the optimizer or the algorithm, export the run and begin a new one from that."
         )
 
 
-def _read_state(workdir: RunPath, record: dict[str, Any], like: PyTree) -> PyTree:
+def _read_state(workdir: RunPath, record: Record, like: PyTree) -> PyTree:
     """Read a checkpoint's arrays with orbax, and broadcast deduplicated leaves to all workers."""
     require_leaves(record, like)
-    like = omissions.drop_leaves(like, record.get("omitted", ()))
-    path = workdir / FOLDER / str(record["step"]) / "state"
-    stored = omissions.replace_empty_leaves(replicas.deduplicate(like, record.get(replicas.KEY, ())))
+    like = omissions.drop_leaves(like, record.omitted)
+    path = workdir / FOLDER / str(record.step) / "state"
+    stored = omissions.replace_empty_leaves(replicas.deduplicate(like, record.stored_once))
     args = ocp.args.PyTreeRestore(stored, restore_args=ocp.checkpoint_utils.construct_restore_args(stored))
     with (
         classify_read_errors(path.parent),
@@ -142,31 +153,31 @@ def _read_state(workdir: RunPath, record: dict[str, Any], like: PyTree) -> PyTre
     ):
         stored = handler.restore(epath.Path(path if is_bucket(path) else os.path.abspath(path)), args=args)
         stored = omissions.restore_empty_leaves(stored, like)
-    return replicas.repeat_for_workers(stored, like) if record.get(replicas.KEY) else stored
+    return replicas.repeat_for_workers(stored, like) if record.stored_once else stored
 
 
-def verify(record: dict[str, Any], state: PyTree) -> None:
+def verify(record: Record, state: PyTree) -> None:
     """Compare the checksums of all leaves on the devices of all processes. Raises `Damaged`, naming leaf and worker."""
-    if record["format"] in old_formats.FORMATS:
-        _verify_kept(record, old_formats.stored_like(state, record["format"], is_track_finite_state))
+    if record.format in old_formats.FORMATS:
+        _verify_kept(record, old_formats.stored_like(state, record.format, is_track_finite_state))
         return
     leaf_checksums, worker_checksums, _ = processes.fetch(inspect(state))
-    expected = np.array([leaf["sums"] for leaf in record["leaves"].values()], np.uint32)
+    expected = np.array([leaf["sums"] for leaf in record.leaves.values()], np.uint32)
     if leaves := np.flatnonzero((leaf_checksums != expected).any(-1)).tolist():
-        name = list(record["leaves"])[leaves[0]]
-        if name in record.get("omitted", ()):
+        name = list(record.leaves)[leaves[0]]
+        if name in record.omitted:
             raise ValueError(
-                f"{record['config']['model.name']} must have the weights that the run began from, since it sends "
+                f"{record.config['model.name']} must have the weights that the run began from, since it sends "
                 f"differences to them, got another {name.removeprefix(omissions.REFERENCE)}: put the original back."
             )
-        workers = np.flatnonzero((worker_checksums != np.array(record["workers"], np.uint32)).any(-1)).tolist()
+        workers = np.flatnonzero((worker_checksums != np.array(record.workers, np.uint32)).any(-1)).tolist()
         raise Damaged(
             f"{name} is not as it was saved ({len(leaves)} of {len(expected)} leaves, of "
             f"{len(workers)} of {len(worker_checksums)} workers)"
         )
 
 
-def _verify_replaced(record: dict[str, Any], stored_like: PyTree, stored: PyTree) -> None:
+def _verify_replaced(record: Record, stored_like: PyTree, stored: PyTree) -> None:
     """Verify the checksums of the legacy leaves that migration replaces. Each process holds them whole, in numpy."""
     names, leaves, _ = flatten(stored)
     likes = jax.tree.leaves(stored_like)
@@ -176,7 +187,7 @@ def _verify_replaced(record: dict[str, Any], stored_like: PyTree, stored: PyTree
         _compare_checksums(record, list(replaced), np.asarray(sums))
 
 
-def _verify_kept(record: dict[str, Any], stored: PyTree) -> None:
+def _verify_kept(record: Record, stored: PyTree) -> None:
     """Verify the checksums of the legacy leaves that migration keeps unchanged."""
     names, leaves, _ = flatten(stored)
     kept = {name: leaf for name, leaf in zip(names, leaves, strict=True) if isinstance(leaf, jax.Array)}
@@ -184,13 +195,11 @@ def _verify_kept(record: dict[str, Any], stored: PyTree) -> None:
     _compare_checksums(record, list(kept), sums)
 
 
-def _compare_checksums(record: dict[str, Any], names: list[str], sums: np.ndarray) -> None:
+def _compare_checksums(record: Record, names: list[str], sums: np.ndarray) -> None:
     """Raise `Damaged` if the checksums of these leaves differ from the recorded ones."""
-    wrong = [
-        name for name, actual in zip(names, sums.tolist(), strict=True) if actual != record["leaves"][name]["sums"]
-    ]
+    wrong = [name for name, actual in zip(names, sums.tolist(), strict=True) if actual != record.leaves[name]["sums"]]
     if wrong:
-        raise Damaged(f"{wrong[0]} is not as it was saved ({len(wrong)} of {len(record['leaves'])} leaves)")
+        raise Damaged(f"{wrong[0]} is not as it was saved ({len(wrong)} of {len(record.leaves)} leaves)")
 
 
 def _put_on_devices(leaf: jax.Array | np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Array:

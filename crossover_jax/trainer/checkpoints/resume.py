@@ -7,7 +7,6 @@ commas, with the evaluation data last.
 """
 
 import contextlib
-import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -19,13 +18,14 @@ import crossover_jax as cj
 from crossover_jax._base.outer_state import OuterState
 from crossover_jax.deprecated.config_keys import todays_keys
 from crossover_jax.trainer import checkpoints, processes
-from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, omissions, outer_state, single_replica
+from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, outer_state, single_replica
 from crossover_jax.trainer.checkpoints.conversion import find_earlier_shapes, start_workers
 from crossover_jax.trainer.checkpoints.errors import describe_common_cause
 from crossover_jax.trainer.configs.keys import ALGORITHMS, KEYS, key_in_effect, keys_with, optimizer_family
 from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.processes.log import log_traceback
 from crossover_jax.trainer.settings.checks import as_json, complete_recorded_values
 from crossover_jax.trainer.tasks.variables import by_name
@@ -82,7 +82,7 @@ def first_or_restored(
     """
     now = as_json(config) | {"data": provenance["data"]}
 
-    def restore_target(record: dict[str, Any]) -> TrainState:
+    def restore_target(record: Record) -> TrainState:
         check_record(workdir, record, now, resume)
         return _restore_target(record, config, program, workers)
 
@@ -98,29 +98,29 @@ def first_or_restored(
     record, state = newest
     if damaged:
         checkpoints.set_aside(workdir, list(damaged))
-        processes.say(f"going back to step {record['step']}; the damaged are in {workdir / checkpoints.DAMAGED}")
+        processes.say(f"going back to step {record.step}; the damaged are in {workdir / checkpoints.DAMAGED}")
     if state is None:  # a large run stores no arrays at step 0
         return _initialize_new_run(program, workers)
     _warn_of_differences(now, provenance, record)
     state = _convert_state(state, record, now, program, workers, resume)
     return Start(
         state,
-        step=record["step"],
-        rollbacks=record["rollbacks"],
-        best=_recorded_best(record, provenance["data"]),
-        window=record["log"],
-        is_evaluation_due=record.get("evaluation_due", False),
-        changed=_changed_keys(record["config"], now),
-        fingerprint=record.get("fingerprint"),
-        history=record.get("history") if _has_same_eval_data(record, provenance["data"]) else None,
+        step=record.step,
+        rollbacks=record.rollbacks,
+        best=record.best if _has_same_eval_data(record, provenance["data"]) else None,
+        window=record.log,
+        is_evaluation_due=record.evaluation_due,
+        changed=_changed_keys(_settings_of(record), now),
+        fingerprint=record.fingerprint,
+        history=record.history if _has_same_eval_data(record, provenance["data"]) else None,
     )
 
 
-def check_record(workdir: RunPath, record: dict[str, Any], now: dict[str, Any], resume: Resume) -> None:
+def check_record(workdir: RunPath, record: Record, now: dict[str, Any], resume: Resume) -> None:
     """Raise `ValueError` unless a run on a mesh with the settings `now` may resume this checkpoint."""
-    if "clock" in record:  # only islands record a clock
+    if record.island:
         raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
-    check_config(record["config"], now, resume)
+    check_config(_settings_of(record), now, resume)
 
 
 def _initialize_new_run(program: Program, workers: Workers) -> Start:
@@ -137,10 +137,10 @@ def restore_island(workdir: RunPath, described: dict[str, Any], first: TrainStat
     """
     now = described["given"] | {"data": described["data"]}
 
-    def restore_target(record: dict[str, Any]) -> Any:
-        if "clock" not in record:  # every island records a clock
+    def restore_target(record: Record) -> Any:
+        if record.island is None:
             raise ValueError(f"`workdir` must be an island's, got {workdir} with a run of `train`: name another one.")
-        check_config(record["config"]["given"] | {"data": record["config"]["data"]}, now, resume, resizes=False)
+        check_config(_settings_of(record), now, resume, resizes=False)
         shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), first)
         return outer_state.stored_like(record, shapes)
 
@@ -151,30 +151,30 @@ def restore_island(workdir: RunPath, described: dict[str, Any], first: TrainStat
     record, state = newest
     assert state is not None  # islands omit nothing
     state, saved_outer_state = outer_state.split(record, state)
-    is_evaluation_due = record.get("evaluation_due", False)
+    is_evaluation_due = record.evaluation_due
     return Start(
         state,
         # A peer's state may replace this one, and then needs a checkpoint number that is still free.
-        step=record["step"] + 1,
-        best=_recorded_best(record, described["data"]),
-        window=record["log"] if is_evaluation_due else None,
+        step=record.step + 1,
+        best=record.best if _has_same_eval_data(record, described["data"]) else None,
+        window=record.log if is_evaluation_due else None,
         is_evaluation_due=is_evaluation_due,
-        clock=record["clock"],
+        clock=record.island.clock if record.island else None,
         outer_state=saved_outer_state,
-        changed=_changed_keys(record["config"]["given"] | {"data": record["config"]["data"]}, now),
-        fingerprint=record.get("fingerprint"),
-        history=record.get("history") if _has_same_eval_data(record, described["data"]) else None,
+        changed=_changed_keys(_settings_of(record), now),
+        fingerprint=record.fingerprint,
+        history=record.history if _has_same_eval_data(record, described["data"]) else None,
     )
 
 
 def _convert_state(
-    state: TrainState, record: dict[str, Any], now: dict[str, Any], program: Program, workers: Workers, resume: Resume
+    state: TrainState, record: Record, now: dict[str, Any], program: Program, workers: Workers, resume: Resume
 ) -> TrainState:
     """Convert a restored state to this run's algorithm and number of workers. Its arrays may be deleted."""
-    was = complete_recorded_values(record["config"])
-    old = record["num_workers"]
+    was = complete_recorded_values(_settings_of(record))
+    old = record.num_workers
     new = now["num_workers"]
-    is_replica = record.get(single_replica.KEY)
+    is_replica = record.single_replica
     # Averaged gradients never bring workers together, so they must begin equal, as in a new run.
     needs_equal_workers = now["algorithm"] == "allreduce" and was["algorithm"] != "allreduce"
     if is_replica or needs_equal_workers or not _has_same_leaves(state, _abstract_state(old, new, program, workers)):
@@ -210,25 +210,21 @@ def _has_same_leaves(state: TrainState, other: TrainState) -> bool:
     return describe(state) == describe(other)
 
 
-def _recorded_best(record: dict[str, Any], digests: str) -> Best | None:
-    """Return the step and score of the best checkpoint so far, unless it was evaluated on other data."""
-    if record["best"] is None or not _has_same_eval_data(record, digests):
-        return None
-    best = Best(*record["best"])
-    return best if math.isfinite(best.score) else None  # version 0.4 kept a first score of NaN
+def _settings_of(record: Record) -> dict[str, Any]:
+    return record.run_config | {"data": record.data}
 
 
-def _has_same_eval_data(record: dict[str, Any], digests: str) -> bool:
-    return record["config"]["data"].endswith(digests.rpartition(", ")[2])
+def _has_same_eval_data(record: Record, digests: str) -> bool:
+    return record.data.endswith(digests.rpartition(", ")[2])
 
 
 @processes.busy_with("restoring the newest checkpoint")
 def read_newest(
-    workdir: RunPath, like: Callable[[dict[str, Any]], TrainState], first_params: Any = None
-) -> tuple[tuple[dict[str, Any], TrainState | None] | None, dict[int, Damaged]]:
+    workdir: RunPath, like: Callable[[Record], TrainState], first_params: Any = None
+) -> tuple[tuple[Record, TrainState | None] | None, dict[int, Damaged]]:
     """Return the record and state of the newest undamaged checkpoint, or None, and the damaged steps."""
 
-    def read_with_retry(step: int) -> tuple[dict[str, Any], TrainState | None]:
+    def read_with_retry(step: int) -> tuple[Record, TrainState | None]:
         if is_bucket(workdir):  # a failure may be an outage: listing the steps waits for its end, then retry
             with contextlib.suppress(Damaged, Unreadable):
                 return read(workdir, step, like, first_params)
@@ -243,17 +239,17 @@ def read_newest(
 
 
 def read(
-    workdir: RunPath, step: int, like: Callable[[dict[str, Any]], TrainState], first_params: Any = None
-) -> tuple[dict[str, Any], TrainState | None]:
+    workdir: RunPath, step: int, like: Callable[[Record], TrainState], first_params: Any = None
+) -> tuple[Record, TrainState | None]:
     """Restore and verify one checkpoint's record and, if it has one, its state, placed as `like(record)` says.
 
     If one process fails, all raise. They raise `Damaged` only if no process had another kind of error.
     """
-    record, state, error = {}, None, None
+    record, state, error = None, None, None
     try:
         record = checkpoints.read_record(workdir, step)
         placement = like(record)
-        if omissions.has_state(record):
+        if record.has_state:
             state = checkpoints.restore(workdir, record, placement, first_params)
     except Exception as caught:
         error = caught
@@ -263,26 +259,27 @@ def read(
         raise error if error is not None and is_other_error else Unreadable(message)
     if message:
         raise Damaged(message) from error
+    assert record is not None
     if state is not None:
         checkpoints.verify(record, state)
     return record, state
 
 
-def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record: dict[str, Any]) -> None:
+def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record: Record) -> None:
     """Report the settings and versions that have changed since the checkpoint, and so may change the results."""
-    was = complete_recorded_values(record["config"])
-    changed = _changed_keys(record["config"], now)
+    was = complete_recorded_values(_settings_of(record))
+    changed = _changed_keys(_settings_of(record), now)
     for key in changed:
         effect = ": the schedule of the learning rate changes from here on" if key.startswith(SCHEDULE_KEYS) else ""
         processes.say(f"{key} is {now.get(key)}, and was {was.get(key)}{effect}")
     if "num_workers" in changed:
         return
-    has_other_code = record["provenance"].get("code") != provenance.get("code")
-    is_other_version = has_other_code or record["format"] < checkpoints.FORMAT
+    has_other_code = record.provenance.get("code") != provenance.get("code")
+    is_other_version = has_other_code or record.format < checkpoints.FORMAT
     for name, value in provenance.items():
         if name == "data" or (name in TRACED and (changed or is_other_version)):
             continue  # this difference follows from changed settings or versions, which are reported themselves
-        if (before := record["provenance"].get(name, value)) != value:
+        if (before := record.provenance.get(name, value)) != value:
             what = TRACED.get(name, name)
             processes.say(f"WARNING: {what} is {value}, the checkpoint was made with {before}: not the same bits")
 
@@ -353,20 +350,20 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, re
 
 
 def _restore_target(
-    record: dict[str, Any], config: ml_collections.ConfigDict, program: Program, workers: Workers
+    record: Record, config: ml_collections.ConfigDict, program: Program, workers: Workers
 ) -> TrainState:
     """Return the shapes that the checkpoint must have, placed on this run's devices."""
-    old = record["num_workers"]
+    old = record.num_workers
     new = config.num_workers
-    shapes = find_earlier_shapes(complete_recorded_values(record["config"]), config, program)
-    if shapes is None and not record.get(single_replica.KEY):
+    shapes = find_earlier_shapes(complete_recorded_values(_settings_of(record)), config, program)
+    if shapes is None and not record.single_replica:
         return _abstract_state(old, new, program, workers)
     shapes = shapes or program.shapes
     specs = program.specs
     if specs is not None:
         specs = specs._replace(algorithm=cj.state_specs(shapes.algorithm, shapes.params, specs.params))
     placed = cj.abstract_copies(shapes, workers, specs=specs)
-    if record.get(single_replica.KEY):
+    if record.single_replica:
         return single_replica.abstract_replica(placed)
     return placed if old == new else checkpoints.shard_for_resize(cj.abstract_copies(shapes, old), workers)
 

@@ -30,13 +30,14 @@ from crossover_jax.trainer.checkpoints.quiet import silence_orbax
 from crossover_jax.trainer.checkpoints.reading import (
     FORMAT,
     SINGLE_REPLICA_FORMAT,
-    read_record,
+    read_metadata,
+    read_newest_record,
     record_digest,
-    try_newest_first,
 )
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.record import Best, Record, parse_record
 from crossover_jax.trainer.files.sharing import is_shared
 from crossover_jax.trainer.files.workdir import rewrite
 from crossover_jax.trainer.processes.log import log_traceback
@@ -52,13 +53,6 @@ class NotSaved(Exception):
     """No checkpoint can be saved, so a run that continued would leave nothing."""
 
 
-class Best(NamedTuple):
-    """The checkpoint whose model has the highest score."""
-
-    step: int
-    score: float
-
-
 class _PendingSave(NamedTuple):
     """A save that is under way."""
 
@@ -70,13 +64,13 @@ class _PendingSave(NamedTuple):
 
 class _StartedWrite(NamedTuple):
     checkpointer: ocp.AsyncCheckpointer
-    record: dict[str, Any]
+    record: Record
     num_bytes: int
     began: float
 
 
 class _FinishedWrite(NamedTuple):
-    record: dict[str, Any]
+    record: Record
     num_bytes: int
     seconds: float
 
@@ -103,7 +97,7 @@ class Checkpoints:
         self._undeletable: set[int] = set()
         self.best = best  # of the checkpoints that are known to be complete
         self.last = max(folders.steps(workdir), default=None)  # the step of the newest complete checkpoint
-        self._last_record, _ = try_newest_first(workdir, lambda step: read_record(workdir, step))
+        self._last_record = read_newest_record(workdir)
         self._notice = costs.read_grace_period()
         self._has_reported = False
         self._last_seconds = 0.0
@@ -167,7 +161,7 @@ class Checkpoints:
         self.wait()
         self.best = self._best_with(step, score, wins_tie)
         if processes.is_first():
-            record = read_record(self._workdir, step) | changes | {"best": self.best}
+            record = read_metadata(self._workdir, step) | changes | {"best": self.best}
             del record["digest"]
             text = json.dumps(record | {"digest": record_digest(record)})
             path = self._workdir / folders.FOLDER / str(step) / "record" / "metadata"
@@ -224,7 +218,7 @@ class Checkpoints:
         self._last_record = written.record
         self._last_seconds = written.seconds
         self.total_seconds += written.seconds
-        if omissions.has_state(written.record) and not self._has_reported:
+        if written.record.has_state and not self._has_reported:
             costs.report_save(written.num_bytes, written.seconds, self._notice)
             self._has_reported = True
 
@@ -236,12 +230,12 @@ class Checkpoints:
         with jax.transfer_guard("allow"):  # the copy to the host is intended
             record = record | _describe_leaves(record["step"], state, inspected, self._last_record)
             began = time.monotonic()  # after the checksums, which a first save has to compile
-            record["omitted"] = omissions.omitted_leaves(record, self._last_record, _count_bytes(state))
+            record["omitted"] = omissions.omitted_leaves(parse_record(record), self._last_record, _count_bytes(state))
             record["digest"] = record_digest(record)
             saved = replicas.deduplicate(omissions.drop_leaves(state, record["omitted"]), record[replicas.KEY])
             saved = omissions.replace_empty_leaves(saved)
             items: dict[str, Any] = {"record": ocp.args.JsonSave(record)}
-            if omissions.has_state(record):
+            if parse_record(record).has_state:
                 items["state"] = ocp.args.PyTreeSave(_fetch_small_leaves(saved), save_args=chunked_save_args(saved))
             else:
                 costs.warn_of_small_disk(self._workdir, _count_bytes(state), self._keep)
@@ -260,7 +254,7 @@ class Checkpoints:
             )
             path = self._workdir / folders.FOLDER / str(record["step"])
             checkpointer.save(str(path) if is_bucket(path) else os.path.abspath(path), args=ocp.args.Composite(**items))
-        return _StartedWrite(checkpointer, record, _count_bytes(saved), began)
+        return _StartedWrite(checkpointer, parse_record(record), _count_bytes(saved), began)
 
     def _finish(self, begun: Future, best: Best | None) -> _FinishedWrite:
         """Wait until orbax has written the checkpoint, and then delete old ones."""
@@ -306,7 +300,7 @@ class Checkpoints:
         if error is not None:
             log_traceback(error)
         reason = "another process could not write its part" if error is None else _summarize_error(error)
-        if self.last is None or (self._last_record is not None and not omissions.has_state(self._last_record)):
+        if self.last is None or (self._last_record is not None and not self._last_record.has_state):
             advice = "use faster storage" if isinstance(error, TimeoutError) else "make room"
             raise NotSaved(
                 f"the first checkpoint, of step {step}, could not be saved, so the run does not go on: {reason}; "
@@ -384,7 +378,7 @@ def _copy_on_devices(state: PyTree) -> PyTree:
 
 
 def _describe_leaves(
-    step: int, state: PyTree, inspected: tuple[jax.Array, ...], last_record: dict[str, Any] | None
+    step: int, state: PyTree, inspected: tuple[jax.Array, ...], last_record: Record | None
 ) -> dict[str, Any]:
     """Return each leaf's shape, dtype and checksum, and each worker's checksum, for the record. Raises `Diverged`."""
     names, leaves, _ = flatten(state)
@@ -392,7 +386,7 @@ def _describe_leaves(
     if last_record is None:  # a model's state may be infinite from its start, as a mask or a running minimum is
         unbounded = [name for name in itertools.compress(names, ~finite.all(1)) if name.startswith("model_state")]
     else:
-        unbounded = last_record.get("unbounded", [])
+        unbounded = list(last_record.unbounded)
     for name, workers in zip(names, finite, strict=True):
         if not workers.all() and name not in unbounded:
             bad = np.flatnonzero(~workers)

@@ -58,10 +58,6 @@ def check_algorithm(settings: Mapping[str, Any], algorithm: cj.Algorithm) -> Non
         )
 
 
-def count_stored_workers(record: Mapping[str, Any]) -> int:
-    return 1 if record.get(KEY) else record["num_workers"]
-
-
 def get_optimizer_state(state: PyTree) -> PyTree:
     """Return the optimizer's part of an algorithm's state. A state of a user's own type is returned whole."""
     field = WRAPPERS.get(type(state))

@@ -11,17 +11,15 @@ import ml_collections
 
 from crossover_jax.trainer import models, processes, tasks, user_code
 from crossover_jax.trainer.configs.config import Setting, set_basis, setting
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.settings.checks import config_of
 from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint, describe_change
 from crossover_jax.trainer.tasks.kinds import without_user_task
-from crossover_jax.trainer.tasks.roles import stored_roles
 
-Record = dict[str, Any]
 CODE_KEYS = ("task", "algorithm", "optimizer")
-NOT_SETTINGS = ("data", "given")
 DEVICE_SPECIFIC_KEYS = ("model.options.attention",)  # this machine may lack the kernel
 
 
@@ -33,17 +31,15 @@ def rebuild_config(
     `base` and `data_dir` say where the model that it began from and its data are now. With `no_user_code`, the
     config cannot import the run's own task, algorithm or optimizer.
 
-    >>> config = rebuild_config({"config": {"seed": 3, "model.options.bn_groups": 8, "data": "mnist"}})
+    >>> config = rebuild_config(Record({"seed": 3, "model.options.bn_groups": 8}, {}, "mnist"))
     >>> config.seed, config.model.options.bn_groups
     (3, 1)
     """
-    config = config_of(
-        {key: value for key, value in record["config"].items() if key not in NOT_SETTINGS + DEVICE_SPECIFIC_KEYS}
-    )
+    config = config_of({key: value for key, value in record.config.items() if key not in DEVICE_SPECIFIC_KEYS})
     if "bn_groups" in config.model.options:
         config.model.options.bn_groups = 1
-    if "directory" in record:
-        _resolve_paths(config, record["directory"])
+    if record.directory is not None:
+        _resolve_paths(config, record.directory)
     if data_dir is not None:
         config.dataset.data_dir = os.fspath(data_dir)
     if base is not None:
@@ -56,7 +52,7 @@ def rebuild_config(
         if no_user_code and user_code.needs_import(config[key]):
             processes.say(f"--no_user_code: going by the run's config, without its {key} {one_line(config[key])}")
             config[key] = f"{user_code.FORBIDDEN_PREFIX}{config[key]}>"
-    set_basis(config, roles=stored_roles(record), stored=record["config"])
+    set_basis(config, roles=record.model.roles, stored=record.config)
     return config.lock()
 
 
@@ -100,7 +96,7 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
 
     A language model's weights are not downloaded, unless they are frozen and the caller needs them.
     """
-    facts = record.get("model", {}).get("language")
+    facts = record.model.language
     if not is_available(config.task):
         if facts is None:
             return None
@@ -142,7 +138,7 @@ def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task:
     """Raise `ValueError` if the task's frozen weights are not those that the run was trained on."""
     for digest in tasks.frozen_digests(task):
         # The digest of the frozen weights comes first in the list of data digests.
-        was = record["config"]["data"].partition(", ")[0]
+        was = record.data.partition(", ")[0]
         if digest != was:
             advice = (
                 "" if get_language_model(task) is None else ", or name it by --base=FOLDER or --base=OWNER/MODEL@COMMIT"
@@ -156,22 +152,22 @@ def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task:
 def require_same_data(record: Record, config: ml_collections.ConfigDict, task: Task) -> None:
     """Raise `ValueError` if the task's data are not those of the run."""
     digests = tasks.digests(task)
-    if digests == record["config"]["data"]:
+    if digests == record.data:
         return
     if tasks.get_task_kind(config).is_user_code:
         raise ValueError(
-            f"{config.task} must give the data of the run, {record['config']['data']}, got {digests}: draw random "
+            f"{config.task} must give the data of the run, {record.data}, got {digests}: draw random "
             "data and splits from a fixed seed, or pass --evaluate=no."
         )
     raise ValueError(
-        f"`--data_dir` must hold the data of the run, {record['config']['data']}, got {digests} in "
+        f"`--data_dir` must hold the data of the run, {record.data}, got {digests} in "
         f"{config.dataset.data_dir}: name the folder that it was trained from."
     )
 
 
 def _warn_of_other_task(record: Record, name: str, task: Task) -> None:
     """Warn if the task's loss, classes or evaluation data have changed since the checkpoint."""
-    before = record.get("fingerprint")
+    before = record.fingerprint
     if before is None or task.language_model is not None:  # a language model's trace varies between machines
         return
     now = compute_fingerprint(task, before["rows"], augments=False)

@@ -61,5 +61,5 @@ def _find_directory(root: RunPath) -> str:
     """Return the folder in which the run was last started, to which its paths are relative; "" if that is unknown."""
     if is_bucket(root):
         return ""
-    record, _ = checkpoints.try_newest_first(root, lambda step: checkpoints.read_record(root, step))
-    return (record or {}).get("directory", "")
+    record = checkpoints.read_newest_record(root)
+    return (record.directory or "") if record else ""

@@ -55,7 +55,7 @@ class Basis(NamedTuple):
     is_automatic: bool = False  # whether --task, --model and --data have chosen it
     repeated: Mapping[str, Any] | None = None  # the values in the config.json of a run
     stored: Mapping[str, Any] = {}  # the values of the run that is resumed
-    roles: Mapping[str, Any] | None = {}  # the resumed run's parameter roles, as `tasks.roles.stored_roles` gives them
+    roles: Mapping[str, Any] | None = {}  # the resumed run's parameter roles, as in its record
     python_file: str | None = None  # the user's config file, with the argument of its `get_config`
 
 

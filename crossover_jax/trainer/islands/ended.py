@@ -6,11 +6,11 @@ length in examples. `start.clock` has the checkpoint's example counts, and is No
 
 import contextlib
 import os
-from typing import Any
 
 from crossover_jax import islands
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints.resume import Start
+from crossover_jax.trainer.files.record import IslandRecord
 from crossover_jax.trainer.islands.settings import Settings
 from crossover_jax.trainer.processes.log import log_traceback
 
@@ -33,9 +33,9 @@ def has_nothing_left(workdir: os.PathLike, total: int, settings: Settings, start
     return False
 
 
-def warn_if_missed_the_mean(record: dict[str, Any], name: str) -> None:
+def warn_if_missed_the_mean(record: IslandRecord | None, name: str) -> None:
     """Warn if this island's last checkpoint did not take part in the run's final averaging."""
-    if record and not record.get("mean_of"):
+    if record and not record.mean_of:
         processes.say(
             f"WARNING: island {name} has missed the end of the run. Its model may be older than the run's: export an "
             "island that was there at the end."

@@ -6,7 +6,7 @@ which includes the run's length and whether to wait for peers. `island_program` 
 
 import contextlib
 import time
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator
 from typing import Any
 
 import jax
@@ -18,6 +18,7 @@ from crossover_jax.islands.network.stream import DEFAULT_PURPOSE, PURPOSES
 from crossover_jax.trainer import hooks, processes
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.core.step import TrainState
+from crossover_jax.trainer.files.record import IslandRecord
 from crossover_jax.trainer.files.workdir import Row, warn_on_write_error
 from crossover_jax.trainer.hooks import Step
 from crossover_jax.trainer.islands import joining as island_joining
@@ -40,7 +41,7 @@ IDLE_EXCHANGE_SECONDS = 5.0  # seconds between exchanges while waiting, unless a
 
 
 class IslandJob:
-    """The `loop.Job` of an island. `record` is the metadata of the checkpoint that it resumes, or empty."""
+    """The `loop.Job` of an island. `record` is that of the checkpoint that it resumes."""
 
     def __init__(
         self,
@@ -48,7 +49,7 @@ class IslandJob:
         settings: Settings,
         island: islands.Island,
         sites: Sites,
-        record: Mapping[str, Any],
+        record: IslandRecord | None,
     ):
         self.island_program = island_program
         self.task = island_program.program.task
@@ -62,7 +63,7 @@ class IslandJob:
         self._criteria = make_criteria(
             island_program.config, self.task, island_program.program.shapes.model_state, is_island=True
         )
-        self._sent_before = record.get("sent_bytes", {})
+        self._sent_before = record.sent_bytes if record else {}
         self._state_bytes = sum(
             leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(island_program.program.shapes)
         )

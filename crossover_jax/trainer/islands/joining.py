@@ -14,13 +14,14 @@ from crossover_jax import islands
 from crossover_jax.islands.network.stream import OtherVersion
 from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.files.paths import run_path
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.islands.exchange import ALGORITHMS
 from crossover_jax.trainer.settings.checks import complete_recorded_values
 from crossover_jax.trainer.settings.sites import adopt_run_settings
 
 
-def last_record(workdir: str | os.PathLike) -> dict[str, Any]:
-    """Read the metadata of the island's newest readable checkpoint, or return an empty dict.
+def last_record(workdir: str | os.PathLike) -> Record | None:
+    """Read the record of the island's newest readable checkpoint, if there is one.
 
     Damage is reported later, by the resume.
     """
@@ -28,14 +29,13 @@ def last_record(workdir: str | os.PathLike) -> dict[str, Any]:
     for step in reversed(checkpoints.steps(root)):
         with contextlib.suppress(ValueError, checkpoints.Damaged):
             record = checkpoints.read_record(root, step)
-            # Only an island's checkpoint has "clock".
-            return record if "clock" in record else {}
-    return {}
+            return record if record.island else None
+    return None
 
 
 def config_of_run(
     own: ConfigDict,
-    record: dict[str, Any],
+    record: Record | None,
     roster: islands.Roster,
     name: str,
     tls: islands.Tls | None,
@@ -45,7 +45,7 @@ def config_of_run(
 
     Raises `islands.NoState` if no peer answers in `seconds`, and `ValueError` if one is of another version.
     """
-    run_settings = record["config"]["given"] if record else _fetch_peer_settings(roster, name, tls, seconds)
+    run_settings = record.run_config if record else _fetch_peer_settings(roster, name, tls, seconds)
     known = complete_recorded_values({})
     if not isinstance(run_settings, dict) or not all(
         key in known or key.startswith("model.options.") for key in run_settings

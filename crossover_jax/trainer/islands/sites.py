@@ -74,7 +74,7 @@ class Sites:
       island: the connection to the peers. This class updates its census, weight and `max_lag`.
       weight: the user's factor for this island's data.
       wait: seconds to wait for a missing island.
-      record: the metadata of the checkpoint that the island resumes; empty without one.
+      record: what the method `record` gave for the checkpoint that the island resumes.
       expected: names that the roster lists.
       now: the time in seconds.
       say: prints a line.

@@ -1,19 +1,20 @@
-"""Writes an export's model card and its training.json. A record is a checkpoint's JSON metadata."""
+"""Writes an export's model card and its training.json."""
 
 import json
 import pathlib
 import re
+from collections.abc import Mapping
 from typing import Any
 
 from crossover_jax._base.leaves import flatten
 from crossover_jax.trainer import data
+from crossover_jax.trainer.files.record import Record, parse_record
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.quoting import for_markdown
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.settings.checks import versions
 
 PyTree = Any
-Record = dict[str, Any]
 TRAINING = "training.json"  # in every export: the run's whole config, the digests of its data, and versions
 MAIN_SETTINGS = ("algorithm", "num_workers", "batch_size", "optimizer", "schedule.learning_rate", "seed")
 MAX_LEAVES = 20  # listed on a card
@@ -39,8 +40,8 @@ def builtin_card(record: Record, dataset: data.Dataset, summary: str) -> str:
 
     call, inputs = how_to_call(dataset)
     return CARD.format(
-        config=given_config(record),
-        algorithm=for_markdown(given_config(record)["algorithm"]),
+        config=record.run_config,
+        algorithm=for_markdown(record.run_config["algorithm"]),
         summary=summary,
         # Only image datasets have a `mean`.
         usage=USAGE.format(inputs="images" if dataset.mean else "tokens", shape=(1, *dataset.image_shape)),
@@ -52,20 +53,19 @@ def builtin_card(record: Record, dataset: data.Dataset, summary: str) -> str:
 
 def write_training(folder: pathlib.Path, record: Record) -> None:
     """Store in an export how its model was trained, from which `eval` rebuilds the task."""
-    kept = {key: record[key] for key in ("config", "step", "provenance", "fingerprint") if key in record}
     if not (folder / TRAINING).exists():  # a user's task may have written a file of this name
-        hub.write_json(folder / TRAINING, kept)
+        hub.write_json(folder / TRAINING, record.for_export())
 
 
 def read_training(folder: pathlib.Path) -> Record | None:
     """Read how an exported model was trained, or return None if the folder is no export."""
     if (folder / TRAINING).is_file():
-        record = hub.read_json(folder / TRAINING)
-        return record if isinstance(record.get("config"), dict) and "data" in record["config"] else None
+        config = (stored := hub.read_json(folder / TRAINING)).get("config")
+        return parse_record(stored) if isinstance(config, dict) and "data" in config else None
     # Up to version 0.9, the card had the whole config.
     text = (folder / "README.md").read_text("utf-8") if (folder / "README.md").is_file() else ""
     found = re.search(r'```json\n(.*"model.name".*?)```\s+The data were ([^\n]*)\.\n', text, re.DOTALL)
-    return None if found is None else {"config": json.loads(found[1]) | {"data": found[2]}}
+    return None if found is None else parse_record({"config": json.loads(found[1]) | {"data": found[2]}})
 
 
 def how_to_call(dataset: data.Dataset) -> tuple[str, str]:
@@ -96,27 +96,14 @@ def leaf_table(tree: PyTree) -> str:
     return report.table(lines) + (f"\nand {len(names) - MAX_LEAVES} more" if len(names) > MAX_LEAVES else "")
 
 
-def config_text(record: dict[str, Any]) -> str:
+def config_text(record: Record) -> str:
     """Format the run's main settings as JSON, with the name of the file that has the others."""
-    main = {key: value for key, value in given_config(record).items() if key in MAIN_SETTINGS}
+    main = {key: value for key, value in record.run_config.items() if key in MAIN_SETTINGS}
     return json.dumps(main | {"all settings": TRAINING}, indent=2) + "\n"
 
 
-def versions_table(provenance: dict[str, Any]) -> str:
+def versions_table(provenance: Mapping[str, Any]) -> str:
     """Format Markdown rows that compare the run's package versions with those of this process."""
     here = versions()
     names = ("code", "jax", "flax", "orbax-checkpoint")
     return "\n".join(f"| {name} | {provenance.get(name, '')} | {here.get(name, '')} |" for name in names)
-
-
-def recorded_config(record: Record) -> dict[str, Any]:
-    """Return the config of the program that wrote a checkpoint, with dotted keys."""
-    return {name: value for name, value in record["config"].items() if name not in ("data", "given")}
-
-
-def given_config(record: Record) -> dict[str, Any]:
-    """Return the run's config as the user gave it.
-
-    An island's checkpoint stores that under "given", beside the single-worker config that the island ran.
-    """
-    return record["config"].get("given") or recorded_config(record)

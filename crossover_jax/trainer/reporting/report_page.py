@@ -133,8 +133,8 @@ def recorded_config(workdir: RunPath, files: pathlib.Path) -> dict[str, Any]:
     """Read a run's config from its config.json, or for older runs from a checkpoint."""
     if (files / CONFIG).is_file():
         return json.loads((files / CONFIG).read_text())
-    record, _ = checkpoints.try_newest_first(workdir, functools.partial(checkpoints.read_record, workdir))
-    return {k: v for k, v in record["config"].items() if k != "data"} if record else {}
+    record = checkpoints.read_newest_record(workdir)
+    return record.run_config if record else {}
 
 
 def workdirs_in(folder: pathlib.Path) -> list[pathlib.Path]:

@@ -1,14 +1,14 @@
 """Writes the parts of a model card that all tasks share: how the model was trained, and its metrics."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from crossover_jax.trainer import tasks
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.quoting import for_markdown, one_line
 from crossover_jax.trainer.reporting import card, report
 
-Record = dict[str, Any]
 SUMMARY = """\
 {what} after step {step} ({examples} examples), trained {how}with crossover_jax.
 
@@ -73,8 +73,8 @@ def format_summary(record: Record, what: str, figures: Figures, statistics: str)
     `record` is the checkpoint's metadata. `what` begins the first sentence, as in "The model of one worker".
     `statistics` is the text after the table, such as where the BatchNorm statistics come from.
     """
-    config = card.given_config(record)
-    has_peers = record["num_workers"] > 1
+    config = record.run_config
+    has_peers = record.num_workers > 1
     cells = [["on held-out data", "this model", "its workers"], ["---"] * 3]
     for name, value in figures.metrics.items():
         workers = report.format_worker_range(figures.workers, name) if f"eval/workers/{name}" in figures.workers else ""
@@ -84,15 +84,15 @@ def format_summary(record: Record, what: str, figures: Figures, statistics: str)
     of_workers = OF_WORKERS.format(source=figures.source, distance=figures.workers["consensus_distance"])
     return SUMMARY.format(
         what=what,
-        step=record["step"],
-        examples=record["examples"],
+        step=record.step,
+        examples=record.examples,
         how=f"by {for_markdown(config['algorithm'])} " if config["num_workers"] > 1 else "",
         table="\n".join(f"| {' | '.join(line if has_peers else line[:2])} |" for line in cells),
         workers=of_workers if has_peers else "",
         statistics=statistics,
         settings=card.config_text(record),
-        data=record["config"]["data"],
-        versions=card.versions_table(record["provenance"]),
+        data=record.data,
+        versions=card.versions_table(record.provenance),
     )
 
 
@@ -111,7 +111,7 @@ def verdict_text(before: Mapping[str, float] | None, metrics: Row, warnings: Seq
 def task_card(record: Record, summary: str, leaves: str, *, is_partial: bool) -> str:
     """Write the model card for a task without its own `export`. `is_partial`: it has frozen variables."""
     return TASK_CARD.format(
-        subject=for_markdown(tasks.subject(card.given_config(record))),
+        subject=for_markdown(tasks.subject(record.run_config)),
         summary=summary,
         frozen=" The task's frozen variables are not among them." if is_partial else "",
         leaves=leaves,

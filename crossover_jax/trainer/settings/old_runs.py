@@ -4,11 +4,37 @@ New runs need none of this. It is not in `deprecated/` because that package may 
 the settings of the run being resumed.
 """
 
+from typing import Any
+
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer.configs.config import is_given, is_open, setting, settings
+from crossover_jax.trainer.configs.config import choose, is_given, is_open, setting, settings
 from crossover_jax.trainer.configs.keys import DEFAULTS, key_in_effect, optimizer_family
-from crossover_jax.trainer.settings.stored import StoredSettings, is_given_as_before
+from crossover_jax.trainer.settings.stored import StoredSettings
+from crossover_jax.trainer.user_code import ObjectName, without_arguments
+
+
+def is_given_as_before(config: ConfigDict, key: str, recorded: StoredSettings) -> bool:
+    """Return whether the user sets `key` to the same value as when the resumed run began.
+
+    Checkpoints from before version 0.5 do not record what the user set, so for them any value counts as the same.
+    """
+    if not is_given(config, key) or not recorded.has(key):
+        return False
+    return recorded.given is None or (key in recorded.given and recorded.given[key] == config[key])
+
+
+def was_reset_by_dict(config: ConfigDict, key: str, recorded: StoredSettings) -> bool:
+    """Return whether a dict that was assigned to the key's group has reset it, as it did before version 0.6."""
+    return setting(config, key).was_merged and recorded.has(key) and recorded.values[key] == DEFAULTS[key]
+
+
+def keep_meaning_of_flag(config: ConfigDict, key: str, value: Any, *, was_chosen: bool) -> None:
+    """Keep the `value` that version 0.4 made of a flag: --link replaced flags, and objects had shorter names."""
+    if was_chosen:
+        choose(config, key, value, "stored")
+    elif isinstance(config[key], ObjectName) and without_arguments(config[key]) == value:
+        choose(config, key, ObjectName(config[key].target, value), "stored")
 
 
 def has_ignored_epochs(config: ConfigDict, recorded: StoredSettings) -> bool:

@@ -37,9 +37,10 @@ from crossover_jax.trainer.settings import (
     optimizer,
 )
 from crossover_jax.trainer.settings.devices import usable_devices
+from crossover_jax.trainer.settings.pinning import pin_stored_settings
 from crossover_jax.trainer.settings.pretrained import protect_pretrained_layers
 from crossover_jax.trainer.settings.revisions import pin_revisions
-from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings, restore_stored_settings
+from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings
 from crossover_jax.trainer.task import Task
 
 Devices = Sequence[jax.Device]
@@ -83,7 +84,7 @@ def apply_config_rules(config: ConfigDict, recorded: StoredSettings = NEW_RUN) -
     """Apply stage 1 in place: the rules that need neither devices nor a task. `load_config` shows their results."""
     for key, value in checks.flat_settings(config).items():
         require_json(key, value)
-    restore_stored_settings(config, recorded)  # first, since the other rules leave stored values alone
+    pin_stored_settings(config, recorded)  # first, since the other rules leave stored values alone
     defaults.prefer_given_test_split(config)
     defaults.take_new_defaults(config)
     defaults.keep_pins_of_repeated_run(config)

@@ -1,4 +1,4 @@
-"""Restores the settings that a resumed run began with, even where the trainer would now choose differently.
+"""Describes the settings that a resumed run began with, and keeps even where the trainer would now choose differently.
 
 On other devices, or with `--resume_workers`, the run keeps its global batch size, but chooses its sharding and gradient
 accumulation again.
@@ -14,22 +14,16 @@ from ml_collections import ConfigDict
 
 from crossover_jax.deprecated.config_keys import todays_keys
 from crossover_jax.trainer.configs.config import (
-    Setting,
-    choose,
     given_values,
     is_given,
     is_open,
-    put,
-    set_basis,
     setting,
 )
-from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, keys_with
+from crossover_jax.trainer.configs.keys import KEYS, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.settings.checks import complete_recorded_values, device_counts
-from crossover_jax.trainer.tasks.roles import stored_roles
-from crossover_jax.trainer.user_code import ObjectName, without_arguments
 
 
 class StoredSettings(NamedTuple):
@@ -38,7 +32,7 @@ class StoredSettings(NamedTuple):
     values: Mapping[str, Any] = {}  # empty for a new run
     given: Mapping[str, Any] | None = None  # what its user had set; None before version 0.5
     may_change: Collection[str] = ()  # keys to choose anew
-    roles: Mapping[str, Any] | None = {}  # as `stored_roles` gives them
+    roles: Mapping[str, Any] | None = {}  # as in `ModelFacts`
     is_island: bool = False
 
     def has(self, key: str) -> bool:
@@ -50,28 +44,27 @@ NEW_RUN = StoredSettings()
 
 
 def read_stored_settings(
-    record: Mapping[str, Any] | None, *, may_change: Iterable[str] = (), resizes: bool = False
+    record: Record | None, *, may_change: Iterable[str] = (), resizes: bool = False
 ) -> StoredSettings:
     """Read from a checkpoint's record the settings that the resumed run keeps unless the user sets them.
 
     Args:
-      record: the JSON metadata of the newest checkpoint, a mesh's or an island's; None or empty for a new run.
+      record: that of the newest checkpoint, a mesh's or an island's; None for a new run.
       may_change: keys to choose anew, as `--allow_config_change` names them.
       resizes: whether the run goes on with other workers. Then, as on other devices, its layout is chosen anew.
     """
-    if not record:
+    if record is None:
         return NEW_RUN
     chosen_anew = set(todays_keys(may_change))
-    if resizes or record["provenance"].get("devices of each process", device_counts()) != device_counts():
+    if resizes or record.provenance.get("devices of each process", device_counts()) != device_counts():
         chosen_anew.update(keys_with(is_layout=True))
-    # An island's record, which is recognized by its "clock", nests the settings under "given".
-    values = complete_recorded_values(record["config"].get("given", record["config"]))
+    values = complete_recorded_values(record.run_config)
     if values["optimizer"] == NO_OPTIMIZER:  # trace the algorithm again to confirm that it needs no optimizer
         chosen_anew.add("optimizer")
-    roles = stored_roles(record)
+    roles = record.model.roles
     if roles and "roles" in chosen_anew:
         roles = {}
-    return StoredSettings(values, record.get("given_values"), chosen_anew, roles, is_island="clock" in record)
+    return StoredSettings(values, record.given_values, chosen_anew, roles, is_island=record.island is not None)
 
 
 def automatic_layout_keys(config: ConfigDict) -> list[str]:
@@ -114,44 +107,3 @@ def has_other_algorithm(config: ConfigDict, recorded: StoredSettings) -> bool:
     """Return whether a run on a mesh resumes with another built-in algorithm than it began with."""
     was = recorded.values.get("algorithm")
     return was != config.algorithm and was in ALGORITHMS and config.algorithm in ALGORITHMS and not recorded.is_island
-
-
-def restore_stored_settings(config: ConfigDict, recorded: StoredSettings) -> None:
-    """Restore the stored run's values for the keys that the user leaves to the trainer."""
-    given_before = recorded.given or {}
-    keeps_exchange = has_same_link(config, recorded) or has_default_gossip(config, recorded)
-    set_basis(config, stored=recorded.values, roles=recorded.roles)
-    for key in sorted(DEFAULTS, key=lambda key: bool(KEYS[key].follows)):  # causes first, which may be open too
-        if key not in recorded.values or not has_same_dependencies(config, key, recorded.values):
-            continue
-        if key.startswith(f"{config.algorithm}.") and has_other_algorithm(config, recorded):
-            continue  # the stored run did not read it
-        value = recorded.values[key]
-        if KEYS[key].for_new_runs is not ABSENT and value == DEFAULTS[key] and KEYS[key].unmet_readers(recorded.values):
-            continue  # a run that only now begins to read it takes today's default
-        was_chosen = KEYS[key].is_exchange and keeps_exchange
-        was_chosen |= key == "optimizer" and has_muon_from_link(config, recorded)
-        # Legacy: before version 0.6, assigning a dict to a group reset that group's other keys to their defaults.
-        was_reset = setting(config, key).was_merged and value == DEFAULTS[key]
-        if ((is_open(config, key) or was_reset) and recorded.has(key)) or (was_chosen and not is_given(config, key)):
-            choose(config, key, value, "stored")
-            if key in given_before and not was_reset:  # it stays the user's, though this command leaves it out
-                put(config, key, Setting(value, "stored", replaced=Setting(given_before[key], depth=1)))
-        elif is_given_as_before(config, key, recorded):
-            # The user repeats the stored run's flag. In three cases, the value that it resolved to then must be kept.
-            if was_chosen:  # version 0.4 let --link replace the user's values
-                choose(config, key, value, "stored")
-            elif KEYS[key].follows and (key in given_before or config[key] == value):  # a branch may have moved since
-                put(config, key, Setting(value, "stored", replaced=setting(config, key)))
-            elif isinstance(config[key], ObjectName) and without_arguments(config[key]) == value:
-                choose(config, key, ObjectName(config[key].target, value), "stored")  # as version 0.4 named it
-
-
-def is_given_as_before(config: ConfigDict, key: str, recorded: StoredSettings) -> bool:
-    """Return whether the user sets `key` to the same value as when the resumed run began.
-
-    Checkpoints from before version 0.5 do not record what the user set, so for them any value counts as the same.
-    """
-    if not is_given(config, key) or not recorded.has(key):
-        return False
-    return recorded.given is None or (key in recorded.given and recorded.given[key] == config[key])

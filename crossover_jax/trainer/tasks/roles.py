@@ -62,18 +62,6 @@ def with_roles(task: Task, config: ConfigDict) -> Task:
     return dataclasses.replace(task, roles=_keep_stored_roles(roles, stored or {}))
 
 
-def stored_roles(record: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """Return the parameter roles in a checkpoint's record, as JSON.
-
-    Returns None for a run of release 0.7, which used roles without storing them. Its rules must derive them again.
-    """
-    roles = record.get("model", {}).get("roles")
-    settings = record["config"].get("given", record["config"])
-    if roles is None:
-        return None if settings.get("roles_by_use") else {}
-    return roles
-
-
 def _keep_stored_roles(roles: Mapping[str, cj.Role], stored: Mapping[str, Sequence[Any]]) -> dict[str, cj.Role]:
     """Replace parameter roles by those that the run began with, and report differences.
 

@@ -246,7 +246,7 @@ def test_one_model_is_the_same_bits_and_the_mean_of_all(code, value, mean_of, ho
         return None, None, types.SimpleNamespace(params=[np.zeros(2), np.full(3, values[workdir.name])])
 
     monkeypatch.setattr(sites, "read_model", read_model)
-    monkeypatch.setattr(sites.checkpoints, "read_record", lambda workdir, step: {"mean_of": mean_of})
+    monkeypatch.setattr(sites.checkpoints, "read_metadata", lambda workdir, step: {"mean_of": mean_of})
     assert sites.one_model(tmp_path, {"b": 0, "c": code}).holds == holds
 
 

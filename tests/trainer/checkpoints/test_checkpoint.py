@@ -171,7 +171,7 @@ def test_of_a_link_to_another_runs_checkpoint_only_the_link_is_deleted(undisturb
     with contextlib.closing(checkpoints.Checkpoints(tmp_path, keep=2)) as saves:
         save_each(saves, [5, 6, 7])
     assert sorted(path.name for path in (tmp_path / "checkpoints").iterdir()) == ["4.mine", "6", "7"]
-    assert checkpoints.read_record(undisturbed[0], 4)["step"] == 4
+    assert checkpoints.read_metadata(undisturbed[0], 4)["step"] == 4
 
 
 def test_a_checkpoint_that_cannot_be_deleted_is_said_once_and_fails_no_save(tmp_path, monkeypatch, capsys):
@@ -197,7 +197,7 @@ def test_the_best_model_that_could_be_saved_is_kept_beside_the_last(config, tmp_
     config = changed(config, eval_every=1e-4, checkpoint__keep=1)  # every step
     train.train(config, tmp_path)
     assert checkpoints.steps(tmp_path) == [4, 6]
-    assert checkpoints.read_record(tmp_path, 6)["best"] == [4, 0.8]
+    assert checkpoints.read_metadata(tmp_path, 6)["best"] == [4, 0.8]
     stopped_at(4, tmp_path, tmp_path / "stopped")
     train.train(config, tmp_path / "stopped")
     assert checkpoints.steps(tmp_path / "stopped") == [4, 6]
@@ -205,7 +205,7 @@ def test_the_best_model_that_could_be_saved_is_kept_beside_the_last(config, tmp_
 
 def test_the_record_says_where_the_run_is_and_what_made_it(undisturbed):
     workdir, _, _ = undisturbed
-    record = checkpoints.read_record(workdir, 4)
+    record = checkpoints.read_metadata(workdir, 4)
     assert (record["step"], record["examples"], record["num_workers"], record["rollbacks"]) == (4, 4 * 48, N, 0)
     assert record["config"]["algorithm"] == "crossover"
     assert record["provenance"]["jax"] == jax.__version__
@@ -250,7 +250,7 @@ def test_what_is_named_may_change_and_where_checkpoints_go_may_anyway(undisturbe
     config = changed(config, steps=8, checkpoint__every=3, checkpoint__keep=9)
     _, rows = train.train(config, workdir, resume=Resume(allow=["steps"]))
     assert rows[-1]["step"] == 8
-    assert checkpoints.read_record(workdir, 8)["config"]["steps"] == 8
+    assert checkpoints.read_metadata(workdir, 8)["config"]["steps"] == 8
 
 
 def test_allreduce_takes_over_from_gossip_with_equal_workers(undisturbed, config, tmp_path, made_of, capsys):
@@ -272,7 +272,7 @@ def test_allreduce_takes_over_from_gossip_with_equal_workers(undisturbed, config
 
 def test_the_best_so_far_is_forgotten_if_and_only_if_it_was_evaluated_on_other_data(undisturbed, config, made_of):
     workdir, _, rows = undisturbed
-    digests = checkpoints.read_record(workdir, STEPS)["config"]["data"].split(", ")
+    digests = checkpoints.read_metadata(workdir, STEPS)["config"]["data"].split(", ")
     best = (STEPS, rows[-1]["eval/mean/accuracy"])
     for now, expected in ((digests, best), (["other", digests[1]], best), ([digests[0], "other"], None)):
         start = made_of(config, workdir, Resume(allow=["data"]), data_now=", ".join(now))
@@ -371,7 +371,7 @@ def test_a_run_on_other_workers_goes_on_to_its_end(undisturbed, config, tmp_path
     workdir = stopped_at(4, undisturbed[0], tmp_path / "run")
     _, rows = train.train(changed(config, num_workers=4), workdir, resume=Resume("overlap"))
     assert [row["step"] for row in read_rows(workdir)] == [3, 6]
-    assert checkpoints.read_record(workdir, 6)["num_workers"] == 4
+    assert checkpoints.read_metadata(workdir, 6)["num_workers"] == 4
     assert rows[-1]["train/loss"] == pytest.approx(undisturbed[2][-1]["train/loss"], rel=0.1)
 
 
@@ -384,7 +384,9 @@ def made_of():
         take_new_defaults(config)  # as `train` did for the stored run
         train_set = data.load(config.dataset.name, "train", data_dir=config.dataset.data_dir)
         where = program.place_workers(config, devices or jax.devices())
-        made = {"data": data_now or checkpoints.read_record(workdir, min(checkpoints.steps(workdir)))["config"]["data"]}
+        made = {
+            "data": data_now or checkpoints.read_metadata(workdir, min(checkpoints.steps(workdir)))["config"]["data"]
+        }
         program_ = program.make_program(config, train_set, where, config.steps)
         return resume.first_or_restored(workdir, config, program_, where, made, options)
 
@@ -400,7 +402,7 @@ def restored(config, undisturbed):
     config = changed(config)
     train_set = data.load("fashion_mnist", "train", data_dir=config.dataset.data_dir)
     made_of_config = program.make_program(config, train_set, N, STEPS)
-    made = {"data": checkpoints.read_record(undisturbed[0], 6)["config"]["data"]}
+    made = {"data": checkpoints.read_metadata(undisturbed[0], 6)["config"]["data"]}
 
     def start(workdir):
         return resume.first_or_restored(workdir, config, made_of_config, N, made, resume.SAME)
@@ -708,7 +710,7 @@ def test_sigterm_ends_an_evaluation_and_the_next_start_makes_up_for_it(step, con
     assert_same_bits(state, again)
     assert drop_timings(read_rows(tmp_path / "cut")) == drop_timings(rows)
     assert checkpoints.steps(tmp_path / "cut") == checkpoints.steps(tmp_path / "whole")
-    cut, whole = (checkpoints.read_record(tmp_path / name, STEPS) for name in ("cut", "whole"))
+    cut, whole = (checkpoints.read_metadata(tmp_path / name, STEPS) for name in ("cut", "whole"))
     assert (cut["best"], cut["evaluation_due"]) == (whole["best"], False)
 
 
@@ -842,7 +844,7 @@ def test_rollback_goes_on_with_other_data(config, undisturbed, tmp_path, monkeyp
     assert [row["step"] for row in rows] == [row["step"] for row in read_rows(tmp_path)] == [3, 6]
     assert rows[0]["train/loss"] == undisturbed[2][0]["train/loss"]
     assert rows[1]["train/loss"] != undisturbed[2][1]["train/loss"]
-    assert checkpoints.read_record(tmp_path, 6)["rollbacks"] == 1
+    assert checkpoints.read_metadata(tmp_path, 6)["rollbacks"] == 1
     workdir = stopped_at(4, tmp_path, tmp_path / "killed")  # before its next checkpoint: it goes the same way again
     again, _ = train.train(config, workdir)
     assert_same_bits(state, again)
@@ -865,7 +867,7 @@ def test_a_rollback_keeps_a_sigterm_but_not_the_diverged_state(config, tmp_path,
     config = changed(config, algorithm="alone", crossover__local_steps=1, on_nan="rollback")
     with pytest.raises(train.Preempted, match="ended at step 3 by SIGTERM"):
         train.train(config, tmp_path)
-    assert checkpoints.read_record(tmp_path, 3)["rollbacks"] == 1
+    assert checkpoints.read_metadata(tmp_path, 3)["rollbacks"] == 1
     state = as_numpy(tmp_path / "checkpoints/3/state")
     assert alive[1] - alive[0] < 0.5 * sum(x.nbytes for x in jax.tree.leaves(state))
 

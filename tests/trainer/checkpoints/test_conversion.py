@@ -133,7 +133,7 @@ def test_an_overlapped_run_of_version_0_9_goes_on_with_the_flags_for_a_hang(tmp_
     expected = read_rows(tmp_path / "run")
     config = parse_command(*make.ON_FILES["0.9-overlap"].split()[3:], "--algorithm=multi_gossip")
     _, rows = trainer.train(config, "run", devices=jax.devices()[:4], resume=trainer.Resume(allow=["algorithm"]))
-    assert checkpoints.read_record(tmp_path / "run", 6)["config"]["algorithm"] == "multi_gossip"
+    assert checkpoints.read_metadata(tmp_path / "run", 6)["config"]["algorithm"] == "multi_gossip"
     for key in ("learning_rate", "train/loss"):
         assert [row[key] for row in rows] == pytest.approx([row[key] for row in expected], rel=0.01)
 

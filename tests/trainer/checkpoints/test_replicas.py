@@ -61,7 +61,7 @@ def test_equal_leaves_take_one_workers_room_and_come_back_in_any_layout(place, t
     monkeypatch.setattr(saving, "SMALL_LEAF_BYTES", 0)
     monkeypatch.setattr(saving, "CHUNK_BYTES", 1 << 15)
     record, num_models = saved(tmp_path, place)
-    assert record["stored_once"] == ["algorithm/slow/w", "algorithm/outer/trace"]
+    assert record.stored_once == ["algorithm/slow/w", "algorithm/outer/trace"]
     assert num_models < 2 * N + 2.5  # less where the nearly equal workers share a chunk, which is compressed
     unplaced = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), STATE)
     for target in (
@@ -83,8 +83,8 @@ def test_equal_leaves_take_one_workers_room_and_come_back_in_any_layout(place, t
 def test_a_small_state_is_stored_whole_and_format_4_still_opens(tmp_path, monkeypatch):
     monkeypatch.setattr(saving, "FORMAT", 4)
     record, _ = saved(tmp_path, "simulated")
-    assert (record["format"], record.pop("stored_once")) == (4, [])
-    assert_same_bits(reading.restore(tmp_path, record, make_abstract_state("fsdp")), STATE)
+    assert (record.format, record.stored_once) == (4, [])
+    assert_same_bits(reading.restore(tmp_path, record._replace(stored_once=()), make_abstract_state("fsdp")), STATE)
 
 
 TWO_PROCESSES = """
@@ -112,5 +112,5 @@ def test_two_processes_store_one_copy_together(tmp_path):
         assert group.wait(grace=0, timeout=600)
     assert group.first_failures == {}
     record = checkpoints.read_record(tmp_path, 1)
-    assert len(record["stored_once"]) == 2
+    assert len(record.stored_once) == 2
     assert_same_bits(checkpoints.restore(tmp_path, record, make_abstract_state("simulated")), STATE)

@@ -49,7 +49,7 @@ trainer.train(make_config({keys}), {workdir!r}, devices=jax.devices()[:1], on_ch
 
 
 def count_stored_bytes(workdir, step):
-    arrays = [leaf["array"] for leaf in checkpoints.read_record(workdir, step)["leaves"].values()]
+    arrays = [leaf["array"] for leaf in checkpoints.read_metadata(workdir, step)["leaves"].values()]
     return sum(math.prod(shape) * np.dtype(dtype).itemsize for shape, dtype in arrays)
 
 

@@ -44,7 +44,7 @@ def test_a_run_sends_no_mean_and_stores_one_worker_from_which_fewer_go_on(tmp_pa
     wire = {"allreduce.wire": "bfloat16"}
     _, rows = trainer.train(config_with(distance, **wire), tmp_path, devices=jax.devices()[:4])
     assert [rows[-1][f"sent_bytes/{purpose}"] for purpose in ("exchange", "evaluation", "end")] == [2 * 1.5 * 8, 0, 0]
-    record = checkpoints.read_record(tmp_path, 2)
+    record = checkpoints.read_metadata(tmp_path, 2)
     assert record["stored_once"] == list(record["leaves"])
 
     config, resume = config_with(distance, num_workers=2, steps=4, **wire), Resume(matrix="overlap", allow=["steps"])

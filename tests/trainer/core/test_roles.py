@@ -207,7 +207,7 @@ def test_a_stored_run_keeps_its_roles_until_it_may_change_them(tmp_path, capsys)
         return Task(init=init, loss=loss, train_data=TRAIN, eval_data=TRAIN, **fields)
 
     def recorded():
-        return checkpoints.read_record(tmp_path, checkpoints.steps(tmp_path)[-1])["model"]["roles"]["last"][0]
+        return checkpoints.read_metadata(tmp_path, checkpoints.steps(tmp_path)[-1])["model"]["roles"]["last"][0]
 
     keys = {"optimizer": "muon", "epochs": 2.0, "batch_size": 16}
     with pytest.raises(Preempted):

@@ -9,6 +9,7 @@ from markdown_it import MarkdownIt
 
 from crossover_jax import trainer
 from crossover_jax.trainer.data import images
+from crossover_jax.trainer.files.record import parse_record
 from crossover_jax.trainer.reporting import summary
 from crossover_jax.trainer.tasks.images import card
 from crossover_jax.trainer.tasks.images.training import classifier_and_data
@@ -64,7 +65,7 @@ def test_a_metric_s_name_is_one_cell_of_the_card():
         config = {"algorithm": name, "num_workers": 2, "data": ""}
         record = {"config": config, "num_workers": 2, "step": 1, "examples": 1, "provenance": {}}
         return summary.format_summary(
-            record, "", summary.Figures(1, 1, 1, {"consensus_distance": 0}, "", {name: 1}), ""
+            parse_record(record), "", summary.Figures(1, 1, 1, {"consensus_distance": 0}, "", {name: 1}), ""
         )
 
     assert tags(text(" ".join(NAMES))) == tags(text("plain"))

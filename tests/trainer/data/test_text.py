@@ -207,7 +207,7 @@ def test_the_best_model_of_text_is_that_of_fewest_bits_per_byte_whatever_its_acc
     config = override_config(run[0], eval_every=1e-4, checkpoint__every=STEPS, checkpoint__keep=1)
     train.train(config, tmp_path)
     assert checkpoints.steps(tmp_path) == [2, 4]
-    step, best = checkpoints.read_record(tmp_path, 4)["best"]
+    step, best = checkpoints.read_metadata(tmp_path, 4)["best"]
     assert (step, best) == (2, pytest.approx(-2.0 / math.log(2)))
 
 

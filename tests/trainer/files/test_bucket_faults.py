@@ -91,7 +91,7 @@ def assert_as_on_a_disk(words, bucket, tmp_path):
     steps = checkpoints.steps(tmp_path / "disk")
     assert sorted(int(path.name) for path in buckets.list_folder(bucket / "checkpoints")) == steps
     for step in steps:  # the checksums cover every bit of every worker's state
-        found, expected = (checkpoints.read_record(workdir, step) for workdir in (bucket, tmp_path / "disk"))
+        found, expected = (checkpoints.read_metadata(workdir, step) for workdir in (bucket, tmp_path / "disk"))
         assert (found["leaves"], found["best"]) == (expected["leaves"], expected["best"])
     assert not (bucket / "lock").exists()
     assert not buckets.list_folder(bucket / "damaged")

@@ -205,7 +205,7 @@ def test_an_island_evaluates_logs_and_resumes_as_a_mesh_does(config, tmp_path, b
     config.steps, config.eval_every = 6, 39.5 / examples  # 12 own steps of 8 examples; evaluations at 5, 10 and the end
     with pytest.raises(island.Preempted, match=r"^ended at step 7 by SIGTERM"):
         train(config, bucket, settings(tmp_path, "a"), on_step=sigterm_at(7), wandb="gossip")
-    assert checkpoints.read_record(bucket, 7)["best"][0] == 5
+    assert checkpoints.read_metadata(bucket, 7)["best"][0] == 5
 
     other = override_config(config, seed=1, dataset__train_split="train[:50%]")
     with pytest.raises(ValueError, match=r"seed is 0, not 1; .* --allow_config_change=.*seed") as error:
@@ -249,7 +249,7 @@ def test_the_flags_give_patience_to_the_roster_and_a_folder_by_the_name(monkeypa
 def test_a_checkpoint_has_the_clock_and_a_new_run_needs_new_folders(slope, tmp_path):
     slope.steps = 2
     train(slope, tmp_path / "a", settings(tmp_path, "a"))
-    record = checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
+    record = checkpoints.read_metadata(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
     assert sum(record["clock"].values()) == 32
     assert record["num_workers"] == 1
     assert record["config"]["algorithm"] == "alone"

@@ -41,7 +41,7 @@ def test_unlike_layouts_train_together(flags, tmp_path):
             seen = islands.look(islands.directory(roster), tls=None) if roster.exists() else {}
             statuses |= {name: status for name, status in seen.items() if "error" not in status}
     assert group.first_failures == {}
-    records = [checkpoints.read_record(tmp_path / x, checkpoints.steps(tmp_path / x)[-1]) for x in LAYOUTS]
+    records = [checkpoints.read_metadata(tmp_path / x, checkpoints.steps(tmp_path / x)[-1]) for x in LAYOUTS]
     assert len({(record["outer_state"]["checksum"], record["outer_state"]["versions"]) for record in records}) == 1
     assert all(samples > 40 for samples in records[0]["outer_state"]["work"].values())
     for name in LAYOUTS:

@@ -66,7 +66,7 @@ def test_an_island_joins_by_one_address_and_both_end_with_one_model(config, tmp_
     assert rows(tmp_path / "a")[-1]["sent_bytes/exchange"] > 0
     assert sum(rows(tmp_path / name)[-1]["actual_share"] for name in "ab") == pytest.approx(1.0, abs=0.01)
     assert "the model holds" in shown[0]
-    record = checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
+    record = checkpoints.read_metadata(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
     shapes = {name: leaf["array"] for name, leaf in record["leaves"].items()}
     for name in (name for name in shapes if name.startswith("params/")):
         assert (
@@ -96,7 +96,7 @@ def test_after_all_were_killed_the_same_commands_resume_from_the_newest_checkpoi
             assert all(process.poll() is None for process in processes)
             time.sleep(0.2)
         group.kill()
-    saved = {x: checkpoints.read_record(tmp_path / x, checkpoints.steps(tmp_path / x)[-1])["examples"] for x in "ab"}
+    saved = {x: checkpoints.read_metadata(tmp_path / x, checkpoints.steps(tmp_path / x)[-1])["examples"] for x in "ab"}
     before = {name: np.loadtxt(tmp_path / f"{name}.steps") for name in "ab"}
     with ProcessGroup() as group:
         for name in "ab":
@@ -107,7 +107,7 @@ def test_after_all_were_killed_the_same_commands_resume_from_the_newest_checkpoi
         _, clock, _, _, loss = np.loadtxt(tmp_path / f"{name}.steps")[len(before[name]) :].T
         assert clock[0] > saved[name]
         assert loss[:40].max() < before[name][20:40, 4].mean()  # no part of the model has gone back to its beginning
-    assert checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])["outer_state"]["tick"] > 250
+    assert checkpoints.read_metadata(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])["outer_state"]["tick"] > 250
     assert rows(tmp_path / "a")[-1]["eval/mean/loss"] == rows(tmp_path / "b")[-1]["eval/mean/loss"]
 
 

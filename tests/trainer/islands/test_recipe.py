@@ -82,7 +82,7 @@ def test_a_newcomer_learns_from_the_roster_whether_the_run_has_a_recipe(is_old, 
     with pytest.raises(trainer.Preempted):
         alone(tmp_path, on_step=sigterm_at(1), **({"fitted": "none"} if is_old else {}))
     islands.directory(tmp_path / "roster").begun()
-    batch_size = checkpoints.read_record(tmp_path / "a", 1)["config"]["batch_size"]
+    batch_size = checkpoints.read_metadata(tmp_path / "a", 1)["config"]["batch_size"]
     (tmp_path / "a").rename(tmp_path / "lost")
     capsys.readouterr()
     with pytest.raises(islands.NoState):

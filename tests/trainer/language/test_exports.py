@@ -75,13 +75,13 @@ def test_what_the_base_gives_again_is_not_saved_and_a_resume_has_the_same_bits(s
     assert not any("reference" in name for name in make.by_plain_orbax(folder / "run/checkpoints/2/state"))
     copy = stopped_at(step, folder, tmp_path)
     assert_same_bits(train(copy)[0], state)
-    assert checkpoints.read_record(copy / "run", 4)["omitted"]
+    assert checkpoints.read_metadata(copy / "run", 4)["omitted"]
 
 
 def test_a_reference_that_has_moved_is_saved(finished):
     before, record = (checkpoints.read_record(finished[0] / "run", step) for step in (2, 4))
-    moved, *others = record["omitted"]
-    record["leaves"][moved]["sums"][0] ^= 1
+    moved, *others = record.omitted
+    record.leaves[moved]["sums"][0] ^= 1
     assert omissions.omitted_leaves(record, before, omissions.LARGE) == others
 
 
@@ -176,10 +176,10 @@ def test_two_sharded_processes_share_a_commit_and_make_their_reference_again(hub
 
     whole = last_record()
     assert whole["config"]["model.revision"] == commit
-    assert whole["omitted"]
+    assert whole.omitted
     shutil.rmtree(tmp_path / "run/checkpoints/2")
     hub.requests.clear()
-    assert last_record()["leaves"] == whole["leaves"]
+    assert last_record().leaves == whole.leaves
     assert hub.requests == []
 
 

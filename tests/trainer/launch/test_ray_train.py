@@ -51,7 +51,7 @@ def test_two_workers_survive_sigkill_of_one_with_the_bits_of_an_undisturbed_run(
     assert "Creating tmp directory" not in printed  # of orbax
     undisturbed, killed = (tmp_path / name / "workdir" for name in ("undisturbed", "SIGKILL"))
     assert read_lines(killed / "status.json")[0]["start"] in (10, 20)
-    expected, record = (checkpoints.read_record(workdir, 40) for workdir in (undisturbed, killed))
+    expected, record = (checkpoints.read_metadata(workdir, 40) for workdir in (undisturbed, killed))
     assert (record["num_workers"], record["leaves"]) == (2, expected["leaves"])  # with the checksum of each
 
     reports = read_lines(tmp_path / "undisturbed.jsonl")

@@ -11,6 +11,7 @@ import pytest
 
 from crossover_jax import trainer
 from crossover_jax.trainer.data.host import available_cores
+from crossover_jax.trainer.files.record import parse_record
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.devices import usable_devices, with_preset_sizes
 from crossover_jax.trainer.settings.stored import read_stored_settings
@@ -84,7 +85,7 @@ def test_a_run_has_the_rows_of_one_device_and_resumes_on_any(changes, num_device
 def test_a_stored_run_keeps_the_sizes_that_followed_its_first_devices():
     config = trainer.load_config()
     stored = as_json(with_preset_sizes(config, 3))
-    recorded = read_stored_settings({"config": stored, "given_values": {}, "provenance": {}})
+    recorded = read_stored_settings(parse_record({"config": stored, "given_values": {}, "provenance": {}}))
     count = len(usable_devices(config, jax.devices()[:2], recorded))
     resumed = with_preset_sizes(config, count, recorded)
     assert (count, resumed.num_workers, resumed.batch_size) == (1, 9, 252)

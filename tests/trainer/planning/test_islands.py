@@ -113,7 +113,7 @@ def test_the_state_is_offloaded_where_it_has_no_room_and_the_hosts_count_it(set_
         train_island(diloco_config(), tmp_path)  # it keeps the stored key
     settings = [call.args[0].settings for call in store.call_args_list]
     assert [(x.offload, x.refuse_outliers) for x in settings] == [(True, False)] * 2  # these devices report no memory
-    record = checkpoints.read_record(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
+    record = checkpoints.read_metadata(tmp_path / "a", checkpoints.steps(tmp_path / "a")[-1])
     arrays = [leaf["array"] for leaf in record["leaves"].values()]
     assert tight["checkpoint_bytes"] == sum(math.prod(shape) * np.dtype(dtype).itemsize for shape, dtype in arrays)
 

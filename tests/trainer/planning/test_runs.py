@@ -100,7 +100,7 @@ def test_a_large_checkpoint_is_planned_with_the_outer_state_that_workers_share_o
     config, devices = linear_config(), jax.devices()[:4]
     config.update_from_flattened_dict(keys | {"num_workers": 4, "steps": 4, f"{keys['algorithm']}.every": 3})
     state, _ = trainer.train(config, tmp_path, devices=devices)
-    stored = replicas.deduplicate(state, checkpoints.read_record(tmp_path, 4)[replicas.KEY])
+    stored = replicas.deduplicate(state, checkpoints.read_metadata(tmp_path, 4)[replicas.KEY])
     planned = preflight.preflight(config, devices, exchange_only=True)["checkpoint_bytes"]
     assert planned == pytest.approx(sum(leaf.nbytes for leaf in jax.tree.leaves(stored)), rel=1e-3)
 

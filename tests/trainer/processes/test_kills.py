@@ -108,7 +108,7 @@ def test_a_killed_run_of_two_processes_ends_with_the_bits_of_an_undisturbed_one(
     output = launch(["--processes=2", f"--devices-per-process={keys['num_workers'] // 2}"], "killed", keys)
     assert "killed by SIGKILL" in output
     assert 0 < int(re.search(r"after step (\d+)", output)[1]) < STEPS  # a run that began anew would have these bits too
-    whole, killed = (checkpoints.read_record(tmp_path / name, STEPS) for name in ("whole", "killed"))
+    whole, killed = (checkpoints.read_metadata(tmp_path / name, STEPS) for name in ("whole", "killed"))
     assert "2 processes" in output
     assert killed["leaves"] == whole["leaves"]
     expected = drop_timings(read_rows(tmp_path / "whole"))
@@ -136,7 +136,7 @@ def test_four_processes_take_the_advice_by_default_and_keep_it_after_a_kill_and_
     keys, how = {"steps": 60, "checkpoint.every": 20, "checkpoint.keep": 3, "batch_size": 16}, ["--processes=4"]
     flags = ["--config=lm", "--num_workers=4"]  # on the text of Python's library
     assert "--algorithm=crossover_overlap" in launch(how, "whole", keys, *flags)
-    whole = checkpoints.read_record(tmp_path / "whole", 60)
+    whole = checkpoints.read_metadata(tmp_path / "whole", 60)
     last = read_rows(tmp_path / "whole")[-1]
     assert last["bits_per_byte"] < 5  # guessing takes 8
     assert last["sent_bytes/exchange"] / 60 < 0.3 * 4 * 151_872
@@ -149,9 +149,9 @@ def test_four_processes_take_the_advice_by_default_and_keep_it_after_a_kill_and_
 
     threading.Thread(target=kill_a_process_after_a_checkpoint, daemon=True).start()
     assert "killed by SIGKILL" in launch(how, "killed", keys, *flags)
-    assert checkpoints.read_record(tmp_path / "killed", 60)["leaves"] == whole["leaves"]
+    assert checkpoints.read_metadata(tmp_path / "killed", 60)["leaves"] == whole["leaves"]
 
     shutil.rmtree(tmp_path / "killed" / "checkpoints" / "60")
     _, rows = trainer.train(trainer.load_config("lm", num_workers=4, **keys), "killed", devices=jax.devices()[:4])
-    assert checkpoints.read_record(tmp_path / "killed", 60)["config"]["algorithm"] == "crossover_overlap"
+    assert checkpoints.read_metadata(tmp_path / "killed", 60)["config"]["algorithm"] == "crossover_overlap"
     assert rows[-1]["bits_per_byte"] == pytest.approx(last["bits_per_byte"], rel=1e-3)

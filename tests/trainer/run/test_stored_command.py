@@ -58,7 +58,7 @@ def test_the_workdir_alone_resumes_with_the_same_bits_and_names_the_code(stored,
     shutil.rmtree("run/checkpoints/4")
     run_command("--workdir=run")
     assert "importing line.py, the Python code of the run's task" in capsys.readouterr().out
-    found, expected = (checkpoints.read_record(folder / "run", 4) for folder in (pathlib.Path(), stored))
+    found, expected = (checkpoints.read_metadata(folder / "run", 4) for folder in (pathlib.Path(), stored))
     assert (found["leaves"], found["config"]) == (expected["leaves"], expected["config"])
 
 

@@ -4,6 +4,7 @@ import pytest
 
 from crossover_jax import islands
 from crossover_jax.trainer.checkpoints.resume import Resume, check_config
+from crossover_jax.trainer.files.record import parse_record
 from crossover_jax.trainer.islands.recipe import find_old_defaults, mark_roster
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.sites import adopt_old_defaults
@@ -15,7 +16,7 @@ OVERLAP = "--config=lm --algorithm=crossover_overlap"
 
 
 def resume(command, stored, **options):
-    recorded = read_stored_settings({"config": stored, "provenance": {}}, **options)
+    recorded = read_stored_settings(parse_record({"config": stored, "provenance": {}}), **options)
     return as_json(resolve_for_hosts(parse_command(*command.split()), recorded=recorded))
 
 

@@ -95,7 +95,7 @@ def test_a_model_trains_resumes_and_exports_as_in_a_flax_loop(name, tmp_path):
     jax.tree.map(partial(np.testing.assert_allclose, atol=1e-5), exported, params)
     assert rows[-1]["wire_bytes_per_step"] == sum(leaf.nbytes for leaf in params.values())
     if style.wrt:
-        saved = checkpoints.read_record(tmp_path / "run", STEPS)["leaves"]
+        saved = checkpoints.read_metadata(tmp_path / "run", STEPS)["leaves"]
         assert all("lora" in name for name in saved if "kernel" in name or "embed" in name)
 
 

@@ -168,7 +168,7 @@ def test_an_island_steps_as_one_worker(config_of):
 def test_a_run_keeps_its_frozen_weights_out_of_checkpoints_and_refuses_others(config_of, tmp_path):
     config = config_of(checkpoint__every=2)
     _, rows = train.train(config, tmp_path / "run")
-    assert not [name for name in checkpoints.read_record(tmp_path / "run", STEPS)["leaves"] if "base" in name]
+    assert not [name for name in checkpoints.read_metadata(tmp_path / "run", STEPS)["leaves"] if "base" in name]
     np.testing.assert_allclose(read_model(tmp_path / "run")[2].params["change"], in_numpy()[0]["change"], atol=1e-5)
 
     written = []

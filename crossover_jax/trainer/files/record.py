@@ -1,0 +1,106 @@
+"""The typed form of a checkpoint's JSON metadata. Only `parse_record` knows that JSON, for every release."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from crossover_jax.deprecated import checkpoints as old_formats
+
+T = TypeVar("T", "ModelFacts", "IslandRecord", "Record")
+
+
+class Best(NamedTuple):
+    """The checkpoint whose model has the highest score."""
+
+    step: int
+    score: float
+
+
+class ModelFacts(NamedTuple):
+    """What a reader must know of the model without the run's data or code. `checkpoints/facts.py` writes it."""
+
+    is_known: bool = True  # False before format 4
+    is_params: bool = False  # whether the algorithm's model is the stored parameters
+    is_shared_weights: bool = False  # whether evaluations at this step took DiLoCo's slow weights
+    has_own_export: bool = False
+    starts_from_files: bool = False
+    language: Mapping[str, Any] | None = None
+    roles: Mapping[str, Any] | None = {}  # of the parameters; None if the rules of release 0.7 must derive them
+
+
+class IslandRecord(NamedTuple):
+    """What only an island records."""
+
+    clock: dict[str, float]  # the examples of each island
+    members: Sequence[str] = ()
+    mean_of: list[str] | None = None  # the islands that have ended with the same model
+    sent_bytes: Mapping[str, float] = {}
+    is_pooled_length: bool = False
+    local_batch_size: int | None = None
+    sites: Mapping[str, Any] = {}
+    trained: float = 0.0
+    outer_state: dict[str, Any] | None = None
+
+
+class Record(NamedTuple):
+    """A checkpoint's metadata. That of an export has only the fields up to `fingerprint`."""
+
+    config: dict[str, Any]  # of the program that wrote it, by dotted keys; an island's is that of a single worker
+    run_config: dict[str, Any]  # of the whole run
+    data: str  # the digests of frozen weights, training data and evaluation data, separated by commas
+    step: int = 0
+    provenance: Mapping[str, Any] = {}
+    fingerprint: Mapping[str, Any] | None = None  # of a user's task
+    given_values: Mapping[str, Any] | None = None  # what the user had set; None before version 0.5
+    directory: str | None = None  # to which the config's paths are relative
+    model: ModelFacts = ModelFacts()
+    island: IslandRecord | None = None
+    num_workers: int = 1
+    examples: int = 0
+    rollbacks: int = 0
+    best: Best | None = None
+    log: dict[str, Any] | None = None  # the training metrics since the last logged step
+    history: Mapping[str, Any] | None = None
+    evaluation_due: bool = False
+    format: int = 0
+    leaves: Mapping[str, Any] = {}  # by name: shape and dtype as "array", and checksums as "sums"
+    workers: Sequence[Sequence[int]] = ()  # the checksums of each
+    single_replica: bool = False
+    stored_once: Sequence[str] = ()
+    omitted: Sequence[str] = ()
+    unbounded: Sequence[str] = ()  # the leaves of the model's state that were infinite from the start
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the checkpoint stores any arrays, and not only its record."""
+        return len(self.omitted) < len(self.leaves)
+
+    @property
+    def mean_of(self) -> Sequence[str]:
+        """The islands that have ended with this model."""
+        return (self.island.mean_of or ()) if self.island else ()
+
+    def for_export(self) -> dict[str, Any]:
+        """Return the JSON that an export keeps of how it was trained."""
+        config = self.config | ({"given": self.run_config} if self.island else {}) | {"data": self.data}
+        return {"config": config, "step": self.step, "provenance": self.provenance, "fingerprint": self.fingerprint}
+
+
+def parse_record(metadata: Mapping[str, Any]) -> Record:
+    """Convert the metadata of a checkpoint or an export."""
+    metadata = old_formats.fill_later_entries(metadata)
+    config = dict(metadata["config"])
+    data, given = config.pop("data", ""), config.pop("given", None)
+    return _take_fields(
+        Record,
+        metadata,
+        config=config,
+        run_config=given or config,
+        data=data,
+        model=_take_fields(ModelFacts, metadata["model"]),
+        island=_take_fields(IslandRecord, metadata) if "clock" in metadata else None,
+        best=metadata["best"] and Best(*metadata["best"]),
+    )
+
+
+def _take_fields(kind: type[T], entries: Mapping[str, Any], **converted: Any) -> T:
+    return kind(**{name: entries[name] for name in kind._fields if name in entries} | converted)
