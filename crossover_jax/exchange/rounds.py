@@ -1,11 +1,11 @@
 """Runs gossip rounds on one worker's tree: packs it, and chooses the collectives that each round compiles to.
 
-The main path leads from `Rounds.at_steps` through `_run_round` to the permutes of `lowering`. Two special cases branch
-off first: an exchange between all pairs of workers (`all_to_all`), and workers in one process (`in_memory`). The
-package's docstring defines pool, round, table and wire.
+`Rounds.choose_lowering` is the one place that decides how a round is computed. The package's docstring defines pool,
+round, table and wire.
 """
 
 import dataclasses
+import enum
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 
@@ -47,6 +47,20 @@ from crossover_jax.topology.pool import Pool
 from crossover_jax.topology.tables import Table
 
 
+class Lowering(enum.Enum):
+    """The operations to which a gossip round compiles."""
+
+    ALL_TO_ALL = enum.auto()  # one collective between all pairs of workers
+    ALL_PAIRS = enum.auto()  # the same messages, as one permute for each shift
+    IN_MEMORY = enum.auto()  # workers in one process read each other's leaves, without packing them
+    INDEXING = enum.auto()  # simulated workers pick their peers' packed segments
+    PERMUTES = enum.auto()  # fixed permutes, to which each step assigns the segments
+    SWITCH = enum.auto()  # a conditional over the permutes, for each segment
+
+
+BETWEEN_ALL_PAIRS = {Lowering.ALL_TO_ALL: "all_to_all", Lowering.ALL_PAIRS: "ppermute"}  # with their collectives
+
+
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class Rounds:
     """The callable that runs a gossip exchange. Its fields are the checked arguments of `gossip` and `crossover`."""
@@ -84,15 +98,15 @@ class Rounds:
         """Apply the gossip rounds of several steps to a tree, packing it only once."""
         axis = axis_or_default(self.axis)
         check_axis(axis, self.pool.num_workers)
-        if collective := self._choose_collective(tree, axis):
+        lowerings = [self.choose_lowering(tree, axis, step) for step in steps]
+        # Only the choice between permutes and a switch depends on the step.
+        if collective := BETWEEN_ALL_PAIRS.get(lowerings[0]):
             for step in steps:
                 tree = self._exchange_rows(tree, step, axis, collective, apply_change)
             return tree
         # Steps are arguments of the nested `shard_map`, which may not close over values that are traced outside.
         traced = {i: same_on_all_workers(step) for i, step in enumerate(steps) if not _is_static_step(step)}
-        values = jax.tree.leaves(tree)
-        sent_leaves = [values[i] for i in sent_leaf_indices(tree, self.leaves)]
-        if in_memory.is_applicable(sent_leaves, self.cut, self.wire, axis, is_channels(self.table, self.cut)):
+        if lowerings[0] is Lowering.IN_MEMORY:
             step_arrays = [traced[i] if i in traced else jnp.int32(t % len(self.table)) for i, t in enumerate(steps)]
             exchange = partial(in_memory.exchange, self.pool, self.cut, self.table, self.wire, axis)
             return map_parts(exchange, tree, axis, self.leaves, self.specs, step_arrays)[0]
@@ -102,7 +116,9 @@ class Rounds:
             arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], token: Array | None, traced: dict[int, Array]
         ) -> list[Array]:
             for i, step in enumerate(steps):
-                arrays = self._run_round(arrays, pieces, starts, traced.get(i, step), axis, token, in_turn)
+                arrays = self._run_round(
+                    lowerings[i], arrays, pieces, starts, traced.get(i, step), axis, token, in_turn
+                )
             return arrays
 
         return map_packed_leaves(all_rounds, tree, self.cut, axis, self.leaves, self.specs, gradient_token(), traced)
@@ -112,12 +128,10 @@ class Rounds:
 
         That requires a round whose messages go between devices, and are all in flight at once.
         """
-        axis = axis_or_default(self.axis)
-        if self._choose_collective(tree, axis):
-            return True
-        if is_simulated(axis) or are_devices_shared() or mesh_platform() == "cpu":
-            return False
-        return is_channels(self.table, self.cut) and self.in_flight is None
+        lowering = self.choose_lowering(tree, axis_or_default(self.axis))
+        if lowering is Lowering.PERMUTES:
+            return self.in_flight is None and not are_devices_shared() and mesh_platform() != "cpu"
+        return lowering in BETWEEN_ALL_PAIRS
 
     def change(self, tree: PyTree, step: Step) -> PyTree:
         """Compute the update that a gossip round adds to the leaves that it sends.
@@ -126,7 +140,7 @@ class Rounds:
         """
         axis = axis_or_default(self.axis)
         check_axis(axis, self.pool.num_workers)
-        if collective := self._choose_collective(tree, axis):
+        if collective := BETWEEN_ALL_PAIRS.get(self.choose_lowering(tree, axis, step)):
             return self._exchange_rows(tree, step, axis, collective, lambda x, change: change)
         static_row = self._static_row(step)
         traced = same_on_all_workers(step) if static_row is None else None
@@ -140,18 +154,23 @@ class Rounds:
 
         return map_packed_leaves(changes, tree, self.cut, axis, self.leaves, self.specs, gradient_token(), traced)
 
-    def _choose_collective(self, tree: PyTree, axis: str) -> str | None:
-        """Choose "all_to_all" or "ppermute" for an exchange between all pairs, or None for ordinary gossip."""
-        if is_simulated(axis):
-            return None
+    def choose_lowering(self, tree: PyTree, axis: str, step: Step | None = None) -> Lowering:
+        """Return how a round on this tree is computed. Without a `step`, the answer holds for a traced one."""
         values = jax.tree.leaves(tree)
-        dtypes = {values[i].dtype for i in sent_leaf_indices(tree, self.leaves)}
-        # Two workers need only one permute, which takes half the memory of an all-to-all.
-        has_several_permutes = self.pool.num_workers > 2 or len(dtypes) > 1
-        would_stall = has_several_permutes and gradient_token() is not None and needs_single_collective()
-        if self.collective == "all_to_all" or (self.collective is None and would_stall):
-            return "all_to_all" if self._routes else None
-        return "ppermute" if self.all_pairs and self._routes else None
+        sent_leaves = [values[i] for i in sent_leaf_indices(tree, self.leaves)]
+        has_channels = is_channels(self.table, self.cut)
+        if not is_simulated(axis):
+            # Two workers need only one permute, which takes half the memory of an all-to-all.
+            has_several_permutes = self.pool.num_workers > 2 or len({leaf.dtype for leaf in sent_leaves}) > 1
+            would_stall = has_several_permutes and gradient_token() is not None and needs_single_collective()
+            wants_all_to_all = self.collective == "all_to_all" or (self.collective is None and would_stall)
+            if (wants_all_to_all or self.all_pairs) and self._routes:
+                return Lowering.ALL_TO_ALL if wants_all_to_all else Lowering.ALL_PAIRS
+        if in_memory.is_applicable(sent_leaves, self.cut, self.wire, axis, has_channels):
+            return Lowering.IN_MEMORY
+        if is_simulated(axis):
+            return Lowering.INDEXING
+        return Lowering.PERMUTES if has_channels or _is_static_step(step) else Lowering.SWITCH
 
     def _exchange_rows(
         self, tree: PyTree, step: Step, axis: str, collective: str, combine: Callable[[Array, Array], Array]
@@ -178,6 +197,7 @@ class Rounds:
 
     def _run_round(
         self,
+        lowering: Lowering,
         arrays: list[Array],
         pieces: Pieces,
         starts: tuple[int, ...],
@@ -190,16 +210,16 @@ class Rounds:
         table, pool = self.table, self.pool
         static_row = self._static_row(step)
         make_wire = partial(make_message_wire, self.wire, arrays, pieces, starts)
-        if is_simulated(axis):
+        if lowering is Lowering.INDEXING:
             row = row_at(table, step) if static_row is None else jnp.asarray(static_row)
             return exchange_by_index(arrays, pieces, row, pool, axis, make_wire, may_skip=bool(table.min() < 0))
-        if static_row is not None or is_channels(table, self.cut):
+        if lowering is Lowering.PERMUTES:
             channels = traced_channels(table, step) if static_row is None else static_channels(static_row)
             return exchange_by_channels(arrays, pieces, channels, pool, axis, make_wire, self.in_flight, token)
         return in_turn(exchange_by_switch, arrays, pieces, row_at(table, step), table, pool, axis, make_wire)
 
 
-def _is_static_step(step: Step) -> bool:
+def _is_static_step(step: Step | None) -> bool:
     return isinstance(step, int | np.integer)
 
 

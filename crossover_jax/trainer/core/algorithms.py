@@ -174,25 +174,17 @@ def _crossover(
     params: PyTree,
     specs: PyTree,
     *,
-    peers: int = 1,
-    pool: str,
-    pool_size: int | None,
-    cut: str,
-    segments: int | None,
-    stream: int,
     local_steps: int,
     rounds: int,
     momentum_rounds: int | None,
     renew_every: int | None,
     during: bool,
     ahead: bool = False,
-    all_pairs: bool = False,
-    seed: int,
     relative: bool = False,
     reference_dtype: Any = None,
-    **messages: Any,
+    **keys: Any,
 ) -> cj.Algorithm:
-    """Build Crossover-SGD from `config.crossover`, choosing unset sizes from the number of workers."""
+    """Build Crossover-SGD from `config.crossover`: `crossover_sgd`, unless the keys ask for another composition."""
     if momentum_rounds and (during or renew_every):
         raise ValueError(
             f"`config.crossover.momentum_rounds` must be None beside `{'during' if during else 'renew_every'}`, got "
@@ -203,36 +195,14 @@ def _crossover(
             f"`config.crossover.momentum_rounds` must be None beside `config.differences`, got {momentum_rounds}: "
             "momentum travels without a reference."
         )
-    segments_per_step = pool_size
-    if segments:
-        segments_per_step = max(1, segments // stream)
-    elif pool_size is None and cut == "rows":
-        segments_per_step = NUM_ROW_SEGMENTS
-    num_rounds = pool_size or topology.advised_pool_size(num_workers, segments_per_step)
-    permutations = POOLS[pool](num_workers, num_rounds, seed)
-    _require_enough_parameters(params, "crossover.segments" if segments else "crossover.stream", segments or stream)
-    segments_per_step = segments_per_step or num_rounds
-    if num_parameters := count_parameters(params):
-        segments_per_step = min(segments_per_step, num_parameters // stream)
-    segmentation = CUTS[cut](segments or stream * segments_per_step)
-    table = topology.stream(
-        segmentation.num_segments, permutations.num_rounds, stream, seed=seed
-    )  # for 1 the same as `shuffle`
-    # In the special cases below, None leaves the choice of pool, cut or table to `cj.crossover`.
-    has_default_routes = (pool, pool_size, cut, segments) == ("latin", None, "size", None)
-    if all_pairs and has_default_routes and messages.get("in_flight") is None and needs_all_pairs(num_workers, peers):
-        permutations = segmentation = table = None
-        messages |= {"all_pairs": True, "stream": stream, "seed": seed}
-    elif has_default_routes and peers > 1 and stream == 1:
-        permutations = segmentation = table = None  # the library's own choice for several peers
-    elif (pool, pool_size) == ("latin", None) and num_rounds < min(peers, num_workers - 1) and stream == 1:
-        permutations = None  # the library draws enough shifts for all peers
-        messages["seed"] = seed
-    one_round = cj.crossover(
-        num_workers, peers=peers, pool=permutations, cut=segmentation, table=table, specs=specs, **messages
-    )
-    if num_workers == 1 and messages["wire"] is None and not (relative or renew_every or momentum_rounds):
+    exchange = _choose_exchange(num_workers, params, **keys) | {"specs": specs}
+    if num_workers == 1 and keys["wire"] is None and not (relative or renew_every or momentum_rounds):
         one_round = cj.chain()  # no exchange: a single worker would only pack and unpack its parameters
+    elif local_steps == rounds == 1 and not (momentum_rounds or renew_every or during or ahead):
+        deltas = {"relative": True, "reference_dtype": reference_dtype} if relative else {}
+        return cj.crossover_sgd(optimizer, num_workers, **exchange, **deltas)
+    else:
+        one_round = cj.crossover(num_workers, **exchange)
     mix = cj.every(local_steps, cj.repeat(rounds, one_round))
     if momentum_rounds:
         return cj.mix_with_momentum(optimizer, mix, cj.every(local_steps, cj.repeat(momentum_rounds, one_round)))
@@ -241,6 +211,47 @@ def _crossover(
     if relative:
         return cj.mix_relative(optimizer, mix, overlap=during, ahead=ahead, reference_dtype=reference_dtype)
     return cj.mix_during(optimizer, mix, ahead=ahead) if during else cj.mix_after(optimizer, mix)
+
+
+def _choose_exchange(
+    num_workers: int,
+    params: PyTree,
+    *,
+    peers: int = 1,
+    pool: str,
+    pool_size: int | None,
+    cut: str,
+    segments: int | None,
+    stream: int,
+    all_pairs: bool = False,
+    seed: int,
+    **messages: Any,
+) -> dict[str, Any]:
+    """Return the arguments of `cj.crossover` for these keys. What is left out is the library's own choice."""
+    _require_enough_parameters(params, "crossover.segments" if segments else "crossover.stream", segments or stream)
+    arguments = {"peers": peers, **messages}
+    if (pool, pool_size, cut, segments) == ("latin", None, "size", None):
+        if all_pairs and messages.get("in_flight") is None and needs_all_pairs(num_workers, peers):
+            return arguments | {"all_pairs": True, "stream": stream, "seed": seed}
+        # A model that has fewer parameters than segments gets fewer of those, unless it has several peers.
+        if stream == 1 and (peers > 1 or count_parameters(params) >= topology.advised_pool_size(num_workers)):
+            return arguments | {"seed": seed}
+    segments_per_step = pool_size
+    if segments:
+        segments_per_step = max(1, segments // stream)
+    elif pool_size is None and cut == "rows":
+        segments_per_step = NUM_ROW_SEGMENTS
+    num_rounds = pool_size or topology.advised_pool_size(num_workers, segments_per_step)
+    permutations = POOLS[pool](num_workers, num_rounds, seed)
+    segments_per_step = segments_per_step or num_rounds
+    if num_parameters := count_parameters(params):
+        segments_per_step = min(segments_per_step, num_parameters // stream)
+    segmentation = CUTS[cut](segments or stream * segments_per_step)
+    table = topology.stream(segmentation.num_segments, permutations.num_rounds, stream, seed=seed)
+    arguments |= {"cut": segmentation, "table": table}
+    if (pool, pool_size) == ("latin", None) and num_rounds < min(peers, num_workers - 1) and stream == 1:
+        return arguments | {"seed": seed}  # the library draws enough shifts for all peers
+    return arguments | {"pool": permutations}
 
 
 def _crossover_overlap(

@@ -125,7 +125,20 @@ def build_program(
         params, model_state, _ = init_variables(pretrained)
         return init_state(params, model_state, algorithm)
 
-    return Program(algorithm, task, names, init, shapes, specs, frozen, step, *placements(workers, config.period))
+    batch_part, place_batch, place_step = placements(workers, config.period)
+    return Program(
+        algorithm=algorithm,
+        task=task,
+        leaves=names,
+        init=init,
+        shapes=shapes,
+        specs=specs,
+        frozen=frozen,
+        step=step,
+        batch_part=batch_part,
+        place_batch=place_batch,
+        place_step=place_step,
+    )
 
 
 @processes.busy_with("initializing the weights")

@@ -135,75 +135,26 @@ def make_island_program(
     run_config = config.copy_and_resolve_references()
     run_config.batch_size = batch_size = run_batch_size or config.batch_size
     num_steps = count_steps(run_config, train_set)
-    schedule_for = functools.lru_cache(8)(lambda steps: jax.jit(_schedule(config, steps)))
     island_config = single_island_config(config)
-
-    # The optimizer knows how many islands share the batch, which `gossip_adamw` reads. Its learning rate is an argument
-    # of the step, because it follows the run's clock and not this island's own steps.
-    def programmed(rate: jax.Array | float = 0.0, seed: jax.Array | None = None) -> Program:
-        return build_program(
-            island_config, task, workers, num_steps, seed=seed, optimizer=optimizer_at(config, rate, task.roles)
-        )
-
-    program = programmed()
-    frozen = program.place_frozen()
-    evaluator = make_evaluator(config, program, workers, task.eval_data, frozen=frozen, each=False)
-    jitted = jax.jit(
-        lambda state, batch, step, rate, seed, frozen: programmed(rate, seed).step(state, batch, step, frozen),
-        donate_argnums=0,
-    )
-    compiled: Callable = jitted
-
-    @functools.cache
-    @processes.busy_with("compiling the training step and the evaluation")
-    def compile_ahead() -> jax.stages.Compiled:
-        nonlocal compiled
-        state = cj.abstract_copies(program.shapes, workers, specs=program.specs)
-        batch = abstract_batch(island_config, train_set, workers)
-        compiled = jitted.lower(state, batch, program.place_step(0), np.float32(0), np.int32(0), frozen).compile()
-        evaluator.compile(state)
-        rate(0.0)
-        return compiled
-
-    def seed_of(life: str) -> int:
-        return int(np.random.SeedSequence([config.seed, *life.encode()]).generate_state(1)[0] >> 1)
-
-    def step(state: TrainState, batch: PyTree, own_step: int, rate: float, life: str) -> tuple[TrainState, PyTree]:
-        placed = program.place_batch([batch]), program.place_step(own_step)
-        return compiled(state, *placed, np.float32(rate), np.int32(seed_of(life)), frozen)
-
-    def batches(life: str, examples: float, rows: Rows | None = None) -> grain.DatasetIterator:
-        if rows is None and (index := batch_slice_index(life.rpartition("@")[0], config.num_workers)) is not None:
-            rows = Rows(index * island_config.batch_size, config.num_workers * island_config.batch_size)
-        if rows is not None:  # like a worker of a mesh, so that islands do not share examples
-            begin, end, _ = program.batch_part((1, island_config.batch_size))[1].indices(island_config.batch_size)
-            return data.train_batches(
-                train_set,
-                batch_size=rows.batch_size,
-                num_workers=1,
-                seed=config.seed,
-                start_step=int(examples / rows.batch_size),
-                augment=config.dataset.augment,
-                part=(slice(0, 1), slice(rows.first + begin, rows.first + end)),
-                num_threads=config.dataset.num_threads,
-            )
-        # An island without a slice of the shared batch shuffles the data by its own seed.
-        shuffled = island_config.copy_and_resolve_references()
-        shuffled.seed = seed_of(life)
-        return train_batches(shuffled, train_set, program.batch_part)
+    step = _IslandStep(config, task, workers, num_steps)
+    schedule_for = functools.lru_cache(8)(lambda steps: jax.jit(_schedule(config, steps)))
 
     def rate(clock: float, total: float = num_steps * batch_size, batch_size: float = batch_size) -> float:
         steps = min(max(1, round(total / batch_size)), MOST_STEPS)
         return np.asarray(schedule_for(steps)(np.int32(min(clock / batch_size, steps)))).item()
 
+    def compile_ahead() -> jax.stages.Compiled:
+        rate(0.0)
+        return step.compile()
+
     return IslandProgram(
         config=config,
-        program=program,
-        init=lambda: first_state(program, workers),
+        program=step.program,
+        init=functools.partial(first_state, step.program, workers),
         step=step,
         rate=rate,
-        batches=batches,
-        evaluate=evaluator,
+        batches=functools.partial(_read_batches, config, step.program),
+        evaluate=step.evaluator,
         examples=island_config.batch_size,
         total=num_steps * batch_size,
         steps_per_epoch=len(train_set) / batch_size,
@@ -212,6 +163,72 @@ def make_island_program(
         batch_size=batch_size,
         fixed_steps=config.steps if is_pooled_length else num_steps,
         compile=compile_ahead,
+    )
+
+
+class _IslandStep:
+    """An island's training step. Its learning rate is an argument, because that follows the run's clock."""
+
+    def __init__(self, config: ConfigDict, task: Task, workers: Workers, num_steps: int):
+        self._seed, self._config, self._workers = config.seed, single_island_config(config), workers
+
+        def build(rate: jax.Array | float = 0.0, seed: jax.Array | None = None) -> Program:
+            optimizer = optimizer_at(config, rate, task.roles)  # for all islands, whose number `gossip_adamw` reads
+            return build_program(self._config, task, workers, num_steps, seed=seed, optimizer=optimizer)
+
+        self.program = build()
+        self._frozen = self.program.place_frozen()
+        self.evaluator = make_evaluator(config, self.program, workers, task.eval_data, frozen=self._frozen, each=False)
+        self._jitted = jax.jit(
+            lambda state, batch, step, rate, seed, frozen: build(rate, seed).step(state, batch, step, frozen),
+            donate_argnums=0,
+        )
+        self._compiled: jax.stages.Compiled | None = None
+
+    def __call__(
+        self, state: TrainState, batch: PyTree, own_step: int, rate: float, life: str
+    ) -> tuple[TrainState, PyTree]:
+        placed = self.program.place_batch([batch]), self.program.place_step(own_step)
+        seed = np.int32(_seed_of_life(self._seed, life))
+        return (self._compiled or self._jitted)(state, *placed, np.float32(rate), seed, self._frozen)
+
+    def compile(self) -> jax.stages.Compiled:
+        """Compile the step and the evaluation once, and return the step."""
+        if self._compiled is None:
+            with processes.busy_with("compiling the training step and the evaluation"):
+                state = cj.abstract_copies(self.program.shapes, self._workers, specs=self.program.specs)
+                batch = abstract_batch(self._config, self.program.task.train_data, self._workers)
+                scalars = self.program.place_step(0), np.float32(0), np.int32(0)
+                self._compiled = self._jitted.lower(state, batch, *scalars, self._frozen).compile()
+                self.evaluator.compile(state)
+        return self._compiled
+
+
+def _seed_of_life(seed: int, life: str) -> int:
+    return int(np.random.SeedSequence([seed, *life.encode()]).generate_state(1)[0] >> 1)
+
+
+def _read_batches(
+    config: ConfigDict, program: Program, life: str, examples: float, rows: Rows | None = None
+) -> grain.DatasetIterator:
+    """Return an island's batches, after the `examples` that its site has read."""
+    own, train_set = single_island_config(config), program.task.train_data
+    if rows is None and (index := batch_slice_index(life.rpartition("@")[0], config.num_workers)) is not None:
+        rows = Rows(index * own.batch_size, config.num_workers * own.batch_size)
+    if rows is None:  # without a slice of the shared batch, it shuffles the data by its own seed
+        own.seed = _seed_of_life(config.seed, life)
+        return train_batches(own, train_set, program.batch_part)
+    # Like a worker of a mesh, so that islands do not share examples.
+    begin, end, _ = program.batch_part((1, own.batch_size))[1].indices(own.batch_size)
+    return data.train_batches(
+        train_set,
+        batch_size=rows.batch_size,
+        num_workers=1,
+        seed=config.seed,
+        start_step=int(examples / rows.batch_size),
+        augment=config.dataset.augment,
+        part=(slice(0, 1), slice(rows.first + begin, rows.first + end)),
+        num_threads=config.dataset.num_threads,
     )
 
 
