@@ -10,23 +10,17 @@ import jinja2.ext
 import jinja2.parser
 import jinja2.runtime
 import jinja2.sandbox
-import jinja2.utils
 from jinja2 import nodes
 
 from crossover_jax.trainer.limits import MAX_RENDER_SECONDS, MAX_RENDERED, OverBudget
 
-DICT_ATTRIBUTES = frozenset(dir(dict))
 CHECKS_PER_CLOCK_READ = 64  # budget checks between two readings of the clock
 SEQUENCES = (str, list, tuple)
 MAX_BITS = 2**14  # largest size of an integer; Python refuses to print longer ones
 
 
 class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
-    """The Jinja environment of one chat template. `origin` names the template's file in error messages.
-
-    It has fast paths for attributes such as `message.role` and `loop.first`, because Jinja's safety checks for them
-    would take most of the rendering time.
-    """
+    """The Jinja environment of one chat template. `origin` names the template's file in error messages."""
 
     intercepted_binops = frozenset(("*", "**"))
 
@@ -84,27 +78,12 @@ class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
                 raise self._make_length_error()
         return super().call_binop(context, operator, left, right)
 
-    def getattr(self, obj: Any, attribute: str) -> Any:
-        """Look up an attribute for a template, skipping the safety checks for dict keys and loop counters."""
-        if type(obj) is dict and attribute not in DICT_ATTRIBUTES:
-            return obj[attribute] if attribute in obj else self.undefined(obj=obj, name=attribute)
-        if type(obj) is jinja2.runtime.LoopContext and attribute in ("first", "last", "index", "index0"):
-            return getattr(obj, attribute)
-        return super().getattr(obj, attribute)
-
-    def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
-        if type(obj) in (str, jinja2.utils.Namespace):  # no other check applies to these
-            return not attr.startswith("_")
-        return super().is_safe_attribute(obj, attr, value)
-
     def _check_budget(self, value: Any) -> Any:
         """Pass a value through, or raise `OverBudget` if it is too long or the rendering has run out of time."""
         if type(value) in SEQUENCES and len(value) > MAX_RENDERED:
             raise self._make_length_error()
         self._num_steps += 1
-        if (
-            self._num_steps == CHECKS_PER_CLOCK_READ
-        ):  # start the timer only now, so that short renderings never read the clock
+        if self._num_steps == CHECKS_PER_CLOCK_READ:  # only now, so that short renderings never read the clock
             self._deadline = time.thread_time() + MAX_RENDER_SECONDS
         elif self._num_steps % CHECKS_PER_CLOCK_READ == 0 and time.thread_time() > self._deadline:
             raise self._make_budget_error(f"{MAX_RENDER_SECONDS} seconds")
