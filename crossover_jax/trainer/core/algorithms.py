@@ -199,7 +199,7 @@ def _crossover(
     if num_workers == 1 and keys["wire"] is None and not (relative or renew_every or momentum_rounds):
         one_round = cj.chain()  # no exchange: a single worker would only pack and unpack its parameters
     elif local_steps == rounds == 1 and not (momentum_rounds or renew_every or during or ahead):
-        deltas = {"relative": True, "reference_dtype": reference_dtype} if relative else {}
+        deltas: dict[str, Any] = {"relative": True, "reference_dtype": reference_dtype} if relative else {}
         return cj.crossover_sgd(optimizer, num_workers, **exchange, **deltas)
     else:
         one_round = cj.crossover(num_workers, **exchange)
