@@ -41,7 +41,8 @@ _COLLECTIVE_LINE = re.compile(
     r"(?P<operation>all-gather|all-reduce|reduce-scatter|all-to-all|collective-permute|send)(?P<start>-start)?\("
 )
 _COMPUTATION = re.compile(r"^(?:ENTRY )?%?([\w.\-]+) \(.*\{$")
-_SHAPE = re.compile(r"\b(pred|[a-z]+\d+[a-z0-9]*)\[([\d,]*)\]")
+# The dtype and the shape; on TPUs also the order of the dimensions, minor first, and the tile: "u8[1,9]{1,0:T(4,128)…".
+_SHAPE = re.compile(r"\b(pred|[a-z]+\d+[a-z0-9]*)\[([\d,]*)\](?:\{([\d,]+):T\(([\d,]+)\))?")
 _MESH_GROUPS = re.compile(
     r"replica_groups=mesh\[(?P<sizes>[^\]]*)\]"
     r"(?:, device_ids=\((?:\[(?P<shape>[\d,]+)\](?:T\((?P<order>[\d,]+)\))?|(?P<ids>[\d,]+))\))?"
@@ -125,7 +126,7 @@ def in_flight(text: str) -> int | None:
             continue
         name, result, operation, operands = match.groups()
         # Scalars in the result are the context of an asynchronous operation, not buffers.
-        size = sum(_count_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(result) if shape)
+        size = sum(_count_bytes(*array) for array in _SHAPE.findall(result) if array[1])
         if operation == "while":
             alive = {key: size for sizes in buffers.values() for key, size in sizes.items()}
             most_bytes = max(most_bytes or 0, sum(alive.values()))
@@ -159,6 +160,7 @@ def traffic(text: str, mesh: Mesh, axis: str | tuple[str, ...] = "worker") -> li
 
     * A permute sends its message once per source-target pair.
     * Any other collective sends what a ring over its group needs, which is the minimum.
+    * On TPUs, a message counts with the padding of its tiles.
     * An operation in a loop counts once per iteration, or once if the text does not give their number.
     * Both branches of a conditional count, so an exchange that compiles to a switch gets an upper bound.
     * For a pod of several slices, the compiler writes the text of one. Traffic inside a slice counts for the first.
@@ -238,7 +240,7 @@ def _parse_messages(text: str, devices: list[jax.Device]) -> Iterator[tuple[str,
         if not (match := _COLLECTIVE_LINE.search(line)):
             continue
         operation = match["operation"]
-        sizes = [_count_bytes(dtype, shape) for dtype, shape in _SHAPE.findall(match["result"])]
+        sizes = [_count_bytes(*array) for array in _SHAPE.findall(match["result"])]
         if operation == "send" and (ids := re.findall(r"\{(\d+)->(\d+)\}", line)):
             yield operation, [(index_by_id[int(s)], index_by_id[int(t)], sizes[0]) for s, t in ids], times
         elif operation == "send":
@@ -408,7 +410,14 @@ def _groups_along_axes(match: re.Match) -> list[list[int]]:
     return devices[np.add.outer(group_starts, offsets)].tolist()
 
 
-def _count_bytes(dtype: str, shape: str) -> int:
-    """Return the size in bytes of an array with this HLO dtype and shape."""
+def _count_bytes(dtype: str, shape: str, order: str, tile: str) -> int:
+    """Return the size in bytes of an array of HLO, whose minor dimensions are padded to whole tiles if it has any.
+
+    >>> _count_bytes("u8", "1,1000", "", ""), _count_bytes("u8", "1,1000", "1,0", "4,128")
+    (1000, 4096)
+    """
     bits = 8 if dtype == "pred" else int(re.findall(r"\d+", dtype)[0])
-    return math.prod(int(x) for x in shape.split(",") if x) * bits // 8
+    sizes, minor_first, tile_sizes = ([int(x) for x in text.split(",") if x] for text in (shape, order, tile))
+    for dimension, multiple in zip(minor_first, reversed(tile_sizes), strict=False):
+        sizes[dimension] += -sizes[dimension] % multiple
+    return math.prod(sizes) * bits // 8

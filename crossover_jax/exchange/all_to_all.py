@@ -135,11 +135,11 @@ def _send_permutes(rows: Array, step: Array, token: Array | None, routes: Routes
     """Send each segment to its peers, with one `ppermute` per worker. Returns what `_send_all_to_all` does."""
     messages: list[Array] = []
     for contents, sources in zip(_rows_in_slots(routes, step), routes.sources.tolist(), strict=True):
-        message = _take_rows(rows, contents)
+        message = _take_rows(rows, contents).reshape(-1)  # a TPU would pad one row of bytes to four
         if messages and cpu_hosts.are_in_use():  # hosts that send in different orders wait for each other
-            message = gpus.wait_for(always_true(messages[-1][0, 0] == 0), message)
+            message = gpus.wait_for(always_true(messages[-1][0] == 0), message)
         messages.append(gpus.send_early(partial(permute, axis=axis, sources=sources), message, token))
-    received = jnp.concatenate(messages)
+    received = jnp.concatenate(messages).reshape(-1, rows.shape[1])
     return [gpus.wait_for(token, rows), *(_take_rows(received, index) for index in row_at(routes.slots, step).T)]
 
 

@@ -14,6 +14,7 @@ from jaxtyping import Array
 
 from crossover_jax._base.axes import is_simulated, vary
 from crossover_jax._base.leaves import travels, widened
+from crossover_jax.backends import tpus
 from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
 from crossover_jax.exchange.wire import Wire, find_seams
 
@@ -124,8 +125,8 @@ def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire) -> tupl
     decode_own = jax.vmap(lambda message: own_wire.decode(message, rows[0]).astype(wide))
 
     sent = lax.optimization_barrier(encode(rows, seams))  # or XLA:CPU encodes again for `decode(sent)`
-    exact = add_rows(decode_own(lax.all_to_all(sent, axis, 0, 0)) / n)
-    mean = decode(lax.all_gather(own_wire.encode(exact.astype(leaf.dtype)), axis), seams)
+    exact = add_rows(decode_own(tpus.all_to_all(sent, axis)) / n)
+    mean = decode(tpus.all_gather(own_wire.encode(exact.astype(leaf.dtype)), axis), seams)
     # Quantizing a row's mean gives all n workers the same error. The worker that averaged the row corrects its own
     # values by n times that error, which preserves the sum over workers.
     mixed, me = rows.astype(wide) + (mean - decode(sent, seams)), lax.axis_index(axis)

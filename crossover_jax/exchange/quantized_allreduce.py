@@ -21,8 +21,9 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 from jaxtyping import Array
 
-from crossover_jax._base.axes import mesh_platform, vary
+from crossover_jax._base.axes import vary
 from crossover_jax._base.leaves import PyTree
+from crossover_jax.backends import tpus
 from crossover_jax.backends.gpus import gradient_token, send_early
 from crossover_jax.exchange import changes
 from crossover_jax.exchange.changes import Codec, Rows
@@ -271,17 +272,14 @@ class Owners:
         """Send message j to worker j, over one or two mesh axes, and return the messages received."""
         by_level = messages.reshape(*map(lax.axis_size, self.axes), -1)
         for level, axis in enumerate(self.axes):
-            by_level = lax.all_to_all(by_level, axis, level, level)
+            by_level = tpus.all_to_all(by_level, axis, level)
         return by_level.reshape(messages.shape)
 
     def _all_gather(self, message: Array) -> Array:
         """Gather every worker's message as `[workers, bytes]`, over one or two mesh axes."""
-        length = message.size
-        if mesh_platform() == "tpu":  # a TPU falls back to an all-reduce unless the size is a multiple of 1024
-            message = jnp.pad(message, (0, -length % 1024))
         for axis in reversed(self.axes):
-            message = lax.all_gather(message, axis)
-        return message.reshape(self.num_workers, -1)[:, :length]
+            message = tpus.all_gather(message, axis)
+        return message.reshape(self.num_workers, -1)
 
 
 def _zero_unless(condition: Array, values: Array) -> Array:

@@ -131,7 +131,9 @@ def _permute_rows(sources: list[int], rows: jax.Array) -> jax.Array:
     for route in all_routes:
         messages = _take_rows(rows, route.senders)
         pairs = [(source, device) for device, source in enumerate(route.receive_from.tolist())]
-        arrivals.append(messages if route.is_local else lax.ppermute(messages, DEVICE_AXIS, pairs))
+        if not route.is_local:  # as a vector, because a TPU would pad one row of bytes to four
+            messages = lax.ppermute(messages.reshape(-1), DEVICE_AXIS, pairs).reshape(messages.shape)
+        arrivals.append(messages)
     receivers = np.concatenate([route.receivers for route in all_routes], axis=1)
     return _take_rows(jnp.concatenate(arrivals), np.argsort(receivers, axis=1))
 
