@@ -9,6 +9,7 @@ As in `gossip`, `axis` is the mesh axis of the workers, and `specs` say how leav
 """
 
 import dataclasses
+from collections.abc import Callable
 from typing import Any, cast
 
 import jax
@@ -26,8 +27,10 @@ from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer, i
 from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.references import check_reference_dtype
+from crossover_jax.backends import tpus
 from crossover_jax.costs.plan import Advice
 from crossover_jax.exchange.cuts import Cut, check_cut, whole
+from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix, TableOrFunction, average, average_in_bfloat16, every, gossip, repeat
 from crossover_jax.exchange.packing import Leaves
 from crossover_jax.exchange.rounds import Rounds
@@ -191,7 +194,8 @@ def crossover_sgd(
       stream: 4 sends a quarter of the model at each step, so each segment at every fourth step.
       in_flight: how many messages travel at once; fewer take less memory. None: all, but one between CPU hosts.
       all_pairs: send equally many segments to every other worker, as in `crossover`. None does so with `overlap`, up to
-        128 workers, unless `pool`, `cut`, `table` or `in_flight` is given.
+        128 workers, unless `pool`, `cut`, `table` or `in_flight` is given, or the step runs on TPUs. True and False
+        give the same peers on all devices.
       collective: "ppermute" or "all_to_all". None takes the latter for overlap between workers of several GPUs.
       seed: draws the default pool and table. It must be the same on all processes.
       axis: the mesh axis along which to exchange; by default that of the workers.
@@ -217,30 +221,46 @@ def crossover_sgd(
     check_reference_dtype(reference_dtype, relative=relative)
     at_least(1, num_workers=num_workers)
     chooses_routes = overlap and pool is None and cut is None and table is None
-    if all_pairs is None:
-        all_pairs = chooses_routes and in_flight is None and num_workers <= dense.MAX_ALL_PAIRS_WORKERS
-    # Overlapped gossip needs a topology that mixes faster than random shifts do.
-    if chooses_routes and not all_pairs and peers == stream == 1:
-        pool, table = exponential(num_workers), rotate
-    mix = crossover(
-        num_workers,
-        peers=peers,
-        pool=pool,
-        cut=cut,
-        table=table,
-        wire=wire,
-        stream=stream,
-        in_flight=in_flight,
-        all_pairs=all_pairs,
-        collective=collective,
-        seed=seed,
-        axis=axis,
-        leaves=leaves,
-        specs=specs,
-    )
-    if relative:
-        return mix_relative(optimizer, mix, overlap=overlap, ahead=overlap, reference_dtype=reference_dtype)
-    return mix_during(optimizer, mix, ahead=True) if overlap else mix_after(optimizer, mix)
+
+    def build(all_pairs: bool) -> Algorithm:
+        # Overlapped gossip needs a topology that mixes faster than random shifts do.
+        takes_hops = chooses_routes and not all_pairs and peers == stream == 1
+        mix = crossover(
+            num_workers,
+            peers=peers,
+            pool=exponential(num_workers) if takes_hops else pool,
+            cut=cut,
+            table=rotate if takes_hops else table,
+            wire=wire,
+            stream=stream,
+            in_flight=in_flight,
+            all_pairs=all_pairs,
+            collective=collective,
+            seed=seed,
+            axis=axis,
+            leaves=leaves,
+            specs=specs,
+        )
+        if relative:
+            return mix_relative(optimizer, mix, overlap=overlap, ahead=overlap, reference_dtype=reference_dtype)
+        return mix_during(optimizer, mix, ahead=True) if overlap else mix_after(optimizer, mix)
+
+    if all_pairs is None and chooses_routes and in_flight is None and num_workers <= dense.MAX_ALL_PAIRS_WORKERS:
+        return build(True) if collective == "all_to_all" else _with_all_pairs_except_on_tpus(build)
+    return build(bool(all_pairs))
+
+
+def _with_all_pairs_except_on_tpus(build: Callable[[bool], Algorithm]) -> Algorithm:
+    """Return `build(all_pairs=True)`, but take the update of `build(False)` in a step that is traced for TPUs.
+
+    Only NCCL needs all pairs. A TPU would get n − 1 permutes, and overlaps only a limited number. Both have one state.
+    """
+    default = build(True)
+
+    def update(grads: PyTree, state: PyTree, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
+        return (build(False) if tpus.are_in_use() else default).update(grads, state, params, step, **extra)
+
+    return default._replace(update=update)
 
 
 def multi_gossip(

@@ -34,6 +34,7 @@ def crossover_adamw(
     nesterov: bool = False,
     overlap: bool = True,
     pretrained: bool = False,
+    all_pairs: bool | None = None,
     axis: str | None = None,
     leaves: Leaves = None,
     specs: PyTree = None,
@@ -55,6 +56,7 @@ def crossover_adamw(
       nesterov: use Nesterov's momentum, as `optax.nadamw` does.
       overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits.
       pretrained: send deltas from the weights that `init` gets, and keep a copy of those.
+      all_pairs: with `overlap`, True takes the peers that GPUs get, and False those of TPUs, on any device.
       axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
       leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
       specs: PartitionSpecs of the parameters, if they are sharded inside a worker.
@@ -79,7 +81,7 @@ def crossover_adamw(
         moments: dict[str, Any] = {"eps_root": eps_root, "mu_dtype": mu_dtype, "nesterov": nesterov}
         return gossip_adamw(learning_rate, num_workers, b1, b2, eps, weight_decay, mask, sketch=True, **moments)
 
-    return _add_gossip(make_adamw, axis, overlap=overlap, relative=pretrained, leaves=leaves, specs=specs)
+    return _add_gossip(make_adamw, axis, all_pairs, overlap=overlap, relative=pretrained, leaves=leaves, specs=specs)
 
 
 def with_crossover(
@@ -87,6 +89,7 @@ def with_crossover(
     *,
     overlap: bool = True,
     pretrained: bool = False,
+    all_pairs: bool | None = None,
     axis: str | None = None,
     leaves: Leaves = None,
     specs: PyTree = None,
@@ -104,6 +107,7 @@ def with_crossover(
       overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits. With
         overlap, SGD with momentum but without `nesterov` is stable only up to half of AllReduce's largest rate.
       pretrained: send deltas from the weights that `init` gets, and keep a copy of those.
+      all_pairs: with `overlap`, True takes the peers that GPUs get, and False those of TPUs, on any device.
       axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
       leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
       specs: PartitionSpecs of the parameters, if they are sharded inside a worker.
@@ -123,7 +127,9 @@ def with_crossover(
     -1.5
     """
     optimizer = as_optimizer(optimizer)
-    tx = _add_gossip(lambda _: optimizer, axis, overlap=overlap, relative=pretrained, leaves=leaves, specs=specs)
+    tx = _add_gossip(
+        lambda _: optimizer, axis, all_pairs, overlap=overlap, relative=pretrained, leaves=leaves, specs=specs
+    )
 
     def init(params: PyTree) -> PyTree:
         state = tx.init(params)
@@ -140,16 +146,31 @@ def with_crossover(
 
 
 def _add_gossip(
-    make_optimizer: Callable[[int], Optimizer], axis: str | None, *, overlap: bool, relative: bool, **sent: Any
+    make_optimizer: Callable[[int], Optimizer],
+    axis: str | None,
+    all_pairs: bool | None,
+    *,
+    overlap: bool,
+    relative: bool,
+    **sent: Any,
 ) -> optax.GradientTransformationExtraArgs:
     """Return a transformation that builds its optimizer and its exchange for the size of the workers' axis."""
 
     def build(n: int) -> optax.GradientTransformationExtraArgs:
         optimizer, peers, options = make_optimizer(n), default_peers(n), {"wire": GOSSIP_WIRE, "axis": axis, **sent}
         if overlap:
-            return as_optax(crossover_sgd(optimizer, n, peers=peers, overlap=True, relative=relative, **options))
+            return as_optax(
+                crossover_sgd(
+                    optimizer, n, peers=peers, overlap=True, relative=relative, all_pairs=all_pairs, **options
+                )
+            )
         mix = multi_gossip(n, rounds=peers, **options)
         return as_optax(mix_relative(optimizer, mix) if relative else mix_after(optimizer, mix))
+
+    if all_pairs and not overlap:
+        raise ValueError(
+            "`all_pairs` must not be True beside `overlap=False`, whose peers are the same on all devices."
+        )
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> tuple[PyTree, PyTree]:
         name = axis_or_default(axis)

@@ -267,9 +267,10 @@ MODEL = [
     Key("model.options", {}, "the model's own options, which differ between models: --config.model.options.width=32"),
     Key("model.options.dtype", ABSENT, "in which the model computes", scope="site"),
     Key("model.options.bn_groups", ABSENT, "parts of a batch that a ResNet normalizes apart", read_by=(BATCH_NORM,)),
-    # These two may change freely, because they affect only floating-point rounding, as a change of devices does.
+    # These may change freely, because they affect only floating-point rounding, as a change of devices does.
     _of_site("model.options.remat", ABSENT, "activation checkpointing of language models; chosen by the memory"),
     _of_site("model.options.attention", ABSENT, "the attention kernel of a language model"),
+    _of_site("model.options.splash_block", ABSENT, "tokens in a block of the attention kernel on TPUs; by default 512"),
     Key("lora.rank", int, "--lora; None: all weights are trained", COUNT, (FILES,), scope="terms"),
     Key("lora.alpha", float, "adapters are scaled by alpha / rank; None: twice the rank", SCALE, (LORA,)),
     Key("lora.targets", "all-linear", "or names with commas, such as q_proj,v_proj", read_by=(LORA,)),
@@ -404,7 +405,7 @@ _all_pairs = partial(
     Key,
     "all_pairs",
     False,
-    "up to 128 workers send to all others, as one collective; a new run takes True",
+    "up to 128 workers send to all others, as one collective; a new run takes True, except on TPUs",
     is_open=True,
     for_new_runs=True,
 )

@@ -111,7 +111,7 @@ def _takes_options(config: ConfigDict, options: set[str]) -> bool:
     """Return whether the config's model accepts all of these options."""
     name = config.model.name
     if name in models.MODELS:
-        file_options = ("image_size", "attention") if config.dataset.name == tasks.FILES else ()
+        file_options = ("image_size", "attention", "splash_block") if config.dataset.name == tasks.FILES else ()
         return options <= {*list_model_options(name), *file_options}
     if config.task is not None and "/" not in name and not os.path.isdir(name):  # a model that only the task knows
         return True
@@ -148,6 +148,13 @@ def choose_peers(config: ConfigDict) -> None:
     """Choose to how many peers `crossover_overlap` sends, from the number of workers."""
     if config.algorithm == "crossover_overlap" and is_open(config, "crossover_overlap.peers"):
         choose(config, "crossover_overlap.peers", default_peers(config.num_workers))
+
+
+def avoid_all_pairs_on_tpus(config: ConfigDict, platform: str) -> None:
+    """Give a new run on TPUs a topology with few permutes. The choice is stored, so other devices resume with it."""
+    for key in ("crossover.all_pairs", "crossover_overlap.all_pairs"):
+        if platform == "tpu" and setting(config, key).origin == "chosen":
+            choose(config, key, False)
 
 
 def pin_date(config: ConfigDict) -> None:

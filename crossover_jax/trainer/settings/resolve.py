@@ -120,6 +120,8 @@ def apply_device_rules(
         else gossip.choose_gossip_and_sizes(config, choose_sizes, cluster, recorded)
     )
     defaults.choose_peers(config)
+    if cluster is not None:
+        defaults.avoid_all_pairs_on_tpus(config, cluster.target.platform)
     checks.check_settings(config)
     return config
 
@@ -159,6 +161,7 @@ def apply_task_rules(
     with processes.busy_with("choosing the exchange for the link"):
         obstacle = partial(gossip.find_obstacle, task=task, cluster=cluster)
         config, slow_steps = link.choose_exchange(config, task, place_workers(config, devices), recorded, obstacle)
+    defaults.avoid_all_pairs_on_tpus(config, cluster.target.platform)
     return FinalSettings(config, task, slow_steps)
 
 

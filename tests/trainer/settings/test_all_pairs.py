@@ -1,10 +1,14 @@
-"""New overlapped runs send to all other workers. A run of version 0.9 keeps its peers until the user says otherwise."""
+"""New overlapped runs send to all other workers, except on TPUs. A stored run keeps its peers until told otherwise."""
 
 import pytest
 
 from crossover_jax.trainer.checkpoints.resume import Resume, check_config
+from crossover_jax.trainer.hardware.cluster import Cluster
+from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.stored import read_stored_settings
+from crossover_jax.trainer.settings.resolve import settle
+from crossover_jax.trainer.settings.stored import NEW_RUN, read_stored_settings
+from tests.trainer import line
 from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
 
 OVERLAP, DURING = "--algorithm=crossover_overlap", "--config.crossover.during=True"
@@ -29,3 +33,22 @@ def test_a_run_of_version_0_9_resumes(before, now, allowed, expected):
     config = resolve_for_hosts(parse_command(now), recorded=recorded)
     assert config[config.algorithm].all_pairs is expected
     check_config(stored, as_json(config), Resume(allow=allowed))
+
+
+def settle_on(platform, *flags, recorded=NEW_RUN):
+    config = parse_command(f"--task={line.__file__}:make_task", "--num_workers=16", "--batch_size=32", *flags)
+    return settle(config, Cluster(Target(platform), platform, 16, 1, None), None, recorded).config
+
+
+@pytest.mark.parametrize("flags", [[], [OVERLAP], [DURING]])
+@pytest.mark.parametrize(("first", "second"), [("tpu", "gpu"), ("gpu", "tpu")])
+def test_a_run_resumes_on_another_platform_with_the_peers_that_it_had(first, second, flags):
+    stored = as_json(settle_on(first, *flags))
+    record = {"config": stored, "provenance": {}, "given_values": {}}
+    config = settle_on(second, *flags, recorded=read_stored_settings(record))
+    assert config[config.algorithm].all_pairs is stored[f"{config.algorithm}.all_pairs"] is (first == "gpu")
+    check_config(stored, as_json(config), Resume())
+
+
+def test_tpus_take_all_pairs_if_asked():
+    assert settle_on("tpu", OVERLAP, "--config.crossover_overlap.all_pairs=True").crossover_overlap.all_pairs
