@@ -109,8 +109,7 @@ class Run:
                 self.storage = open_storage(workdir)
                 self.at_end(self.storage.close)
                 processes.log_to(self.storage.local)
-            # Locking may block, so it gets a second agreement: Gloo gives up on a process that is late for its first
-            # message.
+            # Locking may block, so it comes after the comparison, in a second agreement.
             with processes.agreement():
                 if processes.is_first():
                     self.storage.lock()

@@ -13,6 +13,7 @@ from crossover_jax.trainer.processes.arrays import fetch
 from crossover_jax.trainer.processes.identity import digest
 
 SUMMARY_BYTES = 16  # per process: the length of its report, and a digest
+LONGEST_WAIT_SECONDS = 86_400  # for a process that is alive but late; JAX's heartbeats find a dead one
 
 
 class Disagreement(Exception):
@@ -62,7 +63,19 @@ def any_process(flag: bool, *, after: Any = None) -> bool:
 
 def barrier() -> None:
     """Wait until all processes have come here."""
+    _wait_at_coordinator()
     any_process(False)
+
+
+def _wait_at_coordinator() -> None:
+    """Wait for the other processes through JAX's coordinator, so that no collective waits for a slow download.
+
+    A collective would time out: several TPU slices abort after five minutes.
+    """
+    if jax.process_count() > 1 and jax.distributed.is_initialized():
+        from orbax.checkpoint import multihost  # slow to import; JAX itself has no public name for this barrier
+
+        multihost.get_barrier_sync_fn()(key="crossover_jax", timeout_ms=1000 * LONGEST_WAIT_SECONDS)
 
 
 def describe_disagreement(reports: Sequence[dict[str, str]]) -> str:
@@ -102,6 +115,7 @@ def _gather(fields: dict[str, Any]) -> list[dict[str, str]]:
     """
     if jax.process_count() == 1:
         return [fields]
+    _wait_at_coordinator()
     short = {name: _abbreviate(str(value), name) for name, value in fields.items()}
     encoded = json.dumps(short).encode()
     summary = (len(encoded).to_bytes(4) + hashlib.sha256(encoded).digest())[:SUMMARY_BYTES]
