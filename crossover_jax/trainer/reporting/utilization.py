@@ -24,6 +24,7 @@ PEAK_TERAFLOPS = {gpu.device_kind: gpu.teraflops for gpu in GPUS.values()} | {
     "TPU v5": 459,
     "TPU v5p": 459,
     "TPU v6 lite": 918,
+    "TPU7x": 1155,  # a device is one of a chip's two cores
 }
 
 

@@ -20,7 +20,7 @@ from crossover_jax.trainer.huggingface import hub, lora, pretrained, quantized, 
 from crossover_jax.trainer.huggingface.lora import Lora
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
 from crossover_jax.trainer.huggingface.tensors import Lazy
-from crossover_jax.trainer.models.language import causal_lm, kernel_choice, quantization, target
+from crossover_jax.trainer.models.language import causal_lm, fused, kernel_choice, quantization, target
 from crossover_jax.trainer.task import Variables
 
 PyTree = Any
@@ -43,6 +43,7 @@ class LanguageModel:
     is_for_gpu: bool = False
     # For full fine-tuning from an adapter: the quantization format to which the base is rounded before merging.
     merged_format: str | None = None
+    splash_block: int = fused.SPLASH_BLOCK
 
     def build(self, key: jax.Array) -> tuple[nnx.GraphDef, PyTree, PyTree]:
         """Initialize the model, and return its graph definition, random weights and new LoRA adapters."""
@@ -54,6 +55,7 @@ class LanguageModel:
             rngs=nnx.Rngs(key),
             quantize=self.quantize,
             kernel="blockwise_gpu" if self.kernel == "blockwise" and self.is_for_gpu else self.kernel,
+            splash_block=self.splash_block,
         )
         return causal_lm.split(model)
 
@@ -153,9 +155,14 @@ def model_of(config: ml_collections.ConfigDict) -> LanguageModel:
     name = config.model.name
     options = config.model.options.to_dict()
     further_options = DECODER if name == "decoder" else ("quantize", "from_scratch", "ignore")
-    _check_option_names(options, ["dtype", "remat", "attention", *further_options], name)
+    _check_option_names(options, ["dtype", "remat", "attention", "splash_block", *further_options], name)
     dtype = _read_choice_option(options, "dtype", DTYPES) or default_dtype()
     attention = _read_choice_option(options, "attention", kernel_choice.OPTIONS) or "auto"
+    block = options.get("splash_block", fused.SPLASH_BLOCK)
+    if type(block) is not int or block < fused.LANES or block.bit_count() != 1:
+        raise ValueError(
+            f"`config.model.options.splash_block` must be a power of two from {fused.LANES} on, got {block!r}."
+        )
     # Rematerialize by default on accelerators, where memory is scarcer than compute.
     remat = _read_bool_option(options, "remat", target.current().platform != "cpu")
     quantize = _read_choice_option(options, "quantize", quantization.FORMATS)
@@ -178,8 +185,10 @@ def model_of(config: ml_collections.ConfigDict) -> LanguageModel:
     base_format = quantize if "quantize" in options else source.adapted_format
     adapters = _resolve_lora(config.lora, source)
     if adapters is None:
-        return LanguageModel(source, None, dtype, remat, attention=attention, merged_format=base_format)
-    return LanguageModel(source, adapters, dtype, remat, base_format, attention)
+        return LanguageModel(
+            source, None, dtype, remat, attention=attention, merged_format=base_format, splash_block=block
+        )
+    return LanguageModel(source, adapters, dtype, remat, base_format, attention, splash_block=block)
 
 
 def default_dtype() -> str:

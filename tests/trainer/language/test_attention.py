@@ -1,6 +1,7 @@
 """Every attention kernel gives what the whole matrix of scores does, on one device and inside a sharded worker."""
 
 import dataclasses
+import re
 from functools import partial
 
 import jax
@@ -179,6 +180,14 @@ def test_splash_lowers_for_tpus(layout, monkeypatch):
     text = step.trace(batch).lower(lowering_platforms=("tpu",)).as_text()
     assert "tpu_custom_call" in text
     assert all(f"splash_mha_{phase}" in text for phase in ("fwd", "dq", "dkv"))
+
+
+def test_the_blocks_of_splash_can_be_set(monkeypatch):
+    step, batch = model_gradient(2, "splash", monkeypatch, splash_block=1024)
+    batch = jax.tree.map(lambda x: np.resize(x, (*x.shape[:2], 2048)), batch)
+    assert set(re.findall(r'"block_(?:q|kv)\w*": (\d+)', str(step.trace(batch).jaxpr))) == {"1024"}
+    with pytest.raises(ValueError, match=r"splash_block` must be a power of two from 128 on, got 384"):
+        model_gradient(2, "splash", monkeypatch, splash_block=384)
 
 
 @pytest.mark.parametrize("layout", ["simulated", "shared", slow("sharded")])

@@ -39,6 +39,7 @@ def attend(
     *,
     scale: float | None = None,
     kernel: str = "blockwise",
+    splash_block: int = fused.SPLASH_BLOCK,
 ) -> jax.Array:
     """Compute causal grouped-query attention on arrays `[rows, heads, sequence, head_dim]`.
 
@@ -57,7 +58,7 @@ def attend(
     segments = jnp.ones((rows, length), jnp.int32) if visible.segments is None else visible.segments
     by_rows = P(sharding.row_axes(rows))
     by_heads = P(sharding.row_axes(rows), sharding.dividing_axes(key_heads, ["tensor"]))
-    function = KERNELS[kernel]
+    function = partial(KERNELS[kernel], block=splash_block) if kernel == "splash" else KERNELS[kernel]
     arguments = (queries, keys, values, segments)
     specs = (by_heads, by_heads, by_heads, by_rows)
     if dropout and key is not None:

@@ -20,6 +20,7 @@ from crossover_jax.trainer.models.language.attention import Visible
 from crossover_jax.trainer.models.language.blockwise import RESIDUAL
 from crossover_jax.trainer.models.language.cross_entropy import apply_soft_cap, cross_entropy
 from crossover_jax.trainer.models.language.embedding import look_up
+from crossover_jax.trainer.models.language.fused import SPLASH_BLOCK
 from crossover_jax.trainer.models.language.layer_scan import scan_layers
 from crossover_jax.trainer.models.language.layers import PRODUCT, Cache, Context, Layer, Linear, apply_norm, norm_weight
 from crossover_jax.trainer.models.language.layers import rms_norm as rms_norm
@@ -47,11 +48,13 @@ class CausalLM(nnx.Module):
         rngs: nnx.Rngs,
         quantize: str | None = None,
         kernel: str = "blockwise",
+        splash_block: int = SPLASH_BLOCK,
     ):
         self.architecture = architecture
         self.dtype = jnp.dtype(dtype)
         self.remat = remat
         self.kernel = kernel
+        self.splash_block = splash_block
         shape = (architecture.vocab_size, architecture.hidden_size)
         embedding = architecture.initializer_range * jax.random.normal(rngs.params(), shape, jnp.float32)
         if architecture.pad_token_id is not None:
@@ -125,8 +128,9 @@ class CausalLM(nnx.Module):
             if key is not None and architecture.attention_dropout:
                 dropout_key = jax.random.fold_in(key, number)
             layer_cache = jax.tree.map(lambda part: part[number], cache)
+            in_window = visible._replace(window=window)
             context = Context(
-                rotations[window], visible._replace(window=window), dropout_key, layer_cache, self.kernel, self.remat
+                rotations[window], in_window, dropout_key, layer_cache, self.kernel, self.remat, self.splash_block
             )
             x, layer_cache = layer(x, context)
             return x, jax.tree.map(partial(lax.dynamic_update_index_in_dim, index=number, axis=0), cache, layer_cache)

@@ -1,5 +1,6 @@
 """Fused attention kernels on one device: cuDNN's for GPUs, and splash attention for TPUs."""
 
+import math
 from collections.abc import Callable
 from functools import partial
 
@@ -11,7 +12,8 @@ from crossover_jax._jaxpr.cudnn import assuming_cudnn
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax.trainer.models.language.blockwise import RESIDUAL
 
-SPLASH_BLOCKS = (512, 256, 128)  # block sizes; the first one that divides the padded sequence length is used
+LANES = 128  # sequences and blocks of the splash kernel are multiples of this
+SPLASH_BLOCK = 512  # tokens in a block, by default
 
 
 def cudnn(
@@ -67,22 +69,27 @@ def splash(
     *,
     scale: float,
     window: int | None,
+    block: int = SPLASH_BLOCK,
     interpret: bool = False,
 ) -> jax.Array:
-    """Compute causal attention with Pallas's splash kernel. With `interpret` it runs on any device, slowly."""
+    """Compute causal attention with Pallas's splash kernel.
+
+    It takes `block` tokens at a time, a power of two, or the largest smaller one that divides the padded length. With
+    `interpret` it runs on any device, slowly.
+    """
     from jax.experimental.pallas.ops.tpu import splash_attention  # slow to import
 
     _, heads, length, _ = queries.shape
     queries = (scale * queries.astype(jnp.float32)).astype(queries.dtype)
-    arrays = [_pad_to_multiple(x, axis=2, multiple=min(SPLASH_BLOCKS)) for x in (queries, keys, values)]
-    segments = _pad_to_multiple(segments, axis=1, multiple=min(SPLASH_BLOCKS))
+    arrays = [_pad_to_multiple(x, axis=2, multiple=LANES) for x in (queries, keys, values)]
+    segments = _pad_to_multiple(segments, axis=1, multiple=LANES)
     padded_length = segments.shape[1]
     shape = (padded_length, padded_length)
     if window is None:
         mask = splash_attention.CausalMask(shape)
     else:
         mask = splash_attention.LocalMask(shape, window_size=(window - 1, 0), offset=0)
-    size = next(size for size in SPLASH_BLOCKS if padded_length % size == 0)
+    size = math.gcd(block, padded_length)
     kernel = splash_attention.make_splash_mha_single_device(
         splash_attention.MultiHeadMask([mask] * heads),
         block_sizes=splash_attention.BlockSizes(

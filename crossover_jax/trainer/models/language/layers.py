@@ -16,6 +16,7 @@ from crossover_jax.trainer.models.decoder import split_by_examples
 from crossover_jax.trainer.models.language import quantization, rope, sharding
 from crossover_jax.trainer.models.language.architecture import ACTIVATIONS, Architecture
 from crossover_jax.trainer.models.language.attention import Visible, attend
+from crossover_jax.trainer.models.language.fused import SPLASH_BLOCK
 from crossover_jax.trainer.models.language.lora import Lora
 
 PRODUCT = "product"  # checkpoint name of the matmul outputs, which are saved for the backward pass without `remat`
@@ -40,6 +41,7 @@ class Context(NamedTuple):
     cache: Cache | None
     kernel: str = "blockwise"
     remat: bool = False
+    splash_block: int = SPLASH_BLOCK
 
 
 class Linear(nnx.Module):
@@ -150,6 +152,7 @@ class Attention(nnx.Module):
             context.dropout_key,
             scale=architecture.attention_scale,
             kernel=context.kernel,
+            splash_block=context.splash_block,
         )
         return self.o_proj(y.swapaxes(1, 2).reshape(rows, length, -1)), cache
 
