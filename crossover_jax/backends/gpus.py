@@ -10,6 +10,7 @@ that XLA waits for messages only after the gradient. `JitWithOverlap` adds the c
 
 import contextvars
 import functools
+import math
 import os
 import warnings
 from collections.abc import Callable
@@ -29,6 +30,8 @@ from crossover_jax._base.marks import always_true
 from crossover_jax._jaxpr.reading import Equation, Program, equations, named_axes
 from crossover_jax._jaxpr.tracing import current_trace, is_tracing
 from crossover_jax.backends.cpu_forms import all_finite
+from crossover_jax.backends.nccl import LAUNCH_ORDER, find_obstacles
+from crossover_jax.backends.nccl import set_environment as set_environment  # users call it as `gpus.set_environment`
 
 OPTIONS = {
     "xla_gpu_enable_latency_hiding_scheduler": True,
@@ -42,9 +45,6 @@ if jax.__version_info__ >= (0, 11, 1):
     OPTIONS["xla_gpu_experimental_scheduler_memory_fencing_threshold_bytes"] = -1
 STREAM_ATTRIBUTE = "_xla_stream_annotation"
 STREAM = "1"  # stream 0 has the gathers of FSDP, which must not queue behind a slow link
-# NCCL may hang unless all GPUs launch the collectives of two streams in one order. This environment variable enforces
-# that order, from NCCL 2.26 on.
-LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
 SINGLE_COLLECTIVE_ADVICE = (
     "Use one `crossover` or `crossover_sgd` with `all_pairs=True`. In the trainer, take --algorithm=crossover_overlap "
     "with at most 128 workers. A stored run needs --allow_config_change=crossover_overlap.all_pairs, or "
@@ -111,10 +111,6 @@ class JitWithOverlap:
             return self._plain(*args, **kwargs)
         if self._chosen is None:
             self._chosen = self._choose(*args, **kwargs)
-            if self._chosen is self._with_options and LAUNCH_ORDER not in os.environ:
-                warnings.warn(
-                    f"an overlapped exchange can make NCCL hang: set {LAUNCH_ORDER}=1 before JAX starts.", stacklevel=3
-                )
         return self._chosen(*args, **kwargs)
 
     def trace(self, *args: Any, **kwargs: Any) -> jax.stages.Traced:
@@ -211,6 +207,7 @@ def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: Py
     """Run `exchange(*trees)` so that its messages leave at once, and are awaited only after `updates`."""
     if not _is_tracing_for_gpus():
         return exchange(*trees)
+    _warn_of_environment()
     # `apply_if_finite` makes the same check, so it is computed once.
     is_finite = all_finite([leaf for leaf in jax.tree.leaves(updates) if travels(leaf)])
     with set_temporarily(_OVERLAP, _Overlap(always_true(is_finite), current_trace())):
@@ -239,6 +236,7 @@ def psum_on_own_stream(x: jax.Array, axis: str) -> jax.Array:
     total = lax.psum(x, axis)
     if not _is_tracing_for_gpus():
         return total
+    _warn_of_environment()
     # The result is annotated, because the same annotation as a context around `psum` aborts the compiler of JAX 0.12.1.
     return cast(jax.Array, set_xla_metadata(total, **{STREAM_ATTRIBUTE: STREAM}))
 
@@ -246,6 +244,16 @@ def psum_on_own_stream(x: jax.Array, axis: str) -> jax.Array:
 def wait_for(token: jax.Array | None, x: jax.Array) -> jax.Array:
     """Return `x` with a data dependency on `token`, if there is one."""
     return x if token is None else lax.select(token, x, jnp.zeros_like(x))
+
+
+def _warn_of_environment() -> None:
+    """Give one warning of all that keeps NCCL from overlapping the messages of the step being traced."""
+    mesh = jax.sharding.get_abstract_mesh()
+    num_workers = math.prod(mesh.shape[axis] for axis in mesh.manual_axes)
+    if num_workers == 1 or jax.default_backend() != "gpu":  # a step that is only compiled for GPUs calls no NCCL
+        return
+    if obstacles := find_obstacles(num_workers if needs_single_collective() else 0):
+        warn_caller(f"this step overlaps messages with compute, but {'; and '.join(obstacles)}.")
 
 
 def _sends_early(program: Program) -> bool:

@@ -54,7 +54,7 @@ from crossover_jax.trainer.files.workdir import (
 )
 from crossover_jax.trainer.hardware.announcement import announce
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.hardware.environment import prepare_gpus, warn_of_single_queue
+from crossover_jax.trainer.hardware.environment import prepare_gpus, require_nccl_for
 from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.loop import Loop, Position, title
@@ -141,7 +141,7 @@ def train(
             processes.say(f"this run is in {workdir}{resume_hint}")
             run.config, task, workers, cluster = settle_config(run, devices)
             job = set_up_on_cores(run.config, task, workers)
-            warn_of_single_queue(job.step)
+            require_nccl_for(job.step)
             check_step(job.step, run.config, task, cluster)
             resume = resume._replace(
                 allow=[*resume.allow, *automatic_layout_keys(config), *automatic_muon_keys(run.config)]

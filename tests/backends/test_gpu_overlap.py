@@ -192,10 +192,6 @@ def test_the_program_for_gpus_gives_the_same_values_also_inside_a_jit_and_with_a
     expected = run(lambda step: step)
     monkeypatch.setattr(gpus, "_is_tracing_for_gpus", lambda: True)
     monkeypatch.setattr(workers, "compiler_options", lambda mesh: gpus.OPTIONS)
-    monkeypatch.delenv("NCCL_LAUNCH_ORDER_IMPLICIT", raising=False)
-    with pytest.raises(UserWarning, match="set NCCL_LAUNCH_ORDER_IMPLICIT=1"):
-        run(lambda step: step)
-    monkeypatch.setenv("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
     for wrap in (lambda step: step, jax.jit):
         jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6), run(wrap), expected)
 

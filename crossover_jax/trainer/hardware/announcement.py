@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import jax
 
+from crossover_jax.backends import nccl
 from crossover_jax.backends.accelerators import advice_if_idle
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.hardware import memory
@@ -13,7 +14,7 @@ from crossover_jax.trainer.processes.join import has_accelerator
 
 
 def announce(devices: Sequence[jax.Device]) -> None:
-    """Print the run's devices, and warn of an idle accelerator or of conflicting CUDA plugins.
+    """Print the run's devices, and warn of an idle accelerator, an old NCCL or conflicting CUDA plugins.
 
     This does not wait for other processes.
     """
@@ -21,6 +22,8 @@ def announce(devices: Sequence[jax.Device]) -> None:
     if devices[0].platform == "cpu" and has_accelerator():
         advice = advice_if_idle()
         processes.say(f"WARNING: this run computes on the CPU, and the machine's GPU or TPU stays idle: {advice}.")
+    if len(devices) > 1 and (problem := nccl.describe_old_version()):
+        processes.say(f"WARNING: {problem}.")
     if all(map(importlib.util.find_spec, ("jax_cuda12_plugin", "jax_cuda13_plugin"))):
         processes.say(
             "WARNING: JAX's plugins for CUDA 12 and 13 are both installed, and it mixes their libraries. Keep one: "

@@ -1,14 +1,15 @@
-"""The environment variables that a run needs on GPUs."""
+"""Sets the environment variables that a run needs on GPUs, and checks its NCCL."""
 
 import os
 
 import jax
 
 from crossover_jax._base.host import allow_cpu_backend
-from crossover_jax.backends.gpus import LAUNCH_ORDER, STREAM_ATTRIBUTE
+from crossover_jax.backends import nccl
+from crossover_jax.costs.compiled import collectives
 from crossover_jax.trainer.hardware.memory import enlarge_pool
 from crossover_jax.trainer.hardware.watchdogs import set_watchdogs
-from crossover_jax.trainer.processes import changes, say
+from crossover_jax.trainer.processes import agreement, changes
 
 
 def prepare_gpus() -> None:
@@ -19,14 +20,13 @@ def prepare_gpus() -> None:
     enlarge_pool()
     set_watchdogs()
     allow_cpu_backend()  # callbacks in a user's loss need it
-    if LAUNCH_ORDER not in os.environ:
-        changes.add_variable(LAUNCH_ORDER, "1")
+    for name in nccl.find_unset_variables():
+        changes.undo_later(os.environ.pop, name, None)
+    nccl.set_environment()
 
 
-def warn_of_single_queue(step: jax.stages.Compiled) -> None:
-    """Warn if CUDA_DEVICE_MAX_CONNECTIONS=1 may keep the step from overlapping communication with compute."""
-    if os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS") == "1" and STREAM_ATTRIBUTE in (step.as_text() or ""):
-        say(
-            "WARNING: CUDA_DEVICE_MAX_CONNECTIONS=1 gives each GPU one queue, in which compute may wait behind the "
-            "overlapped exchange: unset that variable."
-        )
+def require_nccl_for(step: jax.stages.Compiled) -> None:
+    """Raise `ValueError` if the step has an all-to-all that this NCCL lacks. All processes must call this."""
+    with agreement():
+        if (problem := nccl.describe_old_version()) and collectives(step.as_text() or "")["all-to-all"]:
+            raise ValueError(f"{problem}.")

@@ -8,35 +8,45 @@ import jax
 import pytest
 
 from crossover_jax import trainer
-from crossover_jax.backends.gpus import send_early
+from crossover_jax.backends import nccl
 from crossover_jax.trainer.hardware.announcement import announce
-from crossover_jax.trainer.hardware.environment import warn_of_single_queue
 from tests.trainer import line
 from tests.trainer.run import small
 
-LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
 
-
-@pytest.mark.parametrize("given", [None, "0"])
-def test_nccl_orders_its_launches_unless_the_user_has_chosen(given, tmp_path, monkeypatch):
-    monkeypatch.delenv(LAUNCH_ORDER, raising=False)
+@pytest.mark.parametrize(
+    ("name", "given", "expected"),
+    [
+        ("NCCL_LAUNCH_ORDER_IMPLICIT", None, "1"),
+        ("NCCL_LAUNCH_ORDER_IMPLICIT", "0", "0"),
+        ("NCCL_COMM_SPLIT_SHARE_RESOURCES", None, "0"),
+    ],
+)
+def test_nccl_gets_its_environment_unless_the_user_has_chosen(name, given, expected, tmp_path, monkeypatch):
+    monkeypatch.delenv(name, raising=False)
     if given:
-        monkeypatch.setenv(LAUNCH_ORDER, given)
+        monkeypatch.setenv(name, given)
 
     def start_backend():
-        raise LookupError(os.environ.get(LAUNCH_ORDER))
+        raise LookupError(os.environ.get(name))
 
     monkeypatch.setattr(jax, "devices", start_backend)
-    with pytest.raises(LookupError, match=given or "1"):
+    with pytest.raises(LookupError, match=expected):
         trainer.train(trainer.load_config(), tmp_path)
-    assert os.environ.get(LAUNCH_ORDER) == given
+    assert os.environ.get(name) == given
 
 
-@pytest.mark.parametrize(("queues", "token", "count"), [("1", True, 1), ("1", None, 0), ("8", True, 0)])
-def test_a_single_queue_is_named_only_if_the_step_overlaps(queues, token, count, monkeypatch, capsys):
-    monkeypatch.setenv("CUDA_DEVICE_MAX_CONNECTIONS", queues)
-    warn_of_single_queue(jax.jit(lambda x: send_early(jax.lax.sin, x, token)).lower(1.0).compile())
-    assert len(small.warnings_in(capsys)) == count
+def test_an_old_nccl_is_named_at_once_and_stops_a_step_with_an_all_to_all(tmp_path, monkeypatch, capsys):
+    def train(collective):
+        keys = {"algorithm": "crossover_overlap", "crossover_overlap.collective": collective, "checkpoint.every": None}
+        config = trainer.load_config(task=line.make_task, num_workers=4, batch_size=8, steps=1, **keys)
+        trainer.train(config, tmp_path / collective, devices=jax.devices()[:4])
+
+    monkeypatch.setattr(nccl, "read_version", lambda: (2, 27, 5))  # which PyTorch 2.9 installs
+    train("ppermute")
+    assert "got 2.27.5: run `pip install 'nvidia-nccl-cu12>=2.28'`" in small.warnings_in(capsys)[0]
+    with pytest.raises(ValueError, match=r"NCCL must be 2\.28 or later for an all-to-all"):
+        train("all_to_all")
 
 
 def test_hosts_that_only_the_runtime_has_joined_are_refused_at_once(tmp_path, monkeypatch):

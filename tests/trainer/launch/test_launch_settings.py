@@ -134,7 +134,6 @@ def test_the_users_variables_reach_every_host(name, stub):
     _, env = started(name, stub, XLA_FLAGS="--xla_gpu_autotune_level=0", **mine)
     assert env["XLA_FLAGS"] == "--xla_gpu_enable_latency_hiding_scheduler=true --xla_gpu_autotune_level=0"
     assert env.items() >= mine.items()
-    assert env["NCCL_LAUNCH_ORDER_IMPLICIT"] == "1"
 
 
 @pytest.mark.parametrize("name", [*ON_GPUS, "jobset.yaml", "indexed_job.yaml"])

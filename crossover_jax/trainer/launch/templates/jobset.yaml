@@ -69,7 +69,6 @@ spec:
                     - {name: CROSSOVER_JAX_NOTICE, value: "150"}  # the trainer warns if a save takes longer
                     # Overlaps messages with compute: off by default in jaxlib 0.10; 0.12 decides by the kind of GPU.
                     - {name: XLA_FLAGS, value: --xla_gpu_enable_latency_hiding_scheduler=true}
-                    - {name: NCCL_LAUNCH_ORDER_IMPLICIT, value: "1"}  # else an overlapped exchange can hang
                     - {name: CROSSOVER_JAX_WATCHDOG, value: "7200"}  # seconds until XLA aborts a hang; 0: never
                     # Process 0 writes the cache, all read it. By default it keeps only what took a second to compile.
                     - {name: JAX_COMPILATION_CACHE_DIR, value: "$(SHARED)/jax-cache"}

@@ -58,7 +58,6 @@ done
 
 # Overlaps messages with compute: off by default in jaxlib 0.10; 0.12 decides by the kind of GPU.
 export XLA_FLAGS="--xla_gpu_enable_latency_hiding_scheduler=true${XLA_FLAGS:+ $XLA_FLAGS}"  # the last one counts
-export NCCL_LAUNCH_ORDER_IMPLICIT="${NCCL_LAUNCH_ORDER_IMPLICIT:-1}"  # else an overlapped exchange can hang
 export CROSSOVER_JAX_WATCHDOG="${CROSSOVER_JAX_WATCHDOG:-7200}"  # seconds until XLA aborts a hang; 0: never
 # Process 0 writes the cache, all read it. By default it keeps only what took a second to compile.
 export JAX_COMPILATION_CACHE_DIR="${JAX_COMPILATION_CACHE_DIR:-$SHARED/jax-cache}"
