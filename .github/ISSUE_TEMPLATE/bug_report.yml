@@ -21,9 +21,9 @@ body:
   - type: textarea
     id: doctor
     attributes:
-      label: The tables of `crossover-jax doctor`
+      label: The file of `crossover-jax doctor --report doctor.md`
       description: >-
-        Run it where the problem occurs, on a cluster in every process, and paste its output even if a check fails.
-        It has the versions of this package, JAX, the driver and NCCL or libtpu. It may name your hosts.
+        Run it where the problem occurs, on a cluster in every process, and paste the file even if a check fails.
+        It has the versions of this package, JAX, the driver and NCCL or libtpu, and no host names, addresses or paths.
     validations:
       required: true

@@ -7,7 +7,6 @@ adds to the report.
 import argparse
 import collections
 import math
-import os
 import pathlib
 import socket
 import tempfile
@@ -17,7 +16,7 @@ from functools import partial
 import jax
 from jax.sharding import Mesh
 
-from crossover_jax.backends.gpus import LAUNCH_ORDER
+from crossover_jax.backends import nccl
 from crossover_jax.commands import device_checks
 from crossover_jax.commands.checks import (
     codes,
@@ -31,7 +30,8 @@ from crossover_jax.commands.checks import (
 )
 from crossover_jax.commands.checks.checkup import GRACE_SECONDS, Checkup
 from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
-from crossover_jax.commands.checks.sharded_model import INNER_AXIS, count_shards
+from crossover_jax.commands.checks.sharded_model import INNER_AXIS, Model, count_shards
+from crossover_jax.commands.checks.verdict import is_partly_exposed
 from crossover_jax.commands.extra import missing_trainer
 from crossover_jax.commands.outputs import prepare_output_file
 from crossover_jax.commands.parser import require
@@ -55,7 +55,8 @@ def run(args: argparse.Namespace, check_resume: ResumeCheck) -> int:
     for folder in filter(None, (args.profile, args.workdir)):
         pathlib.Path(folder).mkdir(parents=True, exist_ok=True)  # fail now, not after minutes
     out = prepare_output_file("--out", args.out) if args.out else None
-    with Checkup(args.timeout, out, args.process or 0, has_peers=_is_distributed(args)) as checkup:
+    markdown = prepare_output_file("--report", args.report) if args.report else None
+    with Checkup(args.timeout, out, args.process or 0, has_peers=_is_distributed(args), markdown=markdown) as checkup:
         checkup.run("devices", partial(_start_jax, args, checkup), is_needed=True)
         if checkup.report["checks"][-1]["result"] != "FAILED":
             examine(_make_checked_mesh(args.workers, checkup.report["hosts"]), args, checkup, check_resume)
@@ -97,7 +98,7 @@ def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume
         default = step_times.limit_megabytes(megabytes * count_shards(mesh), mesh.shape["worker"], link)
         model = step_times.make_model(sharded_workers, args.megabytes or default, report["platform"])
         report.update(step_times.measure(model, link, args.profile, checkup.begin_stage))
-        return _describe_times(report, model.megabytes)
+        return _describe_times(report, model)
 
     checkup.run("exchanges", exchanges)
     checkup.run("overlapped Crossover", partial(overlapped_step.check, sharded_workers))
@@ -110,17 +111,25 @@ def examine(mesh: Mesh, args: argparse.Namespace, checkup: Checkup, check_resume
     checkup.run("save and resume", partial(_run_resume_check, check_resume, args.workdir, is_one_machine))
 
 
-def _describe_times(report: device_checks.Report, megabytes: float) -> Outcome:
+def _describe_times(report: device_checks.Report, model: Model) -> Outcome:
     """Turn the measured step times into a check's outcome, which warns if communication does not overlap."""
-    found = f"with a model of {megabytes:.3g} MB"
+    found = f"with a model of {model.megabytes:.3g} MB"
+    if report["platform"] != "cpu":
+        found += f" and {model.dtype} matmuls of {model.rows} x {model.width} x {model.width}"
     if report["verdict"] is None:
         return Outcome("ok", found)
     overlap = report["verdict"]["overlap"]
     found = f"{summary.HEADLINES[overlap]}, {found}"
+    if report["platform"] == "gpu" and is_partly_exposed(report["step_seconds"]):
+        cause = (
+            "overlap leaves much of the exchange's time: `--profile` records what the devices wait for. If they do not "
+            "wait, messages slow the matmuls, so try XLA_FLAGS=--xla_gpu_cublas_fallback=false"
+        )
+        return Outcome("warning", found, cause)
     if overlap != "not hidden":
         return Outcome("ok", found)
     if report["platform"] == "cpu":
-        return Outcome("warning", found, "steps wait for their messages, as is usual on CPUs: train without overlap")
+        return Outcome("warning", found, "steps wait for most of their messages, as is usual on CPUs")
     return Outcome("warning", found, "overlap saves little here: `--profile` records what the devices wait for")
 
 
@@ -146,7 +155,7 @@ def _start_jax(args: argparse.Namespace, checkup: Checkup) -> Outcome:
     """Join the other processes and start JAX, which is where a driver or a network first fails."""
     report = checkup.report
     report["versions"] = machine.versions()
-    os.environ.setdefault(LAUNCH_ORDER, "1")  # as the trainer does
+    nccl.set_environment()  # as the trainer does
     if args.devices is not None:
         jax.config.update("jax_platforms", "cpu")
         jax.config.update("jax_num_cpu_devices", args.devices)

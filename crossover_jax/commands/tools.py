@@ -234,7 +234,8 @@ DOCTOR = Command(
         Flag("--timeout", "SECONDS", "after which a check that does not answer fails", float, 300.0),
         Flag("--workdir", "DIR", "a folder that all hosts mount, to try a checkpoint in", path),
         Flag("--out", "FILE", "write everything that was found as JSON", path),
+        Flag("--report", "FILE", "write Markdown to send us, without host names, addresses or paths", path),
         Flag("--profile", "DIR", "record overlapped steps, and read how long devices wait", path),
     ),
-    ("", "--devices 8", "--distributed --out doctor.json"),
+    ("", "--devices 8", "--distributed --report doctor.md"),
 )

@@ -13,6 +13,7 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax.__main__ import main
+from crossover_jax.backends import nccl
 from crossover_jax.commands import device_checks
 from crossover_jax.commands.checks import machine
 from crossover_jax.costs import plan, profiles
@@ -262,8 +263,9 @@ def test_two_processes_examine_together(tmp_path):
     assert len(list((tmp_path / "profile").rglob("*.xplane.pb"))) == 2
 
 
-@pytest.mark.parametrize(("version", "result"), [("2.18.1", "warning"), ("2.26.2.post1", "ok")])
-def test_an_nccl_that_can_hang_is_warned_of(version, result, monkeypatch):
-    monkeypatch.setattr(machine, "versions", lambda: {"nvidia-nccl-cu12": version})
+@pytest.mark.parametrize(("version", "result"), [((2, 27, 7), "FAILED"), ((2, 28, 3), "ok")])
+def test_an_nccl_without_the_all_to_all_fails(version, result, monkeypatch):
+    monkeypatch.setattr(nccl, "read_version", lambda: version)
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+    assert machine.runtime()["NCCL"] == "{}.{}.{}".format(*version)
     assert machine.check_devices(are_virtual=False).result == result

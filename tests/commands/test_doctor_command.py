@@ -68,6 +68,7 @@ def start(tmp_path):
     def start(python, *flags, before=""):
         program = f"{before}\nfrom crossover_jax.__main__ import run\nrun()"
         command = [python, "-c", program, "doctor", f"--out={tmp_path / 'doctor.json'}", *flags]
+        command.append(f"--report={tmp_path / 'doctor.md'}")
         folder = extras.ROOT if python == sys.executable else tmp_path
         process = subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True)
         stack.enter_context(process)
@@ -108,6 +109,9 @@ def test_it_passes_with_the_library_alone(devices, processes, library_alone, sta
     assert "| jaxlib " in output
     assert "flax" not in output
     report = json.loads((tmp_path / "doctor.json").read_text())
+    public = (tmp_path / "doctor.md").read_text()
+    assert "\nVerdict: " in public
+    assert not re.search(rf"\b{re.escape(report['hosts'][0])}\b|127\.0|{re.escape(str(tmp_path))}", public)
     assert report.keys() >= RELEASED_KEYS
     assert [x.keys() for x in report["exchanges"]] == [RELEASED_KEYS_OF_EXCHANGES] * 6
     assert [step["name"] for step in report["steps"][:3]] == ["AllReduce", "Crossover", "streamed diloco"]

@@ -9,6 +9,7 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax.algorithms import sending_ahead
+from crossover_jax.backends import tpus
 from crossover_jax.commands import doctor
 from crossover_jax.commands.checks import overlapped_step, sharded_model, step_times, summary, verdict
 from crossover_jax.costs.plan import Link, recommend
@@ -33,6 +34,17 @@ def make_times(alone, allreduce, blocking, overlapped, noise=0.0, seed=0):
 def test_sharded_workers_agree_with_numpy(shape):
     errors = overlapped_step.measure_errors(overlapped_step.make_model(make_mesh(*shape)))
     assert 1e-3 < errors.max() < overlapped_step.TOLERANCE / 2
+
+
+def test_tpus_are_checked_with_the_peers_and_the_matmuls_that_they_get(monkeypatch):
+    monkeypatch.setattr(tpus, "are_in_use", lambda: True)
+    dtype = step_times.make_model(4, 32.0, "tpu").dtype
+    model = overlapped_step.make_model(make_mesh(4, 1))._replace(dtype=dtype)
+    assert 1e-3 < overlapped_step.measure_errors(model).max() < overlapped_step.TOLERANCE
+    algorithm = overlapped_step.make_algorithm(step_times.OPTIMIZER, model)
+    text = model.make_step(algorithm).lower(model.make_state(algorithm), model.make_batch(), 0).as_text()
+    assert text.count("collective_permute") == 2
+    assert set(re.findall(r"dot_general.*x(\w+)>\n", text)) == {"bf16"}
 
 
 @pytest.mark.parametrize(
@@ -89,6 +101,22 @@ def test_noise_makes_the_verdict_unknown_and_not_wrong(overlapped, truth):
     assert set(decide_often(0.05)) == {truth}
     assert set(decide_often(0.5)) == {truth, "unknown"}
     assert decide_often(10).count("unknown") >= 190
+
+
+@pytest.mark.parametrize(
+    ("times", "result"),
+    [
+        pytest.param((5, 12, 9, 5.2), "ok", id="full speed"),
+        pytest.param((5, 12, 9, 7), "warning", id="half speed"),
+        pytest.param((1, 30, 11, 10), "ok", id="short compute"),
+        pytest.param((5, 5, 5.1, 5.1), "ok", id="short exchange"),
+    ],
+)
+def test_matmuls_that_a_message_slows_are_warned_of(times, result):
+    report = {"platform": "gpu"} | step_times.summarize(make_times(*times), 4, has_link=True)
+    outcome = doctor._describe_times(report, step_times.make_model(4, 256.0, "gpu"))
+    assert "bfloat16 matmuls of 4096 x 4000 x 4000" in outcome.found
+    assert (outcome.result, "messages slow the matmuls" in (outcome.cause or "")) == (result, result == "warning")
 
 
 def test_one_stalled_step_changes_no_verdict():

@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from crossover_jax.commands.checks import hosts, summary
+from crossover_jax.commands.checks import hosts, public_report, summary
 from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
 
 FAILED = 1  # the exit code
@@ -21,16 +21,25 @@ GRACE_SECONDS = 10  # for printing, after a time-out
 class Checkup:
     """A context manager that runs checks with a time-out and collects their results in `report`.
 
-    `report` is written to the file `out` as JSON. Each check, or each stage of one, may take `timeout` seconds.
-    `has_peers` says whether other processes run the same checks.
+    `report` is written to the file `out` as JSON, and its public part to the file `markdown`. Each check, or each stage
+    of one, may take `timeout` seconds. `has_peers` says whether other processes run the same checks.
     """
 
-    def __init__(self, timeout: float, out: pathlib.Path | None, process: int = 0, *, has_peers: bool = False):
+    def __init__(
+        self,
+        timeout: float,
+        out: pathlib.Path | None,
+        process: int = 0,
+        *,
+        has_peers: bool = False,
+        markdown: pathlib.Path | None = None,
+    ):
         self.report: dict[str, Any] = {"versions": {}, "checks": []}
         self.process = process
         self.has_peers = has_peers
         self._timeout = timeout
         self._out = out
+        self._markdown = markdown
         self._terminal = sys.stdout  # saved, because a check may have redirected stdout when it times out
         self._name = ""
         self._began = time.perf_counter()
@@ -118,10 +127,12 @@ class Checkup:
             os._exit(FAILED)
 
     def _print_report(self) -> None:
-        """Print the report, and write it as JSON if `--out` is given."""
+        """Print the report, and write the files that `--out` and `--report` name."""
         print(f"\n{summary.as_text(self.report)}", file=self._terminal, flush=True)
         if self._out is not None and self.process == 0:
             self._out.write_text(json.dumps(self.report, indent=1))
+        if self._markdown is not None and self.process == 0:
+            self._markdown.write_text(public_report.as_markdown(self.report), encoding="utf-8")
 
 
 def _pick_worst(outcomes: list[Outcome]) -> Outcome:

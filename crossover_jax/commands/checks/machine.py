@@ -13,14 +13,13 @@ from typing import Any
 import jax
 
 from crossover_jax import __version__
+from crossover_jax.backends import nccl
 from crossover_jax.backends.accelerators import ACCELERATORS, advice_if_idle
-from crossover_jax.backends.gpus import LAUNCH_ORDER
 from crossover_jax.commands.checks import hosts
 from crossover_jax.commands.checks.outcome import Outcome
-from crossover_jax.commands.extra import parse_version
 
 PACKAGES = re.compile(r"jax|jaxlib|optax|numpy|flax|orbax-checkpoint|jax-\w+-plugin|nvidia-(nccl|cudnn)-cu\d+|libtpu.*")
-VARIABLES = ("JAX_PLATFORMS", "XLA_FLAGS", "LIBTPU_INIT_ARGS", LAUNCH_ORDER, "CUDA_DEVICE_MAX_CONNECTIONS")
+VARIABLES = ("JAX_PLATFORMS", "XLA_FLAGS", "LIBTPU_INIT_ARGS", *nccl.VARIABLES)
 
 
 def versions() -> dict[str, str]:
@@ -51,13 +50,16 @@ def _nvidia_driver() -> str | None:
 
 
 def runtime() -> dict[str, str]:
-    """Return the version of CUDA or libtpu that JAX has loaded."""
+    """Return the versions of CUDA and NCCL, or of libtpu, that JAX has loaded."""
     device = jax.local_devices()[0]
-    return {} if device.platform == "cpu" else {"runtime": " ".join(device.client.platform_version.split())}
+    loaded = {} if device.platform == "cpu" else {"runtime": " ".join(device.client.platform_version.split())}
+    if version := nccl.read_version():
+        loaded["NCCL"] = ".".join(map(str, version))
+    return loaded
 
 
 def check_devices(*, are_virtual: bool) -> Outcome:
-    """List JAX's devices, and warn if an accelerator is unused or NCCL is too old."""
+    """List JAX's devices, warn if an accelerator is unused, and fail if NCCL is too old."""
     kinds = collections.Counter(device.device_kind for device in jax.devices())
     summary = " and ".join(f"{count} x {kind}" for kind, count in kinds.items())
     if jax.process_count() > 1:
@@ -66,11 +68,8 @@ def check_devices(*, are_virtual: bool) -> Outcome:
         advice = "leave `--devices` out to check it" if are_virtual else advice_if_idle()
         cause = f"JAX runs on the CPU, so this machine's GPU or TPU is NOT checked: {advice}"
         return Outcome("warning", f"{summary}; the accelerator is idle", cause)
-    if jax.default_backend() == "gpu":
-        for name, version in versions().items():
-            if name.startswith("nvidia-nccl") and parse_version(version) < (2, 26):
-                cause = f"overlapped exchanges may hang with NCCL {version}: run `pip install '{name}>=2.26'`"
-                return Outcome("warning", f"{summary}; NCCL is old", cause)
+    if jax.device_count() > 1 and (problem := nccl.describe_old_version()):
+        return Outcome("FAILED", f"{summary}; NCCL is too old", problem)
     return Outcome("ok", summary)
 
 

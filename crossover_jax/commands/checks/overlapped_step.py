@@ -16,6 +16,7 @@ from jax.sharding import Mesh
 from crossover_jax.algorithms.algorithm import Algorithm, mix_after
 from crossover_jax.algorithms.presets import crossover, crossover_sgd
 from crossover_jax.algorithms.sending_ahead import LEAD
+from crossover_jax.backends import tpus
 from crossover_jax.backends.gpus import beside_gradient
 from crossover_jax.commands.checks import hosts
 from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
@@ -24,6 +25,8 @@ from crossover_jax.costs.plan import default_peers
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.rounds import Rounds
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS
+from crossover_jax.topology.graphs import exponential
+from crossover_jax.topology.tables import rotate
 from crossover_jax.workers.state import copies
 
 WIDTH, ROWS, NUM_STEPS = 64, 4, 3
@@ -49,13 +52,10 @@ def make_blocking_algorithm(optimizer: optax.GradientTransformation, model: Mode
 
 def _exchange_arguments(model: Model) -> dict[str, Any]:
     """Return the arguments with which `crossover_sgd` and `crossover` make the same exchange."""
-    return {
-        "num_workers": model.num_workers,
-        "peers": default_peers(model.num_workers),
-        "wire": "int8",
-        "all_pairs": model.num_workers <= MAX_ALL_PAIRS_WORKERS,
-        "specs": model.weight_spec,
-    }
+    n, peers = model.num_workers, default_peers(model.num_workers)
+    all_pairs = n <= MAX_ALL_PAIRS_WORKERS and not tpus.are_in_use()
+    hops = {"pool": exponential(n), "table": rotate} if peers == 1 and not all_pairs else {}
+    return {"num_workers": n, "peers": peers, "wire": "int8", "all_pairs": all_pairs, "specs": model.weight_spec} | hops
 
 
 def make_model(workers: Mesh | int) -> Model:

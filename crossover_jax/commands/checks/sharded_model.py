@@ -30,6 +30,7 @@ class Model(NamedTuple):
     width: int  # a multiple of `num_shards`
     rows: int  # examples per micro-batch and device
     micro_batches: int = 1
+    dtype: str = "float32"  # of the matmuls; the weights are float32
 
     @property
     def num_workers(self) -> int:
@@ -102,9 +103,10 @@ class Model(NamedTuple):
     def _compute_loss(self, weights: jax.Array, batch: jax.Array) -> jax.Array:
         @jax.checkpoint  # so the backward pass gathers too
         def apply_layer(x: jax.Array, matrix: jax.Array) -> tuple[jax.Array, None]:
-            return self._constrain(jnp.tanh(x @ self._constrain(matrix, P())), self.batch_spec), None
+            return self._constrain(jnp.tanh(x @ self._constrain(matrix.astype(x.dtype), P())), self.batch_spec), None
 
-        return jnp.square(lax.scan(apply_layer, batch, weights)[0]).sum(1).mean() / 2
+        outputs, _ = lax.scan(apply_layer, batch.astype(self.dtype), weights)
+        return jnp.square(outputs.astype(jnp.float32)).sum(1).mean() / 2
 
     def _constrain(self, x: jax.Array, spec: P | None) -> jax.Array:
         """Apply a sharding constraint, if a worker has several devices."""

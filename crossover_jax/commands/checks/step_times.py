@@ -25,8 +25,9 @@ from crossover_jax.costs import plan, profiles
 
 DILOCO, PERIOD = "streamed diloco", 8
 OPTIMIZER = optax.sgd(1e-6)  # the weights stay far from subnormal numbers, which are slow
-# Examples per device. With a small batch, an accelerator would wait for the host to launch its kernels.
-CPU_ROWS, ACCELERATOR_ROWS = 32, 2048
+# Examples per device. On an accelerator the matmuls must be a large model's: in bfloat16, and so large that they occupy
+# every multiprocessor. Such kernels can take twice as long beside a message, and the verdict must include that.
+CPU_ROWS, ACCELERATOR_ROWS = 32, 4096
 LONGEST_TRANSFER = 0.25  # the default model is shrunk until a step's messages take at most this many seconds
 MOST_MICRO_BATCHES = 1024
 
@@ -58,7 +59,9 @@ def make_model(workers: Mesh | int, megabytes: float, platform: str) -> Model:
     """Make an MLP whose float32 weights take about `megabytes` MB."""
     unit = math.lcm(32, count_shards(workers))
     width = unit * max(1, round(math.sqrt(megabytes * 1e6 / 4 / NUM_LAYERS) / unit))
-    return Model(workers, width, CPU_ROWS if platform == "cpu" else ACCELERATOR_ROWS)
+    if platform == "cpu":
+        return Model(workers, width, CPU_ROWS)
+    return Model(workers, width, ACCELERATOR_ROWS, dtype="bfloat16")
 
 
 def make_algorithms(model: Model) -> dict[str, Algorithm]:

@@ -24,15 +24,15 @@ def failed(report: Report) -> list[str]:
 def as_text(report: Report) -> str:
     """Format the whole report as text, also if a failure has cut it short."""
     checks = report["checks"]
-    parts = [_format_table(("software", "version"), list(report["versions"].items()))]
+    parts = [format_table(("software", "version"), list(report["versions"].items()))]
     notes = [f"{check['name']}: {check['cause']}" for check in checks if check["cause"]]
     if report.get("link"):
         parts.append(f"```\n{device_checks.measurements(report)}\n\n{device_checks.what_to_take(report)}\n```")
         notes += device_checks.advice(report)
     if report.get("steps"):
-        parts.append(_format_steps(report))
+        parts.append(format_steps(report))
     rows = [(check["name"], check["result"], check["found"], f"{check['seconds']:.0f}") for check in checks]
-    parts.append(_format_table(("check", "result", "found", "seconds"), rows))
+    parts.append(format_table(("check", "result", "found", "seconds"), rows))
     if notes:
         parts.append("\n".join(f"* {note}." for note in notes))
     if names := failed(report):
@@ -44,7 +44,7 @@ def as_text(report: Report) -> str:
     return "\n\n".join(parts)
 
 
-def _format_steps(report: Report) -> str:
+def format_steps(report: Report) -> str:
     """Format each algorithm's measured step times as a table."""
     rows = []
     for name, samples in report["step_seconds"].items():
@@ -52,7 +52,7 @@ def _format_steps(report: Report) -> str:
         times = [f"{1e3 * seconds:.4g} ms" for seconds in (median, min(samples), max(samples))]
         ratio = median / statistics.median(report["step_seconds"][ALONE])
         rows.append([f"overlapped {name}" if name == OVERLAPPED else name, *times, f"{ratio:.2f}"])
-    table = _format_table(("step", "median", "fastest", "slowest", "relative"), rows)
+    table = format_table(("step", "median", "fastest", "slowest", "relative"), rows)
     if "waiting" not in (report["beside"] or {}):  # "beside" describes overlapped Crossover; `--profile` adds "waiting"
         return table
     share = report["beside"]["waiting"]
@@ -87,7 +87,7 @@ def _suggest_overlapped_allreduce(link: Link, num_workers: int) -> str:
     )
 
 
-def _format_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def format_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format rows as a Markdown table with aligned columns."""
     widths = [max(map(len, column)) for column in zip(header, *rows, strict=True)]
     lines = [header, ["-" * width for width in widths], *rows]

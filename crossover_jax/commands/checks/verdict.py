@@ -17,6 +17,7 @@ NUM_TIMED_STEPS = 9  # timed steps per algorithm
 # The shortest measurable exchange, as a fraction of compute. Two compilations of one step may differ by nearly as much.
 LEAST_EXCHANGE = 0.1
 LEAST_HIDDEN = 0.5  # the share that overlap must save for the verdict "hidden"
+LEAST_UNHINDERED = 0.75  # overlap saves all of the exchange, but only half if matmuls take twice as long beside it
 
 
 class Verdict(NamedTuple):
@@ -45,6 +46,14 @@ def decide(seconds: Mapping[str, Sequence[float]], num_workers: int) -> Verdict:
     if verdict.overlap == "unknown" and not adds_little:
         return verdict
     return verdict._replace(flags=format_flags(default_gossip(num_workers, overlap=verdict.overlap == "hidden")))
+
+
+def is_partly_exposed(seconds: Mapping[str, Sequence[float]]) -> bool:
+    """Return whether overlap clearly leaves a quarter or more of an exchange that the step's compute could cover."""
+    alone, blocking, overlapped = (np.array(seconds[x]) for x in (ALONE, BLOCKING, OVERLAPPED))
+    is_measurable = blocking - alone > LEAST_EXCHANGE * alone
+    coverable = np.minimum(blocking - alone, alone)
+    return _is_significant(is_measurable & (blocking - overlapped < LEAST_UNHINDERED * coverable))
 
 
 def _judge_overlap(compute: np.ndarray, exchange: np.ndarray, saved: np.ndarray) -> Verdict:
