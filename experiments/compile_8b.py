@@ -2,6 +2,7 @@
 
     python -m experiments.compile_8b                      # all lines, about two minutes each
     python -m experiments.compile_8b crossover_overlap    # replaces one line
+    python -m experiments.compile_8b --micro-batches=1 --out=FILE crossover_overlap    # under another condition
 
 Llama 3 8B trains from scratch with AdamW on eight hosts of eight H100s. Each GPU takes four micro-batches of two
 sequences of 4,096 tokens, and recomputes its layers. This needs the extra `preflight-gpu`, but no GPU and no network.
@@ -87,14 +88,16 @@ def store_row(path: pathlib.Path, row: dict[str, Any]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("line", nargs="?", choices=list(LINES))
+    parser.add_argument("--micro-batches", type=int, default=WORKLOAD["micro_batches"], help="of the same batch")
+    parser.add_argument("--out", type=pathlib.Path, default=RESULTS)
     args = parser.parse_args()
     devices = select_devices(None, TOPOLOGY, num_slices=1, num_devices=None, num_cpu_devices=1)
     for line in [args.line] if args.line else LINES:
         with tempfile.TemporaryDirectory() as folder:
-            config = make_config(LINES[line], pathlib.Path(folder))
+            config = make_config(LINES[line] | {"micro_batches": args.micro_batches}, pathlib.Path(folder))
             row = {"line": line} | measure_step(config, devices)
         print(row)
-        store_row(RESULTS, row)
+        store_row(args.out, row)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Estimates the compute time of a step compiled for H100s, and how much of it each message can hide behind.
 
 This is a roofline model with assumed speeds. Kernels run one after the other. Collectives inside a worker take no time,
-and messages do not slow the kernels beside them.
+and messages do not slow the kernels beside them; `links.compute_slowdown` can assume that they do.
 """
 
 import collections

@@ -1,4 +1,4 @@
-"""Draws the README's plot of step times against bandwidth and prints its table, from the results of `compile_8b`.
+"""Draws the README's plot of step times against bandwidth and prints its tables, from the results of `compile_8b`.
 
 python -m experiments.links docs/links.svg
 """
@@ -29,6 +29,7 @@ STYLES = {
     "crossover_overlap": {"color": ALGORITHM_COLOURS["crossover_overlap"]},
     "diloco": {"color": ALGORITHM_COLOURS["diloco"]},
 }
+COMPARED = ("allreduce_overlap", "crossover_overlap")
 BANDWIDTHS = np.geomspace(0.1, 3200, 2000)  # Gbit/s of each host
 Rows = Mapping[str, Mapping[str, Any]]  # by line
 
@@ -39,21 +40,22 @@ def read_rows(path: pathlib.Path = RESULTS) -> dict[str, dict[str, str]]:
         return {row["line"]: row for row in csv.DictReader(file)}
 
 
-def compute_slowdown(rows: Rows, line: str, gigabits: Any) -> Any:
+def compute_slowdown(rows: Rows, line: str, gigabits: Any, speed: float = 1.0) -> Any:
     """Compute a line's step time at these bandwidths, relative to the compute of blocking AllReduce.
 
-    So an algorithm's own kernels, such as those that encode its messages, count against it. Latency is left out.
+    So an algorithm's own kernels, such as those that encode its messages, count against it. Latency is left out. While
+    a message is in flight, kernels run at `speed` times their usual speed.
     """
     row, bytes_per_second = rows[line], gigabits * 1e9 / 8
     seconds = float(row["compute_seconds"]) + float(row["sent_bytes"]) / bytes_per_second
     for num_bytes, hidden_seconds in json.loads(row["overlapping_messages"]):
-        seconds -= np.minimum(num_bytes / bytes_per_second, hidden_seconds)
+        seconds -= np.minimum(speed * num_bytes / bytes_per_second, hidden_seconds)
     return seconds / float(rows["allreduce"]["compute_seconds"])
 
 
-def format_slowest_link(rows: Rows, line: str) -> str:
+def format_slowest_link(rows: Rows, line: str, speed: float = 1.0) -> str:
     """Return the lowest bandwidth at which a line adds at most 5 % to a step, to two digits."""
-    enough = BANDWIDTHS[compute_slowdown(rows, line, BANDWIDTHS) <= 1.05]
+    enough = BANDWIDTHS[compute_slowdown(rows, line, BANDWIDTHS, speed) <= 1.05]
     return f"{float(f'{enough[0]:.2g}'):g} Gbit/s" if enough.size else "never"
 
 
@@ -67,6 +69,42 @@ def format_table(rows: Rows) -> str:
         compiled = [row["gib_per_gpu"], f"{sent / 1e9:.3g}", f"{100 * share:.0f} %"]
         times = [float(row["compute_seconds"]), compute_slowdown(rows, line, 400), compute_slowdown(rows, line, 50)]
         table.append([LABELS[line], *compiled, *(f"{time:.2f}" for time in times), format_slowest_link(rows, line)])
+    return _as_markdown(table)
+
+
+def read_conditions() -> dict[str, tuple[Rows, float]]:
+    """Return the rows and the kernels' speed beside a message, as assumed and then without each assumption.
+
+    Blocking AllReduce, whose compute is the unit of time, is always the line of the main table.
+    """
+    rows = read_rows()
+    one_micro_batch = rows | read_rows(RESULTS.with_name("compiled_8b_one_micro_batch.csv"))
+    return {
+        "as above": (rows, 1.0),
+        "the same batch in one micro-batch": (one_micro_batch, 1.0),
+        "JAX 0.10.2, which Python 3.11 gets": (rows | read_rows(RESULTS.with_name("compiled_8b_jax_0.10.csv")), 1.0),
+        "kernels at half speed beside a message": (rows, 0.5),
+        "that, and one micro-batch": (one_micro_batch, 0.5),
+    }
+
+
+def compute_speedup(rows: Rows, speed: float = 1.0) -> float:
+    """Compute how many times as fast overlapped gossip's step is at 50 Gbit/s as overlapped AllReduce's."""
+    allreduce, gossip = (compute_slowdown(rows, line, 50, speed) for line in COMPARED)
+    return float(allreduce / gossip)
+
+
+def format_conditions() -> str:
+    """Format the comparison of overlapped AllReduce and gossip under each condition as a Markdown table."""
+    header = ["condition", "speed-up at 50 Gbit/s", "AllReduce adds at most 5 % from", "gossip does from"]
+    table = [[*header, "gossip's GiB per GPU"], ["---"] * 5]
+    for condition, (rows, speed) in read_conditions().items():
+        slowest = [format_slowest_link(rows, line, speed) for line in COMPARED]
+        table.append([condition, f"{compute_speedup(rows, speed):.1f}", *slowest, rows[COMPARED[1]]["gib_per_gpu"]])
+    return _as_markdown(table)
+
+
+def _as_markdown(table: list[list[str]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in table)
 
 
@@ -90,7 +128,7 @@ def main(path: str) -> None:
     if missing := [line for line in LABELS if line not in rows]:
         sys.exit(f"{RESULTS} lacks {', '.join(missing)}: run `python -m experiments.compile_8b`.")
     draw_plot(rows, path)
-    print(format_table(rows))
+    print(format_table(rows), format_conditions(), sep="\n\n")
 
 
 if __name__ == "__main__":
