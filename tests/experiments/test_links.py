@@ -6,6 +6,7 @@ import pytest
 
 from experiments import compile_8b, kernel_times, links
 from tests.gpus import gpu_devices
+from tests.pages import ROOT
 
 PROGRAM = """
 %slice (stack: f32[4,100]) -> f32[1,100] {
@@ -33,6 +34,16 @@ def test_kernels_take_the_time_of_their_flops_or_bytes(monkeypatch):
     replay = kernel_times.TimedReplay(PROGRAM, jax.sharding.Mesh(np.array(jax.devices()[:2]), ("worker",)))
     assert replay.compute_seconds == 4 * (90 + 150) + 8
     assert (replay.sizes, replay.hidden_seconds) == ({"start": 4 * 30}, {"start": 4 * 90})
+
+
+def test_kernels_at_half_speed_expose_half_of_a_hidden_transfer():
+    row = {"compute_seconds": 4, "sent_bytes": 12.5e9, "overlapping_messages": "[[12.5e9, 4]]"}  # 2 s at 50 Gbit/s
+    rows = {"allreduce": row}
+    assert [links.compute_slowdown(rows, "allreduce", 50, speed) for speed in (1.0, 0.5)] == [1.0, 1.25]
+
+
+def test_the_manual_has_the_table_of_conditions():
+    assert links.format_conditions() in (ROOT / "docs/overlap.md").read_text()
 
 
 def test_stored_lines_give_the_table_and_the_plot(tmp_path):

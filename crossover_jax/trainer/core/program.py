@@ -137,7 +137,9 @@ def first_state(program: Program, workers: Workers) -> TrainState:
     shapes = pretrained_shapes(program, workers, given)
     leaves = variables.by_name(given)
     load = state_loader(program, workers, cj.abstract_copies(program.shapes, workers, specs=program.specs))
-    return load({name: variables.place(leaves[name], shapes[name]) for name in leaves})
+    placed = {name: variables.place(leaves[name], shapes[name]) for name in leaves}
+    processes.barrier()  # no collective may wait for a host that reads the weights from a slow mount
+    return load(placed)
 
 
 def pretrained_shapes(

@@ -54,6 +54,18 @@ def test_every_collective_is_counted(operation, collective, share, sizes):
     assert (row.operation, row.bytes_per_chip) == (operation, share * 4 * sum(sizes))
 
 
+@pytest.mark.parametrize(
+    ("array", "num_bytes"),
+    [("u8[1,1000]{1,0}", 1000), ("u8[1,1000]{1,0:T(4,128)(4,1)}", 4096), ("u8[1000]{0:T(1024)(128)(4,1)}", 1024)],
+)
+def test_a_message_counts_with_the_padding_of_a_tpu_s_tiles(array, num_bytes):
+    text = (
+        f"ENTRY %main () -> () {{\n  %y = {array} collective-permute(%x), source_target_pairs={{{{0,1}},{{1,0}}}}\n}}"
+    )
+    (row,) = traffic(text, Mesh(jax.devices()[:2], "worker"))
+    assert row.bytes_per_chip == num_bytes
+
+
 @pytest.mark.gpus
 @pytest.mark.parametrize("card", GPUS)
 def test_the_compiler_accepts_each_card(card):

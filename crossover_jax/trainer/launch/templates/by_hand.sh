@@ -6,8 +6,8 @@
 # This folder, Python environment and SHARED must have the same paths on all hosts. All hosts must reach the first one
 # at PORT, and each other at the ports that NCCL chooses.
 #
-# Arguments after the command go to `train`. Algorithm and keys come from the config: with fashion_mnist,
-# --config.crossover.during=True hides the messages behind the gradient.
+# Arguments after the command go to `train`.
+# Unless they or the config name an algorithm, workers gossip in int8, overlapped with compute where that is safe.
 #
 # Exit code 75: a process got SIGTERM (ssh second pkill -f crossover_jax.train), so all wrote a checkpoint and ended.
 # To resume from there with the same WORKDIR:

@@ -18,8 +18,7 @@
 # per node, not per GPU, because NCCL uses NVLink only between GPUs that one container sees.
 # To change the number of nodes, edit completions, parallelism and NUM_PROCESSES.
 #
-# Algorithm and keys come from the config: with fashion_mnist, --config.crossover.during=True in FLAGS hides the
-# messages behind the gradient.
+# Unless FLAGS or the config name an algorithm, workers gossip in int8, overlapped with compute where that is safe.
 apiVersion: v1
 kind: Service
 metadata:

@@ -14,8 +14,7 @@
 # are explicit: JAX's own detection needs the package `kubernetes` and a service account that may read pods, jobs and
 # services. To change the number of nodes, edit completions, parallelism and NUM_PROCESSES.
 #
-# Algorithm and keys come from the config: with fashion_mnist, --config.crossover.during=True in FLAGS hides the
-# messages behind the gradient.
+# Unless FLAGS or the config name an algorithm, workers gossip in int8, overlapped with compute where that is safe.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:

@@ -15,8 +15,7 @@
 # The TPU runtime numbers the processes, so any pod may be the one that prints: read the run's logs/process-0.log.
 # To change the number of slices, edit replicas, WORKERS and BATCH_SIZE.
 #
-# Algorithm and keys come from the config: with fashion_mnist, --config.crossover.during=True in FLAGS hides the
-# messages behind the gradient.
+# Unless FLAGS or the config name an algorithm, workers gossip in int8, overlapped with compute where that is safe.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:

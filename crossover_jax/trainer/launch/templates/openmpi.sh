@@ -7,8 +7,8 @@
 # variables, and since 0.12 those of Open MPI 5 if mpi4py is installed (jax-ml/jax #14576, #40512). It also assumes that
 # process 0 runs on the host of mpirun. NCCL carries all data, MPI none.
 #
-# Arguments after the command go to `train`. Algorithm and keys come from the config: with fashion_mnist,
-# --config.crossover.during=True hides the messages behind the gradient.
+# Arguments after the command go to `train`.
+# Unless they or the config name an algorithm, workers gossip in int8, overlapped with compute where that is safe.
 #
 # Exit code 75: a process got SIGTERM, so all wrote a checkpoint and ended. To resume with the same WORKDIR:
 #   until WORKDIR=... ./openmpi.sh; do [ $? -eq 75 ] || break; done

@@ -23,8 +23,8 @@
 # Nodes without internet cannot fetch the data. First run this where there is internet:
 #   crossover-jax prepare fashion_mnist --data_dir "$SHARED/data"
 #
-# Arguments after the command go to `train`. Algorithm and keys come from the config: with fashion_mnist,
-# --config.crossover.during=True hides the messages behind the gradient.
+# Arguments after the command go to `train`.
+# Unless they or the config name an algorithm, workers gossip in int8, overlapped with compute where that is safe.
 #
 # 120 s before the time is up, srun's tasks get SIGTERM, but not this shell ("B:" would signal only the shell). They
 # write a checkpoint and end with 75. The requeued job keeps its id, and so its WORKDIR, and resumes from there. Its

@@ -12,8 +12,8 @@
 #   ./tpu_pod.sh delete [...]                         give the slices back; the arguments go to gcloud
 #
 # PACKAGE is a wheel of crossover_jax, a clone or a git URL. SHARED is a bucket, or a folder that all hosts mount, with
-# the prepared data in SHARED/data. CONFIG is the name of a config, or a file of this machine. It decides algorithm and
-# keys: --algorithm=crossover_overlap hides the messages behind the gradient.
+# the prepared data in SHARED/data. CONFIG is the name of a config, or a file of this machine.
+# Unless the flags or the config name an algorithm, workers gossip in int8, overlapped with compute where that is safe.
 # HF_TOKEN, if it is set, is copied to the hosts, for gated models of the Hub.
 # `setup` installs the tested versions, which the wheel lists, except where JAX or an argument names another.
 #
