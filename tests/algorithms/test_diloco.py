@@ -10,9 +10,9 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax.backends import tpus
 from crossover_jax.costs.compiled import collectives
 from crossover_jax.costs.traced import wire_bytes
-from crossover_jax.exchange import quantized_allreduce
 from crossover_jax.exchange.wire import Wire
 
 EVERY = 2
@@ -153,13 +153,13 @@ def test_with_quantization_it_is_two_hops_with_error_feedback_and_all_workers_ha
 
 
 def test_for_tpus_the_owners_means_are_padded_to_what_they_gather(monkeypatch):
-    monkeypatch.setattr(quantized_allreduce, "mesh_platform", lambda: "tpu")
+    monkeypatch.setattr(tpus, "mesh_platform", lambda: "tpu")
     algorithm, mesh = cj.diloco(optax.sgd(RATE), every=EVERY), PLACES["mesh"](4)
     with jax.enable_x64(True):
         target = targets(4, np.float64)
         state = states(algorithm, mesh, target, EVERY)[-1]
         text = cj.per_worker(step_of(algorithm), mesh, ["t"]).lower(state, as_tree(target), jnp.int32(0)).as_text()
-    assert re.findall(r"all_gather.*-> tensor<(\w+)>", text) == ["4x1024xui8"]
+    assert re.findall(r"all_gather.*-> tensor<(\w+)>", text) == ["4096xui8"]
     np.testing.assert_allclose(as_vectors(state[0])[0], numpy_diloco(target, 1, nesterov(), "int2"), 1e-5, 1e-7)
 
 
