@@ -193,8 +193,17 @@ DATA = [
         "dataset.prefer_test",
         False,
         "evaluate on `test` even beside a validation split; set by --config.dataset.eval_split=test",
-        read_by=(FILES, IMAGES),
+        read_by=(FILES,),
         is_open=True,
+        scope="site",
+    ),
+    Key(
+        "dataset.requires_test",
+        False,
+        "refuse data without that split, instead of evaluating on another; a new run takes True",
+        read_by=(Reader("a run with --config.dataset.eval_split=test", "dataset.prefer_test"),),
+        is_open=True,
+        for_new_runs=True,
         scope="site",
     ),
     _of_host("dataset.eval_data", str, "--eval_data; None: a validation folder, or a part held out", read_by=(FILES,)),
@@ -470,7 +479,14 @@ ALGORITHMS = [
     ),
     *_algorithm(
         "crossover_overlap",
-        _exchange("peers", 3, "workers that get each segment; new runs of up to 8 workers take 1", COUNT, is_open=True),
+        _exchange(
+            "peers",
+            3,
+            "workers that get each segment; new runs of up to 8 workers take 1",
+            COUNT,
+            is_open=True,
+            on_resume="resize",
+        ),
         _exchange("wire", "int8", "the dtype of messages", WIRE),
         _exchange("stream", 1, "4: each step sends a quarter of the model", COUNT),
         _all_pairs(),
@@ -487,7 +503,7 @@ ALGORITHMS = [
     *_algorithm("crossover_phases", _during()),
     *_algorithm(
         "multi_gossip",
-        _exchange("rounds", 3, "exchanges in a row, along the exponential graph", COUNT),
+        _exchange("rounds", 3, "exchanges in a row, along the exponential graph", COUNT, on_resume="resize"),
         Key("wire", "int8", "the dtype of messages", WIRE),
     ),
     *_algorithm(

@@ -3,6 +3,7 @@
 import pytest
 
 from crossover_jax.trainer.checkpoints.resume import Resume, check_config
+from crossover_jax.trainer.files.record import parse_record
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
@@ -29,7 +30,7 @@ def test_a_run_of_version_0_9_resumes(before, now, allowed, expected):
     stored = {
         key: value for key, value in as_json(resolve_for_hosts(parse_command(before))).items() if "all_pairs" not in key
     }
-    recorded = read_stored_settings({"config": stored, "provenance": {}}, may_change=allowed)
+    recorded = read_stored_settings(parse_record({"config": stored, "provenance": {}}), may_change=allowed)
     config = resolve_for_hosts(parse_command(now), recorded=recorded)
     assert config[config.algorithm].all_pairs is expected
     check_config(stored, as_json(config), Resume(allow=allowed))
@@ -45,7 +46,7 @@ def settle_on(platform, *flags, recorded=NEW_RUN):
 def test_a_run_resumes_on_another_platform_with_the_peers_that_it_had(first, second, flags):
     stored = as_json(settle_on(first, *flags))
     record = {"config": stored, "provenance": {}, "given_values": {}}
-    config = settle_on(second, *flags, recorded=read_stored_settings(record))
+    config = settle_on(second, *flags, recorded=read_stored_settings(parse_record(record)))
     assert config[config.algorithm].all_pairs is stored[f"{config.algorithm}.all_pairs"] is (first == "gpu")
     check_config(stored, as_json(config), Resume())
 
