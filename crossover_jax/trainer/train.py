@@ -56,7 +56,7 @@ from crossover_jax.trainer.files.workdir import (
 )
 from crossover_jax.trainer.hardware.announcement import announce
 from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.hardware.environment import prepare_gpus, warn_of_single_queue
+from crossover_jax.trainer.hardware.environment import prepare_gpus, require_nccl_for
 from crossover_jax.trainer.hardware.memory import num_bytes
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.loop import Loop, Position, title
@@ -151,7 +151,7 @@ def train(
                 workers = place_workers(run.config, settled.devices)
             workers = spread_over_cores(run.config, task, cluster, workers, settled.stored_cores)
             job = set_up_on_cores(run.config, task, workers)
-            warn_of_single_queue(job.step)
+            require_nccl_for(job.step)
             check_step(job.step, run.config, task, cluster)
             start = starting_point(run, job, resume)
         cluster_text = (
