@@ -2,8 +2,6 @@
 
 import dataclasses
 import json
-import pathlib
-import re
 from functools import partial
 
 import jax
@@ -82,13 +80,11 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
     assert traced(make_algorithm(resolve_for_hosts(flags.CONFIG.value), opt, PARAMS)) == expected
 
 
-def test_the_guide_s_overlapped_form_is_the_trainer_s():
-    page = (pathlib.Path(__file__).parents[3] / "docs/overlap.md").read_text()
-    (code,) = re.findall(r"^algorithm = (cj.crossover_sgd.*overlap=True.*)$", page, re.MULTILINE)
-    n = 16 if "peers=3" in code else 4
-    config = resolve_for_hosts(load_config(num_workers=n, algorithm="crossover_overlap"))
-    optimizer = cj.gossip_adamw(1e-3, n, sketch="sketch=True" in code)
-    assert traced(eval(code, {"cj": cj, "n": n}), n) == traced(make_algorithm(config, optimizer, PARAMS), n)
+def test_the_one_calls_exchange_is_the_trainers():
+    config = resolve_for_hosts(load_config(num_workers=4, algorithm="crossover_overlap"))
+    optimizer = optax.sgd(0.1)
+    expected = cj.advised(optimizer, plan.default_gossip(4))
+    assert traced(make_algorithm(config, optimizer, PARAMS)) == traced(expected)
 
 
 def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover():
