@@ -77,7 +77,7 @@ def runs_of(stage: str, rates: Mapping[str, float], steps: int, seeds: int) -> I
         for seed, arm in itertools.product(range(seeds), arms.CALLS):
             yield Run(stage, "shuffled", arm, steps, rates[arms.ALLREDUCE], seed)
         for seed in range(min(LORA_SEEDS, seeds)):
-            yield Run("lora", "sites", arms.DELTAS, steps, rates[arms.ALLREDUCE], seed)
+            yield Run("lora", "sites", arms.WHOLE, steps, rates[arms.ALLREDUCE], seed)
     elif arms.ALLREDUCE in rates:
         for arm in arms.ADAMS:
             yield Run(stage, "shuffled", arm, steps, rates[arms.ALLREDUCE], 0)

@@ -22,6 +22,7 @@ PER_LEAF = "ratio per leaf"
 AFTER = "after the update"
 OVERLAPPED = "overlapped"
 DELTAS = "weight deltas"
+WHOLE = "whole weights"
 
 
 def adamw(rate: Scalar, b1: float = 0.9) -> optax.GradientTransformation:
@@ -99,6 +100,6 @@ REMEDIES: dict[str, Callable[[Scalar], cj.Algorithm]] = {
 }
 CALLS: dict[str, Callable[[Scalar], cj.Algorithm]] = {
     DELTAS: lambda rate: one_call(rate, pretrained=True),
-    "whole weights": lambda rate: one_call(rate, pretrained=False),
+    WHOLE: lambda rate: one_call(rate, pretrained=False),
 }
 ARMS = EXCHANGES | ADAMS | ORDERS | REMEDIES | CALLS
