@@ -1,0 +1,133 @@
+"""The peers: the trainer's decoder in PyTorch, under DDP or Decent-DP, on the inputs that `in_jax` has stored."""
+
+import os
+import pathlib
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from decent_dp.ddp import DecentralizedDataParallel
+from decent_dp.optim import AccumAdamW
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+
+from benchmarks.race.runs import CURVE_POINTS, NUM_HOSTS, Result, Run, host_main, step_seconds
+
+QKV = ("query", "key", "value")
+
+
+class Decoder(torch.nn.Module):
+    """Computes the mean loss of `crossover_jax.trainer.models.decoder`."""
+
+    def __init__(self, inputs: Mapping[str, np.ndarray]):
+        super().__init__()
+        weights = {name.removeprefix("weights/"): torch.tensor(x) for name, x in inputs.items() if "weights/" in name}
+        num_layers, _, self.num_heads, head_size = weights["query"].shape
+        weights |= {name: weights[name].flatten(2) for name in QKV}
+        weights["out"] = weights["out"].flatten(1, 2)
+        self.embedding = torch.nn.Parameter(weights.pop("embedding"))
+        norm, head = weights.pop("norm"), weights.pop("head")
+        self.layers = torch.nn.ModuleList(
+            torch.nn.ParameterDict({name: x[i].clone() for name, x in weights.items()}) for i in range(num_layers)
+        )
+        self.norm, self.head = torch.nn.Parameter(norm), torch.nn.Parameter(head)
+        frequency = 10_000.0 ** (-torch.arange(0, head_size, 2) / head_size)
+        angle = torch.outer(torch.arange(inputs["batches"].shape[-1]), frequency)
+        self.cos, self.sin = angle.cos(), angle.sin()
+
+    def forward(self, tokens: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        x = F.embedding(tokens, self.embedding)
+        for p in self.layers:
+            y = rms_norm(x, p["attention_norm"])
+            q, k, v = ((y @ p[name]).unflatten(2, (self.num_heads, -1)).transpose(1, 2) for name in QKV)
+            y = F.scaled_dot_product_attention(self.apply_rope(q), self.apply_rope(k), v, is_causal=True)
+            x = x + y.transpose(1, 2).flatten(2) @ p["out"]
+            y = rms_norm(x, p["mlp_norm"])
+            x = x + (F.silu(y @ p["gate"]) * (y @ p["up"])) @ p["down"]
+        return F.cross_entropy((rms_norm(x, self.norm) @ self.head).flatten(0, 1), labels.flatten())
+
+    def apply_rope(self, x: torch.Tensor) -> torch.Tensor:
+        a, b = x.chunk(2, dim=-1)
+        return torch.cat([a * self.cos - b * self.sin, b * self.cos + a * self.sin], dim=-1)
+
+
+def rms_norm(x: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:
+    return F.rms_norm(x, scale.shape, scale, eps=1e-6)
+
+
+def with_ddp(model: Decoder, *, bucket_mb: float, rank: int | None = None) -> torch.nn.Module:
+    """Average gradients in float16, or by PowerSGD of this rank, with error feedback and warm start."""
+    wrapped = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
+    if rank is None:
+        wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    else:
+        state = powerSGD_hook.PowerSGDState(
+            None, rank, start_powerSGD_iter=2, orthogonalization_epsilon=1e-8, batch_tensors_with_same_shape=True
+        )
+        wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    return wrapped
+
+
+def join(host: int) -> None:
+    torch.set_num_threads(1)  # the hosts outnumber the cores
+    dist.init_process_group("gloo", rank=host, world_size=NUM_HOSTS)
+
+
+def train(run: Run, host: int, folder: pathlib.Path) -> Result:
+    inputs = dict(np.load(folder / "inputs.npz"))
+    rates, clip_norm = inputs["schedule"].tolist(), inputs["clip_norm"].item()
+
+    def make_optimizer(named: Iterable[tuple[str, torch.Tensor]]) -> torch.optim.Optimizer:
+        decay = inputs["weight_decay"].item()
+        params = [x for _, x in named]
+        groups = [{"params": [x for x in params if x.ndim == n], "weight_decay": decay * (n == 2)} for n in (1, 2)]
+        if "accum_iter" in run.options:
+            betas = (run.options["b1"], inputs["betas"][1].item())
+            return AccumAdamW(groups, lr=run.learning_rate, betas=betas, accum_iter=run.options["accum_iter"])
+        return torch.optim.AdamW(groups, lr=run.learning_rate, betas=tuple(inputs["betas"].tolist()), fused=True)
+
+    def make_schedule(optimizer: torch.optim.Optimizer) -> Any:
+        return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rates[min(step, run.steps - 1)])
+
+    model = wrapped = Decoder(inputs)
+    if run.arm == "decent":  # it clips and steps by itself, during the backward pass
+        wrapped = DecentralizedDataParallel(
+            model,
+            make_optimizer,
+            make_schedule,
+            topology="one-peer-exp",
+            grad_clip_norm=clip_norm,
+            bucket_size_in_mb=run.options["bucket_mb"],
+        )
+    else:
+        optimizer = make_optimizer(model.named_parameters())
+        schedule = make_schedule(optimizer)
+        if run.arm != "alone_torch":
+            wrapped = with_ddp(model, **run.options)
+    losses, ends = [], []
+    for tokens, labels in torch.tensor(inputs["batches"][:, :, host]).long():
+        loss = wrapped(tokens, labels)
+        loss.backward()
+        if run.arm != "decent":
+            torch.nn.utils.clip_grad_norm_(model.parameters(), clip_norm)
+            optimizer.step()
+            optimizer.zero_grad()
+            schedule.step()
+        losses.append(loss.item())
+        ends.append(time.perf_counter())
+    if run.arm == "decent":
+        wrapped.global_avg()
+    with torch.no_grad():
+        held_out = model(*torch.tensor(inputs["held_out"]).long()).item()
+    curve = torch.tensor(losses).reshape(CURVE_POINTS, -1).mean(1) / NUM_HOSTS
+    dist.all_reduce(curve)
+    dist.barrier()
+    return Result(run.arm, step_seconds(ends), held_out, curve.tolist())
+
+
+if __name__ == "__main__":
+    host_main(join, train)
+    os._exit(0)  # destroying Gloo's groups can hang
