@@ -28,7 +28,7 @@ from crossover_jax.trainer.launch.supervisor import ProcessGroup, exit_code
 INSIDE = "CROSSOVER_JAX_LABORATORY"  # set for the process that holds the bridge
 NEEDED = ("unshare", "nsenter", "ip", "tc", "mount", "hostname")
 OWN = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
-FOLDER = "/mnt"  # mount point of the hosts' own file system, which ends with them
+FOLDER = "/dev/shm"  # mount point of the hosts' own file system, which ends with them and must hide no user's files
 LIMIT = "root tbf rate {rate} burst {burst} latency 200ms"
 BURST = 64 * 1024  # bytes that pass at once: a packet of TCP that the card would cut
 TRIAL = (
@@ -66,30 +66,40 @@ def address(host: int) -> str:
     return f"10.99.0.{host + 1}"
 
 
-def check() -> None:
-    """Raise `Missing`, in one line, if there can be no hosts."""
+def check(*, needs_root: bool = True) -> None:
+    """Raise `Missing`, in one line, if there can be no hosts. Without `needs_root`, a user namespace will do."""
     if sys.platform != "linux":
         raise Missing(f"hosts need Linux, this is {sys.platform}")
-    if os.geteuid() != 0:
+    if needs_root and os.geteuid() != 0:
         raise Missing("hosts need root: network namespaces and rate limits are the kernel's")
-    if lacking := [name for name in NEEDED if not shutil.which(name)]:
+    if lacking := [name for name in NEEDED if not shutil.which(name, path=_env()["PATH"])]:
         raise Missing(f"hosts need {', '.join(lacking)} (packages util-linux and iproute2)")
-    done = subprocess.run([*OWN, "--uts", "sh", "-c", TRIAL], capture_output=True, text=True)
+    done = subprocess.run([*_unshare(), "--uts", "sh", "-c", TRIAL], capture_output=True, text=True, env=_env())
     if done.returncode:
-        raise Missing(f"hosts need namespaces, bridges, veth and tbf of this kernel: {done.stderr.strip()}")
+        rights = "" if os.geteuid() == 0 else "root or the right to make user namespaces, and "
+        raise Missing(f"hosts need {rights}namespaces, bridges, veth and tbf of this kernel: {done.stderr.strip()}")
 
 
-def enter() -> None:
+def _unshare() -> tuple[str, ...]:
+    return OWN if os.geteuid() == 0 else (*OWN, "--map-root-user")
+
+
+def _env() -> dict[str, str]:
+    """On Debian, only root's PATH has the folder of `tc`."""
+    return {**os.environ, INSIDE: "1", "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}
+
+
+def enter(*, needs_root: bool = True) -> None:
     """Run this same command in its own namespaces, and exit with it; returns only in there. Raises `Missing`."""
     if INSIDE in os.environ and os.getpid() == 1:  # the first process of its namespace, not a program on a host
         ip("link set lo up")
         subprocess.run(["mount", "-t", "tmpfs", "none", FOLDER], check=True)
         return
-    check()
+    check(needs_root=needs_root)
     # The first process of a PID namespace ends all others with it. It ends with `unshare`, and `unshare` with this one.
-    command = [*OWN, sys.executable, *sys.orig_argv[1:]]
+    command = [*_unshare(), sys.executable, *sys.orig_argv[1:]]
     with ProcessGroup() as group:
-        sys.exit(exit_code(group.start(command, env={**os.environ, INSIDE: "1"}).wait()))
+        sys.exit(exit_code(group.start(command, env=_env()).wait()))
 
 
 def run(

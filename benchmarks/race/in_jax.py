@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import pathlib
 import time
 
@@ -10,7 +11,16 @@ import ml_collections
 import numpy as np
 
 from benchmarks.network import turns
-from benchmarks.race.runs import CURVE_POINTS, NUM_HOSTS, UNTIMED_STEPS, Result, Run, host_main, step_seconds
+from benchmarks.race.runs import (
+    BATCH_SIZE,
+    CURVE_POINTS,
+    NUM_HOSTS,
+    UNTIMED_STEPS,
+    Result,
+    Run,
+    host_main,
+    step_seconds,
+)
 from crossover_jax import trainer
 from crossover_jax.trainer import data, tasks
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule
@@ -19,10 +29,19 @@ from crossover_jax.trainer.tasks.variables import first_variables
 
 
 def config_of(run: Run) -> ml_collections.ConfigDict:
-    """Like the peers, the trainer saves nothing, and evaluates only after the clock has stopped."""
-    keys = {"schedule.learning_rate": run.learning_rate, "checkpoint.every": None, "eval_every": 1e6, **run.options}
-    log_every = run.steps // CURVE_POINTS
-    return trainer.load_config("lm", num_workers=NUM_HOSTS, seed=run.seed, steps=run.steps, log_every=log_every, **keys)
+    """Like the peers, the trainer saves nothing, and evaluates only while the clock stands still."""
+    keys = {"schedule.learning_rate": run.learning_rate, "checkpoint.every": None, **run.options}
+    return trainer.load_config(
+        "lm",
+        num_workers=NUM_HOSTS,
+        batch_size=BATCH_SIZE,
+        seed=run.seed,
+        steps=run.steps,
+        log_every=run.steps // CURVE_POINTS,
+        eval_every=1e6,
+        eval_workers=False,
+        **keys,
+    )
 
 
 def write_inputs(run: Run, path: pathlib.Path) -> None:
@@ -56,8 +75,8 @@ def train(run: Run, host: int, folder: pathlib.Path) -> Result:
         ends.append(time.perf_counter())
 
     _, rows = trainer.train(config_of(run), folder, on_step=read_clock)
-    algorithm = trainer.load_config(folder / "config.json").algorithm
-    return Result(str(algorithm), step_seconds(ends), rows[-1]["eval/mean/loss"], [row["train/loss"] for row in rows])
+    algorithm = json.loads((folder / "config.json").read_text())["algorithm"]
+    return Result(algorithm, step_seconds(ends), rows[-1]["eval/mean/loss"], [row["train/loss"] for row in rows])
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What all arms have in common, and what describes one run."""
+"""The arms of the race, and what describes one run."""
 
 import json
 import pathlib
@@ -7,8 +7,38 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 NUM_HOSTS = 4
+BATCH_SIZE = 32  # sequences of 64 bytes, of all hosts together
 UNTIMED_STEPS = 5  # in which JAX compiles, PyTorch forms its buckets, and PowerSGD sends whole gradients
-CURVE_POINTS = 15
+CURVE_POINTS = 20
+# Each link stands for so many Gbit/s in the README's 8B workload. The loss does not depend on the link, so the two runs
+# of an arm and seed have different lengths, and also show how the final loss falls with the steps.
+STEPS_BY_LINK = {50: 400, 12.5: 200}
+
+
+class Arm(NamedTuple):
+    label: str
+    program: str  # the module that its hosts run
+    learning_rate: float
+    options: dict[str, Any]  # keys of our config, or arguments of the peer
+
+
+ARMS = {
+    "default": Arm("our default", "in_jax", 0.016, {}),
+    "allreduce": Arm(
+        "our AllReduce, bfloat16", "in_jax", 0.008, {"algorithm": "allreduce", "allreduce.wire": "bfloat16"}
+    ),
+    "ddp": Arm("DDP, float16", "in_torch", 0.008, {"bucket_mb": 0.15}),
+    "powersgd": Arm("DDP, PowerSGD", "in_torch", 0.008, {"bucket_mb": 25, "rank": 4}),
+    "decent": Arm("Decent-DP", "in_torch", 0.016, {"bucket_mb": 0.15}),
+}
+# Short runs, of which only the step time counts.
+CONTROLS = {
+    "alone": Arm("no exchange, JAX", "in_jax", 0.008, {"algorithm": "alone"}),
+    "alone_torch": Arm("no exchange, PyTorch", "in_torch", 0.008, {}),
+    "blocking": Arm(
+        "our gossip without overlap", "in_jax", 0.008, {"algorithm": "multi_gossip", "multi_gossip.rounds": 1}
+    ),
+}
 
 
 class Run(NamedTuple):
@@ -16,7 +46,7 @@ class Run(NamedTuple):
     seed: int
     steps: int
     learning_rate: float
-    options: dict[str, Any]  # keys of our config, or arguments of the peer
+    options: dict[str, Any]
 
 
 class Result(NamedTuple):

@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from benchmarks.network.hosts import stolen_seconds
+from benchmarks.network.hosts import FOLDER, stolen_seconds
 
 pytestmark = pytest.mark.tools
 ROOT = pathlib.Path(__file__).parents[2]
@@ -106,12 +106,12 @@ def test_a_command_that_fails_is_named_with_its_error_and_ends_the_others():
 def test_nothing_stays_behind_when_it_is_killed(how):
     mark = f"86{400 + how}"  # a sleep that no other process uses
     command = [sys.executable, *HOSTS, "--hosts", "2", "--", "sleep", mark]
-    left = set(pathlib.Path("/mnt").iterdir())
+    left = set(pathlib.Path(FOLDER).glob("tmp*"))
     with subprocess.Popen(command, cwd=ROOT) as laboratory:
         wait_until(lambda: len(running(f"sleep\0{mark}\0")) == 2)
         laboratory.send_signal(how)
     wait_until(lambda: not running(f"sleep\0{mark}\0"))
-    assert set(pathlib.Path("/mnt").iterdir()) == left
+    assert set(pathlib.Path(FOLDER).glob("tmp*")) == left
 
 
 def running(command):
