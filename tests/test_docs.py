@@ -18,7 +18,7 @@ import pytest
 
 import crossover_jax as cj
 from benchmarks.headline import results as headline
-from benchmarks.network.defaults import results as defaults
+from benchmarks.race import results as race
 from crossover_jax.__main__ import COMMANDS
 from crossover_jax.__main__ import main as crossover_jax
 from crossover_jax.commands.parser import parse
@@ -441,7 +441,7 @@ def test_the_page_of_results_links_to_its_figures_and_copies_none():
 @pytest.mark.parametrize(
     ("table_of", "file", "folder", "column"),
     [
-        (defaults.table, "defaults.csv", "benchmarks/network", "time of a step"),
+        (race.table, "race.csv", "benchmarks", "time to the loss"),
         (headline.table, "headline.csv", "benchmarks/headline", "to DDP's final loss"),
     ],
 )

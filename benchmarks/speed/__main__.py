@@ -1,18 +1,16 @@
 """The speed of the default run, of simulated updates and of start-up, beside a peer or a floor.
 
-    sudo python -m benchmarks.speed --out runs/speed    # 45 minutes; resumes where it ended
+    python -m benchmarks.speed --out runs/speed    # 40 minutes; resumes where it ended
 
-It needs idle cores, a clone, and the extras `trainer` and `peers`. Only the part `network` needs root.
+It needs idle cores, a clone, and the extras `trainer` and `peers`.
 """
 
 import argparse
 import pathlib
-import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from benchmarks.network.defaults.results import medians
 from benchmarks.speed import command, in_torch, updates
 from benchmarks.tables import markdown_table
 from crossover_jax.trainer.files import csv_rows
@@ -26,7 +24,6 @@ LINES = [
     ("the same with `multi_gossip`", "updates/multi_gossip", "its floor", "updates/floor_in_int8"),
     ("compiling the update with `crossover_sgd`", "updates/crossover_compile", "optax alone", "updates/optax_compile"),
     ("the same for 1,000 leaves", "leaves/crossover_compile", "optax alone", "leaves/optax_compile"),
-    ("a step of `crossover(8)` between hosts, 20 MB", "network/crossover", "Decent-DP", "network/decent"),
 ]
 # Whole commands, which have no peer.
 TOTALS = {
@@ -38,7 +35,7 @@ TOTALS = {
 MANY = ("--config.num_workers=64", "--algorithm=multi_gossip", "--config.epochs=1")
 
 
-def parts(out: pathlib.Path) -> dict[str, Callable[[], dict[str, float]]]:
+def parts() -> dict[str, Callable[[], dict[str, float]]]:
     """Peers follow each other, because the speed of a shared machine drifts."""
     return {
         "updates": updates.of_resnet,
@@ -50,13 +47,7 @@ def parts(out: pathlib.Path) -> dict[str, Callable[[], dict[str, float]]]:
         "sweep": command.sweep,
         "muon": partial(command.lm_step, "muon"),
         "adamw": partial(command.lm_step, "adamw"),
-        "network": partial(network_steps, out),
     }
-
-
-def network_steps(out: pathlib.Path) -> dict[str, float]:
-    subprocess.run([sys.executable, "-m", "benchmarks.network.defaults", f"--out={out}"], check=True)
-    return medians(csv_rows.read(out / "defaults.csv"), megabytes=20)
 
 
 def read_figures(path: pathlib.Path) -> dict[str, float]:
@@ -80,14 +71,14 @@ def _time(seconds: float) -> str:
 def main(argv: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=pathlib.Path, required=True, help="folder of speed.csv; its rows are kept")
-    parser.add_argument("--parts", nargs="+", choices=parts(pathlib.Path()), help="measure only these")
+    parser.add_argument("--parts", nargs="+", choices=parts(), help="measure only these")
     args = parser.parse_args(argv)
     allocator.use_one_arena()  # as the command does, for updates and their floors alike
     allocator.keep_freed_memory()
     args.out.mkdir(parents=True, exist_ok=True)
     path = args.out / "speed.csv"
     finished = {row["part"] for row in csv_rows.read(path)}
-    for part, measure in parts(args.out).items():
+    for part, measure in parts().items():
         if part not in finished and (args.parts is None or part in args.parts):
             print(f"measuring {part}", flush=True)
             rows = [{"part": part, "figure": name, "value": round(value, 5)} for name, value in measure().items()]
