@@ -26,8 +26,8 @@ cases. Chat templates run in plain subprocesses, because `multiprocessing` would
 script again.
 
 Images are decoded by threads, through grain, because Pillow and array_record release Python's global lock. A JPEG of
-ImageNet is decoded only down to the bottom of its crop; a reduced size would change the pixels, and gains nothing
-(benchmarks/README.md). Users' larger photos are decoded at twice the model's input.
+ImageNet is decoded only down to the bottom of its crop; a reduced size would change the pixels, and gains nothing.
+Users' larger photos are decoded at twice the model's input.
 """
 
 # ruff: noqa: F401  # imported for callers
