@@ -3,7 +3,6 @@
 aim         "WINDOW SIGNAL", read and removed by the island: it sends itself the signal in that window
 hit         when it did, in seconds since the epoch
 pace        minimum milliseconds per step, if that is more than --pace_ms; may change at any time
-alone       if it exists at the start, nothing is exchanged, but newcomers still get their state
 exchanges   written by the island: one line per exchange that its side has committed, with time and id
 """
 
@@ -55,9 +54,6 @@ class Control:
         with contextlib.suppress(OSError, ValueError):
             return float((self.folder / "pace").read_text()) / 1e3
         return 0.0
-
-    def is_alone(self) -> bool:
-        return (self.folder / "alone").exists()
 
     def record_exchange(self, id: str) -> None:
         self.exchanged += 1

@@ -185,14 +185,6 @@ class Fleet:
         self._group.wait(timeout=grace)
         return {name: self._process(name).poll() for name in alive}
 
-    def wait_for_all(self, seconds: float) -> dict[str, int | None]:
-        """Wait until the run has ended; returns the return codes of those that were alive, None if one still is."""
-        alive = self.alive()
-        until = time.monotonic() + seconds
-        while self.alive() and time.monotonic() < until:
-            time.sleep(0.2)
-        return {name: self._process(name).poll() for name in alive}
-
     def close(self) -> None:
         """Kill all remaining processes."""
         self._group.kill()

@@ -14,7 +14,7 @@ from absl import app
 
 from benchmarks.faults.control import SAVING, Control
 from benchmarks.faults.saves import SaveWatcher
-from benchmarks.faults.transports import Alone, Watched
+from benchmarks.faults.transports import Watched
 from crossover_jax.islands.network.transport import Tcp, Transport
 from crossover_jax.trainer import hooks
 from crossover_jax.trainer.cli import flags, island
@@ -40,8 +40,7 @@ class Hooks:
 
     def transport(self, settings: island.Settings) -> Transport:
         tcp = Tcp(settings.bind or "127.0.0.1:0", tls=settings.tls, timeout=settings.timeout)
-        watched = Watched(tcp, self._control)
-        return Alone(watched) if self._control.is_alone() else watched
+        return Watched(tcp, self._control)
 
     def _hit_a_save(self, saves: SaveWatcher) -> None:
         while self._control.is_aimed(SAVING):

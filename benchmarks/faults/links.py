@@ -6,7 +6,6 @@ import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 
-from benchmarks.faults import nat
 from benchmarks.network import hosts
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
@@ -22,24 +21,17 @@ class Links:
     """A network namespace for each island, on a bridge. Its link has the bandwidth `rate` in both directions.
 
     Use it after `hosts.enter`. Only network traffic is affected: a roster directory stays reachable.
-    The link of an island behind NAT is that of its router.
     """
 
     def __init__(self, names: Sequence[str], rate: str, processes: Sequence[subprocess.Popen]):
         self.rate, self._bits = rate, hosts.bits_per_second(rate)
         self._at = {name: i for i, name in enumerate(names)}
         self._pids = {name: process.pid for name, process in zip(names, processes, strict=True)}
-        self._private_pids: dict[str, int] = {}  # of islands behind NAT
         self._parted: list[tuple[str, str]] = []
 
     def inside(self, name: str) -> list[str]:
         """The prefix for an island's command."""
-        return _entering(self._private_pids.get(name, self._pids[name]))
-
-    def put_behind_nat(self, name: str, holder: subprocess.Popen) -> None:
-        """Move an island into the network namespace of `holder`. Its host on the bridge becomes its router."""
-        nat.put_behind(self._on_bridge(name), holder.pid)
-        self._private_pids[name] = holder.pid
+        return [shutil.which("nsenter") or "nsenter", f"--net=/proc/{self._pids[name]}/ns/net"]
 
     def address(self, name: str) -> str:
         """The address to which an island binds."""
@@ -82,7 +74,7 @@ class Links:
         self._parted = []
 
     def _neighbour(self, do: str, name: str, other: str, how: str = "") -> None:
-        hosts.ip(f"neigh {do} {hosts.address(self._at[other])} {how} dev eth0", inside=self._on_bridge(name))
+        hosts.ip(f"neigh {do} {hosts.address(self._at[other])} {how} dev eth0", inside=self.inside(name))
 
     def _limit(self, name: str, bits: float) -> None:
         limit = hosts.LIMIT.format(rate=f"{bits:.0f}bit", burst=hosts.BURST)
@@ -90,43 +82,31 @@ class Links:
             self._tc(where, f"qdisc change dev {device} {limit}")
 
     def _ends(self, name: str) -> list[tuple[list[str], str]]:
-        return [([], f"port{self._at[name]}"), (self._on_bridge(name), "eth0")]
-
-    def _on_bridge(self, name: str) -> list[str]:
-        return _entering(self._pids[name])
+        return [([], f"port{self._at[name]}"), (self.inside(name), "eth0")]
 
     def _tc(self, where: Sequence[str], command: str, *more: str) -> None:
         subprocess.run([*where, "tc", *command.split(), *more], check=True, capture_output=True)
 
 
-def _entering(pid: int) -> list[str]:
-    return [shutil.which("nsenter") or "nsenter", f"--net=/proc/{pid}/ns/net"]
-
-
 @contextlib.contextmanager
-def linked(names: Sequence[str], rate: str, behind_nat: Sequence[str] = ()) -> Iterator[Links]:
+def linked(names: Sequence[str], rate: str) -> Iterator[Links]:
     """Create a link for each island, and remove them at the end. Needs `hosts.enter`."""
     hosts.ip("link add bridge0 type bridge", f"addr add {OBSERVER}/24 dev bridge0", "link set bridge0 up")
     try:
         with ProcessGroup() as holders:
             for i in range(len(names)):
                 hosts.plug(i, holders.start(HOLD).pid, rate, hosts.BURST)
-            links = Links(names, rate, holders.processes)
-            for name in behind_nat:
-                links.put_behind_nat(name, holders.start(HOLD))
-            yield links
+            yield Links(names, rate, holders.processes)
     finally:
         hosts.ip("link del bridge0")
 
 
-def why_not(with_nat: bool = False) -> str:
+def why_not() -> str:
     """The reason why this machine cannot have such links; empty if it can, or already has them."""
     if hosts.INSIDE in os.environ:
         return ""
     try:
         hosts.check()
-        if with_nat:
-            nat.check()
     except hosts.Missing as error:
         return str(error)
     return ""

@@ -1,10 +1,8 @@
 """A storm of faults over islands on this machine: how it affects the others, and how its victims recover.
 
     python -m benchmarks.faults.storm --workdir=runs/storm                           # every fault, about 9 minutes
-    python -m benchmarks.faults.storm --workdir=runs/sites --sites                   # 10M parameters, --join, NAT
     python -m benchmarks.faults.storm --workdir=runs/few --faults killed:saving,slow@c,late
     python -m benchmarks.faults.storm --workdir=runs/lm --config=lm -- --config.seed=1
-    python -m benchmarks.faults.storm --workdir=runs/waits --nobody-waits            # does anybody wait for a victim?
 
 Islands train a small model while a seeded schedule of faults hits one victim at a time. Each step includes a timed wait
 that stands for an accelerator, because the islands share this machine's cores. On two cores, the steps of four islands
@@ -17,12 +15,8 @@ time. Link faults need root on Linux and are left out elsewhere. Each island the
 cut, halved or made to lose 1 % of its packets, or all links between two halves of the islands are cut. The roster is a
 directory, which stays reachable.
 
-With --sites there is no roster, and the perceptron has ten million parameters. Island a founds the run, the others join
-through it, and then it is killed for good. Island b is behind NAT, which needs nftables. After ten faults the islands
-stop waiting in their steps and train to the run's end, where they must have one model.
-
     --workdir/events.csv   one line per event, see measures.py
-    --workdir/means.csv    the mean of all islands on held-out data, over time; not with --sites
+    --workdir/means.csv    the mean of all islands on held-out data, over time
     --workdir/storm.png    islands over time, steps, loss
 
 The model is a perceptron on Fashion-MNIST if `--data-dir` has it, else the small language model. `--config` names
@@ -43,12 +37,11 @@ from typing import Any, NamedTuple
 
 import jax
 
-from benchmarks.faults import faults, links, nobody_waits, sites
+from benchmarks.faults import faults, links
 from benchmarks.faults.faults import Event, Hitter, Planned
 from benchmarks.faults.fleet import Fleet, Life, NotBegun, environment
 from benchmarks.faults.measures import AFTER_S, Track, machine, participation, returns, row_of, track
 from benchmarks.faults.picture import draw
-from benchmarks.faults.sites import Finding
 from benchmarks.faults.watcher import Watcher, watching
 from crossover_jax._base.text_tables import as_table
 from crossover_jax.commands.parser import normalize_spelling
@@ -70,6 +63,14 @@ SHOWN = (
     *("calm_p95_ms", "calm_p99_ms", "next_exchange_s", "back_to_step_s", "back_to_exchange_s", "participation"),
     *("clock", "named_s"),
 )
+NEVER = 10**9  # epochs
+
+
+class Finding(NamedTuple):
+    """A line of the report, and whether it is as it must be."""
+
+    text: str
+    holds: bool
 
 
 class Record(NamedTuple):
@@ -83,10 +84,8 @@ class Record(NamedTuple):
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run a storm, or with --nobody-waits the measurement of waiting; returns the exit code."""
+    """Run a storm; returns the exit code."""
     args = parse(argv)
-    if args.sites and (reason := links.why_not(with_nat=True)):
-        sys.exit(f"error: `--sites` cannot run on this machine: {reason}")
     if args.network == "yes" and (reason := links.why_not()):
         sys.exit(f"error: `--network` must be no on this machine: {reason}")
     if args.network == "yes":
@@ -99,8 +98,6 @@ def main(argv: Sequence[str]) -> int:
     except FileExistsError:
         sys.exit(f"error: `--workdir` must be a new folder, got {args.folder}, which is there.")
     try:
-        if args.nobody_waits:
-            return nobody_waits.measure(args.folder, model, args.pace_ms or 60.0, args.steps)
         return storm(args, model)
     except NotBegun as error:
         sys.exit(f"error: {error}")
@@ -113,20 +110,17 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--workdir", required=True, help="a new folder for all output of islands and storm")
     parser.add_argument("--islands", type=int, default=4, help="islands at the start; each `late` adds one")
-    parser.add_argument("--sites", action="store_true", help="a large model, --join, NAT, and the run's end")
-    parser.add_argument("--pace_ms", type=float, help="least time per step: 100; --sites: 1000; --nobody-waits: 60")
+    parser.add_argument("--pace_ms", type=float, default=100.0, help="least time per step")
     parser.add_argument("--seed", type=int, default=0, help="seed for the order of faults and for their victims")
     parser.add_argument("--faults", help=f"default: all. fault[:window][@island],...: {', '.join(faults.FAULTS)}")
     parser.add_argument("--calm", type=float, default=6.0, help="seconds between events, after all victims are back")
     parser.add_argument("--timeout", type=float, default=3.0, help="seconds without progress until a link fails")
     parser.add_argument("--network", choices=("yes", "no"), help="link faults; default: if they are possible here")
-    parser.add_argument("--rate", help="bandwidth of each link, in tc's notation: 50mbit; --sites: 100mbit")
+    parser.add_argument("--rate", default="50mbit", help="bandwidth of each link, in tc's notation")
     parser.add_argument("--config", help="default: a perceptron on Fashion-MNIST, or lm")
     parser.add_argument("--data-dir", default="data", help="where Fashion-MNIST is")
-    parser.add_argument("--nobody-waits", action="store_true", help="measure whether anybody waits for a victim")
-    parser.add_argument("--steps", type=int, default=2200, help="steps of an undisturbed island (--nobody-waits)")
     parser.add_argument("island_flags", nargs="*", metavar="-- flags of island")
-    args = parser.parse_args(normalize_spelling(argv, ["--pace_ms", "--data-dir", "--nobody-waits"]))
+    args = parser.parse_args(normalize_spelling(argv, ["--pace_ms", "--data-dir"]))
     if args.islands < 2:
         parser.error("--islands must be at least 2")
     try:
@@ -134,16 +128,13 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         args.planned = [Planned.of(text) for text in args.faults.split(",")] if args.faults else None
     except ValueError as error:
         parser.error(str(error))
-    if args.sites:
-        _complete_for_sites(parser, args)
     first = list(itertools.islice(island_names(), args.islands))
     for planned in args.planned or ():
         if planned.victim not in (None, *first):
             parser.error(f"--faults must name islands of {', '.join(first)}, got {planned.victim!r}")
-    args.rate = args.rate or "50mbit"
     of_links = args.planned is None or any(fault.fault in faults.OF_LINKS for fault in args.planned)
     if args.network is None:
-        args.network = "yes" if of_links and not args.nobody_waits and not links.why_not() else "no"
+        args.network = "yes" if of_links and not links.why_not() else "no"
     if args.planned is None:
         args.planned = faults.schedule(args.seed, args.network == "yes")
     elif of_links and args.network == "no":
@@ -151,31 +142,15 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     return args
 
 
-def _complete_for_sites(parser: argparse.ArgumentParser, args: argparse.Namespace) -> None:
-    if args.nobody_waits or args.network == "no":
-        parser.error("--sites must come without --nobody-waits and --network=no")
-    if args.islands < sites.FEWEST_ISLANDS:
-        parser.error(f"--islands must be at least {sites.FEWEST_ISLANDS} with --sites, got {args.islands}")
-    args.network = "yes"
-    args.planned = args.planned or list(sites.SCHEDULE)
-    args.pace_ms = args.pace_ms or 1000.0
-    args.rate = args.rate or "100mbit"
-
-
 def config_flags(args: argparse.Namespace) -> list[str]:
-    """The flags that choose model and data. Ends this process with one line if --sites lacks its data."""
+    """The flags that choose model and data."""
     if args.config:
         return [f"--config={args.config}", *args.island_flags]
     place = f"--config.dataset.data_dir={pathlib.Path(args.data_dir).absolute()}"
     try:
         data.load("fashion_mnist", "test[:1]", data_dir=args.data_dir)
-    except data.DataMissing as error:
-        if args.sites:
-            sys.exit(f"error: `--sites` needs Fashion-MNIST in `--data-dir`, or a `--config`: {error}")
+    except data.DataMissing:
         return ["--config=lm", "--config.dataset.eval_split=validation[:5%]", *args.island_flags]
-    if args.sites:
-        sizes = [f"--config.batch_size={sites.EACH * args.islands}", f"--config.eval_batch_size={250 * args.islands}"]
-        return ["--config=fashion_mnist", place, *sites.WIDE_PERCEPTRON, *sizes, *args.island_flags]
     return ["--config=fashion_mnist", place, *PERCEPTRON, *args.island_flags]
 
 
@@ -187,53 +162,40 @@ def storm(args: argparse.Namespace, model: Sequence[str]) -> int:
     late = sum(planned.fault == faults.LATE for planned in args.planned)
     names = list(itertools.islice(island_names(), args.islands + late))
     first = names[: args.islands]
-    pace_ms = args.pace_ms or 100.0
-    own = common_flags(args, model, pace_ms)
+    own = common_flags(args, model)
     with contextlib.ExitStack() as stack:
-        lab = None
-        if args.network == "yes":
-            lab = stack.enter_context(links.linked(names, args.rate, [sites.BEHIND_NAT] if args.sites else []))
+        lab = stack.enter_context(links.linked(names, args.rate)) if args.network == "yes" else None
         fleet = make_fleet(args, own, lab)
         stack.callback(fleet.close)
-        if args.sites and lab is not None:
-            roster = sites.roster(lab, names)
-            made = None
-        else:
-            roster = str(fleet.folder / "roster")
-            made = program([*own, f"--config.num_workers={args.islands}"])
+        made = program([*own, f"--config.num_workers={args.islands}"])
         for name in names:
-            fleet.slow_down(name, pace_ms)
+            fleet.slow_down(name, args.pace_ms)
         for name in first:
             fleet.start(name)
-        with watching(roster, made, args.folder / "views.jsonl") as watcher:
+        with watching(str(fleet.folder / "roster"), made, args.folder / "views.jsonl") as watcher:
             fleet.wait_until(lambda: all(len(track(fleet, name).exchanges) for name in first), first)
             ready = time.time()
             print(f"all {len(first)} islands exchange after {ready - fleet.lives[0].began:.1f} s", flush=True)
-            hitter = Hitter(fleet, lab, names[args.islands :], pace_ms, args.seed)
+            hitter = Hitter(fleet, lab, names[args.islands :], args.pace_ms, args.seed)
             events = happen(args, fleet, hitter)
         watcher.look()
         watcher.evaluate()
         record = Record(events, {name: track(fleet, name) for name in fleet.names()}, watcher, ready, time.time())
-        if args.sites:
-            findings = end_by_itself(fleet, record, hitter.slow)
-        else:
-            findings = [last_mean(watcher), end_by_sigterm(fleet)]
+        findings = [last_mean(watcher), end_by_sigterm(fleet)]
     return report(args, fleet, record, findings)
 
 
-def common_flags(args: argparse.Namespace, model: Sequence[str], pace_ms: float) -> list[str]:
-    """The flags of all islands. The run must not end before the storm; with --sites it should end soon after."""
+def common_flags(args: argparse.Namespace, model: Sequence[str]) -> list[str]:
+    """The flags of all islands. The run must not end before the storm."""
     seconds = 40 + sum(25 + args.calm for _ in args.planned)  # an estimate
-    margin = 1.25 if args.sites else 1.5
-    every = 20 if args.sites else 50
     config, *more = model
     return [
         config,
         f"--timeout={args.timeout}",
-        f"--config.steps={math.ceil(margin * seconds / (pace_ms / 1e3))}",
-        f"--config.log_every={every}",
-        f"--config.checkpoint.every={every}",
-        f"--config.eval_every={nobody_waits.NEVER}",  # an evaluation would count as a slow step
+        f"--config.steps={math.ceil(1.5 * seconds / (args.pace_ms / 1e3))}",
+        "--config.log_every=50",
+        "--config.checkpoint.every=50",
+        f"--config.eval_every={NEVER}",  # an evaluation would count as a slow step
         *more,
     ]
 
@@ -242,8 +204,6 @@ def make_fleet(args: argparse.Namespace, words: Sequence[str], lab: links.Links 
     variables = environment(args.folder)
     if lab is None:
         return Fleet(args.folder, words, variables, islands=args.islands)
-    if args.sites:
-        return sites.Sites(args.folder, words, variables, islands=args.islands, links=lab)
     return Fleet(args.folder, words, variables, islands=args.islands, inside=lab.inside, address=lab.address)
 
 
@@ -295,20 +255,6 @@ def end_by_sigterm(fleet: Fleet) -> Finding:
     return Finding(f"SIGTERM ended them with: {' '.join(sorted(map(str, codes)))}", codes == {processes.PREEMPTED})
 
 
-def end_by_itself(fleet: Fleet, record: Record, slow: Sequence[str]) -> list[Finding]:
-    """Let the islands train to the end without their timed waits. Those that were slowed down stay slow."""
-    print("the islands train to the run's end", flush=True)
-    for name in fleet.alive():
-        if name not in slow:
-            fleet.slow_down(name, 0.0)
-    codes = fleet.wait_for_all(faults.PATIENCE_S)
-    return [
-        sites.share_behind_nat(record.events, record.tracks, record.ready),
-        *(sites.outlived(event, record.tracks) for event in record.events if event.fault == faults.GONE),
-        sites.one_model(fleet.folder, codes),
-    ]
-
-
 # What is shown and kept
 
 
@@ -346,7 +292,7 @@ def report(args: argparse.Namespace, fleet: Fleet, record: Record, findings: Seq
 
 
 def by_themselves(fleet: Fleet, events: Sequence[Event], ended: float) -> list[Life]:
-    """Lives that ended without being hit. The others end after the storm, by SIGTERM or with the run."""
+    """Lives that ended without being hit. The others end after the storm, by SIGTERM."""
 
     def is_hit(life: Life) -> bool:
         when = [_when_killed(event) for event in events if life.name in event.victims]

@@ -1,4 +1,4 @@
-"""Transports around an island's own: one sees the windows of its conversations, one keeps it from exchanging."""
+"""A transport around an island's own, which sees the windows of its conversations."""
 
 import asyncio
 import contextlib
@@ -8,8 +8,8 @@ from typing import Any, cast
 
 from benchmarks.faults.control import BETWEEN, FIRST, IDLE, RECEIVING, SENDING, Control
 from crossover_jax.islands.gossip.ledger import COMMITTED
-from crossover_jax.islands.network.stream import Head, LinkError, Stream
-from crossover_jax.islands.network.transport import Conversation, Tcp, Transport
+from crossover_jax.islands.network.stream import Head, Stream
+from crossover_jax.islands.network.transport import Conversation, Tcp
 from crossover_jax.islands.outer.sizes import MOST_MEANS
 
 QUIET = 0.02  # seconds without a conversation that count as idle
@@ -156,45 +156,3 @@ class HalfReader:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._reader, name)
-
-
-class Alone:
-    """A transport on which no request for an exchange leaves the island. States and statuses pass."""
-
-    def __init__(self, transport: Transport):
-        self._transport = transport
-
-    async def serve(self, answer: Answer) -> str:
-        return await self._transport.serve(answer)
-
-    @contextlib.asynccontextmanager
-    async def connect(self, address: str, name: str | None) -> AsyncIterator[Conversation]:
-        async with contextlib.AsyncExitStack() as stack:
-            yield _NoExchange(lambda: stack.enter_async_context(self._transport.connect(address, name)))
-
-    async def close(self) -> None:
-        await self._transport.close()
-
-
-class _NoExchange:
-    """A conversation that connects only when its first message has shown that it is no exchange."""
-
-    def __init__(self, connect: Callable[[], Awaitable[Conversation]]):
-        self._connect = connect
-        self._connected: Conversation | None = None
-        self.peer: str | None = None
-
-    async def send(self, head: Head, *body: Any) -> None:
-        if head.get("do") == "exchange":
-            raise LinkError("this island is to stay alone")
-        if self._connected is None:
-            self._connected = await self._connect()
-            self.peer = self._connected.peer
-        await self._connected.send(head, *body)
-
-    async def receive(self, longest: int = 0) -> tuple[Head, bytearray]:
-        assert self._connected is not None  # who connects speaks first
-        return await self._connected.receive(longest)
-
-    def packets(self) -> tuple[int, int]:
-        return 0, 0

@@ -19,17 +19,14 @@ TIMEOUT_S = 2.0  # seconds that an island has to answer
 
 
 class Watcher:
-    """`views` holds the results of `islands.look`, and `means` the evaluations of the mean model on held-out data.
+    """`views` holds the results of `islands.look`, and `means` the evaluations of the mean model on held-out data."""
 
-    Without a program `made`, no mean is gathered: that of a large model would fill the links that are measured.
-    """
-
-    def __init__(self, roster: str, made: IslandProgram | None, log: pathlib.Path):
+    def __init__(self, roster: str, made: IslandProgram, log: pathlib.Path):
         self.views: list[tuple[float, View]] = []
         self.means: list[dict[str, float]] = []
         self._roster, self._log = islands.roster_of(roster), log
         self._made = made
-        self._first = None if made is None else made.init()
+        self._first = made.init()
 
     def run(self, over: threading.Event) -> None:
         due = time.monotonic() + MEAN_S
@@ -47,8 +44,6 @@ class Watcher:
             file.write(json.dumps({"at": at, "view": view}) + "\n")
 
     def evaluate(self) -> None:
-        if self._made is None or self._first is None:
-            return
         at, clock = time.time(), view_clock(self.views[-1][1]) if self.views else 0.0
         try:
             mean = islands.gather_mean(self._roster, like=self._first.params, tls=None, timeout=TIMEOUT_S)
@@ -61,7 +56,7 @@ class Watcher:
 
 
 @contextlib.contextmanager
-def watching(roster: str, made: IslandProgram | None, log: pathlib.Path) -> Iterator[Watcher]:
+def watching(roster: str, made: IslandProgram, log: pathlib.Path) -> Iterator[Watcher]:
     """Watch in a separate thread until the end of the block; errors in the thread are raised here."""
     watcher, over = Watcher(roster, made, log), threading.Event()
     with ThreadPoolExecutor(1) as pool:

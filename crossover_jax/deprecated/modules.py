@@ -69,7 +69,6 @@ MOVED = {
     "experiments.islands.hooks": "benchmarks.faults.hooks",
     "experiments.islands.links": "benchmarks.faults.links",
     "experiments.islands.measures": "benchmarks.faults.measures",
-    "experiments.islands.nobody_waits": "benchmarks.faults.nobody_waits",
     "experiments.islands.picture": "benchmarks.faults.picture",
     "experiments.islands.storm": "benchmarks.faults.storm",
     "experiments.islands.watcher": "benchmarks.faults.watcher",

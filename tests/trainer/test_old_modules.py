@@ -20,7 +20,8 @@ from tests.test_released import check_entry
 
 ROOT = pathlib.Path(__file__).parents[2]
 LINES = [line.split() for line in (ROOT / "tests/released/names.txt").read_text().splitlines() if line[0] != "#"]
-RELEASED = {module: names for module, *names in LINES}
+REMOVED_TOOLS = ("experiments.islands.nobody_waits", "experiments.trials.paced")  # they only measured
+RELEASED = {module: names for module, *names in LINES if module not in REMOVED_TOOLS}
 
 
 @pytest.mark.filterwarnings("ignore:.* has moved")

@@ -105,11 +105,11 @@ def test_a_save_is_seen_while_it_lasts_but_not_one_that_an_earlier_life_left(tmp
 class Pair:
     """Two islands on watched transports; b has joined with the state of a."""
 
-    def __init__(self, stack, folder, wrap=lambda transport: transport):
+    def __init__(self, stack, folder):
         self.controls, self.islands, self.params = {}, {}, {}
         for name in "ab":
             self.controls[name] = stack.enter_context(contextlib.closing(Recorded(folder / name)))
-            transport = wrap(transports.Watched(Tcp("127.0.0.1:0", tls=None), self.controls[name]))
+            transport = transports.Watched(Tcp("127.0.0.1:0", tls=None), self.controls[name])
             roster = islands.directory(str(folder / "roster"))
             self.islands[name] = islands.Island(
                 roster, name, like=jnp.ones(1000), cut=whole(), tls=None, transport=transport
@@ -151,11 +151,3 @@ def test_every_window_of_a_conversation_is_hit_and_the_record_has_the_islands_ow
             assert not island.status()["errors"]
             wait_until(lambda: len(pair.recorded(name)) == island.status()["exchanged"])
         wait_until(lambda: sorted(pair.recorded("a")) == sorted(pair.recorded("b")))
-
-
-def test_islands_that_are_alone_hand_over_their_state_and_exchange_nothing(tmp_path):
-    with contextlib.ExitStack() as stack:
-        pair = Pair(stack, tmp_path, transports.Alone)
-        assert (pair.params["b"] == 1).all()
-        pair.step_until(lambda: any(island.status()["counts"].get("failed") for island in pair.islands.values()))
-        assert [island.status()["exchanged"] for island in pair.islands.values()] == [0, 0]

@@ -10,12 +10,11 @@ import types
 import numpy as np
 import pytest
 
-from benchmarks.faults import faults, fleet, links, measures, nat, picture, sites, storm
+from benchmarks.faults import faults, fleet, links, measures, picture, storm
 from benchmarks.faults.control import WINDOWS
 from benchmarks.faults.faults import Event, Planned
 from benchmarks.faults.fleet import Life
 from benchmarks.faults.measures import Track
-from benchmarks.network import hosts
 
 ROOT = pathlib.Path(__file__).parents[3]
 
@@ -187,75 +186,6 @@ def test_a_picture_of_all_faults(tmp_path):
     assert (tmp_path / "storm.png").stat().st_size > 10_000
 
 
-# Between sites
-
-
-def test_an_island_names_a_living_peer_unless_it_has_a_checkpoint(tmp_path, monkeypatch):
-    lab = types.SimpleNamespace(inside=lambda name: (), address=lambda name: f"{name}:7000")
-    made = sites.Sites(tmp_path, [], {}, islands=3, links=lab)
-    made.close()
-    alive = []
-    monkeypatch.setattr(made, "alive", lambda: alive)
-
-    def start(name):
-        flags = made.flags_of(name)
-        made.lives.append(Life(name, 0.0))
-        alive.append(name)
-        return [flag for flag in flags if flag.startswith(("--roster", "--bind", "--join", "--found"))]
-
-    assert start("a") == ["--bind=a:7000", "--found"]
-    assert start("b") == ["--join=a:7000"]
-    assert start("c") == ["--bind=c:7000", "--join=a:7000"]
-    alive.remove("a")
-    assert start("d") == ["--bind=d:7000", "--join=c:7000"]  # not b, which is behind NAT
-    (tmp_path / "b" / fleet.FOLDER / "20").mkdir(parents=True)
-    assert start("b") == ["--join=a:7000"]
-    assert start("c") == ["--bind=c:7000", "--join=d:7000"]
-    assert start("a") == ["--bind=a:7000", "--join=c:7000"]
-
-
-@pytest.mark.parametrize(("every", "said", "holds"), [(0.5, "2.00", True), (1.0, "1.00", False), (1000, "0.00", False)])
-def test_the_share_behind_nat_counts_calm_steps_of_equal_length(every, said, holds):
-    steps = np.arange(0.5, 100)
-    tracks = {
-        "a": a_track(steps, exchanges=np.arange(0.1, 100, 0.5)),
-        "b": a_track(steps, exchanges=np.arange(0.1, 50, every)),
-    }
-    found = sites.share_behind_nat([Event("slow", "any time", ("a",), 50.0, 50.0)], tracks, ready=5.0)
-    assert found == (f"exchanges per calm step: {said} of b behind NAT, 2.00 of those that listen", holds)
-
-
-def test_all_that_are_left_must_exchange_after_one_is_gone():
-    gone = Event("gone", "any time", ("a",), 50.0, 50.0)
-    tracks = {"a": a_track([1], [Life("a", 0.0, 50.0, -9)]), "b": a_track([1], exchanges=[40, 60, 70])}
-    assert sites.outlived(gone, tracks) == ("exchanges since a is gone: b 2", True)
-    assert not sites.outlived(gone, tracks | {"c": a_track([1], exchanges=[40])}).holds
-
-
-@pytest.mark.parametrize(
-    ("code", "value", "mean_of", "holds"),
-    [(0, 1.0, ["b", "c"], True), (None, 1.0, ["b", "c"], False), (0, 1.5, ["b", "c"], False), (0, 1.0, ["c"], False)],
-)
-def test_one_model_is_the_same_bits_and_the_mean_of_all(code, value, mean_of, holds, tmp_path, monkeypatch):
-    values = {"b": 1.0, "c": value}
-    for name in values:
-        (tmp_path / name / fleet.FOLDER / "20").mkdir(parents=True)
-        (tmp_path / name / fleet.METRICS).write_text('{"eval/mean/loss": 1.0, "eval/mean/accuracy": 0.5}')
-
-    def read_model(workdir):
-        return None, None, types.SimpleNamespace(params=[np.zeros(2), np.full(3, values[workdir.name])])
-
-    monkeypatch.setattr(sites, "read_model", read_model)
-    monkeypatch.setattr(sites.checkpoints, "read_record", lambda workdir, step: {"mean_of": mean_of})
-    assert sites.one_model(tmp_path, {"b": 0, "c": code}).holds == holds
-
-
-def test_a_missing_nft_is_named(monkeypatch, tmp_path):
-    monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(hosts.Missing, match=r"nft \(package nftables\)"):
-        nat.check()
-
-
 # With real processes
 
 
@@ -309,28 +239,6 @@ def test_a_small_storm_ends_nobody_but_its_victims(tmp_path):
     assert len((folder / "means.csv").read_text().splitlines()) > 1
 
 
-@pytest.fixture
-def with_nat():
-    if reason := links.why_not(with_nat=True):
-        pytest.skip(reason)
-
-
-@pytest.mark.slow
-@pytest.mark.tools
-def test_sites_outlive_their_founder_and_end_with_one_model(tmp_path, with_nat):
-    folder = tmp_path / "storm"
-    own = [f"--workdir={folder}", "--sites", "--islands=3", "--pace_ms=500", "--calm=0"]
-    own.append("--faults=gone@a,killed@b,late,link down@b")
-    sizes = ["--config.batch_size=12", "--config.eval_batch_size=60", "--config.steps=450"]
-    command = [sys.executable, "-m", "benchmarks.faults.storm", *own, *TINY, *sizes]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "of b behind NAT" in done.stdout
-    assert "exchanges since a is gone: b " in done.stdout
-    assert "b, c, d end with one model" in done.stdout
-    assert (folder / "logs" / "b").read_text().count(" begins from c, ") >= 1
-
-
 LAB = """
 import subprocess, sys
 from benchmarks.network import hosts
@@ -370,39 +278,3 @@ with linked(["a", "b"], "100mbit") as links:
 def test_a_link_is_cut_halved_made_lossy_and_repaired():
     done = subprocess.run([sys.executable, "-c", LAB], cwd=ROOT, capture_output=True, text=True, timeout=300)
     assert done.stdout.split() == ["++-+-++", "True", 10 * "+", "True"], done.stdout + done.stderr
-
-
-BEHIND_NAT = """
-import subprocess, sys
-from benchmarks.network import hosts
-from benchmarks.faults import nat
-from benchmarks.faults.links import linked
-hosts.enter()
-SERVE = '''
-import socket
-server = socket.create_server(("", 9))
-print(flush=True)
-for _ in range(10):
-    connection, (host, _) = server.accept()
-    connection.sendall(host.encode())
-'''
-ASK = '''
-import socket, sys
-try:
-    print(socket.create_connection((sys.argv[1], 9), timeout=2).recv(100).decode())
-except OSError as error:
-    print(type(error).__name__)
-'''
-with linked(["a", "b"], "100mbit", behind_nat=["b"]) as links:
-    for name in "ab":
-        subprocess.Popen([*links.inside(name), sys.executable, "-c", SERVE], stdout=subprocess.PIPE).stdout.readline()
-    hosts.ip(f"route add {nat.PRIVATE} via {hosts.address(1)}", inside=links.inside("a"))
-    for name, address in ("b", hosts.address(0)), ("b", nat.PRIVATE), ("a", hosts.address(1)), ("a", nat.PRIVATE):
-        subprocess.run([*links.inside(name), sys.executable, "-c", ASK, address])
-"""
-
-
-@pytest.mark.tools
-def test_an_island_behind_nat_dials_out_as_its_router_and_cannot_be_dialled(with_nat):
-    done = subprocess.run([sys.executable, "-c", BEHIND_NAT], cwd=ROOT, capture_output=True, text=True, timeout=300)
-    assert done.stdout.split() == [hosts.address(1), nat.PRIVATE, "TimeoutError", "TimeoutError"], done.stderr
