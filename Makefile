@@ -7,7 +7,7 @@ INSTALL := $(BIN)/python $(PIP_INSTALL) --constraint constraints.txt
 PARTS := test-library test-islands test-trainer test-tools
 TRAINERS := tunix maxtext keras levanter
 
-.PHONY: train lm finetune paper oracles gpu-compiler storm drill test test-wheel test-rest test-newest test-gpus test-oldest test-all $(PARTS) lint format docs linkcheck .venv
+.PHONY: train lm finetune paper oracles gpu-compiler race race-peers storm drill test test-wheel test-rest test-newest test-gpus test-oldest test-all $(PARTS) lint format docs linkcheck .venv
 
 .NOTPARALLEL:  # two pips must not write into .venv at once
 
@@ -33,6 +33,12 @@ oracles: .venv/for-oracles
 	$(PYTHON) -m venv .venv/oracles
 	$(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["oracles"], sep="\n")' > .venv/oracles/requirements.txt
 	.venv/oracles/bin/python $(PIP_INSTALL) -r .venv/oracles/requirements.txt
+	@touch $@
+
+# The race's peers. Apart, because PyTorch is large, and tests that find it take longer.
+.venv/for-peers: pyproject.toml constraints.txt | .venv/pyvenv.cfg
+	$(PYTHON) -m venv .venv/peers
+	.venv/peers/bin/python $(PIP_INSTALL) --constraint constraints.txt --editable '.[trainer,peers]' torch==2.13.0
 	@touch $@
 
 # Adds XLA's compiler for GPUs, which exists for Linux, to the environment $(1). It gets a folder apart: every process
@@ -125,6 +131,15 @@ finetune: .venv/for-finetuning
 # A page of the paper's experiments on a ResNet, from stored runs. FLAGS=--results=new.csv trains them again, for hours.
 paper: .venv/for-training
 	$(BIN)/python -m experiments.paper $(FLAGS)
+
+# The trainer's default against AllReduce between emulated hosts, about five minutes; WORKDIR/race.svg has the losses.
+race race-peers: RUN := race
+race: .venv/for-training
+	$(BIN)/python -m benchmarks.race --out=$(WORKDIR)
+
+# The same beside PyTorch's DDP, PowerSGD and Decent-DP, with three seeds, about 35 minutes.
+race-peers: .venv/for-peers
+	.venv/peers/bin/python -m benchmarks.race --out=$(WORKDIR) --peers
 
 # Islands under every fault, about 9 minutes; WORKDIR/storm.png shows the run. As root, links fail too.
 storm: RUN := storm

@@ -58,14 +58,14 @@ def rms_norm(x: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:
     return F.rms_norm(x, scale.shape, scale, eps=1e-6)
 
 
-def with_ddp(model: Decoder, *, bucket_mb: float, rank: int | None = None) -> torch.nn.Module:
+def with_ddp(model: Decoder, *, bucket_mb: float, rank: int | None = None, start: int = 2) -> torch.nn.Module:
     """Average gradients in float16, or by PowerSGD of this rank, with error feedback and warm start."""
     wrapped = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
     if rank is None:
         wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
     else:
         state = powerSGD_hook.PowerSGDState(
-            None, rank, start_powerSGD_iter=2, orthogonalization_epsilon=1e-8, batch_tensors_with_same_shape=True
+            None, rank, start_powerSGD_iter=start, orthogonalization_epsilon=1e-8, batch_tensors_with_same_shape=True
         )
         wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return wrapped
