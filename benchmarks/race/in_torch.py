@@ -11,7 +11,6 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from decent_dp.ddp import DecentralizedDataParallel
-from decent_dp.optim import AccumAdamW
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 from benchmarks.race.runs import CURVE_POINTS, NUM_HOSTS, Result, Run, host_main, step_seconds
@@ -58,14 +57,14 @@ def rms_norm(x: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:
     return F.rms_norm(x, scale.shape, scale, eps=1e-6)
 
 
-def with_ddp(model: Decoder, *, bucket_mb: float, rank: int | None = None, start: int = 2) -> torch.nn.Module:
+def with_ddp(model: Decoder, *, bucket_mb: float, rank: int | None = None) -> torch.nn.Module:
     """Average gradients in float16, or by PowerSGD of this rank, with error feedback and warm start."""
     wrapped = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
     if rank is None:
         wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
     else:
         state = powerSGD_hook.PowerSGDState(
-            None, rank, start_powerSGD_iter=start, orthogonalization_epsilon=1e-8, batch_tensors_with_same_shape=True
+            None, rank, start_powerSGD_iter=2, orthogonalization_epsilon=1e-8, batch_tensors_with_same_shape=True
         )
         wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return wrapped
@@ -84,9 +83,6 @@ def train(run: Run, host: int, folder: pathlib.Path) -> Result:
         decay = inputs["weight_decay"].item()
         params = [x for _, x in named]
         groups = [{"params": [x for x in params if x.ndim == n], "weight_decay": decay * (n == 2)} for n in (1, 2)]
-        if "accum_iter" in run.options:
-            betas = (run.options["b1"], inputs["betas"][1].item())
-            return AccumAdamW(groups, lr=run.learning_rate, betas=betas, accum_iter=run.options["accum_iter"])
         return torch.optim.AdamW(groups, lr=run.learning_rate, betas=tuple(inputs["betas"].tolist()), fused=True)
 
     def make_schedule(optimizer: torch.optim.Optimizer) -> Any:

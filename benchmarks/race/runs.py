@@ -25,18 +25,18 @@ class Arm(NamedTuple):
 ARMS = {
     "default": Arm("our default", "in_jax", 0.016, {}),
     "allreduce": Arm(
-        "our AllReduce, bfloat16", "in_jax", 0.008, {"algorithm": "allreduce", "allreduce.wire": "bfloat16"}
+        "our AllReduce, bfloat16", "in_jax", 0.016, {"algorithm": "allreduce", "allreduce.wire": "bfloat16"}
     ),
-    "ddp": Arm("DDP, float16", "in_torch", 0.008, {"bucket_mb": 0.15}),
-    "powersgd": Arm("DDP, PowerSGD", "in_torch", 0.008, {"bucket_mb": 25, "rank": 4}),
-    "decent": Arm("Decent-DP", "in_torch", 0.016, {"bucket_mb": 0.15}),
+    "ddp": Arm("DDP, float16", "in_torch", 0.016, {"bucket_mb": 0.15}),
+    "powersgd": Arm("DDP, PowerSGD", "in_torch", 0.008, {"bucket_mb": 25, "rank": 8}),
+    "decent": Arm("Decent-DP", "in_torch", 0.016, {"bucket_mb": 25}),
 }
 # Short runs, of which only the step time counts.
 CONTROLS = {
-    "alone": Arm("no exchange, JAX", "in_jax", 0.008, {"algorithm": "alone"}),
-    "alone_torch": Arm("no exchange, PyTorch", "in_torch", 0.008, {}),
+    "alone": Arm("no exchange, JAX", "in_jax", 0.016, {"algorithm": "alone"}),
+    "alone_torch": Arm("no exchange, PyTorch", "in_torch", 0.016, {}),
     "blocking": Arm(
-        "our gossip without overlap", "in_jax", 0.008, {"algorithm": "multi_gossip", "multi_gossip.rounds": 1}
+        "our gossip without overlap", "in_jax", 0.016, {"algorithm": "multi_gossip", "multi_gossip.rounds": 1}
     ),
 }
 
