@@ -132,7 +132,7 @@ finetune: .venv/for-finetuning
 paper: .venv/for-training
 	$(BIN)/python -m experiments.paper $(FLAGS)
 
-# The trainer's default against AllReduce between emulated hosts, about five minutes; WORKDIR/race.svg has the losses.
+# The trainer's default against AllReduce between emulated hosts, seven minutes on two cores; draws WORKDIR/race.svg.
 race race-peers: RUN := race
 race: .venv/for-training
 	$(BIN)/python -m benchmarks.race --out=$(WORKDIR)

@@ -30,8 +30,7 @@ def schedule(peers: bool) -> list[tuple[str, int, float]]:
     """List arm, seed and link (0: no limit) of each run. The first sets the bandwidths, and the arms take turns."""
     arms = [name for name, arm in ARMS.items() if peers or arm.program == "in_jax"]
     race = [(name, seed, link) for seed in ((1, 2, 3) if peers else (1,)) for link in STEPS_BY_LINK for name in arms]
-    controls = [("alone_torch", 1, 0), *(("blocking", 1, link) for link in STEPS_BY_LINK)] if peers else []
-    return [("alone", 1, 0), *race, *controls]
+    return [("alone", 1, 0), *race, *([("alone_torch", 1, 0)] if peers else [])]
 
 
 def train_on_hosts(run: Run, program: str, mbit: float) -> Result:

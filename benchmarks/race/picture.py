@@ -40,7 +40,7 @@ def _draw_link(rows: Sequence[Row], link: float, curves: Axes, bars: Axes) -> No
             bars.plot(seconds, [arm.label] * len(seconds), "k.", markersize=3)
             bars.text(seconds.max(), arm.label, f"  {seconds.mean():.0f} s", va="center")
     mbit = select(rows, link=link)[0]["mbit"]
-    curves.set_title(f"{mbit:.0f} Mbit/s, as {link:g} Gbit/s are to Llama 8B")
+    curves.set_title(f"{mbit:.0f} Mbit/s, like {link:g} Gbit/s for Llama 8B")
     curves.set(xlabel=f"seconds of a run of {STEPS_BY_LINK[link]} steps", xlim=(0, None))
     curves.grid(color="#e4e4e4", linewidth=0.7)
     bars.set_xlabel("seconds to the same held-out loss")

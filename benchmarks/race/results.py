@@ -62,4 +62,6 @@ def table(rows: Sequence[Row]) -> str:
                 ratio = f"{ours.mean() / theirs.mean():.2f}{spread}" * (name != "default")
                 figures = [f"{steps:.0f}", f"{theirs.mean():.1f} s", ratio]
             lines.append([f"{runs[0]['mbit']:g}" if link else "no limit", arm.label, step, *figures])
-    return markdown_table(["Mbit/s", "arm", "a step", "steps to the loss", "time to the loss", "ours ÷ this"], lines)
+    return markdown_table(
+        ["Mbit/s", "arm", "a step", "steps to the loss", "time to the loss", "the default ÷ this"], lines
+    )

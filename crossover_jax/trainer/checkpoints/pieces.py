@@ -17,11 +17,11 @@ import orbax.checkpoint as ocp
 import tensorstore as ts
 from etils import epath
 
-from crossover_jax.trainer.checkpoints import replicas
 from crossover_jax.trainer.checkpoints.checksums import piece_checksums
 from crossover_jax.trainer.checkpoints.errors import Damaged, classify_read_errors
 from crossover_jax.trainer.checkpoints.folders import FOLDER
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.record import Record
 
 Box = tuple[slice, ...]
 BLOCK = 2**16  # elements that are worked on at once: they stay in the processor's cache
@@ -30,10 +30,10 @@ BLOCK = 2**16  # elements that are worked on at once: they stay in the processor
 class StoredLeaves:
     """The leaves of one checkpoint, by the names in its record. Every method raises `Damaged` and `Unreadable`."""
 
-    def __init__(self, workdir: RunPath, record: dict[str, Any]):
-        self._described = record["leaves"]
-        self._stored_once = record.get(replicas.KEY, ())
-        self._folder = workdir / FOLDER / str(record["step"])
+    def __init__(self, workdir: RunPath, record: Record):
+        self._described = record.leaves
+        self._stored_once = record.stored_once
+        self._folder = workdir / FOLDER / str(record.step)
         self._verified: set[str] = set()
         state = str(self._folder / "state") if is_bucket(workdir) else os.path.abspath(self._folder / "state")
         self._store = f"{state}/" if is_bucket(workdir) else {"driver": "file", "path": f"{state}/"}
@@ -86,6 +86,8 @@ class StoredLeaves:
         The checksum is compared after the last piece. It covers all workers, so the first pass reads them all.
         """
         shape, _ = self._described[name]["array"]
+        if not math.prod(shape):
+            return
         is_verified = name in self._verified
         sums = np.zeros(2, np.uint32)
         with classify_read_errors(self._folder, name):
@@ -121,7 +123,7 @@ def boxes(shape: Sequence[int], box_shape: Sequence[int]) -> list[Box]:
 
 def blocks(shape: Sequence[int]) -> list[Box]:
     """Return the slices that split an array into contiguous blocks of at most `BLOCK` elements."""
-    return boxes(shape, [max(1, BLOCK // math.prod(shape[axis + 1 :])) for axis in range(len(shape))])
+    return boxes(shape, [max(1, BLOCK // max(1, math.prod(shape[axis + 1 :]))) for axis in range(len(shape))])
 
 
 def _checksums(chunk: np.ndarray, box: Box, leaf_shape: Sequence[int]) -> np.ndarray:

@@ -125,7 +125,20 @@ def build_program(
         params, model_state, _ = init_variables(pretrained)
         return init_state(params, model_state, algorithm)
 
-    return Program(algorithm, task, names, init, shapes, specs, frozen, step, *placements(workers, config.period))
+    batch_part, place_batch, place_step = placements(workers, config.period)
+    return Program(
+        algorithm=algorithm,
+        task=task,
+        leaves=names,
+        init=init,
+        shapes=shapes,
+        specs=specs,
+        frozen=frozen,
+        step=step,
+        batch_part=batch_part,
+        place_batch=place_batch,
+        place_step=place_step,
+    )
 
 
 @processes.busy_with("initializing the weights")
@@ -137,7 +150,9 @@ def first_state(program: Program, workers: Workers) -> TrainState:
     shapes = pretrained_shapes(program, workers, given)
     leaves = variables.by_name(given)
     load = state_loader(program, workers, cj.abstract_copies(program.shapes, workers, specs=program.specs))
-    return load({name: variables.place(leaves[name], shapes[name]) for name in leaves})
+    placed = {name: variables.place(leaves[name], shapes[name]) for name in leaves}
+    processes.barrier()  # no collective may wait for a host that reads the weights from a slow mount
+    return load(placed)
 
 
 def pretrained_shapes(

@@ -186,6 +186,78 @@ def test_a_picture_of_all_faults(tmp_path):
     assert (tmp_path / "storm.png").stat().st_size > 10_000
 
 
+<<<<<<< HEAD
+=======
+# Between sites
+
+
+def test_an_island_names_a_living_peer_unless_it_has_a_checkpoint(tmp_path, monkeypatch):
+    lab = types.SimpleNamespace(inside=lambda name: (), address=lambda name: f"{name}:7000")
+    made = sites.Sites(tmp_path, [], {}, islands=3, links=lab)
+    made.close()
+    alive = []
+    monkeypatch.setattr(made, "alive", lambda: alive)
+
+    def start(name):
+        flags = made.flags_of(name)
+        made.lives.append(Life(name, 0.0))
+        alive.append(name)
+        return [flag for flag in flags if flag.startswith(("--roster", "--bind", "--join", "--found"))]
+
+    assert start("a") == ["--bind=a:7000", "--found"]
+    assert start("b") == ["--join=a:7000"]
+    assert start("c") == ["--bind=c:7000", "--join=a:7000"]
+    alive.remove("a")
+    assert start("d") == ["--bind=d:7000", "--join=c:7000"]  # not b, which is behind NAT
+    (tmp_path / "b" / fleet.FOLDER / "20").mkdir(parents=True)
+    assert start("b") == ["--join=a:7000"]
+    assert start("c") == ["--bind=c:7000", "--join=d:7000"]
+    assert start("a") == ["--bind=a:7000", "--join=c:7000"]
+
+
+@pytest.mark.parametrize(("every", "said", "holds"), [(0.5, "2.00", True), (1.0, "1.00", False), (1000, "0.00", False)])
+def test_the_share_behind_nat_counts_calm_steps_of_equal_length(every, said, holds):
+    steps = np.arange(0.5, 100)
+    tracks = {
+        "a": a_track(steps, exchanges=np.arange(0.1, 100, 0.5)),
+        "b": a_track(steps, exchanges=np.arange(0.1, 50, every)),
+    }
+    found = sites.share_behind_nat([Event("slow", "any time", ("a",), 50.0, 50.0)], tracks, ready=5.0)
+    assert found == (f"exchanges per calm step: {said} of b behind NAT, 2.00 of those that listen", holds)
+
+
+def test_all_that_are_left_must_exchange_after_one_is_gone():
+    gone = Event("gone", "any time", ("a",), 50.0, 50.0)
+    tracks = {"a": a_track([1], [Life("a", 0.0, 50.0, -9)]), "b": a_track([1], exchanges=[40, 60, 70])}
+    assert sites.outlived(gone, tracks) == ("exchanges since a is gone: b 2", True)
+    assert not sites.outlived(gone, tracks | {"c": a_track([1], exchanges=[40])}).holds
+
+
+@pytest.mark.parametrize(
+    ("code", "value", "mean_of", "holds"),
+    [(0, 1.0, ["b", "c"], True), (None, 1.0, ["b", "c"], False), (0, 1.5, ["b", "c"], False), (0, 1.0, ["c"], False)],
+)
+def test_one_model_is_the_same_bits_and_the_mean_of_all(code, value, mean_of, holds, tmp_path, monkeypatch):
+    values = {"b": 1.0, "c": value}
+    for name in values:
+        (tmp_path / name / fleet.FOLDER / "20").mkdir(parents=True)
+        (tmp_path / name / fleet.METRICS).write_text('{"eval/mean/loss": 1.0, "eval/mean/accuracy": 0.5}')
+
+    def read_model(workdir):
+        return None, None, types.SimpleNamespace(params=[np.zeros(2), np.full(3, values[workdir.name])])
+
+    monkeypatch.setattr(sites, "read_model", read_model)
+    monkeypatch.setattr(sites.checkpoints, "read_metadata", lambda workdir, step: {"mean_of": mean_of})
+    assert sites.one_model(tmp_path, {"b": 0, "c": code}).holds == holds
+
+
+def test_a_missing_nft_is_named(monkeypatch, tmp_path):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(hosts.Missing, match=r"nft \(package nftables\)"):
+        nat.check()
+
+
+>>>>>>> main
 # With real processes
 
 

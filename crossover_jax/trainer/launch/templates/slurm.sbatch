@@ -23,8 +23,8 @@
 # Nodes without internet cannot fetch the data. First run this where there is internet:
 #   crossover-jax prepare fashion_mnist --data_dir "$SHARED/data"
 #
-# Arguments after the command go to `train`. Algorithm and keys come from the config: with fashion_mnist,
-# --config.crossover.during=True hides the messages behind the gradient.
+# Arguments after the command go to `train`.
+# Unless they or the config name an algorithm, workers gossip in int8, overlapped with compute where that is safe.
 #
 # 120 s before the time is up, srun's tasks get SIGTERM, but not this shell ("B:" would signal only the shell). They
 # write a checkpoint and end with 75. The requeued job keeps its id, and so its WORKDIR, and resumes from there. Its
@@ -71,7 +71,6 @@ done
 
 # Overlaps messages with compute: off by default in jaxlib 0.10; 0.12 decides by the kind of GPU.
 export XLA_FLAGS="--xla_gpu_enable_latency_hiding_scheduler=true${XLA_FLAGS:+ $XLA_FLAGS}"  # the last one counts
-export NCCL_LAUNCH_ORDER_IMPLICIT="${NCCL_LAUNCH_ORDER_IMPLICIT:-1}"  # else an overlapped exchange can hang
 export CROSSOVER_JAX_WATCHDOG="${CROSSOVER_JAX_WATCHDOG:-7200}"  # seconds until XLA aborts a hang; 0: never
 # Process 0 writes the cache, all read it. By default it keeps only what took a second to compile.
 export JAX_COMPILATION_CACHE_DIR="${JAX_COMPILATION_CACHE_DIR:-$SHARED/jax-cache}"
