@@ -10,12 +10,11 @@ import types
 import numpy as np
 import pytest
 
-from benchmarks.faults import faults, fleet, links, measures, nat, picture, sites, storm
+from benchmarks.faults import faults, fleet, links, measures, picture, storm
 from benchmarks.faults.control import WINDOWS
 from benchmarks.faults.faults import Event, Planned
 from benchmarks.faults.fleet import Life
 from benchmarks.faults.measures import Track
-from benchmarks.network import hosts
 
 ROOT = pathlib.Path(__file__).parents[3]
 
@@ -187,6 +186,8 @@ def test_a_picture_of_all_faults(tmp_path):
     assert (tmp_path / "storm.png").stat().st_size > 10_000
 
 
+<<<<<<< HEAD
+=======
 # Between sites
 
 
@@ -256,6 +257,7 @@ def test_a_missing_nft_is_named(monkeypatch, tmp_path):
         nat.check()
 
 
+>>>>>>> main
 # With real processes
 
 
@@ -309,28 +311,6 @@ def test_a_small_storm_ends_nobody_but_its_victims(tmp_path):
     assert len((folder / "means.csv").read_text().splitlines()) > 1
 
 
-@pytest.fixture
-def with_nat():
-    if reason := links.why_not(with_nat=True):
-        pytest.skip(reason)
-
-
-@pytest.mark.slow
-@pytest.mark.tools
-def test_sites_outlive_their_founder_and_end_with_one_model(tmp_path, with_nat):
-    folder = tmp_path / "storm"
-    own = [f"--workdir={folder}", "--sites", "--islands=3", "--pace_ms=500", "--calm=0"]
-    own.append("--faults=gone@a,killed@b,late,link down@b")
-    sizes = ["--config.batch_size=12", "--config.eval_batch_size=60", "--config.steps=450"]
-    command = [sys.executable, "-m", "benchmarks.faults.storm", *own, *TINY, *sizes]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "of b behind NAT" in done.stdout
-    assert "exchanges since a is gone: b " in done.stdout
-    assert "b, c, d end with one model" in done.stdout
-    assert (folder / "logs" / "b").read_text().count(" begins from c, ") >= 1
-
-
 LAB = """
 import subprocess, sys
 from benchmarks.network import hosts
@@ -370,39 +350,3 @@ with linked(["a", "b"], "100mbit") as links:
 def test_a_link_is_cut_halved_made_lossy_and_repaired():
     done = subprocess.run([sys.executable, "-c", LAB], cwd=ROOT, capture_output=True, text=True, timeout=300)
     assert done.stdout.split() == ["++-+-++", "True", 10 * "+", "True"], done.stdout + done.stderr
-
-
-BEHIND_NAT = """
-import subprocess, sys
-from benchmarks.network import hosts
-from benchmarks.faults import nat
-from benchmarks.faults.links import linked
-hosts.enter()
-SERVE = '''
-import socket
-server = socket.create_server(("", 9))
-print(flush=True)
-for _ in range(10):
-    connection, (host, _) = server.accept()
-    connection.sendall(host.encode())
-'''
-ASK = '''
-import socket, sys
-try:
-    print(socket.create_connection((sys.argv[1], 9), timeout=2).recv(100).decode())
-except OSError as error:
-    print(type(error).__name__)
-'''
-with linked(["a", "b"], "100mbit", behind_nat=["b"]) as links:
-    for name in "ab":
-        subprocess.Popen([*links.inside(name), sys.executable, "-c", SERVE], stdout=subprocess.PIPE).stdout.readline()
-    hosts.ip(f"route add {nat.PRIVATE} via {hosts.address(1)}", inside=links.inside("a"))
-    for name, address in ("b", hosts.address(0)), ("b", nat.PRIVATE), ("a", hosts.address(1)), ("a", nat.PRIVATE):
-        subprocess.run([*links.inside(name), sys.executable, "-c", ASK, address])
-"""
-
-
-@pytest.mark.tools
-def test_an_island_behind_nat_dials_out_as_its_router_and_cannot_be_dialled(with_nat):
-    done = subprocess.run([sys.executable, "-c", BEHIND_NAT], cwd=ROOT, capture_output=True, text=True, timeout=300)
-    assert done.stdout.split() == [hosts.address(1), nat.PRIVATE, "TimeoutError", "TimeoutError"], done.stderr
