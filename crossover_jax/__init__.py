@@ -60,6 +60,7 @@ from crossover_jax.exchange.rounds import is_channels
 from crossover_jax.workers.consensus import check_copies, consensus_distance
 from crossover_jax.workers.in_place_steps import in_place
 from crossover_jax.workers.mesh import SharedDevices, make_mesh, on_devices
+from crossover_jax.workers.own_meshes import inner_mesh
 from crossover_jax.workers.periods import period
 from crossover_jax.workers.specs import fsdp_specs, on_mesh, state_specs
 from crossover_jax.workers.state import (

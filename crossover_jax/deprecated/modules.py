@@ -100,6 +100,7 @@ MOVED = {
     "crossover_jax.trainer.island_joining": "crossover_jax.trainer.islands.joining",
     "crossover_jax.trainer.core.others": "crossover_jax.trainer.core.baselines",
     "crossover_jax.trainer.core.totals": "crossover_jax.trainer.core.metric_sums",
+    "crossover_jax.trainer.tasks.gathers": "crossover_jax.workers.gathers",
     "crossover_jax.workers.handover": "crossover_jax.workers.synchronization",
     "crossover_jax._jaxpr.agreement": "crossover_jax._jaxpr.shared_state",
     "crossover_jax._jaxpr.rows": "crossover_jax._jaxpr.batch_coupling",

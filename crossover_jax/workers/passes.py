@@ -22,8 +22,10 @@ from crossover_jax._jaxpr.reading import Program, open_jaxpr
 from crossover_jax._jaxpr.shared_state import find_shared_state, hoist_synchronization
 from crossover_jax.backends.gpus import warn_of_queued_messages, with_late_batch
 from crossover_jax.workers import old_loads
+from crossover_jax.workers.gathers import with_local_gathers
 from crossover_jax.workers.initial_weights import find_parameter_inputs
 from crossover_jax.workers.mapping import Binding
+from crossover_jax.workers.own_meshes import explain_mesh_errors
 from crossover_jax.workers.synchronization import SIGNATURE
 
 
@@ -61,7 +63,7 @@ def run_passes(
         return flat_step(*leaves)[0]
 
     program = hoist_synchronization(program, plan, binding.unbound_axes)
-    program = binding.adapt(program)
+    program = with_local_gathers(binding.adapt(program))
     leaves = with_late_batch(open_jaxpr(program), leaves, num_own)
     return jax.tree.unflatten(jax.tree.structure(shapes), as_function(program)(*leaves))[0]
 
@@ -76,7 +78,7 @@ def _call_and_collect_writes(step: Callable[..., PyTree], context: StepContext, 
     own, shared = unwrap_static_leaves(jax.tree.unflatten(treedef, leaves))
     objects = _find_mutable_objects((own, shared))
     before = {id(x) for x in jax.tree.leaves(objects)}
-    with set_temporarily(STEP_CONTEXT, context):
+    with set_temporarily(STEP_CONTEXT, context), explain_mesh_errors():
         result = step(own, shared)
     returned = _result_leaf_ids(result) | before
     return wrap_static_leaves((result, [x for x in jax.tree.leaves(objects) if id(x) not in returned]))

@@ -19,7 +19,6 @@ from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.processes import caller_mesh
 from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.foreign_loss import bind_loss_axes
-from crossover_jax.trainer.tasks.gathers import with_local_gathers
 from crossover_jax.trainer.tasks.nnx import ModuleTask
 from crossover_jax.trainer.tasks.sharding import with_worker_axes
 from crossover_jax.trainer.user_code import locate_errors, split
@@ -91,9 +90,7 @@ def _adapt_loss(task: Task, config: ml_collections.ConfigDict) -> Task:
         else:
             processes.say(f"WARNING: built in evaluation mode, but in training mode since this run began: {names}.")
     loss = bind_loss_axes(task.loss, task.axes or {}, num_workers=config.num_workers, version=config.task_version)
-    # Our language models already avoid gathers along sharded dimensions.
-    is_language_task = get_language_model(task) is not None
-    return dataclasses.replace(task, loss=loss if is_language_task else with_local_gathers(loss))
+    return dataclasses.replace(task, loss=loss)
 
 
 def _with_error_locations(task: Task) -> Task:
