@@ -66,7 +66,7 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
                 "parameters without a tree around them, and the state of their own optimizer."
             )
         pairs = zip(names, leaves, strict=True)
-        return treedef.unflatten(broadcast_like(get_value(name), x) if name in new else x for name, x in pairs)
+        return treedef.unflatten(broadcast_like(get_value(name), x, name) if name in new else x for name, x in pairs)
 
     def load_into_state(node: Any) -> Any:
         if not _is_algorithm_state(node):

@@ -3,12 +3,14 @@
 import contextlib
 import functools
 import math
+import zlib
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.experimental import multihost_utils
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -43,8 +45,29 @@ def reshard_like_sources(tree: PyTree, sources: PyTree) -> PyTree:
     return jax.tree.map(place, tree, sources)
 
 
-def broadcast_like(value: Any, like: Any) -> jax.Array:
-    """Broadcast `value` to the shape, dtype and sharding of `like`, whose values are not read."""
+def put_equal(x: Any, sharding: Any, name: str) -> jax.Array:
+    """Place a value that every process holds, so that each device gets only its part.
+
+    Raises `ValueError` if the processes' checksums differ. `jax.device_put` would send the whole value to compare it.
+    """
+    if is_tracing() or sharding is None or sharding.is_fully_addressable or not getattr(x, "is_fully_addressable", True):
+        return put(x, sharding)
+    if isinstance(x, jax.Array) and jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key):
+        return jax.random.wrap_key_data(put_equal(jax.random.key_data(x), sharding, name), impl=jax.random.key_impl(x))
+    with without_set_mesh(), jax.transfer_guard("allow"):  # these transfers are intended
+        x = np.asarray(x)
+        if len({device.process_index for device in sharding.device_set}) == jax.process_count():
+            found = multihost_utils.process_allgather(np.uint32(zlib.crc32(np.ravel(x).view(np.uint8))))
+            if other := (found != found[0]).argmax():
+                raise ValueError(
+                    f"leaf {name!r} must be equal on all processes, but process {other} has other values than process "
+                    "0: make it from the same seed or file in all of them."
+                )
+        return jax.make_array_from_callback(x.shape, sharding, x.__getitem__)
+
+
+def broadcast_like(value: Any, like: Any, name: str = "") -> jax.Array:
+    """Broadcast `value` to the shape, dtype and sharding of `like`, whose values are not read. `name` is for errors."""
     if is_tracing():
         sharding = jax.typeof(like).sharding
         broadcast = jnp.broadcast_to(jnp.asarray(value).astype(like.dtype), like.shape)
@@ -53,7 +76,8 @@ def broadcast_like(value: Any, like: Any) -> jax.Array:
     with without_set_mesh(), jax.transfer_guard_host_to_device("allow"):
         if isinstance(sharding, NamedSharding):  # so that no device gets more than its part
             sharding = NamedSharding(sharding.mesh, P(*sharding.spec[like.ndim - np.ndim(value) :]))
-        return jit_with_sharding_like(like, _broadcast, static=(1, 2))(put(value, sharding), like.shape, like.dtype)
+        broadcast = jit_with_sharding_like(like, _broadcast, static=(1, 2))
+        return broadcast(put_equal(value, sharding, name), like.shape, like.dtype).block_until_ready()
 
 
 def _broadcast(value: jax.Array, shape: tuple[int, ...], dtype: Any) -> jax.Array:

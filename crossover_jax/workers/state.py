@@ -20,7 +20,6 @@ from crossover_jax._base.leaves import (
     index_worker,
     is_key,
     is_variable,
-    put,
     require_worker_axis,
     to_auto_axes,
     travels,
@@ -28,6 +27,7 @@ from crossover_jax._base.leaves import (
     wrap_static_leaves,
 )
 from crossover_jax._base.old_calls import renamed_arguments
+from crossover_jax.backends.placement import put_equal
 from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, get_mesh, stacked_shardings
 
 
@@ -39,7 +39,7 @@ def copies(
 
     Args:
       tree: the state of one worker, or a function that makes it. A function is compiled so that its result is made in
-        place: no device ever holds more than its part, and processes send nothing.
+        place, for a state that fits on no single device. Processes send nothing but checksums.
       workers: a mesh, the number of workers to simulate, or `on_devices(num_workers)`.
       specs: PartitionSpecs that shard a copy inside its worker, or a prefix of such a tree. None: not sharded.
       axis: the mesh axis of the workers, or both axes of two levels.
@@ -51,19 +51,28 @@ def copies(
     noise. This holds for typed keys and for arrays that look like `jax.random.PRNGKey(0)`.
 
     Raises `ValueError` for leaves that are not arrays, except in Equinox modules, where they stay as they are. Also
-    raises it for tied weights of flax.nnx, whose copies would drift apart.
+    raises it for tied weights of flax.nnx, whose copies would drift apart, and if the processes' trees differ.
 
     >>> copies({"w": jnp.ones(3)}, 4)["w"].shape
     (4, 3)
     """
-    stack = partial(_broadcast_to_workers, num_workers=math.prod(axis_sizes(workers, axis)))
-    mesh = get_mesh(workers)
-    shardings = None if mesh is None else stacked_shardings(workers, specs, axis)
+    num_workers = math.prod(axis_sizes(workers, axis))
+    stack = partial(_broadcast_to_workers, num_workers=num_workers)
+    shardings = None if get_mesh(workers) is None else stacked_shardings(workers, specs, axis)
     if make := _as_initializer(tree):
         return jax.jit(lambda: stack(_validate_state(make())), out_shardings=shardings)()
-    replicated = None if mesh is None else NamedSharding(mesh, P())
-    tree = jax.tree.map(lambda x: put(x, replicated), _validate_state(tree))
-    return jax.jit(stack, out_shardings=shardings)(tree)
+    tree = _validate_state(tree)
+    if shardings is None:
+        return jax.jit(stack)(jax.device_put(tree))
+
+    def copy(name: str, leaf: Any, sharding: NamedSharding) -> jax.Array:
+        """Copy one leaf and wait for it, so that a device holds its part of only one leaf twice."""
+        part = put_equal(leaf, sharding.update(spec=P(*sharding.spec[1:])), name)
+        stack_leaf = jax.jit(_broadcast_to_workers, static_argnums=1, out_shardings=sharding)
+        return jax.block_until_ready(stack_leaf(part, num_workers))
+
+    names, leaves, treedef = flatten(tree)
+    return treedef.unflatten(map(copy, names, leaves, jax.tree.leaves(jax.tree.broadcast(shardings, tree))))
 
 
 @renamed_arguments(tree_or_function="tree", where="workers")
