@@ -59,9 +59,9 @@ def check_axis(axis: str, num_workers: int | None = None) -> None:
     """Raise `ValueError` if nothing binds the axis, or if it has another number of workers."""
     if not is_bound(axis):
         raise ValueError(
-            f"axis {axis!r} is not bound: call the step through `per_worker`, or inside `jax.shard_map` or "
-            f"`jax.vmap(..., axis_name={axis!r})`. If your `jax.pmap` or mesh has another name for it, give the "
-            'algorithm that name, as `axis="batch"`.'
+            f"axis {axis!r} is not bound: call the step through `per_worker`, or inside `jax.shard_map`, or on one "
+            f"device inside `jax.vmap(..., axis_name={axis!r})`. If your `jax.pmap` or mesh has another name for it, "
+            'give the algorithm that name, as `axis="batch"`.'
         )
     if num_workers not in (None, size := lax.axis_size(axis)):
         raise ValueError(f"`num_workers` of the exchange must be {size}, as on axis {axis!r}, got {num_workers}.")

@@ -1,4 +1,4 @@
-"""Computes a few numbers for each leaf, in a compile time that grows with the number of shapes, not of leaves."""
+"""Computes leaf by leaf, so that compile time grows with the number of shapes, and memory with the largest leaf."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -20,6 +20,17 @@ def map_and_stack(function: Callable[..., jax.Array], *leaves: Sequence[Any]) ->
     starts = range(0, len(results), MAX_OPERANDS)
     blocks = [wait_on_cpu(_stack_without_fusion(results[start : start + MAX_OPERANDS])) for start in starts]
     return wait_on_cpu(jnp.concatenate(blocks))
+
+
+def map_large_tree(function: Callable[[Any], Any], tree: Any, is_leaf: Callable[[Any], bool] | None = None) -> Any:
+    """Apply a jitted function of trees: to one leaf at a time if arrays lie on several devices, or else to the whole.
+
+    One program for all leaves may hold the buffers of all their collectives at once.
+    """
+    arrays = [x for x in jax.tree.leaves(tree) if isinstance(x, jax.Array)]
+    if any(isinstance(x, jax.core.Tracer) for x in arrays) or all(len(x.sharding.device_set) == 1 for x in arrays):
+        return function(tree)
+    return jax.tree.map(lambda node: jax.tree.map(wait_on_cpu, function(node)), tree, is_leaf=is_leaf)
 
 
 @jax.jit

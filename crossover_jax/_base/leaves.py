@@ -155,7 +155,7 @@ def index_worker(x: jax.Array, worker: Any) -> jax.Array:
     """Return `x[worker]`, even if the leading axis of `x` is sharded over an Explicit mesh axis."""
     sharding = jax.typeof(x).sharding
     if sharding.spec[0] is None:
-        return x[worker]
+        return x[jnp.full(1, worker)][0]  # for a slice, XLA would all-gather every worker's values
     return x.at[jnp.full(1, worker)].get(out_sharding=sharding.update(spec=PartitionSpec(None, *sharding.spec[1:])))[0]
 
 

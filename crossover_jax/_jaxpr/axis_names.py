@@ -70,9 +70,16 @@ def remove_unit_axes(program: Program, names: Sequence[str]) -> Program:
     """
 
     def bind_under_axes(equation: Equation, *operands: Any) -> list[Any]:
+        if equation.primitive.name == "all_to_all":  # JAX gets its shape wrong if the operand is not mapped
+            return call_under_axes(lambda: bind(equation, as_mapped(*operands, names)), names)
         return call_under_axes(partial(bind, equation, *operands), names)
 
     return replace(program, partial(_needs_axes, names), bind_under_axes)
+
+
+def as_mapped(x: jax.Array, names: Sequence[str]) -> jax.Array:
+    """Return `x` as a value that `vmap` maps along these axes, even if it is the same for all workers."""
+    return lax.select(lax.axis_index(tuple(names)) >= 0, x, x)
 
 
 def call_under_axes(function: Callable[[], Any], names: Sequence[str]) -> Any:

@@ -15,11 +15,12 @@ from jax.sharding import PartitionSpec as P
 from jaxtyping import Array, Float
 
 from crossover_jax._base.checks import warn_caller
-from crossover_jax._base.leafwise import map_and_stack
+from crossover_jax._base.leafwise import map_and_stack, map_large_tree
 from crossover_jax._base.leaves import (
     PyTree,
     average_workers,
     flatten,
+    is_variable,
     require_worker_axis,
     to_auto_axes,
     travels,
@@ -94,7 +95,7 @@ def final_model(params: PyTree, state: PyTree) -> PyTree:
             with without_set_mesh():
                 reset = jax.jit(reset_workers, static_argnums=2)(*to_auto_axes((params, node.slow)), outliers)
             params = reshard_like_sources(reset, params)
-    return unwrap_static_leaves(average_workers(params))
+    return unwrap_static_leaves(map_large_tree(average_workers, params, is_variable))
 
 
 def find_outliers(params: PyTree, state: OuterState) -> OutlierReport:

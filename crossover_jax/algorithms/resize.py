@@ -9,11 +9,13 @@ from jax import lax
 from jaxtyping import Float64
 
 from crossover_jax._base.checks import at_least
+from crossover_jax._base.leafwise import map_large_tree
 from crossover_jax._base.leaves import (
     PyTree,
     flatten,
     fold_in,
     is_key,
+    put,
     to_auto_axes,
     travels,
     widened,
@@ -67,10 +69,10 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
       tree: a state or a part of it, whose leaves have a leading axis of workers.
       matrix: each new worker's shares of the old ones, as `overlap_matrix(n, m)` gives them.
 
-    Raises `ValueError` for any other matrix, and for a leaf without the leading axis of n workers. Resize a sharded
-    state in place by `jax.jit(partial(resize, matrix=matrix), out_shardings=...)(state)`. If the state is sharded by
-    workers, a device may need memory for n models. It needs memory for 1-3 if each device holds a part of the elements
-    of all workers, `PartitionSpec(None, ("worker", "fsdp"))`.
+    Raises `ValueError` for any other matrix, and for a leaf without the leading axis of n workers. If the state is
+    sharded by workers, every worker's devices get all m new states. For a large state, restore it so that each device
+    holds a part of the elements of all workers, `PartitionSpec(None, ("worker", "fsdp"))`: then nothing is sent. Or
+    choose the result's place, by `jax.jit(partial(resize, matrix=matrix), out_shardings=...)(state)`.
 
     >>> state = {"w": jnp.arange(4.0), "count": jnp.full(4, 7)}
     >>> resized = resize(state, overlap_matrix(4, 2))
@@ -96,8 +98,12 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
     # Number the new workers that have the same first source, so that their random keys can be made different.
     copy_indices = np.tril(sources[:, :1] == sources[:, 0], -1).sum(1)
     shares = np.take_along_axis(matrix, sources, 1)
+
+    def combine(part: PyTree) -> PyTree:
+        return _combine_workers(jax.tree.map(_replicate_worker_axis, part), sources.T, shares.T, copy_indices)
+
     with without_set_mesh(), jax.transfer_guard_host_to_device("allow"):  # allows the matrix's transfer
-        resized = _combine_workers(to_auto_axes(tree), sources.T, shares.T, copy_indices)
+        resized = map_large_tree(combine, to_auto_axes(tree), _is_resized_whole)
     return reshard_like_sources(resized, tree)
 
 
@@ -111,7 +117,6 @@ def _combine_workers(tree: PyTree, sources: jax.Array, shares: jax.Array, earlie
     This is a loop of gathers. A matrix product would hold n models on each device, and one diverged worker would spoil
     all others, because zero times infinity is NaN.
     """
-    tree = jax.tree.map(_replicate_worker_axis, tree)
 
     def weighted_sum(x):
         wide = widened(x.dtype)
@@ -157,19 +162,20 @@ def _combine_workers(tree: PyTree, sources: jax.Array, shares: jax.Array, earlie
             )
         return weighted_sum(node) if travels(node) else resize_non_float(node)
 
-    return jax.tree.map(
-        resize_node, tree, is_leaf=lambda node: isinstance(node, PushSumState) or is_track_finite_state(node)
-    )
+    return jax.tree.map(resize_node, tree, is_leaf=_is_resized_whole)
+
+
+def _is_resized_whole(node: PyTree) -> bool:
+    return isinstance(node, PushSumState) or is_track_finite_state(node)
 
 
 def _replicate_worker_axis(x: jax.Array) -> jax.Array:
     """Reshard an array so that its leading axis of workers is not sharded.
 
-    Inside the caller's `jit`, axes may be Explicit, and JAX refuses to gather along those.
+    Each gather along a sharded axis would send the array again, and JAX refuses one along an Explicit axis.
     """
-    sharding = jax.typeof(x).sharding
-    return (
-        x
-        if sharding.spec[0] is None
-        else jax.sharding.reshard(x, sharding.update(spec=jax.P(None, *sharding.spec[1:])))
-    )
+    is_traced = isinstance(x, jax.core.Tracer)
+    sharding = jax.typeof(x).sharding if is_traced else getattr(x, "sharding", None)
+    if not isinstance(sharding, jax.NamedSharding) or not any(sharding.spec[:1]):
+        return x
+    return (jax.sharding.reshard if is_traced else put)(x, sharding.update(spec=jax.P(None, *sharding.spec[1:])))

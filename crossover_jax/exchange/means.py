@@ -14,6 +14,7 @@ from jaxtyping import Array
 
 from crossover_jax._base.axes import is_simulated, vary
 from crossover_jax._base.leaves import travels, widened
+from crossover_jax._jaxpr.axis_names import as_mapped
 from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
 from crossover_jax.exchange.wire import Wire, find_seams
 
@@ -124,6 +125,8 @@ def _rounded_mean(leaf: Array, starts: list[int], axis: str, wire: Wire) -> tupl
     decode_own = jax.vmap(lambda message: own_wire.decode(message, rows[0]).astype(wide))
 
     sent = lax.optimization_barrier(encode(rows, seams))  # or XLA:CPU encodes again for `decode(sent)`
+    if is_simulated(axis):  # JAX gets the shape of an `all_to_all` wrong if all workers send the same array
+        sent = as_mapped(sent, [axis])
     exact = add_rows(decode_own(lax.all_to_all(sent, axis, 0, 0)) / n)
     mean = decode(lax.all_gather(own_wire.encode(exact.astype(leaf.dtype)), axis), seams)
     # Quantizing a row's mean gives all n workers the same error. The worker that averaged the row corrects its own

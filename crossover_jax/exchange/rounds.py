@@ -24,6 +24,7 @@ from crossover_jax._base.axes import (
     vary,
 )
 from crossover_jax._base.leaves import PyTree, contains_node, is_masked
+from crossover_jax._jaxpr.sharded_vmap import refuse_sharded_vmap
 from crossover_jax.backends.cpu_hosts import InTurn
 from crossover_jax.backends.gpus import gradient_token, needs_single_collective
 from crossover_jax.exchange import in_memory
@@ -84,6 +85,7 @@ class Rounds:
         """Apply the gossip rounds of several steps to a tree, packing it only once."""
         axis = axis_or_default(self.axis)
         check_axis(axis, self.pool.num_workers)
+        refuse_sharded_vmap(axis)
         if collective := self._choose_collective(tree, axis):
             for step in steps:
                 tree = self._exchange_rows(tree, step, axis, collective, apply_change)

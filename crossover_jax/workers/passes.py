@@ -25,7 +25,6 @@ from crossover_jax.workers import old_loads
 from crossover_jax.workers.gathers import with_local_gathers
 from crossover_jax.workers.initial_weights import find_parameter_inputs
 from crossover_jax.workers.mapping import Binding
-from crossover_jax.workers.own_meshes import explain_mesh_errors
 from crossover_jax.workers.synchronization import SIGNATURE
 
 
@@ -78,7 +77,7 @@ def _call_and_collect_writes(step: Callable[..., PyTree], context: StepContext, 
     own, shared = unwrap_static_leaves(jax.tree.unflatten(treedef, leaves))
     objects = _find_mutable_objects((own, shared))
     before = {id(x) for x in jax.tree.leaves(objects)}
-    with set_temporarily(STEP_CONTEXT, context), explain_mesh_errors():
+    with set_temporarily(STEP_CONTEXT, context):
         result = step(own, shared)
     returned = _result_leaf_ids(result) | before
     return wrap_static_leaves((result, [x for x in jax.tree.leaves(objects) if id(x) not in returned]))

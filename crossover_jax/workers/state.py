@@ -12,6 +12,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.axes import Axis
+from crossover_jax._base.leafwise import map_large_tree
 from crossover_jax._base.leaves import (
     PyTree,
     average_workers,
@@ -306,9 +307,8 @@ def mean_over_workers(tree: PyTree) -> PyTree:
     1.5
     """
     # Floating-point leaves keep the user's mesh. The others move to Auto axes, because worker 0 is indexed out of them.
-    return unwrap_static_leaves(
-        average_workers(jax.tree.map(lambda x: x if travels(x) else to_auto_axes(x), require_worker_axis(tree)))
-    )
+    tree = jax.tree.map(lambda x: x if travels(x) else to_auto_axes(x), require_worker_axis(tree))
+    return unwrap_static_leaves(map_large_tree(average_workers, tree, is_variable))
 
 
 def one_worker(tree: PyTree, i: int) -> PyTree:
@@ -329,7 +329,7 @@ def one_worker(tree: PyTree, i: int) -> PyTree:
     if not 0 <= i < num_workers:
         raise ValueError(f"`i` must be from 0 to {num_workers - 1}, got {i}.")
     with jax.transfer_guard_host_to_device("allow"):
-        return unwrap_static_leaves(_select_worker(tree, i))
+        return unwrap_static_leaves(map_large_tree(lambda x: _select_worker(x, i), tree))
 
 
 _select_worker = jax.jit(lambda tree, i: jax.tree.map(lambda x: index_worker(x, i), tree))

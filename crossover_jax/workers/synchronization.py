@@ -31,6 +31,7 @@ from crossover_jax.backends.placement import jit_with_sharding_like
 from crossover_jax.workers import old_loads
 from crossover_jax.workers.arguments import Role, Roles
 from crossover_jax.workers.consensus import are_values_on_host, workers_that_differ
+from crossover_jax.workers.own_meshes import explain_mesh_errors
 
 
 class Signature:
@@ -159,7 +160,7 @@ class SynchronizedStep:
             positional = tuple(dict(static).get(i, x) for i, x in enumerate(positional))
             return self._run(*positional, **{**kwargs, **named})
 
-        with set_temporarily(SIGNATURE, signature):
+        with set_temporarily(SIGNATURE, signature), explain_mesh_errors():
             if signature.plan is None:
                 self._run.trace(*args, **kwargs)
             result = _synchronize_and_call(run, traced, signature, self._sizes)
@@ -184,7 +185,7 @@ class SynchronizedStep:
     def _make_stage(self, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Trace or lower the step, and wrap the result so that its calls synchronize shared state too."""
         signature = self._lookup_signature(*split_static_arguments(self._roles, args, kwargs))
-        with set_temporarily(SIGNATURE, signature):
+        with set_temporarily(SIGNATURE, signature), explain_mesh_errors():
             stage = method(*args, **kwargs)
         return stage if signature.plan == SyncPlan() else _Stage(stage, signature, self._sizes)
 

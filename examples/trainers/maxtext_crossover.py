@@ -93,7 +93,9 @@ def jit_steps(config: Any, _: Any, mesh: jax.sharding.Mesh, __: State, shardings
 
     def train_worker(state: nnx.State, batch: dict, step: jax.Array) -> tuple[nnx.State, dict]:
         at_step = tx._replace(update=functools.partial(tx.update, step=step))
-        graph = nnx.graphdef(nnx.eval_shape(lambda m: TrainStateNNX(m, nnx.Optimizer(m, at_step, wrt=nnx.Param)), model))
+        graph = nnx.graphdef(
+            nnx.eval_shape(lambda m: TrainStateNNX(m, nnx.Optimizer(m, at_step, wrt=nnx.Param)), model)
+        )
         return train.train_step(graph, config, inner, nnx.filter_state(inner.model, nnx.Param), state, batch)
 
     def train_step(state: State, batch: dict, _: jax.Array) -> tuple[State, dict]:
@@ -122,7 +124,11 @@ def to_checkpoint(state: State | nnx.State, config: Any) -> dict:
     else:  # the shapes of one worker's state, for restoring
         average, step = nnx.State({"model": state.model}), state.optimizer.step.get_value()
         workers = cj.abstract_copies(state, step.sharding.mesh, specs=get_specs(state), axis=AXIS)
-    return to_checkpoint_dict(average) | {"inner_state": to_checkpoint_dict(workers), "outer_opt_state": (), "step": step}
+    return to_checkpoint_dict(average) | {
+        "inner_state": to_checkpoint_dict(workers),
+        "outer_opt_state": (),
+        "step": step,
+    }
 
 
 def main(arguments: list[str]) -> None:
