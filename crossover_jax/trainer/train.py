@@ -68,6 +68,7 @@ from crossover_jax.trainer.processes.spare_devices import own_devices
 from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.reporting.baseline import make_criteria, with_baseline
 from crossover_jax.trainer.reporting.closing import results, say_verdict
+from crossover_jax.trainer.reporting.hierarchy import describe_hierarchy
 from crossover_jax.trainer.reporting.verdict import Criteria, History
 from crossover_jax.trainer.reporting.window import Summary
 from crossover_jax.trainer.run import Options, Run
@@ -332,6 +333,8 @@ def settle_config(run: Run, devices: Sequence[jax.Device]) -> tuple[ConfigDict, 
     config, task, run.slow_steps = settle(run.config, cluster, devices, recorded)
     with processes.agreement():
         workers = place_workers(config, devices)
+    if not isinstance(workers, int):
+        processes.say(f"hierarchy: {describe_hierarchy(workers)}")
     suggest_link_flag(config, task, jax.process_count())
     stored_cores = record["provenance"].get(CORES, 1) if record else None
     return config, task, spread_over_cores(config, task, cluster, workers, stored_cores), cluster

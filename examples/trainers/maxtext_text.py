@@ -1,6 +1,6 @@
 """A small decoder in MaxText on the bytes of Python's standard library: with gossip, and in two ways without.
 
-Further arguments are MaxText's. Each step's metrics go to FOLDER/metrics.jsonl.
+Further arguments are MaxText's. The metrics go to FOLDER/process-0/metrics.jsonl.
 """
 
 import os
@@ -33,13 +33,13 @@ SETTINGS = f"""
 
 
 def write_data(folder: pathlib.Path, seed: int) -> list[str]:
-    """Write this process's sequences, and return the settings that name them. Every tenth file is held out."""
+    """Write a file of sequences for each process, and return the settings that name them. Every tenth file is held out."""
     files = sorted(pathlib.Path(sysconfig.get_path("stdlib")).glob("*.py"))
     training = [file for i, file in enumerate(files) if i % 10]
     for name, part, steps, order in ("train", training, STEPS, seed + 1), ("eval", files[::10], EVAL_STEPS, 0):
         text = np.frombuffer(b"".join(file.read_bytes() for file in part), np.uint8)
-        starts = np.random.default_rng(order).integers(0, len(text) - LENGTH, (jax.process_count(), steps * BATCH, 1))
-        for i, rows in enumerate(text[starts + np.arange(LENGTH)].astype(np.int32)):
+        starts = np.random.default_rng(order).integers(0, len(text) - LENGTH, (steps * BATCH, 1))
+        for i, rows in enumerate(np.split(text[starts + np.arange(LENGTH)].astype(np.int32), jax.process_count())):
             pyarrow.parquet.write_table(pyarrow.table({"text": rows.tolist()}), folder / f"{name}-{i}.parquet")
     return [f"grain_{name}_files={folder}/{name}-*.parquet" for name in ("train", "eval")]
 
@@ -55,7 +55,7 @@ def main() -> None:
     if args.process:
         address, count, index = args.process
         jax.distributed.initialize(address, int(count), int(index), cluster_detection_method="deactivate")
-    data = args.folder / f"data-{jax.process_index()}"
+    data = args.folder / f"process-{jax.process_index()}"
     data.mkdir(parents=True, exist_ok=True)
     tokenizer = pathlib.Path(maxtext.__file__).parent / "assets/tokenizers/tokenizer.llama2"  # read for its padding
     settings = [*SETTINGS.split(), *write_data(data, args.seed), f"tokenizer_path={tokenizer}"]
