@@ -131,10 +131,12 @@ storm: RUN := storm
 storm: .venv/for-tests
 	$(BIN)/python -m benchmarks.faults.storm --workdir=$(WORKDIR)
 
-# Islands are killed and resume inside Tunix, MaxText, Keras and Levanter, or only in TRAINERS=keras. Needs python3.12.
+# Islands are killed and resume inside Tunix, MaxText, Keras and Levanter, or only in TRAINERS=keras; in MaxText also
+# synchronous gossip. Needs python3.12.
 drill: .venv/for-tests $(TRAINERS:%=.venv/trainers/for-%)
 	$(BIN)/python -m pytest $(TRAINERS:%='tests/islands/test_drill.py::test_the_drill_in_a_released_trainer[%]') \
-		$(if $(filter tunix,$(TRAINERS)),tests/algorithms/test_muon_in_nnx.py::test_in_tunix)
+		$(if $(filter tunix,$(TRAINERS)),tests/algorithms/test_muon_in_nnx.py::test_in_tunix) \
+		$(if $(filter maxtext,$(TRAINERS)),tests/examples/test_maxtext.py)
 
 # A file's tests run in one process, which makes their fixtures and compiles their programs once.
 PARALLEL := -n auto --maxprocesses=8 --dist loadfile --slowest-files=15

@@ -2,6 +2,8 @@
 
 import os
 import pathlib
+import shutil
+import subprocess
 
 import pytest
 
@@ -21,3 +23,14 @@ def find_trainer_python(trainer):
     if not python.exists():
         pytest.skip("`make drill` installs the released trainers")
     return str(python)
+
+
+def in_pid_namespace(command):
+    """Wrap a command so that it sees no other process, or skip the test.
+
+    When its data loader closes, MaxText kills all orphaned `multiprocessing` processes that it can see.
+    """
+    unshare = ["unshare", *["--map-root-user"] * (os.geteuid() != 0), "--pid", "--mount-proc", "--fork", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*unshare, "true"], capture_output=True).returncode:
+        pytest.skip("MaxText needs a PID namespace, which `unshare` cannot make here")
+    return [*unshare, *command]

@@ -51,26 +51,30 @@ def get_specs(tree: Any) -> Any:
 
 
 def get_gossip_optimizer(config: Any, schedule: optax.Schedule, model: nnx.Module, mesh: jax.sharding.Mesh) -> Any:
-    options = {"axis": AXIS, "specs": get_specs(nnx.as_pure(nnx.state(model, nnx.Param)))}
+    specs = get_specs(nnx.as_pure(nnx.state(model, nnx.Param)))
+    options = {"axis": AXIS, "specs": specs, "pretrained": bool(config.load_parameters_path)}
     if config.opt_type != "adamw":
         return cj.with_crossover(get_optimizer(config, schedule, model, mesh), **options)
     adam = config.adam_b1, config.adam_b2, config.adam_eps, config.adam_eps_root, config.mu_dtype
     return cj.crossover_adamw(schedule, *adam, config.adam_weight_decay, optimizers.get_adamw_mask(config), **options)
 
 
-def copy_state(state: Any, mesh: jax.sharding.Mesh, state_mesh_shardings: Any, **_: Any) -> diloco.DiLoCoTrainState:
+def copy_state(state: Any, config: Any, mesh: jax.sharding.Mesh, state_mesh_shardings: Any, restored: Any) -> Any:
     """Copy a new state for all workers. Unlike MaxText's replicas, they get different keys for dropout."""
-    if isinstance(state, diloco.DiLoCoTrainState):  # from a checkpoint
+    if restored:
         return state
+    params = nnx.filter_state(state.model, nnx.Param)
+    if config.load_parameters_path:  # the optimizer was initialized before MaxText loaded the weights
+        nnx.replace_by_pure_dict(state.optimizer.opt_state.algorithm.reference, nnx.to_pure_dict(params))
     workers = cj.copies(state, mesh, specs=get_specs(state_mesh_shardings), axis=AXIS)
-    params, step = nnx.filter_state(state.model, nnx.Param), state.optimizer.step.get_value()
-    return diloco.DiLoCoTrainState(workers, params, (), step)
+    return diloco.DiLoCoTrainState(workers, params, (), state.optimizer.step.get_value())
 
 
 def setup_workers(config: Any, *args: Any, **kwargs: Any) -> tuple:
     """Set up MaxText's loop, drop its outer weights, and split the batches of evaluation like those of training."""
-    for name in filter(lambda name: operator.attrgetter(name)(config), REFUSED.split()):
-        raise ValueError(f"`{name}` must be off with gossip, got {operator.attrgetter(name)(config)!r}: remove it.")
+    for name in REFUSED.split():
+        if value := operator.attrgetter(name)(config):
+            raise ValueError(f"`{name}` must be off with gossip, got {value!r}: remove that setting.")
     if config.num_diloco_replicas < 2:
         raise ValueError("gossip needs two workers or more, got one: add `dcn_diloco_parallelism=N` for N slices.")
     if (size := min(config.per_device_batch_size, config.eval_per_device_batch_size)) < 1:
@@ -80,12 +84,13 @@ def setup_workers(config: Any, *args: Any, **kwargs: Any) -> tuple:
     return *others, batches and train_utils._ReorderedDataIterator(split, batches), State(state.inner_state, state.step)
 
 
-def jit_steps(config: Any, _: Any, mesh: jax.sharding.Mesh, __: State, shardings: Any, *___: Any) -> tuple:
+def jit_steps(config: Any, graphdef: Any, mesh: jax.sharding.Mesh, state: State, shardings: Any, *steps: Any) -> tuple:
     """Compile MaxText's steps for all workers, with a model that holds the mesh of one."""
-    specs = jax.tree.map(lambda x: jax.P(*x.spec[1:]), shardings.inner_state)
-    inner = jax.tree.map(functools.partial(jax.NamedSharding, cj.inner_mesh(mesh, AXIS)), specs)
-    model = model_creation_utils.create_nnx_abstract_model(config, cj.inner_mesh(mesh, AXIS))[1]
-    tx = train_utils.create_training_optimizer(config, model, cj.inner_mesh(mesh, AXIS))[1]
+    inner_mesh, specs = cj.inner_mesh(mesh, AXIS), jax.tree.map(lambda x: jax.P(*x.spec[1:]), shardings.inner_state)
+    inner = jax.tree.map(lambda spec: jax.NamedSharding(inner_mesh, spec), specs)
+    params = nnx.filter_state(inner.model, nnx.Param)
+    _, model = model_creation_utils.create_nnx_abstract_model(config, inner_mesh)
+    _, tx = train_utils.create_training_optimizer(config, model, inner_mesh)
 
     def run(step: Callable, *args: Any, **options: Any) -> tuple[nnx.State, dict]:
         state, metrics = cj.per_worker(step, mesh, axis=AXIS, donate=False, **options)(*args)
@@ -93,10 +98,8 @@ def jit_steps(config: Any, _: Any, mesh: jax.sharding.Mesh, __: State, shardings
 
     def train_worker(state: nnx.State, batch: dict, step: jax.Array) -> tuple[nnx.State, dict]:
         at_step = tx._replace(update=functools.partial(tx.update, step=step))
-        graph = nnx.graphdef(
-            nnx.eval_shape(lambda m: TrainStateNNX(m, nnx.Optimizer(m, at_step, wrt=nnx.Param)), model)
-        )
-        return train.train_step(graph, config, inner, nnx.filter_state(inner.model, nnx.Param), state, batch)
+        shapes = nnx.eval_shape(lambda model: TrainStateNNX(model, nnx.Optimizer(model, at_step, wrt=nnx.Param)), model)
+        return train.train_step(nnx.graphdef(shapes), config, inner, params, state, batch)
 
     def train_step(state: State, batch: dict, _: jax.Array) -> tuple[State, dict]:
         new, metrics = run(train_worker, state.inner_state, batch, state.step, replicated=[2], out_specs=(specs, None))
@@ -120,15 +123,12 @@ def jit_steps(config: Any, _: Any, mesh: jax.sharding.Mesh, __: State, shardings
 def to_checkpoint(state: State | nnx.State, config: Any) -> dict:
     """Store the workers' states, and their average where MaxText's tools look for a model."""
     if isinstance(state, State):
-        workers, average, step = state.inner_state, state.replace().average, state.step
+        workers, average, step = state.inner_state, state.replace().average, state.step  # a copy keeps no cache
     else:  # the shapes of one worker's state, for restoring
         average, step = nnx.State({"model": state.model}), state.optimizer.step.get_value()
         workers = cj.abstract_copies(state, step.sharding.mesh, specs=get_specs(state), axis=AXIS)
-    return to_checkpoint_dict(average) | {
-        "inner_state": to_checkpoint_dict(workers),
-        "outer_opt_state": (),
-        "step": step,
-    }
+    as_diloco = {"inner_state": to_checkpoint_dict(workers), "outer_opt_state": (), "step": step}
+    return to_checkpoint_dict(average) | as_diloco
 
 
 def main(arguments: list[str]) -> None:

@@ -33,7 +33,7 @@ SETTINGS = f"""
 
 
 def write_data(folder: pathlib.Path, seed: int) -> list[str]:
-    """Write a file of sequences for each process, and return the settings that name them. Every tenth file is held out."""
+    """Write a file of sequences per process, and return the settings that name them. Every tenth source is held out."""
     files = sorted(pathlib.Path(sysconfig.get_path("stdlib")).glob("*.py"))
     training = [file for i, file in enumerate(files) if i % 10]
     for name, part, steps, order in ("train", training, STEPS, seed + 1), ("eval", files[::10], EVAL_STEPS, 0):

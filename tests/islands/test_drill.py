@@ -20,7 +20,7 @@ import pytest
 
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from examples.trainers import counting
-from tests.needs import find_trainer_python
+from tests.needs import find_trainer_python, in_pid_namespace
 
 ROOT = pathlib.Path(__file__).parents[2]
 ALGORITHMS = {"tunix": "diloco", "maxtext": "diloco", "keras": "gossip", "levanter": "gossip"}
@@ -33,18 +33,21 @@ def records(folder, name):
 
 
 def kill(launcher, names):
-    children = psutil.Process(launcher.pid).children()
-    for child in [child for child in children if child.environ().get("CJ_ISLAND_NAME") in set(names)]:
-        child.kill()
+    for child in psutil.Process(launcher.pid).children(recursive=True):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if child.environ().get("CJ_ISLAND_NAME") in set(names):
+                child.kill()
 
 
-def drill(python, script, algorithm, folder):
+def drill(python, script, algorithm, folder, isolate=list):
     environment = os.environ | {"PYTHONPATH": str(ROOT), "JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "2"}
     # With data that differ, the survivor waits for the other. So no step need be slowed down.
     environment |= {"CJ_ISLAND_ALGORITHM": algorithm, "CJ_ISLAND_IID": "0", "CJ_ISLAND_WAIT": "inf"}
     environment["JAX_DISABLE_MOST_OPTIMIZATIONS"] = "1"
     command = [python, str(script), str(folder)]
-    launch = [python, "-m", "crossover_jax", "launch", "--islands=2", "--restarts=2", f"--roster={folder}/roster"]
+    launch = isolate(
+        [python, "-m", "crossover_jax", "launch", "--islands=2", "--restarts=2", f"--roster={folder}/roster"]
+    )
 
     def saved(name, but=""):
         """Wait for a checkpoint of a life but the given one."""
@@ -81,7 +84,7 @@ def drill(python, script, algorithm, folder):
     assert {name: records(folder, name)[-1] for name in "ab"} == last
 
     read = subprocess.run(
-        [*command, "--read", "a", "b"], env=environment, cwd=folder, stdout=subprocess.PIPE, text=True
+        isolate([*command, "--read", "a", "b"]), env=environment, cwd=folder, stdout=subprocess.PIPE, text=True
     )
     a, b = (json.loads(line) for line in read.stdout.splitlines() if line.startswith('{"island"'))
     print(a, b, [record["origin"] for record in lives], sep="\n")
@@ -116,4 +119,5 @@ def test_the_drill_in_a_released_trainer(trainer, tmp_path):
         ROOT / "examples" / "trainers" / f"{trainer}_run.py",
         ALGORITHMS[trainer],
         tmp_path,
+        in_pid_namespace if trainer == "maxtext" else list,
     )
