@@ -631,6 +631,13 @@ def test_the_table_at_8b_is_that_of_the_compiled_programs():
     assert links.format_table(links.read_rows()) in (ROOT / "docs/overlap.md").read_text()
 
 
+def test_the_recipe_for_jit_with_shardings_learns_its_tokens():
+    namespace = {}
+    exec(next(blocks(ROOT / "docs/sharding.md", "python")), namespace)
+    assert namespace["loss"].max() < 0.01
+    assert cj.consensus_distance(namespace["state"][0]) < 0.1
+
+
 def test_the_decoder_with_explicit_sharding_learns_its_tokens():
     namespace = {}
     for program in (block for block in blocks(ROOT / "docs/sharding.md", "python") if "Decoder" in block):

@@ -9,7 +9,7 @@ from jax import lax
 from jaxtyping import Float64
 
 from crossover_jax._base.checks import at_least
-from crossover_jax._base.leafwise import map_large_tree
+from crossover_jax._base.leafwise import map_large_tree, wait_on_cpu
 from crossover_jax._base.leaves import (
     PyTree,
     flatten,
@@ -178,4 +178,5 @@ def _replicate_worker_axis(x: jax.Array) -> jax.Array:
     sharding = jax.typeof(x).sharding if is_traced else getattr(x, "sharding", None)
     if not isinstance(sharding, jax.NamedSharding) or not any(sharding.spec[:1]):
         return x
-    return (jax.sharding.reshard if is_traced else put)(x, sharding.update(spec=jax.P(None, *sharding.spec[1:])))
+    replicated = sharding.update(spec=jax.P(None, *sharding.spec[1:]))
+    return jax.sharding.reshard(x, replicated) if is_traced else wait_on_cpu(put(x, replicated))
