@@ -91,7 +91,9 @@ def main() -> None:
     state = cj.abstract_copies(init, mesh, specs=places)
     tokens = jax.ShapeDtypeStruct((64, LENGTH + 1), jnp.int32, sharding=NamedSharding(mesh, P(("worker", "fsdp"))))
     # Nothing can run on these devices, so `copies` is compiled under a `jit`.
-    copies = jax.jit(partial(cj.copies, init, mesh, specs=places), out_shardings=jax.tree.map(lambda x: x.sharding, state))
+    copies = jax.jit(
+        partial(cj.copies, init, mesh, specs=places), out_shardings=jax.tree.map(lambda x: x.sharding, state)
+    )
     step = cj.per_worker(train_step, mesh, split=["tokens"], out_specs=(places, None))
     print(f"{sum(x.size for x in jax.tree.leaves(shapes)):,} parameters")
     for name, lowered in ("copies", copies.lower()), ("step", step.lower(state, tokens)):

@@ -115,8 +115,12 @@ def find_outliers(params: PyTree, state: OuterState) -> OutlierReport:
         return OutlierReport()
     sharding = getattr(next(iter(shared.values())), "sharding", None)
     replicated = NamedSharding(sharding.mesh, P()) if isinstance(sharding, NamedSharding) else None
-    judge = jax.jit(_judge, out_shardings=replicated)
-    is_accepted, is_usual, num_refused = jax.device_get(judge([fast[x] for x in shared], state.slow, optimizer_state))
+    momentum = jax.tree.leaves(find_outer_momentum(optimizer_state, state.slow))
+    slow = jax.tree.leaves(state.slow)
+    squares = map_and_stack(_squared_norms, [fast[x] for x in shared], slow, momentum or slow)
+    counters = list(filter(is_refusals_state, jax.tree.leaves(optimizer_state, is_leaf=is_refusals_state)))
+    judge = jax.jit(_judge, static_argnums=2, out_shardings=replicated)
+    is_accepted, is_usual, num_refused = jax.device_get(judge(squares, counters, bool(momentum)))
     outliers, suspects = (tuple(np.flatnonzero(flags).tolist()) for flags in (~is_accepted, is_accepted & ~is_usual))
     return OutlierReport(outliers, suspects, int(num_refused))
 
@@ -146,18 +150,16 @@ def _leaves_by_name(tree: PyTree) -> dict[str, Array]:
     return dict(zip(names, leaves, strict=True))
 
 
-def _judge(fast: list[Array], slow: PyTree, optimizer_state: PyTree) -> tuple[Array, Array, Array | int]:
-    """Apply the outlier rule to the norm of each worker's pseudo-gradient.
+def _judge(squares: Array, counters: list[PyTree], has_momentum: bool) -> tuple[Array, Array, Array | int]:
+    """Apply the outlier rule to the norm of each worker's pseudo-gradient, given `_squared_norms` of all leaves.
 
     Returns which workers are accepted, which would be by their peers' norms alone, and the number of earlier refusals.
     """
-    leaves = jax.tree.leaves(slow)
-    momentum = jax.tree.leaves(find_outer_momentum(optimizer_state, slow)) or list(map(jnp.zeros_like, leaves))
-    change_norms, *shared_norms = jnp.sqrt(map_and_stack(_squared_norms, fast, leaves, momentum).sum(0))
+    change_norms, *shared_norms = jnp.sqrt(squares.sum(0))
     weight_norm, momentum_norm = map(jnp.median, shared_norms)  # these may differ between groups of workers
-    counters = filter(is_refusals_state, jax.tree.leaves(optimizer_state, is_leaf=is_refusals_state))
+    momentum_norm = jnp.where(has_momentum & (momentum_norm > 0), momentum_norm, jnp.inf)
     return (
-        changes.accept_by_norm(change_norms, weight_norm, jnp.where(momentum_norm > 0, momentum_norm, jnp.inf)),
+        changes.accept_by_norm(change_norms, weight_norm, momentum_norm),
         changes.accept_by_norm(change_norms, weight_norm),
         next((counter.total_refused.max() for counter in counters), 0),
     )

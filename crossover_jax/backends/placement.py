@@ -50,12 +50,8 @@ def put_equal(x: Any, sharding: Any, name: str) -> jax.Array:
 
     Raises `ValueError` if the processes' checksums differ. `jax.device_put` would send the whole value to compare it.
     """
-    if (
-        is_tracing()
-        or sharding is None
-        or sharding.is_fully_addressable
-        or not getattr(x, "is_fully_addressable", True)
-    ):
+    is_global = isinstance(x, jax.Array) and not is_tracing() and not x.is_fully_addressable
+    if is_tracing() or is_global or sharding is None or sharding.is_fully_addressable:
         return put(x, sharding)
     if isinstance(x, jax.Array) and jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key):
         return jax.random.wrap_key_data(put_equal(jax.random.key_data(x), sharding, name), impl=jax.random.key_impl(x))
