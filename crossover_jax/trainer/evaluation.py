@@ -20,9 +20,11 @@ from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model
 from crossover_jax.trainer.checkpoints.model import open_stored_models, read_at_step
+from crossover_jax.trainer.configs.config import as_stored, recording_reads
 from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker, warn_of_island_model
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.paths import RunPath, run_path
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.files.variables import WEIGHTS_FOLDER, read_variables
 from crossover_jax.trainer.hardware.memory import enlarge_pool
 from crossover_jax.trainer.huggingface import hub
@@ -32,8 +34,6 @@ from crossover_jax.trainer.reporting.figures import HeldOut
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import first_variables, on_host
 from crossover_jax.trainer.user_code import with_objects
-
-Record = dict[str, Any]
 
 
 @changes.scope(undo=False)
@@ -71,7 +71,7 @@ def _score_export(args: argparse.Namespace) -> dict[str, str]:
         raise ValueError(f"`--step` and `--workers` must be left out for {args.run}, an export of one model.")
     folder = hub.model_folder(args.run, weights=False)
     is_orbax = (folder / WEIGHTS_FOLDER).is_dir()
-    is_user_format = record["config"].get("task") and not (folder / hub.GENERATION_CONFIG).is_file()
+    is_user_format = record.config.get("task") and not (folder / hub.GENERATION_CONFIG).is_file()
     if is_user_format and not is_orbax:
         raise ValueError(f"`RUN` must be in a format of the trainer, got {args.run} in its task's own: name the run.")
     if is_orbax:
@@ -89,21 +89,22 @@ def _score_export(args: argparse.Namespace) -> dict[str, str]:
 def _start_from_export(record: Record, export: str, base: str | None) -> Record:
     """Rewrite a run's recorded config so that the task loads the export as its pretrained model."""
     kept = ("model.options.dtype", "model.options.ignore")  # the export's files define all other options
-    values = {key: x for key, x in record["config"].items() if key in kept or not key.startswith("model.options.")}
+    values = {key: x for key, x in record.config.items() if key in kept or not key.startswith("model.options.")}
     values |= {"model.name": export if "://" in export else os.path.abspath(export), "model.revision": None}
     values |= {"model.base": base, "model.base_revision": None}
+    data = record.data
     # A LoRA run whose export has no adapter file was exported with --merge.
     if hub.model_file(export, hub.ADAPTER_CONFIG) is None and values.get("lora.rank") is not None:
         values = {key: x for key, x in values.items() if not key.startswith("lora.")}
-        values["data"] = values["data"].partition(", ")[2]  # without the digest of the frozen base
-    return {"config": values}
+        data = data.partition(", ")[2]  # without the digest of the frozen base
+    return Record(values, values, data)
 
 
 def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tuple[ConfigDict, Task]:
     """Rebuild the run's config and task, with the evaluation data that the flags ask for."""
 
     def load_config(values: dict[str, Any]) -> ConfigDict:
-        changed = record | {"config": record["config"] | values}
+        changed = record._replace(config=record.config | values)
         config = stored_run.rebuild_config(changed, base=base, data_dir=args.data_dir, no_user_code=args.no_user_code)
         return with_objects(config, task=args.task, algorithm=args.algorithm)
 
@@ -114,21 +115,32 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
     kind = tasks.get_task_kind(config)
     if args.eval_data is not None and kind.has_named_data:
         raise ValueError(f"`--eval_data` needs a run on --data, got one on {config.dataset.name}: pass --split.")
-    if args.split is not None and kind.is_language_model:
-        raise ValueError(f"`--split` must be left out for text in --data, got {args.split}: pass --eval_data=FILE.")
     values = {"dataset.eval_split": args.split or "test", "dataset.prefer_test": args.split == "test"}
+    values |= {"dataset.requires_test": True}
     if args.eval_data is not None:  # a relative path would be looked for where the run was started
         values["dataset.eval_data"] = args.eval_data if "://" in args.eval_data else os.path.abspath(args.eval_data)
-    eval_data = tasks.make_task(load_config(values | kind.data_settings(task))).eval_data
-    if not kind.has_named_data and eval_data.digest == task.eval_data.digest:
-        processes.say(f"WARNING: for {args.split or args.eval_data}, the task has given the run's own held-out data.")
-    return config, dataclasses.replace(task, eval_data=eval_data)
+    asked = as_stored(load_config(values | kind.data_settings(task)))
+    with recording_reads() as read_keys:
+        eval_data = tasks.make_task(asked).eval_data
+    for flag, key in (("split", "dataset.eval_split"), ("eval_data", "dataset.eval_data")):
+        if kind.is_user_code and vars(args)[flag] is not None and key not in read_keys:
+            raise tasks.make_unread_error(f"--{flag}={vars(args)[flag]}", config.task, key)
+    is_other_split = args.split not in (None, config.dataset.eval_split) and args.eval_data is None
+    if (
+        kind.is_user_code
+        and task.language_model is None
+        and is_other_split
+        and eval_data.digest == task.eval_data.digest
+    ):
+        raise ValueError(
+            f"`--split` must name a split that the task {config.task} knows, got {args.split}, for which it gives the "
+            f"data of {config.dataset.eval_split}: leave it out to score those."
+        )
+    return asked, dataclasses.replace(task, eval_data=eval_data)
 
 
 def _score(config: ConfigDict, task: Task, model: Model, shapes: Any) -> dict[str, str]:
     """Evaluate the model, and return the table's lines for its data and metrics."""
     metrics = HeldOut(config, task, shapes).metrics(model)
     metrics |= task.scores(metrics) if task.scores else {}
-    kind = tasks.get_task_kind(config)
-    origin = f" of {config.dataset.name}, {task.eval_data.split}" if kind.has_named_data else ""
-    return {"data": f"{len(task.eval_data)} {kind.example_unit}{origin}"} | {k: f"{x:.4f}" for k, x in metrics.items()}
+    return {"data": tasks.describe_eval_data(config, task)} | {name: f"{x:.4f}" for name, x in metrics.items()}

@@ -55,7 +55,7 @@ class Basis(NamedTuple):
     is_automatic: bool = False  # whether --task, --model and --data have chosen it
     repeated: Mapping[str, Any] | None = None  # the values in the config.json of a run
     stored: Mapping[str, Any] = {}  # the values of the run that is resumed
-    roles: Mapping[str, Any] | None = {}  # the resumed run's parameter roles, as `tasks.roles.stored_roles` gives them
+    roles: Mapping[str, Any] | None = {}  # the resumed run's parameter roles, as in its record
     python_file: str | None = None  # the user's config file, with the argument of its `get_config`
 
 
@@ -271,6 +271,15 @@ def as_given(config: ConfigDict) -> ConfigDict:
     """Return a copy of the config with all automatically chosen values undone."""
     config = config.copy_and_resolve_references()
     undo(config, [key for key, entry in settings(config).items() if entry.replaced])
+    return config
+
+
+def as_stored(plain: ConfigDict) -> Config:
+    """Return a stored run's plain config as one whose reads are recorded, and of which the user has set nothing."""
+    config = Config(plain)
+    for key, entry in settings(config).items():
+        put(config, key, Setting(entry.value, "stored"))
+    set_basis(config, **basis(plain)._asdict())
     return config
 
 

@@ -37,9 +37,10 @@ from crossover_jax.trainer.settings import (
     optimizer,
 )
 from crossover_jax.trainer.settings.devices import usable_devices
+from crossover_jax.trainer.settings.pinning import pin_stored_settings
 from crossover_jax.trainer.settings.pretrained import protect_pretrained_layers
 from crossover_jax.trainer.settings.revisions import pin_revisions
-from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings, restore_stored_settings
+from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings
 from crossover_jax.trainer.task import Task
 
 Devices = Sequence[jax.Device]
@@ -83,14 +84,14 @@ def apply_config_rules(config: ConfigDict, recorded: StoredSettings = NEW_RUN) -
     """Apply stage 1 in place: the rules that need neither devices nor a task. `load_config` shows their results."""
     for key, value in checks.flat_settings(config).items():
         require_json(key, value)
-    restore_stored_settings(config, recorded)  # first, since the other rules leave stored values alone
+    pin_stored_settings(config, recorded)  # first, since the other rules leave stored values alone
+    defaults.prefer_given_test_split(config)
     defaults.take_new_defaults(config)
     defaults.keep_pins_of_repeated_run(config)
     defaults.prefer_given_epochs(config, recorded)
     defaults.reset_keys_of_other_dataset(config)
     defaults.locate_tfds_dataset(config)
     defaults.choose_augmentation(config)
-    defaults.prefer_given_test_split(config)
     defaults.drop_options_of_other_model(config, recorded)
     if not is_open(config, "optimizer"):
         optimizer.share_hyperparameters(config, recorded)
@@ -119,7 +120,9 @@ def apply_device_rules(
         if cluster is None
         else gossip.choose_gossip_and_sizes(config, choose_sizes, cluster, recorded)
     )
-    defaults.choose_peers(config)
+    defaults.choose_peers(config, recorded)
+    if cluster is not None:
+        defaults.avoid_all_pairs_on_tpus(config, cluster.target.platform)
     checks.check_settings(config)
     return config
 
@@ -140,7 +143,7 @@ def apply_task_rules(
         with_data = devices is not None or not tasks.get_task_kind(config).has_named_data
         with recording_reads() as read_keys:
             task = tasks.make_task(config, with_data=with_data)
-        effects.warn_of_unread(config, task, read_keys)
+        effects.check_unread(config, task, read_keys)
         if with_data:
             config = fitting.fit_to_examples(config, len(task.train_data), cluster, read_keys)
         config = muon.with_muon_defaults(config, task, is_island=cluster.is_island, target=cluster.target)
@@ -159,6 +162,7 @@ def apply_task_rules(
     with processes.busy_with("choosing the exchange for the link"):
         obstacle = partial(gossip.find_obstacle, task=task, cluster=cluster)
         config, slow_steps = link.choose_exchange(config, task, place_workers(config, devices), recorded, obstacle)
+    defaults.avoid_all_pairs_on_tpus(config, cluster.target.platform)
     return FinalSettings(config, task, slow_steps)
 
 

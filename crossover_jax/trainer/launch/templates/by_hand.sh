@@ -6,8 +6,8 @@
 # This folder, Python environment and SHARED must have the same paths on all hosts. All hosts must reach the first one
 # at PORT, and each other at the ports that NCCL chooses.
 #
-# Arguments after the command go to `train`. Algorithm and keys come from the config: with fashion_mnist,
-# --config.crossover.during=True hides the messages behind the gradient.
+# Arguments after the command go to `train`.
+# Unless they or the config name an algorithm, workers gossip in int8, overlapped with compute where that is safe.
 #
 # Exit code 75: a process got SIGTERM (ssh second pkill -f crossover_jax.train), so all wrote a checkpoint and ended.
 # To resume from there with the same WORKDIR:
@@ -56,7 +56,6 @@ done
 
 # Overlaps messages with compute: off by default in jaxlib 0.10; 0.12 decides by the kind of GPU.
 export XLA_FLAGS="--xla_gpu_enable_latency_hiding_scheduler=true${XLA_FLAGS:+ $XLA_FLAGS}"  # the last one counts
-export NCCL_LAUNCH_ORDER_IMPLICIT="${NCCL_LAUNCH_ORDER_IMPLICIT:-1}"  # else an overlapped exchange can hang
 export CROSSOVER_JAX_WATCHDOG="${CROSSOVER_JAX_WATCHDOG:-7200}"  # seconds until XLA aborts a hang; 0: never
 # Process 0 writes the cache, all read it. By default it keeps only what took a second to compile.
 export JAX_COMPILATION_CACHE_DIR="${JAX_COMPILATION_CACHE_DIR:-$SHARED/jax-cache}"
