@@ -15,11 +15,12 @@ from jax.sharding import PartitionSpec as P
 from jaxtyping import Array, Float
 
 from crossover_jax._base.checks import warn_caller
-from crossover_jax._base.leafwise import map_and_stack
+from crossover_jax._base.leafwise import map_and_stack, map_large_tree
 from crossover_jax._base.leaves import (
     PyTree,
     average_workers,
     flatten,
+    is_variable,
     require_worker_axis,
     to_auto_axes,
     travels,
@@ -94,7 +95,7 @@ def final_model(params: PyTree, state: PyTree) -> PyTree:
             with without_set_mesh():
                 reset = jax.jit(reset_workers, static_argnums=2)(*to_auto_axes((params, node.slow)), outliers)
             params = reshard_like_sources(reset, params)
-    return unwrap_static_leaves(average_workers(params))
+    return unwrap_static_leaves(map_large_tree(average_workers, params, is_variable))
 
 
 def find_outliers(params: PyTree, state: OuterState) -> OutlierReport:
@@ -114,8 +115,12 @@ def find_outliers(params: PyTree, state: OuterState) -> OutlierReport:
         return OutlierReport()
     sharding = getattr(next(iter(shared.values())), "sharding", None)
     replicated = NamedSharding(sharding.mesh, P()) if isinstance(sharding, NamedSharding) else None
-    judge = jax.jit(_judge, out_shardings=replicated)
-    is_accepted, is_usual, num_refused = jax.device_get(judge([fast[x] for x in shared], state.slow, optimizer_state))
+    momentum = jax.tree.leaves(find_outer_momentum(optimizer_state, state.slow))
+    slow = jax.tree.leaves(state.slow)
+    squares = map_and_stack(_squared_norms, [fast[x] for x in shared], slow, momentum or slow)
+    counters = list(filter(is_refusals_state, jax.tree.leaves(optimizer_state, is_leaf=is_refusals_state)))
+    judge = jax.jit(_judge, static_argnums=2, out_shardings=replicated)
+    is_accepted, is_usual, num_refused = jax.device_get(judge(squares, counters, bool(momentum)))
     outliers, suspects = (tuple(np.flatnonzero(flags).tolist()) for flags in (~is_accepted, is_accepted & ~is_usual))
     return OutlierReport(outliers, suspects, int(num_refused))
 
@@ -145,18 +150,16 @@ def _leaves_by_name(tree: PyTree) -> dict[str, Array]:
     return dict(zip(names, leaves, strict=True))
 
 
-def _judge(fast: list[Array], slow: PyTree, optimizer_state: PyTree) -> tuple[Array, Array, Array | int]:
-    """Apply the outlier rule to the norm of each worker's pseudo-gradient.
+def _judge(squares: Array, counters: list[PyTree], has_momentum: bool) -> tuple[Array, Array, Array | int]:
+    """Apply the outlier rule to the norm of each worker's pseudo-gradient, given `_squared_norms` of all leaves.
 
     Returns which workers are accepted, which would be by their peers' norms alone, and the number of earlier refusals.
     """
-    leaves = jax.tree.leaves(slow)
-    momentum = jax.tree.leaves(find_outer_momentum(optimizer_state, slow)) or list(map(jnp.zeros_like, leaves))
-    change_norms, *shared_norms = jnp.sqrt(map_and_stack(_squared_norms, fast, leaves, momentum).sum(0))
+    change_norms, *shared_norms = jnp.sqrt(squares.sum(0))
     weight_norm, momentum_norm = map(jnp.median, shared_norms)  # these may differ between groups of workers
-    counters = filter(is_refusals_state, jax.tree.leaves(optimizer_state, is_leaf=is_refusals_state))
+    momentum_norm = jnp.where(has_momentum & (momentum_norm > 0), momentum_norm, jnp.inf)
     return (
-        changes.accept_by_norm(change_norms, weight_norm, jnp.where(momentum_norm > 0, momentum_norm, jnp.inf)),
+        changes.accept_by_norm(change_norms, weight_norm, momentum_norm),
         changes.accept_by_norm(change_norms, weight_norm),
         next((counter.total_refused.max() for counter in counters), 0),
     )

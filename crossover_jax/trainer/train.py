@@ -70,6 +70,7 @@ from crossover_jax.trainer.processes.spare_devices import own_devices
 from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.reporting.baseline import make_criteria, with_baseline
 from crossover_jax.trainer.reporting.closing import results, say_verdict
+from crossover_jax.trainer.reporting.hierarchy import describe_hierarchy
 from crossover_jax.trainer.reporting.verdict import Criteria, History
 from crossover_jax.trainer.reporting.window import Summary
 from crossover_jax.trainer.run import Options, Run
@@ -149,6 +150,8 @@ def train(
             run.slow_steps = settled.slow_steps
             with processes.agreement():
                 workers = place_workers(run.config, settled.devices)
+            if not isinstance(workers, int):
+                processes.say(f"hierarchy: {describe_hierarchy(workers)}")
             workers = spread_over_cores(run.config, task, cluster, workers, settled.stored_cores)
             job = set_up_on_cores(run.config, task, workers)
             require_nccl_for(job.step)
