@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 from flax import linen as nn
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import AbstractMesh, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
@@ -37,7 +37,7 @@ def rotate(x: jax.Array) -> jax.Array:
 
 
 class Layer(nn.Module):
-    mesh: Mesh
+    mesh: Mesh | AbstractMesh
 
     @nn.compact
     def __call__(self, x: jax.Array, _: None) -> tuple[jax.Array, None]:
@@ -52,7 +52,7 @@ class Layer(nn.Module):
 
 
 class Llama(nn.Module):
-    mesh: Mesh
+    mesh: Mesh | AbstractMesh
 
     @nn.compact
     def __call__(self, tokens: jax.Array) -> jax.Array:
@@ -65,7 +65,7 @@ def main() -> None:
     jax.config.update("jax_platforms", "cpu")
     devices = gpu_devices(TOPOLOGY)
     mesh = cj.make_mesh(8, {"fsdp": 8}, devices=devices)
-    model = Llama(cj.inner_mesh(mesh))
+    model = Llama(cj.inner_mesh(mesh).abstract_mesh)
 
     def init_params() -> Any:
         return Llama(mesh).init(jax.random.key(0), jnp.zeros((8, LENGTH), jnp.int32))

@@ -13,6 +13,10 @@ ADVICE = {
         "a `jax.shard_map` in `step` must get the mesh of one worker, got another: give the model "
         "`crossover_jax.inner_mesh(mesh)`, or leave out `mesh=`."
     ),
+    "mesh should be the same across the entire program": (
+        "a step with `custom_partitioning`, as in cuDNN's attention, must name no mesh of devices but that of "
+        "all workers, got another: give the model `crossover_jax.inner_mesh(mesh).abstract_mesh`."
+    ),
     "contains a manual axes": (
         "a sharding in `step` must name only axes inside a worker, got one with the workers' axis. If it is in "
         "`jax.jit(in_shardings=..., out_shardings=...)`, pass the function without its `jit`, name the batch in "
@@ -25,6 +29,7 @@ def inner_mesh(mesh: Mesh, axis: Axis = "worker") -> Mesh:
     """Return the mesh as one worker's step sees it, for a model that calls `jax.shard_map(kernel, mesh=mesh)`.
 
     The model's PartitionSpecs name only the axes inside a worker. `copies` and `per_worker` still take `mesh` itself.
+    In a step with cuDNN's attention, JAX allows no second mesh of devices: pass on `.abstract_mesh`.
 
     Args:
       mesh: the mesh of all workers, as from `make_mesh`.

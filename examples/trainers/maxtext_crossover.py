@@ -75,6 +75,8 @@ def setup_workers(config: Any, *args: Any, **kwargs: Any) -> tuple:
     for name in REFUSED.split():
         if value := operator.attrgetter(name)(config):
             raise ValueError(f"`{name}` must be off with gossip, got {value!r}: remove that setting.")
+    if config.attention.startswith("cudnn"):  # it needs an abstract mesh, and MaxText reads the mesh's devices
+        raise ValueError(f"`attention` must not be cuDNN's with gossip, got {config.attention!r}: take `flash`.")
     if config.num_diloco_replicas < 2:
         raise ValueError("gossip needs two workers or more, got one: add `dcn_diloco_parallelism=N` for N slices.")
     if (size := min(config.per_device_batch_size, config.eval_per_device_batch_size)) < 1:

@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from jax.experimental.custom_partitioning import custom_partitioning
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -102,6 +103,21 @@ def test_a_model_with_the_mesh_of_all_workers_is_told_of_the_inner_one():
         train(kernel_loss(make_mesh()), make_mesh(), P("fsdp", "model"))
     with pytest.raises(ValueError, match="`axis` must be among the mesh's axes"):
         cj.inner_mesh(make_mesh(), "data")
+
+
+def test_a_kernel_with_custom_partitioning_like_cudnns_is_told_of_the_abstract_mesh_and_trains_with_it():
+    halve = custom_partitioning(lambda x: x // 2)
+    halve.def_partition(lambda *_: pytest.fail("a kernel's devices need no partitioning"), sharding_rule="... -> ...")
+
+    def make_loss(inner):
+        kernel = jax.shard_map(halve, mesh=inner, in_specs=P("fsdp"), out_specs=P("fsdp"), check_vma=False)
+        return lambda params, tokens: kernel_loss(inner)(params, kernel(2 * tokens))
+
+    mesh, spec = make_mesh(), P("fsdp", "model")
+    with pytest.raises(ValueError, match=r"inner_mesh\(mesh\)\.abstract_mesh"):
+        train(make_loss(cj.inner_mesh(mesh)), mesh, spec)
+    table, _ = train(make_loss(cj.inner_mesh(mesh).abstract_mesh), mesh, spec)
+    np.testing.assert_allclose(table, train(kernel_loss(), 2)[0], atol=1e-6)
 
 
 def test_a_model_with_the_inner_mesh_evaluates_the_average_outside_of_a_step():
