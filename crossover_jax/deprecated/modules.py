@@ -137,6 +137,10 @@ NAMES = {
     "crossover_jax.islands": ISLANDS_MODULES,
     "experiments.algorithms": _map_names("crossover_jax.trainer.core.optimizers", "make_optimizer make_schedule")
     | _map_names("crossover_jax.trainer.settings.checks", "require_known"),
+    **dict.fromkeys(
+        ["experiments.checkpoint", "crossover_jax.trainer.checkpoints", "crossover_jax.trainer.checkpoints.reading"],
+        _map_names("crossover_jax.trainer.checkpoints.reading", read_record="read_metadata"),
+    ),
     "experiments.evaluate": _map_names("crossover_jax.trainer.core.classifier", "Predict make_evaluate on_split"),
     "crossover_jax.trainer.core.evaluate": _map_names(
         "crossover_jax.trainer.core.classifier", "Predict make_evaluate on_split"

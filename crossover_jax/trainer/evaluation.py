@@ -53,7 +53,7 @@ def main(argv: Sequence[str]) -> None:
 
 def _score_checkpoint(root: RunPath, args: argparse.Namespace, step: int) -> dict[str, str]:
     """Evaluate the model in a run's checkpoint, and return the lines of the results table."""
-    record = checkpoints.read_record(root, step)
+    record = checkpoints.load_record(root, step)
     worker = parse_worker(args.workers, record)
     warn_of_island_model(record)
     config, task = _load_task(record, args, args.base)

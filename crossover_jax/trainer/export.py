@@ -160,7 +160,7 @@ def export(
     check_vacant(target)
 
     def export_step(number: int) -> Figures:
-        record = checkpoints.read_record(root, number)
+        record = checkpoints.load_record(root, number)
         config = stored_run.rebuild_config(record, base=base, data_dir=data_dir, no_user_code=no_user_code)
         worker = parse_worker(workers, record)
         if merge and config.lora.rank is None:
@@ -508,7 +508,7 @@ def _needs_accelerator(workdir: RunPath, evaluate: str, batch_norm: str) -> bool
         return True
     for step in checkpoints.steps(workdir):
         with contextlib.suppress(Damaged):
-            record = checkpoints.read_record(workdir, step)
+            record = checkpoints.load_record(workdir, step)
             if record.model.language:  # by default, only small ones are evaluated
                 return False
             has_statistics = any(name.startswith("model_state") for name in record.leaves)

@@ -116,7 +116,7 @@ def _may_be_language_model(workdir: RunPath) -> bool:
 
     Checkpoints before format 4 do not record the kind of model, so they give True.
     """
-    record = checkpoints.read_newest_record(workdir)
+    record = checkpoints.load_newest_record(workdir)
     return record is None or not record.model.is_known or record.model.language is not None
 
 

@@ -349,7 +349,7 @@ def settle_config(
 ) -> Settled:
     """Choose all automatic settings, and raise `ValueError` if they cannot resume the run in `root`."""
     with processes.agreement():
-        record = None if root is None else checkpoints.read_newest_record(root)
+        record = None if root is None else checkpoints.load_newest_record(root)
         recorded = read_stored_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
         if record is not None:
             config = with_config_rules(given, recorded)

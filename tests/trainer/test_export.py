@@ -218,12 +218,12 @@ def test_the_step_is_the_last_the_best_or_the_one_that_was_asked_for(mlp, tmp_pa
     assert export.export(mlp.workdir, tmp_path / "0", step="0").step == 0
     close(saved(tmp_path / "0")["params"], pure(first))
     assert export.restore(mlp.workdir, "last").record["step"] == 2
-    read_record = checkpoints.read_record
+    load_record = checkpoints.load_record
     monkeypatch.setattr(
-        checkpoints, "read_record", lambda *args: read_record(*args)._replace(best=checkpoints.Best(1, 0.9))
+        checkpoints, "load_record", lambda *args: load_record(*args)._replace(best=checkpoints.Best(1, 0.9))
     )
     assert export.restore(mlp.workdir, "best").record["step"] == 1
-    monkeypatch.setattr(checkpoints, "read_record", lambda *args: read_record(*args)._replace(best=None))
+    monkeypatch.setattr(checkpoints, "load_record", lambda *args: load_record(*args)._replace(best=None))
     with pytest.raises(ValueError, match=r"must not be 'best' where .* has no evaluation up to step 2: name one"):
         export.restore(mlp.workdir, "best")
 

@@ -54,7 +54,7 @@ def rows():
 
 
 def restored(step, on_mesh=False):
-    record = checkpoints.read_record(RUN, step)
+    record = checkpoints.load_record(RUN, step)
     config = config_of(record.config)
     dataset = data.describe(config.dataset.name, sequence=config.dataset.sequence)
     workers = record.num_workers
@@ -65,6 +65,16 @@ def restored(step, on_mesh=False):
     state = checkpoints.restore(RUN, record, like)
     checkpoints.verify(record, state)
     return state, like
+
+
+def test_a_released_program_still_indexes_a_record_and_restores_by_it(unpack):
+    step = unpack("0.1-images")
+    expected, like = restored(step)
+    with pytest.warns(DeprecationWarning, match="read_metadata"):
+        record = checkpoints.read_record(RUN, step)
+    assert record["step"] == step
+    checkpoints.verify(record, state := checkpoints.restore(RUN, record, like))
+    jax.tree.map(np.testing.assert_array_equal, state.params, expected.params)
 
 
 @pytest.mark.each_value_once

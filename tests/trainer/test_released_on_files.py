@@ -40,7 +40,7 @@ def record(unpacked):
 
 
 def newest_record():
-    return checkpoints.read_record(RUN, checkpoints.steps(RUN)[-1])
+    return checkpoints.load_record(RUN, checkpoints.steps(RUN)[-1])
 
 
 def resume(name, record):

@@ -20,9 +20,9 @@ from crossover_jax.trainer.checkpoints.errors import Damaged, Unreadable
 from crossover_jax.trainer.checkpoints.folders import DAMAGED, FOLDER, set_aside, steps
 from crossover_jax.trainer.checkpoints.reading import (
     FORMAT,
+    load_newest_record,
+    load_record,
     read_metadata,
-    read_newest_record,
-    read_record,
     restore,
     shard_for_resize,
     try_newest_first,

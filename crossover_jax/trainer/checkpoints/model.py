@@ -53,7 +53,7 @@ def read_model(
     root = run_path("WORKDIR", workdir)
 
     def read(number: int) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
-        record = checkpoints.read_record(root, number)
+        record = checkpoints.load_record(root, number)
         config = rebuild_config(record, base=base, no_user_code=no_user_code)
         task = task_without_data(record, config, with_frozen=True)
         model = open_stored_models(root, record, config, task).read()
@@ -106,7 +106,7 @@ def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restore
     """Restore and verify a whole checkpoint on one device. Raises `Damaged`; for "last" only if all are damaged."""
 
     def read(number: int) -> Restored:
-        record = checkpoints.read_record(workdir, number)
+        record = checkpoints.load_record(workdir, number)
         config = rebuild_config(record, data_dir=data_dir)
         task = task_with_data(record, config)
         program = build_program(config, task, record.num_workers, 1)
@@ -150,7 +150,7 @@ def read_at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
             raise Damaged(all_damaged + describe_common_cause(damaged.values())) from damaged[max(damaged)]
         return result
     if step == "best":
-        record, damaged = checkpoints.try_newest_first(workdir, lambda number: checkpoints.read_record(workdir, number))
+        record, damaged = checkpoints.try_newest_first(workdir, lambda number: checkpoints.load_record(workdir, number))
         if record is None:
             raise Damaged(all_damaged + describe_common_cause(damaged.values())) from damaged[max(damaged)]
         if record.best is None:

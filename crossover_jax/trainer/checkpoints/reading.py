@@ -54,14 +54,14 @@ def try_newest_first(
     return None, damaged
 
 
-def read_record(workdir: RunPath, step: int) -> Record:
+def load_record(workdir: RunPath, step: int) -> Record:
     """Read a checkpoint's record. Raises as `read_metadata` does."""
     return parse_record(read_metadata(workdir, step))
 
 
-def read_newest_record(workdir: RunPath) -> Record | None:
+def load_newest_record(workdir: RunPath) -> Record | None:
     """Read the newest undamaged record, if there is one."""
-    return try_newest_first(workdir, lambda step: read_record(workdir, step))[0]
+    return try_newest_first(workdir, lambda step: load_record(workdir, step))[0]
 
 
 def read_metadata(workdir: RunPath, step: int) -> dict[str, Any]:
@@ -96,6 +96,7 @@ def restore(workdir: RunPath, record: Record, like: PyTree, first_params: PyTree
     deltas, these are rebuilt from `first_params`. Does not wait for other processes. Raises `Damaged`, `Unreadable`,
     and `ValueError` if `like` has other leaves than the checkpoint.
     """
+    record = parse_record(record)
     require_state(record)
     if record.omitted:
         with jax.transfer_guard("allow"):
@@ -158,6 +159,7 @@ def _read_state(workdir: RunPath, record: Record, like: PyTree) -> PyTree:
 
 def verify(record: Record, state: PyTree) -> None:
     """Compare the checksums of all leaves on the devices of all processes. Raises `Damaged`, naming leaf and worker."""
+    record = parse_record(record)
     if record.format in old_formats.FORMATS:
         _verify_kept(record, old_formats.stored_like(state, record.format, is_track_finite_state))
         return

@@ -247,7 +247,7 @@ def read(
     """
     record, state, error = None, None, None
     try:
-        record = checkpoints.read_record(workdir, step)
+        record = checkpoints.load_record(workdir, step)
         placement = like(record)
         if record.has_state:
             state = checkpoints.restore(workdir, record, placement, first_params)

@@ -30,8 +30,8 @@ from crossover_jax.trainer.checkpoints.quiet import silence_orbax
 from crossover_jax.trainer.checkpoints.reading import (
     FORMAT,
     SINGLE_REPLICA_FORMAT,
+    load_newest_record,
     read_metadata,
-    read_newest_record,
     record_digest,
 )
 from crossover_jax.trainer.core.step import Diverged
@@ -97,7 +97,7 @@ class Checkpoints:
         self._undeletable: set[int] = set()
         self.best = best  # of the checkpoints that are known to be complete
         self.last = max(folders.steps(workdir), default=None)  # the step of the newest complete checkpoint
-        self._last_record = read_newest_record(workdir)
+        self._last_record = load_newest_record(workdir)
         self._notice = costs.read_grace_period()
         self._has_reported = False
         self._last_seconds = 0.0

@@ -61,5 +61,5 @@ def _find_directory(root: RunPath) -> str:
     """Return the folder in which the run was last started, to which its paths are relative; "" if that is unknown."""
     if is_bucket(root):
         return ""
-    record = checkpoints.read_newest_record(root)
+    record = checkpoints.load_newest_record(root)
     return (record.directory or "") if record else ""

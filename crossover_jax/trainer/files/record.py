@@ -85,8 +85,10 @@ class Record(NamedTuple):
         return {"config": config, "step": self.step, "provenance": self.provenance, "fingerprint": self.fingerprint}
 
 
-def parse_record(metadata: Mapping[str, Any]) -> Record:
-    """Convert the metadata of a checkpoint or an export."""
+def parse_record(metadata: Mapping[str, Any] | Record) -> Record:
+    """Convert the metadata of a checkpoint or an export. Released programs may pass it wherever a `Record` belongs."""
+    if isinstance(metadata, Record):
+        return metadata
     metadata = old_formats.fill_later_entries(metadata)
     config = dict(metadata["config"])
     data, given = config.pop("data", ""), config.pop("given", None)

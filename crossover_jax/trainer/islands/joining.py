@@ -28,7 +28,7 @@ def last_record(workdir: str | os.PathLike) -> Record | None:
     root = run_path("workdir", workdir)
     for step in reversed(checkpoints.steps(root)):
         with contextlib.suppress(ValueError, checkpoints.Damaged):
-            record = checkpoints.read_record(root, step)
+            record = checkpoints.load_record(root, step)
             return record if record.island else None
     return None
 

@@ -133,7 +133,7 @@ def recorded_config(workdir: RunPath, files: pathlib.Path) -> dict[str, Any]:
     """Read a run's config from its config.json, or for older runs from a checkpoint."""
     if (files / CONFIG).is_file():
         return json.loads((files / CONFIG).read_text())
-    record = checkpoints.read_newest_record(workdir)
+    record = checkpoints.load_newest_record(workdir)
     return record.run_config if record else {}
 
 

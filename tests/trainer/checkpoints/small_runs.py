@@ -86,7 +86,7 @@ def store(workdir, keys):
 
 
 def resume(workdir, keys, allow=("algorithm",)):
-    run = set_up(keys, checkpoints.read_record(workdir, STEP), allow)
+    run = set_up(keys, checkpoints.load_record(workdir, STEP), allow)
     options = Resume("overlap", [*allow, *automatic_muon_keys(run.config)])
     start = first_or_restored(workdir, run.config, run.program, run.workers, {"data": ""}, options)
     assert start.step == STEP

@@ -68,7 +68,7 @@ def workdir(saved, tmp_path):
 
 
 def leaves_of(workdir):
-    return pieces.StoredLeaves(workdir, checkpoints.read_record(workdir, 1))
+    return pieces.StoredLeaves(workdir, checkpoints.load_record(workdir, 1))
 
 
 def test_pieces_give_numpys_mean_and_each_worker_without_the_optimizer(saved, monkeypatch):

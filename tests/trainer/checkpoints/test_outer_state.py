@@ -23,7 +23,7 @@ def test_it_is_restored_bit_for_bit(size, tmp_path):
     writer.end()
     writer.close()
 
-    record = checkpoints.read_record(tmp_path, 3)
+    record = checkpoints.load_record(tmp_path, 3)
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), state)
     stored = checkpoints.restore(tmp_path, record, outer_state.stored_like(record, like))
     checkpoints.verify(record, stored)

@@ -52,7 +52,7 @@ def saved(workdir, place):
         saves.save(1, state, {})
         saves.end()
     num_bytes = sum(path.stat().st_size for path in workdir.rglob("*") if path.is_file())
-    return checkpoints.read_record(workdir, 1), num_bytes / STATE.params["w"][0].nbytes
+    return checkpoints.load_record(workdir, 1), num_bytes / STATE.params["w"][0].nbytes
 
 
 @pytest.mark.parametrize("place", PLACES)
@@ -97,7 +97,7 @@ state = jax.tree.map(lambda x, y: jax.make_array_from_callback(x.shape, y.shardi
 with contextlib.closing(checkpoints.Checkpoints(workdir, keep=1)) as saves:
     saves.save(1, state, {})
     saves.end()
-record = checkpoints.read_record(workdir, 1)
+record = checkpoints.load_record(workdir, 1)
 checkpoints.verify(record, checkpoints.restore(workdir, record, make_abstract_state("fsdp")))
 """
 
@@ -111,6 +111,6 @@ def test_two_processes_store_one_copy_together(tmp_path):
             group.start([sys.executable, "-c", TWO_PROCESSES, str(port), str(process), str(tmp_path)], env=environment)
         assert group.wait(grace=0, timeout=600)
     assert group.first_failures == {}
-    record = checkpoints.read_record(tmp_path, 1)
+    record = checkpoints.load_record(tmp_path, 1)
     assert len(record.stored_once) == 2
     assert_same_bits(checkpoints.restore(tmp_path, record, make_abstract_state("simulated")), STATE)

@@ -217,7 +217,7 @@ def test_a_stored_run_keeps_its_roles_until_it_may_change_them(tmp_path, capsys)
     assert recorded() == "matrix"
     assert optax.tree.get(state.algorithm, "trace")["last"].any()
 
-    record = checkpoints.read_record(tmp_path, checkpoints.steps(tmp_path)[-1])
+    record = checkpoints.load_record(tmp_path, checkpoints.steps(tmp_path)[-1])
     for may_change, kind in [((), "matrix"), (["roles"], "head")]:
         config = with_config_rules(MUON, read_stored_settings(record, may_change=may_change))
         assert with_roles(dataclasses.replace(set_up(task()), roles=None), config).roles["last"].kind == kind

@@ -165,7 +165,7 @@ def test_the_kernel_counts_what_a_mesh_reports(keys, tmp_path):
     assert 4 * row["sent_bytes/total"] == pytest.approx(counted, rel=0.1)
     if keys is DILOCO:
         assert row["sent_bytes/evaluation"] == row["sent_bytes/end"] == 0
-        record = checkpoints.read_record(tmp_path / "run", 400)
+        record = checkpoints.load_record(tmp_path / "run", 400)
         config = rebuild_config(record)
         models = open_stored_models(tmp_path / "run", record, config, tasks.make_task(config))
         assert models.read().consensus_distance == 0  # each process has written its own worker

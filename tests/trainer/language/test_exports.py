@@ -79,7 +79,7 @@ def test_what_the_base_gives_again_is_not_saved_and_a_resume_has_the_same_bits(s
 
 
 def test_a_reference_that_has_moved_is_saved(finished):
-    before, record = (checkpoints.read_record(finished[0] / "run", step) for step in (2, 4))
+    before, record = (checkpoints.load_record(finished[0] / "run", step) for step in (2, 4))
     moved, *others = record.omitted
     record.leaves[moved]["sums"][0] ^= 1
     assert omissions.omitted_leaves(record, before, omissions.LARGE) == others
@@ -172,7 +172,7 @@ def test_two_sharded_processes_share_a_commit_and_make_their_reference_again(hub
                 flags = [word for word in job.command(words, port, 2, i) if word.startswith("--")]
                 group.start([sys.executable, "-c", AS_IF_LARGE, *flags], env=job.environment(2))
             assert [process.wait(900) for process in group.processes] == [0, 0]
-        return checkpoints.read_record(tmp_path / "run", 2)
+        return checkpoints.load_record(tmp_path / "run", 2)
 
     whole = last_record()
     assert whole["config"]["model.revision"] == commit

@@ -65,11 +65,11 @@ def test_a_killed_run_agrees_with_the_permutes_the_simulation_and_numpy(num_work
     devices = jax.devices()[: 2 * num_workers]
     config = trainer.load_config("lm", **sharded | {"checkpoint.every": STEPS - 1})
     state, _ = trainer.train(config, tmp_path / "permutes", devices=devices)
-    permutes, killed = (checkpoints.read_record(tmp_path / name, STEPS) for name in ("permutes", "killed"))
+    permutes, killed = (checkpoints.load_record(tmp_path / name, STEPS) for name in ("permutes", "killed"))
     assert killed.leaves == permutes.leaves
     if num_workers == 4:
         like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), state)
-        before = restore(tmp_path / "permutes", checkpoints.read_record(tmp_path / "permutes", STEPS - 1), like)
+        before = restore(tmp_path / "permutes", checkpoints.load_record(tmp_path / "permutes", STEPS - 1), like)
         assert_step_of_four_workers(*jax.device_get((before, state)))
 
     trainer.train(trainer.load_config("lm", **keys, simulate="yes"), tmp_path / "simulated", devices=devices[:1])

@@ -33,7 +33,7 @@ def resolve_case(case):
         pathlib.Path("configs").symlink_to(ROOT / "crossover_jax/trainer/configs")
         if words == ["resumed"]:
             run = pathlib.Path("run")
-            record = checkpoints.read_record(run, checkpoints.steps(run)[-1])._replace(provenance={})
+            record = checkpoints.load_record(run, checkpoints.steps(run)[-1])._replace(provenance={})
         words = re.findall(r"--(?:config|model|data|lora|link|task|algorithm|optimizer)\S+", COMMANDS[name])
     cluster = Cluster(Target("cpu"), "cpu", int(name) if name.isdigit() else 1, 4, None, name.endswith("island"))
     values = as_json(settle(parse_command(*words), cluster, None, read_stored_settings(record)).config)
