@@ -13,7 +13,7 @@ weights, the worker's own first. Q is the quantizer, or `wire`.
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial, reduce
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -43,6 +43,32 @@ Pieces = Sequence[tuple[int, tuple[int, ...]]]
 Channels = Sequence[tuple[int, Sequence[tuple[Any, int]]]]
 # Returns the quantizer for a message of these segments.
 MakeWire = Callable[[Sequence[tuple[Any, int]]], Wire]
+
+
+class Transport(NamedTuple):
+    """Between whom, and in which encoding, the messages of one exchange travel."""
+
+    pool: Pool
+    axis: str
+    make_wire: MakeWire
+    token: Array | None = None  # from `gpus.gradient_token`: messages are in flight while the gradient is computed
+
+    def send(self, message: Array, p: int) -> Iterator[Array]:
+        """Send a message along the permutations of round `p`, and yield what arrives from each peer.
+
+        A permutation whose message no worker uses is skipped.
+        """
+        for k in _active_peers(self.pool, p) if message.size else ():
+            send = partial(permute, axis=self.axis, sources=self.pool.receive_from[p, k].tolist())
+            yield gpus.send_early(send, message, self.token)
+
+    def weights(self, p: int) -> list[Any]:
+        """Return this worker's mixing weights in round `p`: its own, and then each peer's.
+
+        A weight that is the same on all workers is a plain number.
+        """
+        rows = [self.pool.share[p, k] for k in (0, *(1 + k for k in _active_peers(self.pool, p)))]
+        return [row[0] if (row == row[0]).all() else jnp.asarray(row)[lax.axis_index(self.axis)] for row in rows]
 
 
 def make_message_wire(
@@ -95,20 +121,11 @@ def traced_channels(table: Table, step: Any) -> Channels:
 
 
 def exchange_by_channels(
-    arrays: list[Array],
-    pieces: Pieces,
-    channels: Channels,
-    pool: Pool,
-    axis: str,
-    make_wire: MakeWire,
-    in_flight: int | None,
-    token: Array | None = None,
+    arrays: list[Array], pieces: Pieces, channels: Channels, transport: Transport, in_flight: int | None
 ) -> list[Array]:
     """Average segments with their peers by static permutes, `in_flight` of them at a time (None: all).
 
-    Within such a group, no message waits for another.
-
-    With the `token` of `gpus.gradient_token`, the first group is in flight while the gradient is computed.
+    Within such a group, no message waits for another. Only the first group can overlap with the gradient.
     """
     if in_flight is None and cpu_hosts.are_in_use():
         in_flight = 1  # hosts that send in different orders wait for each other
@@ -116,19 +133,11 @@ def exchange_by_channels(
     arrays, pieces = _reshape_for_int32(arrays, pieces)
     size = in_flight or len(channels) or 1
     for first in range(0, len(channels), size):
-        arrays = _exchange_group(arrays, pieces, channels[first : first + size], pool, axis, make_wire, token)
+        arrays = _exchange_group(arrays, pieces, channels[first : first + size], transport)
     return [x.reshape(shape) for x, shape in zip(arrays, shapes, strict=True)]
 
 
-def change_by_channels(
-    arrays: list[Array],
-    pieces: Pieces,
-    channels: Channels,
-    pool: Pool,
-    axis: str,
-    make_wire: MakeWire,
-    token: Array | None,
-) -> list[Array]:
+def change_by_channels(arrays: list[Array], pieces: Pieces, channels: Channels, transport: Transport) -> list[Array]:
     """Send segments by static permutes, and return the update that gossip would add to the arrays.
 
     The update is Σ_k share[1 + k] (Q(x_j) − Q(x_i)), and needs only the messages.
@@ -136,16 +145,16 @@ def change_by_channels(
     shapes = [x.shape for x in arrays]
     arrays, pieces = _reshape_for_int32(arrays, pieces)
     vectors = [_read_segments(arrays, pieces, segments) for _, segments in channels]
-    wires = [make_wire(segments) for _, segments in channels]
+    wires = [transport.make_wire(segments) for _, segments in channels]
     sent = lax.optimization_barrier([wire.encode(x) for x, wire in zip(vectors, wires, strict=True)])
-    received = [[*_send(message, pool, p, axis, token)] for message, (p, _) in zip(sent, channels, strict=True)]
+    received = [[*transport.send(message, p)] for message, (p, _) in zip(sent, channels, strict=True)]
     sent, received = lax.optimization_barrier((sent, received))
     changes = [jnp.zeros_like(x) for x in arrays]
     for (p, segments), x, wire, message, peer_messages in zip(channels, vectors, wires, sent, received, strict=True):
         wide = widened(x.dtype)
-        own = wire.decode(gpus.wait_for(token, message), x).astype(wide)
+        own = wire.decode(gpus.wait_for(transport.token, message), x).astype(wide)
         change = jnp.zeros_like(own)
-        for share, peer_message in zip(_mixing_weights(pool, p, axis)[1:], peer_messages, strict=bool(x.size)):
+        for share, peer_message in zip(transport.weights(p)[1:], peer_messages, strict=bool(x.size)):
             change += weighted_difference(share, wire.decode(peer_message, x).astype(wide), own)
         changes = _write_segments(changes, pieces, segments, change.astype(x.dtype))
     return [x.reshape(shape) for x, shape in zip(changes, shapes, strict=True)]
@@ -167,29 +176,21 @@ def _reshape_for_int32(arrays: list[Array], pieces: Pieces) -> tuple[list[Array]
     return arrays, new_pieces
 
 
-def _exchange_group(
-    arrays: list[Array],
-    pieces: Pieces,
-    channels: Channels,
-    pool: Pool,
-    axis: str,
-    make_wire: MakeWire,
-    token: Array | None,
-) -> list[Array]:
+def _exchange_group(arrays: list[Array], pieces: Pieces, channels: Channels, transport: Transport) -> list[Array]:
     """Send a group of segments at once, average each with what arrives, and only then write them back.
 
     The barriers keep alive only what was sent and received. Without them the TPU compiler holds the arrays while
     messages arrive, and allocates the result before the last message is averaged (tests/exchange/test_memory.py).
     """
     sent = lax.optimization_barrier([_read_segments(arrays, pieces, segments) for _, segments in channels])
-    wires = [make_wire(segments) for _, segments in channels]
-    received = [
-        _send_and_decode(x, pool, p, axis, wire, token) for x, wire, (p, _) in zip(sent, wires, channels, strict=True)
-    ]
+    wires = [transport.make_wire(segments) for _, segments in channels]
+    received = []
+    for x, wire, (p, _) in zip(sent, wires, channels, strict=True):
+        received.append([wire.decode(message, x) for message in transport.send(wire.encode(x), p)])
     sent, received = lax.optimization_barrier((sent, received))
-    shares = [_mixing_weights(pool, p, axis) for p, _ in channels]
+    shares = [transport.weights(p) for p, _ in channels]
     mixed = [
-        _mix(x, wire.quantize(x), messages, share, pool)
+        _mix(x, wire.quantize(x), messages, share, transport.pool)
         for x, wire, messages, share in zip(sent, wires, received, shares, strict=True)
     ]
     num_sent = sum(count for _, segments in channels for _, count in segments)
@@ -268,20 +269,22 @@ def _segment_range(bounds: tuple[int, ...], first: Any, count: int) -> tuple[Any
 
 
 def exchange_by_switch(
-    arrays: list[Array], pieces: Pieces, row: Array, table: Table, pool: Pool, axis: str, make_wire: MakeWire
+    arrays: list[Array], pieces: Pieces, row: Array, table: Table, transport: Transport
 ) -> list[Array]:
     """Average each segment with its peers, choosing its permute by a `lax.switch` at run time."""
 
     def mix_round(p: int, wire: Wire, x: Array) -> Array:
         if p < 0:
             return x
-        return _mix(x, wire.quantize(x), _send_and_decode(x, pool, p, axis, wire), _mixing_weights(pool, p, axis), pool)
+        own = wire.quantize(x)
+        received = [wire.decode(message, x) for message in transport.send(wire.encode(x), p)]
+        return _mix(x, own, received, transport.weights(p), transport.pool)
 
     in_turn = cpu_hosts.InTurn()
     mixed = []
     for s in range(table.shape[1]):
         rounds = np.unique(table[:, s])  # a segment's switch has only the rounds that it ever takes
-        wire = make_wire([(s, 1)])
+        wire = transport.make_wire([(s, 1)])
         branches = [partial(mix_round, p, wire) for p in rounds.tolist()]
         part = _read_segments(arrays, pieces, [(s, 1)])
         switch = partial(lax.switch, jnp.searchsorted(rounds.astype(np.int32), row[s]), branches)
@@ -291,15 +294,16 @@ def exchange_by_switch(
 
 
 def exchange_by_index(
-    arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, make_wire: MakeWire, may_skip: bool = True
+    arrays: list[Array], pieces: Pieces, row: Array, transport: Transport, may_skip: bool = True
 ) -> list[Array]:
     """Average segments between workers that one device simulates, by indexing the worker axis.
 
     A batched `ppermute` would read element by element on a CPU. `may_skip` says whether `row` can hold −1.
     """
+    pool, axis = transport.pool, transport.axis
 
     def mix_segment(segment: Any, part: Array) -> Array:
-        wire = make_wire([(segment, 1)])
+        wire = transport.make_wire([(segment, 1)])
         message = wire.rounded(part)
         received = read_messages(message, row[segment], pool, axis)
         return average_rounded(part, message, received, row[segment], pool, axis, may_skip, wire.is_narrower(part))
@@ -355,20 +359,6 @@ def _join_segments(arrays: list[Array], pieces: Pieces, vectors: list[Array]) ->
             parts[i].append(vector[offset : offset + math.prod(shape)].reshape(shape))
             offset += math.prod(shape)
     return [jnp.concatenate(array_parts, d) for array_parts, (d, _) in zip(parts, pieces, strict=True)]
-
-
-def _send_and_decode(x: Array, pool: Pool, p: int, axis: str, wire: Wire, token: Array | None = None) -> list[Array]:
-    """Encode `x`, send it along the permutations of round `p`, and return the peers' decoded values."""
-    return [wire.decode(message, x) for message in _send(wire.encode(x), pool, p, axis, token)]
-
-
-def _send(message: Array, pool: Pool, p: int, axis: str, token: Array | None) -> Iterator[Array]:
-    """Send a message along the permutations of round `p`, and yield what arrives from each peer.
-
-    A permutation whose message no worker uses is skipped.
-    """
-    for k in _active_peers(pool, p) if message.size else ():
-        yield gpus.send_early(partial(permute, axis=axis, sources=pool.receive_from[p, k].tolist()), message, token)
 
 
 def is_sent_as_sums(sources: Sequence[int]) -> bool:
@@ -450,15 +440,6 @@ def _weighted_average(x: Array, sent: Array, received: list[Array], share: Seque
 def _active_peers(pool: Pool, p: int) -> list[int]:
     """Return the indices of the peers to which any worker gives a nonzero weight in round `p`."""
     return np.flatnonzero(pool.share[p, 1:].any(-1)).tolist()
-
-
-def _mixing_weights(pool: Pool, p: int, axis: str) -> list[Any]:
-    """Return this worker's mixing weights in round `p`: its own, and then each peer's.
-
-    A weight that is the same on all workers is a plain number.
-    """
-    rows = [pool.share[p, k] for k in (0, *(1 + k for k in _active_peers(pool, p)))]
-    return [row[0] if (row == row[0]).all() else jnp.asarray(row)[lax.axis_index(axis)] for row in rows]
 
 
 def _scale(share: Any, x: Array) -> Array:

@@ -33,6 +33,7 @@ from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.lowering import (
     Pieces,
+    Transport,
     change_by_channels,
     exchange_by_channels,
     exchange_by_index,
@@ -118,9 +119,9 @@ class Rounds:
             arrays: list[Array], pieces: Pieces, starts: tuple[int, ...], token: Array | None, traced: dict[int, Array]
         ) -> list[Array]:
             for i, step in enumerate(steps):
-                arrays = self._run_round(
-                    lowerings[i], arrays, pieces, starts, traced.get(i, step), axis, token, in_turn
-                )
+                make_wire = partial(make_message_wire, self.wire, arrays, pieces, starts)
+                transport = Transport(self.pool, axis, make_wire, token)
+                arrays = self._run_round(lowerings[i], arrays, pieces, traced.get(i, step), transport, in_turn)
             return arrays
 
         return map_packed_leaves(all_rounds, tree, self.cut, axis, self.leaves, self.specs, gradient_token(), traced)
@@ -152,7 +153,7 @@ class Rounds:
         ) -> list[Array]:
             channels = traced_channels(self.table, step) if static_row is None else static_channels(static_row)
             make_wire = partial(make_message_wire, self.wire, arrays, pieces, starts)
-            return change_by_channels(arrays, pieces, channels, self.pool, axis, make_wire, token)
+            return change_by_channels(arrays, pieces, channels, Transport(self.pool, axis, make_wire, token))
 
         return map_packed_leaves(changes, tree, self.cut, axis, self.leaves, self.specs, gradient_token(), traced)
 
@@ -198,27 +199,17 @@ class Rounds:
         return self.table[0] if _are_rows_equal(self.table) else None
 
     def _run_round(
-        self,
-        lowering: Lowering,
-        arrays: list[Array],
-        pieces: Pieces,
-        starts: tuple[int, ...],
-        step: Step,
-        axis: str,
-        token: Array | None,
-        in_turn: InTurn,
+        self, lowering: Lowering, arrays: list[Array], pieces: Pieces, step: Step, transport: Transport, in_turn: InTurn
     ) -> list[Array]:
         """Run one gossip round on packed arrays: by indexing, by static permutes, or by a `lax.switch`."""
-        table, pool = self.table, self.pool
-        static_row = self._static_row(step)
-        make_wire = partial(make_message_wire, self.wire, arrays, pieces, starts)
+        table, static_row = self.table, self._static_row(step)
         if lowering is Lowering.INDEXING:
             row = row_at(table, step) if static_row is None else jnp.asarray(static_row)
-            return exchange_by_index(arrays, pieces, row, pool, axis, make_wire, may_skip=bool(table.min() < 0))
+            return exchange_by_index(arrays, pieces, row, transport, may_skip=bool(table.min() < 0))
         if lowering is Lowering.PERMUTES:
             channels = traced_channels(table, step) if static_row is None else static_channels(static_row)
-            return exchange_by_channels(arrays, pieces, channels, pool, axis, make_wire, self.in_flight, token)
-        return in_turn(exchange_by_switch, arrays, pieces, row_at(table, step), table, pool, axis, make_wire)
+            return exchange_by_channels(arrays, pieces, channels, transport, self.in_flight)
+        return in_turn(exchange_by_switch, arrays, pieces, row_at(table, step), table, transport)
 
 
 def _is_static_step(step: Step | None) -> bool:

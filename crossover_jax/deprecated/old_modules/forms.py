@@ -7,7 +7,7 @@ from jax import Array
 
 from crossover_jax._base.axes import is_simulated as is_simulated
 from crossover_jax.exchange import lowering
-from crossover_jax.exchange.lowering import Channels, Pieces
+from crossover_jax.exchange.lowering import Channels, Pieces, Transport
 from crossover_jax.exchange.lowering import row_at as row_at
 from crossover_jax.exchange.lowering import static_channels as static_channels
 from crossover_jax.exchange.lowering import traced_channels as traced_channels
@@ -26,16 +26,18 @@ def by_channels(
     in_flight: int | None = None,
 ) -> list[Array]:
     """Exchange segments by fixed permutations, with the signature of version 0.1."""
-    return lowering.exchange_by_channels(arrays, pieces, channels, pool, axis, lambda _: Wire(wire), in_flight)
+    return lowering.exchange_by_channels(
+        arrays, pieces, channels, Transport(pool, axis, lambda _: Wire(wire)), in_flight
+    )
 
 
 def by_switch(
     arrays: list[Array], pieces: Pieces, row: Array, table: Table, pool: Pool, axis: str, wire: str | None
 ) -> list[Array]:
     """Exchange segments by permutations that `lax.switch` selects, with the signature of version 0.1."""
-    return lowering.exchange_by_switch(arrays, pieces, row, table, pool, axis, lambda _: Wire(wire))
+    return lowering.exchange_by_switch(arrays, pieces, row, table, Transport(pool, axis, lambda _: Wire(wire)))
 
 
 def by_index(arrays: list[Array], pieces: Pieces, row: Array, pool: Pool, axis: str, wire: str | None) -> list[Array]:
     """Exchange segments by indexing the workers' values, with the signature of version 0.1."""
-    return lowering.exchange_by_index(arrays, pieces, row, pool, axis, lambda _: Wire(wire))
+    return lowering.exchange_by_index(arrays, pieces, row, Transport(pool, axis, lambda _: Wire(wire)))
