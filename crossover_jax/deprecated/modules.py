@@ -105,6 +105,9 @@ MOVED = {
     "crossover_jax._jaxpr.rows": "crossover_jax._jaxpr.batch_coupling",
     "crossover_jax._jaxpr.pauses": "crossover_jax._jaxpr.accumulation",
     "crossover_jax.exchange.owners": "crossover_jax.exchange.quantized_allreduce",
+    "crossover_jax.islands.lifecycle.lag": "crossover_jax.islands.lifecycle.watchdog",
+    "crossover_jax.trainer.launch.announcement": "crossover_jax.trainer.launch.local",
+    "crossover_jax.trainer.settings.dry_run": "crossover_jax.trainer.dry_run",
 }
 # A subfolder of `islands` -> its modules that were directly in `islands` up to version 0.6.
 ISLANDS_FOLDERS = {

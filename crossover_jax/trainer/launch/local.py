@@ -11,6 +11,7 @@ Its flags and help are `commands.tools.LAUNCH`. `restarts.py` runs a single job,
 
 import argparse
 import contextlib
+import glob
 import os
 import pathlib
 import signal
@@ -20,14 +21,16 @@ from collections.abc import Iterator, Sequence
 
 from crossover_jax.commands import parser, tools
 from crossover_jax.islands.hook.environment import PREFIX
-from crossover_jax.trainer.launch.announcement import announcement
 from crossover_jax.trainer.launch.failures import PREEMPTED, say  # noqa: F401  # for callers
 from crossover_jax.trainer.launch.flags import find_flag_value, is_island, parse_flag_name
 from crossover_jax.trainer.launch.job import PROGRAM, Job, command, free_port  # noqa: F401  # for callers
 from crossover_jax.trainer.launch.members import check_command, run_members
 from crossover_jax.trainer.launch.restarts import run_with_restarts
-from crossover_jax.trainer.launch.shrinking import read_shape
+from crossover_jax.trainer.launch.shrinking import format_count, read_shape
 from crossover_jax.trainer.quoting import for_shell
+
+# As in trainer/processes/join.py, which the launcher does not import, because that loads JAX.
+ACCELERATORS = ("/dev/accel*", "/dev/vfio/[0-9]*", "/dev/nvidia[0-9]*", "/dev/kfd", "/dev/dxg")
 
 
 def main(argv: Sequence[str], *, program: Sequence[str] = PROGRAM) -> int:
@@ -127,6 +130,29 @@ def _new_folder() -> pathlib.Path:
         except FileExistsError:  # another launch has begun in the same second
             number += 1
             folder = pathlib.Path("runs", f"{name}-{number}")
+
+
+def announcement(job: Job, islands: int) -> list[str]:
+    """Return the lines that tell how many processes and CPU devices the launcher is about to start."""
+    started = f"{format_count(job.processes, 'process')} with {format_count(job.devices, 'virtual CPU device')} each"
+    if islands:
+        started = f"{format_count(islands, 'island')} of {started}"
+    devices = max(1, islands) * job.processes * job.devices
+    cores = os.cpu_count() or 1
+    if hasattr(os, "sched_getaffinity"):
+        cores = len(os.sched_getaffinity(0))
+    lines = [f"starting {started}: {format_count(devices, 'device')} on {format_count(cores, 'core')}"]
+    if job.devices > 1 and devices > cores:
+        lines.append(
+            "devices that share a core add messages and no speed: with one worker for each process, pass "
+            "--devices-per-process=1"
+        )
+    if any(map(glob.glob, ACCELERATORS)):
+        lines.append(
+            "WARNING: this machine's accelerators stay idle, because `launch` uses only CPUs: to train on them, run "
+            "`crossover-jax train` or `crossover-jax island`"
+        )
+    return lines
 
 
 if __name__ == "__main__":

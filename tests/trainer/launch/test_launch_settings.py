@@ -13,7 +13,7 @@ from jax._src import config as jax_config
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli.parsing import split_flags
-from crossover_jax.trainer.launch import announcement, files, local
+from crossover_jax.trainer.launch import files, local
 from crossover_jax.trainer.launch.flags import find_flag_value
 from crossover_jax.trainer.settings.flags import load_flags
 from tests.trainer.launchers import (
@@ -184,8 +184,8 @@ def test_xla_is_given_no_cache_in_a_bucket(folder, is_used):
 
 
 def test_the_launcher_says_what_it_starts_and_that_accelerators_stay_idle(tmp_path, monkeypatch, capsys):
-    assert importlib.import_module("crossover_jax.trainer.processes.join").ACCELERATORS == announcement.ACCELERATORS
-    monkeypatch.setattr(announcement, "ACCELERATORS", (f"{tmp_path}/nvidia*",))
+    assert importlib.import_module("crossover_jax.trainer.processes.join").ACCELERATORS == local.ACCELERATORS
+    monkeypatch.setattr(local, "ACCELERATORS", (f"{tmp_path}/nvidia*",))
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1}, raising=False)
     assert local.main(["--processes=4", "--", f"--workdir={tmp_path}"], program=["true"]) == 0
     first, advice = capsys.readouterr().out.splitlines()
