@@ -7,10 +7,8 @@ import collections
 import concurrent.futures
 import contextlib
 import dataclasses
-import fcntl
 import hashlib
 import json
-import pathlib
 import sys
 from collections.abc import Iterator, Sequence
 from typing import BinaryIO, Protocol
@@ -181,7 +179,7 @@ def _open_check_cache(source: Source, reader_version: int) -> Iterator[dict[str,
         path = cache.folder() / "images" / f"{key}.json"
         notes = {}
         with contextlib.suppress(OSError, ValueError):  # missing, or cut short by a kill
-            stack.enter_context(locked(path))
+            stack.enter_context(cache.file_lock(path.with_suffix(".lock"), "checks the images"))
             notes = json.loads(path.read_text())
         before = set(notes)
         try:
@@ -190,12 +188,3 @@ def _open_check_cache(source: Source, reader_version: int) -> Iterator[dict[str,
             if notes.keys() != before:
                 with contextlib.suppress(OSError):
                     path.write_text(json.dumps(notes))
-
-
-@contextlib.contextmanager
-def locked(path: pathlib.Path) -> Iterator[None]:
-    """Hold an exclusive lock on a file or folder of the cache, waiting for other processes."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with open(path.with_suffix(".lock"), "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # released when the process ends, even if it is killed
-        yield

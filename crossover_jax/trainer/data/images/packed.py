@@ -14,7 +14,6 @@ import numpy as np
 from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.documents.sources import BadInput, Source, out_of_memory
 from crossover_jax.trainer.data.images.decoding import Unreadable
-from crossover_jax.trainer.data.images.examples import locked
 from crossover_jax.trainer.data.images.listing import Folder
 
 ENDINGS = (".parquet", ".pq", ".arrow", ".feather")
@@ -97,7 +96,7 @@ class PackedImages:
         self._copy = cache.folder() / "images" / f"{self._stamp}.bin"
         index = self._copy.with_suffix(".index")
         try:
-            with locked(self._copy):
+            with cache.file_lock(self._copy.with_suffix(".lock"), "unpacks the images"):
                 if not (index.exists() and self._copy.exists()):
                     _extract(table, column, self._copy, index)
             offsets, paths = json.loads(index.read_text())

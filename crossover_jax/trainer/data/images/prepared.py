@@ -17,7 +17,7 @@ from crossover_jax.trainer.data.builders import FEATURES
 from crossover_jax.trainer.data.column_roles import normalize_name
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.images.decoding import ENDINGS, Unreadable
-from crossover_jax.trainer.data.images.examples import join_few, locked
+from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.listing import Folder
 
 
@@ -198,7 +198,7 @@ def _convert_to_array_record(folder: Folder, builder: Any, stamp: str) -> pathli
     """Convert TFRecord, which has no random access, to a cached ArrayRecord copy, and return its folder."""
     target = cache.folder() / "images" / stamp
     try:
-        with locked(target):
+        with cache.file_lock(target.with_suffix(".lock"), f"converts {folder.name}"):
             if not target.exists():
                 convert.convert_builder(builder, target)
     except OSError as error:
