@@ -71,7 +71,7 @@ def remove_unit_axes(program: Program, names: Sequence[str]) -> Program:
 
     def bind_under_axes(equation: Equation, *operands: Any) -> list[Any]:
         if equation.primitive.name == "all_to_all":  # JAX gets its shape wrong if the operand is not mapped
-            return call_under_axes(lambda: bind(equation, as_mapped(*operands, names)), names)
+            return call_under_axes(lambda: bind(equation, as_mapped(operands[0], names)), names)
         return call_under_axes(partial(bind, equation, *operands), names)
 
     return replace(program, partial(_needs_axes, names), bind_under_axes)

@@ -1,6 +1,7 @@
 """Turn the state of n workers into that of m workers, so that a run can continue with another number of workers."""
 
 from functools import partial
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -169,7 +170,7 @@ def _is_resized_whole(node: PyTree) -> bool:
     return isinstance(node, PushSumState) or is_track_finite_state(node)
 
 
-def _replicate_worker_axis(x: jax.Array) -> jax.Array:
+def _replicate_worker_axis(x: Any) -> Any:
     """Reshard an array so that its leading axis of workers is not sharded.
 
     Each gather along a sharded axis would send the array again, and JAX refuses one along an Explicit axis.

@@ -58,7 +58,7 @@ def put_equal(x: Any, sharding: Any, name: str) -> jax.Array:
     with without_set_mesh(), jax.transfer_guard("allow"):  # these transfers are intended
         x = np.asarray(x)
         if len({device.process_index for device in sharding.device_set}) == jax.process_count():
-            found = multihost_utils.process_allgather(np.uint32(zlib.crc32(np.ravel(x).view(np.uint8))))
+            found = multihost_utils.process_allgather(np.uint32(zlib.crc32(np.ravel(x).view(np.uint8).data)))
             if other := (found != found[0]).argmax():
                 raise ValueError(
                     f"leaf {name!r} must be equal on all processes, but process {other} has other values than process "

@@ -83,7 +83,7 @@ from crossover_jax.trainer.settings.resolve import choose_devices, settle, with_
 from crossover_jax.trainer.settings.stored import automatic_layout_keys, read_stored_settings
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.partitioning import make_partition, write_partition
-from crossover_jax.workers.mesh import Workers
+from crossover_jax.workers.mesh import SharedDevices, Workers
 
 PyTree = Any
 CORES = "cores that share the workers"  # in the provenance of a checkpoint
@@ -150,7 +150,7 @@ def train(
             run.slow_steps = settled.slow_steps
             with processes.agreement():
                 workers = place_workers(run.config, settled.devices)
-            if not isinstance(workers, int):
+            if isinstance(workers, jax.sharding.Mesh | SharedDevices):
                 processes.say(f"hierarchy: {describe_hierarchy(workers)}")
             workers = spread_over_cores(run.config, task, cluster, workers, settled.stored_cores)
             job = set_up_on_cores(run.config, task, workers)
