@@ -47,8 +47,6 @@ def test_a_fault_is_named_with_its_window():
         (["--faults=shot"], "got 'shot'"),
         (["--faults=partition", "--network=no"], "must be without"),
         (["--faults=gone@z"], "islands of a, b, c, d, got 'z'"),
-        (["--sites", "--islands=2"], "at least 3"),
-        (["--sites", "--network=no"], "must come without"),
     ],
 )
 def test_what_cannot_be_is_one_line(line, said, capsys, tmp_path):
