@@ -56,6 +56,17 @@ arms:
     optimizer: muon
     schedule.learning_rate: 0.032
     muon.weight_decay: 0.03
+  # Simulated workers never overlap, so these need JAX_NUM_CPU_DEVICES=8.
+  overlapped bfloat16, AdamW, 8:
+    {algorithm: allreduce, allreduce.wire: bfloat16, allreduce.overlap: true, simulate: "no", adamw.weight_decay: 0.2}
+  overlapped bfloat16, Muon, 8:
+    algorithm: allreduce
+    allreduce.wire: bfloat16
+    allreduce.overlap: true
+    simulate: "no"
+    optimizer: muon
+    schedule.learning_rate: 0.032
+    muon.weight_decay: 0.03
   # The control: it differs from the baseline, which is one worker with the whole batch, only by rounding.
   float32, AdamW, 8: {algorithm: allreduce, adamw.weight_decay: 0.2}
 seeds: [13, 14, 15]
