@@ -35,6 +35,7 @@ def images_in(data_dir):
 def flags_of(task, steps):
     return [
         *task,
+        "--algorithm=crossover",  # the default differs between one process and two
         "--config.num_workers=2",
         "--config.batch_size=64",
         "--config.eval_batch_size=64",
