@@ -50,8 +50,8 @@ def test_a_task_is_imported_only_if_needed_named_and_allowed(tmp_path, monkeypat
         evaluation.main([folder])
         said = capsys.readouterr().out
         assert said.index("importing model/task.py") < said.index("TASK RUNS")
-    evaluation.main(["model", "--split=train"])
-    assert "the run's own held-out data" in capsys.readouterr().out
+    with pytest.raises(SystemExit, match=r"--split=train must be left out.* `config\.dataset\.eval_split`"):
+        evaluation.main(["model", "--split=train"])
 
 
 @pytest.mark.slow
