@@ -104,7 +104,7 @@ collect_ignore = [f"experiments/{name}.py" for name in STUBS]
 collect_ignore += ["experiments/launch/local.py", *(path for path in ROOT.glob("experiments/*/*") if path.is_symlink())]
 # Programs without doctests, which import optional packages.
 collect_ignore += ["benchmarks/task_data.py", "experiments/recipes/in_torch.py", "tests/trainer/launch/ray_driver.py"]
-collect_ignore += ["benchmarks/spot/in_torchft.py"]
+collect_ignore += ["benchmarks/race/in_torch.py", "benchmarks/spot/in_torchft.py"]
 
 # Compiling for TPUs needs libtpu, which not every platform or package index has.
 HAS_LIBTPU = importlib.util.find_spec("libtpu") is not None

@@ -110,7 +110,8 @@ def test_it_passes_with_the_library_alone(devices, processes, library_alone, sta
     assert "flax" not in output
     report = json.loads((tmp_path / "doctor.json").read_text())
     public = (tmp_path / "doctor.md").read_text()
-    assert "\nVerdict: " in public
+    assert "| jaxlib " in public
+    assert ("\nVerdict: " in public) == (devices * processes > 1)
     assert not re.search(rf"\b{re.escape(report['hosts'][0])}\b|127\.0|{re.escape(str(tmp_path))}", public)
     assert report.keys() >= RELEASED_KEYS
     assert [x.keys() for x in report["exchanges"]] == [RELEASED_KEYS_OF_EXCHANGES] * 6
