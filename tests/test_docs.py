@@ -409,14 +409,16 @@ def figures_of_links():
     arms = {
         "allreduce": "bfloat16",
         "crossover_overlap": "overlapped, |one peer overlapped, Muon, 8|three peers overlapped, Muon, 32",
+        "allreduce_overlap": "overlapped bfloat16",
         "diloco": "diloco",
     }
     for line, row in rows.items():
-        means = [interval.mean for arm, interval in intervals.items() if line in arms and re.match(arms[line], arm)]
-        loss = f"{min(means):+.1f} to {max(means):+.1f} %" if means else "not run"
+        means = [interval.mean for arm, interval in intervals.items() if re.match(arms[line], arm)]
+        loss = f"{min(means):+.1f} to {max(means):+.1f} %"
         yield f"{links.LABELS[line]} | {links.format_slowest_link(rows, line)} | {row['gib_per_gpu']} | {loss}"
     exact, gossip = (links.compute_slowdown(rows, line, 50) for line in ("allreduce_overlap", "crossover_overlap"))
-    yield f"at 50 Gbit/s, its step is {exact / gossip:.1f} times"
+    yield f"{exact / gossip:.1f} times as fast"
+    yield f"{min(links.compute_speedup(*condition) for condition in links.read_conditions().values()):.1f} times under"
     parameters, seconds = (float(rows["allreduce"][key]) for key in ("parameters", "compute_seconds"))
     yield f"{parameters / 1e9:.0f}B parameters on eight hosts, with {seconds:.1f} s"
     yield from ("at most 5 %", "local_steps=27")
@@ -430,15 +432,18 @@ def figures_of_the_paper():
 
 
 def figures_of_benchmarks():
-    """This single run is stored on its page alone."""
-    accuracy = re.search(r"ends at ([\d.]+) % accuracy", (ROOT / "benchmarks/speed/README.md").read_text())[1]
-    yield f"about {float(accuracy):.0f} %"
+    (default_run,) = results("default_run")
+    yield f"about {100 * default_run['accuracy']:.0f} %"
+    rows = csv_rows.read(ROOT / "benchmarks/network/results/race.csv")
+    for link in race.STEPS_BY_LINK:
+        ours, theirs = (race.seconds_to_target(rows, arm, link).mean() for arm in ("default", "ddp"))
+        yield f"in {ours / theirs:.2f}"
 
 
 def test_every_figure_of_the_readme_follows_from_a_stored_result():
     page = re.sub(r"\]\([^)]*\)", "]", (ROOT / "README.md").read_text())
     measured = (figures_of_links, figures_of_the_paper, figures_of_benchmarks)
-    sections = [("## Choose an algorithm", "## Run experiments"), ("## The paper's claims", "## Install")]
+    sections = [("## Choose an algorithm", "## Run experiments"), ("## The paper's ideas", "## Install")]
     claims = " ".join(word for start, end in sections for word in page[page.index(start) : page.index(end)].split())
     page = " ".join(page.split())
     for figure in (figure for figures in measured for figure in figures()):
