@@ -267,20 +267,36 @@ def _disagreement_left(pool: Pool, in_turn: bool) -> Iterator[float]:
     Rounds are drawn uniformly, or taken in turn from a uniform phase.
     """
     eigenvalues = modes(pool)
-    if eigenvalues is None and pool.num_workers > _MAX_DENSE_WORKERS:
-        yield from _sample_disagreement_left(pool, in_turn)  # never ends
-    back, gains = pool.transpose(), None if eigenvalues is None else np.abs(eigenvalues[:, 1:]) ** 2
-    disagreement = _subtract_mean(np.eye(pool.num_workers)) if gains is None else 1.0
+    if eigenvalues is not None:
+        return _disagreement_by_modes(eigenvalues, in_turn)
+    if pool.num_workers > _MAX_DENSE_WORKERS:
+        return _sample_disagreement_left(pool, in_turn)
+    return _disagreement_by_matrices(pool, in_turn)
+
+
+def _disagreement_by_matrices(pool: Pool, in_turn: bool) -> Iterator[float]:
+    """Yield the expected squared disagreement after 1, 2, … rounds, from dense matrices."""
+    back, projector = pool.transpose(), _subtract_mean(np.eye(pool.num_workers))
     # gram[p] is E (W_t…W_1)ᵀ(W_t…W_1) for sequences that start with round p. It equals W_pᵀ G W_p, where G is the Gram
-    # matrix of the following rounds. For cyclic shifts, only its eigenvalues are stored.
-    gram = np.array([np.eye(pool.num_workers)] * pool.num_rounds) if gains is None else np.ones_like(gains)
+    # matrix of the following rounds.
+    gram = np.array([np.eye(pool.num_workers)] * pool.num_rounds)
     while True:
-        follows = np.roll(gram, -1, axis=0) if in_turn else np.broadcast_to(gram.mean(0), gram.shape)
-        if gains is None:
-            gram = np.stack([back.apply(p, back.apply(p, after).T) for p, after in enumerate(follows)])
-        else:
-            gram = gains * follows
-        yield float(np.sum(gram * disagreement) / pool.num_rounds)
+        gram = np.stack([back.apply(p, back.apply(p, after).T) for p, after in enumerate(_following(gram, in_turn))])
+        yield float(np.sum(gram * projector) / pool.num_rounds)
+
+
+def _disagreement_by_modes(eigenvalues: np.ndarray, in_turn: bool) -> Iterator[float]:
+    """Yield the same for cyclic shifts, whose Gram matrices are diagonal in the Fourier basis."""
+    gains = np.abs(eigenvalues[:, 1:]) ** 2
+    gram = np.ones_like(gains)
+    while True:
+        gram = gains * _following(gram, in_turn)
+        yield float(np.sum(gram) / len(gains))
+
+
+def _following(gram: np.ndarray, in_turn: bool) -> np.ndarray:
+    """Return, for each round, the expected Gram matrix of the rounds that follow it."""
+    return np.roll(gram, -1, axis=0) if in_turn else np.broadcast_to(gram.mean(0), gram.shape)
 
 
 def _sample_disagreement_left(pool: Pool, in_turn: bool, probes: int = 64) -> Iterator[float]:

@@ -7,7 +7,7 @@ import argparse
 import dataclasses
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -115,28 +115,40 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
     kind = tasks.get_task_kind(config)
     if args.eval_data is not None and kind.has_named_data:
         raise ValueError(f"`--eval_data` needs a run on --data, got one on {config.dataset.name}: pass --split.")
-    values = {"dataset.eval_split": args.split or "test", "dataset.prefer_test": args.split == "test"}
-    values |= {"dataset.requires_test": True}
-    if args.eval_data is not None:  # a relative path would be looked for where the run was started
-        values["dataset.eval_data"] = args.eval_data if "://" in args.eval_data else os.path.abspath(args.eval_data)
-    asked = as_stored(load_config(values | kind.data_settings(task)))
+    asked = as_stored(load_config(_keys_of_flags(args) | kind.data_settings(task)))  # records which keys are read
     with recording_reads() as read_keys:
         eval_data = tasks.make_task(asked).eval_data
+    asked_task = dataclasses.replace(task, eval_data=eval_data)
+    if kind.is_user_code:
+        _check_flags_took_effect(args, config, read_keys, task, asked_task)
+    return asked, asked_task
+
+
+def _keys_of_flags(args: argparse.Namespace) -> dict[str, Any]:
+    """Translate --split and --eval_data into config keys."""
+    keys = {
+        "dataset.eval_split": args.split or "test",
+        "dataset.prefer_test": args.split == "test",  # takes the test split over a validation split
+        "dataset.requires_test": True,  # and refuses data that lack it
+    }
+    if args.eval_data is not None:  # a relative path would be looked for where the run was started
+        keys["dataset.eval_data"] = args.eval_data if "://" in args.eval_data else os.path.abspath(args.eval_data)
+    return keys
+
+
+def _check_flags_took_effect(
+    args: argparse.Namespace, config: ConfigDict, read_keys: Collection[str], before: Task, after: Task
+) -> None:
+    """Raise `ValueError` if a user's task has ignored --split or --eval_data, and so would score other data."""
     for flag, key in (("split", "dataset.eval_split"), ("eval_data", "dataset.eval_data")):
-        if kind.is_user_code and vars(args)[flag] is not None and key not in read_keys:
+        if vars(args)[flag] is not None and key not in read_keys:
             raise tasks.make_unread_error(f"--{flag}={vars(args)[flag]}", config.task, key)
     is_other_split = args.split not in (None, config.dataset.eval_split) and args.eval_data is None
-    if (
-        kind.is_user_code
-        and task.language_model is None
-        and is_other_split
-        and eval_data.digest == task.eval_data.digest
-    ):
+    if is_other_split and before.language_model is None and after.eval_data.digest == before.eval_data.digest:
         raise ValueError(
             f"`--split` must name a split that the task {config.task} knows, got {args.split}, for which it gives the "
             f"data of {config.dataset.eval_split}: leave it out to score those."
         )
-    return asked, dataclasses.replace(task, eval_data=eval_data)
 
 
 def _score(config: ConfigDict, task: Task, model: Model, shapes: Any) -> dict[str, str]:
