@@ -27,7 +27,7 @@ ALLOW_CONFIG_CHANGE = Flag(
     "--allow_config_change", "KEY,KEY", "config keys that may differ from those of the run in --workdir", list, ()
 )
 DRY_RUN = switch("--dry_run", "train nothing: print the settings and their origins, as YAML for --config")
-NO_USER_CODE = switch("--no_user_code", "refuse to resume a run that names Python code which these flags do not")
+NO_USER_CODE = switch("--no_user_code", "refuse to import a task, an algorithm or an optimizer from Python code")
 PROFILE = switch("--profile", "record steps 10 to 15 in WORKDIR/profile, for TensorBoard or Perfetto")
 WANDB = Flag("--wandb", "PROJECT", "also send metrics to Weights & Biases; needs `pip install wandb`")
 

@@ -326,7 +326,6 @@ def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task |
 
 def warn_of_island_model(record: Record) -> None:
     """Warn if a checkpoint is that of an island that has not taken part in a final average."""
-    # Only an island's checkpoint has "clock". "mean_of" lists the islands that share the final average.
     if record.island and not record.mean_of:
         processes.say("WARNING: this is one island's own model, not the mean of all: it may be older than the run's.")
 

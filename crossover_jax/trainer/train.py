@@ -351,9 +351,8 @@ def settle_config(
     with processes.agreement():
         record = None if root is None else checkpoints.load_newest_record(root)
         recorded = read_stored_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
-        if record is not None:
-            config = with_config_rules(given, recorded)
-            stored_run.admit_stored_code(config, recorded.values, no_user_code=resume.no_user_code)
+        if record is not None or resume.no_user_code:
+            stored_run.admit_stored_code(with_config_rules(given, recorded), no_user_code=resume.no_user_code)
     cluster, devices = choose_devices(given, devices, recorded)
     config, task, slow_steps = settle(given, cluster, devices if with_data else None, recorded)
     resume = resume._replace(allow=[*resume.allow, *automatic_layout_keys(given), *automatic_muon_keys(config)])

@@ -3,9 +3,7 @@
 import dataclasses
 import glob
 import os
-from collections.abc import Mapping
 from functools import partial
-from typing import Any
 
 import ml_collections
 
@@ -63,13 +61,16 @@ def announce_import(name: str | None, key: str) -> None:
         processes.say(f"importing {source}, the Python code of the run's {key}; --no_user_code forbids that")
 
 
-def admit_stored_code(config: ml_collections.ConfigDict, stored: Mapping[str, Any], *, no_user_code: bool) -> None:
-    """Name or refuse the code that a resumed run has `stored`, unless a flag or an argument names it too."""
+def admit_stored_code(config: ml_collections.ConfigDict, *, no_user_code: bool) -> None:
+    """Refuse all of a run's code, or else name that which no flag or argument names.
+
+    The refusal ignores who set a key, since a stranger's files would be the witness.
+    """
     for key in CODE_KEYS:
         name = config[key]
-        if name == stored.get(key) and user_code.needs_import(name) and setting(config, key).rank < Setting(name).rank:
-            if no_user_code:
-                user_code.load(f"{user_code.FORBIDDEN_PREFIX}{name}>", key)  # raises
+        if no_user_code and user_code.needs_import(name):
+            user_code.load(f"{user_code.FORBIDDEN_PREFIX}{name}>", key)  # raises
+        if setting(config, key).rank < Setting(name).rank:
             announce_import(name, key)
 
 

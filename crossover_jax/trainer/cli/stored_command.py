@@ -6,15 +6,17 @@ This happens before the processes have joined, so it must not start JAX.
 import contextlib
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import Any
 
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints.folders import FOLDER
 from crossover_jax.trainer.configs.config import Setting, basis, given_values, setting
+from crossover_jax.trainer.configs.keys import KEYS
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 from crossover_jax.trainer.files.workdir import CONFIG, ORIGINS
+from crossover_jax.trainer.settings import files
 from crossover_jax.trainer.settings.flags import load_flags
 from crossover_jax.trainer.settings.loading import LoadedConfig, Overrides
 from crossover_jax.trainer.settings.origins import list_given_keys
@@ -31,10 +33,13 @@ def load_command(source: str | None, overrides: Overrides, workdir: str | None) 
     with contextlib.suppress(ValueError):  # some flags make sense only beside the stored ones
         repeated = load_flags(source, overrides, workdir)
         has_same_preset = basis(repeated.config).preset == origins.get("preset")
-        if origins and has_same_preset and origins["given"] <= given_values(repeated.config).keys():
+        if origins and has_same_preset and _repeats_run(origins["given"], given_values(repeated.config).keys()):
             return repeated
     assert workdir is not None
-    loaded = load_flags(os.fspath(cache.ensure_local("--workdir", workdir, [CONFIG, ORIGINS]) / CONFIG), overrides)
+    path = cache.ensure_local("--workdir", workdir, [CONFIG, ORIGINS]) / CONFIG
+    if "base" in files.read(path):  # it would be imported before --no_user_code is read
+        raise ValueError(f"{path} must be as its run wrote it, got a `base`: remove it, or pass the file as --config.")
+    loaded = load_flags(os.fspath(path), overrides)
     config = loaded.config
     for key in DATA_KEYS:
         is_inherited = setting(config, key).rank < Setting(None).rank
@@ -42,6 +47,12 @@ def load_command(source: str | None, overrides: Overrides, workdir: str | None) 
             there = os.path.join(_find_directory(run_path("workdir", workdir)), config[key])
             config.update_from_flattened_dict({key: there} if os.path.exists(there) else {})
     return loaded
+
+
+def _repeats_run(stored: Set[str], given: Set[str]) -> bool:
+    """Return whether a command is the run's own, but for switches such as `early_stopping` that it may turn off."""
+    switches = {name for name, key in KEYS.items() if key.on_resume == "free" and not name.startswith("dataset.")}
+    return stored - given <= (switches if given else set())
 
 
 def _read_origins(root: RunPath) -> Mapping[str, Any] | None:

@@ -62,11 +62,33 @@ def test_the_workdir_alone_resumes_with_the_same_bits_and_names_the_code(stored,
     assert (found["leaves"], found["config"]) == (expected["leaves"], expected["config"])
 
 
-def test_the_code_of_a_stranger_is_not_imported_if_that_is_forbidden():
-    pathlib.Path("line.py").write_text("open('imported', 'w').close()")
-    with pytest.raises(SystemExit, match=r"--no_user_code.*line\.py"):
+@pytest.mark.parametrize(
+    ("edits", "said"),
+    [
+        ({}, r"--no_user_code.*line\.py"),
+        ({"task": "other.py"}, r"--no_user_code.*other\.py"),
+        ({"task": None, "optimizer": "other.py:make"}, r"--no_user_code.*other\.py"),
+        ({"base": "other.py"}, "`base`"),
+    ],
+)
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_the_code_of_a_stranger_is_not_imported_if_that_is_forbidden(edits, said, is_damaged):
+    for name in ("line.py", "other.py"):
+        pathlib.Path(name).write_text("open('imported', 'w').close()")
+    config = pathlib.Path("run/config.json")
+    config.write_text(json.dumps(json.loads(config.read_text()) | edits))
+    for record in pathlib.Path("run").glob("checkpoints/*/record/metadata") if is_damaged else ():
+        record.write_text("{")
+    with pytest.raises(SystemExit, match=said):
         run_command("--workdir=run --no_user_code")
     assert not pathlib.Path("imported").exists()
+
+
+def test_a_repeated_command_turns_off_the_switch_that_it_leaves_out_and_the_workdir_alone_keeps_it():
+    without = FLAGS.replace(" --config.checkpoint.every=2", "")
+    for words, every in ((without, parse_command(*without.split()).checkpoint.every), ("", 2), ("--steps=6", 2)):
+        flags.flags.FLAGS.unparse_flags()
+        assert parse_command("--workdir=run", *words.split()).checkpoint.every == every
 
 
 def draw_flags(rng):
