@@ -32,7 +32,8 @@ WITH_WIRES = {
     "outer": (WIRES, lambda n, wire: cj.outer(SGD, None, cj.crossover(n, wire=wire), 2)),
     "push_sum": (WIRES, push_sum),
     "diloco": (FEEDBACK_WIRES, lambda n, wire: cj.diloco(SGD, optax.sgd(1.0), 2, wire=wire)),
-    "streamed": (FEEDBACK_WIRES, lambda n, wire: cj.diloco(SGD, optax.sgd(1.0), 2, stream=True, delay=1, wire=wire)),
+    "streamed": (FEEDBACK_WIRES, lambda n, wire: cj.diloco(SGD, optax.sgd(1.0), 2, stream=True, delay=0, wire=wire)),
+    "delayed": (FEEDBACK_WIRES, lambda n, wire: cj.diloco(SGD, optax.sgd(1.0), 2, stream=True, delay=1, wire=wire)),
 }
 WITHOUT = ("average_params", "local_sgd", "sgp", "d_psgd", "crossover_paper", "neither", "phases")
 TABLE = WITH_WIRES | {x: ([None], lambda n, _, x=x: ALGORITHMS[x].make(SGD, n, PARAMS)) for x in WITHOUT}
@@ -67,7 +68,7 @@ def test_the_mesh_is_the_simulation_and_their_mean_is_plain_sgd(name, wire, n):
     on_mesh = train(algorithm, cj.make_mesh(n, devices=jax.devices()[:n]), grads)
     change = -2 * grads.mean(0)
     assert np.mean(np.abs(on_mesh - simulated) > 1e-5) < 0.03  # a last bit can tip the rounding of a value
-    if name != "neither":  # without load balancing, the mean is not kept
+    if name not in ("neither", "delayed"):  # the mean needs load balancing, and a delay overwrites a step's work
         error = np.linalg.norm(simulated.mean(0) - PARAMS["w"] - change) / np.linalg.norm(change)
         assert error < (ROUNDING.get(wire, 1e-5) if name in ("allreduce", "diloco", "streamed") else 1e-5)
 

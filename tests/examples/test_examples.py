@@ -104,6 +104,7 @@ def test_workers_exchange(name, monkeypatch):
     """Compared with the same program in which every exchange returns its input."""
     together = apart(ran(name)[1])
     monkeypatch.setattr(Rounds, "at_steps", lambda self, tree, steps: tree)
+    monkeypatch.setattr(Rounds, "computes_change", lambda self, tree: False)  # or overlap would bypass `at_steps`
     exchange = islands.Island.exchange
     monkeypatch.setattr(
         islands.Island, "exchange", lambda self, params, state: exchange(self, params, state) and params
