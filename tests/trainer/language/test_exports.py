@@ -175,7 +175,7 @@ def test_two_sharded_processes_share_a_commit_and_make_their_reference_again(hub
         return checkpoints.load_record(tmp_path / "run", 2)
 
     whole = last_record()
-    assert whole["config"]["model.revision"] == commit
+    assert whole.config["model.revision"] == commit
     assert whole.omitted
     shutil.rmtree(tmp_path / "run/checkpoints/2")
     hub.requests.clear()
