@@ -188,8 +188,11 @@ def test_a_parameter_without_elements_is_saved_resumed_and_exported():
 
 
 SLOW_TO_COMPILE = """
+import atexit
 import jax.numpy as jnp
 import line
+
+atexit.register(print, "PYTHON SHUTS DOWN")
 
 def make_task():
     task = line.make_task()
@@ -224,3 +227,5 @@ def test_a_signal_during_set_up_gives_the_documented_code(number, marker, delay)
         process.send_signal(number)
         output = process.stdout.read()
     assert process.returncode == {signal.SIGTERM: 75, signal.SIGINT: 130}[number], output
+    # Beside a compilation, that crashes only now and then.
+    assert "compiling" not in marker or "PYTHON SHUTS DOWN" not in output
