@@ -24,7 +24,7 @@ from crossover_jax._base.leaves import (
 )
 from crossover_jax.algorithms.optimizers import TrackFiniteState, is_track_finite_state
 from crossover_jax.algorithms.push_sum import PushSumState
-from crossover_jax.backends.placement import reshard_like_sources, without_set_mesh
+from crossover_jax.backends.placement import reshard_like_sources, shard_elements, without_set_mesh
 
 
 def overlap_matrix(n: int, m: int) -> Float64[np.ndarray, "m n"]:
@@ -71,9 +71,8 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
       matrix: each new worker's shares of the old ones, as `overlap_matrix(n, m)` gives them.
 
     Raises `ValueError` for any other matrix, and for a leaf without the leading axis of n workers. If the state is
-    sharded by workers, every worker's devices get all m new states. For a large state, restore it so that each device
-    holds a part of the elements of all workers, `PartitionSpec(None, ("worker", "fsdp"))`: then nothing is sent. Or
-    choose the result's place, by `jax.jit(partial(resize, matrix=matrix), out_shardings=...)(state)`.
+    sharded by workers, each device gets a part of the elements of all m new ones. Place the result on their mesh by
+    `jax.device_put`, or at once by `jax.jit(partial(resize, matrix=matrix), out_shardings=...)(state)`.
 
     >>> state = {"w": jnp.arange(4.0), "count": jnp.full(4, 7)}
     >>> resized = resize(state, overlap_matrix(4, 2))
@@ -101,7 +100,7 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
     shares = np.take_along_axis(matrix, sources, 1)
 
     def combine(part: PyTree) -> PyTree:
-        return _combine_workers(jax.tree.map(_replicate_worker_axis, part), sources.T, shares.T, copy_indices)
+        return _combine_workers(jax.tree.map(_unshard_worker_axis, part), sources.T, shares.T, copy_indices)
 
     with without_set_mesh(), jax.transfer_guard_host_to_device("allow"):  # allows the matrix's transfer
         resized = map_large_tree(combine, to_auto_axes(tree), _is_resized_whole)
@@ -170,8 +169,8 @@ def _is_resized_whole(node: PyTree) -> bool:
     return isinstance(node, PushSumState) or is_track_finite_state(node)
 
 
-def _replicate_worker_axis(x: Any) -> Any:
-    """Reshard an array so that its leading axis of workers is not sharded.
+def _unshard_worker_axis(x: Any) -> Any:
+    """Reshard an array so that its devices split its elements, and not its leading axis of workers.
 
     Each gather along a sharded axis would send the array again, and JAX refuses one along an Explicit axis.
     """
@@ -179,5 +178,5 @@ def _replicate_worker_axis(x: Any) -> Any:
     sharding = jax.typeof(x).sharding if is_traced else getattr(x, "sharding", None)
     if not isinstance(sharding, jax.NamedSharding) or not any(sharding.spec[:1]):
         return x
-    replicated = sharding.update(spec=jax.P(None, *sharding.spec[1:]))
-    return jax.sharding.reshard(x, replicated) if is_traced else wait_on_cpu(put(x, replicated))
+    by_elements = sharding.update(spec=shard_elements(sharding.spec, x.shape, sharding.mesh))
+    return jax.sharding.reshard(x, by_elements) if is_traced else wait_on_cpu(put(x, by_elements))

@@ -66,6 +66,8 @@ measure("copies of a mean", lambda: cj.copies(mean, mesh, specs=spec))
 assert_equal(measure("load_weights", lambda: cj.load_weights(apart, (), params))[0]["w3"], [params["w3"]] * 4)
 two = measure("resize", lambda: cj.resize(apart, cj.overlap_matrix(4, 2)))
 np.testing.assert_allclose(process_allgather(two["w3"], tiled=True), [1.5 * params["w3"], 3.5 * params["w3"]], 1e-6)
+placed = jax.device_put(two, jax.NamedSharding(cj.make_mesh(2, {"fsdp": 4}), jax.P("worker", *spec)))
+assert_equal(placed["w3"], process_allgather(two["w3"], tiled=True))
 outer = cj.copies(tx.init(params), mesh, specs=cj.state_specs(jax.eval_shape(tx.init, params), params, spec))
 equal = cj.copies(params, mesh, specs=spec)
 measure("final_model", lambda: cj.final_model(equal, outer))
@@ -89,7 +91,7 @@ NEEDS = {
     "one_worker": (1.5, 1),
     "final_model": (1.5, 1),
     "consensus_distance": (1.5, 0),
-    "resize": (3, 2),  # both new workers, because they have no devices yet
+    "resize": (3 / 4, 2 / 4),  # one all-to-all, and a quarter of both new workers
 }
 LEAF = 1 / 16
 
@@ -117,7 +119,7 @@ def test_a_call_sends_and_holds_what_its_job_needs(reports, call):
     sent, held = zip(*(report["costs"][call] for report in reports), strict=True)
     print(f"{call}: sent {sum(sent) / 4:.4f} models, held {max(held):.2f}")
     assert sum(sent) / 4 == pytest.approx(NEEDS[call][0], rel=0.02, abs=0.01)
-    assert max(held) < NEEDS[call][1] + (8 if call == "resize" else 3) * LEAF  # the buffers of one leaf's collective
+    assert max(held) < NEEDS[call][1] + 3 * LEAF  # the buffers of one leaf's collective
 
 
 def test_processes_whose_values_differ_in_one_number_are_all_refused(reports):
