@@ -1,5 +1,6 @@
 """Turn the state of n workers into that of m workers, so that a run can continue with another number of workers."""
 
+import math
 from functools import partial
 from typing import Any
 
@@ -24,7 +25,7 @@ from crossover_jax._base.leaves import (
 )
 from crossover_jax.algorithms.optimizers import TrackFiniteState, is_track_finite_state
 from crossover_jax.algorithms.push_sum import PushSumState
-from crossover_jax.backends.placement import reshard_like_sources, shard_elements, without_set_mesh
+from crossover_jax.backends.placement import reshard_like_sources, without_set_mesh
 
 
 def overlap_matrix(n: int, m: int) -> Float64[np.ndarray, "m n"]:
@@ -72,7 +73,8 @@ def resize(tree: PyTree, matrix: np.ndarray) -> PyTree:
 
     Raises `ValueError` for any other matrix, and for a leaf without the leading axis of n workers. If the state is
     sharded by workers, each device gets a part of the elements of all m new ones. Place the result on their mesh by
-    `jax.device_put`, or at once by `jax.jit(partial(resize, matrix=matrix), out_shardings=...)(state)`.
+    `jax.device_put`, or at once by `jax.jit(partial(resize, matrix=matrix), out_shardings=...)(state)`. If you have
+    set a mesh with Explicit axes, the result has the type of `tree`, and is replicated if n does not divide m.
 
     >>> state = {"w": jnp.arange(4.0), "count": jnp.full(4, 7)}
     >>> resized = resize(state, overlap_matrix(4, 2))
@@ -170,7 +172,7 @@ def _is_resized_whole(node: PyTree) -> bool:
 
 
 def _unshard_worker_axis(x: Any) -> Any:
-    """Reshard an array so that its devices split its elements, and not its leading axis of workers.
+    """Reshard an array so that its leading axis of workers is not sharded.
 
     Each gather along a sharded axis would send the array again, and JAX refuses one along an Explicit axis.
     """
@@ -178,5 +180,17 @@ def _unshard_worker_axis(x: Any) -> Any:
     sharding = jax.typeof(x).sharding if is_traced else getattr(x, "sharding", None)
     if not isinstance(sharding, jax.NamedSharding) or not any(sharding.spec[:1]):
         return x
-    by_elements = sharding.update(spec=shard_elements(sharding.spec, x.shape, sharding.mesh))
-    return jax.sharding.reshard(x, by_elements) if is_traced else wait_on_cpu(put(x, by_elements))
+    if is_traced:  # an Explicit axis would stay in the result's type, and the caller's matmuls might refuse it
+        return jax.sharding.reshard(x, sharding.update(spec=jax.P(None, *sharding.spec[1:])))
+    return wait_on_cpu(put(x, _shard_elements(sharding, x.shape)))
+
+
+def _shard_elements(sharding: jax.NamedSharding, shape: tuple[int, ...]) -> jax.NamedSharding:
+    """Move the mesh axes of the leading dimension to the first other dimension that they divide, if there is one."""
+    workers, *inner = *sharding.spec, *[None] * (len(shape) - len(sharding.spec))
+    for i, size in enumerate(shape[1:]):
+        axes = tuple(jax.tree.leaves((inner[i], workers)))
+        if size and size % math.prod(sharding.mesh.shape[name] for name in axes) == 0:
+            inner[i] = axes
+            break
+    return sharding.update(spec=jax.P(None, *inner))

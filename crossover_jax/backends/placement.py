@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
-from jax.sharding import AbstractMesh, Mesh, NamedSharding
+from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.leaves import PyTree, put
@@ -31,39 +31,18 @@ def without_set_mesh() -> contextlib.AbstractContextManager[Any]:
 def reshard_like_sources(tree: PyTree, sources: PyTree) -> PyTree:
     """Reshard `tree` like `sources` if the caller's mesh has Explicit axes; otherwise return it unchanged.
 
-    If the mesh does not divide the number of workers, the workers' devices split the elements instead.
+    If the mesh does not divide the number of workers, that axis is replicated.
     """
-    mesh = jax.sharding.get_abstract_mesh()
-    if not mesh.explicit_axes:
+    if not jax.sharding.get_abstract_mesh().explicit_axes:
         return tree
 
     def place(x: jax.Array, source: Any) -> jax.Array:
-        spec = jax.typeof(source).sharding.spec
-        if len(x) % _num_shards(mesh, spec[0]):
-            spec = shard_elements(spec, x.shape, mesh)
+        axes, *inner = jax.typeof(source).sharding.spec
+        sizes = [jax.sharding.get_abstract_mesh().shape[name] for name in jax.tree.leaves(axes)]
+        spec = P(None if len(x) % math.prod(sizes) else axes, *inner)
         return jax.sharding.reshard(x, spec) if is_tracing() else put(x, NamedSharding(jax.sharding.get_mesh(), spec))
 
     return jax.tree.map(place, tree, sources)
-
-
-def shard_elements(spec: P, shape: tuple[int, ...], mesh: Mesh | AbstractMesh) -> P:
-    """Move the mesh axes of an array's leading dimension to the first other dimension that they divide.
-
-    Each device then holds a part of every worker. If no dimension fits, the array is replicated over these axes.
-
-    >>> shard_elements(P("worker", None, "fsdp"), (4, 3, 16), AbstractMesh((4, 2), ("worker", "fsdp")))[2]
-    ('fsdp', 'worker')
-    """
-    leading, *inner = *spec, *[None] * (len(shape) - len(spec))
-    for i, size in enumerate(shape[1:]):
-        axes = tuple(jax.tree.leaves((inner[i], leading)))
-        if size and size % _num_shards(mesh, axes) == 0:
-            return P(None, *inner[:i], axes, *inner[i + 1 :])
-    return P(None, *inner)
-
-
-def _num_shards(mesh: Mesh | AbstractMesh, axes: str | tuple[str, ...] | None) -> int:
-    return math.prod(mesh.shape[name] for name in jax.tree.leaves(axes))
 
 
 def put_equal(x: Any, sharding: Any, name: str) -> jax.Array:
