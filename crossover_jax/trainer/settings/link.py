@@ -31,7 +31,7 @@ from crossover_jax.trainer.settings.checks import check_settings, drop_unread
 from crossover_jax.trainer.settings.defaults import take_new_defaults
 from crossover_jax.trainer.settings.diloco import can_stream
 from crossover_jax.trainer.settings.muon import with_muon_defaults
-from crossover_jax.trainer.settings.optimizer import choose_optimizer, gossips_at_every_step
+from crossover_jax.trainer.settings.optimizer import gossips_at_every_step, with_optimizer
 from crossover_jax.trainer.settings.stored import StoredSettings, has_same_link
 from crossover_jax.trainer.task import Task
 from crossover_jax.workers.mesh import Workers
@@ -101,8 +101,7 @@ def choose_exchange(
     overlap = (platform != "cpu" or jax.process_count() > 1) and _allows_overlap(config)
     advice = _get_advice(config, workload, workers, overlap=overlap, from_scratch=from_scratch)
     if advice.ahead and not is_given(config, "crossover.during"):
-        overlapped = with_keys(config, advice_to_keys(advice, config) | {"link": None})
-        _adapt_optimizer(overlapped, recorded)
+        overlapped = _with_exchange(config, advice_to_keys(advice, config) | {"link": None}, recorded)
         if obstacle := find_obstacle(overlapped):
             processes.say(f"note: gossip does not overlap, since {obstacle}; --config.crossover.during=True tries it")
             overlap = False
@@ -120,8 +119,7 @@ def choose_exchange(
     if advice.is_diloco:
         advice = _plan_diloco(config, workload, platform, keys.get(every_key, config.diloco.every))
         keys, reason = advice_to_keys(advice, config), advice.reason
-    chosen = with_keys(config, keys)
-    _adapt_optimizer(chosen, recorded)
+    chosen = _with_exchange(config, keys, recorded)
     _require_flags_kept(chosen, config)
     if advice.is_diloco and from_scratch and not recorded.values:
         _prefer_muon(chosen)
@@ -296,13 +294,17 @@ def _describe_cost_of_outer_steps(config: ConfigDict, least_gossip: plan.Advice)
     )
 
 
-def _adapt_optimizer(config: ConfigDict, recorded: StoredSettings) -> None:
-    """Choose `gossip_adamw` for gossip. If plain AdamW must stay, raise an automatic learning rate instead."""
-    choose_optimizer(config, config.num_workers, recorded)
+def _with_exchange(config: ConfigDict, keys: Mapping[str, Any], recorded: StoredSettings) -> ConfigDict:
+    """Return a copy of `config` with an exchange's keys, and the optimizer that suits it.
+
+    If plain AdamW must stay under gossip, an automatic learning rate is raised instead.
+    """
+    config = with_optimizer(with_keys(config, keys), config.num_workers, recorded)
     is_too_slow = optimizer_definition(config).with_gossip and gossips_at_every_step(config, config.num_workers)
     rate = setting(config, "schedule.learning_rate")
     if is_too_slow and (rate.is_open or rate.origin == "chosen"):
         choose(config, "schedule.learning_rate", rate.value * min(math.sqrt(config.num_workers), RATE_FACTOR))
+    return config
 
 
 def _prefer_muon(config: ConfigDict) -> None:

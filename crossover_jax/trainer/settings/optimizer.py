@@ -24,6 +24,7 @@ from crossover_jax.trainer.settings.stored import StoredSettings, has_muon_from_
 from crossover_jax.trainer.task import Task
 
 SKETCH = "gossip_adamw.sketch"
+SHARED_KEYS = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
 
 
 def gossips_at_every_step(config: ConfigDict, num_workers: int) -> bool:
@@ -39,22 +40,30 @@ def choose_optimizer_and_sizes(
     config: ConfigDict, choose_sizes: Callable[[ConfigDict], ConfigDict], recorded: StoredSettings
 ) -> ConfigDict:
     """Choose optimizer and sizes together, since several workers may take an optimizer whose state is larger."""
-    choose_optimizer(config, 1, recorded)
-    sized = choose_sizes(config.copy_and_resolve_references())
-    choose_optimizer(config, sized.num_workers, recorded)
-    if config.optimizer != sized.optimizer:
-        sized = choose_sizes(config)
-        choose_optimizer(sized, sized.num_workers, recorded)  # the larger state may have forced fewer workers
-    return sized
+    plain = choose_sizes(with_optimizer(config, 1, recorded))
+    suited = with_optimizer(config, plain.num_workers, recorded)
+    if suited.optimizer == plain.optimizer:
+        return plain
+    sized = choose_sizes(suited)
+    return sized if sized.num_workers > 1 else with_optimizer(sized, 1, recorded)  # the larger state left one worker
 
 
-def choose_optimizer(config: ConfigDict, num_workers: int, recorded: StoredSettings) -> None:
-    """Choose the variant of the optimizer that suits the algorithm, such as `gossip_adamw` for gossip."""
-    shared_keys = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
-    # This function may run several times, so first undo its earlier choices.
-    undo(config, ["optimizer", *shared_keys])
+def with_optimizer(config: ConfigDict, num_workers: int, recorded: StoredSettings) -> ConfigDict:
+    """Return a copy of `config` with the optimizer variant that suits its algorithm, and that variant's settings."""
+    config = config.copy_and_resolve_references()
+    # What was chosen for another algorithm, as before --link has chosen one, no longer holds.
+    undo(config, ["optimizer", *SHARED_KEYS])
     if setting(config, SKETCH).origin == "chosen":
         undo(config, [SKETCH])
+    _choose_variant(config, num_workers, recorded)
+    share_hyperparameters(config, recorded)
+    take_new_defaults(config)
+    drop_unread(config)
+    return config
+
+
+def _choose_variant(config: ConfigDict, num_workers: int, recorded: StoredSettings) -> None:
+    """Choose the stored run's optimizer, or else `gossip_adamw` for gossip and a plain variant for AllReduce."""
     may_choose = is_open(config, "optimizer") or _is_preset_adam_unsuited(config)
     needs_new_form = has_other_algorithm(config, recorded) and recorded.values["optimizer"] in ADAMS
     if (may_choose and recorded.has("optimizer") and not needs_new_form) or has_muon_from_link(config, recorded):
@@ -69,9 +78,6 @@ def choose_optimizer(config: ConfigDict, num_workers: int, recorded: StoredSetti
     is_replaced = setting(config, "optimizer").origin == "chosen" or recorded.values.get(SKETCH)
     if config[SKETCH] and config.optimizer != "gossip_adamw" and is_replaced:
         choose(config, SKETCH, False)  # even if the user set it, since it was meant for the replaced optimizer
-    share_hyperparameters(config, recorded)
-    take_new_defaults(config)
-    drop_unread(config)
 
 
 def _is_preset_adam_unsuited(config: ConfigDict) -> bool:

@@ -21,7 +21,7 @@ from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.processes.log import silence
 from crossover_jax.trainer.settings.checks import as_json, check_settings
 from crossover_jax.trainer.settings.link import parse_link
-from crossover_jax.trainer.settings.optimizer import choose_optimizer
+from crossover_jax.trainer.settings.optimizer import with_optimizer
 from crossover_jax.trainer.settings.resolve import with_config_rules
 from crossover_jax.trainer.settings.sizes import fill_sizes
 from crossover_jax.trainer.settings.stored import NEW_RUN
@@ -36,7 +36,7 @@ def check_arm(config: ConfigDict) -> None:
     # Stay silent: the runs repeat these warnings, and with --commands stdout must hold only commands.
     with silence(), warnings.catch_warnings(action="ignore"), contextlib.redirect_stdout(sys.stderr):
         config = fill_sizes(with_config_rules(config), num_hosts=1, devices_per_host=1)
-        choose_optimizer(config, config.num_workers, NEW_RUN)
+        config = with_optimizer(config, config.num_workers, NEW_RUN)
         check_settings(config)
         _check_sizes(config)
         _check_data(config)
