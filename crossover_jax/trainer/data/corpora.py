@@ -6,12 +6,12 @@ gcide   the GNU Collaborative International Dictionary of English, GPL-2 or late
 """
 
 import gzip
-import os
 import pathlib
 import tempfile
 import zlib
 
 from crossover_jax.trainer.data import cache, sources
+from crossover_jax.trainer.files.outputs import replacing
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 
 CORPORA = ("gcide",)
@@ -44,9 +44,8 @@ def _prepare_on_disk(name: str, data_dir: pathlib.Path, manual_dir: str | pathli
     # The temporary folder is hidden, so that patterns do not match it.
     with sources.writing(name, data_dir), tempfile.TemporaryDirectory(dir=data_dir, prefix=".") as scratch:
         (packed,) = sources.raw_files(name, data_dir, cache.raw_folder(name, manual_dir), pathlib.Path(scratch))
-        unfinished = pathlib.Path(scratch) / path.name
-        unfinished.write_bytes(_decompress(packed))
-        os.replace(unfinished, path)
+        with replacing(path) as file:
+            file.write(_decompress(packed))
     return path
 
 

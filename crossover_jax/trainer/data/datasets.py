@@ -10,7 +10,6 @@ import functools
 import hashlib
 import os
 import pathlib
-import tempfile
 import zipfile
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -24,6 +23,7 @@ from crossover_jax.trainer.data import augment, text
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import missing
 from crossover_jax.trainer.data.split import Draw
+from crossover_jax.trainer.files.outputs import replacing
 from crossover_jax.trainer.files.paths import is_bucket
 
 with epy.lazy_imports():  # TFDS is slow to import, and only the built-in data sets need it
@@ -298,11 +298,9 @@ def _read_cached_arrays(path: pathlib.Path, stamp: str) -> Arrays | None:
 
 
 def _cache_arrays(path: pathlib.Path, stamp: str, arrays: Arrays) -> None:
-    """Cache the arrays for the next process if the folder is writable; of several writers, the last one wins."""
-    with contextlib.suppress(OSError), tempfile.TemporaryDirectory(dir=path.parent, prefix=".") as scratch:
-        unfinished = pathlib.Path(scratch) / path.name
-        np.savez(unfinished, image=arrays.image, label=arrays.label, stamp=stamp)
-        os.replace(unfinished, path)
+    """Cache the arrays for the next process if the folder is writable."""
+    with contextlib.suppress(OSError), replacing(path) as file:
+        np.savez(file, image=arrays.image, label=arrays.label, stamp=stamp)
 
 
 def _decode_all(name: str, split: "tfds.core.SplitInfo") -> Arrays:

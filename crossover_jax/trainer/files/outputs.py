@@ -1,17 +1,30 @@
-"""Writes a folder of results, on a disk or in a bucket: completely or not at all."""
+"""Writes a local file, or a folder of results on a disk or in a bucket: completely or not at all."""
 
 import contextlib
 import os
 import pathlib
 import shutil
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from typing import BinaryIO
 
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
 COMPLETION_MARKER = "README.md"  # uploaded last to mark the folder as complete, because a bucket cannot rename folders
 MAX_IN_MEMORY_BYTES = 2**26  # files up to this size in bytes are uploaded from memory, in one request
+
+
+@contextlib.contextmanager
+def replacing(path: pathlib.Path) -> Iterator[BinaryIO]:
+    """Open a file that replaces `path` atomically after the block. Of several writers, the last one wins."""
+    unfinished = path.with_name(f".{os.urandom(8).hex()}.new")  # hidden, so that users' patterns do not match it
+    try:
+        with open(unfinished, "wb") as file:
+            yield file
+        unfinished.replace(path)
+    finally:
+        unfinished.unlink(missing_ok=True)
 
 
 def check_vacant(out: RunPath) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.files import buckets
+from crossover_jax.trainer.files.outputs import replacing
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
 Row = dict[str, Any]
@@ -84,9 +85,8 @@ def warn_on_write_error(what: str) -> Iterator[None]:
 
 def rewrite(path: pathlib.Path, text: str) -> None:
     """Replace the contents of a file atomically."""
-    new = path.with_suffix(".new")
-    new.write_text(text)
-    new.replace(path)
+    with replacing(path) as file:
+        file.write(text.encode())
 
 
 def record_outcome(workdir: pathlib.Path, outcome: str, best: str) -> None:

@@ -7,7 +7,6 @@ a fully downloaded commit needs no further request, and a partial download is ne
 import contextlib
 import dataclasses
 import json
-import os
 import pathlib
 import random
 import re
@@ -20,6 +19,7 @@ from typing import Any, Literal, TypeVar
 import numpy as np
 
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.files.outputs import replacing
 
 T = TypeVar("T")
 Kind = Literal["model", "dataset"]
@@ -173,9 +173,8 @@ def _try_write_atomically(path: pathlib.Path, text: str) -> None:
     """Write a file atomically and ignore errors: hosts may share the cache, and it may be read-only."""
     with contextlib.suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
-        unfinished = path.with_name(f".{os.urandom(8).hex()}")
-        unfinished.write_text(text)
-        unfinished.replace(path)
+        with replacing(path) as file:
+            file.write(text.encode())
 
 
 def _call_with_retries(request: Callable[[], T], what: str, retries: int | None = None) -> T:

@@ -15,6 +15,7 @@ from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.documents.sources import BadInput, Source, out_of_memory
 from crossover_jax.trainer.data.images.decoding import Unreadable
 from crossover_jax.trainer.data.images.listing import Folder
+from crossover_jax.trainer.files.outputs import replacing
 
 ENDINGS = (".parquet", ".pq", ".arrow", ".feather")
 
@@ -139,6 +140,5 @@ def _extract(table: ArrowFile, column: str, copy: pathlib.Path, index: pathlib.P
             offsets.append(offsets[-1] + file.write(cell["bytes"] or b""))
         file.flush()
         os.fsync(file.fileno())
-    unfinished = index.with_suffix(".new")
-    unfinished.write_text(json.dumps([offsets, paths]))
-    unfinished.replace(index)
+    with replacing(index) as file:
+        file.write(json.dumps([offsets, paths]).encode())
