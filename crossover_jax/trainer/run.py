@@ -5,7 +5,7 @@ import os
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import jax
 import ml_collections
@@ -158,13 +158,7 @@ def as_command(
         with changes.scope(undo=False):
             yield
     except (processes.Preempted, *passing) as error:
-        processes.show(str(error))
-        if isinstance(error, KeyboardInterrupt):  # launchers must not restart a run after Ctrl-C
-            passing_code = INTERRUPTED
-        # An error with a cause was raised only in this process, and a regular exit would wait for all the others.
-        if error.__cause__ is not None:
-            processes.leave(passing_code)
-        raise (ExitAtOnce if isinstance(error, processes.SetUpPreempted) else SystemExit)(passing_code) from None
+        _exit_to_be_rerun(error, passing_code)
     except (*USER_ERRORS, *mistakes) as error:
         logging.debug("", exc_info=True)
         processes.leave(f"error: {_format_error(error)}")
@@ -180,6 +174,19 @@ def as_command(
         if jax.process_count() == 1:
             raise
         processes.leave(traceback.format_exc())
+
+
+def _exit_to_be_rerun(error: BaseException, code: int) -> NoReturn:
+    """Show a transient error, and exit with the code that tells a launcher whether to start the command again."""
+    processes.show(str(error))
+    if isinstance(error, KeyboardInterrupt):  # launchers must not restart a run after Ctrl-C
+        code = INTERRUPTED
+    # An error with a cause was raised only in this process, and a regular exit would wait for all the others.
+    if error.__cause__ is not None:
+        processes.leave(code)
+    if isinstance(error, processes.SetUpPreempted):  # another thread may still be compiling
+        raise ExitAtOnce(code) from None
+    raise SystemExit(code) from None
 
 
 def _format_error(error: Exception) -> str:

@@ -1,7 +1,8 @@
 """Brings missing or outdated parts of the global parameters up to date from a peer, the donor.
 
 The donor sends the outer steps (means) that were missed if it still has them, and otherwise a whole copy of the part.
-`fetch` and `compare` ask, and `answer` serves. The package's docstring defines segment, part, owner, stamp and backlog.
+`fetch` and `compare` ask, and `answer` serves. A part is the piece of a segment that one island, its owner, averages;
+its stamp names the version that an island holds. The package's docstring has the details.
 """
 
 import asyncio
@@ -58,8 +59,8 @@ class Repairs:
         self._copies = copies
         self._sizes = sizes
         self._announce = announce
-        self._pause = pause
-        self._keep_alive = keep_alive
+        self._pause = pause  # seconds before a busy donor is asked again
+        self._keep_alive = keep_alive  # seconds between the messages that tell a peer to wait
         # The segments being fetched, by donor; empty while a busy one is skipped.
         self._asking: dict[str, list[int]] = {}
         self._num_segments = 1  # segments per fetch, adapted to `HELD_SECONDS`
@@ -144,14 +145,12 @@ class Repairs:
         """Receive and store one part's missed outer steps or its full copy, and return the header."""
         message_bytes, values_bytes = self._sizes.message_bytes, self._sizes.values_bytes
         now = asyncio.get_running_loop().time
-        longest, until = (
-            values_bytes + self._sizes.num_means * message_bytes,
-            now() + MAX_WORKING_PATIENCES * self._node.patience,
-        )
-        head, body = await conversation.receive(longest)
-        while "wait" in head and now() < until:
-            head, body = await conversation.receive(longest)
-        whole = messages.parse_stamp(head.get("whole"))
+        max_bytes = values_bytes + self._sizes.num_means * message_bytes
+        deadline = now() + MAX_WORKING_PATIENCES * self._node.patience
+        head, body = await conversation.receive(max_bytes)
+        while "wait" in head and now() < deadline:  # keep-alives, while the donor's loop copies the part
+            head, body = await conversation.receive(max_bytes)
+        whole = messages.parse_stamp(head.get("whole"))  # the stamp of a full copy, which then begins the body
         if whole is None:
             (reply,) = messages.parse_replies(head.get("replies"), [stamp], body, message_bytes)
             await self._updates.take_replies({part: reply}, donor)
@@ -185,7 +184,7 @@ class Repairs:
             if not await self._send_whole(conversation, part, copies.pop(part, None)):
                 reply = messages.reply_to(part, theirs)
                 reply_head = {"replies": [reply.as_json()], "served": part.served_tick}
-                is_busy = part in needed and _needs_whole(part, theirs)
+                is_busy = part in needed and _needs_whole(part, theirs)  # the peer should try another donor
                 await conversation.send(reply_head | {"busy": True} if is_busy else reply_head, *reply.messages)
             await asyncio.sleep(0)  # sending a short message never blocks, so yield to other tasks
 

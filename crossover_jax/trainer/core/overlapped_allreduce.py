@@ -111,6 +111,15 @@ def _trace(gradient: Gradient) -> tuple[Program, PyTree]:
     return without_dead_code(program)[0], shapes
 
 
+class _LayerState(NamedTuple):
+    """What one iteration of the backward scan hands to the next."""
+
+    carry: tuple  # the scan's own
+    means: Leaves  # filled in as their parts arrive
+    terms: Leaves  # this worker's terms of one layer, which the next iteration sends
+    layer: jax.Array  # the index of that layer
+
+
 class _Reducer:
     """Adds the all-reduces to a backward pass that is being traced, and collects their results."""
 
@@ -144,6 +153,7 @@ class _Reducer:
         num_constants, num_carried = scan_arguments(scan)
         num_layers, reverse = scan.params["length"], scan.params["reverse"]
         constants, xs = operands[:num_constants], operands[num_constants + num_carried :]
+        # The complete leaves are not sent at once: each iteration takes `widths[i]` of leaf i along `axes[i]`.
         axes = {i: axis for i, x in complete.items() if (axis := _find_unsharded_axis(x, self._specs[i])) is not None}
         carry = self.start_bucket({i: complete[i] for i in axes}, operands[num_constants:][:num_carried])
         whole, self._in_flight = self._in_flight, {}
@@ -153,27 +163,27 @@ class _Reducer:
         def store_layer(means: Leaves, received: Leaves, layer: jax.Array) -> Leaves:
             return means | {i: lax.dynamic_update_index_in_dim(means[i], received[i], layer, 0) for i in stacked}
 
-        def run_layer(state: tuple, inputs: tuple) -> tuple[tuple, tuple]:
-            carry, means, previous_terms, previous_layer = state
+        def run_layer(previous: _LayerState, inputs: tuple) -> tuple[_LayerState, tuple]:
             layer, x = inputs
-            results = as_function(scan.params["jaxpr"])(*constants, *carry, *x)
+            results = as_function(scan.params["jaxpr"])(*constants, *previous.carry, *x)
             terms, squared_norms = self._make_terms({i: results[k] for i, k in stacked.items()}, layer)
             # A slice that would pass the end of its leaf is moved back, both for reading and for writing.
             slices = {i: lax.dynamic_slice_in_dim(whole[i], layer * widths[i], widths[i], axes[i]) for i in whole}
             token, (terms, carry) = _attach_token((terms, tuple(results[:num_carried])))
-            received = _all_reduce(previous_terms | slices, specs, token)
-            means = store_layer(means, received, previous_layer)
+            received = _all_reduce(previous.terms | slices, specs, token)
+            means = store_layer(previous.means, received, previous.layer)
             for i in whole:
                 means[i] = lax.dynamic_update_slice_in_dim(means[i], received[i], layer * widths[i], axes[i])
-            return (carry, means, terms, layer), (results[num_carried:], squared_norms)
+            return _LayerState(carry, means, terms, layer), (results[num_carried:], squared_norms)
 
         shapes = whole | {i: scan.outvars[k].aval for i, k in stacked.items()}
         means = {i: _constrain(jnp.zeros(x.shape, self._wire_dtype(x)), self._specs[i]) for i, x in shapes.items()}
         layers = jnp.arange(num_layers)
-        state = (carry, means, {i: means[i][0] for i in stacked}, layers[0])
-        (carry, means, terms, layer), (ys, squared_norms) = lax.scan(run_layer, state, (layers, xs), reverse=reverse)
-        received, carry = lax.optimization_barrier((_all_reduce(terms, specs), carry))
-        self._means |= store_layer(means, received, layer)
+        first = _LayerState(carry, means, {i: means[i][0] for i in stacked}, layers[0])
+        last, (ys, squared_norms) = lax.scan(run_layer, first, (layers, xs), reverse=reverse)
+        # No iteration is left to send the last layer's terms.
+        received, carry = lax.optimization_barrier((_all_reduce(last.terms, specs), last.carry))
+        self._means |= store_layer(last.means, received, last.layer)
         self._squared_norms |= {i: by_layer.sum() for i, by_layer in squared_norms.items()}
         return [*carry, *ys]
 
