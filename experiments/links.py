@@ -17,6 +17,7 @@ from matplotlib.figure import Figure
 from crossover_jax.trainer.reporting.colours import ALGORITHM_COLOURS
 
 RESULTS = pathlib.Path(__file__).parent / "results" / "compiled_8b.csv"
+TOLERANCE = 0.05  # the share by which a link may lengthen a step
 LABELS = {
     "allreduce": "AllReduce in bfloat16",
     "allreduce_overlap": "the same, overlapped",
@@ -54,8 +55,8 @@ def compute_slowdown(rows: Rows, line: str, gigabits: Any, speed: float = 1.0) -
 
 
 def format_slowest_link(rows: Rows, line: str, speed: float = 1.0) -> str:
-    """Return the lowest bandwidth at which a line adds at most 5 % to a step, to two digits."""
-    enough = BANDWIDTHS[compute_slowdown(rows, line, BANDWIDTHS, speed) <= 1.05]
+    """Return the lowest bandwidth at which a line adds at most `TOLERANCE` to a step, to two digits."""
+    enough = BANDWIDTHS[compute_slowdown(rows, line, BANDWIDTHS, speed) <= 1 + TOLERANCE]
     return f"{float(f'{enough[0]:.2g}'):g} Gbit/s" if enough.size else "never"
 
 

@@ -417,23 +417,25 @@ def figures_of_links():
         loss = f"{min(means):+.1f} to {max(means):+.1f} %"
         yield f"{links.LABELS[line]} | {links.format_slowest_link(rows, line)} | {row['gib_per_gpu']} | {loss}"
     exact, gossip = (links.compute_slowdown(rows, line, 50) for line in ("allreduce_overlap", "crossover_overlap"))
-    yield f"{exact / gossip:.1f} times as fast"
-    yield f"{min(links.compute_speedup(*condition) for condition in links.read_conditions().values()):.1f} times under"
+    yield f"{exact / gossip:.1f} times"
+    yield f"{min(links.compute_speedup(*condition) for condition in links.read_conditions().values()):.1f} times"
     parameters, seconds = (float(rows["allreduce"][key]) for key in ("parameters", "compute_seconds"))
-    yield f"{parameters / 1e9:.0f}B parameters on eight hosts, with {seconds:.1f} s"
-    yield from ("at most 5 %", "local_steps=27")
+    yield from (f"{parameters / 1e9:.0f}B", f"{seconds:.1f} s")
+    yield f"{100 * links.TOLERANCE:.0f} %"
+    arms = read_grid(ROOT / "experiments/studies/lm_bytes.yaml").arms
+    yield f"local_steps={arms['diloco, Muon']['diloco.every']}"
 
 
 def figures_of_the_paper():
     yield from map(" | ".join, verdict_table(results("paper_fashion_mnist")))
     points = by_arm_and_seed("multi_gossip", "accuracy", 100)
     before, after = (paired(points["AllReduce"], points[arm]).mean for arm in ("one exchange", "multi_gossip"))
-    yield f"64 workers, `multi_gossip` narrows AllReduce's lead from {before:.2f} to {after:.2f} points"
+    yield from ("64 workers", f"{before:.2f} to {after:.2f} points")
 
 
 def figures_of_benchmarks():
     (default_run,) = results("default_run")
-    yield f"about {100 * default_run['accuracy']:.0f} %"
+    yield f"{100 * default_run['accuracy']:.0f} %"
     rows = csv_rows.read(ROOT / "benchmarks/network/results/race.csv")
     for link in race.STEPS_BY_LINK:
         ours, theirs = (race.seconds_to_target(rows, arm, link).mean() for arm in ("default", "ddp"))
@@ -447,9 +449,9 @@ def test_every_figure_of_the_readme_follows_from_a_stored_result():
     claims = " ".join(word for start, end in sections for word in page[page.index(start) : page.index(end)].split())
     page = " ".join(page.split())
     for figure in (figure for figures in measured for figure in figures()):
-        figure = re.sub(r"-(?=\d)", "\u2212", figure)
-        assert figure in page
-        page, claims = page.replace(figure, ""), claims.replace(figure, "")
+        pattern = re.compile(r"(?<![\d.])" + re.escape(re.sub(r"-(?=\d)", "\u2212", figure)))
+        assert pattern.search(page), figure
+        page, claims = pattern.sub("", page), pattern.sub("", claims)
     # Only a name and a definition remain. The other sections also have versions, flags and counts.
     assert re.findall(r"(?<![\w.-])\d[\d.]*", claims.replace("Gemma 3", "").replace("95 % interval", "")) == []
     assert re.findall(r"\d+ %|\d/\d|±|\d s\b|\d times", page) == ["95 %"]
@@ -480,7 +482,7 @@ def test_the_ratios_to_torchft_follow_from_stored_runs():
     seconds = {(row["arm"], row["weather"]): row["seconds"] for row in csv_rows.read(folder / "results.csv")}
     for rival, weather in (("torchft", "calm"), ("torchft_streamed", "storm")):
         ratio = seconds["diloco_0.7", weather] / seconds[rival, weather]
-        assert f"take {ratio:.2f} of" in (folder / "README.md").read_text()
+        assert f" {ratio:.2f} " in (folder / "README.md").read_text()
 
 
 def test_rows_of_fine_tuning_are_those_of_its_study():
@@ -609,7 +611,7 @@ def test_the_errors_on_published_times_are_those_of_plan():
         assert [cell.lstrip("+") for cell in shown if cell] == [with_minus(str(round(x))) for x in percents]
         errors.append(abs(percents[0]))
     assert len(errors) == 12
-    assert f"the median error is {np.median(errors):.0f} %**" in (ROOT / "benchmarks/network/README.md").read_text()
+    assert f" {np.median(errors):.0f} %**" in (ROOT / "benchmarks/network/README.md").read_text()
 
 
 def costs_in_loss(lines, arm, columns):
