@@ -1,7 +1,7 @@
 """Programs written against released versions keep working, and what they pickled loads.
 
 The versions are 0.1 (90c2415), 0.2 (3aa14ce), 0.3 (5d6172e), 0.4 (9c21214), 0.5 (b77b073), 0.6 (334a983),
-0.7 (e4d6ffea), 0.8 (37acfec0), 0.9 (20252a97) and 0.10.
+0.7 (e4d6ffea), 0.8 (37acfec0), 0.9 (20252a97), 0.10 (8d136e6b) and 0.11.
 `released/surface_*.txt` list what each version offered, read from its package by `inspect`; `...` stands for a default
 that is no literal. The other files there are the programs of its pages, unchanged. None of them is ever edited.
 """
@@ -29,7 +29,7 @@ from tests.released import pickles
 pytestmark = pytest.mark.filterwarnings("ignore:.*version 0.1:DeprecationWarning")
 
 RELEASED = pathlib.Path(__file__).parent / "released"
-VERSIONS = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10"]
+VERSIONS = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11"]
 WORKERS = 4
 SGD = optax.sgd(0.1, momentum=0.9)
 POOL, TABLE, CUT = topology.latin(WORKERS, 3), topology.shuffle(3, 3), cj.by_size(3)
@@ -175,8 +175,8 @@ def test_an_old_spelling_warns_at_the_users_line(line):
 def test_the_documented_modules_and_their_names_import_without_a_warning():
     """In a new process, since a module warns only when it is first imported."""
     pytest.importorskip("flax")  # the trainer's modules are among them
-    offered = json.loads((RELEASED / "trainer_0.10.json").read_text())
-    paths = {entry.partition("(")[0] for entry in [*surface("0.10")[1], *offered["names"]]}
+    offered = json.loads((RELEASED / "trainer_0.11.json").read_text())
+    paths = {entry.partition("(")[0] for entry in [*surface("0.11")[1], *offered["names"]]}
     names = sorted(path.split(":") for path in paths if "." not in path.partition(":")[2])
     lines = [f"import {module}" for module in offered["documented_modules"]]
     lines += [f"from {module} import {name}" for module, name in names]
@@ -213,6 +213,8 @@ PICKLED_SINCE = {
     "muon": "0.7",
     "overlap": "0.9",
     "sketch": "0.10",
+    "crossover_adamw": "0.11",
+    "with_crossover": "0.11",
 }
 
 

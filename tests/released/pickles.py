@@ -32,7 +32,19 @@ ALGORITHMS = {
     "muon": lambda: cj.crossover_sgd(cj.muon(0.1, roles(), weight_decay=0.1), WORKERS),
     "overlap": lambda: cj.crossover_sgd(SGD, WORKERS, peers=3, overlap=True),  # from version 0.9 on
     "sketch": lambda: cj.crossover_sgd(cj.gossip_adamw(0.1, WORKERS, sketch=True), WORKERS),  # from version 0.10 on
+    "crossover_adamw": lambda: from_optax(cj.crossover_adamw(0.1)),  # from version 0.11 on, as is the next
+    "with_crossover": lambda: from_optax(cj.with_crossover(optax.sgd(0.1, 0.9, nesterov=True), pretrained=True)),
 }
+
+
+def from_optax(tx):
+    """The transformation as an algorithm. It counts the steps itself."""
+
+    def update(grads, state, params, step):
+        updates, state = tx.update(grads, state, params)
+        return optax.apply_updates(params, updates), state
+
+    return cj.Algorithm(tx.init, update)
 
 
 def roles():
