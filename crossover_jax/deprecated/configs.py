@@ -20,6 +20,9 @@ class WithOldKeys(ml_collections.ConfigDict):
     """Lets a config with today's keys also take those of version 0.1.
 
     `config.algorithm = "sgp"` and `config.algorithm.name = "sgp"` do the same. Only today's keys are stored.
+
+    For the second form, the attribute `config.algorithm` is a `_Name`, while `config["algorithm"]` is a plain string.
+    The `_Name` passes an assignment to `set_old`, which translates it and assigns today's keys.
     """
 
     # Empty until an old key is set, and then the values of all old keys. An algorithm or optimizer that is selected
@@ -196,10 +199,10 @@ def is_old(config: ml_collections.ConfigDict) -> bool:
 
 def upgraded(config: ml_collections.ConfigDict, defaults: WithOldKeys) -> ml_collections.ConfigDict:
     """Convert a config of an earlier version to an equivalent current one. A current config is returned unchanged."""
-    if not flat(defaults).keys() <= flat(config).keys():
+    if not flat(defaults).keys() <= flat(config).keys():  # later versions have added keys
         config = with_todays_keys(config, defaults)
-    if is_old(config):
-        config = with_todays_keys(config, defaults)
+    if is_old(config):  # some values of version 0.1 meant something else
+        config = with_todays_keys(config, defaults)  # a copy, so that the caller's config stays
         config.update_from_flattened_dict(config_keys.changed_meanings(flat(config), flat(defaults)))
         config._old.clear()
     if epochs := config_keys.reset_unused_epochs(flat(config), flat(defaults)):

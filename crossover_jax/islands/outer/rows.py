@@ -4,8 +4,12 @@
 contains it has been averaged ("counted") or refused. So a late change counts in the next round. After a network
 partition, the side whose φ is discarded has *forked*: it sends its difference from the other φ as a change, a *merge*.
 
-Normally `Row.depart` sends a change, and `Row.follow` applies the outer step through `_after_mean`. The package's
-docstring defines part, receipt, tick and work.
+Normally `Row.depart` sends a change, and `Row.follow` applies the outer step through `_after_mean`. The result is a
+`Write`: θ ← keep × θ + slow × φ + shift × (φ − the earlier φ) − sent × θ as it was sent.
+
+A ledger's `work` counts each island's samples that outer steps have averaged, and `applied` omits those that are still
+in the outer momentum. `Progress.work` becomes such a count when it is multiplied by this island's share of a mean.
+The package's docstring defines part, receipt and tick.
 """
 
 import math
@@ -118,18 +122,21 @@ class Row:
         steps, samples, own_work = pace.progress.minus(self._origin)
         last_tick, last_steps = self._departed_at
         self._departed_at = tick, pace.progress.steps
+        # The steps per period since the last departure, which may lie several periods back.
         period_steps = min(steps, (pace.progress.steps - last_steps) / max((tick - last_tick) / pace.every, 1))
         if self.is_provisional or not (steps > 0 or own_work or self._forked_work is not None):
             return None
         # A merge, or a change of unusually many steps, already covers the whole distance, so the outer momentum must
         # not carry φ further. A merge is scaled down by the gain. A long change is sent in full, and the next change
         # retracts the excess: if it were scaled down, θ would fall back and relearn what the momentum still adds.
-        scale, retracted = 1 / max(pace.gain, 1.0), 0.0
-        if self._forked_work is None:
+        inverse_gain = 1 / max(pace.gain, 1.0)
+        if self._forked_work is not None:
+            scale, retracted = inverse_gain, 0.0
+        else:
             # After a stall, all islands may have learned the same.
             has_stalled = period_steps > MAX_EXTRAPOLATION * pace.usual_steps
             extrapolated = 0.0 if has_stalled else min(1.0, MAX_EXTRAPOLATION * pace.usual_steps / max(steps, 1))
-            scale, retracted = 1.0, (1 - scale) * (1 - extrapolated)
+            scale, retracted = 1.0, (1 - inverse_gain) * (1 - extrapolated)
         self._sent = _Sent(tick, pace.progress, retracted)
         terms = [(scale, {self._name: own_work})]
         if self._forked_work is not None:
@@ -184,7 +191,9 @@ class Row:
 
     def towards_base(self, keep: float) -> Write:
         """Return the update that keeps only the share `keep` of the local parameters' progress."""
-        return Write(keep, 1 - keep, shift=(keep - 1) * self.is_provisional, is_from_origin=self.is_provisional)
+        if self.is_provisional:  # the progress began at the θ of the join, so the shift puts that in the place of φ
+            return Write(keep, 1 - keep, shift=keep - 1, is_from_origin=True)
+        return Write(keep, 1 - keep)
 
     def _overwrite(self, state: State, pace: Pace) -> Write:
         """Adopt a new global state, and return the update that overwrites the local parameters with it."""
@@ -217,7 +226,7 @@ class Row:
             self._origin = pace.progress.minus(since, keep)
         if share := sent.retracted:
             write = write._replace(slow=1 + share, shift=-share, sent=write.sent + share)
-            self._origin = self._origin.minus(Progress(work=counted_work), -share)
+            self._origin = self._origin._replace(work=self._origin.work + share * counted_work)
         update = Update(write, feedback=Feedback.REPLACE)
         return Outcome(update, overwritten=(1 - write.keep) * since.samples, counted_steps=counted_steps)
 

@@ -32,7 +32,7 @@ class Schedule:
         self.tick = -1  # the newest tick that this island knows of
         self.steps = 0
         self.under_way: frozenset[int] = frozenset()  # segments that were sent and wait for their means
-        self._left = [Departure(-1, 0)] * every  # by segment: the tick and the total steps when it was last sent
+        self._last_sent = [Departure(-1, 0)] * every  # by segment: the tick and the total steps when it was last sent
         self._stepped_tick = -1  # the tick at the last training step
         self._served_tick = -1  # the last tick whose segment was sent or skipped
         self._lock = threading.Lock()
@@ -70,8 +70,8 @@ class Schedule:
             for tick in range(max(self._served_tick, self.tick - self.every) + 1, self.tick + 1):
                 segment = tick % self.every
                 if segment not in self.under_way:
-                    departures.append(Departure(tick, self.steps - self._left[segment].steps))
-                    self._left[segment] = Departure(tick, self.steps)
+                    departures.append(Departure(tick, self.steps - self._last_sent[segment].steps))
+                    self._last_sent[segment] = Departure(tick, self.steps)
                     self.under_way |= {segment}
             self._served_tick = self.tick
             return departures
@@ -83,5 +83,5 @@ class Schedule:
 
     def may_overwrite(self, segment: int, delay: int) -> bool:
         """Return whether a segment's outer step is complete, and `delay` steps or ticks old by the next step's end."""
-        left = self._left[segment]
+        left = self._last_sent[segment]
         return segment not in self.under_way and max(self.steps + 1 - left.steps, self.tick - left.tick) >= delay

@@ -176,9 +176,10 @@ class Sites:
         """Update this island's example count, step time and averaging weight after a step and its pause."""
         now = self._now()
         member = self._member._replace(trained=self._member.trained + self._island_program.examples)
-        paused_seconds, self._paused_seconds = self._paused_seconds, self._island.census.paused_seconds
-        if self._waits_for_pauses and self._paused_seconds > paused_seconds:
+        paused_seconds = self._island.census.paused_seconds
+        if self._waits_for_pauses and paused_seconds > self._paused_seconds:  # this step was paused, so do not time it
             self.interrupt()
+        self._paused_seconds = paused_seconds
         if self._stepped_at is not None:
             seconds = max(now - self._stepped_at - self.turn.pause, 1e-6)
             decay = 1 - min(seconds / TIMED_SECONDS, 1 / TIMED_STEPS)
@@ -233,16 +234,7 @@ class Sites:
         dropped = self._find_missing(members, self._wait)
         is_waiting = self._is_gathering(members) or self._has_done_its_part(members, dropped)
         if self._waits_for_pauses:
-            planned = self._balanced_members(members)
-            is_too_long = self._pauses.is_too_long(planned, self._island.clock, self.turn.total, self._now())
-            self._extra_statistics["waiting"] = float(is_too_long)
-            silent = [name for name, member in members.items() if self._pauses.is_silent(member.site, self.turn.total)]
-            away = [*self._find_missing(members, 0.0), *self._restarted(), *silent]
-            self._share_watch.note_absence(away, self._island.clock)
-            # If one island waits for a paused site, all must. A restarted island has seen fewer pauses, and would
-            # otherwise train on and take the others' share.
-            do_others_wait = any(member.waiting for member in planned if not member.absence)
-            is_waiting |= is_too_long or (do_others_wait and any(member.paused for member in planned))
+            is_waiting |= self._check_pauses(members)
         self.turn = _broadcast_from_first_host(self._plan_turn(members, dropped, is_waiting))
         self._island.max_lag = max(LARGEST_LAG * self.turn.total, MIN_MISSED_STEPS * self.turn.batch_size)
         self._set_weight()
@@ -250,6 +242,19 @@ class Sites:
         if self.turn.is_waiting:
             self.interrupt()
         self._announce(members, dropped)
+
+    def _check_pauses(self, members: Mapping[str, Member]) -> bool:
+        """Record which sites are away, and return whether this island must wait for a paused one."""
+        balanced = self._balanced_members(members)
+        is_too_long = self._pauses.is_too_long(balanced, self._island.clock, self.turn.total, self._now())
+        self._extra_statistics["waiting"] = float(is_too_long)
+        silent = [name for name, member in members.items() if self._pauses.is_silent(member.site, self.turn.total)]
+        away = [*self._find_missing(members, 0.0), *self._restarted(), *silent]
+        self._share_watch.note_absence(away, self._island.clock)
+        # If one island waits for a paused site, all must. A restarted island has seen fewer pauses, and would
+        # otherwise train on and take the others' share.
+        do_others_wait = any(member.waiting for member in balanced if not member.absence)
+        return is_too_long or (do_others_wait and any(member.paused for member in balanced))
 
     def summary(self) -> str:
         """Format the final report of this island's goodput and each site's epochs and share of training."""
@@ -409,9 +414,10 @@ class Sites:
         return f"{count - len(present)} of the {count} islands of config.num_workers ({'; '.join(details)})"
 
     def _has_done_its_part(self, members: Mapping[str, Member], dropped: Collection[str]) -> bool:
-        """Whether all that is left of the run belongs to sites that may still come back."""
+        """Return whether all that is left of the run belongs to sites that may still come back, and if so, say it."""
         missing = self._find_missing(members, 0.0)
-        if not self._total_examples(members, missing) <= self._island.clock < self._total_examples(members, dropped):
+        end_without_them, end = self._total_examples(members, missing), self._total_examples(members, dropped)
+        if not end_without_them <= self._island.clock < end:
             return False
         names = ", ".join(missing)
         self._say_once("wait", f"waiting up to {self._wait:g} s (--wait) for {names}, whose data the run still needs")

@@ -47,26 +47,26 @@ def make_plan(grid: Grid) -> Plan:
             "vary fewer keys at a time."
         )
     varied_keys = {key for settings in [*grid.arms.values(), *itertools.chain(*axes.values())] for key in settings}
-    varied_keys |= {"dataset.name"} if "--dataset" in varied_keys else set()
+    varied_keys |= {"dataset.name"} if "--dataset" in varied_keys else set()  # the key that this flag sets
     unread_keys = set(axes) | set(grid.shared)
     arms: dict[str, Arm] = {}
     baselines: dict[str, str] = {}
     combinations = itertools.product(*axes.values())
     for (arm_name, arm_settings), choices in itertools.product((grid.arms or {"": {}}).items(), combinations):
-        settings = grid.shared | {key: text for choice in choices for key, text in choice.items()} | arm_settings
-        base = grid.bases.get(arm_name, grid.base) or choose_preset(settings)
-        values = as_json(load_settings(base, settings))
-        settings = {
-            key: text for key, text in settings.items() if key in arm_settings or _is_read(key, values, varied_keys)
+        merged = grid.shared | {key: text for choice in choices for key, text in choice.items()} | arm_settings
+        base = grid.bases.get(arm_name, grid.base) or choose_preset(merged)  # the config that the settings change
+        values = as_json(load_settings(base, merged))
+        applicable = {
+            key: text for key, text in merged.items() if key in arm_settings or _applies(key, values, varied_keys)
         }
-        unread_keys -= settings.keys()
-        labels = [_label(key, settings[key], axes) for key in axes if key in settings]
+        unread_keys -= applicable.keys()
+        labels = [_label(key, applicable[key], axes) for key in axes if key in applicable]
         name = " ".join([arm_name, *labels]).strip() or "all"
         # Group the arms that differ only in their named arm or, without named arms, in the first axis. The first arm of
         # each group is its baseline.
         baseline = baselines.setdefault(repr(choices if grid.arms else choices[1:]), name)
         if name not in arms:  # a repeated name differs only in keys that have no effect on this arm
-            settings = make_settings(((key, Word(text)) for key, text in settings.items()), values)
+            settings = make_settings(((key, Word(text)) for key, text in applicable.items()), values)
             arms[name] = _make_arm(grid, base, name, settings, grid.baselines.get(name, baseline))
     if unread_keys:
         key = min(key if key in PLAIN_FLAGS else f"config.{key}" for key in unread_keys)
@@ -172,7 +172,7 @@ def load_settings(base: str | None, settings: Settings) -> ConfigDict:
     return config
 
 
-def _is_read(key: str, values: Mapping[str, Any], varied_keys: Collection[str]) -> bool:
+def _applies(key: str, values: Mapping[str, Any], varied_keys: Collection[str]) -> bool:
     """Return whether a setting applies to this arm, and is not an option of another arm's algorithm or the like."""
     if key in GROUP_FLAGS:
         return PLAIN_FLAGS[key].group not in varied_keys or find_key(key, values) is not None
@@ -180,6 +180,7 @@ def _is_read(key: str, values: Mapping[str, Any], varied_keys: Collection[str]) 
         return user_code.is_user_code(values["algorithm"])
     if key.startswith("optimizer_options.") and "optimizer" in varied_keys:
         return values["optimizer"] not in OPTIMIZERS
+    # Drop a key only if a varied key disables it. One that no arm could read stays, and so gets its usual message.
     declaration = KEYS.get(key_in_effect(key, values["optimizer"]))
     return declaration is None or not any(reader.cause in varied_keys for reader in declaration.unmet_readers(values))
 

@@ -23,7 +23,11 @@ NO_CLASS = re.compile(
 
 
 def check_class_folders(parent: Folder, account: Account) -> None:
-    """Raise `ValueError`, or warn, if the sub-folders of `parent` are probably not classes."""
+    """Raise `ValueError`, or warn, if the sub-folders of `parent` are probably not classes.
+
+    It refuses images/ beside masks/, a copy of the classes such as backup/cat beside cat/, and batch1/cat beside
+    batch2/cat. It warns of red/cat beside black/cat, and only notes cat/siamese beside dog/poodle.
+    """
     names = sorted(map(printable, parent.folders))
     depth = len(parent.parts) + 1
     confirmation = f"--config.dataset.columns=folder{depth}=label"
@@ -38,23 +42,25 @@ def check_class_folders(parent: Folder, account: Account) -> None:
     if lowered & INPUTS and lowered & TARGETS:
         raise refusal("as for segmentation, which needs a task of your own", "name the folder of the classes")
     # The remaining checks ask whether the real classes lie one level deeper, as in batch1/cat and batch2/cat.
+    many = max(2, len(names) / 2)
     inner = {printable(name): _inner_folders(folder) for name, folder in parent.folders.items()}
     for name, children in inner.items():
-        if len(repeated := sorted(children.keys() & (inner.keys() - {name}))) >= max(2, len(names) / 2):
+        repeated = sorted(children.keys() & (inner.keys() - {name}))  # this folder's siblings, again inside it
+        if len(repeated) >= many:
             raise refusal(f"and {join_few(repeated)} again in {name}", "move that away, or pass it as --eval_data")
 
     counts = collections.Counter(name.casefold() for children in inner.values() for name in children)
     nested = [children for children in inner.values() if children]
-    if len(counts) < 2 or len(nested) < max(2, len(names) / 2):
+    if len(counts) < 2 or len(nested) < many:
         return
     inner_depth = len(next(iter(nested[0].values())).parts)
     inner_names = join_few(sorted({name for children in nested for name in children}))
     advice = f"if the classes are {inner_names}, pass --config.dataset.columns=folder{inner_depth}=label"
     are_shared = 2 * sum(count > 1 for count in counts.values()) >= len(counts)
     are_portions = all(is_portion(name, parent.vocabulary) for name in names)
-    if are_shared and (
-        are_portions or (len(names) <= 3 and any(map(parent.vocabulary.split_of, set(names) - {"train"})))
-    ):
+    # There are at most three splits, and "train" alone may be the vehicle.
+    are_splits = len(names) <= 3 and any(map(parent.vocabulary.split_of, set(names) - {"train"}))
+    if are_shared and (are_portions or are_splits):
         raise refusal("which have the same sub-folders", advice)
     is_suspect = are_portions or (are_shared and not all(is_portion(name, parent.vocabulary) for name in counts))
     report = account.warn if is_suspect else account.note
