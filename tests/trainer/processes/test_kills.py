@@ -144,7 +144,8 @@ def test_four_processes_take_the_advice_by_default_and_keep_it_after_a_kill_and_
     def kill_a_process_after_a_checkpoint():
         while not (tmp_path / "killed" / "checkpoints" / "20").exists():
             time.sleep(0.01)
-        (launcher,) = psutil.Process().children()
+        # Earlier tests may have left servers running.
+        (launcher,) = (child for child in psutil.Process().children() if "launch" in child.cmdline())
         launcher.children()[-1].kill()
 
     threading.Thread(target=kill_a_process_after_a_checkpoint, daemon=True).start()
