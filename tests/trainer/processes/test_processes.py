@@ -71,12 +71,14 @@ def rows_of(workdir):
     ("num_processes", "devices", "flags"),
     [
         (2, 4, {}),
+        (2, 4, {"algorithm": "crossover_overlap"}),
         (2, 1, {"algorithm": "crossover"}),  # four workers on the device of each process
         pytest.param(4, 2, {}, marks=pytest.mark.slow),
         (4, 2, {"num_workers": 2, "inner.fsdp": 2}),  # a worker of two processes, sharded and data parallel
     ],
 )
 def test_processes_train_as_one_process_does_step_by_step(num_processes, devices, flags, tmp_path, data_dir):
+    keys = {"algorithm": "crossover"} | flags  # the default depends on the number of processes
     config = fashion_mnist.get_config()
     config.update_from_flattened_dict(
         {
@@ -87,12 +89,12 @@ def test_processes_train_as_one_process_does_step_by_step(num_processes, devices
             "dataset.eval_split": "test[:1024]",
             "dataset.data_dir": str(data_dir),
             "model.name": "mlp",
-            **flags,
+            **keys,
         }
     )
     config.model.options = {"hidden": (128,)}
     train.train(config.lock(), tmp_path / "one", devices=jax.devices()[:8])
-    of_flags = [f"--config.{key}={value}" for key, value in flags.items()]
+    of_flags = [f"--config.{key}={value}" for key, value in keys.items()]
     command = [
         *[
             sys.executable,
