@@ -1,7 +1,7 @@
 """Programs written against released versions keep working, and what they pickled loads.
 
 The versions are 0.1 (90c2415), 0.2 (3aa14ce), 0.3 (5d6172e), 0.4 (9c21214), 0.5 (b77b073), 0.6 (334a983),
-0.7 (e4d6ffea), 0.8 (37acfec0), 0.9 (20252a97), 0.10 (8d136e6b) and 0.11.
+0.7 (e4d6ffea), 0.8 (37acfec0), 0.9 (20252a97), 0.10 (8d136e6b) and 0.11 (0aa7be51).
 `released/surface_*.txt` list what each version offered, read from its package by `inspect`; `...` stands for a default
 that is no literal. The other files there are the programs of its pages, unchanged. None of them is ever edited.
 """

@@ -9,7 +9,14 @@ from tests.released.archives import unpack_archive
 
 ROOT = pathlib.Path(__file__).parents[2]
 # Of the versions that today's follows bit for bit.
-COMMITS = {"0.6": "334a983", "0.7": "e4d6ffea", "0.8": "37acfec0", "0.9": "20252a97", "0.10": "8d136e6b"}
+COMMITS = {
+    "0.6": "334a983",
+    "0.7": "e4d6ffea",
+    "0.8": "37acfec0",
+    "0.9": "20252a97",
+    "0.10": "8d136e6b",
+    "0.11": "0aa7be51",
+}
 
 
 def unpacked(version, tmp_path_factory):
