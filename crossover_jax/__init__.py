@@ -30,6 +30,7 @@ from crossover_jax.algorithms.final_model import final_model
 from crossover_jax.algorithms.isotropy import equalize_singular_values
 from crossover_jax.algorithms.lars import gossip_lars, lars, scale_by_trust_ratio
 from crossover_jax.algorithms.loading import load_weights
+from crossover_jax.algorithms.low_rank_mean import with_low_rank_mean
 from crossover_jax.algorithms.muon import muon, muon_defaults
 from crossover_jax.algorithms.optimizers import TrackFiniteState, apply_if_finite, track_finite
 from crossover_jax.algorithms.outer_optimizers import count_refusals

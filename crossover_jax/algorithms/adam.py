@@ -8,11 +8,11 @@ import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
-from crossover_jax._base.axes import check_num_workers
+from crossover_jax._base.axes import axis_or_default, check_axis, check_num_workers
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import OwnGradient, PyTree, is_none
 from crossover_jax._base.promotion import with_standard_promotion
-from crossover_jax.algorithms.sketches import estimate_signal_share, init_history, update_history
+from crossover_jax.algorithms.sketches import estimate_signal_share, init_history, measure_histories, update_history
 
 Scalar = float | jax.Array  # an array inside `optax.inject_hyperparams`
 ScalarOrSchedule = Scalar | optax.Schedule
@@ -40,6 +40,8 @@ def gossip_adamw(
     nesterov: bool = False,
     sketch: bool = False,
     signed: bool = False,
+    measured: bool = False,
+    axis: str | None = None,
 ) -> optax.GradientTransformation:
     """Create an AdamW for gossip that corrects for the noise in one worker's gradient (`scale_by_gossip_adam`).
 
@@ -61,17 +63,21 @@ def gossip_adamw(
       sketch: keep small sketches of earlier gradients instead of a copy of the last one. Take it for new runs, as the
         trainer does. It is off by default only so that stored states keep their shapes.
       signed: use the estimate of versions up to 0.9, which takes an oscillation for noise, to repeat their runs.
+      measured: measure the noise between the workers, as `crossover_adamw` does, by an all-reduce of at most 34 numbers
+        per leaf at every step. That is more accurate than one worker's estimate. The state is that of `sketch`.
+      axis: with `measured`, the named axis of the workers; by default that of `per_worker`, or else "worker".
 
     Returns:
-      An optax optimizer, whose updates have the shapes of one worker's parameters. It sends nothing itself. Its state
-      holds both moments and, without `sketch`, the previous gradient.
+      An optax optimizer, whose updates have the shapes of one worker's parameters. It sends nothing unless `measured`.
+      Its state holds both moments and, without `sketch` or `measured`, the previous gradient.
 
     >>> from crossover_jax import crossover_sgd
     >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8, sketch=True), num_workers=8)
     >>> state = algorithm.init({"w": jnp.zeros((100, 100))})
     """
+    options: dict[str, Any] = {"sketch": sketch, "signed": signed, "measured": measured, "axis": axis}
     adam = scale_by_gossip_adam(
-        num_workers, b1, b2, eps, eps_root=eps_root, mu_dtype=mu_dtype, nesterov=nesterov, sketch=sketch, signed=signed
+        num_workers, b1, b2, eps, eps_root=eps_root, mu_dtype=mu_dtype, nesterov=nesterov, **options
     )
     chained = optax.chain(
         adam, optax.add_decayed_weights(weight_decay, mask), optax.scale_by_learning_rate(learning_rate)
@@ -90,8 +96,10 @@ def scale_by_gossip_adam(
     nesterov: bool = False,
     sketch: bool = False,
     signed: bool = False,
+    measured: bool = False,
+    axis: str | None = None,
 ) -> optax.GradientTransformation:
-    """Adam with the second moment of the average of `num_workers` gradients, estimated without communication.
+    """Adam with the second moment of the average of `num_workers` gradients, without averaging them.
 
     A worker's gradient is g = μ + ε: μ is common to all workers, ε is the noise of its own batch. Noise averages out
     over n workers, so E[ḡ²] = v / n + (1 − 1/n) μ², v = E[g²]. Plain Adam under gossip divides by √v instead: where v
@@ -109,8 +117,10 @@ def scale_by_gossip_adam(
     and an oscillation of any period up to twice. With `signed`, q_t = g_t · g_(t−1). That is unbiased for a steady μ,
     but feeds an oscillation with √n times longer steps.
 
-    The estimate is wrong if the workers' gradients differ by more than batch noise (private data). If each worker clips
-    its gradients, the moment is that of an average of clipped gradients. With one worker, the steps are Adam's.
+    These estimates are wrong if the workers' gradients differ by more than batch noise (private data). With `measured`,
+    q_t comes instead from the mean of a few projections over the workers on `axis`, a step late
+    (`sketches.measure_histories`). If each worker clips its gradients, the moment is that of an average of clipped
+    gradients. With one worker, the steps are Adam's.
 
     One r serves a whole leaf, and its largest gradients decide it. Parts with more noise than these, such as the rare
     rows of an embedding or one of several stacked layers, take shorter steps than with Adam on the average gradient,
@@ -133,8 +143,10 @@ def scale_by_gossip_adam(
             'pass `static_args="num_workers"` to `optax.inject_hyperparams`.'
         )
     at_least(1, num_workers=num_workers)
-    if sketch and signed:
-        raise ValueError("`signed` needs the whole previous gradient, got `sketch=True`: leave out one of the two.")
+    if signed and (sketch or measured):
+        other = "sketch" if sketch else "measured"
+        raise ValueError(f"`signed` needs the whole previous gradient, got `{other}=True`: leave out one of the two.")
+    sketch, measured = sketch or measured, measured and num_workers > 1
 
     def init(params: PyTree) -> ScaleByGossipAdamState:
         mu, nu = optax.tree.zeros_like(params, dtype=mu_dtype), optax.tree.zeros_like(params)
@@ -152,7 +164,9 @@ def scale_by_gossip_adam(
         def update_signal(grad: Any, last: Any, signal: jax.Array) -> jax.Array:
             if grad is None:
                 return signal
-            if sketch:
+            if measured:
+                q = last
+            elif sketch:
                 q = estimate_signal_share(last, num_workers) * _inner_product(grad, grad)
             elif signed:
                 q = _inner_product(grad, last)
@@ -161,7 +175,11 @@ def scale_by_gossip_adam(
             return b2 * signal + (1 - b2) * q
 
         grads, treedef = jax.tree.flatten(updates, is_leaf=is_none)
-        if sketch:
+        if measured:
+            check_axis(name := axis_or_default(axis), num_workers)
+            last, measurements = measure_histories(state.last.tree, grads, name)
+            signal = tuple(map(update_signal, grads, measurements, state.signal))
+        elif sketch:
             last = tuple(map(update_history, state.last.tree, grads))
             signal = tuple(map(update_signal, grads, last, state.signal))
         else:
@@ -174,19 +192,22 @@ def scale_by_gossip_adam(
             ahead = optax.tree.bias_correction(mu, b1, jnp.asarray(optax.safe_increment(count)))
             m_hat = optax.tree.update_moment(optax.tree.bias_correction(updates, b1, count), ahead, b1, 1)
 
-        def scale_leaf(m: Any, v: Any, s: jax.Array) -> jax.Array | None:
+        def scale_leaf(m: Any, v: Any, s: jax.Array, earlier_nu: Any) -> jax.Array | None:
             if m is None:
                 return None
-            q = s / (1 - b2 ** jnp.maximum(previous_count, 1))  # there is one q less than there are gradients
             total = jnp.sum(jnp.real(v), dtype=jnp.float32)
-            r = jnp.clip(q / jnp.maximum(total, 1e-30), 0, 1)
+            if measured:  # s is of the gradients before this one
+                r = jnp.clip(s / jnp.maximum(jnp.sum(jnp.real(earlier_nu), dtype=jnp.float32), 1e-30), 0, 1)
+            else:
+                q = s / (1 - b2 ** jnp.maximum(previous_count, 1))  # there is one q less than there are gradients
+                r = jnp.clip(q / jnp.maximum(total, 1e-30), 0, 1)
             r = jnp.where(s == 0, 1.0, r)  # no two gradients yet: the first ones may be zero, or left out
             # An overflow would stay in v and hide the signal for ever. With NaN, algorithms leave this step out.
             r = jnp.where(jnp.isfinite(total), r, jnp.nan)
             return m / (jnp.sqrt(v * (1 / num_workers + (1 - 1 / num_workers) * r).astype(v.dtype) + eps_root) + eps)
 
         new_state = ScaleByGossipAdamState(count, optax.tree.cast(mu, mu_dtype), nu, signal, OwnGradient(last))
-        return jax.tree.map(scale_leaf, m_hat, v_hat, treedef.unflatten(signal), is_leaf=is_none), new_state
+        return jax.tree.map(scale_leaf, m_hat, v_hat, treedef.unflatten(signal), state.nu, is_leaf=is_none), new_state
 
     return with_standard_promotion(optax.GradientTransformation(init, update))
 

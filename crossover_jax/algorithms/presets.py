@@ -23,6 +23,7 @@ from crossover_jax._base.old_calls import accepts_old_calls, renamed_arguments
 from crossover_jax.algorithms import old_presets
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
 from crossover_jax.algorithms.diloco import diloco
+from crossover_jax.algorithms.low_rank_mean import with_low_rank_mean
 from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer, is_line_search
 from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.push_sum import push_sum
@@ -31,7 +32,7 @@ from crossover_jax.backends import tpus
 from crossover_jax.costs.plan import Advice
 from crossover_jax.exchange.cuts import Cut, check_cut, whole
 from crossover_jax.exchange.intervals import Step
-from crossover_jax.exchange.mixing import Mix, TableOrFunction, average, average_in_bfloat16, every, gossip, repeat
+from crossover_jax.exchange.mixing import Mix, TableOrFunction, average, average_gradients, every, gossip, repeat
 from crossover_jax.exchange.packing import Leaves
 from crossover_jax.exchange.rounds import Rounds
 from crossover_jax.exchange.wire import GRADIENT_WIRES, check_wire
@@ -309,12 +310,18 @@ def advised(
     """Build the algorithm that `plan.recommend` advises.
 
     Pass `relative=True` to fine-tune: quantized messages then carry deltas from the initial weights. Outer steps by
-    gossip take SGD with a rate of 0.7 and Nesterov's momentum of 0.5.
+    gossip take SGD with a rate of 0.7 and Nesterov's momentum of 0.5. `advice.measures` is for the optimizer.
 
     >>> from crossover_jax.costs import plan
     >>> advice = plan.recommend(25.6e6, 8, compute=0.2, link=plan.Link(100e6 / 8, 1e-4))
     >>> algorithm = advised(optax.adam(1e-4), advice, relative=True)
     """
+    algorithm = _build_advised(optimizer, advice, relative, axis, specs)
+    return with_low_rank_mean(algorithm, advice.rank, axis=axis)
+
+
+def _build_advised(optimizer: Optimizer, advice: Advice, relative: bool, axis: str | None, specs: PyTree) -> Algorithm:
+    """Build the advised algorithm, without its low-rank mean."""
     wire = None if advice.wire == "float32" else advice.wire
     if advice.gossiping == 1:
         return allreduce_sgd(optimizer, axis, specs=specs, wire=wire)
@@ -465,7 +472,8 @@ def allreduce_sgd(
       optimizer: any optimizer of optax, with its schedule and clipping.
       axis: the mesh axis over which to average; by default all workers.
       specs: PartitionSpecs of the gradients, if they are sharded inside a worker.
-      wire: "bfloat16" halves the bytes: gradients and their mean are rounded, and the sum is taken in float32.
+      wire: "bfloat16" halves the bytes, and "int8" quarters them. Gradients and their mean are rounded, the sum is
+        taken in float32, and all workers get the same bits. In int8, 256 neighbouring values share a scale.
 
     Returns:
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
@@ -487,7 +495,7 @@ def allreduce_sgd(
     """
     check_wire(wire, GRADIENT_WIRES)
     optimizer = as_optimizer(optimizer)
-    mean = average_in_bfloat16(axis, specs) if wire == "bfloat16" else average(axis, specs=specs)
+    mean = average(axis, specs=specs) if wire in (None, "float32") else average_gradients(axis, specs, wire)
 
     def init(params):
         state = optimizer.init(params)

@@ -1,6 +1,12 @@
-"""Tells the signal in a gradient from its noise by sketches: small random projections of earlier gradients."""
+"""Tells the signal in a gradient from its noise by sketches, which are small random projections.
+
+`measure_histories` compares a worker's sketches with those of the others. `update_history` sends nothing, and compares
+them with the worker's earlier ones. Either can go on from a `History` that the other has written.
+"""
 
 import math
+from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -8,10 +14,14 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec as P
 
+from crossover_jax.costs.exact_means import NUM_PROJECTIONS
+from crossover_jax.exchange.means import sum_together
+
 SKETCH_SIZE = 4096  # the most values in the sketch of a leaf
 MAX_LENGTH = 64  # the longest axis of a sketch, which bounds the FLOPs per element of the leaf
 NUM_LAGS = 2  # how many earlier gradients are kept; one alone misses an oscillation with a period of four steps
 PRODUCT_DECAY = 0.9
+DAMPING = 2.0  # how much a worker's oscillation around the others counts as signal, and so shortens its steps
 
 
 class History(NamedTuple):
@@ -61,6 +71,57 @@ def estimate_signal_share(history: History, num_workers: int) -> jax.Array:
     steady = jnp.maximum(jnp.minimum(c1, c2), 0)
     weak = jnp.minimum(signal - steady, max(1 / 8 - 1 / num_workers, 0) * c0)
     return (2 * signal - steady - weak) / jnp.maximum(c0, 1e-30)
+
+
+def measure_histories(
+    histories: Sequence[History], grads: Sequence[jax.Array | None], axis: str
+) -> tuple[tuple[History, ...], list[jax.Array]]:
+    """Measure how much of each leaf's previous squared gradient all workers have in common, by one small all-reduce.
+
+    Returns the histories with the new gradients, and those amounts. With projections p of the previous gradient g, and
+    means ⟨·⟩ over n workers, the amount is |g|² times
+
+        (n |⟨p⟩|² / ⟨|p|²⟩ − 1) / (n − 1) + `DAMPING` · min(EMA(e), 0)²,   e = ⟨p · d⟩ / ⟨|p|²⟩,
+
+    where d is p − ⟨p⟩ of the step before. The first term is negative at times, so that its average has no bias. The
+    second sees workers that oscillate around their mean, which longer steps would feed.
+
+    The all-reduce does not wait for this step's gradient, because XLA:GPU would then start overlapped gossip only after
+    both. A history keeps p and d at the start of its sketches, and |g|² · (1, the first term, EMA(e)) as its products.
+    """
+    n = jax.lax.axis_size(axis)
+    messages = [None if grad is None else _make_message(h) for h, grad in zip(histories, grads, strict=True)]
+    means = sum_together(jax.tree.map(lambda x: x / n, messages), axis)
+    results = [
+        (history, jnp.float32(0)) if grad is None else _read_mean(history, grad, own, mean, n)
+        for history, grad, own, mean in zip(histories, grads, messages, means, strict=True)
+    ]
+    return tuple(history for history, _ in results), [signal for _, signal in results]
+
+
+@partial(jax.jit, inline=True)  # traced once for each shape
+def _make_message(history: History) -> jax.Array:
+    """Return p, followed by |p|² and p · d; or zeros if one of them is not finite."""
+    p, d = history.sketches[:, :NUM_PROJECTIONS].real
+    message = jnp.concatenate([p, jnp.stack([(p * p).sum(), (p * d).sum()])])
+    return jnp.where(jnp.isfinite(message).all(), message, 0)
+
+
+@partial(jax.jit, static_argnames="n", inline=True)
+def _read_mean(history: History, grad: jax.Array, own: jax.Array, mean: jax.Array, n: int) -> tuple[History, jax.Array]:
+    """Return a leaf's new history and the signal of its previous gradient, from its message and their mean."""
+    (earlier_square, _, earlier_echo), mean_square = history.products, jnp.maximum(mean[-2], 1e-30)
+    shared = (n * (mean[:-2] ** 2).sum() / mean_square - 1) / (n - 1)
+    # Only ratios are averaged over time, so one worker's huge gradient is forgotten as soon as any other.
+    echoes = jnp.clip(jnp.stack([earlier_echo / jnp.maximum(earlier_square, 1e-30), mean[-1] / mean_square]), -1, 1)
+    echo = PRODUCT_DECAY * echoes[0] + (1 - PRODUCT_DECAY) * echoes[1]
+    signal = earlier_square * (shared + DAMPING * jnp.minimum(echo, 0) ** 2)
+
+    sketch, size = sketch_leaf(grad).reshape(-1), len(mean) - 2
+    p = _fold_axis(sketch.real + sketch.imag, 0, size) if size else sketch.real
+    sketches = history.sketches.at[:, :size].set(jnp.stack([p, (own - mean)[:-2]]).astype(sketch.dtype))
+    square = jnp.sum(jnp.real(jnp.conj(grad) * grad), dtype=jnp.float32)
+    return History(sketches, square * jnp.stack([jnp.ones_like(shared), shared, echo])), signal
 
 
 def sketch_shape(shape: tuple[int, ...]) -> tuple[int, ...]:

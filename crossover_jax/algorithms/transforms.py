@@ -15,9 +15,10 @@ from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, contains_node
 from crossover_jax.algorithms.adam import Scalar, ScalarOrSchedule, gossip_adamw
 from crossover_jax.algorithms.algorithm import Optimizer, as_optax, mix_after, mix_relative
+from crossover_jax.algorithms.low_rank_mean import with_low_rank_mean
 from crossover_jax.algorithms.optimizers import as_optimizer, match_class_names
 from crossover_jax.algorithms.presets import crossover_sgd, multi_gossip
-from crossover_jax.costs.plan import GOSSIP_WIRE, default_peers
+from crossover_jax.costs.plan import GOSSIP_WIRE, default_gossip
 from crossover_jax.exchange.packing import Leaves
 
 
@@ -34,6 +35,8 @@ def crossover_adamw(
     nesterov: bool = False,
     overlap: bool = True,
     pretrained: bool = False,
+    rank: int | None = None,
+    wire: str | None = GOSSIP_WIRE,
     all_pairs: bool | None = None,
     axis: str | None = None,
     leaves: Leaves = None,
@@ -41,8 +44,8 @@ def crossover_adamw(
 ) -> optax.GradientTransformationExtraArgs:
     """Create an AdamW whose workers gossip their parameters. It replaces `optax.adamw`, with the same learning rate.
 
-    It is `with_crossover` around `gossip_adamw`, which corrects Adam for the noise in one worker's gradient. Like
-    `optax.adamw`, it may end an `optax.chain` that clips the gradient.
+    It is `with_crossover` around `gossip_adamw`, which measures the noise in one worker's gradient and corrects Adam for
+    it. Like `optax.adamw`, it may end an `optax.chain` that clips the gradient.
 
     Args:
       learning_rate: a number or a schedule.
@@ -56,6 +59,9 @@ def crossover_adamw(
       nesterov: use Nesterov's momentum, as `optax.nadamw` does.
       overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits.
       pretrained: send deltas from the weights that `init` gets, and keep a copy of those.
+      rank: of the low-rank mean. None chooses it from the shapes and the workers, and takes none with `pretrained`. 0
+        is pure gossip, for links of high latency: no all-reduce, and three peers beyond eight workers.
+      wire: the dtype of messages. Take "float32" for a model that must fit more closely than int8 can round.
       all_pairs: with `overlap`, True takes the peers that GPUs get, and False those of TPUs, on any device.
       axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
       leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
@@ -77,11 +83,14 @@ def crossover_adamw(
     1.0
     """
 
-    def make_adamw(num_workers: int) -> Optimizer:
-        moments: dict[str, Any] = {"eps_root": eps_root, "mu_dtype": mu_dtype, "nesterov": nesterov}
-        return gossip_adamw(learning_rate, num_workers, b1, b2, eps, weight_decay, mask, sketch=True, **moments)
+    def make_adamw(num_workers: int, measured: bool) -> Optimizer:
+        options: dict[str, Any] = {"eps_root": eps_root, "mu_dtype": mu_dtype, "nesterov": nesterov}
+        options |= {"sketch": True, "measured": measured, "axis": axis}
+        return gossip_adamw(learning_rate, num_workers, b1, b2, eps, weight_decay, mask, **options)
 
-    return _add_gossip(make_adamw, axis, all_pairs, overlap=overlap, relative=pretrained, leaves=leaves, specs=specs)
+    return _add_gossip(
+        make_adamw, overlap, pretrained, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs
+    )
 
 
 def with_crossover(
@@ -89,6 +98,8 @@ def with_crossover(
     *,
     overlap: bool = True,
     pretrained: bool = False,
+    rank: int | None = None,
+    wire: str | None = GOSSIP_WIRE,
     all_pairs: bool | None = None,
     axis: str | None = None,
     leaves: Leaves = None,
@@ -96,7 +107,7 @@ def with_crossover(
 ) -> optax.GradientTransformationExtraArgs:
     """Wrap an optax optimizer so that its workers gossip their parameters, by Crossover-SGD with the advised settings.
 
-    Each segment of the model is averaged in int8 with one peer, or with three if there are more than eight workers.
+    Each segment of the model is averaged in int8 with one peer. From eight workers on, `with_low_rank_mean` follows.
     These settings may improve between releases; `as_optax(crossover_sgd(...))` fixes them.
 
     Its updates contain the exchange, so no transformation may follow it. `init` warns of plain Adam, whose steps are
@@ -107,6 +118,9 @@ def with_crossover(
       overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits. With
         overlap, SGD with momentum but without `nesterov` is stable only up to half of AllReduce's largest rate.
       pretrained: send deltas from the weights that `init` gets, and keep a copy of those.
+      rank: of the low-rank mean. None chooses it from the shapes and the workers, and takes none with `pretrained`. 0
+        is pure gossip, for links of high latency: no all-reduce, and three peers beyond eight workers.
+      wire: the dtype of messages. Take "float32" for a model that must fit more closely than int8 can round.
       all_pairs: with `overlap`, True takes the peers that GPUs get, and False those of TPUs, on any device.
       axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
       leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
@@ -128,7 +142,7 @@ def with_crossover(
     """
     optimizer = as_optimizer(optimizer)
     tx = _add_gossip(
-        lambda _: optimizer, axis, all_pairs, overlap=overlap, relative=pretrained, leaves=leaves, specs=specs
+        lambda *_: optimizer, overlap, pretrained, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs
     )
 
     def init(params: PyTree) -> PyTree:
@@ -146,27 +160,27 @@ def with_crossover(
 
 
 def _add_gossip(
-    make_optimizer: Callable[[int], Optimizer],
-    axis: str | None,
-    all_pairs: bool | None,
-    *,
+    make_optimizer: Callable[[int, bool], Optimizer],
     overlap: bool,
-    relative: bool,
-    **sent: Any,
+    pretrained: bool,
+    rank: int | None,
+    all_pairs: bool | None,
+    **messages: Any,
 ) -> optax.GradientTransformationExtraArgs:
     """Return a transformation that builds its optimizer and its exchange for the size of the workers' axis."""
-    options: dict[str, Any] = {"wire": GOSSIP_WIRE, "axis": axis, **sent}
+    axis = messages["axis"]
 
     def build(n: int) -> optax.GradientTransformationExtraArgs:
-        optimizer, peers = make_optimizer(n), default_peers(n)
+        advice = default_gossip(n, overlap=overlap, rank=rank, pretrained=pretrained)
+        optimizer = make_optimizer(n, advice.measures)
         if overlap:
-            return as_optax(
-                crossover_sgd(
-                    optimizer, n, peers=peers, overlap=True, relative=relative, all_pairs=all_pairs, **options
-                )
+            algorithm = crossover_sgd(
+                optimizer, n, peers=advice.peers, overlap=True, relative=pretrained, all_pairs=all_pairs, **messages
             )
-        mix = multi_gossip(n, rounds=peers, **options)
-        return as_optax(mix_relative(optimizer, mix) if relative else mix_after(optimizer, mix))
+        else:
+            mix = multi_gossip(n, rounds=advice.rounds, **messages)
+            algorithm = mix_relative(optimizer, mix) if pretrained else mix_after(optimizer, mix)
+        return as_optax(with_low_rank_mean(algorithm, advice.rank, axis=axis, leaves=messages["leaves"]))
 
     if all_pairs and not overlap:
         raise ValueError(

@@ -246,6 +246,17 @@ def wait_for(token: jax.Array | None, x: jax.Array) -> jax.Array:
     return x if token is None else lax.select(token, x, jnp.zeros_like(x))
 
 
+def after_exchange(tree: PyTree, mixed: jax.Array) -> PyTree:
+    """Make the arrays of a tree depend on the result of an exchange, on GPUs.
+
+    XLA keeps two collectives of the same devices apart. If one that needs the gradient could come first, it would start
+    the overlapped exchange only after that one.
+    """
+    if not _is_tracing_for_gpus():
+        return tree
+    return jax.tree.map(functools.partial(wait_for, always_true(all_finite([mixed]))), tree)
+
+
 def _warn_of_environment() -> None:
     """Give one warning of all that keeps NCCL from overlapping the messages of the step being traced."""
     mesh = jax.sharding.get_abstract_mesh()

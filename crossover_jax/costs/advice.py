@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from crossover_jax.costs.exact_means import assume_shapes, default_rank, low_rank_bytes
 from crossover_jax.costs.transfers import ALL_BYTES, BYTES, INT2_BYTES
 from crossover_jax.topology.dense import needs_all_pairs
 
@@ -31,6 +32,8 @@ class Advice(_AdviceFields):
     is_diloco: bool  # whether outer steps take the mean of all workers, and do not gossip
     peers: int  # the number of workers that get each segment at once
     ahead: bool  # whether messages carry a prediction of the update
+    rank: int | None  # of the low-rank mean after the gossip; 0: there is none; None: `plan.default_rank`
+    measures: bool  # whether the link allows `gossip_adamw(measured=True)`
 
     @classmethod
     def of(
@@ -48,6 +51,8 @@ class Advice(_AdviceFields):
         is_diloco: bool = False,
         peers: int = 1,
         ahead: bool = False,
+        rank: int | None = 0,
+        measures: bool = False,
     ) -> "Advice":
         """Build an `Advice` from an algorithm's settings, and generate the Python code that makes that algorithm.
 
@@ -71,10 +76,13 @@ class Advice(_AdviceFields):
             take = f"{'mix_during' if overlaps else 'mix_after'}(opt, {mix})"
         else:
             take = f"mix_after(opt, multi_gossip({gossiping}, rounds={rounds}, {messages}))"
+        if rank != 0:
+            take = f"with_low_rank_mean({take}{'' if rank is None else f', rank={rank}'})"
         advice = cls(take, gossiping, members, wire, step, reason)
         vars(advice).update(
             rounds=rounds, stream=stream, every=every, overlaps=overlaps, is_diloco=is_diloco, peers=peers, ahead=ahead
         )
+        vars(advice).update(rank=rank, measures=measures)
         return advice
 
 
@@ -100,6 +108,10 @@ def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evalu
         return {"exchange": steps * allreduce_values * BYTES[advice.wire], "evaluations": 0.0, "last mean": 0.0}
     models = advice.rounds * advice.peers / advice.stream
     exchange = steps // (advice.every or 1) * models * ALL_BYTES[advice.wire] * params
+    if advice.rank != 0:
+        shapes = assume_shapes(params)
+        rank = default_rank(shapes, group_size) if advice.rank is None else advice.rank
+        exchange += steps * allreduce_values / params * low_rank_bytes(shapes, rank)
     bytes_per_evaluation = allreduce_values * BYTES["float32" if advice.wire == "float32" else "int8"]
     return {
         "exchange": exchange,

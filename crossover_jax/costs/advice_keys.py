@@ -32,7 +32,7 @@ def translate_advice(advice: Advice, algorithm: str) -> dict[str, Any]:
         if advice.overlaps:
             options["overlap"] = True
     elif algorithm == "crossover_overlap":
-        usual = {"peers": default_peers(advice.gossiping), "wire": GOSSIP_WIRE, "stream": 1}
+        usual = {"peers": 1 if advice.measures else default_peers(advice.gossiping), "wire": GOSSIP_WIRE, "stream": 1}
         options = {key: getattr(advice, key) for key in usual if getattr(advice, key) != usual[key]}
     elif algorithm == "multi_gossip" and advice.rounds != MULTI_GOSSIP_ROUNDS:
         options = {"rounds": advice.rounds}
@@ -45,6 +45,8 @@ def translate_advice(advice: Advice, algorithm: str) -> dict[str, Any]:
         if advice.overlaps:
             options |= {"during": True, "peers": advice.peers, "ahead": advice.ahead}
     keys = {f"{algorithm}.{key}": value for key, value in options.items()}
+    if algorithm in ("crossover", "crossover_overlap", "multi_gossip") and (advice.rank or not advice.measures):
+        keys["mean_rank"] = advice.rank
     # Send weight deltas: int4 is too coarse for whole weights, and exact averages for evaluation would dominate the
     # traffic of so small an exchange.
     if (advice.stream > 1 or advice.every is not None) and not advice.is_diloco:

@@ -9,9 +9,10 @@ As `crossover_jax.plan`, it also exports the predictions of `transfers` and `ste
 
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from crossover_jax.costs.advice import Advice, sent_in_a_run
+from crossover_jax.costs.exact_means import FEWEST_FOR_MEAN, Shape, assume_shapes, default_rank, exact_means_seconds
 from crossover_jax.costs.step_times import (
     ALLREDUCE_BUCKETS,
     BACKWARD,
@@ -66,6 +67,7 @@ __all__ = [
     "allreduce_seconds",
     "default_gossip",
     "default_peers",
+    "default_rank",
     "diloco_seconds",
     "diloco_step",
     "for_diloco",
@@ -93,9 +95,10 @@ GOSSIP_WIRE = "int8"
 
 
 def default_peers(num_workers: int) -> int:
-    """Return to how many peers each segment goes in a step by default: at once with overlap, and otherwise in turn.
+    """Return to how many peers pure gossip sends each segment in a step: at once with overlap, and otherwise in turn.
 
-    With eight workers one peer reaches the loss of three. With 32 it costs 0.6 to 1 % of the loss.
+    Pure gossip has no exact mean beside it. With eight workers one peer reaches the loss of three. With 32 it costs 0.6
+    to 1 % of the loss.
 
     >>> default_peers(8), default_peers(9)
     (1, 3)
@@ -111,25 +114,40 @@ class _Gossip(NamedTuple):
     wire: str = GOSSIP_WIRE
     stream: int = 1
     max_slowdown: float = HIDDEN  # if step time / compute time exceeds this, the next candidate is tried
+    rank: int | None = 0  # of the low-rank mean; None: `default_rank`
+    measures: bool = False  # whether Adam measures its noise between the workers
 
     def as_advice(self, workers: int, step: float, reason: str) -> Advice:
         # Only the first of several rounds would overlap, so overlapped gossip sends to all its peers at once.
         peers, rounds = (self.peers, 1) if self.overlaps else (1, self.peers)
-        form = {"overlaps": self.overlaps, "ahead": self.overlaps}
-        return Advice.of(workers, self.wire, step, reason, peers=peers, rounds=rounds, stream=self.stream, **form)
+        form: dict[str, Any] = {"overlaps": self.overlaps, "ahead": self.overlaps, "stream": self.stream}
+        form |= {"rank": self.rank, "measures": self.measures}
+        return Advice.of(workers, self.wire, step, reason, peers=peers, rounds=rounds, **form)
 
 
-def default_gossip(num_workers: int, *, overlap: bool = True) -> Advice:
+def _choose_gossip(workers: int, rank: int | None, *, overlap: bool, from_scratch: bool = True) -> _Gossip:
+    """Choose one peer with exact means beside it, or for a `rank` of 0 pure gossip."""
+    if rank == 0:
+        return _Gossip(overlap, default_peers(workers))
+    needs_none = rank is None and (workers < FEWEST_FOR_MEAN or not from_scratch)  # fine-tuning gained nothing from it
+    return _Gossip(overlap, rank=0 if needs_none else rank, measures=True)
+
+
+def default_gossip(
+    num_workers: int, *, overlap: bool = True, rank: int | None = None, pretrained: bool = False
+) -> Advice:
     """Return the gossip to take if the link is unknown. The advice has no step time.
 
-    It is that of `crossover_adamw`, of the trainer between processes, and the first that `recommend` considers.
+    It is that of `crossover_adamw`, of the trainer between processes, and the first that `recommend` considers. The
+    options are those of `crossover_adamw`.
 
     >>> default_gossip(16).take
-    'crossover_sgd(opt, 16, peers=3, wire="int8", overlap=True)'
-    >>> default_gossip(16, overlap=False).take
+    'with_low_rank_mean(crossover_sgd(opt, 16, peers=1, wire="int8", overlap=True))'
+    >>> default_gossip(16, overlap=False, rank=0).take
     'mix_after(opt, multi_gossip(16, rounds=3, wire="int8"))'
     """
-    return _Gossip(overlap, default_peers(num_workers)).as_advice(num_workers, math.nan, "The link is unknown.")
+    choice = _choose_gossip(num_workers, rank, overlap=overlap, from_scratch=not pretrained)
+    return choice.as_advice(num_workers, math.nan, "The link is unknown.")
 
 
 def can_hide_gossip(num_workers: int) -> bool:
@@ -137,15 +155,17 @@ def can_hide_gossip(num_workers: int) -> bool:
     return num_workers <= MAX_ALL_PAIRS_WORKERS
 
 
-def _list_gossip_choices(workers: int, *, overlap: bool, from_scratch: bool) -> list[_Gossip]:
+def _list_gossip_choices(workers: int, rank: int | None, *, overlap: bool, from_scratch: bool) -> list[_Gossip]:
     """List the gossip settings to consider where AllReduce is too slow, the most accurate first.
 
-    Blocking gossip leads, because overlap delays the mixing of each update, which causes most of its loss.
+    Blocking gossip leads, because overlap delays the mixing of each update, which causes most of its loss. Pure gossip
+    comes last, for links on which the exact means would block for too long.
     """
     # The next choice from scratch is `diloco`, whose loss is worth a slower step to avoid.
     max_slowdown = DOUBLED if from_scratch and not overlap else HIDDEN
-    peers = default_peers(workers)
-    choices = [_Gossip(False, peers), *(_Gossip(overlap, k, max_slowdown=max_slowdown) for k in (peers, 1))]
+    default = _choose_gossip(workers, rank, overlap=False, from_scratch=from_scratch)
+    choices = [default, default._replace(overlaps=overlap, max_slowdown=max_slowdown)]
+    choices += [_Gossip(overlap, peers, max_slowdown=max_slowdown) for peers in (default_peers(workers), 1)]
     if from_scratch:
         return choices
     return choices + [_Gossip(overlap, 1, wire, stream, DOUBLED) for wire, stream in STREAMS]
@@ -162,12 +182,18 @@ def recommend(
     overlap: bool = True,
     from_scratch: bool = False,
     micro_batches: int | None = None,
+    shapes: Sequence[Shape] | None = None,
+    rank: int | None = None,
 ) -> Advice:
     """Recommend the most accurate algorithm whose communication adds at most 5 % to a step.
 
-    The first choice is AllReduce, in float32 and then in bfloat16. Next is `default_gossip`, blocking and then
-    overlapped, and then one peer. Then each step sends a quarter of the model in int4, which may double the step time.
-    On still slower links, workers take outer steps, with a period at which communication takes as long as compute.
+    The first choice is AllReduce, in float32, bfloat16 and int8. Next is `default_gossip`, blocking and then
+    overlapped, and then pure gossip, down to one peer. Then each step sends a quarter of the model in int4, which may
+    double the step time. On still slower links, workers take outer steps, with a period at which communication takes as
+    long as compute. AllReduce in int8 costs no loss, and so also replaces any choice that is not faster.
+
+    The exact means of `default_gossip` block. Their bytes follow from the `shapes` of the leaves, or else from those of
+    a typical model of this size. `rank` is as in `crossover_adamw`: 0 considers only pure gossip.
 
     Sending less saves no latency. So an earlier choice wins if its step time is within 5 % both of the selected
     choice's and of a step with an empty message.
@@ -182,7 +208,7 @@ def recommend(
     Memory is ignored. Raises `ValueError` as `ways` does, and without compute.
 
     >>> recommend(8e9, 8, compute=4.0, link=Link(rate=50e9 / 8, latency=5e-5), from_scratch=True).take
-    'crossover_sgd(opt, 8, peers=1, wire="int8", overlap=True)'
+    'with_low_rank_mean(crossover_sgd(opt, 8, peers=1, wire="int8", overlap=True))'
     """
     del in_groups
     if compute <= 0:
@@ -196,8 +222,8 @@ def recommend(
     reason = f"{_describe_allreduce(fastest)} would make a step {fastest.step / work:.3g} times as long as its compute"
 
     gossip_overlaps = overlap and can_hide_gossip(workers)
-    choices = _list_gossip_choices(workers, overlap=gossip_overlaps, from_scratch=from_scratch)
-    gossips = [_advise_gossip(choice, params, workers, work, link, reason) for choice in choices]
+    choices = _list_gossip_choices(workers, rank, overlap=gossip_overlaps, from_scratch=from_scratch)
+    gossips = [_advise_gossip(choice, params, workers, work, link, reason, shapes) for choice in choices]
     fitting = [each for choice, each in zip(choices, gossips, strict=True) if each.step <= choice.max_slowdown * work]
     if fitting:
         advice = fitting[0]
@@ -212,6 +238,9 @@ def recommend(
         )
         advice = Advice.of(workers, "int8", work + seconds / every, reason, every=every)
 
+    if (in_int8 := allreduces[-1]).step <= advice.step:
+        advice = _advise_allreduce(in_int8, workers, "An all-reduce in int8 is as fast as gossip, and costs no loss.")
+
     reason = "Latency dominates: sending less than this all-reduce would save 5 % of a step or less."
     allreduce_advice = [_advise_allreduce(way, workers, reason) for way in allreduces]
     return _prefer_accuracy(advice, [*allreduce_advice, *gossips], work, link, gossip_overlaps)
@@ -224,7 +253,7 @@ def _list_allreduces(
     names = ["allreduce"] if micro_batches is None else ["allreduce", OVERLAPPED_ALLREDUCE]
     all_ways = ways(params, workers, compute, link, inside, micro_batches=1 if micro_batches is None else micro_batches)
     by_form = {(way.name, way.wire): way for way in all_ways}
-    return [by_form[name, wire] for name in names for wire in ("float32", "bfloat16")]
+    return [*(by_form[name, wire] for name in names for wire in ("float32", "bfloat16")), by_form["allreduce", "int8"]]
 
 
 def _advise_allreduce(way: Way, workers: int, reason: str) -> Advice:
@@ -258,7 +287,7 @@ def for_least_gossip(params: float, workers: int, compute: float, link: Link, *,
     """
     reason = "No exchange at each step is much faster"
     overlap = overlap and can_hide_gossip(workers)
-    choices = _list_gossip_choices(workers, overlap=overlap, from_scratch=False)
+    choices = _list_gossip_choices(workers, 0, overlap=overlap, from_scratch=False)
     *others, least = (_advise_gossip(choice, params, workers, compute, link, reason) for choice in choices)
     return _prefer_accuracy(least, others, compute, link, overlap)
 
@@ -303,15 +332,25 @@ def for_diloco(
     return Advice.of(workers, "int2", step, reason, stream=parts, every=every, overlaps=stream, is_diloco=True)
 
 
-def _advise_gossip(choice: _Gossip, params: float, workers: int, work: float, link: Link, reason: str) -> Advice:
+def _advise_gossip(
+    choice: _Gossip,
+    params: float,
+    workers: int,
+    work: float,
+    link: Link,
+    reason: str,
+    shapes: Sequence[Shape] | None = None,
+) -> Advice:
     """Predict the step time of one gossip setting, and return it as an `Advice`."""
-    overlaps, peers, wire, stream, _ = choice
+    overlaps, peers, wire, stream, _, rank, measures = choice
     num_bytes = ALL_BYTES[wire] * params / stream
     if overlaps:
         step = max(work, gossip_seconds(peers * num_bytes, link))
     else:
         step = work + gossip_seconds(num_bytes, link, peers)
+    step += exact_means_seconds(shapes or assume_shapes(params), workers, link, rank, measures)
     amount = f"{peers} models" if peers > 1 else f"1/{stream} of the model" if stream > 1 else "the model"
     form = "overlapped" if overlaps else "blocking"
-    reason += f"; {form} gossip of {amount} in {wire} makes a step {step / work:.3g} times as long."
+    mean = "" if rank == 0 else ", with a low-rank mean,"
+    reason += f"; {form} gossip of {amount} in {wire}{mean} makes a step {step / work:.3g} times as long."
     return choice.as_advice(workers, step, reason)

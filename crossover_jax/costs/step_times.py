@@ -107,10 +107,12 @@ def ways(
     # Gradients can be sent only after the forward pass.
     forward = (1 - BACKWARD) * compute
     predictions, work = [], compute + inside
-    for wire in ("float32", "bfloat16"):
-        model_bytes = BYTES[wire] * params
+    for wire, bytes_per_param in BYTES.items():
+        model_bytes = bytes_per_param * params
         sent, seconds = 2 * (workers - 1) / workers * model_bytes, allreduce_seconds(model_bytes, workers, link)
         predictions.append(Way("allreduce", wire, sent, seconds, work + seconds))
+        if wire == "int8":  # it is sent in two collectives, and always blocks
+            continue
         ideal_step = max(compute, forward + inside + seconds)
         predictions.append(Way(IDEAL_ALLREDUCE, wire, sent, seconds, ideal_step))
         seconds = ALLREDUCE_BUCKETS * allreduce_seconds(model_bytes / ALLREDUCE_BUCKETS, workers, link)

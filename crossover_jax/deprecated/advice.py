@@ -23,7 +23,7 @@ def setting_from_code(advice: Advice, name: str) -> Any:
     every = number_after("every=")
     streams = "stream=True" in advice.take
     # `gossiping == 1` means AllReduce. Gossip at every step overlaps with compute unless it uses `mix_after`.
-    gossips_during = advice.gossiping > 1 and every is None and not advice.take.startswith("mix_after")
+    gossips_during = advice.gossiping > 1 and every is None and "mix_after(" not in advice.take
     usual_rounds = MULTI_GOSSIP_ROUNDS if "multi_gossip(" in advice.take else 1
     settings = {
         "rounds": number_after("rounds=") or number_after("repeat(") or usual_rounds,
@@ -32,6 +32,8 @@ def setting_from_code(advice: Advice, name: str) -> Any:
         "overlaps": streams or gossips_during or advice.take.endswith(TRAINER_OVERLAPS),
         "peers": number_after("peers=") or 1,
         "ahead": "overlap=True" in advice.take and every is None,
+        "rank": number_after("rank=") if advice.take.startswith("with_low_rank_mean(") else 0,
+        "measures": advice.take.startswith("with_low_rank_mean("),
         "is_diloco": advice.take.startswith("diloco("),
     }
     if name not in settings:

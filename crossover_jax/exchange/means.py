@@ -10,13 +10,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.sharding import PartitionSpec as P
 from jaxtyping import Array
 
 from crossover_jax._base.axes import is_simulated, vary
-from crossover_jax._base.leaves import travels, widened
+from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax._jaxpr.axis_names import as_mapped
 from crossover_jax.backends import tpus
 from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
+from crossover_jax.exchange.shards import on_parts
 from crossover_jax.exchange.wire import Wire, find_seams
 
 BUCKET_BYTES = 1 << 22  # leaves are sent together up to this size
@@ -43,21 +45,51 @@ def rounded_means(parts: list[Array], axis: str, wire: Wire) -> list[Array]:
     return [mixed for mixed, _ in pairs] + [mean for _, mean in pairs]
 
 
-def bfloat16_means(parts: list[Array], axis: str) -> list[Array]:
-    """Average arrays over all workers, sending bfloat16 but adding in float32.
+def gradient_means(parts: list[Array], axis: str, wire: str) -> list[Array]:
+    """Average arrays over all workers, sending bfloat16 or int8 but adding in float32. NaNs reach all workers.
 
     An all-reduce of bfloat16 would round after each addition, and CPUs would widen it.
     """
     values = [_infinities_to_nan(x) for x in parts]
-    rounded = rounded_means(values, axis, Wire("bfloat16"))[len(parts) :]
+    rounded = rounded_means(values, axis, Wire(wire, keeps_nans=True))[len(parts) :]
     return [mean.astype(x.dtype) for mean, x in zip(rounded, parts, strict=True)]
 
 
 def round_to_bfloat16(leaf: Any) -> Any:
-    """Round a floating-point leaf to bfloat16's precision, as `bfloat16_means` does for a single worker."""
+    """Round a floating-point leaf to bfloat16's precision, as `gradient_means` does for a single worker."""
     if not travels(leaf):
         return leaf
     return Wire("bfloat16").quantize(_infinities_to_nan(leaf)).astype(leaf.dtype)
+
+
+def sum_together(tree: PyTree, axis: str) -> PyTree:
+    """Sum small arrays over all workers by a single all-reduce, of which each device of a worker sends a part."""
+    leaves, treedef = jax.tree.flatten(tree)
+    if not leaves:
+        return tree
+    dtype = max((x.dtype for x in leaves), key=lambda dtype: dtype.itemsize)
+    vector = concatenate([vary(x, axis).astype(dtype).reshape(-1) for x in leaves])
+    (total,) = on_parts(lambda parts: [vary(lax.psum(parts[0], axis), axis)], [vector], [P()], axis, (), 1)
+    sums = split(total, [x.size for x in leaves])
+    return treedef.unflatten(y.reshape(x.shape).astype(x.dtype) for x, y in zip(leaves, sums, strict=True))
+
+
+def distances_to_mean(tree: PyTree, axis: str) -> PyTree:
+    """Return the workers' mean of small arrays minus this worker's, by a single all-reduce.
+
+    The result is exactly 0 where all workers are equal, and also where the mean is not finite.
+    """
+    n = lax.axis_size(axis)
+
+    def shorten(x: Array) -> Array:  # leaves room in the mantissa, so that n equal values add up without rounding
+        info = jnp.finfo(x.dtype)
+        return lax.reduce_precision(x, info.nexp, info.nmant - (n - 1).bit_length())
+
+    def subtract(total: Array, own: Array) -> Array:
+        return jnp.where(jnp.isfinite(total), (total - n * own) / n, 0)
+
+    tree = jax.tree.map(shorten, tree)
+    return jax.tree.map(subtract, sum_together(tree, axis), tree)
 
 
 def _infinities_to_nan(x: Array) -> Array:

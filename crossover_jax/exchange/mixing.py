@@ -22,7 +22,7 @@ from crossover_jax.exchange import old_calls
 from crossover_jax.exchange.cuts import Cut, check_cut
 from crossover_jax.exchange.intervals import Step, apply_every
 from crossover_jax.exchange.lowering import LARGEST_INDEX, Pieces, row_at
-from crossover_jax.exchange.means import bfloat16_means, means, round_to_bfloat16, rounded_means
+from crossover_jax.exchange.means import gradient_means, means, round_to_bfloat16, rounded_means
 from crossover_jax.exchange.packing import Leaves, map_packed, map_parts
 from crossover_jax.exchange.rounds import Rounds, is_channels
 from crossover_jax.exchange.shards import inner_axes
@@ -226,22 +226,22 @@ def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = 
     return Mix(lambda tree, step: with_mean(tree, step)[0], axis, leaves, specs, wires=(wire,), with_mean=with_mean)
 
 
-def average_in_bfloat16(axis: Axis | None, specs: PyTree) -> Mix:
-    """Build an exchange that averages over all workers with bfloat16 messages.
+def average_gradients(axis: Axis | None, specs: PyTree, wire: str) -> Mix:
+    """Build an exchange that averages over all workers with bfloat16 or int8 messages.
 
-    x_i <- Q((1/n) Σ_j Q(x_j)) has the same bits on all workers. It is NaN wherever one x_j is not finite.
+    x_i <- Q((1/n) Σ_j Q(x_j)) has the same bits on all workers. It has a NaN if one x_j is not finite.
     """
 
     def mix(tree: PyTree, _: Step) -> PyTree:
         for along in all_axes(axis):
             check_axis(along)
-            if _is_single_sharded_worker(along):
+            if wire == "bfloat16" and _is_single_sharded_worker(along):
                 tree = jax.tree.map(round_to_bfloat16, tree)
                 continue
-            (tree,) = map_parts(lambda _, parts, along=along: bfloat16_means(parts, along), tree, along, None, specs)
+            (tree,) = map_parts(lambda _, x, along=along: gradient_means(x, along, wire), tree, along, None, specs)
         return tree
 
-    return Mix(mix, axis, specs=specs, wires=("bfloat16",))
+    return Mix(mix, axis, specs=specs, wires=(wire,))
 
 
 def _is_single_sharded_worker(axis: str) -> bool:

@@ -108,6 +108,19 @@ def sums_by_device(function: Callable, lists: Sequence[list], specs: Specs, axis
     return _shard_map_in_worker(on_device, lists, specs, axis, None, out_spec=P(tuple(inner_axes(axis))))
 
 
+def with_auto_axes(function: Callable, tree: Any, *others: Any, keeps_sharding: bool = False) -> Any:
+    """Call `function(tree, *others)`, and let the compiler shard its values even if the mesh has Explicit axes.
+
+    The result is replicated inside the worker, or with `keeps_sharding` sharded like `tree`.
+    """
+    axes = jax.sharding.get_abstract_mesh().explicit_axes
+    if not axes:
+        return function(tree, *others)
+    specs = jax.tree.map(lambda x: jax.typeof(x).sharding.spec, tree) if keeps_sharding else P()
+    automatic: Any = jax.sharding.auto_axes(function, axes=axes, out_sharding=specs)
+    return automatic(tree, *others)
+
+
 def _shard_map_in_worker(
     function: Callable, lists: Sequence[list], specs: Specs, axis: str, replicated: Any, out_spec: P | None
 ) -> Any:

@@ -23,7 +23,7 @@ WIRES = ("float32", "bfloat16", "float16", "int8", "int4")
 BLOCK = 256  # integers that share a scale
 MAX_INTEGER = {"int8": 127, "int4": 7}  # the largest absolute value of a quantized integer
 SIGN_BITS = {"int2": 2, "int1": 1}  # bits per value; these are biased toward zero, and need error feedback
-GRADIENT_WIRES = ("float32", "bfloat16")  # the others round small gradients to zero
+GRADIENT_WIRES = ("float32", "bfloat16", "int8")  # the others round too many small gradients to zero
 FEEDBACK_WIRES = (*WIRES, *SIGN_BITS)
 
 
@@ -112,6 +112,7 @@ class Wire(NamedTuple):
     toward_zero: bool = False
     seams: Seams | None = None  # the leaf boundaries in one message; they matter only for integers' scales
     keeps_zeros: bool = False  # int1 and int2 send zeros as zeros, as all other wires do
+    keeps_nans: bool = False  # int8 and int4 decode a message with a NaN as all NaN, instead of sending a zero for it
 
     def with_seams(self, starts: Iterable[int]) -> "Wire":
         """Return a quantizer that starts a new scale at each of these positions, where leaves begin.
@@ -181,6 +182,8 @@ class Wire(NamedTuple):
             )
             integers = integers.at[self.seams.block].add(rest)
             scale = jnp.concatenate([scale, rest_scale])
+        if self.keeps_nans:
+            scale = jnp.where(jnp.isfinite(x).all(), scale, jnp.nan)
         integers = integers.reshape(-1)[: x.size]
         coded = (_pack_int4(integers) if self.name == "int4" else integers, scale)
         return jnp.concatenate([lax.bitcast_convert_type(y, jnp.uint8).reshape(-1) for y in coded])

@@ -343,6 +343,14 @@ _B1 = Key("b1", 0.9, "decay of Adam's first moment", BELOW_1)
 _B2 = Key("b2", 0.95, "decay of Adam's second moment", BELOW_1)
 _SHARED_B2 = Key("b2", 0.99, "the same; unless you set it, a new run takes `adamw.b2`", BELOW_1)
 _SKETCH = Key("sketch", False, "sketch past gradients, not copy; a new run takes True", is_open=True, for_new_runs=True)
+_MEASURED = Key(
+    "measured",
+    False,
+    "measure the gradient's noise by a small all-reduce; a new run takes True if it gossips at every step",
+    read_by=(MESH, PEERS),
+    follows=("algorithm",),
+    is_open=True,
+)
 
 OPTIMIZERS = [
     Key("optimizer", "sgd", "--optimizer: a group below, another of optax such as lion, FILE:FUNCTION", scope="terms"),
@@ -385,7 +393,7 @@ OPTIMIZERS = [
     ),
     *group("optimizer", "gossip_lars", *_LARS),
     *group("optimizer", "adamw", _B1, _B2, _NESTEROV, _WEIGHT_DECAY),
-    *group("optimizer", "gossip_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY, _SKETCH),
+    *group("optimizer", "gossip_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY, _SKETCH, _MEASURED),
     *group("optimizer", "oracle_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY),
     *group(
         "optimizer",
@@ -443,6 +451,15 @@ ALGORITHMS = [
         "send weight deltas; None: if fine-tuning quantizes messages",
         read_by=(RELATIVE, PEERS, DELTAS),
     ),
+    _exchange(
+        "mean_rank",
+        int,
+        "directions of each matrix that all workers average exactly; None: chosen; 0: gossip without any all-reduce",
+        NOT_NEGATIVE,
+        (MESH, PEERS, Reader("an algorithm other than allreduce", "algorithm", lambda name: name != "allreduce")),
+        follows=("algorithm",),
+        is_open=True,
+    ),
     Key(
         "narrow_reference",
         True,
@@ -482,7 +499,7 @@ ALGORITHMS = [
         _exchange(
             "peers",
             3,
-            "workers that get each segment; new runs of up to 8 workers take 1",
+            "workers that get each segment; new runs take 1, and pure gossip beyond 8 workers 3",
             COUNT,
             is_open=True,
             on_resume="resize",

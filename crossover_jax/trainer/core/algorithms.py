@@ -61,7 +61,9 @@ def make_algorithm(
     # Marks protect shared state in users' loops that reset or restore it. The trainer's loop does not tamper with that
     # state, and checks shared weights itself.
     with set_temporarily(marks.ARE_NEEDED, False):
-        return algorithm_definition(config).build(optimizer, config.num_workers, params, specs, **options)
+        algorithm = algorithm_definition(config).build(optimizer, config.num_workers, params, specs, **options)
+    has_mean = config.get("mean_rank") and config.algorithm != "allreduce"
+    return cj.with_low_rank_mean(algorithm, config.mean_rank) if has_mean else algorithm
 
 
 def make_overlapped_allreduce(

@@ -220,7 +220,8 @@ def _make_gossip_adamw(
     rate: ScalarOrSchedule, num_workers: int, *, mask: Callable, sketch: bool, **keys: Any
 ) -> optax.GradientTransformation:
     # New runs use the sketch. A run without it is an older one, and keeps the signed estimate that it began with.
-    return cj.gossip_adamw(rate, num_workers, mask=mask, sketch=sketch, signed=not sketch, **keys)
+    signed = not (sketch or keys.get("measured"))
+    return cj.gossip_adamw(rate, num_workers, mask=mask, sketch=sketch, signed=signed, **keys)
 
 
 def _make_oracle_adamw(rate, *, mask, b1, b2, weight_decay):

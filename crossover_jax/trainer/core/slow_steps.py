@@ -100,7 +100,8 @@ class SlowStepWatch:
 def _count_latencies(config: ConfigDict) -> int:
     """Return the number of sequential messages in one exchange, each of which costs the link's latency."""
     in_allreduce = math.ceil(math.log2(config.num_workers))
-    return {
+    num_exact_means = 2 * bool(config.mean_rank) + config.gossip_adamw.measured
+    return num_exact_means * in_allreduce + {
         "allreduce": in_allreduce * (plan.ALLREDUCE_BUCKETS if config.allreduce.overlap else 1),
         "crossover": config.crossover.rounds + (config.crossover.momentum_rounds or 0),
         "multi_gossip": config.multi_gossip.rounds,

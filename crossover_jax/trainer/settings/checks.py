@@ -272,6 +272,10 @@ def _joint_requirements(config: ConfigDict) -> dict[str, tuple[bool, str]]:
             config.algorithm != "allreduce" or other is None,
             f"another, such as {other!r}, with --config.algorithm=allreduce, whose optimizer sees the average gradient",
         ),
+        "allreduce.overlap": (
+            not config.allreduce.overlap or config.allreduce.wire != "int8",
+            "False with --config.allreduce.wire=int8, which always blocks",
+        ),
         "checkpoint.every": (
             config.checkpoint.every is not None or config.on_nan != "rollback",
             "a number with --config.on_nan=rollback",

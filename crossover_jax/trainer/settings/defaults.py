@@ -17,7 +17,7 @@ from crossover_jax.trainer import models, processes, tasks
 from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS
+from crossover_jax.trainer.configs.keys import ADAMS, BY_TIME, DEFAULTS, KEYS
 from crossover_jax.trainer.data import DATASETS, DataMissing, search
 from crossover_jax.trainer.data.rules import get_reader_rules
 from crossover_jax.trainer.files.buckets import BucketError
@@ -145,8 +145,13 @@ def take_new_defaults(config: ConfigDict) -> None:
             choose(config, name, key.for_new_runs)
 
 
+def takes_exact_means(config: ConfigDict) -> bool:
+    """Return whether the advised gossip has exact means beside it. With SGD, they gained nothing over three peers."""
+    return config.mean_rank > 0 if config.mean_rank is not None else config.optimizer in (*ADAMS, "muon")
+
+
 def choose_peers(config: ConfigDict, recorded: StoredSettings) -> None:
-    """Choose to how many peers the advised gossip sends. A run that grows takes more, unless somebody has chosen."""
+    """Choose to how many peers the advised gossip sends. Pure gossip that grows takes more, unless somebody chose."""
     key = PEER_KEYS.get(config.algorithm)
     if key is None:
         return
@@ -156,7 +161,9 @@ def choose_peers(config: ConfigDict, recorded: StoredSettings) -> None:
         and key not in ([key] if recorded.given is None else recorded.given)
         and not config.link
     )
-    if is_open(config, key) or (is_automatic and config[key] == was < default_peers(config.num_workers)):
+    if is_open(config, key):
+        choose(config, key, 1 if takes_exact_means(config) else default_peers(config.num_workers))
+    elif is_automatic and not config.mean_rank and config[key] == was < default_peers(config.num_workers):
         choose(config, key, default_peers(config.num_workers))
 
 

@@ -261,4 +261,5 @@ def _gossips_once(config: ConfigDict) -> bool:
     """Return whether each step sends the whole model once, to one peer, and --link has not chosen that."""
     keys = algorithm_keys(config)
     is_plain = keys.get("rounds", 1) == keys.get("stream", 1) == 1 and not keys.get("momentum_rounds")
+    is_plain &= not config.mean_rank and not config.gossip_adamw.measured
     return is_plain and keys.get("peers", 1) == 1 and config.link is None and algorithm_definition(config).gossips(keys)

@@ -16,17 +16,24 @@ from crossover_jax._base.leaves import contains_node
 from crossover_jax.costs import plan
 from crossover_jax.costs.advice_keys import format_flags
 from crossover_jax.trainer import processes, user_code
-from crossover_jax.trainer.configs.config import setting
+from crossover_jax.trainer.configs.config import setting, with_values
 from crossover_jax.trainer.core.applied_rate import trial_optimizer
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.planning.admission import has_room
 from crossover_jax.trainer.planning.footprint import is_simulated, workers_per_device
+from crossover_jax.trainer.settings.defaults import PEER_KEYS, takes_exact_means
 from crossover_jax.trainer.settings.layout import planned_language_task
-from crossover_jax.trainer.settings.link import advice_to_keys, with_keys
+from crossover_jax.trainer.settings.link import (
+    advice_to_keys,
+    allowed_rank,
+    is_pretraining,
+    may_have_random_weights,
+    with_keys,
+)
 from crossover_jax.trainer.settings.stored import StoredSettings, is_algorithm_open
 from crossover_jax.trainer.task import Task
-from crossover_jax.trainer.tasks.variables import first_variables
+from crossover_jax.trainer.tasks.variables import first_variables, list_parameter_shapes
 
 NO_ROOM = "overlapped messages may not fit in memory"
 
@@ -59,7 +66,7 @@ def confirm_gossip(config: ConfigDict, task: Task, cluster: Cluster) -> ConfigDi
         reason = reason or NO_ROOM
     elif reason:
         config = _with_gossip(config, config.num_workers, overlap=False)
-    flags = format_flags(plan.default_gossip(config.num_workers, overlap=not reason))
+    flags = format_flags(_get_default(config, config.num_workers, overlap=not reason))
     form = f"not overlapped, since {reason}" if reason else "overlapped with compute"
     processes.say(f"exchange: taking {flags}, gossip in int8, {form}; --link=auto measures the network and chooses")
     if config.optimizer == "adamw":
@@ -67,6 +74,21 @@ def confirm_gossip(config: ConfigDict, task: Task, cluster: Cluster) -> ConfigDi
             "note: a worker's own noisy gradient shortens AdamW's steps; --optimizer=gossip_adamw corrects that"
         )
     return config
+
+
+def choose_mean_rank(config: ConfigDict, task: Task) -> ConfigDict:
+    """Give a new run of the advised gossip its low-rank mean. The rank is stored, so that the rule may change."""
+    is_unset = config.mean_rank is None and setting(config, "mean_rank").origin != "stored"
+    has_one_peer = config.algorithm in PEER_KEYS and config[PEER_KEYS[config.algorithm]] == 1
+    if not (is_unset and has_one_peer and takes_exact_means(config)):
+        return config
+    is_fine_tuning = not (is_pretraining(config, task) or may_have_random_weights(config, task))
+    if plan.default_gossip(config.num_workers, pretrained=is_fine_tuning).rank == 0:
+        return config
+    rank = plan.default_rank(list_parameter_shapes(task), config.num_workers)
+    if rank:
+        processes.say(f"exchange: all workers also average each matrix exactly along {rank} directions (mean_rank)")
+    return with_values(config, {"mean_rank": rank or None})
 
 
 def find_obstacle(config: ConfigDict, task: Task | None, cluster: Cluster) -> str | None:
@@ -100,4 +122,8 @@ def _has_heavy_ball(config: ConfigDict, task: Task | None) -> bool:
 
 
 def _with_gossip(config: ConfigDict, num_workers: int, *, overlap: bool) -> ConfigDict:
-    return with_keys(config, advice_to_keys(plan.default_gossip(num_workers, overlap=overlap), config))
+    return with_keys(config, advice_to_keys(_get_default(config, num_workers, overlap=overlap), config))
+
+
+def _get_default(config: ConfigDict, num_workers: int, *, overlap: bool) -> plan.Advice:
+    return plan.default_gossip(num_workers, overlap=overlap, rank=allowed_rank(config))

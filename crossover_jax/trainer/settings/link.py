@@ -19,6 +19,7 @@ from ml_collections import ConfigDict
 from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.costs import plan
 from crossover_jax.costs.advice_keys import name_algorithm, translate_advice
+from crossover_jax.costs.exact_means import Shape
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting, with_values
 from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, KEYS, keys_with
@@ -28,12 +29,13 @@ from crossover_jax.trainer.core.program import build_program, count_steps, first
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
-from crossover_jax.trainer.settings.defaults import take_new_defaults
+from crossover_jax.trainer.settings.defaults import take_new_defaults, takes_exact_means
 from crossover_jax.trainer.settings.diloco import can_stream
 from crossover_jax.trainer.settings.muon import with_muon_defaults
-from crossover_jax.trainer.settings.optimizer import gossips_at_every_step, with_optimizer
+from crossover_jax.trainer.settings.optimizer import MEASURED, choose_measurement, gossips_at_every_step, with_optimizer
 from crossover_jax.trainer.settings.stored import StoredSettings, has_same_link
 from crossover_jax.trainer.task import Task
+from crossover_jax.trainer.tasks.variables import list_parameter_shapes
 from crossover_jax.workers.mesh import Workers
 
 Workload = tuple[int, int, float, plan.Link]  # parameters, workers, seconds of compute per step, and the link
@@ -90,6 +92,7 @@ def choose_exchange(
             "Write --link=100mbit, or leave it out."
         )
     num_params, seconds = measure(config, task, workers)
+    shapes = list_parameter_shapes(task)
     if link is None:
         assert isinstance(workers, Mesh)
         link = probe.measure_link(workers, num_params)
@@ -99,13 +102,13 @@ def choose_exchange(
     from_scratch = is_pretraining(config, task)
     # Between CPU hosts, overlap hides a part of gossip's time. In one CPU process there is nothing to wait for.
     overlap = (platform != "cpu" or jax.process_count() > 1) and _allows_overlap(config)
-    advice = _get_advice(config, workload, workers, overlap=overlap, from_scratch=from_scratch)
+    advice = _get_advice(config, workload, shapes, workers, overlap=overlap, from_scratch=from_scratch)
     if advice.ahead and not is_given(config, "crossover.during"):
         overlapped = _with_exchange(config, advice_to_keys(advice, config) | {"link": None}, recorded)
         if obstacle := find_obstacle(overlapped):
             processes.say(f"note: gossip does not overlap, since {obstacle}; --config.crossover.during=True tries it")
             overlap = False
-            advice = _get_advice(config, workload, workers, overlap=False, from_scratch=from_scratch)
+            advice = _get_advice(config, workload, shapes, workers, overlap=False, from_scratch=from_scratch)
     keys = advice_to_keys(advice, config)
     reason, shortened = advice.reason, ""
     every_key = f"{keys.get('algorithm', config.algorithm)}.every"
@@ -133,7 +136,8 @@ def choose_exchange(
     if chosen.algorithm in ("outer", "diloco"):
         processes.say(_describe_cost_of_outer_steps(config, plan.for_least_gossip(*workload, overlap=overlap)))
     if (
-        _may_have_random_weights(config, task)
+        may_have_random_weights(config, task)
+        and _allows_diloco(config)
         and plan.recommend(*workload, overlap=overlap, from_scratch=True).is_diloco
     ):
         processes.say(f"note: this is for fine-tuning. If the task's given weights are random, take {DILOCO_FLAGS}")
@@ -179,6 +183,8 @@ def advice_to_keys(advice: plan.Advice, config: ConfigDict) -> dict[str, Any]:
     keys |= {"algorithm": algorithm} | translate_advice(advice, algorithm)
     if algorithm == "outer" and config.outer.mix != "crossover":
         keys["outer.wire"] = None
+    if algorithm == "allreduce" and advice.wire == "int8" and config.allreduce.overlap:  # only the user can have set it
+        keys["allreduce.wire"] = "bfloat16"
     if algorithm == "crossover_overlap":
         keys["crossover_overlap.peers"] = advice.peers
     if algorithm == "crossover":
@@ -188,6 +194,14 @@ def advice_to_keys(advice: plan.Advice, config: ConfigDict) -> dict[str, Any]:
         if config.crossover.momentum_rounds is not None:
             keys["differences"] = None
     return {key: value for key, value in keys.items() if not is_given(config, key)}
+
+
+def allowed_rank(config: ConfigDict) -> int | None:
+    """Return the `rank` for which to ask `plan`: the user's, or 0 if the config calls for pure gossip."""
+    if is_given(config, "mean_rank") and config.mean_rank is not None:
+        return config.mean_rank
+    is_pure = is_given(config, "algorithm") or any(key.startswith("crossover.") for key in given_values(config))
+    return 0 if is_pure or not takes_exact_means(config) else None
 
 
 def _choose_algorithm(advice: plan.Advice, config: ConfigDict) -> str:
@@ -211,7 +225,8 @@ def _has_fixed_gossip_optimizer(config: ConfigDict) -> bool:
 
 def measure(config: ConfigDict, task: Task, workers: Workers) -> tuple[int, float]:
     """Return the number of trained parameters, and the measured seconds of a step without communication."""
-    alone = with_keys(config, {"algorithm": "alone", "differences": None, "period": 1})
+    silent = {"algorithm": "alone", "differences": None, "period": 1, "mean_rank": None, MEASURED: False}
+    alone = with_keys(config, silent)
     with processes.agreement():
         program = build_program(alone, task, workers, 1 + TIMED_STEPS)
         with contextlib.closing(train_batches(alone, task.train_data, program.batch_part)) as batches:
@@ -228,7 +243,7 @@ def measure(config: ConfigDict, task: Task, workers: Workers) -> tuple[int, floa
 
 
 def _get_advice(
-    config: ConfigDict, workload: Workload, workers: Workers, *, overlap: bool, from_scratch: bool
+    config: ConfigDict, workload: Workload, shapes: list[Shape], workers: Workers, *, overlap: bool, from_scratch: bool
 ) -> plan.Advice:
     """Return the planner's advice, among the algorithms that the user's keys allow."""
     if is_given(config, "algorithm") and config.algorithm == "diloco":
@@ -238,9 +253,11 @@ def _get_advice(
     has_accelerators = isinstance(workers, Mesh) and _find_platform(workers) != "cpu"
     may_overlap_allreduce = allows_allreduce and has_accelerators and not must_block
     micro_batches = config.micro_batches if may_overlap_allreduce else None
-    advice = plan.recommend(*workload, overlap=overlap, from_scratch=from_scratch, micro_batches=micro_batches)
+    options: dict[str, Any] = {"overlap": overlap, "micro_batches": micro_batches}
+    options |= {"shapes": shapes, "rank": allowed_rank(config)}
+    advice = plan.recommend(*workload, from_scratch=from_scratch, **options)
     if advice.is_diloco and not _allows_diloco(config):
-        advice = plan.recommend(*workload, overlap=overlap, micro_batches=micro_batches)
+        advice = plan.recommend(*workload, **options)
     if is_given(config, "algorithm") and config.algorithm == "crossover" and advice.every is not None:
         return plan.for_least_gossip(*workload, overlap=overlap)
     return advice
@@ -277,10 +294,10 @@ def _can_overlap_diloco(config: ConfigDict, platform: str) -> bool:
     return platform != "cpu" and config.diloco.delay >= plan.DILOCO_DELAY
 
 
-def _may_have_random_weights(config: ConfigDict, task: Task) -> bool:
+def may_have_random_weights(config: ConfigDict, task: Task) -> bool:
     """Return whether a user's task supplies initial weights that may be untrained, as an NNX module does."""
     is_users_model = config.task is not None and task.language_model is None
-    return is_users_model and task.pretrained is not None and task.frozen is None and _allows_diloco(config)
+    return is_users_model and task.pretrained is not None and task.frozen is None
 
 
 def _describe_cost_of_outer_steps(config: ConfigDict, least_gossip: plan.Advice) -> str:
@@ -300,6 +317,7 @@ def _with_exchange(config: ConfigDict, keys: Mapping[str, Any], recorded: Stored
     If plain AdamW must stay under gossip, an automatic learning rate is raised instead.
     """
     config = with_optimizer(with_keys(config, keys), config.num_workers, recorded)
+    choose_measurement(config)
     is_too_slow = optimizer_definition(config).with_gossip and gossips_at_every_step(config, config.num_workers)
     rate = setting(config, "schedule.learning_rate")
     if is_too_slow and (rate.is_open or rate.origin == "chosen"):

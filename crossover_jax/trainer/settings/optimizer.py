@@ -23,7 +23,7 @@ from crossover_jax.trainer.settings.old_runs import keeps_hyperparameter
 from crossover_jax.trainer.settings.stored import StoredSettings, has_muon_from_link, has_other_algorithm
 from crossover_jax.trainer.task import Task
 
-SKETCH = "gossip_adamw.sketch"
+SKETCH, MEASURED = "gossip_adamw.sketch", "gossip_adamw.measured"
 SHARED_KEYS = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
 
 
@@ -78,6 +78,14 @@ def _choose_variant(config: ConfigDict, num_workers: int, recorded: StoredSettin
     is_replaced = setting(config, "optimizer").origin == "chosen" or recorded.values.get(SKETCH)
     if config[SKETCH] and config.optimizer != "gossip_adamw" and is_replaced:
         choose(config, SKETCH, False)  # even if the user set it, since it was meant for the replaced optimizer
+
+
+def choose_measurement(config: ConfigDict) -> None:
+    """Let `gossip_adamw` measure its noise between the workers of a new run that gossips at every step."""
+    if is_open(config, MEASURED) or setting(config, MEASURED).origin == "chosen":
+        has_sketches = config.optimizer == "gossip_adamw" and config[SKETCH]
+        may_all_reduce = gossips_at_every_step(config, config.num_workers) and config.mean_rank != 0
+        choose(config, MEASURED, has_sketches and may_all_reduce)
 
 
 def _is_preset_adam_unsuited(config: ConfigDict) -> bool:

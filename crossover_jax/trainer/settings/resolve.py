@@ -121,6 +121,8 @@ def apply_device_rules(
         else gossip.choose_gossip_and_sizes(config, choose_sizes, cluster, recorded)
     )
     defaults.choose_peers(config, recorded)
+    if cluster is not None and not cluster.is_island:
+        optimizer.choose_measurement(config)
     if cluster is not None:
         defaults.avoid_all_pairs_on_tpus(config, cluster.target.platform)
     checks.check_settings(config)
@@ -152,6 +154,7 @@ def apply_task_rules(
         if devices is not None:
             fields |= tasks.device_choices(task)
     config = gossip.confirm_gossip(config, task, cluster)
+    config = gossip.choose_mean_rank(config, task) if config.link is None or devices is None else config
     if devices is None:
         return FinalSettings(config, task)
     with processes.agreement():
@@ -163,7 +166,7 @@ def apply_task_rules(
         obstacle = partial(gossip.find_obstacle, task=task, cluster=cluster)
         config, slow_steps = link.choose_exchange(config, task, place_workers(config, devices), recorded, obstacle)
     defaults.avoid_all_pairs_on_tpus(config, cluster.target.platform)
-    return FinalSettings(config, task, slow_steps)
+    return FinalSettings(gossip.choose_mean_rank(config, task), task, slow_steps)
 
 
 def with_config_rules(config: ConfigDict, recorded: StoredSettings = NEW_RUN) -> ConfigDict:

@@ -28,6 +28,11 @@ def first_variables(task: Task, seed: int | jax.Array, given: Mapping[str, jax.A
     return replace_leaves(Variables(initial.params, {} if initial.state is None else initial.state), given or {})
 
 
+def list_parameter_shapes(task: Task) -> list[tuple[int, ...]]:
+    """Return the shapes of the trained leaves, without computing them."""
+    return [leaf.shape for leaf in jax.tree.leaves(jax.eval_shape(lambda: first_variables(task, 0)).params)]
+
+
 def count_parameters(shapes: PyTree) -> int:
     return sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(shapes))
 

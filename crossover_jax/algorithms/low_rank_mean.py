@@ -1,0 +1,170 @@
+"""Averages each weight matrix exactly along the few directions in which the workers' gradients are largest.
+
+Disagreement raises the loss most where the curvature is high, and gradients point there. For a matrix X with the
+gradient G, and means ⟨·⟩ over the workers,
+
+    U = orth ⟨G Gᵀ Ω⟩,   V = orth ⟨Gᵀ G Ω⟩,   D = ⟨X⟩ − X,   X <- X + U Uᵀ D + (I − U Uᵀ) D V Vᵀ.
+
+Ω is a random matrix of `rank` columns, drawn anew at each step. D is needed only as Uᵀ D and D V, so one small
+all-reduce finds the bases, and a second one these projections. Factors are stored as `[matrices, rank, length]`.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import lax
+from jaxtyping import Array
+
+from crossover_jax._base.axes import axis_or_default, check_axis
+from crossover_jax._base.checks import at_least
+from crossover_jax._base.leaves import PyTree, widened
+from crossover_jax.algorithms.algorithm import Algorithm, identity_model
+from crossover_jax.backends.gpus import add_barrier, after_exchange
+from crossover_jax.costs.exact_means import Shape, default_rank, find_matrix_axes, is_averaged_whole
+from crossover_jax.exchange.intervals import Step
+from crossover_jax.exchange.means import distances_to_mean, sum_together
+from crossover_jax.exchange.packing import Leaves, sent_leaf_indices
+from crossover_jax.exchange.shards import with_auto_axes
+
+Factors = tuple[Array, Array]  # one along the rows of a leaf's matrices, and one along their columns
+RIDGE = 1e-3  # directions weaker than this, relative to the strongest, are mostly rounding errors, and fade out
+_einsum = partial(jnp.einsum, precision=lax.Precision.HIGHEST)  # workers differ only in the low bits of their weights
+
+
+def with_low_rank_mean(
+    algorithm: Algorithm, rank: int | None = None, *, axis: str | None = None, leaves: Leaves = None
+) -> Algorithm:
+    """Follow each step of an algorithm by an exact mean of all workers along a few directions of each matrix.
+
+    It keeps the workers' mean and the algorithm's state. Its two all-reduces block, and together send about
+    12 · rank · (rows + columns) bytes per matrix. Vectors and other small leaves are averaged whole, and complex leaves
+    not at all. A leaf that is equal on all workers stays as it is, bit for bit. If the optimizer holds only some
+    elements of a matrix fixed, those stay fixed only in the workers' mean.
+
+    Args:
+      algorithm: an optimizer with its exchange, as `crossover_sgd(optax.adam(1e-3), 32)`.
+      rank: the number of directions for the rows of each matrix, and for its columns. 0 adds nothing. None takes
+        `plan.default_rank` for the shapes and the number of workers.
+      axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
+      leaves: chooses what is averaged by name, as in `crossover`. Pass the same function to both.
+
+    Returns:
+      An `Algorithm` with the same `init`. Raises `ValueError` for push-sum, whose parameters are not the model.
+
+    >>> import crossover_jax as cj
+    >>> alone = cj.mix_after(optax.sgd(1.0), cj.chain())
+    >>> algorithm, x = cj.with_low_rank_mean(alone, rank=1), jnp.zeros((8, 8))
+    >>> update = cj.per_worker(lambda grads: algorithm.update(grads, algorithm.init(x), x, 0)[0], 4)
+    >>> grads = jnp.arange(4.0).reshape(4, 1, 1) * jnp.ones((4, 8, 8))  # all along one direction
+    >>> bool(jnp.allclose(update(grads), -1.5, atol=1e-3))
+    True
+    """
+    if rank is not None:
+        at_least(0, rank=rank)
+    if not isinstance(algorithm, Algorithm) or algorithm.model is not identity_model:
+        got = "push-sum" if isinstance(algorithm, Algorithm) else type(algorithm).__name__
+        raise ValueError(
+            f"`algorithm` must be an `Algorithm` whose parameters are the model, got {got}: pass one such as "
+            "`crossover_sgd(optimizer, n)`, without `as_optax`."
+        )
+
+    def update(grads: PyTree, state: PyTree, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
+        check_axis(name := axis_or_default(axis))
+        weights, n = jax.tree.leaves(params), lax.axis_size(name)
+        chosen = [i for i in sent_leaf_indices(params, leaves) if weights[i].size and not jnp.iscomplexobj(weights[i])]
+        used_rank = default_rank([weights[i].shape for i in chosen], n) if rank is None else rank
+        if not (chosen and used_rank and n > 1):
+            return algorithm.update(grads, state, params, step, **extra)
+        flat_grads = jax.tree.leaves(grads) * (2 if isinstance(params, optax.LookaheadParams) else 1)
+        large = {i: flat_grads[i] for i in chosen if not is_averaged_whole(weights[i].shape, used_rank)}
+        spans = with_auto_axes(partial(_find_spans, rank=used_rank), large, step)
+        grads, spans = add_barrier((grads, spans))  # or the gradient would stay in memory during the exchange
+        params, state = algorithm.update(grads, state, params, step, **extra)
+        weights, treedef = jax.tree.flatten(params)
+        agreed = with_auto_axes(partial(_agree, axis=name), {i: weights[i] for i in chosen}, spans, keeps_sharding=True)
+        return treedef.unflatten(agreed.get(i, leaf) for i, leaf in enumerate(weights)), state
+
+    return algorithm if rank == 0 else algorithm._replace(update=update)
+
+
+def _find_spans(grads: dict[int, Array], step: Step, *, rank: int) -> dict[int, Factors]:
+    """Return this worker's G Gᵀ Ω and Gᵀ G Ω for each leaf."""
+    longest = max((max(grad.shape) for grad in grads.values()), default=0)
+    omega = jax.random.normal(jax.random.fold_in(jax.random.key(0), step), (rank, longest), jnp.float32)
+    return {i: _iterate(grad, omega) for i, grad in grads.items()}
+
+
+@jax.named_scope("low_rank_mean")
+def _agree(weights: dict[int, Array], spans: dict[int, Factors], *, axis: str) -> dict[int, Array]:
+    """Average the weights along the mean of their spans, or whole if they have none."""
+    spans = after_exchange(spans, min(weights.values(), key=jnp.size))
+    bases = jax.tree.map(_orthonormalize, sum_together(spans, axis))
+    wide = {i: x.astype(widened(x.dtype)) for i, x in weights.items()}
+    distances = distances_to_mean({i: _project(x, bases[i]) if i in bases else x for i, x in wide.items()}, axis)
+    changes = {i: _lift(d, bases[i], wide[i].shape) if i in bases else d for i, d in distances.items()}
+    return {i: (wide[i] + changes[i]).astype(x.dtype) for i, x in weights.items()}
+
+
+@partial(jax.jit, inline=True)  # traced once for each shape
+def _iterate(grad: Array, omega: Array) -> Factors:
+    """Return G Gᵀ Ω and Gᵀ G Ω, scaled to a largest magnitude of 1, or zero for a gradient that is not finite."""
+    num_matrices, *lengths = find_matrix_axes(grad.shape).sizes(grad.shape)
+    starts = [jnp.broadcast_to(omega[:, :length], (num_matrices, len(omega), length)) for length in lengths]
+
+    def normalize(y: Array) -> Array:
+        y = y / jnp.abs(y).max((1, 2), keepdims=True)
+        return jnp.where(jnp.isfinite(y), y, 0)
+
+    grad = grad.astype(jnp.float32)
+    rows, columns = _project(grad, jax.tree.map(normalize, _project(grad, starts)))
+    return normalize(rows).astype(jnp.float16), normalize(columns).astype(jnp.float16)
+
+
+@partial(jax.jit, inline=True)
+def _orthonormalize(span: Array) -> Array:
+    """Orthonormalize the vectors `[matrices, rank, length]` by modified Gram-Schmidt.
+
+    With the ridge, the result is continuous in `span` even if that has a lower rank. So workers whose arithmetic
+    differs in the last bit still get the same basis, and a zero gradient gives a zero basis.
+    """
+    _, rank, length = span.shape
+    ridge = RIDGE * jnp.linalg.norm(span.astype(jnp.float32), axis=2, keepdims=True).max(1, keepdims=True) + 1e-12
+    index = jnp.arange(rank).reshape(1, rank, 1)
+
+    def take_out(k: Array, y: Array) -> Array:
+        q = lax.dynamic_slice_in_dim(y, k, 1, axis=1)
+        q = q / jnp.linalg.norm(q, axis=2, keepdims=True)
+        return jnp.where(index == k, q, y - jnp.where(index > k, (y * q).sum(2, keepdims=True), 0) * q)
+
+    padded = jnp.concatenate([span.astype(jnp.float32), ridge * jnp.eye(rank, dtype=jnp.float32)[None]], axis=2)
+    return lax.fori_loop(0, rank, take_out, padded)[..., :length]
+
+
+@partial(jax.jit, inline=True)
+def _project(x: Array, bases: Sequence[Array]) -> Factors:
+    """Return X V, which lies along the rows, and Uᵀ X, which lies along the columns."""
+    (u, u_axes), (v, v_axes) = _unflatten([basis.astype(x.dtype) for basis in bases], x.shape)
+    axes = list(range(x.ndim))
+    xv, ux = _einsum(x, axes, v, v_axes, u_axes), _einsum(x, axes, u, u_axes, v_axes)
+    return xv.reshape(bases[0].shape), ux.reshape(bases[1].shape)
+
+
+@partial(jax.jit, static_argnames="shape", inline=True)
+def _lift(distances: Factors, bases: Factors, shape: Shape) -> Array:
+    """Return U Uᵀ D + (I − U Uᵀ) D V Vᵀ from D V and Uᵀ D, by a single product of the leaf's size."""
+    (dv, ud), (u, v) = distances, (basis.astype(distances[0].dtype) for basis in bases)
+    rest = dv - _einsum("srm,srk->skm", u, _einsum("srn,skn->srk", ud, v))
+    (left, left_axes), (right, right_axes) = _unflatten([jnp.hstack([u, rest]), jnp.hstack([ud, v])], shape)
+    return _einsum(left, left_axes, right, right_axes, list(range(len(shape))))
+
+
+def _unflatten(factors: Sequence[Array], shape: Shape) -> list[tuple[Array, list[int]]]:
+    """Give both factors the axes of their leaf, with labels for `einsum`. Reshaping a sharded leaf would gather it."""
+    stack, *sides = find_matrix_axes(shape)
+    lengths = (*shape, factors[0].shape[1])
+    labels = [[*stack, len(shape), *side] for side in sides]
+    return [(x.reshape([lengths[i] for i in axes]), axes) for x, axes in zip(factors, labels, strict=True)]

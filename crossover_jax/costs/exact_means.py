@@ -1,0 +1,103 @@
+"""Sizes the small exact means that accompany gossip: the low-rank mean of the weights, and Adam's measurement.
+
+Only shapes are read here. `algorithms/low_rank_mean.py` and `algorithms/sketches.py` send what is counted.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from crossover_jax.costs.transfers import BYTES, Link, allreduce_seconds
+
+Shape = tuple[int, ...]
+BASIS_BYTES, PROJECTION_BYTES = 2, 4  # float16 and float32
+NUM_PROJECTIONS = 32  # of each leaf's gradient, which Adam averages; with fewer, its steps were too short
+FEWEST_FOR_MEAN = 8  # fewer workers lose too little to gossip to pay for the low-rank mean
+MAX_RANK = 16
+
+
+def default_rank(shapes: Sequence[Shape], num_workers: int) -> int:
+    """Return the rank of the low-rank mean for leaves of these shapes; 0 means none.
+
+    It is half the number of workers, and at most 16. It is lowered until the mean and Adam's measurement together send
+    no more than two further peers would. Fewer than eight workers get none.
+
+    >>> [default_rank([(4096, 4096)], n) for n in (4, 8, 64)], default_rank([(64, 64)], 64)
+    ([0, 4, 16], 5)
+    """
+    if num_workers < FEWEST_FOR_MEAN:
+        return 0
+    allowed = 2 * BYTES["int8"] * sum(map(math.prod, shapes))
+    room = allowed / (2 * (num_workers - 1) / num_workers) - measurement_bytes(shapes)
+    ranks = range(min(num_workers // 2, MAX_RANK), 0, -1)
+    return next((rank for rank in ranks if low_rank_bytes(shapes, rank) <= room), 0)
+
+
+def exact_means_seconds(shapes: Sequence[Shape], workers: int, link: Link, rank: int | None, measures: bool) -> float:
+    """Predict the seconds for which a step waits for the all-reduces of the low-rank mean and of Adam's measurement."""
+    rank = default_rank(shapes, workers) if rank is None else rank
+    sizes = 2 * [low_rank_bytes(shapes, rank) / 2] if rank else []
+    sizes += [measurement_bytes(shapes)] if measures else []
+    return sum(allreduce_seconds(size, workers, link) for size in sizes)
+
+
+class MatrixAxes(NamedTuple):
+    """The axes of a leaf, seen as a stack of matrices."""
+
+    stack: tuple[int, ...]
+    rows: tuple[int, ...]
+    columns: tuple[int, ...]
+
+    def sizes(self, shape: Shape) -> tuple[int, ...]:
+        """Return the number of matrices, of their rows and of their columns."""
+        return tuple(math.prod(shape[axis] for axis in axes) for axes in self)
+
+
+def find_matrix_axes(shape: Shape) -> MatrixAxes:
+    """View a leaf as a stack of matrices, by its shape alone.
+
+    The longest axis gives the rows, and the second longest the columns. From the last axis backwards, the others join
+    the columns as long as those do not outnumber the rows. What is left is the stack.
+
+    >>> [find_matrix_axes(shape).sizes(shape) for shape in [(64,), (3, 3, 3, 64), (32, 1024, 4096), (4096, 32, 8, 128)]]
+    [(1, 64, 1), (1, 64, 27), (32, 4096, 1024), (32, 4096, 1024)]
+    """
+    by_length = sorted(range(len(shape)), key=lambda axis: (shape[axis], axis))
+    rows, columns, stack = by_length[-1:], by_length[-2:-1], sorted(by_length[:-2])
+    while stack and math.prod(shape[axis] for axis in (*columns, stack[-1])) <= shape[rows[0]]:
+        columns.append(stack.pop())
+    return MatrixAxes(tuple(stack), tuple(rows), tuple(sorted(columns)))
+
+
+def is_averaged_whole(shape: Shape, rank: int) -> bool:
+    """Return whether a leaf takes no more bytes than its bases and projections would, as a vector does."""
+    return PROJECTION_BYTES * math.prod(shape) <= _factor_bytes(shape, rank)
+
+
+def low_rank_bytes(shapes: Sequence[Shape], rank: int) -> int:
+    """Count the bytes that the low-rank mean all-reduces in a step.
+
+    >>> low_rank_bytes([(100, 300), (300,)], rank=2)
+    6000
+    """
+    return sum(min(PROJECTION_BYTES * math.prod(shape), _factor_bytes(shape, rank)) for shape in shapes)
+
+
+def _factor_bytes(shape: Shape, rank: int) -> int:
+    num_matrices, num_rows, num_columns = find_matrix_axes(shape).sizes(shape)
+    return (BASIS_BYTES + PROJECTION_BYTES) * rank * num_matrices * (num_rows + num_columns)
+
+
+def assume_shapes(params: float) -> list[Shape]:
+    """Return the shapes of a typical model of this size: a stack of square matrices that widen with its cube root.
+
+    >>> assume_shapes(8e9)
+    [(320, 5000, 5000)]
+    """
+    width = math.ceil(2.5 * math.cbrt(params))
+    return [(max(1, round(params / width**2)), width, width)]
+
+
+def measurement_bytes(shapes: Sequence[Shape]) -> int:
+    """Count the bytes that Adam's measurement all-reduces in a step: each leaf's projections, and two products."""
+    return sum(PROJECTION_BYTES * (min(math.prod(shape), NUM_PROJECTIONS) + 2) for shape in shapes)

@@ -1,0 +1,150 @@
+"""The low-rank mean against its equation in numpy, and what it must leave alone."""
+
+import math
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from jax.sharding import AxisType, Mesh
+from jax.sharding import PartitionSpec as P
+
+import crossover_jax as cj
+from crossover_jax.costs import compiled, plan
+from crossover_jax.costs.exact_means import low_rank_bytes, measurement_bytes
+from crossover_jax.costs.traced import wire_bytes
+
+N, RANK, STEP = 6, 2, 3
+IDLE = cj.mix_after(optax.set_to_zero(), cj.chain())
+# Each shape with the order of its axes that makes it [matrices, rows, columns], and those three sizes.
+LEAVES = {
+    "matrix": ((24, 16), (0, 1), (1, 24, 16)),
+    "convolution": ((3, 3, 2, 32), (3, 0, 1, 2), (1, 32, 18)),
+    "attention": ((32, 2, 8), (0, 1, 2), (1, 32, 16)),
+    "stacked first": ((3, 16, 24), (0, 2, 1), (3, 24, 16)),
+    "stacked second": ((32, 3, 2, 8), (1, 0, 2, 3), (3, 32, 16)),
+}
+SHAPES = {name: shape for name, (shape, *_) in LEAVES.items()} | {"vector": (7,), "scalar": (), "empty": (0, 4)}
+
+
+def draw(seed, shapes=SHAPES, n=N):
+    rng = np.random.default_rng(seed)
+    return {name: rng.standard_normal((n, *shape), np.float32) for name, shape in shapes.items()}
+
+
+def apply(algorithm, grads, params, workers=N):
+    def update(grads, params):
+        return algorithm.update(grads, algorithm.init(params), params, STEP)[0]
+
+    return jax.device_get(cj.per_worker(update, workers, donate=False)(grads, params))
+
+
+def agree_in_numpy(x, g):
+    """For `[workers, matrices, rows, columns]`. Returns the new weights and both bases."""
+    omega = np.asarray(jax.random.normal(jax.random.fold_in(jax.random.key(0), STEP), (RANK, 32))).T
+
+    def basis(g):
+        y = g @ (g.swapaxes(2, 3) @ omega[: g.shape[2]])
+        return np.linalg.qr((y / np.abs(y).max((2, 3), keepdims=True)).sum(0))[0]
+
+    u, v, d = basis(g), basis(g.swapaxes(2, 3)), x.mean(0) - x
+    along_u = u @ u.swapaxes(1, 2) @ d
+    return x + along_u + (d - along_u) @ v @ v.swapaxes(1, 2), u, v
+
+
+@pytest.fixture(scope="module")
+def simulated():
+    return apply(cj.with_low_rank_mean(IDLE, RANK), draw(0), draw(1))
+
+
+@pytest.mark.parametrize("name", LEAVES)
+def test_matrices_follow_the_equation_keep_their_mean_and_agree_along_the_bases(name, simulated):
+    _, order, sizes = LEAVES[name]
+    g, x, found = (
+        t[name].transpose(0, *(1 + np.array(order))).reshape(N, *sizes) for t in (draw(0), draw(1), simulated)
+    )
+    expected, u, v = agree_in_numpy(x, g)
+    np.testing.assert_allclose(found, expected, atol=0.01)  # the bases travel in float16
+    np.testing.assert_allclose(found.mean(0), x.mean(0), atol=1e-6)
+    assert max((u.swapaxes(1, 2) @ found).std(0).max(), (found @ v).std(0).max()) < 0.01
+
+
+@pytest.mark.parametrize("name", ["vector", "scalar"])
+def test_small_leaves_are_averaged_whole(name, simulated):
+    x = draw(1)[name]
+    np.testing.assert_allclose(simulated[name], np.broadcast_to(x.mean(0), x.shape), atol=1e-5)
+
+
+@pytest.mark.parametrize("axis_type", [AxisType.Auto, AxisType.Explicit])
+def test_sharded_workers_give_the_simulations_result_and_gather_no_weight(axis_type):
+    shapes = {"rows": (256, 192), "stacked": (128, 3, 2, 64), "vector": (8,)}
+    specs = {"rows": P("fsdp"), "stacked": P(None, None, None, "fsdp"), "vector": P()}
+    grads, params, algorithm = draw(0, shapes, 3), draw(1, shapes, 3), cj.with_low_rank_mean(IDLE, RANK)
+    mesh = Mesh(np.reshape(jax.devices()[:6], (3, 2)), ("worker", "fsdp"), axis_types=(axis_type,) * 2)
+    step = cj.per_worker(lambda x, g: algorithm.update(g, algorithm.init(x), x, STEP)[0], mesh, out_specs=specs)
+    placed = jax.device_put((params, grads), ({k: jax.NamedSharding(mesh, P("worker", *specs[k])) for k in specs},) * 2)
+    program = step.lower(*placed).compile()
+    found, expected = jax.device_get(program(*placed)), apply(algorithm, grads, params, 3)
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=0.01), found, expected)
+    traffic = compiled.traffic(program.as_text(), mesh, "worker")
+    expected_bytes = 4 / 3 * low_rank_bytes(list(shapes.values()), RANK)
+    assert sum(kind.bytes_per_worker for kind in traffic) == pytest.approx(expected_bytes, rel=0.01)
+    assert sum(kind.bytes_per_chip for kind in traffic) < params["rows"][0].nbytes / 2  # what a gather would send
+
+
+@pytest.mark.parametrize("bad", [np.nan, np.inf, 1e30])
+def test_one_workers_bad_gradient_harms_no_other(bad):
+    shapes, algorithm = {"w": (24, 16), "b": (5,)}, cj.with_low_rank_mean(IDLE, RANK)
+    params, grads, without = draw(1, shapes), draw(0, shapes), draw(0, shapes)
+    grads["w"][2, 3, 4], without["w"][2] = bad, 0
+    found = apply(algorithm, grads, params)
+    np.testing.assert_allclose(found["w"].mean(0), params["w"].mean(0), atol=1e-6)
+    assert found["w"].std(0).mean() < 0.95 * params["w"].std(0).mean()
+    if not np.isfinite(bad):
+        np.testing.assert_array_equal(found["w"], apply(algorithm, without, params)["w"])
+
+
+@pytest.mark.parametrize("workers", [7, "mesh"])
+def test_equal_leaves_and_those_without_a_gradient_keep_their_bits(workers):
+    shapes = dict.fromkeys(["equal", "mask", "no gradient", "zero gradient", "not chosen"], (37, 19)) | {"bias": (9,)}
+    params, grads = draw(1, shapes, 7), draw(0, shapes, 7)
+    for name in ("equal", "mask", "bias"):
+        params[name][:] = params[name][0]
+    params["mask"][:, 0, 0], grads["no gradient"] = -np.inf, None
+    grads["zero gradient"][:] = 0
+    algorithm = cj.with_low_rank_mean(IDLE, RANK, leaves=lambda name: name != "not chosen")
+    workers = cj.make_mesh(7, devices=jax.devices()[:7]) if workers == "mesh" else workers
+    jax.tree.map(np.testing.assert_array_equal, apply(algorithm, grads, params, workers), params)
+
+
+@pytest.mark.parametrize(
+    ("shapes", "num_workers", "rank"),
+    [
+        ([(32, 4096, 14336), (128256, 4096), (32, 4096)], 32, 16),
+        ([(1024, 1024)], 8, 4),
+        ([(1024, 1024)], 7, 0),
+        ([(64, 32), (32, 96), (32, 128), (32,)], 32, 3),
+        ([(4096, 2)], 32, 0),
+    ],
+)
+def test_the_default_sends_what_plan_counts_and_at_most_three_models(shapes, num_workers, rank):
+    assert plan.default_rank(shapes, num_workers) == rank
+    params = [jax.ShapeDtypeStruct(shape, jnp.float32) for shape in shapes]
+
+    def count(tx):
+        state = jax.eval_shape(tx.init, params)
+        return wire_bytes(lambda *args: tx.update(*args, step=0), params, state, params, num_workers=num_workers)
+
+    gossip = count(cj.as_optax(cj.crossover_sgd(optax.sgd(1.0), num_workers, wire="int8", overlap=True)))
+    means = 2 * (num_workers - 1) / num_workers * (low_rank_bytes(shapes, rank) + measurement_bytes(shapes))
+    assert count(cj.crossover_adamw(1e-3)) == pytest.approx(gossip + means)
+    assert means <= 2 * 65 / 64 * sum(map(math.prod, shapes))
+
+
+def test_push_sum_and_a_negative_rank_are_refused():
+    push_sum = cj.push_sum(optax.sgd(0.1), cj.topology.latin(4, 1), cj.whole(), cj.topology.shuffle(1, 1))
+    with pytest.raises(ValueError, match="got push-sum"):
+        cj.with_low_rank_mean(push_sum)
+    with pytest.raises(ValueError, match="`rank` must be at least 0, got -1"):
+        cj.with_low_rank_mean(IDLE, -1)
