@@ -13,17 +13,17 @@ Shape = tuple[int, ...]
 BASIS_BYTES, PROJECTION_BYTES = 2, 4  # float16 and float32
 NUM_PROJECTIONS = 32  # of each leaf's gradient, which Adam averages; with fewer, its steps were too short
 FEWEST_FOR_MEAN = 8  # fewer workers lose too little to gossip to pay for the low-rank mean
-MAX_RANK = 16
+MAX_RANK = 12  # at 8B, the mean then adds 5 % to a step on about the link on which the gossip itself does
 
 
 def default_rank(shapes: Sequence[Shape], num_workers: int) -> int:
     """Return the rank of the low-rank mean for leaves of these shapes; 0 means none.
 
-    It is half the number of workers, and at most 16. It is lowered until the mean and Adam's measurement together send
+    It is half the number of workers, and at most 12. It is lowered until the mean and Adam's measurement together send
     no more than two further peers would. Fewer than eight workers get none.
 
     >>> [default_rank([(4096, 4096)], n) for n in (4, 8, 64)], default_rank([(64, 64)], 64)
-    ([0, 4, 16], 5)
+    ([0, 4, 12], 5)
     """
     if num_workers < FEWEST_FOR_MEAN:
         return 0

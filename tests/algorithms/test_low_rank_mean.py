@@ -121,7 +121,7 @@ def test_equal_leaves_and_those_without_a_gradient_keep_their_bits(workers):
 @pytest.mark.parametrize(
     ("shapes", "num_workers", "rank"),
     [
-        ([(32, 4096, 14336), (128256, 4096), (32, 4096)], 32, 16),
+        ([(32, 4096, 14336), (128256, 4096), (32, 4096)], 32, 12),
         ([(1024, 1024)], 8, 4),
         ([(1024, 1024)], 7, 0),
         ([(64, 32), (32, 96), (32, 128), (32,)], 32, 3),
