@@ -27,6 +27,7 @@ from crossover_jax.algorithms.algorithm import (
 )
 from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.final_model import final_model
+from crossover_jax.algorithms.from_adamw import load_adamw_state
 from crossover_jax.algorithms.isotropy import equalize_singular_values
 from crossover_jax.algorithms.lars import gossip_lars, lars, scale_by_trust_ratio
 from crossover_jax.algorithms.loading import load_weights

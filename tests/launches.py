@@ -32,9 +32,12 @@ def compile_and_read_launches(lowered, folder, options):
     return compiled, launches
 
 
-def hides_its_only_message(launches):
-    """Whether a single message is in flight from the first matmul to the last, with FSDP's collectives among them."""
-    return bool(re.fullmatch("c*s[cm]*ec*", launches)) and "cm" in launches
+def hides_its_only_message(launches, has_mean=False):
+    """Whether a single message is in flight from the first matmul to the last, with FSDP's collectives among them.
+
+    A low-rank mean has matmuls after the message. Then `overlap` must show that none of them is the gradient's.
+    """
+    return bool(re.fullmatch(f"c*s[cm]*e{'[cm]' if has_mean else 'c'}*", launches)) and "cm" in launches
 
 
 def queues_no_message(launches):

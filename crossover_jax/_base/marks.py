@@ -33,6 +33,7 @@ AGREED = "crossover_jax.agreed"
 RESTARTED = "crossover_jax.restarted"
 ALWAYS_TRUE = "crossover_jax.always_true"
 SUCCESSORS = "crossover_jax.successors"
+UPDATE = "crossover_jax.update"
 
 
 def max_over_workers(count: jax.Array) -> jax.Array:

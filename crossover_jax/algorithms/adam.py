@@ -12,7 +12,13 @@ from crossover_jax._base.axes import axis_or_default, check_axis, check_num_work
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import OwnGradient, PyTree, is_none
 from crossover_jax._base.promotion import with_standard_promotion
-from crossover_jax.algorithms.sketches import estimate_signal_share, init_history, measure_histories, update_history
+from crossover_jax.algorithms.sketches import (
+    History,
+    estimate_signal_share,
+    init_history,
+    measure_histories,
+    update_history,
+)
 
 Scalar = float | jax.Array  # an array inside `optax.inject_hyperparams`
 ScalarOrSchedule = Scalar | optax.Schedule
@@ -178,7 +184,8 @@ def scale_by_gossip_adam(
         if measured:
             check_axis(name := axis_or_default(axis), num_workers)
             last, measurements = measure_histories(state.last.tree, grads, name)
-            signal = tuple(map(update_signal, grads, measurements, state.signal))
+            earlier = map(_start_signal, state.signal, state.last.tree, treedef.flatten_up_to(state.nu))
+            signal = tuple(map(update_signal, grads, measurements, earlier))
         elif sketch:
             last = tuple(map(update_history, state.last.tree, grads))
             signal = tuple(map(update_signal, grads, last, state.signal))
@@ -210,6 +217,12 @@ def scale_by_gossip_adam(
         return jax.tree.map(scale_leaf, m_hat, v_hat, treedef.unflatten(signal), state.nu, is_leaf=is_none), new_state
 
     return with_standard_promotion(optax.GradientTransformation(init, update))
+
+
+def _start_signal(signal: jax.Array, history: History, nu: jax.Array | None) -> jax.Array:
+    """Count a second moment without any history as all signal: it was copied from Adam on an averaged gradient."""
+    is_copied = (signal == 0) & (history.products[0] == 0)
+    return signal if nu is None else jnp.where(is_copied, jnp.sum(jnp.real(nu), dtype=jnp.float32), signal)
 
 
 def _inner_product(x: jax.Array, y: jax.Array) -> jax.Array:

@@ -19,7 +19,7 @@ import optax
 from jax.typing import DTypeLike
 
 from crossover_jax._base import marks
-from crossover_jax._base.axes import all_axes, set_temporarily
+from crossover_jax._base.axes import all_axes, mark, set_temporarily
 from crossover_jax._base.checks import at_least, warn_caller
 from crossover_jax._base.leaves import PyTree, contains_node, drop_static_leaves, is_none, is_own_gradient, travels
 from crossover_jax._base.old_calls import accepts_old_calls, renamed_arguments
@@ -43,6 +43,7 @@ from crossover_jax.algorithms.references import (
     mix_weight_deltas,
 )
 from crossover_jax.algorithms.sending_ahead import AheadState, mix_ahead, with_last_update
+from crossover_jax.algorithms.wrappers import check_not_skipped
 from crossover_jax.backends.cpu_hosts import InTurn
 from crossover_jax.backends.gpus import add_barrier, beside_gradient, pin_layouts
 from crossover_jax.exchange.intervals import Step, first_step_in_program
@@ -470,8 +471,8 @@ def mix_relative(
 def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
     """Wrap an algorithm as an optax optimizer for an unchanged training loop: updates are `new − old parameters`.
 
-    It must be the outermost, last transformation. Its updates contain the exchange: scaling, clipping or averaging them
-    undoes it. Put clipping, schedules and weight decay into the optimizer that the algorithm is made of.
+    Its updates contain the exchange: scaling, clipping or averaging them undoes it, and `per_worker` warns of that. Put
+    clipping, schedules and weight decay into the optimizer that the algorithm is made of. Only projections may follow.
 
     The loop must run once per worker: wrap its step in `per_worker`, or in your own `shard_map` or `vmap` with a named
     axis. Updates have the dtypes of the parameters. Adding them gives the parameters of `algorithm.update`, up to the
@@ -518,6 +519,7 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
     def update(updates, state, params=None, *, step=None, **extra):
         if params is None:
             raise ValueError("`params` must be passed to `update`, as `tx.update(grads, state, params)`, got None.")
+        check_not_skipped()
         uses_own_count = step is None
         step = marks.max_over_workers(state.count) if step is None else step
         with (
@@ -538,5 +540,11 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
 def _compute_update(new: jax.Array, old: jax.Array) -> jax.Array:
     """Return the optax update that turns `old` into `new`, or zeros for a leaf that is not numeric."""
     if travels(new):
-        return difference(new, old).astype(new.dtype)
+        return _subtract(new, old)
     return new - old if jnp.issubdtype(new.dtype, jnp.integer) else jnp.zeros_like(new)
+
+
+@mark(marks.UPDATE)
+def _subtract(new: jax.Array, old: jax.Array) -> jax.Array:
+    """Return `new − old`, in a named call from which `per_worker` follows the update to the parameters."""
+    return difference(new, old).astype(new.dtype)

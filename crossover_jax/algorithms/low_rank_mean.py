@@ -24,7 +24,7 @@ from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, widened
 from crossover_jax.algorithms.algorithm import Algorithm, identity_model
 from crossover_jax.backends.gpus import add_barrier, after_exchange
-from crossover_jax.costs.exact_means import Shape, default_rank, find_matrix_axes, is_averaged_whole
+from crossover_jax.costs.exact_means import SCOPE, Shape, default_rank, find_matrix_axes, is_averaged_whole
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.means import distances_to_mean, sum_together
 from crossover_jax.exchange.packing import Leaves, sent_leaf_indices
@@ -98,7 +98,7 @@ def _find_spans(grads: dict[int, Array], step: Step, *, rank: int) -> dict[int, 
     return {i: _iterate(grad, omega) for i, grad in grads.items()}
 
 
-@jax.named_scope("low_rank_mean")
+@jax.named_scope(SCOPE)
 def _agree(weights: dict[int, Array], spans: dict[int, Factors], *, axis: str) -> dict[int, Array]:
     """Average the weights along the mean of their spans, or whole if they have none."""
     spans = after_exchange(spans, min(weights.values(), key=jnp.size))

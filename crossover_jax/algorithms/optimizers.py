@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, contains_node, drop_static_leaves, flatten, is_masked, travels, widened
 from crossover_jax._jaxpr.accumulation import skips_updates
 from crossover_jax._jaxpr.guard import depends_on_arguments
@@ -14,11 +15,20 @@ from crossover_jax._jaxpr.reading import open_jaxpr
 from crossover_jax.backends.cpu_forms import all_finite
 
 
-class CountedState(NamedTuple):
-    """The state of `as_optax`."""
+class CountedState(NamedTuple("Fields", [("algorithm", PyTree), ("count", jax.Array)])):
+    """The state of `as_optax`: the algorithm's own, and the number of steps as an int32 scalar."""
 
-    algorithm: PyTree
-    count: jax.Array  # shape=(), dtype=int32
+    __slots__ = ()
+
+    def _replace(self, **fields: Any) -> "CountedState":
+        """Replace fields, and warn if `optax.tree.set` has stopped here, so that a new optimizer keeps its count."""
+        new = super()._replace(**fields)
+        if len(fields) == len(self) and new.algorithm is self.algorithm and new.count is not self.count:
+            warn_caller(
+                "`count` was set only in the outer state of the exchange, and `optax.tree.set` sets nothing below it: "
+                "to go on from a state of `optax.adamw`, call `load_adamw_state(state, stored)`."
+            )
+        return new
 
 
 class TrackFiniteState(NamedTuple):

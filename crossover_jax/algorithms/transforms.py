@@ -18,6 +18,7 @@ from crossover_jax.algorithms.algorithm import Optimizer, as_optax, mix_after, m
 from crossover_jax.algorithms.low_rank_mean import with_low_rank_mean
 from crossover_jax.algorithms.optimizers import as_optimizer, match_class_names
 from crossover_jax.algorithms.presets import crossover_sgd, multi_gossip
+from crossover_jax.algorithms.wrappers import keeps_params_nonnegative
 from crossover_jax.costs.plan import GOSSIP_WIRE, default_gossip
 from crossover_jax.exchange.packing import Leaves
 
@@ -44,8 +45,8 @@ def crossover_adamw(
 ) -> optax.GradientTransformationExtraArgs:
     """Create an AdamW whose workers gossip their parameters. It replaces `optax.adamw`, with the same learning rate.
 
-    It is `with_crossover` around `gossip_adamw`, which measures the noise in one worker's gradient and corrects Adam for
-    it. Like `optax.adamw`, it may end an `optax.chain` that clips the gradient.
+    It is `with_crossover` around `gossip_adamw`, which measures the noise in one worker's gradient and corrects Adam
+    for it. Like `optax.adamw`, it may end an `optax.chain` that clips the gradient.
 
     Args:
       learning_rate: a number or a schedule.
@@ -110,8 +111,8 @@ def with_crossover(
     Each segment of the model is averaged in int8 with one peer. From eight workers on, `with_low_rank_mean` follows.
     These settings may improve between releases; `as_optax(crossover_sgd(...))` fixes them.
 
-    Its updates contain the exchange, so no transformation may follow it. `init` warns of plain Adam, whose steps are
-    too short under gossip: take `crossover_adamw`.
+    Its updates contain the exchange, so only projections may follow it, and those must. `init` warns of plain Adam,
+    whose steps are too short under gossip: take `crossover_adamw`, or wrap `gossip_adamw(..., measured=True)`.
 
     Args:
       optimizer: any optimizer of optax, with its schedule and clipping.
@@ -141,6 +142,15 @@ def with_crossover(
     -1.5
     """
     optimizer = as_optimizer(optimizer)
+    if keeps_params_nonnegative(optimizer):
+        if overlap or rank:
+            warn_caller(
+                "`optimizer` contains `optax.keep_params_nonnegative`, whose bound the exchange then breaks: put it "
+                "last, as `optax.chain(with_crossover(...), optax.keep_params_nonnegative())`."
+            )
+        rank = rank or 0  # blocking gossip keeps the bound, and the low-rank mean would not
+    if pretrained:  # without the mean and without Adam's measurement, nothing would make up for the fewer peers
+        rank = rank or 0
     tx = _add_gossip(
         lambda *_: optimizer, overlap, pretrained, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs
     )
@@ -152,7 +162,8 @@ def with_crossover(
         if contains_node(state, lambda node: isinstance(node, optax.ScaleByAdamState)) and not is_mixed:
             warn_caller(
                 "`optimizer` has the state of plain Adam, whose steps under gossip are up to √n times too short for n "
-                "workers: replace both calls by `crossover_adamw(learning_rate)`, or tune the learning rate anew."
+                "workers: replace both calls by `crossover_adamw(learning_rate)`. To keep other transformations "
+                "inside, replace only Adam, by `gossip_adamw(learning_rate, n, measured=True)`."
             )
         return state
 

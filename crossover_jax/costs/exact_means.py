@@ -12,6 +12,7 @@ from crossover_jax.costs.transfers import BYTES, Link, allreduce_seconds
 Shape = tuple[int, ...]
 BASIS_BYTES, PROJECTION_BYTES = 2, 4  # float16 and float32
 NUM_PROJECTIONS = 32  # of each leaf's gradient, which Adam averages; with fewer, its steps were too short
+SCOPE = "low_rank_mean"  # names the operations of the low-rank mean in compiled programs and profiles
 FEWEST_FOR_MEAN = 8  # fewer workers lose too little to gossip to pay for the low-rank mean
 MAX_RANK = 12  # at 8B, the mean then adds 5 % to a step on about the link on which the gossip itself does
 

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from jax.sharding import Mesh
 
 from crossover_jax.costs import compiled
+from crossover_jax.costs.exact_means import SCOPE
 
 _INSTRUCTION = re.compile(r"\s*(?:ROOT )?%([\w.\-]+) = (?:\(.*?\)|\S+) ([a-z][a-z\-]*)\(")
 _LIBRARY_MATMUL = re.compile(r'custom_call_target="(?:__cublas|__cudnn\$(?:conv|fmha)|__onednn\$(?:matmul|conv))')
@@ -155,6 +156,8 @@ class Program:
 
     def count_matmuls(self, instruction: Instruction) -> int:
         """Count the matrix operations that an instruction runs, with those of the computations that it calls."""
+        if f"/{SCOPE}/" in instruction.line:  # these belong to the exchange, and follow its message
+            return 0
         if instruction.operation in ("dot", "convolution") or _LIBRARY_MATMUL.search(instruction.line):
             return 1
         return self.trip_count(instruction) * sum(map(self.count_matmuls_in, self.callees(instruction)))

@@ -6,7 +6,8 @@ from typing import Any
 
 import jax
 
-from crossover_jax._base.axes import STEP_CONTEXT, StepContext, is_simulated, set_temporarily
+from crossover_jax._base.axes import STEP_CONTEXT, StepContext, is_bound, is_simulated, set_temporarily
+from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import (
     PyTree,
     fold_in,
@@ -15,6 +16,7 @@ from crossover_jax._base.leaves import (
     unwrap_static_leaves,
     wrap_static_leaves,
 )
+from crossover_jax._jaxpr.altered_updates import alters_updates
 from crossover_jax._jaxpr.dataflow import copied_arguments
 from crossover_jax._jaxpr.evaluation import as_function
 from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives
@@ -52,6 +54,7 @@ def run_passes(
     _check_no_worker_hangs(program, leaves, num_own, axes)
     _check_processes_meet(program, axes)
     old_loads.warn_of_loads_inside(program, axes)
+    _warn_of_altered_updates(program, axes)
     warn_of_queued_messages(open_jaxpr(program))
     caller_indices = [None if is_key(x) else index for index, x in zip(caller_indices, leaves, strict=True)]
     plan = SIGNATURE.get().register_plan(find_shared_state(program, caller_indices, num_own, axes))
@@ -95,6 +98,16 @@ def _check_processes_meet(program: Program, axes: tuple[str, ...]) -> None:
         raise ValueError(
             f"`workers` must be a mesh where {jax.process_count()} processes train, as `make_mesh(8)`, got a number: "
             "each process would simulate all workers alone."
+        )
+
+
+def _warn_of_altered_updates(program: Program, axes: tuple[str, ...]) -> None:
+    """Warn if a step of several workers scales or holds back updates that contain an exchange."""
+    if any(is_bound(axis) and jax.lax.axis_size(axis) > 1 for axis in axes) and alters_updates(program, axes):
+        warn_caller(
+            "`step` scales or holds back the updates of `crossover_adamw`, `with_crossover` or `as_optax`. They "
+            "contain the exchange, so the workers drift apart: pass a schedule as the learning rate, and put any other "
+            "such transformation into the optimizer inside `with_crossover`. For AdamW, that is `gossip_adamw`."
         )
 
 

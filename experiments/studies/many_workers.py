@@ -144,8 +144,8 @@ def format_table(losses: dict[Run, float]) -> str:
             return "not run"
         excess, steps = np.transpose([compare(losses, run) for run in runs])
         spread = f" ({excess.min():+.1f} to {excess.max():+.1f})" if len(runs) > 1 else ""
-        ratio = "" if np.isnan(steps[0]) else f"; × {steps.mean():.2f}"
-        return f"{excess.mean():+.1f} %{spread}{ratio}".replace("-", "−")
+        ratio = "" if np.isnan(steps[0]) else f"; {steps.mean():.2f}"
+        return f"{excess.mean():+.1f} %{spread}{ratio}".replace("-", "\N{MINUS SIGN}")
 
     table = [["width", "learning rate", "workers", f"`{GOSSIP}`", INT8], ["---"] * 5]
     for width, (rates, workers, _) in PROBLEMS.items():

@@ -62,10 +62,22 @@ def test_one_worker_trains_as_with_optax(options):
 @pytest.mark.parametrize("overlap", [True, False])
 @pytest.mark.parametrize("pretrained", [True, False])
 def test_it_gives_the_bits_of_the_advice(num_workers, overlap, pretrained):
-    adamw = cj.gossip_adamw(0.1, num_workers, b2=0.999, sketch=True)
-    advised = cj.advised(adamw, plan.default_gossip(num_workers, overlap=overlap), relative=pretrained)
+    adamw = cj.gossip_adamw(0.1, num_workers, b2=0.999, measured=True)
+    advice = plan.default_gossip(num_workers, overlap=overlap, pretrained=pretrained)
+    advised = cj.advised(adamw, advice, relative=pretrained)
     expected = train(cj.as_optax(advised), num_workers)
     assert_same_bits(train(cj.crossover_adamw(0.1, overlap=overlap, pretrained=pretrained), num_workers), expected)
+
+
+def test_rank_0_is_the_pure_gossip_of_0_11_whose_state_trains_on_with_the_default():
+    adamw = cj.gossip_adamw(0.01, 16, b2=0.999, sketch=True)
+    released = cj.as_optax(cj.crossover_sgd(adamw, 16, peers=3, wire="int8", overlap=True))
+    stored = jax.device_get(train(released, 16, steps=30))
+    assert_same_bits(train(cj.crossover_adamw(0.01, rank=0), 16, steps=30), stored)
+    ends = [train(tx, 16, steps=10, state=stored) for tx in (cj.crossover_adamw(0.01), released)]
+    assert jax.tree.map(jax.typeof, ends[0]) == jax.tree.map(jax.typeof, ends[1])
+    before, found, expected = (np.mean((state[0]["w"].mean(0) - TARGET) ** 2) for state in (stored, *ends))
+    assert before - found == pytest.approx(before - expected, rel=0.1)
 
 
 def test_any_optimizer_gets_the_same_exchange():

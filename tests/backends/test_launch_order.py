@@ -48,8 +48,10 @@ def compile_step(tmp_path, monkeypatch):
 )
 def test_each_line_of_advice_has_one_message_in_flight(advice, compile_step):
     launches, reported = compile_step(cj.advised(toy.ADAM, advice, specs=toy.SPECS), advice.gossiping)
-    assert hides_its_only_message(launches), launches
-    assert reported == Overlap(share=1.0, messages=1, dependent=0, least_share=1.0, byte_share=1.0)
+    assert hides_its_only_message(launches, has_mean=advice.rank != 0), launches
+    if advice.rank == 0:
+        assert reported == Overlap(share=1.0, messages=1, dependent=0, least_share=1.0, byte_share=1.0)
+    assert (reported.share, reported.messages, reported.queued) == (1.0, 1 if advice.rank == 0 else 3, 0)
 
 
 def test_separate_permutes_are_warned_of_and_only_the_last_counts_as_hidden(compile_step):
@@ -101,5 +103,7 @@ def test_an_unchanged_optax_loop_has_one_message_in_flight(case, tmp_path):
         step = jax.jit(step, compiler_options=gpus.compiler_options(mesh))
     batch = cj.abstract_copies(jax.ShapeDtypeStruct((1024, 510), "float32"), mesh, specs=P("fsdp"))
     lowered = step.lower(cj.abstract_copies(state, mesh, specs=state_specs), batch)
-    _, launches = compile_and_read_launches(lowered, tmp_path, {"xla_gpu_enable_triton_gemm": False})
-    assert re.fullmatch("c*s[cm]*ec*", launches), launches
+    compiled, launches = compile_and_read_launches(lowered, tmp_path, {"xla_gpu_enable_triton_gemm": False})
+    assert re.fullmatch("c*s[cm]*e[cm]*", launches), launches
+    reported = overlap(compiled.as_text(), mesh)  # beside gossip: Adam's measurement, the bases and the projections
+    assert (reported.share, reported.messages, reported.queued) == (1.0, 5 if case == "own jit" else 4, 0)

@@ -21,7 +21,7 @@ from crossover_jax.backends.gpus import beside_gradient
 from crossover_jax.commands.checks import hosts
 from crossover_jax.commands.checks.outcome import REPORT_IT, Outcome
 from crossover_jax.commands.checks.sharded_model import Model, compute_gradient_in_numpy, count_shards
-from crossover_jax.costs.plan import default_peers
+from crossover_jax.costs.plan import default_gossip
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.rounds import Rounds
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS
@@ -35,7 +35,7 @@ TOLERANCE = 0.05  # the tolerance, relative to the largest weight; it allows for
 
 
 def make_algorithm(optimizer: optax.GradientTransformation, model: Model) -> Algorithm:
-    """Make the algorithm of `--algorithm=crossover_overlap`."""
+    """Make the gossip of `--algorithm=crossover_overlap`, without its low-rank mean."""
     return crossover_sgd(optimizer, overlap=True, **_exchange_arguments(model))
 
 
@@ -52,7 +52,7 @@ def make_blocking_algorithm(optimizer: optax.GradientTransformation, model: Mode
 
 def _exchange_arguments(model: Model) -> dict[str, Any]:
     """Return the arguments with which `crossover_sgd` and `crossover` make the same exchange."""
-    n, peers = model.num_workers, default_peers(model.num_workers)
+    n, peers = model.num_workers, default_gossip(model.num_workers).peers
     all_pairs = n <= MAX_ALL_PAIRS_WORKERS and not tpus.are_in_use()
     hops = {"pool": exponential(n), "table": rotate} if peers == 1 and not all_pairs else {}
     return {"num_workers": n, "peers": peers, "wire": "int8", "all_pairs": all_pairs, "specs": model.weight_spec} | hops

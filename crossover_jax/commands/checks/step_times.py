@@ -15,11 +15,12 @@ from jax.sharding import Mesh
 
 from crossover_jax.algorithms.algorithm import Algorithm, mix_after
 from crossover_jax.algorithms.diloco import diloco
+from crossover_jax.algorithms.low_rank_mean import with_low_rank_mean
 from crossover_jax.algorithms.presets import allreduce_sgd
 from crossover_jax.backends import cpu_hosts
 from crossover_jax.commands.checks import hosts, overlapped_step
 from crossover_jax.commands.checks.sharded_model import NUM_LAYERS, Model, count_shards
-from crossover_jax.commands.checks.verdict import ALLREDUCE, ALONE, BLOCKING, NUM_TIMED_STEPS, OVERLAPPED, decide
+from crossover_jax.commands.checks.verdict import ALLREDUCE, ALONE, BLOCKING, MEAN, NUM_TIMED_STEPS, OVERLAPPED, decide
 from crossover_jax.commands.device_checks import Report
 from crossover_jax.costs import plan, profiles
 
@@ -66,13 +67,17 @@ def make_model(workers: Mesh | int, megabytes: float, platform: str) -> Model:
 
 def make_algorithms(model: Model) -> dict[str, Algorithm]:
     """Make the algorithms to time, by name, and a baseline that does not communicate."""
+    alone, rank = (
+        mix_after(OPTIMIZER, lambda weights, step: weights),
+        plan.default_rank([model.shape], model.num_workers),
+    )
     return {
-        ALONE: mix_after(OPTIMIZER, lambda weights, step: weights),
+        ALONE: alone,
         ALLREDUCE: allreduce_sgd(OPTIMIZER, specs=model.weight_spec),
         BLOCKING: overlapped_step.make_blocking_algorithm(OPTIMIZER, model),
         OVERLAPPED: overlapped_step.make_algorithm(OPTIMIZER, model),
         DILOCO: diloco(OPTIMIZER, every=PERIOD, stream=True, specs=model.weight_spec),
-    }
+    } | ({MEAN: with_low_rank_mean(alone, rank)} if rank else {})
 
 
 def measure(model: Model, link: plan.Link | None, profile: str | None, begin_stage: Callable[[str], None]) -> Report:
@@ -120,7 +125,7 @@ def summarize(seconds: Mapping[str, list[float]], num_workers: int, *, has_link:
 
 def _count_sent_bytes(megabytes: float, num_workers: int) -> float:
     """Count the bytes that a worker sends per step of overlapped Crossover, for a model of `megabytes`."""
-    return megabytes * 1e6 / 4 * plan.BYTES["int8"] * plan.default_peers(num_workers)
+    return megabytes * 1e6 / 4 * plan.BYTES["int8"] * plan.default_gossip(num_workers).peers
 
 
 def _lengthen_step(model: Model, algorithm: Algorithm, batch: jax.Array, transfer: float) -> tuple[Model, Program]:

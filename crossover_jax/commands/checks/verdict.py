@@ -13,6 +13,7 @@ from crossover_jax.costs.advice_keys import format_flags
 from crossover_jax.costs.plan import HIDDEN, default_gossip
 
 ALONE, ALLREDUCE, BLOCKING, OVERLAPPED = "no exchange", "AllReduce", "blocking Crossover", "Crossover"
+MEAN = "low-rank mean"  # timed without gossip, if the default has it; it always blocks
 NUM_TIMED_STEPS = 9  # timed steps per algorithm
 # The shortest measurable exchange, as a fraction of compute. Two compilations of one step may differ by nearly as much.
 LEAST_EXCHANGE = 0.1
@@ -37,7 +38,7 @@ def decide(seconds: Mapping[str, Sequence[float]], num_workers: int) -> Verdict:
     """
     alone, allreduce, blocking, overlapped = (np.array(seconds[x]) for x in (ALONE, ALLREDUCE, BLOCKING, OVERLAPPED))
     verdict = _judge_overlap(alone, blocking - alone, blocking - overlapped)
-    gossip = min(blocking, overlapped, key=np.median)
+    gossip = min(blocking, overlapped, key=np.median) + np.maximum(seconds.get(MEAN, alone) - alone, 0)
     if not _is_significant(HIDDEN * gossip < allreduce):
         medians = f"{1e3 * np.median(gossip):.4g} ms against {1e3 * np.median(allreduce):.4g} ms"
         reason = f"{verdict.reason} Gossip is not clearly faster than AllReduce here: its median step takes {medians}."

@@ -1,0 +1,88 @@
+"""Converts the state of `optax.adamw` into that of `crossover_adamw`, so that a run can go on with gossip."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from crossover_jax._base.leaves import PyTree, contains_node, flatten, is_none
+from crossover_jax.algorithms.adam import ScaleByGossipAdamState
+from crossover_jax.algorithms.algorithm import RelativeState
+from crossover_jax.algorithms.optimizers import CountedState
+from crossover_jax.algorithms.sending_ahead import AheadState
+
+
+def load_adamw_state(state: PyTree, stored: PyTree) -> PyTree:
+    """Fill a new state of `crossover_adamw` from one of `optax.adamw`, whose moments and schedule then go on.
+
+    Call it before `copies`. With `pretrained=True`, make `state` from the stored weights.
+
+    Args:
+      state: the result of `tx.init`, or a `TrainState` or `nnx.Optimizer` around it.
+      stored: the same tree of the earlier run, whose optimizer had `optax.adamw` or `optax.adam` in place of the call.
+
+    Returns:
+      `state` with all values of `stored`. Raises `ValueError` if the two differ in anything but that call.
+
+    >>> import crossover_jax as cj
+    >>> params, adamw = {"w": jnp.ones(2)}, optax.adamw(1e-3)
+    >>> _, stored = adamw.update(params, adamw.init(params), params)
+    >>> state = cj.load_adamw_state(cj.crossover_adamw(1e-3).init(params), stored)
+    >>> state.count.item(), bool((optax.tree.get(state, "nu")["w"] == stored[0].nu["w"]).all())
+    (1, True)
+    """
+    for name, tree, kind in ("state", state, ScaleByGossipAdamState), ("stored", stored, optax.ScaleByAdamState):
+        if not contains_node(tree, lambda node, kind=kind: isinstance(node, kind)):
+            raise ValueError(
+                f"`{name}` must hold a `{kind.__name__}`, got none: pass the new state of `crossover_adamw` first, and "
+                "then that of `optax.adamw`, restored with its own `init` as the target."
+            )
+    leaves, treedef = jax.tree.flatten(state)
+    names, indices, _ = flatten(_as_plain(treedef.unflatten(range(len(leaves)))))
+    values = jax.tree.leaves(stored)
+    if len(values) != len(indices):
+        raise ValueError(
+            f"`stored` must have {len(indices)} leaves, as `state` has without gossip, got {len(values)}: build both "
+            "optimizers with the same chain and kind of schedule, and pass the same kind of tree twice."
+        )
+    for name, i, value in zip(names, indices, values, strict=True):
+        if jnp.shape(value) != jnp.shape(leaves[i]):
+            raise ValueError(
+                f"`stored` must have the shape {jnp.shape(leaves[i])} for {name!r}, got {jnp.shape(value)}: pass the "
+                "states of one model, without an axis of workers or devices, and call `copies` afterwards."
+            )
+        leaves[i] = jnp.asarray(value, leaves[i].dtype) if hasattr(leaves[i], "dtype") else value
+    return jax.tree.map(_continue_call, treedef.unflatten(leaves), is_leaf=lambda x: isinstance(x, CountedState))
+
+
+def _as_plain(tree: PyTree) -> PyTree:
+    """Drop what gossip adds to a state. The other leaves keep their order."""
+
+    def drop(node: Any) -> Any:
+        if isinstance(node, ScaleByGossipAdamState):
+            return optax.ScaleByAdamState(node.count, node.mu, node.nu)
+        return _as_plain(node[0]) if isinstance(node, wrappers) else node
+
+    wrappers = (CountedState, AheadState, RelativeState)
+    return jax.tree.map(drop, tree, is_leaf=lambda node: isinstance(node, (*wrappers, ScaleByGossipAdamState)))
+
+
+def _continue_call(node: Any) -> Any:
+    """Give the call its Adam's count, and mark the moments as all signal, since they are of an averaged gradient."""
+    if not isinstance(node, CountedState):
+        return node
+
+    def is_adam(node: Any) -> bool:
+        return isinstance(node, ScaleByGossipAdamState)
+
+    def mark_as_signal(adam: Any) -> Any:
+        if not is_adam(adam):
+            return adam
+        moments = jax.tree.leaves(adam.nu, is_leaf=is_none)
+        sums = [jnp.sum(0 if nu is None else jnp.real(nu), dtype=jnp.float32) for nu in moments]
+        return adam._replace(signal=jax.tree.structure(adam.signal).unflatten(sums))
+
+    counts = [adam.count for adam in jax.tree.leaves(node, is_leaf=is_adam) if is_adam(adam)] or [node.count]
+    count = jax.tree.structure(node.count).unflatten(map(jnp.copy, jax.tree.leaves(counts[0])))
+    return CountedState(jax.tree.map(mark_as_signal, node.algorithm, is_leaf=is_adam), count)

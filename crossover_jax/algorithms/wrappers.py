@@ -1,0 +1,44 @@
+"""Finds two of optax's wrappers where they cannot work with gossip. Neither shows in the state that gossip gets."""
+
+import inspect
+from collections.abc import Iterator
+from types import FunctionType
+from typing import Any
+
+import jax
+import optax
+
+from crossover_jax._base.axes import OUTSIDE_STEP, STEP_CONTEXT
+
+
+def check_not_skipped() -> None:
+    """Raise `ValueError` if `optax.apply_if_finite` is calling, in the user's own `pmap` or `shard_map`.
+
+    `per_worker` finds any such condition in the jaxpr. Elsewhere only the stack shows it.
+    """
+    if STEP_CONTEXT.get() is not OUTSIDE_STEP or not jax.sharding.get_abstract_mesh().manual_axes:
+        return
+    code, frame = optax.apply_if_finite(optax.identity(), 1).update.__code__, inspect.currentframe()
+    while frame is not None and frame.f_code is not code:
+        frame = frame.f_back
+    if frame is not None:
+        raise ValueError(
+            "`optax.apply_if_finite` must not wrap an optimizer that exchanges: a worker with a NaN would send "
+            "nothing, and the others would wait forever. Remove it, since such an update is skipped anyway."
+        )
+
+
+def keeps_params_nonnegative(optimizer: optax.GradientTransformation) -> bool:
+    """Return whether an optimizer was built from `optax.keep_params_nonnegative`, whose state is empty."""
+    return optax.keep_params_nonnegative().update.__code__ in _list_nested_code(optimizer.update, set())
+
+
+def _list_nested_code(value: Any, seen: set[Any]) -> Iterator[Any]:
+    """Yield the code of a function, and of all functions that it closes over, also inside tuples and dicts."""
+    if isinstance(value, FunctionType) and value not in seen:
+        seen.add(value)
+        yield value.__code__
+        value = inspect.getclosurevars(value).nonlocals
+    if isinstance(value, tuple | list | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _list_nested_code(item, seen)
