@@ -38,6 +38,7 @@ WORKLOAD: dict[str, Any] = {
 }
 LINES = {
     "allreduce": {"algorithm": "allreduce", "allreduce.wire": "bfloat16"},
+    "allreduce_int8": {"algorithm": "allreduce", "allreduce.wire": "int8"},
     "allreduce_overlap": {"algorithm": "allreduce", "allreduce.wire": "bfloat16", "allreduce.overlap": True},
     "crossover_overlap": {"algorithm": "crossover_overlap"},
     "diloco": {"algorithm": "diloco", "diloco.every": 27, "diloco.stream": True},

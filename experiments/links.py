@@ -20,12 +20,14 @@ RESULTS = pathlib.Path(__file__).parent / "results" / "compiled_8b.csv"
 TOLERANCE = 0.05  # the share by which a link may lengthen a step
 LABELS = {
     "allreduce": "AllReduce in bfloat16",
-    "allreduce_overlap": "the same, overlapped",
+    "allreduce_int8": "in int8",
+    "allreduce_overlap": "in bfloat16, overlapped",
     "crossover_overlap": "Crossover-SGD, overlapped",
     "diloco": "DiLoCo, every 27 steps",
 }
 STYLES = {
     "allreduce": {"color": ALGORITHM_COLOURS["allreduce"]},
+    "allreduce_int8": {"color": ALGORITHM_COLOURS["allreduce"], "linestyle": ":"},
     "allreduce_overlap": {"color": ALGORITHM_COLOURS["allreduce"], "linestyle": "--"},
     "crossover_overlap": {"color": ALGORITHM_COLOURS["crossover_overlap"]},
     "diloco": {"color": ALGORITHM_COLOURS["diloco"]},

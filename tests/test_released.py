@@ -234,7 +234,12 @@ def pickled(request):
 )
 def test_a_pickled_state_trains_on_as_in_that_version(name, pickled):
     at_step_3, at_step_6 = pickled["states"][name]
-    continued = pickles.train(pickles.ALGORITHMS[name](), range(3, 6), at_step_3)
+    algorithm = pickles.ALGORITHMS[name]()
+    if name == "crossover_adamw":  # the default has improved since 0.11, and goes on from the same state
+        improved = pickles.train(algorithm, range(3, 6), at_step_3)
+        jax.tree.map(functools.partial(np.testing.assert_allclose, atol=0.05), improved[0], at_step_6[0])
+        algorithm = pickles.from_optax(cj.crossover_adamw(0.1, rank=0))
+    continued = pickles.train(algorithm, range(3, 6), at_step_3)
     jax.tree.map(functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6), continued, at_step_6)
 
 

@@ -120,6 +120,8 @@ def _read_mean(history: History, grad: jax.Array, own: jax.Array, mean: jax.Arra
     sketch, size = sketch_leaf(grad).reshape(-1), len(mean) - 2
     p = _fold_axis(sketch.real + sketch.imag, 0, size) if size else sketch.real
     sketches = history.sketches.at[:, :size].set(jnp.stack([p, (own - mean)[:-2]]).astype(sketch.dtype))
+    # With this, the update waits for the sketch. Otherwise XLA may keep the gradient in memory for it until the end.
+    signal = jnp.where(jnp.isfinite(p).all(), signal, jnp.nan)
     square = jnp.sum(jnp.real(jnp.conj(grad) * grad), dtype=jnp.float32)
     return History(sketches, square * jnp.stack([jnp.ones_like(shared), shared, echo])), signal
 

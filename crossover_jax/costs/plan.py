@@ -86,6 +86,7 @@ __all__ = [
 DILOCO_EVERY = 20  # the default period of `diloco`, with the best validation loss: experiments/studies/README.md
 DILOCO_DELAY = 2  # steps after which a streamed mean arrives, by default
 DOUBLED = 2.0  # the accepted slowdown of a step where sending less would cost accuracy
+WITH_MEAN = 1.15  # the accepted slowdown with the low-rank mean, without which the same loss takes as many more steps
 TIE = 1.01  # the accepted slowdown of streamed `diloco` against blocking, since streaming needs less memory
 MANY = 32  # with this many workers or more, one exchange per step costs accuracy: experiments/paper/README.md
 MULTI_GOSSIP_ROUNDS = 3
@@ -164,7 +165,8 @@ def _list_gossip_choices(workers: int, rank: int | None, *, overlap: bool, from_
     # The next choice from scratch is `diloco`, whose loss is worth a slower step to avoid.
     max_slowdown = DOUBLED if from_scratch and not overlap else HIDDEN
     default = _choose_gossip(workers, rank, overlap=False, from_scratch=from_scratch)
-    choices = [default, default._replace(overlaps=overlap, max_slowdown=max_slowdown)]
+    with_mean = max_slowdown if default.rank == 0 else max(max_slowdown, WITH_MEAN)
+    choices = [default, default._replace(overlaps=overlap, max_slowdown=with_mean)]
     choices += [_Gossip(overlap, peers, max_slowdown=max_slowdown) for peers in (default_peers(workers), 1)]
     if from_scratch:
         return choices
@@ -184,16 +186,19 @@ def recommend(
     micro_batches: int | None = None,
     shapes: Sequence[Shape] | None = None,
     rank: int | None = None,
+    int8_allreduce: bool = True,
 ) -> Advice:
     """Recommend the most accurate algorithm whose communication adds at most 5 % to a step.
 
     The first choice is AllReduce, in float32, bfloat16 and int8. Next is `default_gossip`, blocking and then
     overlapped, and then pure gossip, down to one peer. Then each step sends a quarter of the model in int4, which may
     double the step time. On still slower links, workers take outer steps, with a period at which communication takes as
-    long as compute. AllReduce in int8 costs no loss, and so also replaces any choice that is not faster.
+    long as compute. AllReduce in int8 costs no loss, and so also replaces any choice that is not faster;
+    `int8_allreduce=False` leaves it out.
 
-    The exact means of `default_gossip` block. Their bytes follow from the `shapes` of the leaves, or else from those of
-    a typical model of this size. `rank` is as in `crossover_adamw`: 0 considers only pure gossip.
+    The exact means of `default_gossip` block, and with the low-rank one a step may take 15 % longer. Their bytes follow
+    from the `shapes` of the leaves, or else from those of a typical model of this size. `rank` is as in
+    `crossover_adamw`: 0 considers only pure gossip.
 
     Sending less saves no latency. So an earlier choice wins if its step time is within 5 % both of the selected
     choice's and of a step with an empty message.
@@ -215,6 +220,7 @@ def recommend(
         raise ValueError(f"`compute` must be positive to hide an exchange behind, got {compute:g}.")
     work = compute + inside
     allreduces = _list_allreduces(params, workers, compute, link, inside, micro_batches if overlap else None)
+    allreduces = [way for way in allreduces if int8_allreduce or way.wire != "int8"]
     for way in allreduces:
         if way.step <= HIDDEN * work:
             return _advise_allreduce(way, workers, f"{_describe_allreduce(way)} adds 5 % or less.")
@@ -238,8 +244,10 @@ def recommend(
         )
         advice = Advice.of(workers, "int8", work + seconds / every, reason, every=every)
 
-    if (in_int8 := allreduces[-1]).step <= advice.step:
-        advice = _advise_allreduce(in_int8, workers, "An all-reduce in int8 is as fast as gossip, and costs no loss.")
+    if int8_allreduce and allreduces[-1].step <= advice.step:
+        advice = _advise_allreduce(
+            allreduces[-1], workers, "An all-reduce in int8 is as fast as gossip, and costs no loss."
+        )
 
     reason = "Latency dominates: sending less than this all-reduce would save 5 % of a step or less."
     allreduce_advice = [_advise_allreduce(way, workers, reason) for way in allreduces]

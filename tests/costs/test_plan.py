@@ -163,9 +163,18 @@ def by_trying_all(params, workers, compute, link, inside):
     for rank, wire in enumerate(["float32", "bfloat16"]):
         ring = 2 * (workers - 1) / workers * bits[wire] / 8 * params / link.rate
         choices[0, rank] = ("allreduce", 1, wire, work + math.ceil(math.log2(workers)) * link.latency + ring)
+    latencies = math.ceil(math.log2(workers)) * link.latency
+    choices[0, 2] = (
+        "allreduce",
+        1,
+        "int8",
+        work + latencies + 2 * (workers - 1) / workers * 65 / 64 * params / link.rate,
+    )
+    measurement = latencies + 2 * (workers - 1) / workers * 4 * 34 / link.rate
     peers, seconds = 3 if workers > 8 else 1, bits["int8"] / 8 * params / link.rate
-    choices[1, 0] = (f"{peers} rounds", workers, "int8", work + peers * (link.latency + seconds))
-    for rank, count in enumerate([peers, 1], 1):
+    choices[1, 0] = ("1 rounds", workers, "int8", work + link.latency + seconds + measurement)
+    choices[1, 1] = ("1 peers", workers, "int8", max(work, link.latency + seconds) + measurement)
+    for rank, count in enumerate([peers, 1], 2):
         choices[1, rank] = (f"{count} peers", workers, "int8", max(work, link.latency + count * seconds))
     step = max(work, link.latency + (4 + 32 / 256) / 8 * params / 4 / link.rate)
     choices[2, 5] = ("stream 4", workers, "int4", step)
@@ -174,6 +183,7 @@ def by_trying_all(params, workers, compute, link, inside):
         choices[3, every] = (f"every {every}", workers, "int8", step)
     longest = lambda key: 2 if key >= (2, 5) else 1.05
     first = min(key for key, (*_, step) in choices.items() if step <= longest(key) * work * (1 + 1e-12))
+    first = (0, 2) if first > (0, 2) and choices[0, 2][-1] <= choices[first][-1] else first
     unavoidable = min(choices[first][-1], max(work, link.latency))
     return choices[min([first, *(key for key in choices if key[0] < 3 and choices[key][-1] <= 1.05 * unavoidable)])]
 
@@ -193,7 +203,9 @@ def by_trying_all(params, workers, compute, link, inside):
 def test_no_accuracy_is_given_up_for_bytes_where_latency_dominates(workers, latency, options, take):
     link = plan.Link(10e9 / 8, latency)
     assert plan.recommend(1e6, workers, 0.2, link, **options).take == take
-    assert plan.for_least_gossip(1e6, workers, 0.2, link).take == plan.default_gossip(workers, overlap=False).take
+    assert (
+        plan.for_least_gossip(1e6, workers, 0.2, link).take == plan.default_gossip(workers, overlap=False, rank=0).take
+    )
 
 
 def test_what_is_recommended_is_found_by_trying_all():
@@ -211,8 +223,8 @@ def test_what_is_recommended_is_found_by_trying_all():
         shown = seldom or re.search(r"(peers|rounds)=(\d+)", advice.take)
         assert shown.expand(r"\1 \2" if seldom else r"\2 \1") == name if shown else name == "allreduce"
         seen.add((name.split()[0] if seldom else name, wire))
-    whole = {(f"{count} {kind}", "int8") for count in (1, 3) for kind in ("peers", "rounds")}
-    allreduces = {("allreduce", "float32"), ("allreduce", "bfloat16")}
+    whole = {(f"{count} {kind}", "int8") for count, kind in [(1, "rounds"), (1, "peers"), (3, "peers")]}
+    allreduces = {("allreduce", wire) for wire in ("float32", "bfloat16", "int8")}
     assert seen == whole | allreduces | {("every", "int8"), ("stream", "int4")}
 
 
@@ -230,7 +242,7 @@ def test_the_command_says_what_to_take_and_why(capsys):
     given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--dcn-gbps"]
     assert main([*given, "5"]) == 0
     take, flags, reason, *_ = capsys.readouterr().out.splitlines()
-    assert take == 'Take  crossover_sgd(opt, 64, peers=3, wire="int8", overlap=True): 200 ms a step.'
+    assert take == 'Take  crossover_sgd(opt, 64, peers=1, wire="int8", overlap=True): 200.3 ms a step.'
     assert flags == "Flags --algorithm=crossover_overlap --num_workers=64"
     assert "An overlapped all-reduce in bfloat16 would make a step 1.19 times" in reason  # 171 ms, of which 133 hide
     assert main([*given, "200"]) == 0
@@ -259,10 +271,11 @@ BFLOAT16 = "--algorithm=allreduce --config.allreduce.wire=bfloat16"
         ("--workers 8 --dcn-gbps 400 --micro-batches 4", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --dcn-gbps 200", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --dcn-gbps 200 --micro-batches 4", "--algorithm=crossover_overlap"),
-        ("--workers 8 --dcn-gbps 400 --dcn-us 20000", "--algorithm=multi_gossip --config.multi_gossip.rounds=1"),
+        ("--workers 8 --dcn-gbps 400 --dcn-us 20000", "--algorithm=crossover_overlap"),
+        ("--workers 8 --dcn-gbps 400 --dcn-us 100000", "--algorithm=crossover_overlap --config.mean_rank=0"),
         ("--workers 8 --dcn-gbps 16", "--algorithm=crossover_overlap"),
         ("--workers 9 --dcn-gbps 50", "--algorithm=crossover_overlap"),
-        ("--workers 9 --dcn-gbps 16", "--algorithm=crossover_overlap --config.crossover_overlap.peers=1"),
+        ("--workers 9 --dcn-gbps 16", "--algorithm=crossover_overlap"),
     ],
 )
 def test_the_flags_for_8b_from_scratch(given, flags, capsys):
@@ -341,6 +354,14 @@ def test_the_guide_s_slowest_links_for_diloco_are_those_counted_by_hand(capsys):
     assert plan.slowest_link_for_diloco(1e6, 8, 0.2, plan.Link(1e9, 0.1), every=20, stream=True) is None
 
 
+def test_the_exact_means_are_counted_by_hand():
+    link, shapes = plan.Link(1e7, 1e-4), [(1000, 2000), (2000,)]
+    advice = plan.recommend(2.002e6, 32, 4.0, link, from_scratch=True, shapes=shapes)
+    assert advice.take == 'with_low_rank_mean(crossover_sgd(opt, 32, peers=1, wire="int8", overlap=True))'
+    all_reduced = 12 * 3000 * (2 + 4) + 2000 * 4 + 2 * 34 * 4
+    assert advice.step == pytest.approx(4.0 + 3 * 5 * 1e-4 + 2 * 31 / 32 * all_reduced / 1e7)
+
+
 def test_many_workers_take_their_mean_more_often():
     assert [plan.for_diloco(1e6, workers, 1.0, LINK).every for workers in (16, 32)] == [20, 10]
 
@@ -364,7 +385,8 @@ def test_the_guide_s_tables_are_the_advice_on_every_link(from_scratch, overlap, 
         code = next(code for least, code in lines if models_per_step >= least)
         link = plan.Link(4e6 * models_per_step, 0.0)
         advice = plan.recommend(1e6, 8, 1.0, link, in_groups=False, overlap=overlap, from_scratch=from_scratch)
-        assert advice.take.startswith(code) or advice.take.endswith(f"(opt, {code})"), models_per_step
+        take = re.sub(r"^with_low_rank_mean\((.*)\)$", r"\1", advice.take)
+        assert take.startswith(code) or take.endswith(f"(opt, {code})"), models_per_step
         seen.add(code)
     assert len(seen) == len(lines) >= 4
 
@@ -373,16 +395,15 @@ def test_the_guide_s_tables_are_the_advice_on_every_link(from_scratch, overlap, 
 @pytest.mark.parametrize("from_scratch", [False, True])
 def test_an_advice_is_six_fields_and_one_made_of_them_has_the_same_settings(from_scratch, overlap):
     def settings(advice):
-        return [
-            getattr(advice, name) for name in ("rounds", "stream", "every", "overlaps", "is_diloco", "peers", "ahead")
-        ]
+        names = ("rounds", "stream", "every", "overlaps", "is_diloco", "peers", "ahead", "rank")
+        return [getattr(advice, name) for name in names]
 
     for rate in np.geomspace(1e3, 1e9, 40):
         advice = plan.recommend(
             1e6, 32, 1.0, plan.Link(rate, 0.0), overlap=overlap, from_scratch=from_scratch, micro_batches=1
         )
         take, gossiping, members, wire, step, reason = advice
-        assert settings(advice) == list(vars(advice).values())  # they are stored, and not read from `take`
+        assert settings(advice) == list(vars(advice).values())[:-1]  # stored, and not read from `take`
         by_hand = plan.Advice(take, gossiping, members, wire, step, reason)
         for copy in (by_hand, advice._replace(reason=""), pickle.loads(pickle.dumps(advice))):
             assert settings(copy) == settings(advice)

@@ -35,7 +35,7 @@ def keep_pins_of_repeated_run(config: ConfigDict) -> None:
     for key in DEFAULTS:
         if (
             KEYS[key].follows
-            and values.get(key)
+            and values.get(key) is not None
             and is_open(config, key)
             and has_same_dependencies(config, key, values)
         ):

@@ -183,8 +183,6 @@ def advice_to_keys(advice: plan.Advice, config: ConfigDict) -> dict[str, Any]:
     keys |= {"algorithm": algorithm} | translate_advice(advice, algorithm)
     if algorithm == "outer" and config.outer.mix != "crossover":
         keys["outer.wire"] = None
-    if algorithm == "allreduce" and advice.wire == "int8" and config.allreduce.overlap:  # only the user can have set it
-        keys["allreduce.wire"] = "bfloat16"
     if algorithm == "crossover_overlap":
         keys["crossover_overlap.peers"] = advice.peers
     if algorithm == "crossover":
@@ -249,12 +247,13 @@ def _get_advice(
     if is_given(config, "algorithm") and config.algorithm == "diloco":
         return plan.for_diloco(*workload)
     allows_allreduce = not is_given(config, "algorithm") and not _has_fixed_gossip_optimizer(config)
-    must_block = is_given(config, "allreduce.overlap") and not config.allreduce.overlap
+    given_overlap = config.allreduce.overlap if is_given(config, "allreduce.overlap") else None
     has_accelerators = isinstance(workers, Mesh) and _find_platform(workers) != "cpu"
-    may_overlap_allreduce = allows_allreduce and has_accelerators and not must_block
+    may_overlap_allreduce = allows_allreduce and has_accelerators and given_overlap is not False
     micro_batches = config.micro_batches if may_overlap_allreduce else None
     options: dict[str, Any] = {"overlap": overlap, "micro_batches": micro_batches}
     options |= {"shapes": shapes, "rank": allowed_rank(config)}
+    options["int8_allreduce"] = allows_allreduce and not given_overlap  # it always blocks
     advice = plan.recommend(*workload, from_scratch=from_scratch, **options)
     if advice.is_diloco and not _allows_diloco(config):
         advice = plan.recommend(*workload, **options)

@@ -197,7 +197,7 @@ def _guess_origins(config: ConfigDict) -> None:
         put(config, "epochs", Setting(config.epochs, "preset"))
     for key in DEFAULTS:
         if KEYS[key].follows:
-            put(config, key, Setting(None, "default", is_open=True))
+            put(config, key, Setting(DEFAULTS[key], "default", is_open=True))
         elif KEYS[key].is_exchange and config.link is not None and key != "crossover.during":
             put(config, key, Setting(config[key], "chosen"))
 

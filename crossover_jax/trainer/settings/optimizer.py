@@ -12,7 +12,7 @@ from collections.abc import Callable
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import basis, choose, is_open, setting, undo, with_values
+from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, undo, with_values
 from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, OPTIMIZERS, optimizer_family
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, algorithm_keys
 from crossover_jax.trainer.core.optimizer_use import check_optimizer_use
@@ -56,6 +56,9 @@ def with_optimizer(config: ConfigDict, num_workers: int, recorded: StoredSetting
     if setting(config, SKETCH).origin == "chosen":
         undo(config, [SKETCH])
     _choose_variant(config, num_workers, recorded)
+    was_measured = recorded.has(MEASURED) and recorded.values[MEASURED] and not has_other_algorithm(config, recorded)
+    if was_measured and not is_given(config, MEASURED):  # it was dropped while the optimizer was still the preset's
+        choose(config, MEASURED, True, "stored")
     share_hyperparameters(config, recorded)
     take_new_defaults(config)
     drop_unread(config)

@@ -52,13 +52,14 @@ def traced(algorithm, num_workers=4):
     ("models_per_step", "overlap", "words"),
     [
         (16, True, 'allreduce_sgd(opt, wire="bfloat16")'),
-        (9, True, 'multi_gossip(4, rounds=1, wire="int8")'),
+        (9, True, 'allreduce_sgd(opt, wire="int8")'),
+        (6, True, 'multi_gossip(4, rounds=1, wire="int8")'),
         (1.1, True, 'peers=1, wire="int8", overlap=True'),
         (0.3, True, 'peers=1, wire="int8", overlap=True'),
         (0.07, True, "stream=4, overlap=True"),
         (0.01, True, "every=26"),
         (31, False, "allreduce"),
-        (14, False, 'multi_gossip(4, rounds=1, wire="int8")'),
+        (7, False, 'multi_gossip(4, rounds=1, wire="int8")'),
         (1.3, False, 'mix_after(opt, crossover(4, wire="int4", stream=4))'),
         (0.03, False, "every=9"),
     ],
@@ -88,7 +89,7 @@ def test_the_one_calls_exchange_is_the_trainers():
 
 
 def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover():
-    advice = plan.recommend(1e6, 64, 1.0, plan.Link(4e6 * 18, 0.0), overlap=False)
+    advice = plan.recommend(1e6, 64, 1.0, plan.Link(4e6 * 18, 0.0), overlap=False, rank=0, int8_allreduce=False)
     assert advice.take == 'mix_after(opt, multi_gossip(64, rounds=3, wire="int8"))'
     opt = optax.sgd(0.1)
     expected = traced(cj.mix_after(opt, cj.multi_gossip(64)), 64)
@@ -240,7 +241,7 @@ def test_the_decoder_gets_the_gossip_and_the_optimizer_that_were_studied(keys, r
     chosen = chosen_for_lm(keys | {"link": rate, "num_workers": num_workers})
     name = keys.get("algorithm", "multi_gossip")
     exchange = [chosen[key] for key in ("algorithm", f"{name}.wire", f"{name}.rounds", "crossover.stream")]
-    assert exchange == [name, "int8", rounds, 1]
+    assert exchange == [name, "int8", rounds if name == "crossover" else 1, 1]  # only pure gossip needs three rounds
     assert (chosen["optimizer"], chosen[RATE]) == ("gossip_adamw", 0.016)
 
 
@@ -282,7 +283,8 @@ def test_diloco_streams_unless_that_is_slower(platform, latency, keys, streams, 
         ({}, True, {"algorithm": "crossover_overlap", "optimizer": "gossip_adamw", "gossip_adamw.weight_decay": 0.1}),
         ({}, False, {"algorithm": "multi_gossip", "multi_gossip.rounds": 1}),
         ({"crossover.during": True}, False, {"crossover.peers": 1, "crossover.rounds": 1, "crossover.ahead": True}),
-        ({"num_workers": 16}, True, {"algorithm": "crossover_overlap", "crossover_overlap.peers": 3}),
+        ({"num_workers": 16, "mean_rank": 0}, True, {"algorithm": "crossover_overlap", "crossover_overlap.peers": 3}),
+        ({"num_workers": 16, "link": "300mbit"}, True, {"gossip_adamw.measured": True, "mean_rank": None}),
         ({"num_workers": 16, "link": "10mbit"}, True, {"algorithm": "crossover_overlap", "crossover_overlap.peers": 1}),
         ({"crossover.during": False}, True, {"crossover.peers": 1, "crossover.rounds": 1, "crossover.during": False}),
         ({"crossover.local_steps": 2}, True, {"crossover.during": False}),
@@ -305,8 +307,9 @@ def test_allreduce_overlaps_unless_the_users_keys_rule_it_out(keys, monkeypatch)
     config = load_config("lm", **keys)
     workload = 1_000_000, 8, 1.0, plan.Link(4e6 * 10, 0.0)  # a blocking all-reduce adds 9 % in bfloat16
     mesh = cj.make_mesh(8, devices=jax.devices()[:8])
-    advice = link._get_advice(config, workload, mesh, overlap=True, from_scratch=True)
-    assert (advice.gossiping == 1) == link.advice_to_keys(advice, config).get("allreduce.overlap", False) == (not keys)
+    advice = link._get_advice(config, workload, [(1000, 1000)], mesh, overlap=True, from_scratch=True)
+    assert link.advice_to_keys(advice, config).get("allreduce.overlap", False) == (not keys)
+    assert (advice.gossiping == 1) == ("optimizer" not in keys)  # in int8, a blocking all-reduce adds under 5 %
 
 
 def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsys):

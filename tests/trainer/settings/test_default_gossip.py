@@ -15,6 +15,7 @@ from tests.trainer.settings.resolving import ROOT, parse_command
 OVERLAPPED = {"algorithm": "crossover_overlap", "crossover_overlap.wire": "int8", "crossover_overlap.all_pairs": True}
 BLOCKING = {"algorithm": "multi_gossip", "multi_gossip.wire": "int8"}
 SKETCHED = {"optimizer": "gossip_adamw", "gossip_adamw.sketch": True}
+MEASURED = "gossip_adamw.measured"
 
 
 def settled(flags, hosts=4, recorded=NEW_RUN, platform="cpu", devices=2):
@@ -29,14 +30,18 @@ def stored(config):
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--config=lm", OVERLAPPED | SKETCHED | {"crossover_overlap.peers": 1}),
-        ("--config=lm --num_workers=16", OVERLAPPED | {"crossover_overlap.peers": 3}),
+        ("--config=lm", OVERLAPPED | SKETCHED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": None}),
+        ("--config=lm --num_workers=16", OVERLAPPED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": 7}),
+        (
+            "--config=lm --num_workers=16 --config.mean_rank=0",
+            {"crossover_overlap.peers": 3, MEASURED: False} | OVERLAPPED,
+        ),
         ("--config=lm --optimizer=adamw", OVERLAPPED | {"optimizer": "adamw"}),
         ("--model=mlp --config.sgd.nesterov=True", OVERLAPPED),
         ("--model=mlp --momentum=0", OVERLAPPED),
         ("--model=mlp --optimizer=lion", OVERLAPPED),
         ("--model=mlp", BLOCKING | {"multi_gossip.rounds": 1}),
-        ("--model=mlp --optimizer=lars --num_workers=16", BLOCKING | {"multi_gossip.rounds": 3}),
+        ("--model=mlp --optimizer=lars --num_workers=16", BLOCKING | {"multi_gossip.rounds": 3, "mean_rank": 0}),
         ("--model=mlp --optimizer=optax:sgd --config.optimizer_options.momentum=0.9", BLOCKING),
         ("--config=lm --num_workers=256 --batch_size=256", BLOCKING | SKETCHED),
     ],
@@ -69,6 +74,12 @@ def test_a_stored_run_of_one_process_keeps_its_algorithm_in_several():
     config = settled("--config=lm", hosts=1, devices=8)
     assert config.algorithm == "crossover"
     assert as_json(settled("--config=lm", recorded=stored(config))) == as_json(config)
+
+
+def test_a_stored_run_of_0_11_keeps_its_three_peers_and_takes_no_exact_mean():
+    flags = "--config=lm --num_workers=16"
+    old = as_json(settled(flags)) | {"crossover_overlap.peers": 3, MEASURED: False, "mean_rank": None}
+    assert as_json(settled(flags, recorded=StoredSettings(old, {"num_workers": 16}))) == old
 
 
 def test_workers_that_share_an_accelerator_block():

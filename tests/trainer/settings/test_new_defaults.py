@@ -31,10 +31,11 @@ def test_only_new_runs_take_sketches(command):
 
 @pytest.mark.parametrize(("num_workers", "peers", "resized"), [(8, 1, 16), (16, 3, 8)])
 def test_peers_follow_the_workers_of_a_new_run_and_stay_on_a_resize(num_workers, peers, resized):
-    words = f"{OVERLAP} --num_workers={num_workers}".split()
+    pure = f"{OVERLAP} --config.mean_rank=0"
+    words = f"{pure} --num_workers={num_workers}".split()
     new = as_json(resolve_for_hosts(parse_command(*words)))
     assert new[PEERS] == peers
-    assert resume(f"{OVERLAP} --num_workers={resized}", new, resizes=True)[PEERS] == peers
+    assert resume(f"{pure} --num_workers={resized}", new, resizes=True)[PEERS] == peers
     assert resolve_for_hosts(parse_command(*words, "--peers=3"))[PEERS] == 3
 
 
