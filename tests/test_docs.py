@@ -37,6 +37,7 @@ from experiments.finetuning import report
 from experiments.frontier import final_bits
 from experiments.paper import speed
 from experiments.paper.claims import batch_tables, verdict_table, worker_tables
+from experiments.studies import many_workers
 from tests.pages import ROOT, blocks, commands, commands_of_the_readme_s_table, config_files
 from tests.tiers import PARTS
 from tests.trainer import made_up
@@ -198,8 +199,10 @@ def test_the_readmes_program_gives_the_bits_of_the_long_form(num_workers, is_sim
     (program,) = blocks(ROOT / "README.md", "python")
     workers = num_workers if is_simulated else f"cj.make_mesh({num_workers}, devices=jax.devices()[:{num_workers}])"
     program = program.replace("workers = 8", f"workers = {workers}").replace("range(300)", "range(20)")
-    adamw, peers = f"cj.gossip_adamw(1e-2, {num_workers}, b2=0.999, sketch=True)", 3 if num_workers > 8 else 1
-    long_form = f"cj.as_optax(cj.crossover_sgd({adamw}, {num_workers}, peers={peers}, wire='int8', overlap=True))"
+    adamw = f"cj.gossip_adamw(1e-2, {num_workers}, b2=0.999, measured=True)"
+    long_form = (
+        f"cj.as_optax(cj.with_low_rank_mean(cj.crossover_sgd({adamw}, {num_workers}, wire='int8', overlap=True)))"
+    )
     exec(program, found := {})
     exec(re.sub(r"tx = \S+", f"tx = {long_form}", program), expected := {})
     assert found["loss"].shape == (num_workers,)
@@ -349,7 +352,7 @@ def test_the_commands_of_a_page_run_in_a_short_form(page, images, tmp_path):
 
 def test_the_commands_of_the_readme_s_table_are_understood():
     table = commands_of_the_readme_s_table()
-    assert len(table) == 4
+    assert len(table) == 5
     for words in table:
         check_flags(ROOT / "README.md", *command_of(words))
 
@@ -393,7 +396,7 @@ def share_of_a_run(row):
 def percent_above_allreduce():
     """Return the interval of each arm of the studies behind the advice, paired with the baseline of its problem."""
     losses = {}
-    for study in ("lm_bytes", "lm_links", "overlap"):
+    for study in ("lm_bytes", "lm_links"):
         losses |= by_arm_and_seed(study, "loss")
     intervals = {}
     for arm, runs in losses.items():
@@ -408,12 +411,16 @@ def figures_of_links():
     rows, intervals = links.read_rows(), percent_above_allreduce()
     arms = {
         "allreduce": "bfloat16",
-        "crossover_overlap": "overlapped, |one peer overlapped, Muon, 8|three peers overlapped, Muon, 32",
         "allreduce_overlap": "overlapped bfloat16",
         "diloco": "diloco",
     }
+    studied = {"crossover_overlap": many_workers.GOSSIP, "allreduce_int8": many_workers.INT8}
+    cells = many_workers.compare_all(many_workers.read_losses())
     for line, row in rows.items():
-        means = [interval.mean for arm, interval in intervals.items() if re.match(arms[line], arm)]
+        if line in studied:
+            means = [x[:, 0].mean() for (_, arm, n, _), x in cells.items() if arm == studied[line] and n <= 32]
+        else:
+            means = [interval.mean for arm, interval in intervals.items() if re.match(arms[line], arm)]
         loss = f"{min(means):+.1f} to {max(means):+.1f} %"
         yield f"{links.LABELS[line]} | {links.format_slowest_link(rows, line)} | {row['gib_per_gpu']} | {loss}"
     exact, gossip = (links.compute_slowdown(rows, line, 50) for line in ("allreduce_overlap", "crossover_overlap"))
@@ -630,8 +637,13 @@ def test_the_costs_in_loss_are_those_of_their_sweeps():
     page, study = ((ROOT / name).read_text() for name in ("docs/algorithms.md", "experiments/studies/README.md"))
     lines = dict.fromkeys(row["arm"].partition(",")[0] for row in results("lm_links"))
     assert costs_in_loss(lines, "{}, {}", ["AdamW, 8", "AdamW, 32", "Muon, 8", "Muon, 32"]) in study
-    problems = re.findall(r"^overlapped, (.+), \d+$", "\n".join(by_arm_and_seed("overlap", "loss")), re.MULTILINE)
-    assert costs_in_loss(dict.fromkeys(problems), "overlapped, {}, {}", [8, 32]) in page
+    assert many_workers.format_table(many_workers.read_losses()) in page
+    losses = by_arm_and_seed("overlap", "loss")
+    for problem in ("AdamW", "Muon", "non-IID"):
+        ratios = [
+            losses[f"{arm}, {problem}"][13] / losses[f"AllReduce, {problem}"][13] for arm in ("pure gossip", "default")
+        ]
+        assert with_minus(" | ".join(f"{100 * ratio - 100:+.1f}" for ratio in ratios)) in study
 
 
 def test_the_table_at_8b_is_that_of_the_compiled_programs():

@@ -135,15 +135,21 @@ def compare(losses: dict[Run, float], run: Run) -> tuple[float, float]:
     return excess, STEPS / np.exp(np.polyval(np.polyfit(exact[pair], np.log(lengths[pair]), 1), losses[run]))
 
 
+def compare_all(losses: dict[Run, float]) -> dict[tuple, np.ndarray]:
+    """Return `compare` of all runs but AllReduce's as `[seeds, 2]`, by width, arm, workers and learning rate."""
+    cells = itertools.groupby(sorted(run for run in losses if run.arm != EXACT), lambda run: run[:4])
+    return {cell: np.array([compare(losses, run) for run in runs]) for cell, runs in cells}
+
+
 def format_table(losses: dict[Run, float]) -> str:
     """Format each arm's mean excess loss, with its range over the seeds and its mean ratio of steps, as Markdown."""
+    cells = compare_all(losses)
 
-    def format_cell(width: int, arm: str, workers: int, rate: float) -> str:
-        runs = [run for run in losses if run[:4] == (width, arm, workers, rate)]
-        if not runs:
+    def format_cell(*cell: Any) -> str:
+        if cell not in cells:
             return "not run"
-        excess, steps = np.transpose([compare(losses, run) for run in runs])
-        spread = f" ({excess.min():+.1f} to {excess.max():+.1f})" if len(runs) > 1 else ""
+        excess, steps = cells[cell].T
+        spread = f" ({excess.min():+.1f} to {excess.max():+.1f})" if len(excess) > 1 else ""
         ratio = "" if np.isnan(steps[0]) else f"; {steps.mean():.2f}"
         return f"{excess.mean():+.1f} %{spread}{ratio}".replace("-", "\N{MINUS SIGN}")
 

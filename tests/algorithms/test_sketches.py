@@ -1,4 +1,4 @@
-"""`gossip_adamw(sketch=True)`: its equation, oscillating gradients, and sharded leaves."""
+"""`gossip_adamw` with `sketch` or `measured`: its equation, oscillating gradients, and sharded leaves."""
 
 import jax
 import jax.numpy as jnp
@@ -86,3 +86,38 @@ def test_sharded_leaves_are_not_gathered_and_get_the_same_updates(axis_type):
     expected = jax.jit(two_steps)(grads, state)[0]
     for name, update in jax.device_get(compiled(*arguments)[0]).items():
         np.testing.assert_allclose(update[1], expected[name], atol=1e-5)
+
+
+def run_measured(gradients, b1=0.0, b2=0.95):
+    """Return the updates of all workers for gradients `[steps, workers, ...]`."""
+    tx = cj.scale_by_gossip_adam(gradients.shape[1], b1, b2, eps=0.0, measured=True)
+
+    def train(gradients):
+        return jax.lax.scan(lambda state, g: tx.update(g, state)[::-1], tx.init(gradients[0]), gradients)[1]
+
+    return np.asarray(jax.vmap(train, 1, 1, axis_name="worker")(gradients.astype(np.float32)))
+
+
+def test_the_measurement_of_a_small_leaf_follows_the_equation():
+    n, b2 = 4, 0.9
+    gradients = np.random.default_rng(0).normal(size=(10, n, 5, 6)) + 0.5
+    gradients[:, 0] += 2 * (-1) ** np.arange(10)[:, None, None]  # this worker oscillates around the others
+    updates, squares = run_measured(gradients, b2=b2), np.square(gradients).sum((2, 3))
+    v, signal, echo, apart, r = 0.0, 0.0, 0.0, 0.0, np.ones(n)
+    for t, g in enumerate(gradients):
+        v = b2 * v + (1 - b2) * g**2
+        scale = (1 / n + (1 - 1 / n) * r)[:, None, None]
+        np.testing.assert_allclose(updates[t], g / np.sqrt(scale * v / (1 - b2 ** (t + 1))), rtol=1e-4)
+        shared = (n * np.square(g.mean(0)).sum() / squares[t].mean() - 1) / (n - 1)
+        echo, apart = 0.9 * echo + 0.1 * np.sum(g * apart) / squares[t].sum(), g - g.mean(0)
+        signal = b2 * signal + (1 - b2) * (shared + 2 * min(echo, 0) ** 2) * squares[t]
+        r = np.clip(signal / v.sum((1, 2)), 0, 1)
+
+
+def test_private_data_count_as_noise_and_a_bad_gradient_harms_no_other_worker():
+    rng = np.random.default_rng(0)
+    private = rng.normal(size=(8, 100, 50))
+    gradients = 0.3 * rng.normal(size=(80, *private.shape)) + (private - private.mean(0)) + 0.5
+    gradients[20, 0], gradients[30, 1] = 1e12, np.nan
+    moment = np.square(gradients[-1, 2:] / run_measured(gradients)[-1, 2:])
+    assert moment.mean() == pytest.approx(np.square(gradients[40:].mean(1)).mean(), rel=0.3)

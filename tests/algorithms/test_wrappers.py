@@ -57,6 +57,8 @@ def behind(wrapper):
 
 
 def around(wrap):
+    if wrap is None:  # `inject_hyperparams` wraps the function that makes the optimizer
+        return tuple(optax.inject_hyperparams(make)(learning_rate=RATE) for make in (cj.crossover_adamw, optax.adamw))
     return wrap(cj.crossover_adamw(RATE)), wrap(optax.adamw(RATE))
 
 
@@ -79,6 +81,7 @@ PLACES = {
     "lookahead": (inside, lambda tx: optax.lookahead(tx, 4, 0.5)),
     "keep_params_nonnegative": (behind, optax.keep_params_nonnegative()),
     "partition": (around, lambda tx: optax.partition({"all": tx}, {"w": "all"})),
+    "inject_hyperparams": (around, None),
     "masked": (around, lambda tx: optax.masked(tx, {"w": True})),
 }
 
@@ -203,6 +206,14 @@ def test_wrong_ways_to_go_on_from_adamw_name_the_right_one():
         cj.load_adamw_state(cj.crossover_adamw(0.1).init(params), stored)
     with pytest.raises(ValueError, match="`state` must hold"):
         cj.load_adamw_state(stored, state)
+
+
+def test_an_injected_rate_is_set_for_all_workers_beside_a_rank():
+    tx = optax.inject_hyperparams(cj.crossover_adamw, static_args="rank")(learning_rate=RATE, rank=1)
+    state = cj.copies((PARAMS, tx.init(PARAMS)), N)
+    state[1].hyperparams["learning_rate"] = jnp.zeros(N)
+    (params, _), _ = cj.per_worker(make_step(tx), N, split=["x", "y"])(state, X[0], Y[0])
+    np.testing.assert_array_equal(params["w"][0], PARAMS["w"])
 
 
 def test_float32_messages_fit_a_table_of_very_unequal_columns_as_the_plain_loop_does():

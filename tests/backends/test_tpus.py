@@ -18,7 +18,7 @@ from crossover_jax.costs import plan
 
 SGD = optax.sgd(0.1)
 SHAPES = {"embedding": (32_001, 1024), "kernel": (1024, 4096), "head": (1024, 10), "bias": (10,)}
-DTYPES = {"ui8": "uint8", "ui16": "uint16", "i8": "int8", "f32": "float32"}
+DTYPES = {"ui8": "uint8", "ui16": "uint16", "i8": "int8", "f16": "float16", "f32": "float32"}
 COLLECTIVE = re.compile(
     r'"stablehlo\.(collective_permute|all_to_all|all_gather|all_reduce)".*?[}>)] : \(([^)]*)\) -> ([^\n]*)', re.DOTALL
 )
@@ -28,7 +28,7 @@ ADVISED = {
     "all pairs": lambda n: cj.with_crossover(SGD, pretrained=True, all_pairs=True),  # as a run from GPUs resumes
     "int4 in parts": lambda n: cj.as_optax(cj.crossover_sgd(SGD, n, wire="int4", stream=4, overlap=True)),
     "allreduce": lambda n: cj.as_optax(cj.allreduce_sgd(SGD, wire="bfloat16")),
-    "allreduce in int8": lambda n: cj.as_optax(cj.mix_after(SGD, cj.average(wire="int8"))),
+    "allreduce in int8": lambda n: cj.as_optax(cj.allreduce_sgd(SGD, wire="int8")),
     "diloco": lambda n: cj.as_optax(cj.diloco(SGD)),
     "streamed diloco": lambda n: cj.as_optax(cj.diloco(SGD, stream=True)),
 }
@@ -70,7 +70,7 @@ def count_padding(tensor):
 
 
 def assert_little_padding(messages):
-    """All-reduces carry only counters, and in a conditional the repair of state that differs between workers."""
+    """All-reduces carry only counters and the small exact means, and in a conditional the repair of state that differs between workers."""
     sizes = {tensor: count_padding(tensor) for name, tensors in messages for tensor in tensors if name != "all_reduce"}
     assert max(size for size, _ in sizes.values()) > 50_000
     padded = [tensor for tensor, (size, padding) in sizes.items() if padding > size / 100]
@@ -93,11 +93,16 @@ def test_workers_that_share_devices_send_no_padding_either():
     assert_little_padding(find_messages(step.trace(cj.abstract_copies(jnp.zeros(1 << 20), workers))))
 
 
-@pytest.mark.parametrize(("num_workers", "permutes"), [(8, 3), (128, 21)])
+@pytest.mark.parametrize(("num_workers", "permutes"), [(8, 3), (128, 7)])
 def test_an_overlapped_exchange_has_a_permute_for_each_hop_and_peer(num_workers, permutes):
     """Libtpu overlaps a limited number of transfers, which MaxText raises to 100."""
     messages = lower_messages(cj.crossover_adamw(1e-3), num_workers)
-    assert [name for name, tensors in messages if "x" in tensors[0]] == ["collective_permute"] * permutes
+    assert [name for name, tensors in messages if "x" in tensors[0]] == [
+        "all_reduce",
+        *["collective_permute"] * permutes,
+        "all_reduce",
+        "all_reduce",
+    ]
 
 
 @pytest.mark.slow

@@ -54,9 +54,9 @@ def test_stored_lines_give_the_table_and_the_plot(tmp_path):
     overlapped = {"overlapping_share": 0.9, "compute_seconds": 4.03, "overlapping_messages": "[[22.5e9, 0.63]]"}
     compile_8b.store_row(path, {"line": "allreduce_overlap"} | blocking | overlapped)
     rows = links.read_rows(path)
-    assert links.format_table(rows).splitlines()[2:4] == [  # 200 Gbit take 0.5 s and 4 s
+    assert links.format_table(rows).splitlines()[2:5:2] == [  # 200 Gbit take 0.5 s and 4 s
         "| AllReduce in bfloat16 | 20 | 25 | 0 % | 4.00 | 1.12 | 2.00 | 1000 Gbit/s |",
-        "| the same, overlapped | 20 | 25 | 90 % | 4.03 | 1.02 | 1.85 | 250 Gbit/s |",
+        "| in bfloat16, overlapped | 20 | 25 | 90 % | 4.03 | 1.02 | 1.85 | 250 Gbit/s |",
     ]
     links.draw_plot(rows, tmp_path / "links.svg")
     assert all(label in (tmp_path / "links.svg").read_text() for label in links.LABELS.values())
@@ -69,13 +69,14 @@ def test_stored_lines_give_the_table_and_the_plot(tmp_path):
     ("line", "bytes_per_parameter", "share"),
     [
         ("allreduce", 3.5, 0),
+        ("allreduce_int8", 1.75 * 65 / 64, 0),
         ("allreduce_overlap", 3.5, 1),
         ("crossover_overlap", 65 / 64, 1),
         ("diloco", 1.75 * 17 / 64 / 27, 1),
     ],
 )
 def test_a_small_model_sends_the_bytes_of_its_algorithm(line, bytes_per_parameter, share, tmp_path):
-    settings = compile_8b.LINES[line] | {"dataset.sequence": 128, "inner.fsdp": 2, "batch_size": 128}
+    settings = compile_8b.LINES[line] | {"mean_rank": 0, "dataset.sequence": 128, "inner.fsdp": 2, "batch_size": 128}
     sizes = {"hidden_size": 512, "intermediate_size": 1024, "num_attention_heads": 8, "vocab_size": 512}
     row = compile_8b.measure_step(compile_8b.make_config(settings, tmp_path, **sizes), gpu_devices("h100:8x2"))
     print(row)

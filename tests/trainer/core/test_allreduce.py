@@ -28,6 +28,33 @@ def test_in_bfloat16_all_workers_take_the_rounded_mean_or_none_steps(is_simulate
     np.testing.assert_array_equal(update(grads, np.zeros_like(grads)), 0)
 
 
+def round_to_int8(x):
+    """Round the last axis in blocks of 256 values, which have one scale each."""
+    blocks = x.reshape(*x.shape[:-1], -1, 256)
+    scale = np.abs(blocks).max(-1, keepdims=True) / np.float32(127)
+    return (np.round(blocks / scale) * scale).reshape(x.shape)
+
+
+@pytest.mark.each_value_once
+@pytest.mark.parametrize("n", [1, 3, 32])
+@pytest.mark.parametrize("is_simulated", [False, True])
+def test_in_int8_all_workers_take_numpys_rounded_mean_or_none_steps(n, is_simulated):
+    workers = n if is_simulated else cj.make_mesh(n, devices=jax.devices()[:n])
+    algorithm = cj.allreduce_sgd(optax.sgd(1.0), wire="int8")
+    update = cj.per_worker(lambda g, x: algorithm.update(g, algorithm.init(x), x, 0)[0], workers, donate=False)
+    grads = np.random.default_rng(0).standard_normal((n, n * 512), np.float32)
+    found = np.asarray(update(grads, np.zeros_like(grads)))
+    assert (found == found[0]).all()
+    assert np.mean(np.abs(found[0] + round_to_int8(round_to_int8(grads).mean(0))) > 1e-6) < 0.002  # a last bit may tip
+    grads[-1, 3] = np.inf
+    np.testing.assert_array_equal(update(grads, np.zeros_like(grads)), 0)
+
+
+def test_int8_is_refused_with_overlap(tmp_path):
+    with pytest.raises(ValueError, match=r"allreduce.overlap` must be False with --config.allreduce.wire=int8"):
+        trainer.train(config_with(distance, **{"allreduce.wire": "int8", "allreduce.overlap": True}), tmp_path)
+
+
 def config_with(loss, **keys):
     task = trainer.Task(init=lambda key: {"x": jnp.ones(4)}, loss=loss, train_data=POINTS, eval_data=POINTS)
     keys = {"num_workers": 4, "batch_size": 32, "steps": 2, "sgd.momentum": 0.5} | keys

@@ -51,8 +51,10 @@ def test_8b_has_one_message_in_flight_and_fits(line, micro_batches, tmp_path, mo
     algorithm = name_algorithm(LINES[line])
     keys = translate_advice(LINES[line], algorithm)
     launches, reported, gibibytes = compile_8b(algorithm, keys, micro_batches, tmp_path, monkeypatch)
-    assert hides_its_only_message(launches), launches
-    assert reported.byte_share > 0.99
+    assert hides_its_only_message(launches, has_mean=LINES[line].rank != 0), launches
+    assert (reported.share, reported.queued) == (pytest.approx(1, abs=0.01), 0)
+    assert reported.messages <= 4  # gossip, Adam's measurement, and the bases and projections of the low-rank mean
+    assert reported.byte_share > (0.99 if LINES[line].rank == 0 else 0.97)
     assert gibibytes < 64
 
 

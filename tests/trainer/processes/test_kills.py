@@ -132,14 +132,18 @@ def test_a_killed_island_returns_and_both_end_with_the_optimum(algorithm, tmp_pa
 
 
 @pytest.mark.slow
-def test_four_processes_take_the_advice_by_default_and_keep_it_after_a_kill_and_in_one_process(tmp_path):
-    keys, how = {"steps": 60, "checkpoint.every": 20, "checkpoint.keep": 3, "batch_size": 16}, ["--processes=4"]
-    flags = ["--config=lm", "--num_workers=4"]  # on the text of Python's library
-    assert "--algorithm=crossover_overlap" in launch(how, "whole", keys, *flags)
+@pytest.mark.parametrize(("num_workers", "rank", "models"), [(4, None, 0.3), (32, 7, 0.77)])
+def test_processes_take_the_advice_and_keep_it_after_a_kill_and_in_one_process(num_workers, rank, models, tmp_path):
+    keys = {"steps": 60, "checkpoint.every": 20, "checkpoint.keep": 3, "batch_size": max(16, num_workers)}
+    keys |= {"algorithm": "crossover_overlap"} if rank else {}
+    how = ["--processes=2" if rank else "--processes=4"]
+    flags = ["--config=lm", f"--num_workers={num_workers}"]  # on the text of Python's library
+    launch(how, "whole", keys, *flags)
     whole = checkpoints.read_metadata(tmp_path / "whole", 60)
+    assert [whole["config"][key] for key in ("mean_rank", "gossip_adamw.measured")] == [rank, True]
     last = read_rows(tmp_path / "whole")[-1]
     assert last["bits_per_byte"] < 5  # guessing takes 8
-    assert last["sent_bytes/exchange"] / 60 < 0.3 * 4 * 151_872
+    assert last["sent_bytes/exchange"] / 60 < models * 4 * 151_872
 
     def kill_a_process_after_a_checkpoint():
         while not (tmp_path / "killed" / "checkpoints" / "20").exists():
@@ -153,6 +157,7 @@ def test_four_processes_take_the_advice_by_default_and_keep_it_after_a_kill_and_
     assert checkpoints.read_metadata(tmp_path / "killed", 60)["leaves"] == whole["leaves"]
 
     shutil.rmtree(tmp_path / "killed" / "checkpoints" / "60")
-    _, rows = trainer.train(trainer.load_config("lm", num_workers=4, **keys), "killed", devices=jax.devices()[:4])
+    config = trainer.load_config("lm", num_workers=num_workers, **keys)
+    _, rows = trainer.train(config, "killed", devices=jax.devices()[: 2 if rank else 4])
     assert checkpoints.read_metadata(tmp_path / "killed", 60)["config"]["algorithm"] == "crossover_overlap"
     assert rows[-1]["bits_per_byte"] == pytest.approx(last["bits_per_byte"], rel=1e-3)
