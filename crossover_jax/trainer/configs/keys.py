@@ -195,6 +195,7 @@ DATA = [
         "evaluate on `test` even beside a validation split; set by --config.dataset.eval_split=test",
         read_by=(FILES,),
         is_open=True,
+        on_resume="free",  # the digest of the data tells whether the split has changed
         scope="site",
     ),
     Key(
@@ -204,6 +205,7 @@ DATA = [
         read_by=(Reader("a run with --config.dataset.eval_split=test", "dataset.prefer_test"),),
         is_open=True,
         for_new_runs=True,
+        on_resume="free",
         scope="site",
     ),
     _of_host("dataset.eval_data", str, "--eval_data; None: a validation folder, or a part held out", read_by=(FILES,)),
@@ -231,12 +233,12 @@ DATA = [
     Key(
         "dataset.reader_version",
         2,
-        "the rules by which --data is read; a new run takes 3, and a stored run keeps its own",
-        Check("1, 2 or 3", lambda version: version in (1, 2, 3)),
+        "the rules by which --data is read; a new run takes 4, and a stored run keeps its own",
+        Check("from 1 to 4", lambda version: version in (1, 2, 3, 4)),
         (FILES._replace(is_strict=False),),
         is_open=True,
         unrecorded=1,
-        for_new_runs=3,
+        for_new_runs=4,
         scope="site",
     ),
     Key(

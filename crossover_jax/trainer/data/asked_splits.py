@@ -3,6 +3,7 @@
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer.configs.config import is_given
+from crossover_jax.trainer.data.split_names import VOCABULARY
 from crossover_jax.trainer.processes import say
 
 
@@ -20,5 +21,12 @@ def warn_of_stored_choice(dataset: ConfigDict, origin: str) -> None:
     if (dataset.prefer_test or is_given(dataset, "eval_split")) and find_eval_split(dataset) is None:
         say(
             f"WARNING: this run keeps the held-out data that it began with, {origin}, whether or not they are the "
-            "split `test`; `crossover-jax eval --split=test` scores the test split."
+            "split `test`; `crossover-jax eval --split=test` scores the test split, and "
+            "--allow_config_change=dataset.eval_split,data makes the run take it."
         )
+
+
+def is_training_split(dataset: ConfigDict, split: str) -> bool:
+    """Return whether `split` is the one that `config.dataset` trains on, in any of its spellings."""
+    names = (name.removesuffix("[:]") for name in (split, dataset.train_split))
+    return len({(name.isalpha() and VOCABULARY.split_of(name)) or name for name in names}) == 1

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from crossover_jax.trainer.data.split_names import VOCABULARY, Vocabulary
 
-LATEST = 3
+LATEST = 4
 
 
 class Rules(NamedTuple):
@@ -16,6 +16,8 @@ class Rules(NamedTuple):
 
     text_names: Vocabulary = VOCABULARY
     image_names: Vocabulary = VOCABULARY
+    # From version 4 on:
+    reads_split_flags: bool = True  # columns such as `Is Test` split a table of images, and not only `is_valid`
     # From version 3 on:
     # As in Hugging Face `datasets`, a split's keyword counts anywhere in a name, and shard names take precedence.
     follows_datasets: bool = True
@@ -72,7 +74,8 @@ _IMAGE_SPELLINGS_2 = {
     "validation": "validation valid val dev eval evaluation validate",
     "test": "test testing holdout heldout tst",
 }
-_VERSION_2 = Rules(
+_VERSION_3 = Rules(reads_split_flags=False)
+_VERSION_2 = _VERSION_3._replace(
     text_names=Vocabulary(_TEXT_SPELLINGS, _split_text_file_name_v2),
     image_names=Vocabulary(_IMAGE_SPELLINGS_2, _split_image_folder_name_v2),
     follows_datasets=False,
@@ -90,4 +93,4 @@ _VERSION_1 = _VERSION_2._replace(
     measures_deep_pixels=False,
 )
 LATEST_RULES = Rules()
-RULES = {1: _VERSION_1, 2: _VERSION_2, LATEST: LATEST_RULES}
+RULES = {1: _VERSION_1, 2: _VERSION_2, 3: _VERSION_3, LATEST: LATEST_RULES}

@@ -83,10 +83,22 @@ def choose_augmentation(config: ConfigDict) -> None:
         choose(config, "dataset.recipe", PRESET_RECIPES.get(basis(config).preset or "", "fashion_mnist"))
 
 
-def prefer_given_test_split(config: ConfigDict) -> None:
-    """Evaluate --data on its test split, and not its validation split, if the user has named `test`."""
-    is_asked_for = is_given(config, "dataset.eval_split") and config.dataset.eval_split == "test"
-    if is_asked_for and config.dataset.name == tasks.FILES and is_open(config, "dataset.prefer_test"):
+def prefer_given_test_split(config: ConfigDict, recorded: StoredSettings) -> None:
+    """Evaluate --data on its test split, and not its validation split, if the user has named `test`.
+
+    A stored run that has named it before keeps the split that it got then, unless the user allows a change.
+    """
+    key = "dataset.eval_split"
+    if not is_given(config, key) or config[key] != "test" or config.dataset.name != tasks.FILES:
+        return
+    # A config.json without its origins passes every value off as the user's.
+    is_from_run = basis(config).repeated is not None and setting(config, key).depth > 0
+    is_new = recorded.given is not None and recorded.given.get(key) != "test" and not is_from_run
+    if is_new or key in recorded.may_change:
+        for name in ("dataset.prefer_test", "dataset.requires_test"):
+            if not is_given(config, name):
+                choose(config, name, True)
+    elif is_open(config, "dataset.prefer_test"):
         choose(config, "dataset.prefer_test", True)
 
 

@@ -85,7 +85,7 @@ def apply_config_rules(config: ConfigDict, recorded: StoredSettings = NEW_RUN) -
     for key, value in checks.flat_settings(config).items():
         require_json(key, value)
     pin_stored_settings(config, recorded)  # first, since the other rules leave stored values alone
-    defaults.prefer_given_test_split(config)
+    defaults.prefer_given_test_split(config, recorded)
     defaults.take_new_defaults(config)
     defaults.keep_pins_of_repeated_run(config)
     defaults.prefer_given_epochs(config, recorded)

@@ -12,6 +12,8 @@ def describe_eval_data(config: ConfigDict, task: Task) -> str:
     """Return how many examples a score covers, and which they are."""
     kind = get_task_kind(config)
     origin = getattr(task.eval_data, "origin", "") or "the task's `eval_data`"
+    if task.eval_data is task.train_data:
+        origin = "the training data"
     if kind.has_named_data:
         origin = f"{config.dataset.name}, {config.dataset.eval_split}"
     return f"{len(task.eval_data)} {kind.example_unit} of {origin}"

@@ -83,6 +83,22 @@ def test_a_stored_run_keeps_the_data_that_it_got_and_is_told(write, tmp_path, ca
     assert "WARNING: this run keeps the held-out data" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("write", [write_tables, write_text])
+@pytest.mark.parametrize(("before", "allowed"), [(None, []), ("validation", []), ("test", ["dataset.eval_split"])])
+def test_a_stored_run_that_is_now_asked_for_the_test_split_gets_it(write, before, allowed, tmp_path):
+    began = load(write, tmp_path / "all", SIZES, before)
+    recorded = StoredSettings(as_json(began) | {"dataset.requires_test": False}, given_values(began), allowed)
+    config = with_config_rules(load(write, tmp_path / "all", SIZES, "test"), recorded)
+    assert len(tasks.make_task(config).eval_data) == SIZES["test"]
+
+
+def test_eval_of_the_training_split_leaves_out_what_the_run_has_held_out(tmp_path, capsys):
+    root = photos.write(tmp_path / "photos", {"cat": 30, "dog": 30})
+    trainer.train(trainer.load_config(data=root, model="mlp", steps=1, **SMALL), tmp_path / "run")
+    for split in ("train", "training"):
+        assert run_eval(capsys, tmp_path / "run", f"--split={split}")["data"] == "54 images of the training data"
+
+
 def test_eval_scores_and_names_the_test_split_whose_classes_are_swapped(tmp_path, capsys):
     root = write_folders(tmp_path / "photos", SIZES)
     for old, new in (("cat", "was_cat"), ("dog", "cat"), ("was_cat", "dog")):
@@ -91,6 +107,11 @@ def test_eval_scores_and_names_the_test_split_whose_classes_are_swapped(tmp_path
     assert f"4 images of {root / 'validation'}" in capsys.readouterr().out
     table = run_eval(capsys, tmp_path / "run", "--split=test")
     assert (table["data"], table["accuracy"]) == (f"6 images of {root / 'test'}", 0.0)
+    on_test = trainer.load_config(data=root, model="mlp", steps=21, **SMALL, **{"dataset.eval_split": "test"})
+    with pytest.raises(ValueError, match=r"--allow_config_change=data\.$"):
+        trainer.train(on_test, tmp_path / "run", resume=trainer.Resume(allow=["steps", "dataset.eval_split"]))
+    _, rows = trainer.train(on_test, tmp_path / "run", resume=trainer.Resume(allow=["steps", "data"]))
+    assert rows[-1]["eval/mean/accuracy"] == 0
 
 
 def make_deaf_task():

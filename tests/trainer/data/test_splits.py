@@ -7,7 +7,9 @@ import pytest
 
 from crossover_jax import trainer
 from crossover_jax.trainer.data import images
+from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import listing
+from crossover_jax.trainer.data.images import doubts
 from crossover_jax.trainer.settings.resolve import with_config_rules
 from crossover_jax.trainer.settings.revisions import pin_revisions
 from crossover_jax.trainer.settings.stored import StoredSettings
@@ -67,9 +69,54 @@ def test_a_stored_run_keeps_its_images_and_sheets(tmp_path):
     assert texts(load_whole_file(write_data_file(tmp_path / "a.xlsx", book), reader_version=2)) == ["a", "b"]
 
 
+def write_flagged_table(root, header, training, held_out):
+    """Write a table of twelve photos, whose last four rows end in `held_out`."""
+    photos.write(root, {"all": 12})
+    rows = "".join(f"{row}.png,c{row % 2},{training if row < 8 else held_out}\n" for row in range(12))
+    write_data_file(root / "labels.csv", f"file,label,{header}\n{rows}")
+    return root
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        ("is_valid", "False", "True"),
+        ("Is Valid", "FALSE", "TRUE"),
+        ("isValidation", "no", "yes"),
+        ("is-test", "0.0", "1.0"),
+        ("is_training_image", "1", "0"),
+        ("Is Val?", "", "x"),
+        ("is_train,is_val,is_test", "1,0,0", "0,1,0"),
+    ],
+    ids=lambda columns: columns[0],
+)
+def test_a_column_of_yes_and_no_splits_the_rows_of_a_new_run(columns, tmp_path):
+    root = write_flagged_table(tmp_path, *columns)
+    assert sorted(images.load(root, held_out=0.5).evaluation.source.entries[i].key for i in range(4)) == sorted(
+        f"{row}.png" for row in range(8, 12)
+    )
+    assert len(images.load(root, held_out=0.5, reader_version=3).train) == (8 if columns[0] == "is_valid" else 6)
+
+
+@pytest.mark.parametrize("columns", [("use", "train", "test"), ("valid", "0", "1")], ids=lambda columns: columns[0])
+def test_an_unused_column_that_may_split_the_rows_is_a_warning_whose_advice_works(columns, tmp_path, capsys):
+    root = write_flagged_table(tmp_path, *columns)
+    assert len(images.load(root, held_out=0.5).train) == 6
+    assert f"warning: 12 rows with the unused column `{columns[0]}`" in capsys.readouterr().out
+    assert len(images.load(root, held_out=0.5, columns=f"{columns[0]}=split").train) == 8
+
+
+def test_a_label_that_stands_for_a_missing_value_or_an_error_is_a_warning():
+    placeholders = ["NaN", "#DIV/0!", "inf", "-Infinity", "#N/A", "#NAME?", "#WERT!", "<NA>", "None", "\\N", "Err:502"]
+    for name in [*placeholders, "infant", "#1", "none", "nat"]:
+        account = Account()
+        doubts.check_class_names({"cat": 2, name: 2}, account)
+        assert any("in a class called" in line for line in account.lines()) == (name in placeholders), name
+
+
 def test_only_a_new_run_takes_the_latest_rules(tmp_path):
     config = trainer.load_config(model="decoder", data=str(write(tmp_path, ["a.txt"])))
-    assert with_config_rules(config).dataset.reader_version == 3
+    assert with_config_rules(config).dataset.reader_version == 4
     assert with_config_rules(config, StoredSettings({"dataset.reader_version": 2})).dataset.reader_version == 2
 
 

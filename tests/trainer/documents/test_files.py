@@ -117,7 +117,7 @@ def test_a_mapping_holds_in_every_format(name, tmp_path):
         ({"columns": "answer=reply"}, "write reply=answer"),
         ({"columns": "id"}, "pairs COLUMN=ROLE"),
         ({"encoding": "hex"}, "must be an encoding of text"),
-        ({"reader_version": 4}, "must be from 1 to 3"),
+        ({"reader_version": 5}, "must be from 1 to 4"),
     ],
 )
 def test_a_wrong_setting_is_named(setting, cause, tmp_path):

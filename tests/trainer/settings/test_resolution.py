@@ -186,7 +186,7 @@ def test_shipped_configs_and_documented_commands_resolve_as_in_version_0_4(case)
     values = get_stable_values(config, hosts=case["hosts"], is_island=command == "island")
     defaults["checkpoint.every"] = -1  # a new default: by time, where nobody has set a number of steps
     if values["dataset.name"] == "files":
-        defaults["dataset.reader_version"] = 3
+        defaults["dataset.reader_version"] = 4
     if "--model=resnet" in words:  # pretrained
         new_defaults = {"model.options.norm": "frozen", "schedule.learning_rate": 1e-4}
     elif basis(config).preset == "task":

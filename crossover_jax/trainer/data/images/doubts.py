@@ -16,7 +16,9 @@ PORTIONS = {"batch", "part", "fold", "split", "shard", "chunk", "set", "site", "
 INPUTS = {"images", "image", "img", "imgs", "jpegimages"}
 TARGETS = {"masks", "mask", "labels", "annotations", "segmentations", "segmentationclass", "gt", "thumbnails"}
 NO_CLASS = re.compile(
-    r"un(labell?ed|sorted|classified)|n/?a|nan|null|[?-]|(test|val|valid|validation)[ _-]?(set|data|images)?"
+    r"un(labell?ed|sorted|classified)|(test|val|valid|validation)[ _-]?(set|data|images)?"
+    # How programs and spreadsheets write a missing value or an error, such as <NA>, -inf, #DIV/0! or Err:502:
+    r"|<?n[/.]?a[.>]?|[+-]?(nan|inf|infinity)|\(?null\)?|(?-i:None|NaT)|undefined|\\N|[?-]+|#\S+[!?]|#n/?[adv]|err:\d+"
     r"|(batch|part|fold|shard|chunk|images)[ _-]?\d+",
     re.IGNORECASE,
 )

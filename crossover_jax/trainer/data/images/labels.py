@@ -5,11 +5,15 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from crossover_jax.trainer.data.column_roles import as_flag, normalize_name
-from crossover_jax.trainer.data.images.tables import Table, find_assigned, find_by_name, is_index
+from crossover_jax.trainer.data.images.tables import Table, find_assigned, find_by_name, is_index, to_text
+from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
 
 SHARD = re.compile(r"(.+?)-\d{5}-of-\d{5}.*")  # as `datasets` names the files of a split
 CAPTIONS = ("text", "caption", "prompt", "description")
 IS_VALID = {"true": "validation", "1": "validation", "false": "train", "0": "train"}  # fastai's column
+BOOLEANS = dict.fromkeys(("true", "t", "yes", "y", "x", "1"), True) | dict.fromkeys(
+    ("false", "f", "no", "n", "0"), False
+)
 
 
 class NoLabels(ValueError):
@@ -60,22 +64,44 @@ def read_labels(table: Table, taken: Collection[str | None], roles: Mapping[str,
     return Labels([column], cells, [])
 
 
-def read_splits(table: Table, roles: Mapping[str, str]) -> tuple[str | None, list[str | None]]:
-    """Return the split column, if any, and each row's split as that column or the table's path gives it."""
+def read_splits(table: Table, roles: Mapping[str, str]) -> tuple[list[str], list[str | None]]:
+    """Return the columns that split the rows, if any, and each row's split as they or the table's path give it."""
     split_of = table.folder.vocabulary.split_of
     table_split = split_of_table(table)
     named = find_assigned("split", table.columns, roles)
-    for column in named or find_by_name(
-        "split", [column for column in table.columns if normalize_name(column) not in roles]
-    ):
+    unassigned = [column for column in table.columns if normalize_name(column) not in roles]
+    flags = _find_split_flags(table, named or unassigned, is_named=bool(named))
+    for column in [column for column in named or find_by_name("split", unassigned) if column not in flags]:
         cells = table.cells(column)
         if table.arrow is not None and (names := table.arrow.class_names().get(column)):
             cells = _look_up_class_names(table, cells, names)
         if normalize_name(column) == "is_valid":
             cells = [IS_VALID.get(cell.lower(), cell) for cell in cells]
         if named or normalize_name(column) == "split" or any(map(split_of, set(cells))):
-            return column, [split_of(cell) or cell or table_split for cell in cells]
-    return None, [table_split] * len(table.rows)
+            return [column], [split_of(cell) or cell or table_split for cell in cells]
+    splits = []
+    for row in table.rows.values():
+        marks = {split: BOOLEANS.get(to_text(row.get(column)).lower()) for column, split in flags.items()}
+        split = next((name for name in (*HELD_OUT, "train") if marks.get(name)), None)  # held out if marked twice
+        if split is None and False in marks.values():
+            split = "validation" if marks.get("train") is False else "train"
+        splits.append(split or table_split)
+    return list(flags), splits
+
+
+def _find_split_flags(table: Table, columns: list[str], *, is_named: bool) -> dict[str, str]:
+    """Return the columns that say by yes or no whether a row is in a split, as `Is Valid` does, with that split.
+
+    Unless the user has named the column, its name must begin with "is": `train` alone may be a class.
+    """
+    flags = {}
+    for column in columns if table.folder.rules.reads_split_flags else ():
+        name, is_question = re.subn(r"^is[\W_]*", "", column.strip(), flags=re.IGNORECASE)
+        split = None if VOCABULARY.other_words(name) else VOCABULARY.split_of(name)
+        cells = {cell.lower() for cell in table.cells(column)} - {""}
+        if split and (is_question or is_named) and cells and cells <= BOOLEANS.keys():
+            flags[column] = split
+    return flags
 
 
 def split_of_table(table: Table) -> str | None:

@@ -14,6 +14,7 @@ from crossover_jax.trainer.data.documents import formats
 from crossover_jax.trainer.data.images import decoding, packed
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import FileIndex
+from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
 from crossover_jax.trainer.quoting import for_shell
 
 NumberedRows = list[tuple[int, dict[str, Any]]]
@@ -32,6 +33,7 @@ NAMES = {
 }
 ROLES = tuple(NAMES)
 SAMPLE_ROWS = 200  # the number of rows sampled to find the image column
+MOST_SPLITS = 5
 LONGEST_LINE = 8192  # longer lines are not matched against `PATH_AND_LABEL`, which takes quadratic time
 NUMBERED = re.compile(r"#\d+$")  # the suffix that `table_rows` adds to empty and duplicate column names
 PATH_AND_LABEL = re.compile(r"(.+?\.[a-z]\w{2,3})[ \t,;]+([^\t,;]+)", re.IGNORECASE)  # a line as for Caffe: "a/1.jpg 7"
@@ -166,8 +168,18 @@ def note_unused(table: Table, used: Collection[str | None], roles: Mapping[str, 
             role = "image" if column in encoded else "label"
             advice = f"pass {as_flag({column: role})} or {for_shell(column)}={IGNORE}"
             account.warn("row", f"with the unused column `{column}`", table.name, count=count, advice=advice)
+        elif column not in encoded and _suggests_splits(table, column):
+            advice = f"if it splits the rows, pass {as_flag({column: 'split'})}, or else {for_shell(column)}={IGNORE}"
+            account.warn("row", f"with the unused column `{column}`", table.name, count=count, advice=advice)
         else:
             account.note("row", f"with the unused column `{column}`", table.name, count=count)
+
+
+def _suggests_splits(table: Table, column: str) -> bool:
+    """Return whether a column has a few different values, and these or its name refer to a held-out split."""
+    values = set(table.cells(column))
+    names = [name for name in (column, *values) if not set(VOCABULARY.other_words(name)) - {"is", "in", "for"}]
+    return 1 < len(values) <= MOST_SPLITS and any(VOCABULARY.split_of(name) in HELD_OUT for name in names)
 
 
 def _read_path_list(folder: Folder, file: str) -> NumberedRows:

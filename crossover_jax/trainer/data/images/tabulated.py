@@ -101,8 +101,8 @@ class Tabulated:
             )
             self.asides.append(error)
             return
-        split_column, splits = labels.read_splits(table, self._roles)
-        label_columns, cells, classes = labels.read_labels(table, [image_column, split_column], self._roles)
+        split_columns, splits = labels.read_splits(table, self._roles)
+        label_columns, cells, classes = labels.read_labels(table, [image_column, *split_columns], self._roles)
         self._require_one_data_set(table)
         self.account.merge(file_account)
         self.used.append((table.folder, table.file))
@@ -111,7 +111,7 @@ class Tabulated:
         self.columns.update(table.columns)
         self.label_column = label_columns[0]
         self.classes = list(dict.fromkeys([*self.classes, *classes]))
-        tables.note_unused(table, [image_column, split_column, *label_columns], self._roles, self.account)
+        tables.note_unused(table, [image_column, *split_columns, *label_columns], self._roles, self.account)
 
         images = None
         paths = dict(zip(table.rows, table.cells(image_column), strict=True))
