@@ -21,6 +21,7 @@ from crossover_jax.trainer.checkpoints import stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model
 from crossover_jax.trainer.checkpoints.model import open_stored_models, read_at_step
 from crossover_jax.trainer.configs.config import as_stored, recording_reads
+from crossover_jax.trainer.data.asked_splits import is_training_split
 from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker, warn_of_island_model
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.paths import RunPath, run_path
@@ -113,11 +114,14 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
     if args.split is None and args.eval_data is None:
         return config, task
     kind = tasks.get_task_kind(config)
+    has_our_reader = config.dataset.name == tasks.FILES and (not kind.is_user_code or task.language_model is not None)
+    if has_our_reader and args.eval_data is None and is_training_split(config.dataset, args.split):
+        return config, dataclasses.replace(task, eval_data=task.train_data)  # without what the run has held out
     if args.eval_data is not None and kind.has_named_data:
         raise ValueError(f"`--eval_data` needs a run on --data, got one on {config.dataset.name}: pass --split.")
     asked = as_stored(load_config(_keys_of_flags(args) | kind.data_settings(task)))  # records which keys are read
     with recording_reads() as read_keys:
-        eval_data = tasks.make_task(asked).eval_data
+        eval_data = stored_run.make_task(record, asked).eval_data
     asked_task = dataclasses.replace(task, eval_data=eval_data)
     if kind.is_user_code:
         _check_flags_took_effect(args, config, read_keys, task, asked_task)

@@ -11,7 +11,6 @@ import contextlib
 import copy
 import json
 import math
-import os
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
@@ -22,6 +21,7 @@ import ml_collections
 from crossover_jax._base.outer_state import OuterState
 from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.checkpoints import Checkpoints, outer_state
+from crossover_jax.trainer.checkpoints.project import describe_project
 from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.checkpoints.timing import SaveTimer
 from crossover_jax.trainer.configs.config import given_values
@@ -117,6 +117,7 @@ class Loop:
         self._is_stopping = False
         self._is_save_asked = False
         self._fingerprint = start.fingerprint
+        self._project = describe_project(as_json(config), run.storage.root)._asdict()
         self._shown_progress = int(position.progress)
         self.history = History.from_json(start.history)
         self._has_evaluated = False
@@ -356,7 +357,8 @@ class Loop:
         if self._checkpoints.last == position.step:  # this step was saved before a resume, without its evaluation
             self._checkpoints.amend(position.step, progress, score=score, wins_tie=wins_tie)
         else:
-            record = self._job.record(position) | progress | {"directory": os.getcwd()}  # for relative paths
+            record = self._job.record(position) | progress | {"project": self._project}
+            record["directory"] = self._project["directory"]  # where earlier versions look for it
             record["given_values"] = given_values(self._run.config)
             record["fingerprint"] = self._fingerprint
             stored, outer_record = outer_state.attach_outer_state(state, self._job.outer_state())
@@ -381,7 +383,7 @@ class Loop:
             return report.Log(None, num_steps=self._job.num_steps)
         with warn_on_write_error(CONFIG):
             rewrite(storage.local / CONFIG, json.dumps(as_json(config), indent=1))
-            rewrite(storage.local / ORIGINS, origins_text(config))
+            rewrite(storage.local / ORIGINS, origins_text(config, project=self._project))
         wandb = None
         if self._run.options.wandb is not None:
             names = {"project": self._run.options.wandb, "name": storage.root.name, "notes": title(config)}

@@ -11,6 +11,7 @@ import functools
 import gc
 import itertools
 import os
+import pathlib
 import runpy
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -24,6 +25,7 @@ import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import continuation, single_replica, stored_run
 from crossover_jax.trainer.checkpoints.facts import model_facts
+from crossover_jax.trainer.checkpoints.project import describe_project
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, check_record, first_or_restored
 from crossover_jax.trainer.core.algorithms import streams_between_workers
 from crossover_jax.trainer.core.applied_rate import applied_schedule
@@ -45,13 +47,16 @@ from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.files.paths import RunPath
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.files.workdir import (
     DIVERGED,
     FINISHED,
     METRICS,
+    ORIGINS,
     Row,
     read_rows,
     record_outcome,
+    rewrite,
     warn_on_write_error,
 )
 from crossover_jax.trainer.hardware.announcement import announce
@@ -62,10 +67,7 @@ from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.loop import Loop, Position, title
 from crossover_jax.trainer.planning.admission import check_step
 from crossover_jax.trainer.planning.cores import avoid_cache_for, avoid_page_faults, num_cores, spread_over_cores
-from crossover_jax.trainer.processes import (
-    Preempted,  # noqa: F401  # what `train` raises, for its callers
-    changes,
-)
+from crossover_jax.trainer.processes import Preempted, changes
 from crossover_jax.trainer.processes.spare_devices import own_devices
 from crossover_jax.trainer.quoting import for_shell
 from crossover_jax.trainer.reporting.baseline import make_criteria, with_baseline
@@ -79,6 +81,7 @@ from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.link import suggest_link_flag
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.muon import automatic_muon_keys
+from crossover_jax.trainer.settings.origins import origins_text
 from crossover_jax.trainer.settings.resolve import choose_devices, settle, with_config_rules
 from crossover_jax.trainer.settings.stored import automatic_layout_keys, read_stored_settings
 from crossover_jax.trainer.task import Task
@@ -138,13 +141,14 @@ def train(
     config = with_arguments(config, task=task, algorithm=algorithm)
     options = Options(resume, profile, wandb, on_step, on_metrics, on_checkpoint, should_stop)
     with Run(config, options) as run:
-        with run.setting_up(workdir):
+        with contextlib.ExitStack() as set_up_scope, run.setting_up(workdir):
             announce(devices)
+            with processes.agreement():
+                if processes.is_first() and not checkpoints.steps(run.storage.root):
+                    require_no_orphaned_rows(run.storage.local, run.storage.root)
+                    set_up_scope.enter_context(storing_command(run))
             resume_hint = "" if config.checkpoint.every is None else f"; --workdir={for_shell(workdir)} resumes it"
             processes.say(f"this run is in {workdir}{resume_hint}")
-            with processes.agreement():
-                if processes.is_first():
-                    require_no_orphaned_rows(run)
             settled = settle_config(config, run.storage.root, devices, resume)
             run.config, task, cluster, resume = settled.config, settled.task, settled.cluster, settled.resume
             run.slow_steps = settled.slow_steps
@@ -152,7 +156,8 @@ def train(
                 workers = place_workers(run.config, settled.devices)
             if isinstance(workers, jax.sharding.Mesh | SharedDevices):
                 processes.say(f"hierarchy: {describe_hierarchy(workers)}")
-            workers = spread_over_cores(run.config, task, cluster, workers, settled.stored_cores)
+            stored_cores = settled.record.provenance.get(CORES, 1) if settled.record else None
+            workers = spread_over_cores(run.config, task, cluster, workers, stored_cores)
             job = set_up_on_cores(run.config, task, workers)
             require_nccl_for(job.step)
             check_step(job.step, run.config, task, cluster)
@@ -341,7 +346,7 @@ class Settled(NamedTuple):
     cluster: Cluster
     devices: Sequence[jax.Device]  # those that the workers fit
     resume: Resume  # which also allows the changes that the trainer has made
-    stored_cores: int | None  # over which the resumed run had spread its simulated workers
+    record: Record | None  # of the newest checkpoint
 
 
 def settle_config(
@@ -361,8 +366,7 @@ def settle_config(
             check_record(root, record, as_json(config) | {"data": tasks.digests(task)}, resume)
             require_steps_ahead(config, record.step, count_steps(config, task.train_data))
     suggest_link_flag(config, task, jax.process_count())
-    stored_cores = record.provenance.get(CORES, 1) if record else None
-    return Settled(config, task, slow_steps, cluster, devices, resume, stored_cores)
+    return Settled(config, task, slow_steps, cluster, devices, resume, record)
 
 
 def require_steps_ahead(config: ConfigDict, step: int, num_steps: int) -> None:
@@ -448,13 +452,33 @@ def set_up(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
     )
 
 
-def require_no_orphaned_rows(run: Run) -> None:
-    """Raise `ValueError` if the folder has the metrics of a run that cannot be resumed: they would be written over."""
-    if (run.storage.local / METRICS).stat().st_size and not checkpoints.steps(run.storage.root):
+def require_no_orphaned_rows(local: pathlib.Path, root: RunPath) -> None:
+    """Raise `ValueError` if the `local` copy of a folder without checkpoints has metrics, which would be lost."""
+    if (local / METRICS).exists() and (local / METRICS).stat().st_size:
         raise ValueError(
-            f"`workdir` must not hold the {METRICS} of a run without checkpoints, got {run.storage.root}: name another "
-            "one."
+            f"`workdir` must not hold the {METRICS} of a run without checkpoints, got {root}: name another one."
         )
+
+
+@contextlib.contextmanager
+def storing_command(run: Run) -> Iterator[None]:
+    """Store a new run's command before the block sets it up, so that --workdir alone can start it again.
+
+    If the block fails, the folder keeps its earlier command, or else notes that this one may need a correction.
+    """
+    path = run.storage.local / ORIGINS
+    config = with_config_rules(run.config)
+    project = describe_project(as_json(config), run.storage.root)._asdict()
+    earlier = path.read_text(errors="replace") if path.exists() else None
+    rewrite(path, origins_text(config, project=project))
+    run.storage.sync()
+    try:
+        yield
+    except Exception as error:
+        if not isinstance(error, Preempted):
+            with contextlib.suppress(OSError):  # the first error matters more
+                rewrite(path, earlier or origins_text(config, project=project, was_refused=True))
+        raise
 
 
 def starting_point(run: Run, job: MeshJob, resume: Resume) -> Start:

@@ -1,6 +1,7 @@
 """Tells the user what a changed task or changed data mean for the run that is resumed."""
 
 import math
+import os
 
 import ml_collections
 
@@ -19,8 +20,8 @@ LENGTH_KEYS = ("steps", "epochs")
 def with_fingerprint(start: Start, config: ml_collections.ConfigDict, task: Task) -> Start:
     """Add the fingerprint of a user's task to `start`, and warn if the task has changed since the checkpoint.
 
-    A change is not refused, because another version of JAX traces the same code differently. All processes must
-    call this.
+    An edit is not refused, because another version of JAX traces the same code differently. A different task from
+    another folder's file of the same name raises `ValueError`. All processes must call this.
     """
     if not tasks.get_task_kind(config).is_user_code:
         return start
@@ -33,6 +34,11 @@ def with_fingerprint(start: Start, config: ml_collections.ConfigDict, task: Task
     fields = changed_fields(before, now)
     if "data" in start.changed:  # the user has allowed that
         fields = [field for field in fields if field not in ("train_data", "eval_data", "preprocess")]
+    if fields and start.shadowed_task:
+        raise ValueError(
+            f"`config.task` must be that of the run, {start.shadowed_task}, got another task from the file of that "
+            f"name in {os.getcwd()}: resume in the run's own folder, or pass --allow_config_change=task."
+        )
     if fields:
         processes.say(
             f"WARNING: {describe_change(config.task, fields, before, now)} The run keeps the weights of its "

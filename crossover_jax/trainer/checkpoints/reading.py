@@ -56,7 +56,7 @@ def try_newest_first(
 
 def load_record(workdir: RunPath, step: int) -> Record:
     """Read a checkpoint's record. Raises as `read_metadata` does."""
-    return parse_record(read_metadata(workdir, step))
+    return parse_record(read_metadata(workdir, step))._replace(location=workdir)
 
 
 def load_newest_record(workdir: RunPath) -> Record | None:

@@ -21,6 +21,7 @@ from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, outer_state, single_replica
 from crossover_jax.trainer.checkpoints.conversion import find_earlier_shapes, start_workers
 from crossover_jax.trainer.checkpoints.errors import describe_common_cause
+from crossover_jax.trainer.checkpoints.project import find_shadowed_task
 from crossover_jax.trainer.configs.keys import ALGORITHMS, KEYS, key_in_effect, keys_with, optimizer_family
 from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.step import TrainState
@@ -65,6 +66,7 @@ class Start(NamedTuple):
     fingerprint: Mapping[str, Any] | None = None  # of a user's task
     history: Mapping[str, Any] | None = None  # the evaluations that the verdict compares
     outer_state: OuterState | None = None  # of an island that takes outer steps
+    shadowed_task: str | None = None  # the file of the run's task, if this start has imported another of that name
 
 
 def first_or_restored(
@@ -84,7 +86,7 @@ def first_or_restored(
 
     def restore_target(record: Record) -> TrainState:
         check_record(workdir, record, now, resume)
-        return _restore_target(record, config, program, workers)
+        return stored_shapes(record, config, program, workers)
 
     pretrained = program.task.pretrained
     newest, damaged = read_newest(workdir, restore_target, None if pretrained is None else pretrained.params)
@@ -113,6 +115,7 @@ def first_or_restored(
         changed=_changed_keys(_settings_of(record), now),
         fingerprint=record.fingerprint,
         history=record.history if _has_same_eval_data(record, provenance["data"]) else None,
+        shadowed_task=None if "task" in resume.allow else find_shadowed_task(record.project, config.task),
     )
 
 
@@ -349,9 +352,7 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, re
     )
 
 
-def _restore_target(
-    record: Record, config: ml_collections.ConfigDict, program: Program, workers: Workers
-) -> TrainState:
+def stored_shapes(record: Record, config: ml_collections.ConfigDict, program: Program, workers: Workers) -> TrainState:
     """Return the shapes that the checkpoint must have, placed on this run's devices."""
     old = record.num_workers
     new = config.num_workers

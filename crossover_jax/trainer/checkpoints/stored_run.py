@@ -1,13 +1,14 @@
 """Rebuilds the config and the task of a stored run on any machine, loading no more than the caller needs."""
 
 import dataclasses
-import glob
 import os
 from functools import partial
 
 import ml_collections
 
 from crossover_jax.trainer import models, processes, tasks, user_code
+from crossover_jax.trainer.checkpoints import project
+from crossover_jax.trainer.checkpoints.project import CODE_KEYS
 from crossover_jax.trainer.configs.config import Setting, set_basis, setting
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.models.language import target
@@ -17,7 +18,6 @@ from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint, describe_change
 from crossover_jax.trainer.tasks.kinds import without_user_task
 
-CODE_KEYS = ("task", "algorithm", "optimizer")
 DEVICE_SPECIFIC_KEYS = ("model.options.attention",)  # this machine may lack the kernel
 
 
@@ -36,16 +36,15 @@ def rebuild_config(
     config = config_of({key: value for key, value in record.config.items() if key not in DEVICE_SPECIFIC_KEYS})
     if "bn_groups" in config.model.options:
         config.model.options.bn_groups = 1
-    if record.directory is not None:
-        _resolve_paths(config, record.directory)
+    _resolve_paths(config, record, imports=not no_user_code)
     if data_dir is not None:
-        config.dataset.data_dir = os.fspath(data_dir)
+        config.dataset.data_dir = _for_task(config, "dataset.data_dir", data_dir)
     if base is not None:
         if config.model.name in models.MODELS:
             raise ValueError(f"`--base` must be left out for a run that began from no given model, got {base}.")
         if os.fspath(base) != config.model.name:
             config.model.revision = None
-        config.model.name = os.fspath(base)
+        config.model.name = _for_task(config, "model.name", base)
     for key in CODE_KEYS:
         if no_user_code and user_code.needs_import(config[key]):
             processes.say(f"--no_user_code: going by the run's config, without its {key} {one_line(config[key])}")
@@ -84,7 +83,7 @@ def task_with_data(record: Record, config: ml_collections.ConfigDict) -> Task:
 
     Raises `ValueError` and `DataMissing` unless the data and the frozen weights are those of the run.
     """
-    task = tasks.make_task(config)
+    task = make_task(record, config)
     require_same_frozen(record, config, task)
     require_same_data(record, config, task)
     return task
@@ -107,16 +106,16 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
     if kind.needs_data:
         return task_with_data(record, config)
     if not kind.is_language_model:
-        task = tasks.make_task(config, with_data=False)
+        task = make_task(record, config, with_data=False)
         require_same_frozen(record, config, task)
         _warn_of_other_task(record, config.task, task)
         return task
 
     # A language model: build the task from shapes first, and load frozen weights only if they are needed.
     with target.planning(target.current()):
-        task = tasks.make_task(config, with_data=False)
+        task = make_task(record, config, with_data=False)
     if task.frozen is not None and (with_frozen or get_language_model(task).source.stored):
-        task = tasks.make_task(config, with_data=False)
+        task = make_task(record, config, with_data=False)
         require_same_frozen(record, config, task)
     if facts is None:
         return task
@@ -184,23 +183,29 @@ def _get_task_kind(config: ml_collections.ConfigDict) -> tasks.Kind:
         raise ValueError(f"The run began from {config.model.name}; --base names it if it has moved. {error}") from None
 
 
-def _resolve_paths(config: ml_collections.ConfigDict, directory: str) -> None:
-    """Resolve the config's relative paths against the folder in which the run was started, where they still exist."""
+def make_task(record: Record, config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
+    """Build a stored run's task. The user's code runs in its project's folder, where it may open files."""
+    name, path = record.config.get("task"), project.list_paths(record.config).get("task")
+    folder = None
+    if user_code.needs_import(config.task) and name is not None:
+        found = project.find_folder(record.project, record.location, path) if path else None
+        if config.task in (name, project.join_folder(found or "", "task", name)):  # else --task has replaced it
+            folder = found or record.project.directory
+    with project.working_in(folder, imports=True):
+        return tasks.make_task(config, with_data=with_data)
 
-    def resolve_path(path: str) -> str:
-        there = os.path.join(directory, path)
-        exists = os.path.exists(there) or any(glob.iglob(path, root_dir=directory, recursive=True))
-        return there if exists and directory != os.getcwd() else path
 
-    for key in ("dataset.data_dir", "dataset.eval_data", "model.base"):
-        if config[key] is not None:
-            config.update_from_flattened_dict({key: resolve_path(config[key])})
-    if config.model.name not in models.MODELS:
-        config.model.name = resolve_path(config.model.name)
-    if config.task is not None and is_available(config.task):
-        source, function = user_code.split(config.task)
-        config.task = f"{resolve_path(source)}:{function}"
-    for key in ("algorithm", "optimizer"):
-        if user_code.is_user_code(config[key]) and is_available(config[key]):
-            source, function = user_code.split(config[key], key)
-            config[key] = f"{resolve_path(source)}:{function}"
+def _for_task(config: ml_collections.ConfigDict, key: str, value: str | os.PathLike) -> str:
+    """Return a flag's path so that it stays valid for a user's task, which may run in another folder."""
+    path = project.list_paths({key: os.fspath(value)}).get(key)
+    return os.path.abspath(path) if config.task and path and project.list_matches(os.curdir, path) else os.fspath(value)
+
+
+def _resolve_paths(config: ml_collections.ConfigDict, record: Record, *, imports: bool) -> None:
+    """Make the relative paths of a run's config valid in the current folder. With `imports`, so are its modules."""
+    for key, path in project.list_paths(record.config).items():
+        folder = project.find_folder(record.project, record.location, path)
+        if folder is not None and folder != os.getcwd():
+            config.update_from_flattened_dict({key: project.join_folder(folder, key, config[key])})
+            if imports and key in CODE_KEYS:
+                user_code.add_to_path(folder)

@@ -1,5 +1,7 @@
 """`crossover-jax train`."""
 
+import contextlib
+import os
 import pathlib
 import signal
 import time
@@ -9,12 +11,15 @@ import numpy as np
 from absl import app
 
 from crossover_jax.commands.outputs import stdout_to_stderr
-from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.checkpoints import NotSaved
+from crossover_jax.trainer import processes, tasks, user_code
+from crossover_jax.trainer.checkpoints import NotSaved, project
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli import flags, parsing
 from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refused
+from crossover_jax.trainer.cli.stored_command import require_visible_run
+from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.dry_run import describe_settings
+from crossover_jax.trainer.files.paths import is_bucket
 from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.planning.cores import prepare_simulation
 from crossover_jax.trainer.quoting import for_shell
@@ -50,10 +55,21 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
     del argv
     config = flags.CONFIG.value
     can_resume = config.checkpoint.every is not None  # launchers must not restart a run without checkpoints
-    with as_command(passing_code=processes.PREEMPTED if can_resume else 128 + signal.SIGTERM):
+    with (
+        as_command(passing_code=processes.PREEMPTED if can_resume else 128 + signal.SIGTERM),
+        contextlib.ExitStack() as stack,
+    ):
         workdir = flags.WORKDIR.value
         resume = Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value, flags.NO_USER_CODE.value)
         flags.join_processes(before_start=partial(prepare_simulation, config))
+        if workdir is not None:
+            require_visible_run(config, workdir)
+        if workdir is not None and (home := basis(config).directory) not in (None, os.getcwd()):
+            workdir = workdir if is_bucket(workdir) else os.path.abspath(workdir)
+            has_code = any(user_code.needs_import(config[key]) for key in project.CODE_KEYS)
+            stack.enter_context(project.working_in(home, imports=has_code and not resume.no_user_code))
+            with stdout_to_stderr():  # a dry run prints only YAML
+                processes.say(f"note: working in {home}, where the run has its files")
         new_folders = missing_folders(pathlib.Path("runs") if workdir is None else workdir)
         if workdir is None or new_folders:  # check only new runs: an older run may have a value that is now invalid
             check_values(config)

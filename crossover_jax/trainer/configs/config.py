@@ -57,6 +57,7 @@ class Basis(NamedTuple):
     stored: Mapping[str, Any] = {}  # the values of the run that is resumed
     roles: Mapping[str, Any] | None = {}  # the resumed run's parameter roles, as in its record
     python_file: str | None = None  # the user's config file, with the argument of its `get_config`
+    directory: str | None = None  # to which its paths are relative, if a stored run has completed the command
 
 
 class Group(ConfigDict):

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from crossover_jax.deprecated import checkpoints as old_formats
+from crossover_jax.trainer.files.paths import RunPath
 
 T = TypeVar("T", "ModelFacts", "IslandRecord", "Record")
 
@@ -41,6 +42,14 @@ class IslandRecord(NamedTuple):
     outer_state: dict[str, Any] | None = None
 
 
+class Project(NamedTuple):
+    """Where a run was started. `checkpoints/project.py` finds its files by this."""
+
+    directory: str | None = None  # to which the config's paths are relative
+    workdir: str | None = None  # the run's own folder at that time; None in a bucket, and before version 0.12
+    digests: Mapping[str, str] = {}  # of a sample of the files at each relative path
+
+
 class Record(NamedTuple):
     """A checkpoint's metadata. That of an export has only the fields up to `fingerprint`."""
 
@@ -51,7 +60,8 @@ class Record(NamedTuple):
     provenance: Mapping[str, Any] = {}
     fingerprint: Mapping[str, Any] | None = None  # of a user's task
     given_values: Mapping[str, Any] | None = None  # what the user had set; None before version 0.5
-    directory: str | None = None  # to which the config's paths are relative
+    project: Project = Project()
+    location: RunPath | None = None  # the run's folder from which this was read; it is not stored
     model: ModelFacts = ModelFacts()
     island: IslandRecord | None = None
     num_workers: int = 1
@@ -98,6 +108,8 @@ def parse_record(metadata: Mapping[str, Any] | Record) -> Record:
         config=config,
         run_config=given or config,
         data=data,
+        project=Project(**metadata.get("project", {"directory": metadata.get("directory")})),
+        location=None,
         model=_take_fields(ModelFacts, metadata["model"]),
         island=_take_fields(IslandRecord, metadata) if "clock" in metadata else None,
         best=metadata["best"] and Best(*metadata["best"]),

@@ -19,7 +19,7 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.files import buckets, lease
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
-from crossover_jax.trainer.files.workdir import METRICS, WANDB_ID
+from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, WANDB_ID
 
 LOCK = "lock"
 # Seconds to retry a request at the end of a run: longer than a rate limit, shorter than a preemption notice.
@@ -44,7 +44,7 @@ class Storage(Protocol):
         """Begin to write to `root`, now that the run is known to have the lock."""
 
     def sync(self) -> None:
-        """Flush the metrics so far to `root`. Raises `BucketError`, also if the lock was lost."""
+        """Flush the command and the metrics so far to `root`. Raises `BucketError`, also if the lock was lost."""
 
     def close(self) -> None:
         """Write what is left, and release the lock."""
@@ -139,12 +139,12 @@ class Bucket:
         self._download(processes.log_name())
 
     def lock(self) -> None:
-        """Acquire the lease, and download the run's earlier metrics and Weights & Biases id."""
+        """Acquire the lease, and download the run's earlier command, metrics and Weights & Biases id."""
         own = lease.Lease(self.root / LOCK)
         own.acquire()
         self._lease = own
-        self._download(WANDB_ID)
-        self._download(METRICS)
+        for name in (WANDB_ID, ORIGINS, METRICS):
+            self._download(name)
         if not (self.local / METRICS).exists():
             (self.local / METRICS).touch()
 
@@ -153,9 +153,9 @@ class Bucket:
         self._thread.start()
 
     def sync(self) -> None:
-        """Upload the metrics file now, if this process holds the lock."""
+        """Upload the command and the metrics now, if this process holds the lock."""
         if self._lease is not None:
-            self._upload([self.local / METRICS])
+            self._upload([path for name in (ORIGINS, CONFIG, METRICS) if (path := self.local / name).exists()])
 
     def close(self) -> None:
         """Stop the upload thread, upload the remaining changes, and release the lock."""

@@ -52,6 +52,7 @@ SHIPPED = (
 )
 DEFAULT_CONFIG = CONFIGS / "fashion_mnist.py"
 MAY_BE_NONE = [name for name in DEFAULTS if KEYS[name].is_optional]
+PINNED_KEYS = {name for key in KEYS.values() if key.follows for name in (key.name, *key.follows)}
 
 Overrides = Sequence[tuple[str, Any]]  # dotted keys with their values, in the order in which they are set
 
@@ -144,6 +145,10 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict
         raise ValueError(f"--config must be a file that can be read, got {path}: {error.strerror}.") from None
     if not values:  # no error, since runs may have begun with such a file
         print(f"WARNING: --config={path} sets no key, so the run takes the defaults.", file=sys.stderr)
+    if path.name == ORIGINS and "is_automatic" in values:  # the command of a run that has no config.json yet
+        config = _switch_preset(read_origins(path, None)[0], later)
+        set_basis(config, repeated={key: values.get(f"keys.{key}.value") for key in PINNED_KEYS})
+        return config, False
     base = values.pop("base", None)
     if base is not None:
         _check_base(str(base), path)

@@ -13,23 +13,25 @@ from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.values import typed
 
 
-def origins_text(config: ConfigDict) -> str:
-    """Return the text of origins.json: each value with its origin, and the setting that a rule has replaced."""
+def origins_text(config: ConfigDict, **entries: Any) -> str:
+    """Return the text of origins.json: each value with its origin and what a rule has replaced, and the `entries`."""
     keys = {key: _setting_to_json(entry) for key, entry in settings(config).items()}
     return json.dumps(
-        {"preset": basis(config).preset, "is_automatic": basis(config).is_automatic, "keys": keys}, indent=1
+        {"preset": basis(config).preset, "is_automatic": basis(config).is_automatic, **entries, "keys": keys}, indent=1
     )
 
 
-def read_origins(path: pathlib.Path, values: Mapping[str, Any]) -> tuple[ConfigDict, dict[str, Any]]:
+def read_origins(path: pathlib.Path, values: Mapping[str, Any] | None) -> tuple[ConfigDict, dict[str, Any]]:
     """Return the config that a run was given, and those `values` of its config.json that were edited since.
 
-    Raises `ValueError` for a damaged file.
+    `values` are None before the run has a config.json. Raises `ValueError` for a damaged file.
     """
     config = default.get_config()
     try:
         content = json.loads(path.read_bytes())
         recorded = {key: _setting_from_json(fields) for key, fields in content["keys"].items()}
+        if values is None:
+            values = {key: entry.value for key, entry in recorded.items() if entry.value is not ABSENT}
         for key, entry in recorded.items():
             if key in values or entry.value is ABSENT:
                 put(config, key, entry.replaced or entry)
@@ -45,9 +47,10 @@ def read_origins(path: pathlib.Path, values: Mapping[str, Any]) -> tuple[ConfigD
     return config, {key: value for key, value in values.items() if is_edited[key]}
 
 
-def list_given_keys(content: Mapping[str, Any]) -> set[str]:
-    """Return the keys that the user had set, by the content of an origins.json."""
-    return {key for key, fields in content["keys"].items() if fields.get("replaced", fields)["origin"] == "user"}
+def list_given_values(content: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that the user had set, by the content of an origins.json."""
+    originals = {key: fields.get("replaced", fields) for key, fields in content["keys"].items()}
+    return {key: fields.get("value") for key, fields in originals.items() if fields["origin"] == "user"}
 
 
 def _setting_to_json(entry: Setting) -> dict[str, Any]:
