@@ -10,23 +10,28 @@ from functools import partial
 import jax
 from ml_collections import ConfigDict
 
-from crossover_jax.trainer import data, processes, tasks
-from crossover_jax.trainer.checkpoints.resume import SAME, Resume
-from crossover_jax.trainer.configs.config import basis, settings
+import crossover_jax as cj
+from crossover_jax.trainer import checkpoints, data, processes, tasks
+from crossover_jax.trainer.checkpoints.reading import require_leaves
+from crossover_jax.trainer.checkpoints.resume import SAME, Resume, stored_shapes
+from crossover_jax.trainer.configs.config import SIZES, Setting, as_given, basis, is_open, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, OPTION_GROUPS
-from crossover_jax.trainer.core.program import place_workers
-from crossover_jax.trainer.files.paths import run_path
+from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, KEYS, OPTIMIZERS, OPTION_GROUPS, keys_with
+from crossover_jax.trainer.core.program import abstract_batch, build_program, count_steps, place_workers
+from crossover_jax.trainer.data.batches import require_multiple
+from crossover_jax.trainer.files import cache
+from crossover_jax.trainer.files.paths import RunPath, run_path
+from crossover_jax.trainer.files.workdir import METRICS
 from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.processes.spare_devices import own_devices
+from crossover_jax.trainer.run import require_saving
 from crossover_jax.trainer.settings.checks import as_json, is_left_to_task
 from crossover_jax.trainer.settings.effects import collect_run_facts, warn_without_effect
 from crossover_jax.trainer.settings.loading import load_config, with_arguments
 from crossover_jax.trainer.settings.resolve import Devices
 from crossover_jax.trainer.tasks import get_task_kind
-from crossover_jax.trainer.tasks.variables import first_variables
-from crossover_jax.trainer.train import check_job, settle_config
+from crossover_jax.trainer.train import check_job, require_no_orphaned_rows, settle_config
 
 ORIGINS = {"user": "yours", "chosen": "chosen automatically", "stored": "of the stored run"}
 
@@ -47,6 +52,8 @@ def describe_settings(
     prepare_gpus()
     config = with_arguments(config)
     root = None if workdir is None else run_path("workdir", workdir)
+    if root is not None:
+        _check_folder(config, root)
     settle = partial(settle_config, config, root, devices or own_devices(), resume)
     with contextlib.redirect_stdout(sys.stderr):
         try:
@@ -57,25 +64,48 @@ def describe_settings(
             settled = settle(with_data=False)
             config, task = settled.config, settled.task
             processes.say(
-                "note: not checked without the data: its splits, the number of steps, the batches, the memory, and "
+                "note: not checked without the data: its splits, the number of steps, the memory, and "
                 f"what --link would choose. {error}"
             )
-            shapes = jax.eval_shape(partial(first_variables, task, 0))
-            warn_without_effect(config, collect_run_facts(config, task, shapes.params, is_island=False))
+            workers = place_workers(config, settled.devices)
+            require_multiple("batch_size", config.batch_size, "num_workers", config.num_workers)
+            program = build_program(config, task, workers, count_steps(config, range(config.batch_size)))
+            warn_without_effect(config, collect_run_facts(config, task, program.shapes.params, is_island=False))
         else:
             config, task = settled.config, settled.task
-            shapes = check_job(config, task, place_workers(config, settled.devices)).program.shapes
-    return format_settings(config, collect_run_facts(config, task, shapes.params, is_island=False))
+            workers = place_workers(config, settled.devices)
+            program = check_job(config, task, workers).program
+        with processes.busy_with("tracing the training step"), processes.agreement():
+            state = cj.abstract_copies(program.shapes, workers, specs=program.specs)
+            batch = abstract_batch(config, task.train_data, workers)
+            program.step.trace(state, batch, program.place_step(0), program.frozen)
+            if settled.record is not None and settled.record.has_state:
+                require_leaves(settled.record, stored_shapes(settled.record, config, program, workers))
+    return format_settings(config, collect_run_facts(config, task, program.shapes.params, is_island=False))
+
+
+def _check_folder(config: ConfigDict, root: RunPath) -> None:
+    """Raise `ValueError` if the files in `root` rule out a run of this config."""
+    with processes.agreement():
+        if checkpoints.steps(root):
+            require_saving(config, root)
+        else:
+            require_no_orphaned_rows(cache.ensure_local("workdir", root, [METRICS]), root)
 
 
 def format_settings(config: ConfigDict, facts: Mapping[str, bool]) -> str:
     """Format a config as YAML, with each value's origin in a comment.
 
     A key is left out if it has no effect in this run and the base config or a rule would give it the same value again.
+    A value that the trainer may choose is only a comment, because other devices may call for another.
     """
     base = _choose_base(config)
-    base_values = DEFAULTS if base == "default" else as_json(load_config(base))
+    base_values = DEFAULTS if base == "default" else as_json(as_given(load_config(base)))
     values = as_json(config)
+    given = as_given(config)
+    given_json = as_json(given)
+    # The file keeps the exchange that --link has chosen, with all that it rests on, since timings vary between runs.
+    pins_link = config.link is not None and config.num_workers > 1 and not basis(config).stored
     lines = [f"base: {json.dumps(base, ensure_ascii=False)}"]
     for key, entry in settings(config).items():
         is_unread = key in KEYS and KEYS[key].unmet_readers(values | dict(facts))
@@ -88,10 +118,28 @@ def format_settings(config: ConfigDict, facts: Mapping[str, bool]) -> str:
         adapts_to_data = key in ("dataset.held_out", "dataset.eval_split") and config.dataset.name == tasks.FILES
         if adapts_to_data and entry.origin != "user" and is_implied:
             line, comment = f"# {line}", f"{comment}; unless you set it, it adapts to the data"
-        elif key == "link" and entry.value and not basis(config).stored:  # pin the choice: timings vary between runs
+        elif key == "link" and pins_link:
             line, comment = "link: null", f"{entry.value} has chosen the exchange in this file"
+        elif _is_automatic(given, key, entry) and not (pins_link and not _depends_on_devices(key)):
+            if given_json.get(key) == base_values.get(key):
+                line = f"# {line}"
+            elif given_json.get(key) is None:  # the base would otherwise set it
+                line = f"{key}: null"
         lines.append(f"{line:<44}  # {comment}")
     return "\n".join(lines) + "\n"
+
+
+def _is_automatic(given: ConfigDict, key: str, entry: Setting) -> bool:
+    """Return whether a rule has chosen a value, or might do so on other devices. Commits and the date stay pinned."""
+    if entry.origin in ("user", "stored") or (key in KEYS and KEYS[key].follows):
+        return False
+    is_of_update = key in KEYS and (KEYS[key].is_exchange or ("." in key and KEYS[key] in (*ALGORITHMS, *OPTIMIZERS)))
+    return entry.origin == "chosen" or is_open(given, key) or key in (*SIZES, "optimizer") or is_of_update
+
+
+def _depends_on_devices(key: str) -> bool:
+    """Return whether a key says how one worker uses its devices."""
+    return key in (*keys_with(is_layout=True), "model.options.remat") and key != "num_workers"
 
 
 def _choose_base(config: ConfigDict) -> str:

@@ -18,6 +18,7 @@ from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.compilation_cache import add_checksums, turn_off_unless_shared, use_compilation_cache
+from crossover_jax.trainer.files.paths import RunPath
 from crossover_jax.trainer.files.storage import Storage, open_storage
 from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.hardware.grant import require_granted_accelerators
@@ -130,12 +131,17 @@ class Run:
         with processes.agreement() as fields:
             saved = checkpoints.steps(self.storage.root)
             fields["the list of checkpoints in the shared `workdir`"] = saved
-        if saved and self.config.checkpoint.every is None:
-            raise ValueError(
-                "`config.checkpoint.every` must be a number where `workdir` has checkpoints, got None and "
-                f"{self.storage.root}: --config.checkpoint.every=100 goes on with that run, another `workdir` begins a "
-                "new one."
-            )
+        if saved:
+            require_saving(self.config, self.storage.root)
+
+
+def require_saving(config: ml_collections.ConfigDict, root: RunPath) -> None:
+    """Raise `ValueError` if the config turns saving off for a run that has checkpoints."""
+    if config.checkpoint.every is None:
+        raise ValueError(
+            f"`config.checkpoint.every` must be a number where `workdir` has checkpoints, got None and {root}: "
+            "--config.checkpoint.every=100 goes on with that run, another `workdir` begins a new one."
+        )
 
 
 @contextlib.contextmanager

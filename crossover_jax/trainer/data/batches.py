@@ -58,7 +58,7 @@ def train_batches(
     # A `Dataset` that is neither encoded nor padded is text.
     if augment and isinstance(dataset, Dataset) and not dataset.is_encoded and dataset.pad is None:
         raise ValueError(f"`augment` must be False for {dataset.name}, got {augment}.")
-    _require_multiple("batch_size", batch_size, "num_workers", num_workers)
+    require_multiple("batch_size", batch_size, "num_workers", num_workers)
     if seed < 0:
         raise ValueError(f"`seed` must not be negative, got {seed}.")
     rows = np.arange(batch_size).reshape(num_workers, -1)[part or ...]
@@ -224,7 +224,8 @@ def _draw_epoch_permutation(num_examples: int, seed: int, epoch: int) -> np.ndar
     return order
 
 
-def _require_multiple(name: str, value: int, of: str, divisor: int) -> None:
+def require_multiple(name: str, value: int, of: str, divisor: int) -> None:
+    """Raise `ValueError` unless the argument `name` is a positive multiple of the argument `of`."""
     if divisor < 1:
         raise ValueError(f"`{of}` must be at least 1, got {divisor}.")
     if value < 1 or value % divisor:

@@ -9,18 +9,24 @@ import signal
 import subprocess
 import sys
 import time
+from unittest import mock
 
 import jax
 import numpy as np
 import pytest
 
 from crossover_jax import trainer
+from crossover_jax.commands.exits import ExitAtOnce
 from crossover_jax.trainer import checkpoints, train
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.cli import train as command
+from crossover_jax.trainer.configs.config import SIZES
+from crossover_jax.trainer.configs.keys import keys_with
 from crossover_jax.trainer.dry_run import describe_settings
+from crossover_jax.trainer.launch import local
 from crossover_jax.trainer.settings import link
+from crossover_jax.trainer.settings.checks import as_json
 from tests.trainer import line
 from tests.trainer.settings.resolving import ROOT, parse_command
 
@@ -91,45 +97,65 @@ def test_a_repeated_command_turns_off_the_switch_that_it_leaves_out_and_the_work
         assert parse_command("--workdir=run", *words.split()).checkpoint.every == every
 
 
+SIZE_KEYS = {*SIZES, *keys_with(is_layout=True), "period"}
+CHOICES = {
+    "lr": ("schedule.learning_rate", [0.02, 0.5]),
+    "batch_size": ("batch_size", [15, 32]),
+    "num_workers": ("num_workers", [3, 4]),
+    "steps": ("steps", [2, 6]),
+    "seed": ("seed", [0, 1]),
+    "algorithm": ("algorithm", ["allreduce", "diloco"]),
+    "segments": ("crossover.segments", [3, 6]),
+    "micro_batches": ("micro_batches", [2, 3]),
+    "config.eval_batch_size": ("eval_batch_size", [7, 64]),
+    "config.period": ("period", [2, 3]),
+    "config.simulate": ("simulate", ["yes", "no"]),
+    "config.inner.fsdp": ("inner.fsdp", [2, 5]),
+    "config.inner.tensor": ("inner.tensor", [1, 2]),
+}
+
+
 def draw_flags(rng):
-    """Return some flags with the values that they must give, and the words of a command."""
-    choices = {
-        "lr": ("schedule.learning_rate", [0.02, 0.5]),
-        "batch_size": ("batch_size", [16, 15, 32]),
-        "num_workers": ("num_workers", [2, 4]),
-        "steps": ("steps", [2, 4, 6]),
-        "seed": ("seed", [0, 1]),
-        "algorithm": ("algorithm", ["crossover", "allreduce", "diloco"]),
-        "segments": ("crossover.segments", [3, 6]),
-        "micro_batches": ("micro_batches", [1, 3]),
-    }
-    names = rng.sample(sorted(choices), rng.randint(0, 2))
-    values = {name: rng.choice(choices[name][1]) for name in names}
-    base = rng.choice(["--workdir=run", f"--workdir=run {FLAGS}", "--workdir=new --config=file.yaml"])
-    allow = f" --allow_config_change={','.join(names)} --resume_workers=overlap" * (bool(names) and rng.random() < 0.5)
-    words = base + "".join(f" --{name}={value}" for name, value in values.items()) + allow
-    return {choices[name][0]: value for name, value in values.items()}, words
+    """Yield commands with the values that they must give: each size in a new run, and then mixtures in any run."""
+    new = "--workdir=new --config=file.yaml"
+    # On a mesh, the check that the devices divide a batch would hide the later checks.
+    draws = [
+        (new, {"config.simulate": "yes", name: CHOICES[name][1][1]})
+        for name in CHOICES
+        if CHOICES[name][0] in SIZE_KEYS
+    ]
+    for _ in range(16):
+        values = {name: rng.choice(CHOICES[name][1]) for name in rng.sample(sorted(CHOICES), rng.randint(0, 2))}
+        allow = f" --allow_config_change={','.join(values).replace('config.', '')} --resume_workers=overlap"
+        base = rng.choice(["--workdir=run", f"--workdir=run {FLAGS}", new])
+        draws.append((base + allow * (bool(values) and rng.random() < 0.5), values))
+    for base, values in draws:
+        words = base + "".join(f" --{name}={value}" for name, value in values.items())
+        yield {CHOICES[name][0]: value for name, value in values.items()}, words
+
+
+def try_command(words):
+    """Return the command's error, the config at which it began to compile, or None."""
+    try:
+        run_command(words)
+    except SystemExit as refusal:
+        return str(refusal)
+    except Compiling as accepted:
+        return accepted.args[0]
 
 
 def test_a_dry_run_and_the_set_up_accept_the_same_flags_and_these_hold(monkeypatch):
+    """The oracle is the real set-up until XLA would compile, and not a list of checks that the dry run shares."""
+    assert SIZE_KEYS.issubset(key for key, _ in CHOICES.values())
     pathlib.Path("file.yaml").write_text("task: line.py\nsteps: 8\nbatch_size: 16\nnum_workers: 2\nseed: 5\n")
 
     def stop_before_compiling(config, task, workers):
-        train.check_job(config, task, workers)
-        raise Compiling(config)
-
-    def try_command(words):
-        try:
-            run_command(words)
-        except SystemExit as refusal:
-            return str(refusal)
-        except Compiling as accepted:
-            return accepted.args[0]
+        with mock.patch.object(jax.stages.Lowered, "compile", side_effect=Compiling(config)):
+            train.set_up(config, task, workers)
 
     monkeypatch.setattr(train, "set_up_on_cores", stop_before_compiling)
-    rng, num_refused = random.Random(0), 0
-    for _ in range(24):
-        expected, words = draw_flags(rng)
+    num_refused = 0
+    for expected, words in draw_flags(random.Random(0)):
         dry, real = try_command(f"{words} --dry_run"), try_command(words)
         if isinstance(real, str):
             assert dry == real, words
@@ -138,6 +164,94 @@ def test_a_dry_run_and_the_set_up_accept_the_same_flags_and_these_hold(monkeypat
             assert dry is None, words
             assert {key: real[key] for key in expected} == expected, words
     assert 4 < num_refused < 20
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("--num_workers=8 --batch_size=256 --micro_batches=3 --model=mlp --data_dir=nowhere", "micro_batches"),
+        ("--num_workers=8 --batch_size=20 --config.simulate=yes --model=mlp --data_dir=nowhere", "batch_size"),
+        ("--config.model.options.bn_groups=3 --config.simulate=yes --data_dir=nowhere", "bn_groups"),
+        ("--workdir=run --config.checkpoint.every=None", "checkpoint.every"),
+        ("--workdir=run --task=wider.py --allow_config_change=task", "leaves"),
+        ("--workdir=unsaved --task=line.py", "metrics.jsonl"),
+    ],
+)
+def test_a_dry_run_refuses_sizes_without_the_data_and_what_the_folder_rules_out(words, said):
+    pathlib.Path("wider.py").write_text(
+        pathlib.Path("line.py").read_text().replace("zeros(24)}", "zeros(24), 'b': 0.0}")
+    )
+    shutil.copytree("run", "unsaved", ignore=shutil.ignore_patterns("checkpoints"))
+    assert said in try_command(f"{words} --dry_run")
+
+
+def preempt_during_set_up(words):
+    sigterm = mock.patch.object(train, "settle_config", side_effect=lambda *_: signal.raise_signal(signal.SIGTERM))
+    with sigterm, pytest.raises(ExitAtOnce, match="75"):
+        run_command(words)
+
+
+def settings_of(words):
+    flags.flags.FLAGS.unparse_flags()
+    return as_json(parse_command(*words.split()))
+
+
+def test_the_workdir_alone_resumes_a_run_that_was_preempted_before_its_first_checkpoint(stored, monkeypatch):
+    preempt_during_set_up(f"{FLAGS} --workdir=early")
+    assert not checkpoints.steps(pathlib.Path("early"))
+    monkeypatch.chdir("run")
+    assert "micro_batches" in try_command(
+        "--workdir=../early --micro_batches=3 --config.simulate=yes"
+    )  # which the folder must not keep
+    run_command("--workdir=../early")
+    found, expected = (checkpoints.read_metadata(run, 4) for run in (pathlib.Path("../early"), stored / "run"))
+    assert (found["leaves"], found["config"]) == (expected["leaves"], expected["config"])
+
+
+def test_a_bucket_has_the_command_before_the_run_promises_a_resume(bucket, monkeypatch):
+    def say(text, **_):
+        if "resumes it" in text:
+            raise Compiling(json.loads((bucket / "origins.json").read_text())["keys"]["task"]["value"])
+
+    monkeypatch.setattr(train.processes, "say", say)
+    assert try_command(f"{FLAGS} --workdir={bucket}") == "line.py"
+    assert parse_command(f"--workdir={bucket}").task == "line.py"
+
+
+def test_flags_complete_a_run_without_checkpoints_unless_they_name_another_model_or_correct_it():
+    preempt_during_set_up(f"{FLAGS} --workdir=early")
+    assert {"task": "line.py", "steps": 9, "batch_size": 16}.items() <= settings_of("--workdir=early --steps=9").items()
+    assert settings_of("--workdir=early --model=mlp") == settings_of("--workdir=new --model=mlp")
+    os.mkdir("mistaken")
+    assert "micro_batches" in try_command(f"{FLAGS} --workdir=mistaken --micro_batches=3 --config.simulate=yes")
+    assert settings_of("--workdir=mistaken")["task"] == "line.py"
+    assert settings_of(f"--workdir=mistaken {FLAGS}")["micro_batches"] != 3
+
+
+@pytest.mark.parametrize("file", ["old/metrics.jsonl", "export/config.json", "sweep/sweep.json", "run/checkpoints/x"])
+def test_the_workdir_alone_starts_no_model_among_other_results(file):
+    pathlib.Path(file).parent.mkdir(exist_ok=True)
+    pathlib.Path(file).touch()
+    with pytest.raises(SystemExit, match="`--workdir` alone must name a run"):
+        parse_command(f"--workdir={os.path.dirname(file)}")
+
+
+def test_a_host_that_cannot_see_the_run_says_so():
+    os.mkdir("other_host")
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}
+    options = {"env": environment, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    port = local.free_port()
+    started = [
+        subprocess.Popen(local.command(["--workdir=run"], port, 2, index), cwd=folder, **options)
+        for index, folder in enumerate([".", "other_host"])
+    ]
+    try:
+        outputs = [process.communicate(timeout=600)[0] for process in started]
+    finally:
+        for process in started:
+            process.kill()
+    assert all("cannot see the run that others see" in output for output in outputs), outputs
+    assert not os.listdir("other_host")
 
 
 def test_a_flag_of_epochs_beats_the_steps_of_a_file():

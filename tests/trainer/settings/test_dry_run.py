@@ -9,6 +9,8 @@ import yaml
 
 from crossover_jax import trainer
 from crossover_jax.trainer.dry_run import describe_settings
+from crossover_jax.trainer.hardware.cluster import Cluster
+from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.resolve import choose_devices, settle
@@ -68,6 +70,28 @@ def test_the_file_gives_the_same_settings_and_no_new_warning(command, tmp_path, 
     assert "--data" not in command or from_file.origin("dataset.held_out") != "user"  # which would lift its limit
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        "--task=line.py",
+        "--task=line.py --optimizer=muon",
+        "--task=line.py --link=2mbit",
+        "--task=line.py --algorithm=diloco",
+        "--task=line.py --algorithm=crossover_overlap",
+        "--model=mlp --data_dir=nowhere",
+        "--config=lm",
+    ],
+)
+def test_a_file_from_one_device_gives_other_clusters_what_the_flags_give_them(command):
+    pathlib.Path("line.py").symlink_to(line.__file__)
+    config = parse_command(*command.split())
+    write_yaml(config)
+    for platform, hosts, devices in (("cpu", 2, 1), ("gpu", 16, 2), ("tpu", 4, 4)):
+        cluster = Cluster(Target(platform), platform, hosts, devices, None)
+        by_file, by_flags = (settle(each, cluster, None).config for each in (trainer.load_config("dry.yaml"), config))
+        assert as_json(by_file) == as_json(by_flags)
+
+
 def test_a_run_from_the_file_has_the_same_bits():
     pathlib.Path("book.txt").write_text(" ".join(map(str, range(2000))))
     words = "--config=lm --algorithm=crossover_overlap --optimizer=muon --steps=2 --num_workers=2 --data_dir=book.txt"
@@ -75,7 +99,7 @@ def test_a_run_from_the_file_has_the_same_bits():
     config = parse_command(*words.split())
     text = write_yaml(config, "flags")
     assert not pathlib.Path("flags").exists()
-    origins = {row.partition(":")[0]: row.partition("# ")[2] for row in text.splitlines()}
+    origins = {row.lstrip("# ").partition(":")[0]: row.rpartition("# ")[2] for row in text.splitlines()}
     expected = {"steps": "yours", "clip_norm": "preset", "seed": "default", "muon.b2": "chosen automatically"}
     assert expected.items() <= origins.items()
     assert "sgd.momentum" not in origins
