@@ -111,7 +111,7 @@ def _locate_files(values: Mapping[str, Any], started: Project, root: RunPath) ->
     folders = {key: folder for key, path in paths.items() if (folder := project.find_folder(started, root, path))}
     # An installed task may still open files by relative paths.
     of_task = [folders.get("task") or started.directory or ""] if values.get("task") else []
-    home = next(filter(os.path.isdir, [*of_task, *folders.values()]), os.getcwd())
+    home = next((folder for folder in (*of_task, *folders.values()) if os.path.isdir(folder)), os.getcwd())
     for key, folder in folders.items():
         if not project.list_matches(folder, paths[key]):
             raise ValueError(
