@@ -183,7 +183,7 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {
         "planning",
         "sweep",
-        *(f"settings.{name}" for name in ("layout", "gossip", "fitting", "resolve", "loading", "flags", "dry_run")),
+        *(f"settings.{name}" for name in ("layout", "gossip", "fitting", "resolve", "loading", "flags")),
     },
     {
         "train",
