@@ -120,6 +120,8 @@ def _run_main(module: str, command: Command, words: list[str]) -> int:
 
 def _run_under_absl(module: str, command: Command, words: list[str]) -> int:
     """Run a module of the trainer that takes a config. absl ends the process."""
+    if command is training.TRAIN:  # the imports take seconds
+        print("loading JAX and the trainer ...", file=sys.stderr, flush=True)
     program = _import_trainer(module)
     app = importlib.import_module("absl.app")
     parser = partial(_import_trainer("cli.flags").parse_flags, command=command)

@@ -144,11 +144,14 @@ def train(
         with contextlib.ExitStack() as set_up_scope, run.setting_up(workdir):
             announce(devices)
             with processes.agreement():
-                if processes.is_first() and not checkpoints.steps(run.storage.root):
+                saved_steps = checkpoints.steps(run.storage.root)
+                if processes.is_first() and not saved_steps:
                     require_no_orphaned_rows(run.storage.local, run.storage.root)
                     set_up_scope.enter_context(storing_command(run))
             resume_hint = "" if config.checkpoint.every is None else f"; --workdir={for_shell(workdir)} resumes it"
             processes.say(f"this run is in {workdir}{resume_hint}")
+            if saved_steps:
+                processes.say(f"resuming from its checkpoint of step {saved_steps[-1]}")
             settled = settle_config(config, run.storage.root, devices, resume)
             run.config, task, cluster, resume = settled.config, settled.task, settled.cluster, settled.resume
             run.slow_steps = settled.slow_steps
@@ -170,7 +173,7 @@ def train(
         work = f"{job.num_steps - start.step} steps" + (f" after step {start.step}" if start.step else "")
         if is_complete:
             work = f"is already complete at step {start.step}"
-        processes.say(f"{cluster_text}set up in {run.setup_seconds:.0f} s; training {work}")
+        processes.say(f"{cluster_text}set up in {run.setup_seconds:.0f} s after the imports; training {work}")
         if is_complete and continuation.warn_of_unused_changes(
             start, run.storage.root, tasks.get_task_kind(run.config)
         ):

@@ -123,7 +123,7 @@ def check_record(workdir: RunPath, record: Record, now: dict[str, Any], resume: 
     """Raise `ValueError` unless a run on a mesh with the settings `now` may resume this checkpoint."""
     if record.island:
         raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
-    check_config(_settings_of(record), now, resume)
+    check_config(_settings_of(record), now, resume, given=record.given_values)
 
 
 def _initialize_new_run(program: Program, workers: Workers) -> Start:
@@ -313,11 +313,18 @@ def _changed_keys(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
     return [name for name in changed if name not in KEYS or not follows_another(name)]
 
 
-def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, resizes: bool = True) -> None:
+def check_config(
+    was: dict[str, Any],
+    now: dict[str, Any],
+    resume: Resume,
+    *,
+    resizes: bool = True,
+    given: Mapping[str, Any] | None = None,
+) -> None:
     """Raise `ValueError` if the config differs from the checkpoint's in keys that `resume` does not allow.
 
     `resizes` says that the checkpoint holds all workers, so changing their number needs `resume.matrix`. It is False
-    for an island.
+    for an island. `given` are the values that the user had set, if these are known.
 
     >>> check_config({"seed": 0, "on_nan": "stop"}, {"seed": 1, "on_nan": "rollback"}, Resume(allow=["seed"]))
     >>> check_config({"seed": 0}, {"seed": 1}, Resume())
@@ -346,8 +353,10 @@ def check_config(was: dict[str, Any], now: dict[str, Any], resume: Resume, *, re
     if keys_to_allow:
         flags.append(f"--allow_config_change={','.join(keys_to_allow)}")
     details = "; ".join(f"{key} is {was.get(key)}, not {now.get(key)}" for key in forbidden)
+    unset = [key for key in forbidden if given is not None and key not in (*given, "data")]
+    cause = f"the trainer chose {', '.join(unset)} when that run began, and " if unset else ""
     raise ValueError(
-        f"`workdir` must hold a run of this config, but in its checkpoint {details}: name another one, or pass "
+        f"`workdir` must hold a run of this config, but {cause}in its checkpoint {details}: name another one, or pass "
         f"{' and '.join(flags)}."
     )
 

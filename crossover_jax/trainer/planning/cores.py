@@ -59,7 +59,10 @@ def spread_over_cores(
     peak, frozen = footprint.estimate(1, config.micro_batches), footprint.held(1).frozen
     for count in counts:
         if peak + (count - 1) * frozen <= memory_limit() / 2:  # the other half is for activations and data
-            processes.say(f"cores: {workers // count} worker(s) on each of {count}; --config.simulate=yes takes one")
+            processes.say(
+                f"cores: the {workers} workers run on {count} CPU cores, {workers // count} on each; "
+                "--config.simulate=yes puts them all on one device"
+            )
             return cj.SharedDevices(cj.make_mesh(count, devices=jax.devices()[:count]), workers)
     return workers
 

@@ -11,6 +11,7 @@ from tqdm import tqdm
 from crossover_jax.trainer import processes
 
 INTERVAL = 60.0  # seconds between two lines
+FIRST_INTERVAL = 5.0  # seconds before the first
 
 
 class Progress:
@@ -20,6 +21,7 @@ class Progress:
         self._shown, self._is_terminal = shown, sys.stderr.isatty()
         self._step = self._reported_step = first_step
         self._num_steps = num_steps
+        self._interval = min(FIRST_INTERVAL, INTERVAL)
         self._reported_at = time.perf_counter()
         self._values: dict[str, str] = {}
         self._bar = tqdm(
@@ -32,14 +34,14 @@ class Progress:
         )
 
     def tick(self, steps: int) -> None:
-        """Count steps, and report them if a minute has passed."""
+        """Count steps, and report them after the first few seconds and then once a minute."""
         steps = min(steps, self._num_steps - self._step)  # islands together may overshoot the run's length
         if steps <= 0:  # one island's step may not complete a global batch
             return
         self._step += steps
         self._bar.update(steps)
         now = time.perf_counter()
-        if self._shown and now - self._reported_at >= INTERVAL:
+        if self._shown and now - self._reported_at >= self._interval:
             rate = (self._step - self._reported_step) / (now - self._reported_at)
             values = "".join(f", {name} {value}" for name, value in self._values.items())
             left = tqdm.format_interval((self._num_steps - self._step) / rate)
@@ -48,7 +50,7 @@ class Progress:
                 f"{rate:.3g} steps/s, {left} left{values}",
                 shown=not self._is_terminal,
             )
-            self._reported_step, self._reported_at = self._step, now
+            self._reported_step, self._reported_at, self._interval = self._step, now, INTERVAL
 
     def show(self, values: dict[str, str]) -> None:
         """Set the values to show beside the steps from now on."""

@@ -227,7 +227,7 @@ def _describe_partial_effects(config: ConfigDict, task: Task, params: PyTree, nu
     if is_given(config, decay) and config.get(decay) and 0 < num_weights < total:
         yield f"note: {decay} applies to matrices and filters, {num_weights:,} of {total:,} parameters"
     for key in ("log_every", "checkpoint.every"):
-        if is_given(config, key) and (config[key] or config.period) < config.period:
+        if is_given(config, key) and 0 < (config[key] or 0) < config.period:
             yield f"note: {key} is {config[key]}, but acts only after each period of {config.period} steps"
     cycle = algorithm_definition(config).cycle
     if cycle is not None and num_steps is not None and (every := cycle(algorithm_keys(config))[0]) > num_steps:

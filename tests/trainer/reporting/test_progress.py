@@ -48,9 +48,10 @@ def run_for_three_minutes(monkeypatch, stderr):
 
 
 TOLD = [
-    "step 420 of 1000, 42 %, 2 steps/s, 04:50 left, loss 0.345",
-    "step 450 of 1000, 45 %, 0.5 steps/s, 18:20 left, loss 0.345",
-    "step 480 of 1000, 48 %, 0.5 steps/s, 17:20 left, loss 0.345",
+    "step 310 of 1000, 31 %, 2 steps/s, 05:45 left",
+    "step 423 of 1000, 42 %, 1.85 steps/s, 05:11 left, loss 0.345",
+    "step 453 of 1000, 45 %, 0.5 steps/s, 18:14 left, loss 0.345",
+    "step 483 of 1000, 48 %, 0.5 steps/s, 17:14 left, loss 0.345",
 ]
 
 

@@ -63,7 +63,9 @@ def _beside_a_copy(stored, tmp_path, monkeypatch):
 def test_the_workdir_alone_resumes_with_the_same_bits_and_names_the_code(stored, capsys):
     shutil.rmtree("run/checkpoints/4")
     run_command("--workdir=run")
-    assert "importing line.py, the Python code of the run's task" in capsys.readouterr().out
+    said = capsys.readouterr().out
+    assert said.index("resuming from its checkpoint of step 2") < said.index("importing line.py, the Python code of")
+    assert "the trainer chose seed when" in try_command("--workdir=run --seed=1 --lr=1")
     found, expected = (checkpoints.read_metadata(folder / "run", 4) for folder in (pathlib.Path(), stored))
     assert (found["leaves"], found["config"]) == (expected["leaves"], expected["config"])
 

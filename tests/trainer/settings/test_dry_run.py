@@ -65,7 +65,8 @@ def test_the_file_gives_the_same_settings_and_no_new_warning(command, tmp_path, 
     assert printed.out == ""
     from_file = trainer.load_config("dry.yaml")
     write_yaml(from_file)
-    assert capsys.readouterr().err.count("no effect") == printed.err.count("no effect")
+    said = capsys.readouterr().err
+    assert [said.count(text) for text in ("no effect", "acts only")] == [printed.err.count("no effect"), 0]
     assert as_json(settled(from_file)) == as_json(settled(config)) | {"link": None}
     assert "--data" not in command or from_file.origin("dataset.held_out") != "user"  # which would lift its limit
 
