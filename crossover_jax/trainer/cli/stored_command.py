@@ -70,8 +70,8 @@ def load_command(source: str | None, overrides: Overrides, workdir: str | None) 
     loaded = _complete_command(stored, overrides, root)
     kept = {key: value for key, value in given_values(loaded.config).items() if setting(loaded.config, key).depth}
     if kept and not stored.has_checkpoints:
-        words = " ".join(f"{format_flag(key)}={value}" for key, value in kept.items())
-        print(for_terminal(f"note: the run in {workdir} keeps the flags of its first start: {words}"), file=sys.stderr)
+        words = ", ".join(f"{key}={value}" for key, value in kept.items())
+        print(for_terminal(f"note: the run in {workdir} keeps what its first command set: {words}"), file=sys.stderr)
     return loaded
 
 

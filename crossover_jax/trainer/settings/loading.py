@@ -147,7 +147,7 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict
         print(f"WARNING: --config={path} sets no key, so the run takes the defaults.", file=sys.stderr)
     if path.name == ORIGINS and "is_automatic" in values:  # the command of a run that has no config.json yet
         config = _switch_preset(read_origins(path, None)[0], later)
-        set_basis(config, repeated={key: values.get(f"keys.{key}.value") for key in PINNED_KEYS})
+        set_basis(config, repeated={key: value for key in PINNED_KEYS if (value := values.get(f"keys.{key}.value"))})
         return config, False
     base = values.pop("base", None)
     if base is not None:
