@@ -14,7 +14,8 @@ VERBOSITY = Flag("--verbosity", "N", "1 adds the traceback to an error, and what
 WORKDIR = Flag(
     "--workdir",
     "DIR",
-    "output folder or gs:// URL; a run in it is resumed (default: new, in runs/)",
+    "output folder or gs:// URL (default: new, in runs/); a run in it is resumed, and only the keys in "
+    "--allow_config_change=KEY,KEY may differ",
     path,
 )
 RESUME_WORKERS = Flag(
@@ -67,9 +68,8 @@ TRAIN = Command(
         CONFIG,
         CONFIG_KEY,
         WORKDIR,
-        ALLOW_CONFIG_CHANGE,
         DRY_RUN,
-        *(flag._replace(is_rare=True) for flag in (RESUME_WORKERS, NO_USER_CODE, PROFILE, WANDB)),
+        *(flag._replace(is_rare=True) for flag in (RESUME_WORKERS, ALLOW_CONFIG_CHANGE, NO_USER_CODE, PROFILE, WANDB)),
         *PROCESS_FLAGS,
         VERBOSITY,
     ),
@@ -118,7 +118,10 @@ ISLAND = Command(
         *list_plain_flags(),
         CONFIG,
         CONFIG_KEY,
-        WORKDIR._replace(help="folder or gs:// URL of this island alone (default: runs/island-NAME)"),
+        WORKDIR._replace(
+            help="folder or gs:// URL of this island alone (default: runs/island-NAME); on a resume, only "
+            "the keys in --allow_config_change=KEY,KEY may differ"
+        ),
         BIND,
         ADVERTISE._replace(is_rare=True),
         PATIENCE,
@@ -127,8 +130,7 @@ ISLAND = Command(
         TIMEOUT,
         PACE_MS,
         STEP_LOG,
-        ALLOW_CONFIG_CHANGE,
-        *(flag._replace(is_rare=True) for flag in (PROFILE, WANDB)),
+        *(flag._replace(is_rare=True) for flag in (ALLOW_CONFIG_CHANGE, PROFILE, WANDB)),
         *PROCESS_FLAGS,
         VERBOSITY,
     ),

@@ -54,6 +54,8 @@ def test_a_command_resolves_as_in_version_0_9(case, tmp_path, monkeypatch):
     is_new_overlap = expected.get("algorithm") == "crossover_overlap" and not case.endswith("resumed")
     if is_new_overlap and expected.get("num_workers", 8) <= 8:
         expected["crossover_overlap.peers"] = 1
+    if expected.get("dataset.reader_version") == 3 and not case.endswith("resumed"):
+        expected["dataset.reader_version"] = 4
     if re.fullmatch(r"(3|16) --config=\w+", case):  # between hosts, the old default now needs its name
         case += " --algorithm=crossover"
     assert resolve_case(case) == expected
