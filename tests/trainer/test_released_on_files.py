@@ -11,6 +11,8 @@ import safetensors.numpy
 
 from crossover_jax.__main__ import main
 from crossover_jax.trainer import checkpoints, export
+from crossover_jax.trainer.cli.stored_command import load_command
+from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting import report_page
 from tests.cases import slow_except
@@ -90,6 +92,16 @@ def test_the_same_command_goes_on_as_that_version_did(name, record):
         assert record.stored_once
     if name == "0.3-lora-by-path":
         assert newest_record().config["schedule.learning_rate"] == 2e-5
+
+
+@pytest.mark.parametrize("name", slow_except(ON_A_MESH, "0.3-task", "0.4-algorithm", "0.11-overlap"))
+def test_the_workdir_alone_finds_its_files_from_another_folder(name, record, tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.chdir(tmp_path_factory.mktemp("other"))
+    for path in tmp_path.iterdir():
+        pathlib.Path(path.name).write_text("raise RuntimeError")
+    config = load_command(None, [], str(tmp_path / RUN)).config
+    assert basis(config).directory == str(tmp_path)
+    assert (config.task, config.model.name) == (record.config.get("task"), record.config["model.name"])
 
 
 @pytest.mark.slow

@@ -148,13 +148,13 @@ def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
 def describe_layout(config: ConfigDict, cluster: Cluster) -> str:
     """Describe a run's workers, sharding and batch sizes in one line."""
     share = "the one worker takes" if config.num_workers == 1 else f"{config.num_workers} workers share"
-    text = f"{share} {config.batch_size} examples per step"
+    text = f"{share} each step's batch_size={config.batch_size}"
     if config.micro_batches > 1:
-        text += f", in {config.micro_batches} micro-batches"
-    text += f", and {config.eval_batch_size} per batch of an evaluation"
+        text += f", split into micro_batches={config.micro_batches}"
+    text += f", and evaluations take eval_batch_size={config.eval_batch_size}"
     for key, verb in (("inner.fsdp", "shards its parameters"), ("inner.tensor", "splits its layers")):
         if config[key] > 1:
-            text += f"; a worker {verb} over {config[key]} devices ({key})"
+            text += f"; a worker {verb} over {key}={config[key]} devices"
     if not cluster.is_island and config.num_workers < cluster.num_hosts:
         text += f"; a worker spans {cluster.num_hosts // config.num_workers} hosts, which need a fast network"
     if cluster.num_devices > 1 and (count := workers_per_device(config, cluster)) > 1 and config.simulate != "yes":
