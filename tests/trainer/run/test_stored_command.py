@@ -201,6 +201,7 @@ def settings_of(words):
 def test_the_workdir_alone_resumes_a_run_that_was_preempted_before_its_first_checkpoint(stored, monkeypatch):
     preempt_during_set_up(f"{FLAGS} --workdir=early")
     assert not checkpoints.steps(pathlib.Path("early"))
+    assert settings_of("--workdir=early")["task"] == "line.py"
     monkeypatch.chdir("run")
     assert "micro_batches" in try_command(
         "--workdir=../early --micro_batches=3 --config.simulate=yes"
