@@ -131,7 +131,7 @@ def format_settings(config: ConfigDict, facts: Mapping[str, bool]) -> str:
 
 def _is_automatic(given: ConfigDict, key: str, entry: Setting) -> bool:
     """Return whether a rule has chosen a value, or might do so on other devices. Commits and the date stay pinned."""
-    if entry.origin in ("user", "stored") or (key in KEYS and KEYS[key].follows):
+    if entry.origin in ("user", "stored") or (key in KEYS and KEYS[key].follows not in ((), ("algorithm",))):
         return False
     is_of_update = key in KEYS and (KEYS[key].is_exchange or ("." in key and KEYS[key] in (*ALGORITHMS, *OPTIMIZERS)))
     return entry.origin == "chosen" or is_open(given, key) or key in (*SIZES, "optimizer") or is_of_update
