@@ -12,9 +12,9 @@ dataset.eval_split: "test[0%:1%]+test[10%:11%]+test[20%:21%]+test[30%:31%]+test[
 arms:
   AllReduce, AdamW: {steps: 400, num_workers: 8, algorithm: allreduce}
   pure gossip, AdamW: {steps: 400, num_workers: 32, mean_rank: 0}
-  default, AdamW: {steps: 400, num_workers: 32}
+  exact means, AdamW: {steps: 400, num_workers: 32}
   AllReduce, Muon:
     {batch_size: 256, steps: 250, optimizer: muon, schedule.learning_rate: 0.032, num_workers: 1, algorithm: allreduce}
   pure gossip, Muon: {batch_size: 256, steps: 250, optimizer: muon, num_workers: 32, mean_rank: 0}
-  default, Muon: {batch_size: 256, steps: 250, optimizer: muon, num_workers: 32}
+  exact means, Muon: {batch_size: 256, steps: 250, optimizer: muon, num_workers: 32}
 seeds: [13]

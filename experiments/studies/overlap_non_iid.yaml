@@ -1,4 +1,4 @@
-# The default beside pure gossip and AllReduce, where each of 16 workers sees few classes. No default was chosen here.
+# One peer with exact means beside pure gossip and AllReduce, where each of 16 workers sees few classes.
 #
 #     crossover-jax sweep experiments/studies/overlap_non_iid.yaml --workdir=runs/overlap_non_iid
 base: fashion_mnist
@@ -16,5 +16,5 @@ simulate: "yes"
 arms:
   AllReduce, non-IID: {algorithm: allreduce, optimizer: adamw}
   pure gossip, non-IID: {mean_rank: 0}
-  default, non-IID: {}
+  exact means, non-IID: {mean_rank: 8}
 seeds: [13]

@@ -158,8 +158,10 @@ def take_new_defaults(config: ConfigDict) -> None:
 
 
 def takes_exact_means(config: ConfigDict) -> bool:
-    """Return whether the advised gossip has exact means beside it. With SGD, they gained nothing over three peers."""
-    return config.mean_rank > 0 if config.mean_rank is not None else config.optimizer in (*ADAMS, "muon")
+    """Return whether the advised gossip has exact means. With SGD or non-IID data, three peers did as well."""
+    if config.mean_rank is not None:
+        return config.mean_rank > 0
+    return config.optimizer in (*ADAMS, "muon") and config.dataset.partition == "iid"
 
 
 def choose_peers(config: ConfigDict, recorded: StoredSettings) -> None:

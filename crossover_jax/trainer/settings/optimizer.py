@@ -18,7 +18,7 @@ from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definiti
 from crossover_jax.trainer.core.optimizer_use import check_optimizer_use
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
-from crossover_jax.trainer.settings.defaults import take_new_defaults
+from crossover_jax.trainer.settings.defaults import take_new_defaults, takes_exact_means
 from crossover_jax.trainer.settings.old_runs import keeps_hyperparameter
 from crossover_jax.trainer.settings.stored import StoredSettings, has_muon_from_link, has_other_algorithm
 from crossover_jax.trainer.task import Task
@@ -87,7 +87,7 @@ def choose_measurement(config: ConfigDict) -> None:
     """Let `gossip_adamw` measure its noise between the workers of a new run that gossips at every step."""
     if is_open(config, MEASURED) or setting(config, MEASURED).origin == "chosen":
         has_sketches = config.optimizer == "gossip_adamw" and config[SKETCH]
-        may_all_reduce = gossips_at_every_step(config, config.num_workers) and config.mean_rank != 0
+        may_all_reduce = gossips_at_every_step(config, config.num_workers) and takes_exact_means(config)
         choose(config, MEASURED, has_sketches and may_all_reduce)
 
 

@@ -31,7 +31,7 @@ def stored(config):
     ("flags", "expected"),
     [
         ("--config=lm", OVERLAPPED | SKETCHED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": None}),
-        ("--config=lm --num_workers=16", OVERLAPPED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": 7}),
+        ("--config=lm --num_workers=16", OVERLAPPED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": 8}),
         (
             "--config=lm --num_workers=16 --config.mean_rank=0",
             {"crossover_overlap.peers": 3, MEASURED: False} | OVERLAPPED,
@@ -39,6 +39,10 @@ def stored(config):
         ("--config=lm --optimizer=adamw", OVERLAPPED | {"optimizer": "adamw"}),
         ("--model=mlp --config.sgd.nesterov=True", OVERLAPPED),
         ("--model=mlp --momentum=0", OVERLAPPED),
+        (
+            "--model=mlp --optimizer=gossip_adamw --num_workers=16 --config.dataset.partition=by_label",
+            OVERLAPPED | {"crossover_overlap.peers": 3, MEASURED: False, "mean_rank": 0},
+        ),
         ("--model=mlp --optimizer=lion", OVERLAPPED),
         ("--model=mlp", BLOCKING | {"multi_gossip.rounds": 1}),
         ("--model=mlp --optimizer=lars --num_workers=16", BLOCKING | {"multi_gossip.rounds": 3, "mean_rank": 0}),
