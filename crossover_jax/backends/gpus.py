@@ -30,7 +30,7 @@ from crossover_jax._base.marks import always_true
 from crossover_jax._jaxpr.reading import Equation, Program, equations, named_axes
 from crossover_jax._jaxpr.tracing import current_trace, is_tracing
 from crossover_jax.backends.cpu_forms import all_finite
-from crossover_jax.backends.nccl import LAUNCH_ORDER, find_obstacles
+from crossover_jax.backends.nccl import LAUNCH_ORDER, find_obstacles, set_environment_if_early
 from crossover_jax.backends.nccl import set_environment as set_environment  # users call it as `gpus.set_environment`
 
 OPTIONS = {
@@ -263,6 +263,7 @@ def _warn_of_environment() -> None:
     num_workers = math.prod(mesh.shape[axis] for axis in mesh.manual_axes)
     if num_workers == 1 or jax.default_backend() != "gpu":  # a step that is only compiled for GPUs calls no NCCL
         return
+    set_environment_if_early()  # for a loop that calls neither `make_mesh` nor `copies`
     if obstacles := find_obstacles(num_workers if needs_single_collective() else 0):
         warn_caller(f"this step overlaps messages with compute, but {'; and '.join(obstacles)}.")
 

@@ -6,9 +6,12 @@ All of it was read in the sources of NCCL 2.30 and XLA, and none of it was run (
 import contextlib
 import ctypes
 import os
+import re
 import sys
 
 import jax
+
+from crossover_jax._base.checks import warn_caller
 
 LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
 ENVIRONMENT = {
@@ -23,21 +26,53 @@ CHANNELS_PER_PEER, LEAST_CHANNELS = "NCCL_NCHANNELS_PER_NET_PEER", "NCCL_MIN_NCH
 VARIABLES = (*ENVIRONMENT, QUEUES, CHANNELS_PER_PEER, LEAST_CHANNELS)  # all that bear on overlap
 OLDEST_VERSION = (2, 28)  # XLA calls `ncclAlltoAll` without asking whether the library has it
 BATCHES_PER_KERNEL = 254  # an all-to-all between hosts takes one of NCCL's work batches for each peer and channel
+_COLLECTIVE = re.compile(r"[ -](all-(reduce|gather|to-all)|reduce-scatter|collective-\w+)(-start)?\(")
 
 
 def set_environment() -> None:
-    """Prepare this process to overlap messages with compute on GPUs. Call it before JAX starts.
+    """Prepare this process to overlap messages with compute on GPUs. Call it before the first collective.
 
     It sets NCCL's variables of `ENVIRONMENT`, unless you have set them. It also raises the limit of open files, because
-    over TCP each connection to a peer takes up to 17 sockets. Without GPUs it does no harm.
+    over TCP each connection to a peer takes up to 17 sockets. Without GPUs it does no harm, and it does not start JAX.
+    NCCL reads its variables only once, so after a collective this leaves them unset, and warns.
     """
-    os.environ.update(find_unset_variables())
+    if _is_too_late():
+        warn_caller(f"`set_environment` cannot prepare NCCL for overlap, because {_describe_late_variables()}.")
+    else:
+        os.environ.update(find_unset_variables())
     if sys.platform == "linux":
         import resource  # Windows has none
 
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         with contextlib.suppress(ValueError, OSError):  # the kernel may allow fewer files than the hard limit says
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
+
+def set_environment_if_early() -> None:
+    """Call `set_environment` if JAX has GPUs and it is not too late. Otherwise only a step that overlaps will warn."""
+    if jax.default_backend() == "gpu" and not _is_too_late():
+        set_environment()
+
+
+def has_compiled_collective() -> bool:
+    """Whether JAX holds a program with a collective between GPUs. NCCL cannot be asked whether it has run one."""
+    # JAX imports its plugin when it starts. Asking for devices would start it, before `jax.distributed.initialize`.
+    if not any(name.startswith("jax_plugins.xla_cuda") for name in list(sys.modules)) or jax.default_backend() != "gpu":
+        return False
+    programs = jax.local_devices()[0].client.live_executables()
+    return any(_COLLECTIVE.search(module.to_string()) for program in programs for module in program.hlo_modules())
+
+
+def _is_too_late() -> bool:
+    return bool(find_unset_variables()) and has_compiled_collective()
+
+
+def _describe_late_variables() -> str:
+    settings = " ".join(f"{name}={value}" for name, value in find_unset_variables().items())
+    return (
+        f"an earlier collective has started NCCL with defaults that can hang or make compute wait: set {settings}, or "
+        "call `crossover_jax.gpus.set_environment()`, before JAX starts"
+    )
 
 
 def find_unset_variables() -> dict[str, str]:
@@ -75,15 +110,11 @@ def describe_old_version() -> str | None:
 def find_obstacles(num_workers: int) -> list[str]:
     """List what in this process's NCCL and environment hinders overlap, each with its remedy.
 
-    `num_workers` is the size of the step's all-to-all, or 0 without one.
+    `num_workers` is the size of the step's all-to-all, or 0 without one. Call `set_environment_if_early` first.
     """
     obstacles = [problem] if (problem := describe_old_version()) else []
-    if unset := find_unset_variables():
-        settings = " ".join(f"{name}={value}" for name, value in unset.items())
-        obstacles.append(
-            f"NCCL can hang or make compute wait: set {settings}, or call `crossover_jax.gpus.set_environment()`, "
-            "before JAX starts"
-        )
+    if find_unset_variables():
+        obstacles.append(_describe_late_variables())
     if os.environ.get(QUEUES) == "1":
         obstacles.append(f"{QUEUES}=1 gives each GPU one queue, in which compute may wait behind a message: unset it")
     name, channels_per_peer = CHANNELS_PER_PEER, _read_count(CHANNELS_PER_PEER)

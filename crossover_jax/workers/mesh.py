@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax._base.axes import Axis, all_axes
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, as_spec, is_spec
+from crossover_jax.backends.nccl import set_environment_if_early
 
 
 @dataclasses.dataclass(frozen=True)
@@ -99,7 +100,7 @@ def make_mesh(
 
     Devices are ordered by slice and then by host, so that the devices of one worker are neighbours and slow links carry
     gossip. A worker is a part of a host, or whole hosts of one slice, or whole slices. Where it is one TPU slice of
-    up to 16 chips, they are ordered as a ring of direct links.
+    up to 16 chips, they are ordered as a ring of direct links. On GPUs, it also calls `gpus.set_environment`.
 
     Args:
       num_workers: how many copies of the model train.
@@ -117,6 +118,7 @@ def make_mesh(
     ('worker',)
     """
     devices = jax.devices() if devices is None else devices
+    set_environment_if_early()
     inner = dict(inner or {})
     at_least(1, num_workers=num_workers, **inner)
     if axis in inner:

@@ -28,6 +28,7 @@ from crossover_jax._base.leaves import (
     wrap_static_leaves,
 )
 from crossover_jax._base.old_calls import renamed_arguments
+from crossover_jax.backends.nccl import set_environment_if_early
 from crossover_jax.backends.placement import put_equal
 from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, get_mesh, stacked_shardings
 
@@ -57,6 +58,7 @@ def copies(
     >>> copies({"w": jnp.ones(3)}, 4)["w"].shape
     (4, 3)
     """
+    set_environment_if_early()  # the checksums may be the first collective
     num_workers = math.prod(axis_sizes(workers, axis))
     stack = partial(_broadcast_to_workers, num_workers=num_workers)
     shardings = None if get_mesh(workers) is None else stacked_shardings(workers, specs, axis)
@@ -96,6 +98,7 @@ def abstract_copies(
     >>> abstract_copies({"w": jax.ShapeDtypeStruct((3,), jnp.bfloat16)}, 4)["w"].shape
     (4, 3)
     """
+    set_environment_if_early()  # restoring may run the first collective
     stack, make = (
         partial(_broadcast_to_workers, num_workers=math.prod(axis_sizes(workers, axis))),
         _as_initializer(tree),

@@ -1,9 +1,11 @@
-"""A user's loop gets NCCL's environment by one call, or one warning of all that it lacks. Mocks stand for the GPUs."""
+"""A user's loop gets NCCL's environment in time, or one warning of all that it lacks. Mocks stand for the GPUs."""
 
 import ctypes
+import itertools
 import os
 import pathlib
 import resource
+import subprocess
 import sys
 import tomllib
 import types
@@ -11,15 +13,20 @@ import warnings
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 import pytest
-from jax.sharding import AbstractDevice, AbstractMesh, AxisType, NamedSharding
+from jax.sharding import AbstractDevice, AbstractMesh, AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax.backends import nccl
+from crossover_jax.trainer.hardware.environment import prepare_gpus
+from crossover_jax.trainer.processes import changes
+from tests.gpus import compiler_environment
 
 SETTINGS = "set NCCL_LAUNCH_ORDER_IMPLICIT=1 NCCL_COMM_SPLIT_SHARE_RESOURCES=0"
+SIZES = itertools.count(1)
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +41,23 @@ def library(monkeypatch):
     monkeypatch.setattr(ctypes, "CDLL", lambda name, **options: library if "nccl" in name else load(name, **options))
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     monkeypatch.setattr(os, "environ", {name: x for name, x in os.environ.items() if name not in nccl.VARIABLES})
+    monkeypatch.setitem(sys.modules, "jax_plugins.xla_cuda13", types.ModuleType("plugin"))
+    client = jax.devices()[0].client
+    of_other_tests = client.live_executables()
+    own = types.SimpleNamespace(live_executables=lambda: set(client.live_executables()) - set(of_other_tests))
+    monkeypatch.setattr(jax, "local_devices", lambda: [types.SimpleNamespace(client=own)])
     return library
+
+
+def own_mesh():
+    return Mesh(np.array(jax.devices()[:2]), ("worker",))
+
+
+def run_on_two_devices(function):
+    """Run a new program, and return it so that JAX keeps it."""
+    program = jax.jit(jax.shard_map(function, mesh=own_mesh(), in_specs=P("worker"), out_specs=P("worker")))
+    program(np.ones(4 * next(SIZES)))  # the tests' cache would return an earlier test's program of the same size
+    return program
 
 
 def warnings_of(tx, num_workers=4):
@@ -60,8 +83,70 @@ def warnings_of(tx, num_workers=4):
 @pytest.mark.parametrize("tx", [cj.crossover_adamw(1e-3), cj.as_optax(cj.diloco(optax.sgd(0.1), stream=True))])
 def test_one_warning_names_all_that_is_missing(tx, library):
     library.code, os.environ["CUDA_DEVICE_MAX_CONNECTIONS"] = 22705, "1"
+    _program = run_on_two_devices(lambda x: jax.lax.psum(x, "worker"))
     (warning,) = warnings_of(tx)
     assert all(text in warning for text in (SETTINGS, "got 2.27.5", "CUDA_DEVICE_MAX_CONNECTIONS=1"))
+
+
+FIRST_CALLS = {
+    "make_mesh": lambda: cj.make_mesh(2, devices=jax.devices()[:2]),
+    "on_devices": lambda: cj.on_devices(4, jax.devices()[:2]),
+    "copies": lambda: cj.copies(np.ones(2), own_mesh()),
+    "abstract_copies": lambda: cj.abstract_copies(np.ones(2), own_mesh()),
+    "own_shard_map": lambda: warnings_of(cj.crossover_adamw(1e-3)),
+}
+
+
+@pytest.mark.parametrize("name", FIRST_CALLS)
+def test_the_first_call_of_a_loop_sets_the_variables_that_the_user_has_not(name):
+    os.environ[nccl.LAUNCH_ORDER] = "0"
+    _program = run_on_two_devices(lambda x: 2 * x)  # needs no NCCL
+    FIRST_CALLS[name]()
+    assert [os.environ.get(name) for name in nccl.ENVIRONMENT] == ["0", "0"]
+
+
+def test_a_loop_without_gpus_keeps_its_environment(monkeypatch):
+    monkeypatch.setattr(jax, "default_backend", lambda: "cpu")
+    FIRST_CALLS["make_mesh"]()
+    assert nccl.find_unset_variables() == nccl.ENVIRONMENT
+
+
+@pytest.mark.parametrize(
+    "collective",
+    [
+        lambda x: jax.lax.all_gather(x, "worker"),
+        lambda x: jax.lax.all_to_all(x, "worker", 0, 0, tiled=True),
+        lambda x: jax.lax.psum_scatter(x, "worker", tiled=True),
+        lambda x: jax.lax.ppermute(x, "worker", [(0, 1), (1, 0)]),
+    ],
+)
+def test_no_call_after_a_collective_silences_the_warning(collective):
+    _program = run_on_two_devices(collective)
+    cj.copies(np.ones(2), FIRST_CALLS["make_mesh"]())  # says nothing, because the step may not overlap
+    with pytest.warns(UserWarning, match=f"an earlier collective .* {SETTINGS}"):
+        cj.gpus.set_environment()
+    (warning,) = warnings_of(cj.crossover_adamw(1e-3))
+    assert SETTINGS in warning
+
+
+def test_a_step_after_a_run_of_the_trainer_finds_the_variables_that_nccl_has_read():
+    with changes.scope():
+        prepare_gpus()
+        _program = run_on_two_devices(lambda x: jax.lax.psum(x, "worker"))
+    assert warnings_of(cj.crossover_adamw(1e-3)) == []
+
+
+@pytest.mark.gpus
+def test_set_environment_does_not_start_jax_whose_start_imports_the_plugin(monkeypatch):
+    monkeypatch.undo()
+    program = """
+import sys, jax, crossover_jax as cj
+cj.gpus.set_environment()
+assert "jax_plugins.xla_cuda12" not in sys.modules
+jax.config.update("jax_num_cpu_devices", 3)  # JAX refuses this once it has started
+assert jax.device_count() == 3 and "jax_plugins.xla_cuda12" in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program], env=compiler_environment(), check=True)
 
 
 def test_nothing_is_said_without_overlapped_messages():

@@ -21,8 +21,14 @@ def prepare_gpus() -> None:
     set_watchdogs()
     allow_cpu_backend()  # callbacks in a user's loss need it
     for name in nccl.find_unset_variables():
-        changes.undo_later(os.environ.pop, name, None)
+        changes.undo_later(_unset_if_unread, name)
     nccl.set_environment()
+
+
+def _unset_if_unread(name: str) -> None:
+    """Unset a variable unless NCCL has read it. NCCL keeps the value, and a later run would warn of its absence."""
+    if not nccl.has_compiled_collective():
+        os.environ.pop(name, None)
 
 
 def require_nccl_for(step: jax.stages.Compiled) -> None:
