@@ -1,10 +1,11 @@
 """MaxText's pre-training with Crossover-SGD: `python maxtext_crossover.py` takes MaxText's own arguments.
 
 With `dcn_diloco_parallelism=N`, each of N slices is a worker. MaxText stacks the batches along that axis, as for
-DiLoCo. It has no hook for the rest, so this replaces five of its functions.
+DiLoCo. It has no hook for the rest, so this replaces some of its functions.
 """
 
 import functools
+import importlib.util
 import operator
 import sys
 from collections.abc import Callable
@@ -14,7 +15,10 @@ import jax
 import optax
 from absl import app
 from flax import nnx, struct
+from maxtext.common import checkpointing
 from maxtext.common.train_state_nnx import TrainStateNNX, to_checkpoint_dict
+from maxtext.layers.attention_op import AttentionOp
+from maxtext.layers.moe import MoEBiasVar
 from maxtext.optimizers import optimizers
 from maxtext.trainers.diloco import diloco
 from maxtext.trainers.diloco.utils import spmd_diloco_checkpointing
@@ -27,8 +31,10 @@ AXIS = "diloco"
 TOTALS = ("learning/total_weights", "evaluation/total_weights", "evaluation/total_loss")  # other metrics are means
 REFUSED = """enable_streaming_diloco shard_optimizer_over_data optimizer_memory_host_offload lora.enable_lora
     parameter_memory_host_offload skip_step_on_spikes trainable_parameters_mask compiled_trainstep_file
-    using_pipeline_parallelism moe_dropless_fallback load_full_state_path elastic_enabled"""
-get_optimizer, setup_train_loop = optimizers.get_optimizer, train_utils.setup_train_loop
+    using_pipeline_parallelism moe_dropless_fallback load_full_state_path elastic_enabled
+    enable_emergency_checkpoint enable_multi_tier_checkpointing"""  # the last two assume that slices are equal
+initialize, get_optimizer, setup_train_loop = train.initialize, optimizers.get_optimizer, train_utils.setup_train_loop
+load_state, cudnn_attention = checkpointing.load_state_if_possible, AttentionOp.cudnn_jax_flash_attention
 
 
 class State(struct.PyTreeNode):
@@ -44,6 +50,33 @@ class State(struct.PyTreeNode):
     @property
     def params(self) -> nnx.State:  # MaxText only counts them
         return jax.eval_shape(cj.mean_over_workers, nnx.filter_state(self.inner_state.model, nnx.Param))
+
+
+def check_config(config: Any) -> None:
+    """Raise `ValueError` for a setting that cannot be combined with gossip."""
+    for name in REFUSED.split():
+        if value := operator.attrgetter(name)(config):
+            raise ValueError(f"`{name}` must be off with gossip, got {value!r}: remove that setting.")
+    if config.enable_single_replica_ckpt_restoring and config.colocated_python_checkpointing:
+        raise ValueError("`enable_single_replica_ckpt_restoring` would restore one worker's state for all: remove it.")
+    if config.attention == "cudnn_flash_te":
+        raise ValueError("`attention=cudnn_flash_te` is not partitioned inside a worker: take `cudnn_flash_jax`.")
+    is_flash = config.attention == "flash" or (config.attention == "autoselected" and config.max_target_length >= 128)
+    if is_flash and jax.default_backend() == "gpu" and not importlib.util.find_spec("jax_triton"):
+        raise ValueError(
+            f"`attention={config.attention}` needs the package jax-triton on GPUs: take `cudnn_flash_jax`."
+        )
+    if config.num_diloco_replicas < 2:
+        raise ValueError("gossip needs two workers or more, got one: add `dcn_diloco_parallelism=N` for N slices.")
+    if (size := min(config.per_device_batch_size, config.eval_per_device_batch_size)) < 1:
+        raise ValueError(f"the batch sizes per device must be at least 1 with gossip, got {size}: raise them.")
+
+
+def initialize_workers(argv: list[str]) -> tuple[Any, Any]:
+    """Turn DiLoCo on after MaxText's own checks, which would refuse the kernels that DiLoCo's `vmap` cannot run."""
+    config, recorder = initialize(argv)
+    check_config(config)
+    return config.replace(enable_diloco=True), recorder
 
 
 def get_specs(tree: Any) -> Any:
@@ -72,23 +105,37 @@ def copy_state(state: Any, config: Any, mesh: jax.sharding.Mesh, state_mesh_shar
 
 def setup_workers(config: Any, *args: Any, **kwargs: Any) -> tuple:
     """Set up MaxText's loop, drop its outer weights, and split the batches of evaluation like those of training."""
-    for name in REFUSED.split():
-        if value := operator.attrgetter(name)(config):
-            raise ValueError(f"`{name}` must be off with gossip, got {value!r}: remove that setting.")
-    if config.attention.startswith("cudnn"):  # it needs an abstract mesh, and MaxText reads the mesh's devices
-        raise ValueError(f"`attention` must not be cuDNN's with gossip, got {config.attention!r}: take `flash`.")
-    if config.num_diloco_replicas < 2:
-        raise ValueError("gossip needs two workers or more, got one: add `dcn_diloco_parallelism=N` for N slices.")
-    if (size := min(config.per_device_batch_size, config.eval_per_device_batch_size)) < 1:
-        raise ValueError(f"the batch sizes per device must be at least 1 with gossip, got {size}: raise them.")
     *others, batches, state = setup_train_loop(config, *args, **kwargs)
     split = functools.partial(diloco.reshape_first_axis_with_diloco, config.num_diloco_replicas)
     return *others, batches and train_utils._ReorderedDataIterator(split, batches), State(state.inner_state, state.step)
 
 
+def attend_on_shards(op: AttentionOp, query: jax.Array, *inputs: Any) -> tuple[jax.Array, jax.Array]:
+    """Call cuDNN's attention on each GPU's sequences and heads. Inside a worker, JAX cannot partition it by itself."""
+    *inputs, mode = inputs
+    batch, heads, *_ = op._logical_to_mesh_axes(op.flash_axis_names_kv)
+    spec, attend = jax.P(batch, None, heads), functools.partial(cudnn_attention, op, model_mode=mode)
+    specs = {"in_specs": (spec, spec, spec, jax.P(batch)), "out_specs": (spec, jax.P(batch, heads))}
+    return jax.shard_map(attend, mesh=op.mesh, check_vma=False, **specs)(query, *inputs)
+
+
+def finish_step(state: nnx.State, metrics: dict) -> tuple[nnx.State, dict]:
+    """Average the biases that balance the load of experts, because gossip covers only what the optimizer trains."""
+    biases, others = nnx.split_state(state, MoEBiasVar, ...)
+    # On GPUs, an earlier all-reduce of biases or metrics would queue behind the message, and FSDP behind that.
+    biases, metrics = cj.gpus.after_exchange((biases, metrics), metrics["scalar"]["learning/param_norm"])
+    biases = jax.tree.map(lambda x: jax.lax.pmean(x.astype("float32"), AXIS).astype(x.dtype), biases)
+    return nnx.merge_state(others, biases), metrics
+
+
 def jit_steps(config: Any, graphdef: Any, mesh: jax.sharding.Mesh, state: State, shardings: Any, *steps: Any) -> tuple:
     """Compile MaxText's steps for all workers, with a model that holds the mesh of one."""
     inner_mesh, specs = cj.inner_mesh(mesh, AXIS), jax.tree.map(lambda x: jax.P(*x.spec[1:]), shardings.inner_state)
+    if (
+        config.attention == "cudnn_flash_jax"
+    ):  # JAX then allows no second mesh of devices, but MaxText's layers read them
+        inner_mesh, jax.sharding.AbstractMesh.devices = inner_mesh.abstract_mesh, mesh.devices
+    flags = max_utils.parse_libtpu_flags_to_dict(config.compile_xla_flags)
     inner = jax.tree.map(lambda spec: jax.NamedSharding(inner_mesh, spec), specs)
     params = nnx.filter_state(inner.model, nnx.Param)
     _, model = model_creation_utils.create_nnx_abstract_model(config, inner_mesh)
@@ -101,13 +148,13 @@ def jit_steps(config: Any, graphdef: Any, mesh: jax.sharding.Mesh, state: State,
     def train_worker(state: nnx.State, batch: dict, step: jax.Array) -> tuple[nnx.State, dict]:
         at_step = tx._replace(update=functools.partial(tx.update, step=step))
         shapes = nnx.eval_shape(lambda model: TrainStateNNX(model, nnx.Optimizer(model, at_step, wrt=nnx.Param)), model)
-        return train.train_step(nnx.graphdef(shapes), config, inner, params, state, batch)
+        return finish_step(*train.train_step(nnx.graphdef(shapes), config, inner, params, state, batch))
 
     def train_step(state: State, batch: dict, _: jax.Array) -> tuple[State, dict]:
         new, metrics = run(train_worker, state.inner_state, batch, state.step, replicated=[2], out_specs=(specs, None))
         return State(new, state.step + 1), metrics
 
-    @jax.jit
+    @functools.partial(jax.jit, compiler_options=flags)
     def eval_step(average: nnx.State, batch: dict) -> dict:
         step = functools.partial(train.eval_step, nnx.graphdef(TrainStateNNX(model, None)), config)
         return run(lambda *args: (None, step(*args)), average, batch, replicated=[0])[1]
@@ -116,7 +163,8 @@ def jit_steps(config: Any, graphdef: Any, mesh: jax.sharding.Mesh, state: State,
         return eval_step(state.average, batch)  # averages once for all batches
 
     evaluate.lower = lambda state, batch, _: eval_step.lower(state.replace().average, batch)
-    options = cj.gpus.compiler_options(mesh) | max_utils.parse_libtpu_flags_to_dict(config.compile_xla_flags)
+    evaluate._jit_info = eval_step._jit_info  # or MaxText would add the flags again, and compile twice
+    options = cj.gpus.compiler_options(mesh) | flags
     placed = State(shardings.inner_state, shardings.step), None
     jitted = jax.jit(train_step, out_shardings=placed, donate_argnums=0, compiler_options=options)
     return jitted, evaluate if config.eval_interval > 0 else None
@@ -133,11 +181,42 @@ def to_checkpoint(state: State | nnx.State, config: Any) -> dict:
     return to_checkpoint_dict(average) | as_diloco
 
 
+def check_checkpoint(checkpoint: Any, target: dict) -> None:
+    """Raise `ValueError` unless the checkpoint holds the workers of this run. MaxText would restore only what fits."""
+
+    def find_shapes(tree: dict) -> dict[str, tuple]:
+        leaves = jax.tree.leaves_with_path(tree.get("inner_state"))
+        return {jax.tree_util.keystr(path, simple=True, separator="/"): leaf.shape for path, leaf in leaves}
+
+    stored, wanted = find_shapes(checkpoint.metadata["items"]), find_shapes(target)
+    advice = f"take a new `run_name` and `load_parameters_path={checkpoint.path}/items`, which keeps only the weights"
+    if not stored:
+        raise ValueError(f"this run's checkpoint was written without gossip: {advice}.")
+    if stored["step"] != wanted["step"]:
+        (before,), (now,) = stored["step"], wanted["step"]
+        raise ValueError(f"this run's checkpoint has {before} workers, got {now}: resume with {before}, or {advice}.")
+    unused = {name for name in stored.keys() - wanted.keys() if name.startswith("opt_state/")}
+    if different := unused | (wanted.keys() - stored.keys()):
+        raise ValueError(
+            f"this run's checkpoint has another optimizer or model, as {min(different)!r} shows: resume with the first "
+            f"settings, including `load_parameters_path` and `opt_type`. If MaxText's DiLoCo wrote it, {advice}."
+        )
+
+
+def load_checked_state(manager: Any, *args: Any, **options: Any) -> tuple:
+    if manager is not None and manager.latest is not None:
+        check_checkpoint(manager.checkpointables_metadata(), to_checkpoint(args[4], options["maxtext_config"]))
+    return load_state(manager, *args, **options)
+
+
 def main(arguments: list[str]) -> None:
+    cj.gpus.set_environment()  # MaxText communicates before it calls this adapter
+    train.initialize, checkpointing.load_state_if_possible = initialize_workers, load_checked_state
+    AttentionOp.cudnn_jax_flash_attention = attend_on_shards
     optimizers.get_optimizer, spmd_diloco_checkpointing.to_diloco_checkpoint_dict = get_gossip_optimizer, to_checkpoint
     train_utils.setup_train_loop, train_utils.jit_train_and_eval_step = setup_workers, jit_steps
     maxtext_utils.diloco_utils.setup_diloco_initial_state = copy_state
-    app.run(train.main, [sys.argv[0], *arguments, "enable_diloco=true"])
+    app.run(train.main, [sys.argv[0], *arguments])
 
 
 if __name__ == "__main__":

@@ -3,9 +3,11 @@
 import json
 import os
 import pathlib
+import shutil
 import subprocess
 import time
 
+import numpy as np
 import pytest
 
 from crossover_jax.trainer.launch.local import free_port
@@ -28,11 +30,13 @@ for path, leaf in jax.tree.leaves_with_path(reader.restore(sys.argv[1], restore_
 """
 # Runs MaxText up to where it compiles the step, and shows that step to `look`.
 STEP = """
-import inspect, json, os, textwrap
+import inspect, json, os, re, textwrap
 import maxtext_text, jax
 from maxtext.layers import attention_op
 
+from crossover_jax._jaxpr.cudnn import assuming_cudnn
 from crossover_jax._jaxpr.reading import equations, named_axes
+from crossover_jax.backends import gpus
 from crossover_jax.costs.compiled import traffic
 
 def compiled(step, args):
@@ -53,6 +57,14 @@ def lowered_for_tpus(step, args):
     text = step.trace(*args).lower(lowering_platforms=("tpu",)).as_text()
     return {name: text.count(name) for name in ("tpu_custom_call", "splash", "collective_permute")}
 
+def lowered_for_gpus(step, args):
+    gpus.mesh_platform = lambda: "gpu"
+    count_tokens = jax.jit(lambda *args: step(*args)[1]["scalar"]["learning/total_weights"])
+    with assuming_cudnn():
+        whole, counting = (x.trace(*args).lower(lowering_platforms=("cuda",)).as_text() for x in (step, count_tokens))
+    queries = re.findall(r"__cudnn\\$fmha.*? : \\(tensor<(\\w+)>", whole)
+    return {"queries": queries, "metrics_wait_for_gossip": "collective_permute" in counting}
+
 def report(step, args, *_, **__):
     print("FOUND", json.dumps({look}(step, args)), flush=True)
     os._exit(0)
@@ -60,6 +72,68 @@ def report(step, args, *_, **__):
 maxtext_text.train.aot_compile_step = report
 maxtext_text.main()
 """
+# Starts MaxText with each list of arguments, in one process because its import is slow, and prints the refusals.
+REFUSALS = """
+import json, os, sys
+from unittest import mock
+import maxtext_text, jax
+
+maxtext_text.train.train_utils.maybe_apply_dcn_throttling = lambda _: sys.exit()  # its first call after the set-up
+found = {}
+for name, sys.argv[1:] in json.loads(sys.argv[1]).items():
+    os.environ.pop("NCCL_LAUNCH_ORDER_IMPLICIT", None)
+    try:
+        with mock.patch.object(jax, "default_backend", lambda: "gpu" if name.endswith("on_gpus") else "cpu"):
+            maxtext_text.main()
+    except (ValueError, SystemExit) as error:
+        found[name] = str(error)
+print("FOUND", json.dumps(found | {"environment": os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT")}))
+"""
+# Trains, and prints what the last state and the programs hold.
+TRAINED = """
+import json
+import maxtext_text
+
+train, found = maxtext_text.train, {"options": {}}
+compile_step, train_loop = train.aot_compile_step, train.train_loop
+
+def compile_and_look(step, args, *options, prefix):
+    found["options"][prefix] = dict(step.lower(*args)._lowering._compiler_options_kvs)
+    return compile_step(step, args, *options, prefix=prefix)
+
+def train_and_look(*args, **options):
+    decoder = train_loop(*args, **options).inner_state.model.decoder
+    found["kernel"] = decoder.dense_layers.mlp.wi_0.kernel[...].tolist()
+    found["bias"] = decoder.moe_layers.DeepSeekMoeBlock_0.MoeBlock_0.gate.bias[...].tolist()
+    print("FOUND", json.dumps(found))
+
+train.aot_compile_step, train.train_loop = compile_and_look, train_and_look
+maxtext_text.main()
+"""
+EXPERTS = """model_name=deepseek3-tiny override_model_config=true base_num_decoder_layers=3 first_num_dense_layers=2
+    num_experts_per_tok=2 routed_bias_update_rate=0.125 use_tokamax_gmm=true"""
+LOCAL = "local_checkpoint_directory=local local_checkpoint_period=1"
+REFUSED_SETTINGS = {
+    "spikes": ("skip_step_on_spikes=true", "`skip_step_on_spikes` must be off with gossip"),
+    "emergency": (f"enable_emergency_checkpoint=true {LOCAL}", "`enable_emergency_checkpoint` must be off"),
+    "multi_tier": (
+        f"enable_multi_tier_checkpointing=true multi_tier_checkpointing_backup_interval_minutes=1 {LOCAL}",
+        "`enable_multi_tier_checkpointing` must be off",
+    ),
+    "single_replica": (
+        "enable_single_replica_ckpt_restoring=true colocated_python_checkpointing=true enable_single_controller=true",
+        "would restore one worker's state for all",
+    ),
+    "transformer_engine": ("attention=cudnn_flash_te", "take `cudnn_flash_jax`"),
+    "flash_on_gpus": ("attention=flash", "needs the package jax-triton on GPUs"),
+    "default_on_gpus": ("attention=autoselected max_target_length=128", "needs the package jax-triton on GPUs"),
+}
+REFUSED_CHECKPOINTS = {  # the fixture that wrote it, the settings of the restart, and the message
+    "ordinary_run": ("ordinary", "", "written without gossip: take a new `run_name` and `load_parameters_path="),
+    "more_workers": ("whole", "--workers=4", "has 2 workers, got 4: resume with 2"),
+    "no_initial_weights": ("finetuned", "", "including `load_parameters_path`"),
+    "other_optimizer": ("whole", "opt_type=sgd", "has another optimizer or model"),
+}
 
 
 def command(*arguments, devices=4):
@@ -92,8 +166,16 @@ def held_out_loss(folder):
     return [row["eval/avg_loss"] for row in rows if "eval/total_loss" in row][-1]
 
 
+def load(folder):
+    return f"load_parameters_path={folder}/text/checkpoints/199/items"
+
+
+def find(program, *arguments, devices):
+    return json.loads(run("-c", program, *arguments, devices=devices).partition("FOUND")[2].splitlines()[0])
+
+
 def look_at_step(look, *arguments, devices):
-    return json.loads(run("-c", STEP.replace("{look}", look), *arguments, devices=devices).partition("FOUND")[2])
+    return find(STEP.replace("{look}", look), *arguments, devices=devices)
 
 
 @pytest.fixture(scope="module")
@@ -101,6 +183,38 @@ def whole(tmp_path_factory):
     """The folder of a run of two workers with FSDP, each a process, that nothing interrupted."""
     train_in_two_processes(folder := tmp_path_factory.mktemp("whole"))
     return folder
+
+
+@pytest.fixture(scope="module")
+def ordinary(whole, tmp_path_factory):
+    """The folder of a run of MaxText alone, which loaded the weights of `whole` and kept them."""
+    folder = tmp_path_factory.mktemp("ordinary")
+    run(SCRIPT, folder, "--exchange=allreduce", load(whole), "steps=2", "learning_rate=0", "eval_start_step=0")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def finetuned(whole, tmp_path_factory):
+    """The folder of a run with gossip, which loaded the weights of `whole` and kept them."""
+    run(SCRIPT, folder := tmp_path_factory.mktemp("finetuned"), load(whole), "steps=2", "learning_rate=0")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def refusals(whole, ordinary, finetuned, tmp_path_factory):
+    folders, root = {"whole": whole, "ordinary": ordinary, "finetuned": finetuned}, tmp_path_factory.mktemp("refused")
+    starts = {name: settings for name, (settings, _) in REFUSED_SETTINGS.items()}
+    for name, (fixture, settings, _) in (REFUSED_CHECKPOINTS | {"same": ("finetuned", load(whole), "")}).items():
+        shutil.copytree(folders[fixture], root / name)
+        starts[name] = settings
+    return find(REFUSALS, json.dumps({name: [str(root / name), *x.split()] for name, x in starts.items()}), devices=4)
+
+
+@pytest.fixture(scope="module")
+def eight_workers(tmp_path_factory):
+    """What is left after three steps of a small DeepSeek, on eight workers with FSDP."""
+    settings = "--workers=8 steps=3 enable_checkpointing=false compile_xla_flags=--xla_cpu_prefer_vector_width=128"
+    return find(TRAINED, tmp_path_factory.mktemp("eight"), *EXPERTS.split(), *settings.split(), devices=16)
 
 
 def test_a_killed_run_resumes_bitwise(whole, tmp_path):
@@ -113,15 +227,12 @@ def test_a_killed_run_resumes_bitwise(whole, tmp_path):
     assert held_out_loss(tmp_path) == held_out_loss(whole)
 
 
-def test_maxtext_alone_loads_the_model_that_was_evaluated(whole, tmp_path):
-    load = f"load_parameters_path={whole}/text/checkpoints/199/items"
-    run(SCRIPT, tmp_path, "--exchange=allreduce", load, "steps=2", "learning_rate=0", "eval_start_step=0")
-    assert held_out_loss(tmp_path) == pytest.approx(held_out_loss(whole), rel=1e-5)
+def test_maxtext_alone_loads_the_model_that_was_evaluated(whole, ordinary):
+    assert held_out_loss(ordinary) == pytest.approx(held_out_loss(whole), rel=1e-5)
 
 
-def test_workers_that_begin_with_loaded_weights_send_their_changes_from_those(whole, tmp_path):
-    run(SCRIPT, tmp_path, f"load_parameters_path={whole}/text/checkpoints/199/items", "steps=2", "learning_rate=0")
-    checksums = dict(line.split() for line in run("-c", CHECKSUMS, tmp_path / "text/checkpoints/1/items").splitlines())
+def test_workers_that_begin_with_loaded_weights_send_their_changes_from_those(finetuned):
+    checksums = dict(line.split() for line in run("-c", CHECKSUMS, finetuned / "text/checkpoints/1/items").splitlines())
     weights = [value for name, value in checksums.items() if name.startswith("inner_state/params/")]
     assert [value for name, value in checksums.items() if "/reference/" in name] == weights != []
 
@@ -140,8 +251,8 @@ def test_only_messages_and_metrics_cross_workers_and_no_copy_is_unused(tmp_path)
     print(found)
     assert found["sent"].keys() == {"collective-permute", "all-reduce"}
     assert 1 < found["sent"]["collective-permute"] / found["parameters"] < 1.1  # int8, and its scales
-    assert found["sent"]["all-reduce"] < 200  # the metrics
-    assert found["primitives"] == ["ppermute"]  # workers do not agree on the step by a collective
+    assert found["sent"]["all-reduce"] - 1.5 * 4 * 34 * 12 < 200  # the metrics, beside Adam's 34 floats for 12 leaves
+    assert found["primitives"] == ["ppermute", "psum"]  # workers do not agree on the step by a `pmax`
     assert found["outside_workers"] == 1  # the step
 
 
@@ -152,6 +263,40 @@ def test_the_step_lowers_for_tpus_with_splash_attention(tmp_path):
     assert all(found.values()), found
 
 
-def test_a_setting_that_gossip_would_ignore_is_refused(tmp_path):
-    done = subprocess.run(**command(SCRIPT, tmp_path, "skip_step_on_spikes=true"), capture_output=True, text=True)
-    assert "`skip_step_on_spikes` must be off with gossip" in done.stderr
+def test_the_step_lowers_for_gpus_with_cudnn_attention_on_shards_and_metrics_after_gossip(tmp_path):
+    settings = "attention=cudnn_flash_jax", "dtype=bfloat16", "ici_tensor_parallelism=2"
+    found = look_at_step("lowered_for_gpus", tmp_path, *settings, devices=8)
+    assert found["queries"] == 2 * ["8x64x1x32xbf16"]  # forward and backward: a quarter of the batch, one of two heads
+    assert found["metrics_wait_for_gossip"]
+
+
+def test_eight_workers_agree_along_the_directions_of_the_low_rank_mean(eight_workers):
+    kernel = np.array(eight_workers["kernel"])
+    assert kernel.shape == (8, 64, 2, 128)  # the layers are stacked on a worker's second axis
+    spread = np.linalg.svd((kernel - kernel.mean(0)).reshape(-1, 128), compute_uv=False)
+    assert (spread < 0.01 * np.median(spread)).sum() == 4  # the default rank
+
+
+def test_workers_average_the_biases_of_their_routers(eight_workers):
+    steps = np.array(eight_workers["bias"]) / 0.125
+    assert (steps == steps[0]).all()
+    assert (steps % 1).any()  # a worker alone takes whole steps
+    assert 2 < np.abs(steps).max() <= 3
+
+
+def test_training_and_evaluation_get_the_flags_for_xla(eight_workers):
+    flags = {"xla_cpu_prefer_vector_width": "128"}
+    assert eight_workers["options"] == {"train": flags, "eval": flags}
+
+
+@pytest.mark.parametrize("name", [*REFUSED_SETTINGS, *REFUSED_CHECKPOINTS])
+def test_a_start_that_gossip_cannot_serve_is_refused(name, refusals):
+    assert (REFUSED_SETTINGS | REFUSED_CHECKPOINTS)[name][-1] in refusals[name]
+
+
+def test_a_run_from_loaded_weights_resumes_with_its_first_settings(refusals):
+    assert refusals["same"] == ""
+
+
+def test_the_adapter_sets_the_environment_of_nccl(refusals):
+    assert refusals["environment"] == "1"
