@@ -24,6 +24,7 @@ from maxtext.trainers.diloco import diloco
 from maxtext.trainers.diloco.utils import spmd_diloco_checkpointing
 from maxtext.trainers.pre_train import train
 from maxtext.utils import max_utils, maxtext_utils, model_creation_utils, train_utils
+from orbax.checkpoint import v1 as ocp
 
 import crossover_jax as cj
 
@@ -182,15 +183,15 @@ def to_checkpoint(state: State | nnx.State, config: Any) -> dict:
     return to_checkpoint_dict(average) | as_diloco
 
 
-def check_checkpoint(checkpoint: Any, target: dict) -> None:
+def check_checkpoint(folder: Any, target: dict) -> None:
     """Raise `ValueError` unless the checkpoint holds the workers of this run. MaxText would restore only what fits."""
 
     def find_shapes(tree: dict) -> dict[str, tuple]:
         leaves = jax.tree.leaves_with_path(tree.get("inner_state"))
         return {jax.tree_util.keystr(path, simple=True, separator="/"): leaf.shape for path, leaf in leaves}
 
-    stored, wanted = find_shapes(checkpoint.metadata["items"]), find_shapes(target)
-    advice = f"take a new `run_name` and `load_parameters_path={checkpoint.path}/items`, which keeps only the weights"
+    stored, wanted = find_shapes(ocp.metadata(folder, checkpointable_name="items").metadata), find_shapes(target)
+    advice = f"take a new `run_name` and `load_parameters_path={folder}/items`, which keeps only the weights"
     if not stored:
         raise ValueError(f"this run's checkpoint was written without gossip: {advice}.")
     if stored["step"] != wanted["step"]:
@@ -206,7 +207,7 @@ def check_checkpoint(checkpoint: Any, target: dict) -> None:
 
 def load_checked_state(manager: Any, *args: Any, **options: Any) -> tuple:
     if manager is not None and manager.latest is not None:
-        check_checkpoint(manager.checkpointables_metadata(), to_checkpoint(args[4], options["maxtext_config"]))
+        check_checkpoint(manager.latest.path, to_checkpoint(args[4], options["maxtext_config"]))
     return load_state(manager, *args, **options)
 
 
