@@ -641,7 +641,8 @@ def test_the_costs_in_loss_are_those_of_their_sweeps():
     losses = by_arm_and_seed("overlap", "loss")
     for problem in ("AdamW", "Muon", "non-IID"):
         ratios = [
-            losses[f"{arm}, {problem}"][13] / losses[f"AllReduce, {problem}"][13] for arm in ("pure gossip", "exact means")
+            losses[f"{arm}, {problem}"][13] / losses[f"AllReduce, {problem}"][13]
+            for arm in ("pure gossip", "exact means")
         ]
         assert with_minus(" | ".join(f"{100 * ratio - 100:+.1f}" for ratio in ratios)) in study
 

@@ -18,7 +18,7 @@ def check_not_skipped() -> None:
     """
     if STEP_CONTEXT.get() is not OUTSIDE_STEP or not jax.sharding.get_abstract_mesh().manual_axes:
         return
-    code, frame = optax.apply_if_finite(optax.identity(), 1).update.__code__, inspect.currentframe()
+    code, frame = _get_code(optax.apply_if_finite(optax.identity(), 1)), inspect.currentframe()
     while frame is not None and frame.f_code is not code:
         frame = frame.f_back
     if frame is not None:
@@ -30,7 +30,12 @@ def check_not_skipped() -> None:
 
 def keeps_params_nonnegative(optimizer: optax.GradientTransformation) -> bool:
     """Return whether an optimizer was built from `optax.keep_params_nonnegative`, whose state is empty."""
-    return optax.keep_params_nonnegative().update.__code__ in _list_nested_code(optimizer.update, set())
+    return _get_code(optax.keep_params_nonnegative()) in _list_nested_code(optimizer.update, set())
+
+
+def _get_code(transformation: Any) -> Any:
+    """Return the code of a transformation's `update`, which all transformations of its kind share."""
+    return transformation.update.__code__
 
 
 def _list_nested_code(value: Any, seen: set[Any]) -> Iterator[Any]:

@@ -132,7 +132,7 @@ def compare(losses: dict[Run, float], run: Run) -> tuple[float, float]:
     if len(lengths) == 1:
         return excess, np.nan
     pair = slice(0, 2) if losses[run] > exact[1] else slice(-2, None)
-    return excess, STEPS / np.exp(np.polyval(np.polyfit(exact[pair], np.log(lengths[pair]), 1), losses[run]))
+    return excess, STEPS / np.exp(np.polyval(np.polyfit(exact[pair], np.log(lengths[pair]), 1), losses[run])).item()
 
 
 def compare_all(losses: dict[Run, float]) -> dict[tuple, np.ndarray]:

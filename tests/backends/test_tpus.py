@@ -70,7 +70,7 @@ def count_padding(tensor):
 
 
 def assert_little_padding(messages):
-    """All-reduces carry only counters and the small exact means, and in a conditional the repair of state that differs between workers."""
+    """All-reduces carry only counters, the small exact means, and in a conditional the repair of shared state."""
     sizes = {tensor: count_padding(tensor) for name, tensors in messages for tensor in tensors if name != "all_reduce"}
     assert max(size for size, _ in sizes.values()) > 50_000
     padded = [tensor for tensor, (size, padding) in sizes.items() if padding > size / 100]
