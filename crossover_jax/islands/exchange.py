@@ -5,15 +5,16 @@ from typing import Any, Protocol
 
 from crossover_jax._base.leaves import PyTree
 from crossover_jax.islands.lifecycle.spreading import References
+from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.outer.saved import OuterState
 
 
 class Exchange(Protocol):
     """An algorithm by which islands average their parameters.
 
-    `run` and `settle` run in the network thread. The training loop calls the other methods, on all hosts at the same
-    steps, and these never wait for a peer. After a step it calls `count`, `receive` and `offer`. At the end of the run
-    it calls `catch_up`, `last` and `references`.
+    `discard`, `run` and `settle` run in the network thread. The training loop calls the other methods, on all hosts at
+    the same steps, and these never wait for a peer. After a step it calls `count`, `receive` and `offer`. At the end of
+    the run it calls `catch_up`, `last` and `references`.
     """
 
     def compilations(self) -> list[Callable[[], Any]]:
@@ -21,6 +22,9 @@ class Exchange(Protocol):
 
     def prepare(self, state: PyTree, outer_state: OuterState | None) -> None:
         """Inspect the states that `join` was given. Raises `ValueError` if it cannot resume from them."""
+
+    def discard(self, donor: Head) -> None:
+        """Discard what belongs to the island's old state, which the state with the header `donor` replaces."""
 
     def begin(self, leaves: Sequence[Any] | None, is_taken: bool, outer_state: OuterState | None) -> None:
         """Initialize after a join, with a peer's state if `is_taken`. `leaves` are the parameters, if known."""
@@ -35,7 +39,7 @@ class Exchange(Protocol):
         """Return the algorithm's own state for a checkpoint, if it has one."""
 
     def receive(self, params: PyTree, delivered: float) -> PyTree:
-        """Return the parameters with the peers' updates applied."""
+        """Return the parameters with the peers' updates applied, and add the samples behind these to `Node.held`."""
 
     def offer(self, params: PyTree) -> None:
         """Snapshot the parameters that `receive` has returned, for the network thread to send."""

@@ -45,6 +45,7 @@ from crossover_jax.islands.outer.exchange import OuterSteps
 from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.outer.segments import SegmentedParameters
 from crossover_jax.islands.outer.settings import Diloco
+from crossover_jax.islands.protocol.clock import by_island
 from crossover_jax.islands.protocol.heads import PARAMS, STATE
 from crossover_jax.islands.transfer import boxes
 from crossover_jax.islands.transfer.hosts import StepDecision
@@ -53,6 +54,7 @@ from crossover_jax.islands.transfer.state import Pieces, Receiver, broadcast_lea
 
 log = logging.getLogger("crossover_jax.islands")
 BUFFER = 1 << 26  # the default `buffer` in bytes, unless a sixteenth of the parameters' size is more
+MAX_LOST = 0.1  # the fraction of a run's samples that its final model may lack without a warning
 _NOT_JOINED_MESSAGE = "`join` must be called before `exchange`: an island begins with the run's state."
 
 
@@ -208,7 +210,7 @@ class Island:
         self._comparisons = Comparisons(node, self._pause / 4)
         self._labels: dict[str, str] = {}
         self._total, self._address = 0.0, ""
-        self._has_joined = self._has_left = False
+        self._has_joined = self._has_left = self._has_only_taken_mean = False
         self._is_open = self._must_join = False
         self._failure: BaseException | None = None
         self._called_at: float | None = None
@@ -240,7 +242,15 @@ class Island:
 
     @property
     def counts(self) -> dict[str, float]:
-        """The samples that each start of each island has trained on. Keep them in a checkpoint, for `join`."""
+        """The samples that this island's state holds, by each start of each island. Save them with it, for `join`.
+
+        A peer's samples count once `exchange` has applied its updates, and all count after the final average.
+        """
+        return dict(self._node.held.counts)
+
+    @property
+    def known_counts(self) -> dict[str, float]:
+        """The samples that make up `clock`, by each start of each island. They also grow while this island pauses."""
         return dict(self._node.clock.counts)
 
     @property
@@ -284,9 +294,10 @@ class Island:
     def outer_state(self) -> OuterState | None:
         """Return DiLoCo's global parameters φ and outer momentum. Save them with parameters and `counts`, for `join`.
 
-        Call it between `exchange` and the next step. It is None for gossip, and until a newcomer has fetched φ.
+        Call it between `exchange` and the next step. It is None for gossip, until a newcomer has fetched φ, and after a
+        final average that this island has only received.
         """
-        return self._exchange.outer_state()
+        return None if self._has_only_taken_mean else self._exchange.outer_state()
 
     def join(
         self,
@@ -302,8 +313,8 @@ class Island:
         `state` is this island's own. If it is from a checkpoint, also pass the `counts` and the `outer_state` that were
         saved with it, as `clock` and `outer_state`. If it is freshly initialized from the run's seed, pass neither.
 
-        A peer's state replaces it, unless it has trained about as much or more. The learning-rate schedule then
-        continues where the run is. Only one island, the founder, keeps a fresh state, and only if the run has not
+        A peer's state replaces all three, unless they have trained about as much or more. The learning-rate schedule
+        then continues where the run is. Only one island, the founder, keeps a fresh state, and only if the run has not
         trained yet. The roster chooses the founder, unless `found` is given.
 
         A large state arrives in pieces, which may be from different steps. Another thread calls `progress(done, total)`
@@ -387,10 +398,12 @@ class Island:
         self._check_in()
         if self._must_join:
             raise RuntimeError(_NOT_JOINED_MESSAGE)
-        node.clock.add(self.life, self._exchange.count(float(delivered)))
+        counted = self._exchange.count(float(delivered))
+        node.clock.add(self.life, counted)
+        node.held.add(self.life, counted)
         node.training.count_step()
-        if delivered and not self._watchdog.is_away:
-            node.lineage.advance(node.clock.counts)
+        if not self._watchdog.is_away:
+            node.lineage.advance(node.held.counts, has_trained=bool(delivered))
         if node.training.steps % self.every:
             return params
         self._hosts.in_order((params, state))
@@ -490,9 +503,26 @@ class Island:
         placed = iter(like.placed(agreed.mean))
         params = self._payload.with_leaves(params, [next(placed) for _ in self._payload.names])
         model_state = jax.tree.map(lambda leaf: next(placed) if _is_averaged(leaf) else leaf, model_state)
-        trained_islands = {life.rpartition("@")[0] for life, count in self.counts.items() if count}
-        missing = sorted(trained_islands.difference(agreed.islands, agreed.late))
+        known, held = by_island(self.known_counts), by_island(self.counts)
+        missing = sorted({name for name in known if known[name]}.difference(agreed.islands, agreed.late))
+        self._has_only_taken_mean = self.name not in agreed.islands
+        if not self._has_only_taken_mean:  # the other contributors bring their own samples
+            self._warn_of_lost_samples({name: known[name] - held[name] for name in (self.name, *missing, *agreed.late)})
+        # A stale island that has found nobody must not pass for the run's end when the run is made longer.
+        if agreed.islands != [self.name] or not self._node.life.is_behind:
+            self._node.held.replace(self.known_counts)
         return Ending(params, model_state, tuple(agreed.islands), tuple(missing), tuple(agreed.late))
+
+    def _warn_of_lost_samples(self, lost: Mapping[str, float]) -> None:
+        """Warn if the final model lacks many of the samples that the clock has counted. `lost` has them by island."""
+        if self._hosts.is_first and sum(lost.values()) > MAX_LOST * self.clock:
+            log.warning(
+                "%s ends with a model that lacks %.0f %% of the run's samples: those that %s had trained on, but not "
+                "passed on before a stop. Make the run longer by as much, and save more often.",
+                self.name,
+                100 * sum(lost.values()) / self.clock,
+                ", ".join(name for name, samples in sorted(lost.items()) if samples > 0),
+            )
 
     def leave(self) -> None:
         """Leave the run, close all connections and stop the network thread."""
@@ -574,8 +604,9 @@ class Island:
         node = self._node
         node.life.begin_joining()
         node.clock.merge(clock or {}, keep_zeros=True)
-        # When an island joins again, its clock already counts training that its state has missed.
-        counts = node.lineage.counts if self._has_joined else node.clock.counts
+        if not self._has_joined:
+            node.held.replace(clock or {})
+        counts = node.lineage.counts if self._has_joined else node.held.counts
         node.lineage.fork(self.life, counts, is_restored=clock is not None or self._has_joined)
         if not self._is_open:
             known = await self._blocking(self._roster.incarnation, self.name)
@@ -631,7 +662,10 @@ class Island:
         has_own = is_restored or self._has_joined  # an island that joins again already has a trained state
         if isinstance(self._roster, through) and not self._roster.addresses:
             await asyncio.sleep(3 * self._pause)  # if the run has begun, its islands connect within this time
-        return await acquire_initial_state(self._node, receiver, has_own, self._look_around, self._roster, found)
+        donor = await acquire_initial_state(self._node, receiver, has_own, self._look_around, self._roster, found)
+        if donor is not None:
+            self._exchange.discard(donor)
+        return donor is not None
 
     @property
     def _pause(self) -> float:

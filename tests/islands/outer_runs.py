@@ -10,6 +10,7 @@ import numpy as np
 from crossover_jax.islands import Diloco, LongAway, NoState, static
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 
+STEP = 0.01  # of a table
 SHAPES = {"w": (12, 5), "b": (7,)}
 
 
@@ -21,10 +22,10 @@ def first_params(shapes=SHAPES):
 class Trainer:
     """One life of an island, which takes noisy steps towards `target`."""
 
-    def __init__(self, run, name, *, seconds=1.0, target=0.0, noise=0.01, incarnation=1, **keys):
+    def __init__(self, run, name, *, seconds=1.0, target=0.0, noise=0.01, incarnation=1, params=None, **keys):
         self.run, self.name, self.seconds, self.target = run, name, seconds, target
         self.noise = noise
-        self.params = jax.tree.map(np.copy, run.first)
+        self.params = params or jax.tree.map(np.copy, run.first)
         keys = {"algorithm": run.algorithm, "patience": run.patience} | keys
         self.island = SimulatedIsland(run.network, run.roster, name, like=self.params, **keys)
         self.island._node.life.incarnation = incarnation
@@ -111,6 +112,11 @@ class Trainer:
         self.island.kill()
         del self.run.trainers[self.name]
         await self.stop()
+
+
+def moving_its_table(trainer):
+    trainer.update = lambda params: params | {trainer.name: np.asarray(params[trainer.name]) + np.float32(STEP)}
+    return trainer
 
 
 class Run:

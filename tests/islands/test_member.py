@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import json
+import re
 import sys
 import threading
 import time
@@ -205,6 +206,19 @@ def test_all_name_a_site_with_other_data_that_has_ended_early(tmp_path, caplog):
         "b ends with a model that has too little of island a: only 30 of its 60 steps count, because it ended"
         in caplog.text
     )
+
+
+def test_a_shortfall_names_the_steps_that_were_counted_and_lost(tmp_path):
+    a, b = (member_of(tmp_path, name) for name in "ab")
+    state, other = together(lambda: started(a), lambda: started(b))
+    a.island._node.ledger.is_closed = True  # as in a long evaluation, a offers no segments and only hears of b's steps
+    for _ in range(STEPS // 2):
+        other = b.after_step(*train_step(*other, 2.0))
+    b.leave()
+    while not a.is_done:
+        state = a.after_step(*train_step(*state, 2.0))
+    a.finish(*state)
+    assert re.fullmatch(r"only \d of its 30 steps count, because a stop has lost the rest", a.shortfalls["b"])
 
 
 def test_a_run_that_stopped_before_its_first_checkpoint_begins_again(tmp_path):

@@ -11,9 +11,8 @@ from crossover_jax.islands import Diloco, OuterState, through
 from crossover_jax.islands.outer import updates
 from crossover_jax.islands.simulated import Network
 from tests.islands.helpers import run
-from tests.islands.outer_runs import Run
+from tests.islands.outer_runs import STEP, Run, moving_its_table
 
-STEP = 0.01  # of a table
 SHAPES = {"w": (40,)}
 
 
@@ -24,11 +23,6 @@ def defaults(names, **keys):
 def with_tables(names, size=40, **keys):
     """Each island moves a leaf of its own in each step, so the model shows whose steps it holds."""
     return defaults(names, shapes=dict.fromkeys(names, (size,)), **keys)
-
-
-def moving_its_table(trainer):
-    trainer.update = lambda params: params | {trainer.name: np.asarray(params[trainer.name]) + np.float32(STEP)}
-    return trainer
 
 
 def steps_in(islands, params, share):

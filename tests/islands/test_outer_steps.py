@@ -267,18 +267,19 @@ def test_a_newcomer_counts_after_one_period():
     run(scene())
 
 
-def test_an_island_that_has_missed_some_means_replays_them(short_rows):
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_an_island_replays_the_means_that_it_has_missed_unless_it_takes_a_peers_state(is_stale, short_rows):
     async def scene():
         islands = Run("abc", algorithm=Diloco(every=4, delay=1), shapes=short_rows, patience=60.0)
         await islands.begin("abc")
         await asyncio.sleep(10)
-        checkpoint = islands["c"].checkpoint()
+        params, counts, outer_state = islands["c"].checkpoint()
         await asyncio.sleep(3 * islands.algorithm.every)
         await islands["c"].kill()
-        islands.add("c").resume(checkpoint)
+        islands.add("c").resume((params, counts if is_stale else counts | {"c@0": 30.0}, outer_state))
         await asyncio.sleep(16)
         assert await islands.agrees()
-        assert islands.count(updates.FETCHED) == 0
+        assert islands.count(updates.FETCHED) == is_stale * len(list(islands["c"].replica))
 
     run(scene())
 

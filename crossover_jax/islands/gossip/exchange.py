@@ -18,6 +18,7 @@ from crossover_jax.islands.gossip.node import GossipNode
 from crossover_jax.islands.gossip.payload import Payload, Squares
 from crossover_jax.islands.gossip.sweep import Sweep
 from crossover_jax.islands.lifecycle.spreading import References
+from crossover_jax.islands.network.stream import Head
 
 
 class Gossip:
@@ -73,6 +74,11 @@ class Gossip:
         """Return `delivered` as it is: in gossip, every sample counts towards the run's progress."""
         return delivered
 
+    def discard(self, donor: Head) -> None:
+        """Forget which samples the peers' segments have brought into the old parameters."""
+        del donor
+        self._node.received.replace({})
+
     def begin(self, leaves: Sequence[Any] | None, is_taken: bool, outer_state: object) -> None:
         """Withdraw the segments on offer after a join, which may have replaced the parameters."""
         del leaves, is_taken, outer_state
@@ -90,6 +96,7 @@ class Gossip:
             self._is_measured = True
             self._payload.measure(params)
         self._estimate_consensus_distance()
+        self._node.held.merge(self._node.received.counts)
         params, self._wanted = self._add_arrived(params)
         return params
 

@@ -13,8 +13,10 @@ from crossover_jax.islands.gossip.peers import deal, redraw_peers
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head, LinkError
 from crossover_jax.islands.network.transport import Conversation, Transport
+from crossover_jax.islands.protocol.clock import Clock
 from crossover_jax.islands.protocol.heads import is_count
 from crossover_jax.islands.protocol.layout import Layout
+from crossover_jax.islands.protocol.lineage import parse_counts, summarize_counts
 
 
 class GossipNode(Node):
@@ -44,6 +46,7 @@ class GossipNode(Node):
     ):
         super().__init__(name, incarnation, layout, transport, **keys)
         self.ledger = Ledger(len(layout.segments), rounds, layout.mixed)
+        self.received = Clock()  # the samples behind the segments of all committed exchanges
         self._on_exchanged: Callable[[int, str], None] = lambda segment, peer: None
         self._on_published: Callable[[], None] = lambda: None
         self._is_offered_again: Callable[[], bool] = lambda: True  # whether an exchanged segment gets a further round
@@ -90,12 +93,17 @@ class GossipNode(Node):
         """Lock a segment for the exchange `id`, and return the parameters on offer; None if it is unavailable."""
         return self.ledger.reserve(segment, id) if self.is_current() else None
 
-    def _commit(self, id: str, theirs: Segment, fraction: float, segment: int, peer: str) -> bool:
-        """Queue a peer's segment for the training loop to average in. Return False if the exchange was aborted."""
+    def _progress(self) -> Head:
+        """Return the header fields that tell a peer which samples this island's parameters hold."""
+        return summarize_counts(self.clock.latest, self.held.counts)
+
+    def _commit(self, id: str, theirs: Segment, fraction: float, segment: int, head: Head) -> bool:
+        """Queue the segment of the peer with this header for the training loop. Return False if that was aborted."""
         if not self.ledger.commit(id, theirs, fraction, again=self._is_offered_again()):
             return False
         self.stats.count_exchanged(1)
-        self._on_exchanged(segment, peer)
+        self.received.merge(parse_counts(head))
+        self._on_exchanged(segment, head["from"])
         return True
 
     async def gossip(self) -> None:
@@ -138,13 +146,14 @@ class GossipNode(Node):
         if publication is None:
             return False
         theirs, peer_incarnation, outcome = None, None, ABORTED
-        fraction = 0.0
+        fraction, head = 0.0, {}
         weight = self.training.weight  # read once: both sides must use the same two weights
         request: Head = {
             "segment": segment,
             "id": id,
             "weight": weight,
             "round_trip": round(self.links.round_trip(peer), 5),
+            **self._progress(),
         }
         try:
             async with self.ask(peer, "exchange", **request) as (conversation, head):
@@ -153,10 +162,10 @@ class GossipNode(Node):
                     theirs = await self._swap(conversation, peer, segment, publication)
                     peer_incarnation = head.get("incarnation")
                     await conversation.send({"confirm": True})
-                    head, _ = await conversation.receive()
+                    reply, _ = await conversation.receive()
                     peer_incarnation = None  # the other has answered: no need to ask for the outcome
-                    self.raise_if_refused(head)
-                    outcome = head.get("outcome", ABORTED)
+                    self.raise_if_refused(reply)
+                    outcome = reply.get("outcome", ABORTED)
                 self.links.counts["busy"] += "busy" in head
         except LinkError as error:
             self.record_failure(peer, error)
@@ -164,7 +173,7 @@ class GossipNode(Node):
                 outcome = await self._ask_for_outcome(peer, id, peer_incarnation)
         finally:
             took_place = (
-                outcome == COMMITTED and theirs is not None and self._commit(id, theirs, fraction, segment, peer)
+                outcome == COMMITTED and theirs is not None and self._commit(id, theirs, fraction, segment, head)
             )
             if not took_place:
                 self.ledger.abort(id)
@@ -225,11 +234,11 @@ class GossipNode(Node):
         hello = self.hello()
         fraction = _mixing_fraction(hello["weight"], head)
         try:
-            await conversation.send(hello | {"granted": publication.number})
+            await conversation.send(hello | self._progress() | {"granted": publication.number})
             theirs = await self._swap(conversation, head["from"], segment, publication)
             reply, _ = await conversation.receive()
             self.raise_if_refused(reply)
-            if reply.get("confirm") is True and self._commit(id, theirs, fraction, segment, head["from"]):
+            if reply.get("confirm") is True and self._commit(id, theirs, fraction, segment, head):
                 self.links.errors.pop(head["from"], None)
         except LinkError as error:
             self.links.record_error(head["from"], str(error), "failed")

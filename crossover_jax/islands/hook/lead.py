@@ -1,7 +1,8 @@
 """Limits how far an island runs ahead of peers with other data, which would bias the model towards its own data."""
 
-import collections
 from collections.abc import Collection, Mapping
+
+from crossover_jax.islands.protocol.clock import by_island
 
 
 class Lead:
@@ -26,7 +27,7 @@ class Lead:
 
     def awaited(self, counts: Mapping[str, float], peers: Collection[str], now: float) -> list[str]:
         """Update the leads from the step `counts`, and return the peers that this island must wait for."""
-        before, steps = self._steps, steps_by_island(counts)
+        before, steps = self._steps, by_island(counts)
         self._steps = steps
         for peer in peers:
             if peer not in self._leads:
@@ -38,11 +39,3 @@ class Lead:
                 self._stepped_at[peer] = now
         behind = [peer for peer in sorted(peers) if self._leads[peer] >= self._limit]
         return [peer for peer in behind if now < self._stepped_at[peer] + self._wait]
-
-
-def steps_by_island(counts: Mapping[str, float]) -> collections.defaultdict[str, float]:
-    """Sum each island's steps over all its restarts."""
-    steps = collections.defaultdict(float)
-    for life, count in counts.items():
-        steps[life.rpartition("@")[0]] += count
-    return steps

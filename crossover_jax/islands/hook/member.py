@@ -4,6 +4,7 @@ The trainer calls `start` once, `after_step` after each update, `save` with each
 learn of each other through the census, a table of metrics ("figures") that all islands share.
 """
 
+import collections
 import contextlib
 import logging
 import math
@@ -32,6 +33,7 @@ from crossover_jax.islands.lifecycle.joining import Mismatch
 from crossover_jax.islands.network.roster import Roster, check_name, directory
 from crossover_jax.islands.network.transport import Tls
 from crossover_jax.islands.outer.settings import Diloco
+from crossover_jax.islands.protocol.clock import by_island
 
 log = logging.getLogger("crossover_jax.islands")
 SEGMENTS = 8  # the number of segments in gossip; a large model gets more
@@ -258,20 +260,26 @@ class Member:
             return Ending(params, model_state, tuple(self._record["mean_of"]), ())
         self._report_to_peers(
             has_ended=1,
+            lost_steps=self._lost_steps()[self.name],
             ended_at=self.run_step,
             resets=self.island.status().get("resets", 0),
             uncounted_steps=max(self._own_steps - self.island.counts.get(self.island.life, 0), 0),
         )
         lead = Lead(self.name, -math.inf, self._wait)  # with this limit, it waits for every peer that still steps
         params, _ = self._wait_while(
-            (params, opt_state), lambda: lead.awaited(self.island.counts, self._training_peers(), time.monotonic())
+            (params, opt_state),
+            lambda: lead.awaited(self.island.known_counts, self._training_peers(), time.monotonic()),
         )
+        lost = self._lost_steps()
         ending = self.island.finish(params, model_state, within=self.island.patience)
         if ending.missing:
             log.warning("%s ends with a mean that lacks the last steps of %s", self.name, ", ".join(ending.missing))
         figures = {name: peer.figures for name, peer in self.island.census.entries().items()}
         figures[self.name] = self._figures
-        self.shortfalls = shortfalls(self.island.counts, figures, self.run_step, is_iid=self._is_iid)
+        if self.name in ending.islands:  # a contributor reports its own losses, and this state shows those of the rest
+            for name in (*ending.missing, *ending.late):
+                figures[name] = {**figures.get(name, {}), "lost_steps": lost[name]}
+        self.shortfalls = shortfalls(self.island.known_counts, figures, self.run_step, is_iid=self._is_iid)
         for name, sentence in self.shortfalls.items():
             log.warning("%s ends with a model that has too little of island %s: %s", self.name, name, sentence)
         self._record = self._make_checkpoint_record() | {"mean_of": ending.islands, "shortfalls": self.shortfalls}
@@ -303,9 +311,14 @@ class Member:
         self.run_step = int(island.clock // self.num_islands)
         if lead is not None:
             state = self._wait_while(
-                state, lambda: lead.awaited(island.counts, self._unfinished_peers(), time.monotonic())
+                state, lambda: lead.awaited(island.known_counts, self._unfinished_peers(), time.monotonic())
             )
         return state[0], counters.at_step(state[1], self.run_step, self._schedules)
+
+    def _lost_steps(self) -> collections.defaultdict[str, float]:
+        """Return the steps, by island, that the run has counted and this island's state does not hold."""
+        held = self.island.counts
+        return by_island({life: max(count - held.get(life, 0), 0) for life, count in self.island.known_counts.items()})
 
     def _make_checkpoint_record(self) -> dict[str, Any]:
         island = self.island
@@ -338,7 +351,7 @@ class Member:
                 f"`num_islands` must be {record['num_islands']}, as in checkpoint {record['step']}, got "
                 f"{self.num_islands}: resume with that number, even if fewer islands come, or begin a new run."
             )
-        names = {life.rpartition("@")[0] for life in record.get("counts", ())}
+        names = by_island(record.get("counts", {}))
         # Checkpoints of version 0.8 lack `num_islands`, so compare with the number of islands that have trained.
         if names and "num_islands" not in record and len(names) != self.num_islands:
             sentence = "%s resumes the steps of %d islands as one of %d: if that number is new, `run_step` is wrong"
@@ -383,7 +396,7 @@ class Member:
     def _unfinished_peers(self) -> set[str]:
         """Return the peers that have not ended, also those that are away."""
         peers = self.island.census.entries()
-        known = {*peers, *(life.rpartition("@")[0] for life in self.island.counts)}
+        known = {*peers, *by_island(self.island.known_counts)}
         return known - {self.name, *(name for name, peer in peers.items() if "has_ended" in peer.figures)}
 
     def _wait_for_all_islands(self, state: State) -> State:

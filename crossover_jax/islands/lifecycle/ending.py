@@ -100,7 +100,7 @@ async def _run_final_average(
         plans = [(plan, ending) for plan, ending in plans if plan and node.name in (*plan.weights, *plan.late)]
         if plans and spread.plan is None:
             plan, reported = plans[0]
-            if agreed := await _average_together(node, survey, spread, plan, _parse_work(reported), within, pause):
+            if agreed := await _average_together(node, survey, spread, plan, parse_work(reported), within, pause):
                 return agreed
             continue
         node.final.announce(_ready_status(node, reference))  # it may just have learnt that it is stale
@@ -116,7 +116,7 @@ async def _run_final_average(
                         mean,
                         _parse_island_names(reported.get("islands")),
                         _parse_island_names(reported.get("late")),
-                        _parse_work(reported),
+                        parse_work(reported),
                     ),
                 )
             failures[finished[0]] += 1
@@ -135,7 +135,7 @@ async def _run_final_average(
         # Take over from a leader that never begins, but only after its own deadline has passed.
         if AVERAGING not in phases.values() and not awaited and (is_leader or waited > 2 * longest + node.patience):
             ready[node.name] = node.final.status
-            plan, works = _make_plan(node.name, ready), {name: _parse_work(ending) for name, ending in ready.items()}
+            plan, works = _make_plan(node.name, ready), {name: parse_work(ending) for name, ending in ready.items()}
             if (
                 spread.plan is not None
                 or len(ready) == 1
@@ -164,8 +164,8 @@ def _ready_status(node: Node, reference: str) -> Head:
     }
 
 
-def _parse_work(ending: Head) -> dict[str, float]:
-    """Return the valid sample counts, by island, in a peer's final status."""
+def parse_work(ending: Head) -> dict[str, float]:
+    """Return the valid sample counts, by island, in a peer's status."""
     reported = as_dict(ending.get("work")).items()
     return {name: samples for name, samples in reported if is_island(name) and is_count(samples)}
 

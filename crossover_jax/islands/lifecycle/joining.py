@@ -190,8 +190,8 @@ async def acquire_initial_state(
     look_around: Callable[[], Awaitable[dict[str, str]]],
     roster: Roster,
     found: bool | None,
-) -> bool:
-    """Fetch a peer's state into `receiver` and return True, or return False to begin with the own state.
+) -> Head | None:
+    """Fetch a peer's state into `receiver` and return its header, or return None to begin with the own state.
 
     The sources are, in this order: a peer that is ahead, this island's checkpoint, a peer's checkpoint, and the seed.
     Only the founder, which `roster` and `found` determine, uses the seed, and only if no peer reports that the run has
@@ -215,8 +215,8 @@ async def acquire_initial_state(
                 last_resorts = _fallback_donors(poll, is_restored, now(), deadlines)
                 peers = rng.sample(poll.donors, len(poll.donors)) + rng.sample(last_resorts, len(last_resorts))
                 most_pieces = progress.record
-                if await _fetch_state(node, peers, receiver, poll, spoiled, progress):
-                    return True
+                if head := await _fetch_state(node, peers, receiver, poll, spoiled, progress):
+                    return head
                 if progress.record > most_pieces and poll.donors:  # a transfer may take much longer than `patience`
                     deadlines = _make_deadlines(now(), node.patience)
                 poll.has_tried_fetching = True
@@ -226,13 +226,13 @@ async def acquire_initial_state(
             elif action is Action.CHECKPOINT:
                 node.life.begin_from(node.life.origin or CHECKPOINT)
                 _relate_checkpoint(node, poll)
-                return False
+                return None
             elif action is Action.SEED:
                 if receiver.has_replaced:
                     raise NoState(_HALF_REPLACED_MESSAGE.format(name=node.name))
                 if await node.blocking(roster.may_found, node.name, found):
                     node.life.begin_from(SEED, is_founder=True)
-                    return False
+                    return None
                 poll.has_tried_founding = True
             else:
                 raise NoState(
@@ -360,8 +360,8 @@ def _shares_history(counts: Counts, founder: str, status: Head) -> bool:
 
 async def _fetch_state(
     node: Node, peers: list[str], receiver: Receiver, poll: Poll, spoiled: dict[str, str], progress: DownloadProgress
-) -> bool:
-    """Ask `peers` in turn for a state without a NaN, and return whether one gave it. Record why others did not."""
+) -> Head | None:
+    """Ask `peers` in turn for a state without a NaN, and return its header, if any. Record why others gave none."""
     now = asyncio.get_running_loop().time
     for peer in peers:
         checksums = []
@@ -377,18 +377,19 @@ async def _fetch_state(
             if receiver.num_attempts > num_attempts and receiver.num_bytes > handover.SMALLEST_BATCH:
                 progress.note_break(poll.heads[peer], receiver.num_taken, asked_at, now(), node.patience)
             if progress.record > most_pieces:
-                return False  # poll again: after a long download, the other statuses may be hours old
+                return None  # poll again: after a long download, the other statuses may be hours old
         except Spoiled:
             progress.num_pieces = 0
             _record_problem(node, spoiled, _spoiled_key(peer), "it has a NaN in it, and was not taken")
         else:
             node.life.begin_from(f"{peer}, at its step {printable(head.get('steps'))}")
             node.life.catch_up()
-            node.lineage.adopt(parse_branches(head), parse_counts(head))
-            node.hear(head)  # the donor's clock is merged only now that this island has its state
-            node.clock.merge(as_dict(head.get("clock")), keep_zeros=True)
-            return True
-    return False
+            node.clock.replace(as_dict(head.get("clock")))
+            node.held.replace(as_dict(head.get("clock")) | as_dict(head.get("held")))
+            node.lineage.adopt(parse_branches(head), node.held.counts)
+            node.hear(head)
+            return head
+    return None
 
 
 def _explain_no_state(poll: Poll) -> str:

@@ -84,7 +84,8 @@ class Node:
         self.training = TrainingLoop()
         self.stats = ExchangeStats()
         self.final = FinalAverage()
-        self.clock = Clock()
+        self.clock = Clock()  # all samples that this island has heard of
+        self.held = Clock()  # those whose training its state holds
         self.lineage = Lineage()
         self.links = Links(name)
         self.donor = handover.Donor(largest_batch)
@@ -295,7 +296,8 @@ class Node:
 
         def last() -> Head:
             """Return the header of the last piece, which tells how far the state has trained."""
-            return self.hello() | {"steps": self.training.steps} | self.lineage.summary(self.clock.counts)
+            progress = {"steps": self.training.steps} | self.lineage.summary(self.clock.counts)
+            return self.hello() | self.handlers.status() | progress
 
         await conversation.send(self.hello() | {"wait": True})
         await self.donor.give(conversation, head, waiting, last)

@@ -18,16 +18,18 @@ import numpy as np
 import optax
 
 from crossover_jax._base.leaves import PyTree, contains_node
+from crossover_jax.islands.lifecycle.ending import parse_work
 from crossover_jax.islands.lifecycle.spreading import References
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import Head
 from crossover_jax.islands.outer import saved
+from crossover_jax.islands.outer.arrivals import Arrivals
 from crossover_jax.islands.outer.averaging import cached_averaging
 from crossover_jax.islands.outer.background import Background
 from crossover_jax.islands.outer.copies import Copy
-from crossover_jax.islands.outer.ledger import Ledger, Receipt, weighted_sum
+from crossover_jax.islands.outer.ledger import Receipt, weighted_sum
 from crossover_jax.islands.outer.local import LocalModel, SegmentUpdates
-from crossover_jax.islands.outer.replica import Part, Replica, Stamp, State
+from crossover_jax.islands.outer.replica import Part, Replica, State, initial_state
 from crossover_jax.islands.outer.rows import Progress
 from crossover_jax.islands.outer.saved import OuterState
 from crossover_jax.islands.outer.schedule import Departure, Schedule
@@ -35,6 +37,8 @@ from crossover_jax.islands.outer.segments import SegmentedParameters
 from crossover_jax.islands.outer.sender import Snapshot
 from crossover_jax.islands.outer.sizes import compute_sizes
 from crossover_jax.islands.outer.store import Plan, Store
+from crossover_jax.islands.protocol.clock import by_island
+from crossover_jax.islands.protocol.heads import is_count
 
 log = logging.getLogger("crossover_jax.islands")
 # Optimizers with these states update only in some steps. An outer step that overwrote the latest local steps would
@@ -88,6 +92,7 @@ class OuterSteps:
         )
         node.handlers.add_to_status(self._status)
         self._local = LocalModel(node.name, settings, self.replica, self._background.shares)  # used on the first host
+        self._arrivals = Arrivals({}, {})
         self._has_begun = self._has_bases = self._has_compiled = False
         self._num_faults = 0  # the non-finite pseudo-gradients for which θ has already been reset
         self._departures: list[Departure] = []  # the segments that the next `offer` sends; first host only
@@ -108,36 +113,51 @@ class OuterSteps:
         if outer_state is not None:
             saved.check(outer_state, self._parameters)
 
+    def discard(self, donor: Head) -> None:
+        """Forget the global parameters, which belong to the replaced state, and note how far the donor's are."""
+        samples = donor.get("samples")  # donors up to version 0.11 do not tell
+        lacked = initial_state(samples if is_count(samples) else 0.0, parse_work(donor))
+        for part in self.replica:
+            part.discard(lacked)
+
     def begin(self, leaves: Sequence[Any] | None, is_taken: bool, outer_state: OuterState | None) -> None:
         """Initialize the global parameters after a join: from a checkpoint, from `leaves`, or later from peers."""
         if self._has_begun and not is_taken:
             return
         self._has_begun, self._has_bases = True, False
+        if outer_state is not None:
+            self._restore_statistics(outer_state.record)
+        if outer_state is not None and not is_taken:
+            self._background.updates.record_magnitude(self._store.restore(*map(jax.tree.leaves, outer_state[:2])))
+            states = saved.states_from_record(outer_state.record, self._store.checksums())
+            self._init_versions(states, Progress(*outer_state.record["pending"]))
+            return
         total = self._node.clock.total
         is_fetched = self._hosts.broadcast({"fetched": is_taken and total > 0})[0]["fetched"]
-        if outer_state is not None:
-            self._restore(outer_state, has_its_steps=not is_taken)
-        for part in self.replica:
-            part.is_confirmed = not is_fetched
-        if outer_state is not None and not is_taken:
-            self._has_bases = True
-        elif leaves is not None and is_fetched:
-            self._begin_provisionally(list(leaves))
-        elif leaves is not None:
-            self._init_from_parameters(list(leaves))
-        if total and outer_state is None and not is_taken and self._hosts.is_first:
+        if not is_fetched:
+            lacked = self._state_of_counts()
+            if total:  # the receipt marks a history of its own, which is merged with others as after a partition
+                receipts = {self._node.name: Receipt(-1, self._node.training.weight, is_refused=False)}
+                lacked = lacked._replace(ledger=lacked.ledger._replace(receipts=receipts))
+            for part in self.replica:
+                part.lacked = lacked
+        if leaves is not None:
+            (self._begin_provisionally if is_fetched else self._init_from_parameters)(list(leaves))
+        if total and not is_taken and self._hosts.is_first:
             log.warning(
                 "%s resumes without an `outer_state`, so φ begins anew from the islands' parameters, and its momentum "
                 "at zero. Save `island.outer_state()` with each checkpoint, and pass it to `join`.",
                 self._node.name,
             )
 
-    def _restore(self, outer_state: OuterState, *, has_its_steps: bool) -> None:
-        """Restore global parameters, momentum, peers' weights, norms and schedule from a checkpoint."""
-        record, background = outer_state.record, self._background
-        background.updates.record_magnitude(self._store.restore(*map(jax.tree.leaves, outer_state[:2])))
-        pending = Progress(*record["pending"]) if has_its_steps else Progress()
-        self._init_versions(saved.states_from_record(record, self._store.checksums()), pending)
+    def _state_of_counts(self) -> State:
+        """Return a part's state with the samples that outer steps would have averaged for this island's counts."""
+        work = weighted_sum([(self._local.kept, by_island(self._node.held.counts))])
+        return initial_state(sum(work.values(), 0.0), work)
+
+    def _restore_statistics(self, record: Mapping[str, Any]) -> None:
+        """Restore peers' weights, norms and schedule from a checkpoint. They also suit a peer's state."""
+        background = self._background
         background.shares.restore(record["peers"])
         background.norms.restore(record["norms"])
         # Checkpoints of 0.8 lack this, and keep their old outlier bound.
@@ -145,18 +165,10 @@ class OuterSteps:
         self._schedule.resume(record["due_tick"], served_tick=record["tick"])
 
     def _init_from_parameters(self, leaves: list[Any]) -> None:
-        """Initialize the global parameters as a copy of these local ones."""
-        self._has_bases = True
-        node, ledger = self._node, Ledger({}, {})
-        if node.clock.total:
-            # This is a resume without an outer state. The other islands' φ lacks this receipt, so the islands merge
-            # their parameters as they do after a network partition.
-            kept = 1.0 if self._local.keeps_all_steps else 1 - self._settings.delay / self._settings.every
-            work = weighted_sum((count, {life.rpartition("@")[0]: kept}) for life, count in node.clock.counts.items())
-            ledger = Ledger(work, {node.name: Receipt(-1, node.training.weight, is_refused=False)})
+        """Initialize the global parameters as a copy of these local ones, with the samples that they hold."""
+        stamp, ledger, *_ = self.replica.segments[0][0].lacked
         self._background.updates.record_magnitude(self._store.begin(leaves))
-        # These stamps count no samples, so any φ that a peer has saved outranks this one.
-        states = [[State(Stamp(-1, x, 0.0, ""), ledger) for x in checksums] for checksums in self._store.checksums()]
+        states = [[State(stamp._replace(digest=x), ledger) for x in checksums] for checksums in self._store.checksums()]
         self._init_versions(states, Progress())
 
     def _init_versions(self, segments: Sequence[Sequence[State]], pending: Progress) -> None:
@@ -165,15 +177,19 @@ class OuterSteps:
             [part.begin(state.stamp, state.ledger) for part, state in zip(parts, states, strict=True)]
             for parts, states in zip(self.replica.segments, segments, strict=True)
         ]
-        self._local.begin(bases, pending, is_provisional=False)
+        self._begin_bookkeeping(bases, pending, is_provisional=False)
 
     def _begin_provisionally(self, leaves: list[Any]) -> None:
         """Let training start from these parameters while the global ones are still being fetched."""
-        self._has_bases = True
         self._background.updates.record_magnitude(self._store.begin_provisionally(leaves))
-        nothing = State(Stamp(-1, 0, 0.0, ""), Ledger({}, {}))
-        bases = self._local.bases or [[nothing] * len(parts) for parts in self.replica.segments]
-        self._local.begin(bases, Progress(), is_provisional=True)
+        bases = [[part.lacked for part in parts] for parts in self.replica.segments]
+        self._begin_bookkeeping(bases, Progress(), is_provisional=True)
+
+    def _begin_bookkeeping(self, bases: Sequence[Sequence[State]], pending: Progress, *, is_provisional: bool) -> None:
+        """Begin to track the local steps and the peers' samples that are added to these global states."""
+        self._has_bases = True
+        self._local.begin(bases, pending, is_provisional=is_provisional)
+        self._arrivals = Arrivals(self._node.held.counts, self._local.averaged)
 
     def outer_state(self) -> OuterState | None:
         """Return the devices' global parameters and momentum for a checkpoint; None until all are fetched."""
@@ -245,7 +261,10 @@ class OuterSteps:
         if not self._hosts.is_first:
             return {}
         known, self._num_faults = self._num_faults, self._background.num_faults
-        return self._local.follow(list(segments), is_spoiled=self._num_faults > known)
+        node, local = self._node, self._local
+        updates = local.follow(list(segments), is_spoiled=self._num_faults > known)
+        node.held.merge(self._arrivals.count(node.clock.counts, local.averaged, period=local.goodput.period_samples))
+        return updates
 
     def _apply_updates(self, params: PyTree, updates: SegmentUpdates, leaving: Sequence[int] = ()) -> PyTree:
         """Apply the first host's updates on all hosts, and copy the parts that peers have requested.
@@ -346,7 +365,7 @@ class OuterSteps:
 
     def _status(self) -> Head:
         """Return DiLoCo's fields of the island's status."""
-        ledgers = [state.ledger for parts in self.replica.segments if (state := parts[0].state) is not None]
+        ledgers = [(parts[0].state or parts[0].lacked).ledger for parts in self.replica.segments]
         return {
             "tick": self._schedule.tick,
             "period": self._local.period,
@@ -356,5 +375,6 @@ class OuterSteps:
             "goodput": self._local.goodput.share,
             "resets": self._local.num_resets,
             "is_outlier": self._background.shares.is_outlier(self._node.name),
+            "samples": min((part.state or part.lacked).stamp.work for part in self.replica),
             "work": self._node.final.work or weighted_sum((1 / len(ledgers), ledger.work) for ledger in ledgers),
         }

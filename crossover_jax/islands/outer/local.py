@@ -54,6 +54,16 @@ class LocalModel:
         return [[row.base for row in rows] for rows in self._rows]
 
     @property
+    def kept(self) -> float:
+        """The fraction of the local steps that reach the global parameters if nothing fails."""
+        return 1.0 if self.keeps_all_steps else 1 - self._settings.delay / self._settings.every
+
+    @property
+    def averaged(self) -> dict[str, float]:
+        """The samples, by island, behind the outer steps that the devices have applied, with the overwritten ones."""
+        return weighted_sum((1 / self.kept / len(self._rows), rows[0].base.ledger.work) for rows in self._rows)
+
+    @property
     def provisional(self) -> list[int]:
         """The segments whose global parameters have not all been fetched since the join."""
         return [segment for segment, rows in enumerate(self._rows) if any(row.is_provisional for row in rows)]
@@ -105,7 +115,7 @@ class LocalModel:
         for part, row in self._parts_with_rows(segments):
             state = part.state
             # Apply queued updates even if a peer has a better state: they may fill the memory that fetching it needs.
-            is_due = state is not None and (state.backlog or (part.is_confirmed and not part.donor))
+            is_due = state is not None and (state.backlog or not part.donor)
             if state is not None and is_due and not row.is_up_to_date(state):
                 pending = row.pending(pace.progress).samples
                 outcome = row.follow(state, pace)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from crossover_jax.islands.outer.ledger import Ledger
+from crossover_jax.islands.outer.ledger import Ledger, Work
 from crossover_jax.islands.outer.settings import Diloco
 
 Version = tuple[int, int]  # tick and digest
@@ -78,6 +78,11 @@ class State(NamedTuple):
         return self.backlog[max(len(self.backlog) - (self.serial - serial), 0) :]
 
 
+def initial_state(samples: float, work: Work) -> State:
+    """Return the state of a part that begins as a copy of local parameters, which hold these samples."""
+    return State(Stamp(-1, 0, samples, ""), Ledger(work, {}))
+
+
 class Part:
     """The slice of the global parameters that one island averages in an outer step.
 
@@ -88,7 +93,8 @@ class Part:
         self.segment, self.row = segment, row
         self.state: State | None = None  # None if this island lacks it
         self.donor = ""  # a peer that has a better version, if one is known
-        self.is_confirmed = True  # False after a join, until the version has been compared with a peer's
+        # While `state` is None: the training that θ holds. A peer's version must have at least as many samples.
+        self.lacked = initial_state(0.0, {})
         # The last outer steps, for peers that have missed them.
         self.means: collections.deque[Mean] = collections.deque(maxlen=num_means)
         self.served_tick = -1  # peers need not wait for this island in the rounds up to this tick
@@ -115,16 +121,26 @@ class Part:
 
     def begin(self, stamp: Stamp, ledger: Ledger) -> State:
         """Initialize the part's version for values that the devices hold already."""
-        self.drop(is_damaged=False)
-        self._is_damaged = False
+        self.discard(self.lacked)
         return self._set_state(stamp, ledger, ())
 
     def drop(self, *, is_damaged: bool) -> None:
         """Forget the part's state and history, so that it must be fetched or initialized again."""
-        self.state, self.donor, self.is_confirmed, self.backlog_bytes = None, "", True, 0
+        if self.state is not None:
+            self.lacked = initial_state(self.state.stamp.work, self.state.ledger.applied)
+        self.state, self.donor, self.backlog_bytes = None, "", 0
         self._is_damaged |= is_damaged
         self.checksums = {}
         self.means.clear()
+
+    def discard(self, lacked: State) -> None:
+        """Forget the part, because the local parameters were replaced by some that hold the training of `lacked`."""
+        self.drop(is_damaged=False)
+        self.lacked, self._is_damaged = lacked, False
+
+    def is_outranked_by(self, theirs: Stamp) -> bool:
+        """Return whether a peer's version must replace this island's, or may fill the place of one that it lacks."""
+        return theirs.work >= self.lacked.stamp.work if self.state is None else theirs.rank > self.state.stamp.rank
 
     def restart(self, stamp: Stamp, ledger: Ledger, body: np.ndarray | None) -> None:
         """Queue a replacement of the part's values by a peer's `body`, or by the local parameters if that is None."""
@@ -156,7 +172,7 @@ class Part:
         self._serial += len(entries)
         self.backlog_bytes += sum(map(_backlog_entry_bytes, entries))
         backlog = (*(self.state.backlog if self.state else ()), *entries)
-        self.state, self.donor, self.is_confirmed = State(stamp, ledger, self._serial, backlog), "", True
+        self.state, self.donor = State(stamp, ledger, self._serial, backlog), ""
         return self.state
 
     def means_since(self, version: Version | None) -> list[Mean]:
@@ -169,7 +185,6 @@ class Part:
         state = self.state
         if theirs is None:
             return
-        self.is_confirmed = True
         if state is not None and theirs.version == self.version:
             # A state from a checkpoint has no owner, and only the average sample count of all parts, so merge both
             # fields.
@@ -177,7 +192,7 @@ class Part:
             self.state = state._replace(stamp=stamp._replace(work=work, owner=max(stamp.owner, theirs.owner)))
         elif state is not None and self.means_since(theirs.version):  # the peer is only behind
             self.state = state._replace(stamp=state.stamp._replace(work=max(state.stamp.work, theirs.work)))
-        elif state is None or theirs.rank > state.stamp.rank:
+        elif self.is_outranked_by(theirs):
             self.donor = peer
 
 

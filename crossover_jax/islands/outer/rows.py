@@ -16,7 +16,7 @@ import math
 from typing import NamedTuple
 
 from crossover_jax.islands.outer.arithmetic import Feedback, Write
-from crossover_jax.islands.outer.ledger import Ledger, Work, round_for_header, weighted_sum
+from crossover_jax.islands.outer.ledger import NEVER, Work, round_for_header, weighted_sum
 from crossover_jax.islands.outer.replica import Mean, Restart, State
 from crossover_jax.islands.outer.store import Update
 from crossover_jax.islands.protocol.lineage import lead
@@ -82,7 +82,7 @@ class Row:
     """
 
     def __init__(self, name: str, base: State, origin: Progress, *, is_provisional: bool):
-        self.base = base._replace(ledger=Ledger({}, {})) if is_provisional else base
+        self.base = base
         self.is_provisional = is_provisional
         self._name = name
         self._origin = origin
@@ -159,24 +159,26 @@ class Row:
             state.ledger.last_receipt_tick(self._name),
         )
         held = 0.0
-        if not self.is_provisional:
+        if not self.is_provisional or old_receipt != NEVER:  # a state from a peer has no history of its own
             held = state.ledger.work.get(self._name, 0.0) - self.base.ledger.work.get(self._name, 0.0)
         # The usual case: the new state has averaged or refused the change that was sent.
         if self._sent is not None and new_receipt == self._sent.tick:
             if state.ledger.receipts[self._name].is_refused:
                 return Outcome(Update(self._overwrite(state, pace), feedback=Feedback.DROP), held, is_refused=True)
             return self._after_mean(state, self._sent, pace)._replace(held=held)
-        # Otherwise the local progress is kept, if it is known how θ relates to the new φ.
+        # The new φ is from another history if it lacks a receipt or work of this island that the old one has. Only the
+        # work shows that for a φ that was initialized from θ.
+        has_forked = self._forked_work is not None or new_receipt < old_receipt or (restart is not None and held < 0)
+        # The local progress is kept if it is known how θ relates to the new φ.
         if restart is not None and (restart.body is None or restart.follows_damage):
             is_comparable = False
         elif self.is_provisional:
-            is_comparable = state.stamp.tick >= 0  # before any outer step, φ is just some island's θ
+            is_comparable = has_forked or state.stamp.tick >= 0  # before any outer step, φ is just some island's θ
         else:  # after a receipt for a forgotten change, it is unknown how much of θ's progress φ contains
-            is_comparable = new_receipt <= old_receipt or self._forked_work is not None
+            is_comparable = new_receipt == old_receipt or has_forked
         if not is_comparable:
             return Outcome(Update(self._overwrite(state, pace)), held)
-        # An older receipt means that the new φ comes from the other side of a partition.
-        pull = self._pull(state, pace) if new_receipt < old_receipt or self._forked_work is not None else 0.0
+        pull = self._pull(state, pace) if has_forked else 0.0
         write = Write(shift=1 - pull, is_from_origin=self.is_provisional)
         self.base = state
         self.is_provisional = False

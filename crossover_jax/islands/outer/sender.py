@@ -15,11 +15,10 @@ from typing import Any, NamedTuple
 from crossover_jax.islands.membership.node import Node
 from crossover_jax.islands.network.stream import LinkError
 from crossover_jax.islands.outer import messages
-from crossover_jax.islands.outer.ledger import Ledger
 from crossover_jax.islands.outer.messages import Offer, Request
 from crossover_jax.islands.outer.norms import Norms
 from crossover_jax.islands.outer.peers import Peers
-from crossover_jax.islands.outer.replica import Part, Replica, Stamp, Version
+from crossover_jax.islands.outer.replica import Part, Replica, Version
 from crossover_jax.islands.outer.rounds import REFUSED, Change, Rounds
 from crossover_jax.islands.outer.rows import Outgoing
 from crossover_jax.islands.outer.shares import Shares
@@ -143,13 +142,13 @@ class Sender:
             row.receipt_tick = outgoing.base.ledger.last_receipt_tick(node.name)
 
     def _reinitialize_if_lost(self, part: Part, tick: int) -> None:
-        """Initialize a part of the global parameters from the local ones, if no island has it.
+        """Initialize a part of the global parameters from the local ones, if no island has one as advanced.
 
         No other island has these values, so they get a hash that is unique to this island.
         """
-        if part.state is None and not part.donor:
+        if part.state is None and not part.donor and not self._node.life.is_joining:
             digest = zlib.crc32(f"{self._node.name} {self._node.life.incarnation} {tick}".encode())
-            part.restart(Stamp(-1, digest, 0.0, ""), Ledger({}, {}), body=None)
+            part.restart(part.lacked.stamp._replace(digest=digest), part.lacked.ledger, body=None)
 
     # Finding the owner
 

@@ -120,24 +120,11 @@ class Store:
         return self.begin(*([*map(_device_put, leaves, self._shardings)] for leaves in (slow, momentum)))
 
     def begin_provisionally(self, leaves: Leaves) -> float:
-        """Keep these leaves as the starting point of local training until the global parameters have been fetched.
-
-        Older global parameters are kept: a few means may bring them up to date.
-        """
-        if not self._values:
-            largest = self.begin(leaves)
-            for segment in range(self._segmentation.every):
-                self._origins.share(segment, self._values, lambda values: values.slow)
-            return largest
-        self._reshard_if_needed(leaves)
-        self.release(sent=(), origins=())
+        """Keep these leaves as the starting point of local training until the global parameters have been fetched."""
+        largest = self.begin(leaves)
         for segment in range(self._segmentation.every):
-            values = self._values[segment]
-            self._values[segment] = values._replace(error=list(map(jnp.zeros_like, values.error)))
-            self._origins[segment] = self._read(leaves, segment)
-            self._values.offload_recent()
-            self._origins.offload_recent()
-        return 0.0
+            self._origins.share(segment, self._values, lambda values: values.slow)
+        return largest
 
     # Each step
 

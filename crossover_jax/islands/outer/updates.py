@@ -73,8 +73,8 @@ class Updates:
         await self._check({part: reply})
         if await self._node.blocking(zlib.crc32, body.data) != crc:
             raise LinkError("a part must have the checksum in its head, and has not")
-        ours, theirs = part.stamp, reply.stamp or stamp
-        if ours is None or (theirs.rank > ours.rank and not part.means_since(theirs.version)):
+        theirs = reply.stamp or stamp
+        if part.is_outranked_by(theirs) and not part.means_since(theirs.version):
             part.restart(stamp, ledger, body)
             self._take_means(part, reply, peer)
             part.compare(theirs, peer)

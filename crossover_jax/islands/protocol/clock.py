@@ -1,9 +1,10 @@
-"""The progress of a run, counted in samples. These counts only grow.
+"""The progress of a run, counted in samples. These counts only grow, until an island takes another state.
 
 There is one count for each life: one start of an island's process, named "name@incarnation". The samples that a life
 has trained on are called "delivered".
 """
 
+import collections
 import re
 import threading
 from collections.abc import Mapping
@@ -13,6 +14,19 @@ MAX_COUNT = 1e18  # the upper bound of one life's count
 MAX_LIVES = 4096  # the number of counts that are kept; this many always fit into a message header
 LIVES_PER_MESSAGE = 64  # the number of counts that an ordinary message carries
 LIFE_PATTERN = re.compile("[a-z0-9-]{1,63}@[0-9]{1,19}")
+
+
+def island_of(life: str) -> str:
+    """Return the name in "name@incarnation"."""
+    return life.rpartition("@")[0]
+
+
+def by_island(counts: Mapping[str, float]) -> collections.defaultdict[str, float]:
+    """Sum each island's samples over all its lives."""
+    samples = collections.defaultdict(float)
+    for life, count in counts.items():
+        samples[island_of(life)] += count
+    return samples
 
 
 class Clock:
@@ -71,6 +85,13 @@ class Clock:
                 if is_news and LIFE_PATTERN.fullmatch(life):
                     grown[life] = float(count)
             self._store_counts(grown)
+
+    def replace(self, counts: Mapping[str, Any]) -> None:
+        """Go on from the counts of another state. Training that was discarded with the old one no longer counts."""
+        other = Clock()
+        other.merge(counts, keep_zeros=True)
+        with self._lock:
+            self.counts, self._own = other.counts, {}
 
     def _store_counts(self, grown: dict[str, float]) -> None:
         """Store the counts that have grown as the most recent. The own count comes last, so it is always sent."""

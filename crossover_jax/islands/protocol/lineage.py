@@ -32,8 +32,14 @@ def lead(counts: Counts, other: Counts) -> float:
     return sum(max(count - other.get(life, 0.0), 0.0) for life, count in counts.items())
 
 
+def summarize_counts(clock: Counts, held: Counts) -> Head:
+    """Return header fields with the known sample counts, "clock", and those that a state has "held", if they differ."""
+    differing = {life: held.get(life, 0) for life, count in clock.items() if held.get(life) != count}
+    return {"clock": clock, "held": differing}
+
+
 def parse_counts(head: Head) -> Counts:
-    """Return the sample counts that a peer's state has trained on, from its `Lineage.summary`."""
+    """Return the sample counts that a peer's state has trained on, from the fields of `summarize_counts`."""
     clock = Clock()
     clock.merge(as_dict(head.get("clock")) | as_dict(head.get("held")))
     return clock.counts
@@ -93,10 +99,10 @@ class Lineage:
         """Forget that a peer was far ahead, once the island has joined with the best state that it could get."""
         self.overtaken_by = ""
 
-    def advance(self, counts: Counts) -> None:
-        """Update the state's sample counts after a step, except in the first steps after a checkpoint."""
+    def advance(self, counts: Counts, *, has_trained: bool) -> None:
+        """Update the state's sample counts, except in the first steps after a checkpoint."""
         if self._grace:
-            self._grace -= 1
+            self._grace -= has_trained
         else:
             self.counts = counts
 
@@ -105,13 +111,8 @@ class Lineage:
         return not self.branch or not head.get("branch") or head["branch"] in self.branches
 
     def summary(self, clock: Counts) -> Head:
-        """Return the header fields by which a peer compares its training progress with this state's.
-
-        "clock" has all known sample counts. "held" has the state's own counts, where they differ.
-        """
-        counts = self.counts
-        held = {life: counts.get(life, 0) for life, count in clock.items() if counts.get(life) != count}
-        return {"clock": clock, "held": held, "branches": self.branches}
+        """Return the header fields by which a peer compares its training progress with this state's."""
+        return summarize_counts(clock, self.counts) | {"branches": self.branches}
 
     def compare(self, ours: Head, theirs: Head) -> None:
         """Mark this state as stale, or relate it to the peer's if neither is stale.

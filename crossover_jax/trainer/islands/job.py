@@ -218,7 +218,7 @@ class IslandJob:
         """Build the metadata that is saved with a checkpoint."""
         del position
         return {
-            "examples": int(self.island.clock),
+            "examples": int(sum(self.island.counts.values())),
             "rollbacks": 0,
             "num_workers": 1,
             "config": self.island_program.record,

@@ -164,7 +164,7 @@ class Sites:
         """
         self._gathers_until = self._now() + self._wait
         self._stepped_clock = self._island.clock
-        self._lives = set(self._island.counts)
+        self._lives = set(self._island.known_counts)
         self._is_from_checkpoint = self._island.status()["origin"] == CHECKPOINT
         # Peers remember steps that came after the checkpoint.
         self._member = self._member._replace(
@@ -345,11 +345,11 @@ class Sites:
 
     def _count_delivered(self, names: Collection[str]) -> float:
         """Sum the examples that the named islands have contributed to the run, over all their restarts."""
-        return sum(count for life, count in self._island.counts.items() if life.rpartition("@")[0] in names)
+        return sum(count for life, count in self._island.known_counts.items() if life.rpartition("@")[0] in names)
 
     def _restarted(self) -> set[str]:
         """Return the islands that have restarted since the last call, which reveals short absences too."""
-        known, self._lives = self._lives, set(self._island.counts)
+        known, self._lives = self._lives, set(self._island.known_counts)
         names = {life.rpartition("@")[0] for life in self._lives - known}
         return {name for name in names if any(life.startswith(f"{name}@") for life in known)}
 

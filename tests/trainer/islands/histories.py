@@ -231,7 +231,7 @@ class Play:
     def progress(self):
         clock = Clock()
         for island in self._islands.values():
-            clock.merge(island.counts)
+            clock.merge(island.known_counts)
         return clock.total / max((view.turn.total for view in self._views.values()), default=1)
 
     async def _play(self):
@@ -402,6 +402,9 @@ def failures(play):
         names_a_site = "has fallen short" in result.lines[-1] or "away in the last third" in result.lines[-1]
         if not abs(history.error_of(result.slope)) <= 0.1 and (play.healed_at <= 2 / 3 or not names_a_site):
             found.append(f"result: {name} ends at {result.slope:.3f}, the optimum is {history.optimum:.3f}")
+        held, counted = sum(result.tables.values()), result.status["total"]
+        if "work" in result.status and held < 0.7 * counted and not any("lacks" in line for line in play.logged):
+            found.append(f"clock: {name} has counted {counted:.0f} samples, the model holds {held:.0f}")
         pooled = sum(site.rows for site in history.sites.values())
         for each, shown in result.tables.items() if "work" in result.status else ():
             reported = result.status["work"].get(each, 0.0)
