@@ -37,7 +37,7 @@ EVENTS = {
     "finish": 4,
     "flip": 3,
 }
-ONCE_FAILED = [12, 16, 53]
+ONCE_FAILED = [31, 37, 53]
 SEEDS = range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "3")))
 
 
