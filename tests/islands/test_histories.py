@@ -37,7 +37,7 @@ EVENTS = {
     "finish": 4,
     "flip": 3,
 }
-ONCE_FAILED = [31, 37, 53]
+ONCE_FAILED = [31, 37, 53, 676]
 SEEDS = range(int(os.environ.get("CROSSOVER_JAX_HISTORIES", "3")))
 
 
@@ -206,7 +206,7 @@ class History:
         """Let all islands meet and end the run. Return the steps that its model holds, by island."""
         saved = max((sum(counts.values()) for _, counts, _ in self.checkpoints.values()), default=0)
         await self.settle()
-        await asyncio.sleep(2 * EVERY)
+        await asyncio.sleep(4 * EVERY)  # the outer momentum needs some periods to complete a merge
         held = functools.reduce(operator.or_, (by_name(trainer.island.counts) for trainer in self.running.values()))
         clock, at_risk = self.running["a"].island.clock, self.at_risk.copy()
         caplog.clear()
