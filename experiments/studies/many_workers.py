@@ -1,7 +1,7 @@
 """What `crossover_adamw` and an int8 AllReduce cost in loss, with 8 to 128 workers that share a batch of fixed size.
 
     python -m experiments.studies.many_workers            # trains the runs that the results lack, and prints the table
-    python -m experiments.studies.many_workers --out=new.csv    # all of them, for about an hour on two cores
+    python -m experiments.studies.many_workers --out=new.csv    # all of them, for about half an hour on two cores
 
 A decoder of two layers predicts the next character of Python's standard library. Each arm is compiled once, for all
 learning rates, seeds and numbers of steps.
@@ -26,9 +26,9 @@ import crossover_jax as cj
 RESULTS = pathlib.Path(__file__).parents[1] / "results" / "many_workers.csv"
 VOCABULARY, LENGTH, BATCH, STEPS = 64, 32, 128, 400
 EXACT, INT8, GOSSIP = "AllReduce", "AllReduce in int8", "crossover_adamw"
-# Each width with AllReduce's best learning rate, the rates and workers of the other arms, and the seeds.
-PROBLEMS = {32: ((0.032, 0.008), (8, 32, 128), (1, 2, 3)), 128: ((0.008,), (32,), (1,)), 256: ((0.004,), (32,), (1,))}
-SHORTER = {32: (200, 283), 128: (340,), 256: ()}  # AllReduce's further runs, for the steps to the same loss
+# For each width: the learning rates, of which AllReduce's best is the first; the numbers of workers; and the seeds.
+PROBLEMS = {32: ((0.032, 0.008), (8, 32, 128), (1, 2, 3)), 128: ((0.008,), (32,), (1,))}
+SHORTER = {32: (200, 283), 128: (340,)}  # AllReduce's further runs, for the steps to the same loss
 TUNING = ((32, 0.016), (32, 0.064), (128, 0.016))  # its further rates, with the first seed
 
 
@@ -129,8 +129,6 @@ def compare(losses: dict[Run, float], run: Run) -> tuple[float, float]:
     lengths = [*SHORTER[run.width], STEPS]
     exact = [losses[run._replace(arm=EXACT, workers=1, steps=steps)] for steps in lengths]
     excess = 100 * (losses[run] / exact[-1] - 1)
-    if len(lengths) == 1:
-        return excess, np.nan
     pair = slice(0, 2) if losses[run] > exact[1] else slice(-2, None)
     return excess, STEPS / np.exp(np.polyval(np.polyfit(exact[pair], np.log(lengths[pair]), 1), losses[run])).item()
 
@@ -150,8 +148,7 @@ def format_table(losses: dict[Run, float]) -> str:
             return "not run"
         excess, steps = cells[cell].T
         spread = f" ({excess.min():+.1f} to {excess.max():+.1f})" if len(excess) > 1 else ""
-        ratio = "" if np.isnan(steps[0]) else f"; {steps.mean():.2f}"
-        return f"{excess.mean():+.1f} %{spread}{ratio}".replace("-", "\N{MINUS SIGN}")
+        return f"{excess.mean():+.1f} %{spread}; {steps.mean():.2f}".replace("-", "\N{MINUS SIGN}")
 
     table = [["width", "learning rate", "workers", f"`{GOSSIP}`", INT8], ["---"] * 5]
     for width, (rates, workers, _) in PROBLEMS.items():
