@@ -221,8 +221,10 @@ def scale_by_gossip_adam(
 
 def _start_signal(signal: jax.Array, history: History, nu: jax.Array | None) -> jax.Array:
     """Count a second moment without any history as all signal: it was copied from Adam on an averaged gradient."""
+    if nu is None:
+        return signal
     is_copied = (signal == 0) & (history.products[0] == 0)
-    return signal if nu is None else jnp.where(is_copied, jnp.sum(jnp.real(nu), dtype=jnp.float32), signal)
+    return jnp.where(is_copied, jnp.sum(jnp.real(nu), dtype=jnp.float32), signal)
 
 
 def _inner_product(x: jax.Array, y: jax.Array) -> jax.Array:

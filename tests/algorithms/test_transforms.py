@@ -76,7 +76,7 @@ def test_rank_0_is_the_pure_gossip_of_0_11_whose_state_trains_on_with_the_defaul
     assert_same_bits(train(cj.crossover_adamw(0.01, rank=0), 16, steps=30), stored)
     ends = [train(tx, 16, steps=10, state=stored) for tx in (cj.crossover_adamw(0.01), released)]
     assert jax.tree.map(jax.typeof, ends[0]) == jax.tree.map(jax.typeof, ends[1])
-    before, found, expected = (np.mean((state[0]["w"].mean(0) - TARGET) ** 2) for state in (stored, *ends))
+    before, found, expected = (float(np.mean((state[0]["w"].mean(0) - TARGET) ** 2)) for state in (stored, *ends))
     assert before - found == pytest.approx(before - expected, rel=0.1)
 
 

@@ -14,7 +14,7 @@ from crossover_jax.commands import doctor
 from crossover_jax.commands.checks import overlapped_step, sharded_model, step_times, summary, verdict
 from crossover_jax.costs.plan import Link, recommend
 
-OVERLAP, BLOCK = "--algorithm=crossover_overlap", "--algorithm=multi_gossip"
+OVERLAP, BLOCK = "--algorithm=crossover_overlap", "--algorithm=multi_gossip --config.multi_gossip.rounds=1"
 
 
 def make_mesh(num_workers, num_shards=2):
@@ -117,6 +117,14 @@ def test_matmuls_that_a_message_slows_are_warned_of(times, result):
     outcome = doctor._describe_times(report, step_times.make_model(4, 256.0, "gpu"))
     assert "bfloat16 matmuls of 4096 x 4000 x 4000" in outcome.found
     assert (outcome.result, "messages slow the matmuls" in (outcome.cause or "")) == (result, result == "warning")
+
+
+def test_the_time_of_the_low_rank_mean_counts_against_gossip():
+    times = make_times(4, 6, 8, 4.2)
+    assert verdict.decide(times, 16).flags == OVERLAP
+    assert verdict.decide(times | {verdict.MEAN: [6] * verdict.NUM_TIMED_STEPS}, 16).flags == "--algorithm=allreduce"
+    timed = [step_times.make_algorithms(sharded_model.Model(n, width=64, rows=4)) for n in (4, 16)]
+    assert [verdict.MEAN in algorithms for algorithms in timed] == [False, True]
 
 
 def test_one_stalled_step_changes_no_verdict():

@@ -80,7 +80,8 @@ def choose_mean_rank(config: ConfigDict, task: Task) -> ConfigDict:
     """Give a new run of the advised gossip its low-rank mean. The rank is stored, so that the rule may change."""
     is_unset = config.mean_rank is None and setting(config, "mean_rank").origin != "stored"
     has_one_peer = config.algorithm in PEER_KEYS and config[PEER_KEYS[config.algorithm]] == 1
-    if not (is_unset and has_one_peer and takes_exact_means(config)):
+    # Pure gossip would have three peers here, so whoever asks for one, as `doctor` does, is better off with the mean.
+    if not (is_unset and has_one_peer and (takes_exact_means(config) or plan.default_peers(config.num_workers) > 1)):
         return config
     is_fine_tuning = not (is_pretraining(config, task) or may_have_random_weights(config, task))
     if plan.default_gossip(config.num_workers, pretrained=is_fine_tuning).rank == 0:
