@@ -157,10 +157,10 @@ def format_table(losses: dict[Run, float]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in table)
 
 
-def main() -> None:
+def main(argv: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=pathlib.Path, default=RESULTS)
-    path = parser.parse_args().out
+    path = parser.parse_args(argv).out
     if not path.exists():
         path.write_text(",".join([*Run._fields, "loss"]) + "\n")
     for run in itertools.filterfalse(read_losses(path).__contains__, list_runs()):

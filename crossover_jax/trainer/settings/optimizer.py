@@ -88,6 +88,7 @@ def choose_measurement(config: ConfigDict) -> None:
     if is_open(config, MEASURED) or setting(config, MEASURED).origin == "chosen":
         has_sketches = config.optimizer == "gossip_adamw" and config[SKETCH]
         may_all_reduce = gossips_at_every_step(config, config.num_workers) and takes_exact_means(config)
+        may_all_reduce &= config.algorithm != "gossip"  # its graph says which workers can reach each other
         choose(config, MEASURED, has_sketches and may_all_reduce)
 
 
