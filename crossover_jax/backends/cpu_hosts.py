@@ -4,8 +4,8 @@ XLA:CPU starts collectives in the same order on all hosts, but it counts a condi
 inside has started. So hosts can mismatch the collectives of two independent conditionals. If their sizes differ, a
 process aborts. Otherwise it silently receives the wrong values.
 
-Gossip gives the same bits in one CPU process as in two. AllReduce and local SGD do not, because Gloo sums in another
-order. Workers on a mesh differ in the last digits from simulated ones.
+Pure gossip gives the same bits in one CPU process as in two. AllReduce and exact means do not, because Gloo sums in
+another order. Workers on a mesh differ in the last digits from simulated ones.
 """
 
 import contextlib

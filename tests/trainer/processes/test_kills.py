@@ -69,7 +69,8 @@ def make_task():
 """
 KEYS = {"task": "mine.py", "num_workers": 2, "steps": STEPS, "batch_size": 16, "eval_every": 100}
 KEYS |= {"checkpoint.every": 20, "schedule.learning_rate": 0.1}
-OVERLAPPED = KEYS | {"algorithm": "crossover_overlap", "num_workers": 4, "crossover_overlap.peers": 3}
+# Pure gossip has the same bits in two processes as in one. Gloo would add the exact means in another order.
+OVERLAPPED = KEYS | {"algorithm": "crossover_overlap", "num_workers": 4, "crossover_overlap.peers": 3, "mean_rank": 0}
 ALGORITHMS = {
     "crossover": KEYS | {"algorithm": "crossover"},
     "overlapped": OVERLAPPED | {"crossover_overlap.collective": "all_to_all"},
