@@ -30,7 +30,7 @@ def stored(config):
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--config=lm", OVERLAPPED | SKETCHED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": None}),
+        ("--config=lm", OVERLAPPED | SKETCHED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": 4}),
         ("--config=lm --num_workers=16", OVERLAPPED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": 8}),
         (
             "--config=lm --num_workers=16 --config.mean_rank=0",
