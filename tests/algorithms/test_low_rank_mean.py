@@ -149,3 +149,30 @@ def test_push_sum_and_a_negative_rank_are_refused():
         cj.with_low_rank_mean(push_sum)
     with pytest.raises(ValueError, match="`rank` must be at least 0, got -1"):
         cj.with_low_rank_mean(IDLE, -1)
+
+
+@pytest.mark.parametrize("how", ["strict promotion", "x64", "checked shard_map", "shared devices"])
+def test_the_one_call_gives_the_same_steps_wherever_it_runs(how):
+    tx, mesh = cj.crossover_adamw(0.1, rank=RANK, wire="float32"), cj.make_mesh(4, devices=jax.devices()[:4])
+    shapes = {"w": (24, 16), "narrow": (16, 24), "complex": (9,)}
+    params, grads = draw(1, shapes, 4), draw(0, shapes, 4)
+    for tree in params, grads:
+        tree.update(narrow=tree["narrow"].astype(jnp.bfloat16), complex=(1j * tree["complex"]).astype(np.complex64))
+
+    def train(params, grads):
+        updates, state = tx.update(grads, tx.init(params), params, step=0)
+        return tx.update(grads, state, optax.apply_updates(params, updates), step=1)[0]
+
+    def on_block(*trees):
+        return jax.tree.map(lambda x: x[None], train(*jax.tree.map(lambda x: x[0], trees)))
+
+    expected = jax.device_get(cj.per_worker(train, 4, donate=False)(params, grads))
+    workers = cj.on_devices(4, devices=jax.devices()[:2]) if how == "shared devices" else 4
+    step = cj.per_worker(train, workers, donate=False)
+    if how == "checked shard_map":
+        step = jax.jit(jax.shard_map(on_block, mesh=mesh, in_specs=P("worker"), out_specs=P("worker")))
+    with jax.numpy_dtype_promotion("strict" if how == "strict promotion" else "standard"), jax.enable_x64(how == "x64"):
+        found = jax.device_get(step(params, grads))
+    for name in shapes:
+        assert found[name].dtype == params[name].dtype
+        np.testing.assert_allclose(found[name].astype(complex), expected[name].astype(complex), atol=0.03)
