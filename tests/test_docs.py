@@ -428,7 +428,7 @@ def figures_of_links():
     yield f"{min(links.compute_speedup(*condition) for condition in links.read_conditions().values()):.1f} times"
     parameters, seconds = (float(rows["allreduce"][key]) for key in ("parameters", "compute_seconds"))
     yield from (f"{parameters / 1e9:.0f}B", f"{seconds:.1f} s")
-    yield f"{100 * links.TOLERANCE:.0f} %"
+    yield from (f"{100 * links.TOLERANCE:.0f} %", "up to 32 workers")
     arms = read_grid(ROOT / "experiments/studies/lm_bytes.yaml").arms
     yield f"local_steps={arms['diloco, Muon']['diloco.every']}"
 

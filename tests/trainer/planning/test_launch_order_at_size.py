@@ -9,6 +9,9 @@ from crossover_jax.trainer import preflight
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import total_bytes
 from crossover_jax.trainer.planning.programs import AbstractRun
+from experiments import compile_8b as workload
+from experiments import links
+from experiments.kernel_times import TimedReplay
 from tests.gpus import gpu_devices
 from tests.launches import advice_with_overlap, compile_and_read_launches, hides_its_only_message, queues_no_message
 
@@ -69,3 +72,19 @@ def test_8b_overlaps_allreduce_with_one_message_in_flight(micro_batches, tmp_pat
     assert reported.queued == 0
     assert reported.byte_share > 0.85
     assert gibibytes < 40
+
+
+@pytest.mark.gpus
+@pytest.mark.slow
+@pytest.mark.full_compilation
+def test_8b_on_32_hosts_sends_about_one_byte_per_parameter_in_little_more_memory(tmp_path):
+    config = workload.make_config({"algorithm": "crossover_overlap", "num_workers": 32, "batch_size": 2048}, tmp_path)
+    run = preflight.make_abstract_run(config, gpu_devices("h100:32x8"))
+    compiled, launches = compile_and_read_launches(run.trace_step().lower(), tmp_path / "dump", run.compiler_options)
+    reported, replay = overlap(compiled.as_text(), run.mesh), TimedReplay(compiled.as_text(), run.mesh)
+    gibibytes, eight_hosts = total_bytes(compiled.memory_analysis()) / GIB, links.read_rows()["crossover_overlap"]
+    print(f"{gibibytes:.1f} GiB per GPU, {replay.compute_seconds:.3f} s of compute, bytes: {replay.sizes}")
+    assert hides_its_only_message(launches, has_mean=True), launches
+    assert (reported.share, reported.messages, reported.queued) == (pytest.approx(1, abs=0.01), 4, 0)
+    assert sum(replay.sizes.values()) < 1.1 * int(eight_hosts["parameters"])
+    assert gibibytes < 30.5  # pure gossip of one peer takes 28.5 GiB, and 29.6 with JAX 0.10
