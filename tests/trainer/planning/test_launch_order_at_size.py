@@ -77,9 +77,12 @@ def test_8b_overlaps_allreduce_with_one_message_in_flight(micro_batches, tmp_pat
 @pytest.mark.gpus
 @pytest.mark.slow
 @pytest.mark.full_compilation
-def test_8b_on_32_hosts_sends_about_one_byte_per_parameter_in_little_more_memory(tmp_path):
-    config = workload.make_config({"algorithm": "crossover_overlap", "num_workers": 32, "batch_size": 2048}, tmp_path)
-    run = preflight.make_abstract_run(config, gpu_devices("h100:32x8"))
+@pytest.mark.parametrize("hosts", [8, 32])
+def test_8b_from_scratch_sends_about_one_byte_per_parameter_in_little_more_memory(hosts, tmp_path):
+    config = workload.make_config(
+        {"algorithm": "crossover_overlap", "num_workers": hosts, "batch_size": 64 * hosts}, tmp_path
+    )
+    run = preflight.make_abstract_run(config, gpu_devices(f"h100:{hosts}x8"))
     compiled, launches = compile_and_read_launches(run.trace_step().lower(), tmp_path / "dump", run.compiler_options)
     reported, replay = overlap(compiled.as_text(), run.mesh), TimedReplay(compiled.as_text(), run.mesh)
     gibibytes, eight_hosts = total_bytes(compiled.memory_analysis()) / GIB, links.read_rows()["crossover_overlap"]
