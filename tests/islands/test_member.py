@@ -214,6 +214,9 @@ def test_a_shortfall_names_the_steps_that_were_counted_and_lost(tmp_path):
     a.island._node.ledger.is_closed = True  # as in a long evaluation, a offers no segments and only hears of b's steps
     for _ in range(STEPS // 2):
         other = b.after_step(*train_step(*other, 2.0))
+    deadline = time.monotonic() + 30
+    while a.island.known_counts.get(b.island.life, 0) < STEPS // 2 and time.monotonic() < deadline:
+        time.sleep(0.01)  # or b could leave before a has heard of its steps
     b.leave()
     while not a.is_done:
         state = a.after_step(*train_step(*state, 2.0))
