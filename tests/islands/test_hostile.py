@@ -292,6 +292,7 @@ async def granted(peer, *messages):
     """As `ask`, for a segment on offer; return the answers after the grant, and the error that the peer noted."""
     for segment in itertools.chain.from_iterable(itertools.repeat(range(SEGMENTS), 50)):
         peer.node.links.errors.pop("h", None)
+        peer.step()  # the two islands step together, and may exchange all that they offer before h asks
         heads = await ask(peer, framed(request(segment)), *messages)
         if "granted" in heads[0]:
             return heads[1:], peer.node.links.errors.get("h", "")
