@@ -16,6 +16,7 @@ from crossover_jax.algorithms.sketches import (
     History,
     estimate_signal_share,
     init_history,
+    inner_product,
     measure_histories,
     update_history,
 )
@@ -173,11 +174,11 @@ def scale_by_gossip_adam(
             if measured:
                 q = last
             elif sketch:
-                q = estimate_signal_share(last, num_workers) * _inner_product(grad, grad)
+                q = estimate_signal_share(last, num_workers) * inner_product(grad, grad)
             elif signed:
-                q = _inner_product(grad, last)
+                q = inner_product(grad, last)
             else:
-                q = jnp.minimum(2 * jnp.abs(_inner_product(grad, last)), _inner_product(grad, grad))
+                q = jnp.minimum(2 * jnp.abs(inner_product(grad, last)), inner_product(grad, grad))
             return b2 * signal + (1 - b2) * q
 
         grads, treedef = jax.tree.flatten(updates, is_leaf=is_none)
@@ -225,7 +226,3 @@ def _start_signal(signal: jax.Array, history: History, nu: jax.Array | None) -> 
         return signal
     is_copied = (signal == 0) & (history.products[0] == 0)
     return jnp.where(is_copied, jnp.sum(jnp.real(nu), dtype=jnp.float32), signal)
-
-
-def _inner_product(x: jax.Array, y: jax.Array) -> jax.Array:
-    return jnp.sum(jnp.real(jnp.conj(x) * y), dtype=jnp.float32)

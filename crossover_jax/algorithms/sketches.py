@@ -122,8 +122,13 @@ def _read_mean(history: History, grad: jax.Array, own: jax.Array, mean: jax.Arra
     sketches = history.sketches.at[:, :size].set(jnp.stack([p, (own - mean)[:-2]]).astype(sketch.dtype))
     # With this, the update waits for the sketch. Otherwise XLA may keep the gradient in memory for it until the end.
     signal = jnp.where(jnp.isfinite(p).all(), signal, jnp.nan)
-    square = jnp.sum(jnp.real(jnp.conj(grad) * grad), dtype=jnp.float32)
+    square = inner_product(grad, grad)
     return History(sketches, square * jnp.stack([jnp.ones_like(shared), shared, echo])), signal
+
+
+def inner_product(x: jax.Array, y: jax.Array) -> jax.Array:
+    """Return the real part of ⟨x, y⟩, summed in float32."""
+    return jnp.sum(jnp.real(jnp.conj(x) * y), dtype=jnp.float32)
 
 
 def sketch_shape(shape: tuple[int, ...]) -> tuple[int, ...]:

@@ -67,10 +67,8 @@ def make_model(workers: Mesh | int, megabytes: float, platform: str) -> Model:
 
 def make_algorithms(model: Model) -> dict[str, Algorithm]:
     """Make the algorithms to time, by name, and a baseline that does not communicate."""
-    alone, rank = (
-        mix_after(OPTIMIZER, lambda weights, step: weights),
-        plan.default_rank([model.shape], model.num_workers),
-    )
+    alone = mix_after(OPTIMIZER, lambda weights, step: weights)
+    rank = plan.default_rank([model.shape], model.num_workers)
     return {
         ALONE: alone,
         ALLREDUCE: allreduce_sgd(OPTIMIZER, specs=model.weight_spec),
