@@ -124,7 +124,8 @@ def test_a_killed_run_of_two_processes_ends_with_the_bits_of_an_undisturbed_one(
 @pytest.mark.parametrize("algorithm", ["crossover", "streamed diloco"])
 def test_a_killed_island_returns_and_both_end_with_the_optimum(algorithm, tmp_path):
     (tmp_path / "fuse").write_text("run/b/checkpoints/20")
-    output = launch(["--islands=2"], "run", ALGORITHMS[algorithm], "--pace_ms=30")
+    # The kill costs up to a quarter of the steps, and an undisturbed DiLoCo needs about 200 to reach the optimum.
+    output = launch(["--islands=2"], "run", ALGORITHMS[algorithm] | {"steps": 320}, "--pace_ms=30")
     assert "island b was killed by SIGKILL; restart 1 of 1" in output
     assert not (tmp_path / "away").exists()  # it has trained again
     a, b = (read_model(tmp_path / "run" / name)[2] for name in "ab")
