@@ -40,6 +40,19 @@ def may_swap_by_sum() -> bool:
     return are_in_use() and not _IS_IN_CONDITIONAL.get() and not are_devices_shared()
 
 
+@jax.custom_jvp
+def hold_buffers(token: jax.Array, received: jax.Array, sent: jax.Array) -> jax.Array:
+    """Return `received`, and keep its buffer and that of `sent` allocated until `token`, which is true, is computed.
+
+    Otherwise XLA:CPU gives them to the gradient's temporaries, which must then wait for the message. The loop never
+    runs. A `select` would not do, because XLA fuses it with the packing of `sent`, and so frees that buffer.
+    """
+    return jax.lax.while_loop(lambda carry: ~carry[0], lambda carry: (~carry[0], sent), (token, received))[1]
+
+
+hold_buffers.defjvp(lambda primals, tangents: (hold_buffers(*primals), tangents[1]))
+
+
 class InTurn:
     """Makes exchanges run one after the other on CPU hosts: call each as `in_turn(function, tree, *args)`.
 

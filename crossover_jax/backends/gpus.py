@@ -29,6 +29,7 @@ from crossover_jax._base.leaves import PyTree, travels
 from crossover_jax._base.marks import always_true
 from crossover_jax._jaxpr.reading import Equation, Program, equations, named_axes
 from crossover_jax._jaxpr.tracing import current_trace, is_tracing
+from crossover_jax.backends import cpu_hosts
 from crossover_jax.backends.cpu_forms import all_finite
 from crossover_jax.backends.nccl import LAUNCH_ORDER, find_obstacles, set_environment_if_early
 from crossover_jax.backends.nccl import set_environment as set_environment  # users call it as `gpus.set_environment`
@@ -205,7 +206,7 @@ def pin_layouts(grads: PyTree) -> PyTree:
 
 def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: PyTree) -> PyTree:
     """Run `exchange(*trees)` so that its messages leave at once, and are awaited only after `updates`."""
-    if not _is_tracing_for_gpus():
+    if not (_is_tracing_for_gpus() or cpu_hosts.are_in_use()):
         return exchange(*trees)
     _warn_of_environment()
     # `apply_if_finite` makes the same check, so it is computed once.
@@ -226,6 +227,8 @@ def send_early(send: Callable[[jax.Array], jax.Array], message: jax.Array, token
     """Call `send(message)`; with a `gradient_token`, on its own stream and overlapped with the gradient."""
     if token is None:
         return send(message)
+    if not _is_tracing_for_gpus():
+        return cpu_hosts.hold_buffers(token, send(message), message)
     with set_xla_metadata(**{STREAM_ATTRIBUTE: STREAM}):
         received = send(message)
     return wait_for(token, received)

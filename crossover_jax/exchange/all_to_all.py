@@ -6,7 +6,6 @@ NCCL launches collectives in one order, so FSDP's all-gathers would wait for all
 
 import itertools
 from collections import defaultdict
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -136,9 +135,9 @@ def _send_permutes(rows: Array, step: Array, token: Array | None, routes: Routes
     messages: list[Array] = []
     for contents, sources in zip(_rows_in_slots(routes, step), routes.sources.tolist(), strict=True):
         message = _take_rows(rows, contents).reshape(-1)  # a TPU would pad one row of bytes to four
-        if messages and cpu_hosts.are_in_use():  # hosts that send in different orders wait for each other
+        if messages and token is None and cpu_hosts.are_in_use():  # hosts that send in different orders wait for each other
             message = gpus.wait_for(always_true(messages[-1][0] == 0), message)
-        messages.append(gpus.send_early(partial(permute, axis=axis, sources=sources), message, token))
+        messages.append(permute(message, axis, sources, token))
     received = jnp.concatenate(messages).reshape(-1, rows.shape[1])
     return [gpus.wait_for(token, rows), *(_take_rows(received, index) for index in row_at(routes.slots, step).T)]
 

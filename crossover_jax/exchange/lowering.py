@@ -59,8 +59,7 @@ class Transport(NamedTuple):
         A permutation whose message no worker uses is skipped.
         """
         for k in _active_peers(self.pool, p) if message.size else ():
-            send = partial(permute, axis=self.axis, sources=self.pool.receive_from[p, k].tolist())
-            yield gpus.send_early(send, message, self.token)
+            yield permute(message, self.axis, self.pool.receive_from[p, k].tolist(), self.token)
 
     def weights(self, p: int) -> list[Any]:
         """Return this worker's mixing weights in round `p`: its own, and then each peer's.
@@ -370,25 +369,26 @@ def is_sent_as_sums(sources: Sequence[int]) -> bool:
     return cpu_hosts.may_swap_by_sum() and all(j != i and sources[j] == i for i, j in enumerate(sources))
 
 
-def permute(message: Array, axis: str, sources: list[int]) -> Array:
-    """Send a message so that worker i receives that of worker `sources[i]`."""
+def permute(message: Array, axis: str, sources: list[int], token: Array | None = None) -> Array:
+    """Send a message so that worker i receives that of worker `sources[i]`; with a `token`, beside the gradient."""
     # Include workers that send to themselves: vmap refuses partial permutations, and on GPUs partial ones can hang.
     pairs = [(j, i) for i, j in enumerate(sources)]
     # The swap cannot bitcast complex numbers to integers, and JAX has no grouped `psum` under `check_vma=True`.
     if not is_sent_as_sums(sources) or jnp.iscomplexobj(message) or checks_types(axis):
-        return lax.ppermute(message, axis, pairs)
+        return gpus.send_early(lambda x: lax.ppermute(x, axis, pairs), message, token)
 
-    def swap(x: Array) -> Array:
+    def swap(x: Array, token: Array | None) -> Array:
         # Unsigned integers wrap around, so the pair's sum without one's own bits is exactly the other's bits.
         bits = lax.bitcast_convert_type(x, jnp.dtype(f"uint{8 * x.dtype.itemsize}"))
-        both = lax.psum(bits, axis, axis_index_groups=[[j, i] for j, i in pairs if j < i])
+        sum_pairs = partial(lax.psum, axis_name=axis, axis_index_groups=[[j, i] for j, i in pairs if j < i])
+        both = gpus.send_early(sum_pairs, bits, token)
         return lax.bitcast_convert_type(both - bits, x.dtype)
 
     if not jnp.issubdtype(message.dtype, jnp.floating):
-        return swap(message)
+        return swap(message, token)
     differentiable = jax.custom_jvp(swap)
-    differentiable.defjvps(lambda tangent, *_: lax.ppermute(tangent, axis, pairs))
-    return differentiable(message)
+    differentiable.defjvps(lambda tangent, *_: lax.ppermute(tangent, axis, pairs), None)
+    return differentiable(message, token)
 
 
 def _mix(x: Array, sent: Array, received: list[Array], share: Sequence[Any], pool: Pool) -> Array:
