@@ -1,4 +1,4 @@
-"""Keeps the messages of CPU hosts in one order. Gloo matches them by their order alone.
+"""Keeps the messages of CPU hosts in one order, by which alone Gloo matches them, and lets them overlap with compute.
 
 XLA:CPU starts collectives in the same order on all hosts, but it counts a conditional as started before the collective
 inside has started. So hosts can mismatch the collectives of two independent conditionals. If their sizes differ, a
@@ -47,7 +47,11 @@ def hold_buffers(token: jax.Array, received: jax.Array, sent: jax.Array) -> jax.
     Otherwise XLA:CPU gives them to the gradient's temporaries, which must then wait for the message. The loop never
     runs. A `select` would not do, because XLA fuses it with the packing of `sent`, and so frees that buffer.
     """
-    return jax.lax.while_loop(lambda carry: ~carry[0], lambda carry: (~carry[0], sent), (token, received))[1]
+
+    def read_sent(carry: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, jax.Array]:
+        return ~carry[0], jnp.resize(sent, received.shape)
+
+    return jax.lax.while_loop(lambda carry: ~carry[0], read_sent, (token, received))[1]
 
 
 hold_buffers.defjvp(lambda primals, tangents: (hold_buffers(*primals), tangents[1]))

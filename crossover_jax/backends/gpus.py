@@ -1,4 +1,4 @@
-"""Makes XLA:GPU run an overlapped exchange beside the gradient. On other devices nothing is added to a program.
+"""Makes XLA:GPU run an overlapped exchange beside the gradient. CPU hosts share the token; others get nothing.
 
 Left alone, XLA fuses the packing with the optimizer's update, expects a message to be as fast as inside a data centre,
 allows one collective in flight, and queues all collectives on one stream (tests/backends/test_gpu_overlap.py).
@@ -206,7 +206,7 @@ def pin_layouts(grads: PyTree) -> PyTree:
 
 def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: PyTree) -> PyTree:
     """Run `exchange(*trees)` so that its messages leave at once, and are awaited only after `updates`."""
-    if not (_is_tracing_for_gpus() or cpu_hosts.are_in_use()):
+    if are_devices_shared() or not (_is_tracing_for_gpus() or cpu_hosts.are_in_use()):
         return exchange(*trees)
     _warn_of_environment()
     # `apply_if_finite` makes the same check, so it is computed once.
@@ -224,7 +224,7 @@ def gradient_token() -> jax.Array | None:
 
 
 def send_early(send: Callable[[jax.Array], jax.Array], message: jax.Array, token: jax.Array | None) -> jax.Array:
-    """Call `send(message)`; with a `gradient_token`, on its own stream and overlapped with the gradient."""
+    """Call `send(message)`; with a `gradient_token`, overlapped with the gradient, on GPUs on its own stream."""
     if token is None:
         return send(message)
     if not _is_tracing_for_gpus():

@@ -135,7 +135,8 @@ def _send_permutes(rows: Array, step: Array, token: Array | None, routes: Routes
     messages: list[Array] = []
     for contents, sources in zip(_rows_in_slots(routes, step), routes.sources.tolist(), strict=True):
         message = _take_rows(rows, contents).reshape(-1)  # a TPU would pad one row of bytes to four
-        if messages and token is None and cpu_hosts.are_in_use():  # hosts that send in different orders wait for each other
+        # Hosts that send in different orders wait for each other. With a token, this would wait for the gradient too.
+        if messages and token is None and cpu_hosts.are_in_use():
             message = gpus.wait_for(always_true(messages[-1][0] == 0), message)
         messages.append(permute(message, axis, sources, token))
     received = jnp.concatenate(messages).reshape(-1, rows.shape[1])

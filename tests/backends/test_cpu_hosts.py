@@ -133,3 +133,42 @@ def test_a_gradient_passes_through_a_swap(check_vma, become_cpu_hosts):
     on_mesh = {"mesh": make_mesh(), "in_specs": P("worker"), "out_specs": P("worker"), "check_vma": check_vma}
     mixed = jax.shard_map(lambda x: mix(x, 0), **on_mesh)
     np.testing.assert_array_equal(jax.jit(jax.grad(lambda y: mixed(y) @ x))(x), pool.matrix(0).T @ x)
+
+
+OVERLAPPED = {
+    "swaps": lambda: cj.crossover_adamw(0.1),
+    "shifts": lambda: cj.as_optax(cj.mix_during(optax.sgd(0.1), cj.crossover(WORKERS, pool=SHIFT))),
+    "streamed diloco": lambda: cj.as_optax(cj.diloco(optax.sgd(0.1), every=3, stream=True)),
+}
+SHIFT = cj.topology.latin(WORKERS, 1, swaps=False)
+
+
+def compile_overlapped_step(tx):
+    def step(state, x):
+        weights, opt_state = state
+        grads = jax.grad(lambda w: jnp.tanh(jnp.tanh(x @ w) @ w).sum())(weights)
+        updates, opt_state = tx.update(grads, opt_state, weights)
+        return optax.apply_updates(weights, updates), opt_state
+
+    rng, mesh = np.random.default_rng(0), make_mesh()
+    weights, x = (rng.normal(size=shape).astype(np.float32) for shape in ((48, 48), (WORKERS, 8, 48)))
+    state, x = cj.copies((weights, tx.init(weights)), mesh), cj.split(x.reshape(-1, 48), mesh)
+    compiled = cj.per_worker(step, mesh).lower(state, x).compile()
+    for _ in range(4):
+        state = compiled(state, x)
+    return compiled.as_text(), np.asarray(state[0])
+
+
+@pytest.mark.parametrize("name", OVERLAPPED)
+def test_overlapped_messages_keep_their_buffers_until_the_gradient_is_done(name, become_cpu_hosts):
+    _, expected = compile_overlapped_step(OVERLAPPED[name]())
+    become_cpu_hosts()
+    text, weights = compile_overlapped_step(OVERLAPPED[name]())
+    np.testing.assert_array_equal(weights, expected)
+    if name != "streamed diloco":
+        schedule = text[text.index("ENTRY") :]
+        after_gradient = schedule[schedule.rindex("transpose(jvp(") :].partition("\n")[2]
+        messages = re.findall(r"(%\S+) = \S+ (?:all-reduce|collective-permute)\((%[^,)]+)\).*\{\{\d,\d\}", schedule)
+        assert len(messages) == {"swaps": 3, "shifts": 1}[name]
+        for buffer in itertools.chain(*messages):
+            assert re.search(rf"{re.escape(buffer)}[,)]", after_gradient), buffer

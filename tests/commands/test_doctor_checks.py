@@ -78,7 +78,7 @@ def test_the_overlapped_step_tolerates_products_of_bfloat16(monkeypatch):
 
 def test_training_fails_if_two_workers_hear_each_other_s_peers(monkeypatch):
     expected, permute = reference(CROSSOVER, 4), lowering.permute
-    monkeypatch.setattr(lowering, "permute", lambda x, axis, sources: permute(x, axis, sources[1::-1] + sources[2:]))
+    monkeypatch.setattr(lowering, "permute", lambda x, axis, peers, _=None: permute(x, axis, peers[1::-1] + peers[2:]))
     outcome = training.compare(training.train(CROSSOVER, mesh_of(4)), expected, CROSSOVER.allowed)
     assert outcome.result == "FAILED"
     assert outcome.cause.startswith(("the weights of worker 0 are", "the weights of worker 1 are"))

@@ -41,7 +41,7 @@ checkup.Checkup.run = lambda self, name, *a, **k: name in {names} and run_check(
 WRONG_PERMUTATION = """
 from crossover_jax.exchange import lowering
 permute = lowering.permute
-lowering.permute = lambda x, axis, sources: permute(x, axis, sources[1::-1] + sources[2:])
+lowering.permute = lambda x, axis, peers, _=None: permute(x, axis, peers[1::-1] + peers[2:])
 """
 WRONG_CODE = """
 from crossover_jax.exchange import signs
