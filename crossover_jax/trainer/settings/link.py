@@ -41,7 +41,7 @@ from crossover_jax.workers.mesh import Workers
 Workload = tuple[int, int, float, plan.Link]  # parameters, workers, seconds of compute per step, and the link
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 LATENCY = 1e-4  # seconds, as inside a data centre
-TIMED_STEPS = 3
+TIMED_STEPS = 5
 MIN_EXCHANGES = 20  # outer steps in a run: the outer momentum and the gossip both need several to take effect
 DILOCO_FLAGS = "--algorithm=diloco --optimizer=muon"
 RATE_FACTOR = 2.0  # plain AdamW did best at this multiple of AllReduce's rate, with four and with eight workers
@@ -233,6 +233,7 @@ def measure(config: ConfigDict, task: Task, workers: Workers) -> tuple[int, floa
     frozen = program.place_frozen()
     seconds = []
     for step in range(1 + TIMED_STEPS):
+        processes.barrier()  # as in training, all compute at once, and none still compiles on cores that they share
         began = time.perf_counter()
         state, _ = jax.block_until_ready(program.step(state, batch, program.place_step(step), frozen))
         seconds.append(time.perf_counter() - began)
