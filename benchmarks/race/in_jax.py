@@ -11,16 +11,7 @@ import ml_collections
 import numpy as np
 
 from benchmarks.network import turns
-from benchmarks.race.runs import (
-    BATCH_SIZE,
-    CURVE_POINTS,
-    NUM_HOSTS,
-    UNTIMED_STEPS,
-    Result,
-    Run,
-    host_main,
-    step_seconds,
-)
+from benchmarks.race.runs import BATCH_SIZE, UNTIMED_STEPS, Result, Run, host_main, step_seconds
 from crossover_jax import trainer
 from crossover_jax.trainer import data, tasks
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule
@@ -29,15 +20,16 @@ from crossover_jax.trainer.tasks.variables import first_variables
 
 
 def config_of(run: Run) -> ml_collections.ConfigDict:
-    """Like the peers, the trainer saves nothing, and evaluates only while the clock stands still."""
+    """Like the peers, the trainer saves nothing, and logs and evaluates only while the clock stands still."""
     keys = {"schedule.learning_rate": run.learning_rate, "checkpoint.every": None, **run.options}
+    keys |= {"model.options.width": run.width, "model.options.mlp_width": run.width * 7 // 2}
     return trainer.load_config(
         "lm",
-        num_workers=NUM_HOSTS,
+        num_workers=run.num_hosts,
         batch_size=BATCH_SIZE,
         seed=run.seed,
         steps=run.steps,
-        log_every=run.steps // CURVE_POINTS,
+        log_every=run.steps,
         eval_every=1e6,
         eval_workers=False,
         **keys,
@@ -50,7 +42,7 @@ def write_inputs(run: Run, path: pathlib.Path) -> None:
     task = tasks.make_task(config)
     params = jax.jit(lambda: first_variables(task, run.seed).params)()
     stream = data.train_batches(
-        task.train_data, batch_size=config.batch_size, num_workers=NUM_HOSTS, seed=run.seed, augment=False
+        task.train_data, batch_size=config.batch_size, num_workers=run.num_hosts, seed=run.seed, augment=False
     )
     with contextlib.closing(stream):
         batches = [(batch["image"], batch["label"]) for batch in itertools.islice(stream, run.steps)]
@@ -75,9 +67,12 @@ def train(run: Run, host: int, folder: pathlib.Path) -> Result:
         ends.append(time.perf_counter())
 
     _, rows = trainer.train(config_of(run), folder, on_step=read_clock)
-    algorithm = json.loads((folder / "config.json").read_text())["algorithm"]
-    return Result(algorithm, step_seconds(ends), rows[-1]["eval/mean/loss"], [row["train/loss"] for row in rows])
+    config = json.loads((folder / "config.json").read_text())
+    algorithm = f"{config['algorithm']} with {config['optimizer']}"
+    if config["algorithm"] == "diloco":
+        algorithm += f" every {config['diloco.every']}"
+    return Result(algorithm, step_seconds(ends), rows[-1]["eval/mean/loss"])
 
 
 if __name__ == "__main__":
-    host_main(lambda host: turns.join(host, NUM_HOSTS), train)
+    host_main(turns.join, train)

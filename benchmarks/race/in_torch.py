@@ -1,4 +1,4 @@
-"""The peers: the trainer's decoder in PyTorch, under DDP or Decent-DP, on the inputs that `in_jax` has stored."""
+"""The peers: the trainer's decoder in PyTorch, under DDP, Decent-DP or local SGD, on the inputs from `in_jax`."""
 
 import os
 import pathlib
@@ -12,8 +12,9 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from decent_dp.ddp import DecentralizedDataParallel
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.model_averaging import averagers, utils
 
-from benchmarks.race.runs import CURVE_POINTS, NUM_HOSTS, Result, Run, host_main, step_seconds
+from benchmarks.race.runs import Result, Run, host_main, step_seconds
 
 QKV = ("query", "key", "value")
 
@@ -70,9 +71,9 @@ def with_ddp(model: Decoder, *, bucket_mb: float, rank: int | None = None) -> to
     return wrapped
 
 
-def join(host: int) -> None:
+def join(host: int, num_hosts: int) -> None:
     torch.set_num_threads(1)  # the hosts outnumber the cores
-    dist.init_process_group("gloo", rank=host, world_size=NUM_HOSTS)
+    dist.init_process_group("gloo", rank=host, world_size=num_hosts)
 
 
 def train(run: Run, host: int, folder: pathlib.Path) -> Result:
@@ -101,27 +102,29 @@ def train(run: Run, host: int, folder: pathlib.Path) -> Result:
     else:
         optimizer = make_optimizer(model.named_parameters())
         schedule = make_schedule(optimizer)
-        if run.arm != "alone_torch":
+        if run.arm == "local_sgd":
+            averager = averagers.PeriodicModelAverager(run.options["period"], warmup_steps=run.options["period"] - 1)
+        elif run.arm != "alone_torch":
             wrapped = with_ddp(model, **run.options)
-    losses, ends = [], []
+    ends = []
     for tokens, labels in torch.tensor(inputs["batches"][:, :, host]).long():
-        loss = wrapped(tokens, labels)
-        loss.backward()
+        wrapped(tokens, labels).backward()
         if run.arm != "decent":
             torch.nn.utils.clip_grad_norm_(model.parameters(), clip_norm)
             optimizer.step()
+            if run.arm == "local_sgd":  # it skips parameters that have no gradient
+                averager.average_parameters(model.parameters())
             optimizer.zero_grad()
             schedule.step()
-        losses.append(loss.item())
         ends.append(time.perf_counter())
     if run.arm == "decent":
         wrapped.global_avg()
+    elif run.arm == "local_sgd":
+        utils.average_parameters(model.parameters(), dist.group.WORLD)
     with torch.no_grad():
         held_out = model(*torch.tensor(inputs["held_out"]).long()).item()
-    curve = torch.tensor(losses).reshape(CURVE_POINTS, -1).mean(1) / NUM_HOSTS
-    dist.all_reduce(curve)
     dist.barrier()
-    return Result(run.arm, step_seconds(ends), held_out, curve.tolist())
+    return Result(run.arm, step_seconds(ends), held_out)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The picture: for each link, training loss against seconds, and the time to the same held-out loss."""
+"""The picture: for each link, the final loss of runs against their seconds, and below it the time to the target."""
 
 import pathlib
 from collections.abc import Sequence
@@ -6,42 +6,39 @@ from collections.abc import Sequence
 import numpy as np
 from matplotlib.axes import Axes
 
-from benchmarks.race.results import Row, seconds_to_target, select
-from benchmarks.race.runs import ARMS, CURVE_POINTS, NUM_HOSTS, STEPS_BY_LINK
+from benchmarks.race.results import Row, list_values, read_runs, seconds_to_target, select, target_loss
+from benchmarks.race.runs import ARMS
 from crossover_jax.trainer.reporting import svg
 
-COLOURS = {"default": "#0b5cad", "allreduce": "#7fb2e0", "ddp": "#d9532b", "powersgd": "#e0a020", "decent": "#2a9d6f"}
+COLOURS = {"default": "#0b5cad", "auto": "#7b3fb5", "int8": "#5aa7e0", "allreduce": "#b3d3ee"}
+COLOURS |= {"ddp": "#d9532b", "powersgd": "#e0a020", "decent": "#2a9d6f", "local_sgd": "#7a6a5a"}
 
 
 def draw(rows: Sequence[Row], path: pathlib.Path) -> None:
-    title = f"A small decoder on {NUM_HOSTS} emulated CPU hosts"
+    title = f"A small decoder on {rows[0]['hosts']} emulated CPU hosts"
+    links = list_values(rows, "link")
     with svg.plain_style(font_size=13):
-        figure = svg.figure_of_size(900, 500, ground="white")
+        figure = svg.figure_of_size(900, 520, ground="white")
         figure.set_layout_engine("constrained")
         figure.suptitle(title, fontweight="bold")
-        panels = figure.subplots(2, len(STEPS_BY_LINK), sharey="row", height_ratios=(3, 2))
-        for link, (curves, bars) in zip(STEPS_BY_LINK, panels.T, strict=True):
+        panels = figure.subplots(2, len(links), sharex="col", sharey="row", squeeze=False)
+        for link, (curves, bars) in zip(links, panels.T, strict=True):
             _draw_link(rows, link, curves, bars)
-        panels[0, 0].set_ylabel("training loss")
+        panels[0, 0].set_ylabel("final held-out loss")
         panels[1, 0].invert_yaxis()
         path.write_text(svg.as_svg(figure, title))
 
 
 def _draw_link(rows: Sequence[Row], link: float, curves: Axes, bars: Axes) -> None:
-    """Curves and bars are means over seeds, and dots are single seeds."""
+    """Draw means over seeds. A curve joins an arm's two runs, and its bar ends where it crosses the target."""
+    seeds = list_values(rows, "seed")
+    curves.axhline(np.mean([target_loss(rows, seed) for seed in seeds]), color="black", linestyle=":", linewidth=1)
     for name, arm in ARMS.items():
-        if runs := select(rows, arm=name, link=link):
-            losses = np.mean([np.array(row["curve"].split(), float) for row in runs], axis=0)
-            duration = np.mean([row["steps"] * row["step_seconds"] for row in runs])
-            middles = duration * (np.arange(CURVE_POINTS) + 0.5) / CURVE_POINTS
-            curves.plot(middles[1:], losses[1:], color=COLOURS[name], linewidth=2)  # the first would dwarf the others
-            seconds = seconds_to_target(rows, name, link)
-            bars.barh(arm.label, seconds.mean(), color=COLOURS[name])
-            bars.plot(seconds, [arm.label] * len(seconds), "k.", markersize=3)
-            bars.text(seconds.max(), arm.label, f"  {seconds.mean():.0f} s", va="center")
-    mbit = select(rows, link=link)[0]["mbit"]
-    curves.set_title(f"{mbit:.0f} Mbit/s, like {link:g} Gbit/s for Llama 8B")
-    curves.set(xlabel=f"seconds of a run of {STEPS_BY_LINK[link]} steps", xlim=(0, None))
+        if select(rows, arm=name, link=link):
+            _, seconds, losses = np.mean([read_runs(rows, name, link, seed) for seed in seeds], axis=0).T
+            curves.plot(np.geomspace(*seconds, 20), np.linspace(*losses, 20), "o-", color=COLOURS[name], markevery=19)
+            needed = seconds_to_target(rows, name, link).mean()
+            bars.bar_label(bars.barh(arm.label, needed, color=COLOURS[name]), [f"{needed:.0f} s"], padding=4)
+    curves.set_title(f"{select(rows, link=link)[0]['mbit']:g} Mbit/s, like {link:g} Gbit/s for Llama 8B")
     curves.grid(color="#e4e4e4", linewidth=0.7)
-    bars.set_xlabel("seconds to the same held-out loss")
-    bars.margins(x=0.12)
+    bars.set_xlabel("seconds of training; bars: to the dotted loss")

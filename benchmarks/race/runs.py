@@ -1,4 +1,4 @@
-"""The arms of the race, and what describes one run."""
+"""The two races, their arms, and what describes one run."""
 
 import json
 import pathlib
@@ -6,13 +6,9 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-NUM_HOSTS = 4
 BATCH_SIZE = 32  # sequences of 64 bytes, of all hosts together
 UNTIMED_STEPS = 5  # in which JAX compiles, PyTorch forms its buckets, and PowerSGD sends whole gradients
-CURVE_POINTS = 20
-# Each link stands for so many Gbit/s in the README's 8B workload. The loss does not depend on the link, so the two runs
-# of an arm and seed have different lengths, and also show how the final loss falls with the steps.
-STEPS_BY_LINK = {50: 400, 12.5: 200}
+FAST, SLOW = 50, 12.5  # each link stands for so many Gbit/s in the README's 8B workload
 
 
 class Arm(NamedTuple):
@@ -20,19 +16,49 @@ class Arm(NamedTuple):
     program: str  # the module that its hosts run
     learning_rate: float
     options: dict[str, Any]  # keys of our config, or arguments of the peer
+    steps: tuple[int, int] = (200, 400)  # of its two runs, between whose final losses the target lies
+    by_link: dict[float, dict[str, Any]] | None = None  # other values of these fields, if its loss depends on the link
 
 
+class Race(NamedTuple):
+    num_hosts: int
+    width: int
+    links: tuple[float, ...]
+    seeds: tuple[int, ...]
+    arms: dict[str, Arm]
+
+
+# Naming a key of AdamW keeps --link from replacing that optimizer, which all other arms have, by Muon.
+AUTO = {"link": "auto", "adamw.b2": 0.99}
+AUTO_BY_LINK = {FAST: {}, SLOW: {"learning_rate": 0.008, "steps": (400, 800)}}  # it takes gossip, and DiLoCo
+PERIOD_BY_LINK = {
+    FAST: {"options": {"period": 8}, "steps": (300, 600)},
+    SLOW: {"options": {"period": 32}, "steps": (400, 800)},
+}
 ARMS = {
-    "default": Arm("our default", "in_jax", 0.016, {}),
-    "allreduce": Arm("our AllReduce", "in_jax", 0.016, {"algorithm": "allreduce", "allreduce.wire": "bfloat16"}),
+    "default": Arm("Crossover-SGD", "in_jax", 0.016, {}),
+    "auto": Arm("our --link=auto", "in_jax", 0.016, AUTO, by_link=AUTO_BY_LINK),
+    "int8": Arm("our AllReduce, int8", "in_jax", 0.016, {"algorithm": "allreduce", "allreduce.wire": "int8"}),
+    "allreduce": Arm(
+        "our AllReduce, bfloat16", "in_jax", 0.016, {"algorithm": "allreduce", "allreduce.wire": "bfloat16"}
+    ),
     "ddp": Arm("DDP, float16", "in_torch", 0.016, {"bucket_mb": 0.15}),
     "powersgd": Arm("DDP, PowerSGD", "in_torch", 0.008, {"bucket_mb": 25, "rank": 8}),
     "decent": Arm("Decent-DP", "in_torch", 0.016, {"bucket_mb": 25}),
+    "local_sgd": Arm("PyTorch's local SGD", "in_torch", 0.016, {}, by_link=PERIOD_BY_LINK),
 }
 # Short runs without a limit, of which only the step time counts.
 CONTROLS = {
     "alone": Arm("no exchange, JAX", "in_jax", 0.016, {"algorithm": "alone"}),
     "alone_torch": Arm("no exchange, PyTorch", "in_torch", 0.016, {}),
+}
+OURS = {name: ARMS[name] for name in ("default", "int8")}
+RACES = {
+    "short": Race(4, 64, (FAST, SLOW), (1,), OURS),
+    "peers": Race(4, 64, (FAST, SLOW), (1, 2), ARMS),
+    "many": Race(
+        16, 256, (SLOW,), (1,), {k: x._replace(learning_rate=0.004, steps=(100, 200)) for k, x in OURS.items()}
+    ),
 }
 
 
@@ -42,13 +68,14 @@ class Run(NamedTuple):
     steps: int
     learning_rate: float
     options: dict[str, Any]
+    num_hosts: int = 4
+    width: int = 64
 
 
 class Result(NamedTuple):
     algorithm: str  # that ran
     step_seconds: float
     loss: float  # of the workers' average on held-out text, after the last step
-    curve: list[float]  # the workers' mean training loss in each of `CURVE_POINTS` equal parts of the run
 
 
 def step_seconds(ends: Sequence[float]) -> float:
@@ -56,8 +83,8 @@ def step_seconds(ends: Sequence[float]) -> float:
     return (ends[-1] - ends[UNTIMED_STEPS - 1]) / (len(ends) - UNTIMED_STEPS)
 
 
-def host_main(join: Callable[[int], None], train: Callable[[Run, int, pathlib.Path], Result]) -> None:
+def host_main(join: Callable[[int, int], None], train: Callable[[Run, int, pathlib.Path], Result]) -> None:
     """Train as the host that the arguments `RUN HOST FOLDER` describe, and print the result as the last line."""
-    run, host, folder = sys.argv[1:]
-    join(int(host))
-    print(json.dumps(train(Run(*json.loads(run)), int(host), pathlib.Path(folder))), flush=True)
+    run, host, folder = Run(*json.loads(sys.argv[1])), int(sys.argv[2]), pathlib.Path(sys.argv[3])
+    join(host, run.num_hosts)
+    print(json.dumps(train(run, host, folder)), flush=True)
