@@ -7,7 +7,7 @@ INSTALL := $(BIN)/python $(PIP_INSTALL) --constraint constraints.txt
 PARTS := test-library test-islands test-trainer test-tools
 TRAINERS := tunix maxtext keras levanter
 
-.PHONY: train lm finetune paper oracles gpu-compiler race race-peers storm drill test test-wheel test-rest durations test-newest test-gpus test-oldest test-all $(PARTS) lint format docs linkcheck .venv
+.PHONY: train minimal lm finetune paper oracles gpu-compiler race race-peers race-many storm drill test test-wheel test-rest durations test-newest test-gpus test-oldest test-all $(PARTS) lint format docs linkcheck .venv
 
 .NOTPARALLEL:  # two pips must not write into .venv at once
 
@@ -118,6 +118,11 @@ train: RUN := fashion_mnist
 train: .venv/for-training
 	$(BIN)/crossover-jax train --config=fashion_mnist --workdir=$(WORKDIR) $(FLAGS)
 
+# The paper's method in one file, without the trainer.
+minimal: .venv/for-training
+	$(BIN)/crossover-jax prepare fashion_mnist --data_dir data
+	$(BIN)/python experiments/minimal.py $(FLAGS)
+
 # A small byte-level language model, some minutes; WORKDIR/curves.png has bits per byte, consensus and bytes per token.
 lm: RUN := lm
 lm: .venv/for-training
@@ -132,14 +137,18 @@ finetune: .venv/for-finetuning
 paper: .venv/for-training
 	$(BIN)/python -m experiments.paper $(FLAGS)
 
-# The trainer's default against AllReduce between emulated hosts, seven minutes on two cores; draws WORKDIR/race.svg.
-race race-peers: RUN := race
+# The trainer's default against int8 AllReduce between emulated hosts, five minutes on two cores; draws WORKDIR/race.svg.
+race race-peers race-many: RUN := race
 race: .venv/for-training
 	$(BIN)/python -m benchmarks.race --out=$(WORKDIR)
 
-# The same beside PyTorch's DDP, PowerSGD and Decent-DP, with three seeds, about 35 minutes.
+# The same beside PyTorch's DDP, PowerSGD, local SGD and Decent-DP, with two seeds, about 35 minutes.
 race-peers: .venv/for-peers
-	.venv/peers/bin/python -m benchmarks.race --out=$(WORKDIR) --peers
+	.venv/peers/bin/python -m benchmarks.race --out=$(WORKDIR) peers
+
+# Our two arms with 16 hosts and a wider decoder, about 30 minutes.
+race-many: .venv/for-training
+	$(BIN)/python -m benchmarks.race --out=$(WORKDIR) many
 
 # Islands under every fault, about 9 minutes; WORKDIR/storm.png shows the run. As root, links fail too.
 storm: RUN := storm
