@@ -424,7 +424,7 @@ def mix_relative(
         warn_caller(CANNOT_OVERLAP.format("overlap"))
     if ahead and (not overlap or mix.with_mean is not None):
         raise ValueError(
-            "`ahead` must be False without `overlap`, and beside an `average` with a wire, got True: pass "
+            "`ahead` needs `overlap`, and cannot be combined with an `average` with a wire, got True: pass "
             "`overlap=True` and a mix that gossips, as `crossover(8)`."
         )
     if ahead:

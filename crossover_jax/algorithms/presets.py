@@ -92,7 +92,7 @@ def crossover(
     Returns:
       A `Mix`: `mix(params, step)` gives one worker's parameters after the exchange, in the same shapes and dtypes.
 
-    Raises `ValueError` if `pool` is for another number of workers, for `stream` beside a `cut` or `table`, or if no
+    Raises `ValueError` if `pool` is for another number of workers, for `stream` with a `cut` or `table`, or if no
     good pool size divides the number of segments; the message names the nearest numbers that work.
     Reference: Crossover-SGD, arXiv:2012.15198.
 
@@ -107,8 +107,9 @@ def crossover(
         check_cut(cut)
     if stream != 1 and (cut is not None or table is not None):
         raise ValueError(
-            f"`stream` must be 1 beside a `cut` or a `table`, got {stream}: compose such an exchange by `gossip`, with "
-            f"`topology.stream(segments, rounds, every={stream})` and a pool whose size divides one step's segments."
+            f"`stream` cannot be combined with a `cut` or a `table`, got {stream}: compose such an exchange by "
+            f"`gossip`, with `topology.stream(segments, rounds, every={stream})` and a pool whose size divides one "
+            "step's segments."
         )
     if stream is True:
         warn_caller(
@@ -120,7 +121,7 @@ def crossover(
     peers = min(peers, max(1, num_workers - 1))  # a run may resume with fewer workers
     has_custom_topology = not (pool is None and cut is None and table is None)
     if all_pairs and has_custom_topology:
-        raise ValueError("`all_pairs` must be False beside a `pool`, `cut` or `table`, got True: it chooses all three.")
+        raise ValueError("`all_pairs` cannot be combined with a `pool`, `cut` or `table`: it chooses all three.")
     if all_pairs or (peers > 1 and stream == 1 and not has_custom_topology):
         pool = dense.all_pairs(num_workers, peers, seed) if all_pairs else strided(num_workers, peers)
         table = rotate if stream == 1 else None
@@ -439,7 +440,7 @@ def sgp(
     [1.5, 1.5, 1.5, 1.5]
     """
     if pool is not None and peers != 1:
-        raise ValueError(f"`peers` must be left out beside a `pool`, which has its own, got {peers}.")
+        raise ValueError(f"`peers` cannot be combined with a `pool`, which has its own, got {peers}.")
     pool = exponential(num_workers, peers) if pool is None else pool
     check_pool(pool)
     if pool.keeps_agreement and pool.keeps_mass:

@@ -195,7 +195,7 @@ def _add_gossip(
 
     if all_pairs and not overlap:
         raise ValueError(
-            "`all_pairs` must not be True beside `overlap=False`, whose peers are the same on all devices."
+            "`all_pairs=True` cannot be combined with `overlap=False`, whose peers are the same on all devices."
         )
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> tuple[PyTree, PyTree]:

@@ -144,7 +144,7 @@ def _check_flags(args: argparse.Namespace) -> None:
     require("timeout", args.timeout, 0 < args.timeout <= LONGEST_TIMEOUT, "be positive, and at most a day")
     require("devices", args.devices, args.devices is None or args.devices > 0, "be positive")
     for flag, value in (("processes", args.processes), ("process", args.process)):
-        require(flag, value, _is_distributed(args) or value is None, "stand beside `--coordinator`")
+        require(flag, value, _is_distributed(args) or value is None, "be given with `--coordinator`")
     if args.processes is not None and args.process is not None:
         require("process", args.process, 0 <= args.process < args.processes, f"be from 0 to {args.processes - 1}")
     if args.workdir and "://" in args.workdir:

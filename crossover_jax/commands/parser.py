@@ -35,7 +35,7 @@ def _advise_on_flag(command: Command, word: str) -> str:
     if any(flag.keys for flag in command.flags):  # the command has flags that set config keys, such as --lr
         return advise_on_foreign_name(name)
     if any(flag.name == "train_flags" for flag in command.flags):
-        return "; flags of `train` go behind --"
+        return "; flags of `train` go after --"
     return ""
 
 

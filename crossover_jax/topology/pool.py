@@ -131,7 +131,7 @@ class Pool:
         array([1., 1., 1.])
         """
         if self.num_peers > 1 or (self.share != 0.5).any():
-            raise ValueError(f"`peers` must be left out beside a pool with peers or shares of its own, got {peers}.")
+            raise ValueError(f"`peers` cannot be combined with a pool of its own peers or shares, got {peers}.")
         if not 1 <= peers <= self.num_rounds:
             raise ValueError(
                 f"`peers` must be from 1 to the {self.num_rounds} rounds of the pool, got {peers}: take fewer peers, "

@@ -55,13 +55,13 @@ def verdict(winner: Mapping[int, float], loser: Mapping[int, float], lead: float
         return "not run"
     difference = paired(winner, loser)
     if math.isnan(difference.mean):
-        return "undecided: a run diverged"
+        return "no verdict: a run diverged"
     if math.isinf(difference.half):
-        return f"undecided: {difference.mean:+.2f} points with one seed"
+        return f"no verdict: {difference.mean:+.2f} points with one seed"
     if abs(difference.mean) > difference.half:
         word = "reproduced" if difference.mean > 0 else "not reproduced at this size"
     else:
-        word = "no difference" if difference.mean + difference.half < lead else "undecided"
+        word = "no difference" if difference.mean + difference.half < lead else "not significant"
     return f"{word}: {difference:.2f} points"
 
 

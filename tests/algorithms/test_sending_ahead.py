@@ -182,9 +182,9 @@ def test_a_pool_for_slices_keeps_its_symmetry_and_its_load_balance():
     ("make", "message"),
     [
         (lambda: cj.crossover(8, peers=0), "`peers` must be at least 1"),
-        (lambda: cj.crossover(8, peers=2, pool=topology.ring(8)), "`peers` must be left out"),
+        (lambda: cj.crossover(8, peers=2, pool=topology.ring(8)), "`peers` cannot be combined"),
         (lambda: cj.crossover(8, peers=3, pool=topology.latin(8, 2)), "from 1 to the 2 rounds"),
-        (lambda: cj.mix_relative(SGD, cj.crossover(8), ahead=True), "`ahead` must be False without"),
+        (lambda: cj.mix_relative(SGD, cj.crossover(8), ahead=True), "`ahead` needs `overlap`"),
     ],
 )
 def test_what_does_not_fit_is_refused(make, message):

@@ -133,7 +133,7 @@ def test_one_argument_gives_any_device_the_peers_of_another(monkeypatch):
 
 
 def test_all_pairs_is_refused_without_overlap():
-    with pytest.raises(ValueError, match="`all_pairs` must not be True beside `overlap=False`"):
+    with pytest.raises(ValueError, match="`all_pairs=True` cannot be combined with `overlap=False`"):
         cj.crossover_adamw(1e-3, overlap=False, all_pairs=True)
 
 

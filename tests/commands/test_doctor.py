@@ -217,7 +217,7 @@ def test_what_cannot_be_is_refused_in_a_line(capsys):
         said = f"`--workers` must divide the number of devices, 64 (`--devices` makes virtual ones), got {workers}.\n"
         assert capsys.readouterr().err.endswith(said)
     assert main(["doctor", "--processes", "2", "--process", "1"]) == 2
-    assert capsys.readouterr().err == "`--processes` must stand beside `--coordinator`, got 2.\n"
+    assert capsys.readouterr().err == "`--processes` must be given with `--coordinator`, got 2.\n"
     for flag in ("--timeout=0", "--timeout=inf", "--devices=0", "--process=1", "--workdir=gs://bucket"):
         assert main(["doctor", flag]) == 2
         assert capsys.readouterr().err.startswith(f"`{flag.partition('=')[0]}` must ")

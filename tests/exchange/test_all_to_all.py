@@ -95,7 +95,7 @@ def test_the_pool_loads_all_links_equally_and_mixes_as_fast_as_the_exponential_g
         ({"collective": "all_to_all"}, "pass `all_pairs=True`"),
         ({"collective": "all_to_all", "all_pairs": True, "in_flight": 1}, "leave out `in_flight`"),
         ({"collective": "all_gather"}, "one of ppermute, all_to_all"),
-        ({"all_pairs": True, "cut": cj.by_size(8)}, "`all_pairs` must be False beside"),
+        ({"all_pairs": True, "cut": cj.by_size(8)}, "`all_pairs` cannot be combined with"),
     ],
 )
 def test_what_cannot_be_an_all_to_all_is_refused(options, message):

@@ -247,7 +247,7 @@ def test_a_stream_sends_every_segment_once_in_its_steps():
     assert wire_bytes(cj.crossover(8, stream=4), jnp.zeros(4 * 7 * 1024), 0, num_workers=8) == 4 * 7 * 1024
     assert cj.crossover(8, stream=4).can_overlap
     for own in ({"table": cj.topology.rotate}, {"cut": cj.by_rows(8)}):
-        with pytest.raises(ValueError, match=r"`stream` must be 1 beside a `cut` or a `table`, got 4: .* every=4\)"):
+        with pytest.raises(ValueError, match=r"`stream` cannot be combined with a `cut` .* got 4: .* every=4\)"):
             cj.crossover(8, stream=4, **own)
 
 

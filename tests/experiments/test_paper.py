@@ -96,9 +96,9 @@ def test_the_studies_resume_after_a_failure_and_are_tuned_and_judged(make_paper,
         ((0.5, 0.6, 0.7), "reproduced"),
         ((-0.5, -0.6, -0.7), "not reproduced at this size"),
         ((-0.1, 0, 0.1), "no difference"),
-        ((-1, 0, 1), "undecided"),
-        ((1, 1, math.nan), "undecided"),
-        ((1,), "undecided"),
+        ((-1, 0, 1), "not significant"),
+        ((1, 1, math.nan), "no verdict"),
+        ((1,), "no verdict"),
     ],
 )
 def test_a_verdict_compares_the_interval_with_zero_and_with_the_paper_s_lead(differences, word):

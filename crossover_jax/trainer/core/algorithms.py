@@ -96,7 +96,7 @@ def check_user_algorithm(config: ml_collections.ConfigDict) -> None:
     if user_code.is_user_code(config.algorithm):
         if config.link is not None:
             raise ValueError(
-                f"`--link` must be left out beside --algorithm={config.algorithm}, got {config.link}: it would choose "
+                f"`--link` cannot be combined with --algorithm={config.algorithm}, got {config.link}: it would choose "
                 "another algorithm."
             )
         load_function(config["algorithm"], options)
@@ -189,12 +189,12 @@ def _crossover(
     """Build Crossover-SGD from `config.crossover`: `crossover_sgd`, unless the keys ask for another composition."""
     if momentum_rounds and (during or renew_every):
         raise ValueError(
-            f"`config.crossover.momentum_rounds` must be None beside `{'during' if during else 'renew_every'}`, got "
+            f"`config.crossover.momentum_rounds` must be None with `{'during' if during else 'renew_every'}`, got "
             f"{momentum_rounds}: momentum travels after the step, and without a reference."
         )
     if momentum_rounds and relative:
         raise ValueError(
-            f"`config.crossover.momentum_rounds` must be None beside `config.differences`, got {momentum_rounds}: "
+            f"`config.crossover.momentum_rounds` must be None with `config.differences`, got {momentum_rounds}: "
             "momentum travels without a reference."
         )
     exchange = _choose_exchange(num_workers, params, **keys) | {"specs": specs}
@@ -385,7 +385,7 @@ def _diloco(
         )
     if keys["stream"] and isotropic:
         raise ValueError(
-            "`config.diloco.stream` must be False beside `config.diloco.isotropic`, got True: a segment has only a "
+            "`config.diloco.stream` cannot be combined with `config.diloco.isotropic`, got True: a segment has only a "
             "part of each matrix."
         )
     if keys["refuse_outliers"]:

@@ -72,11 +72,11 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         check_command(args.train_flags, args.islands, args.processes)
         return args
     if args.roster is not None:
-        parser.refuse("error: --roster is for a command: the trainer's islands take theirs behind --.")
+        parser.refuse("error: --roster is for a command: the trainer's islands take theirs after --.")
     if args.islands and find_flag_value(args.train_flags, "join") is not None:
         parser.refuse(
             "error: --join is for one island, with a name that the run does not have yet: leave out --islands, and "
-            "pass --name behind --."
+            "pass --name after --."
         )
     has_no_roster = (
         not args.islands and is_island(args.train_flags) and find_flag_value(args.train_flags, "roster") is None
@@ -98,8 +98,8 @@ def _with_workdir(job: Job, islands: int) -> Iterator[Job]:
     try:
         workdir = _new_folder()
     except OSError as error:
-        sys.exit(f"error: `--workdir` must be given behind --, as no folder can be made in runs/: {error.strerror}.")
-    say(f"the run's folder is {workdir}; to resume the run later, add --workdir={for_shell(workdir)} behind --")
+        sys.exit(f"error: `--workdir` must be given after --, as no folder can be made in runs/: {error.strerror}.")
+    say(f"the run's folder is {workdir}; to resume the run later, add --workdir={for_shell(workdir)} after --")
     try:
         yield job._replace(flags=[*job.flags, f"--workdir={workdir}"])
     finally:

@@ -39,10 +39,10 @@ def run_members(
 
 
 def check_command(command: Sequence[str], islands: int, processes: int | None) -> None:
-    """Exit with an error if the user's command behind `--` cannot be launched as islands."""
+    """Exit with an error if the user's command after `--` cannot be launched as islands."""
     if not islands:
-        refuse(f"error: a command behind -- needs --islands, got {command[0]!r}; flags of `train` begin with --.")
+        refuse(f"error: a command after -- needs --islands, got {command[0]!r}; flags of `train` begin with --.")
     if (processes or 1) > 1:
         refuse(f"error: `--processes` must be 1 for a command, got {processes}: let the command start its own.")
     if shutil.which(command[0]) is None:
-        refuse(f"error: the command behind -- must be a program, got {command[0]!r}: for a script, put `python` first.")
+        refuse(f"error: the command after -- must be a program, got {command[0]!r}: for a script, put `python` first.")

@@ -130,7 +130,7 @@ def test_bytes_follow_a_conditional_of_the_user_s():
         ({"algorithm": lambda optimizer: optimizer}, r"must return a `crossover_jax\.Algorithm`"),
         ({"algorithm": lambda optimizer, n: None}, "missing a required argument: 'n'"),
         ({"algorithm": line.make_algorithm, "algorithm_options": {"steps": 2}}, "unexpected keyword argument 'steps'"),
-        ({"algorithm": line.make_algorithm, "link": "1gbit"}, "`--link` must be left out"),
+        ({"algorithm": line.make_algorithm, "link": "1gbit"}, "`--link` cannot be combined"),
         ({"algorithm": line.make_algorithm, "crossover.wire": "int8"}, "does not read it"),
         ({"algorithm": line.broken}, r"line\.py, line \d+: KeyError: 'intercept'"),
         ({"algorithm_options": {"strength": 1}}, "must be empty for crossover"),

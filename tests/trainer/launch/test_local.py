@@ -280,7 +280,7 @@ def test_a_launch_that_wrote_nothing_leaves_no_folder(tmp_path, monkeypatch):
 def test_where_no_folder_can_be_made_it_asks_for_one(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "runs").touch()
-    with pytest.raises(SystemExit, match="`--workdir` must be given behind --"):
+    with pytest.raises(SystemExit, match="`--workdir` must be given after --"):
         main([])
 
 

@@ -61,7 +61,7 @@ def load(
         raise ValueError(f"`config.dataset.sequence` must be at least 2, got {sequence}.")
     if not get_reader_rules(reader_version).has_column_roles and columns:
         raise ValueError(
-            f"`config.dataset.reader_version` must be 2 or more beside `config.dataset.columns`, got {reader_version}: "
+            f"`config.dataset.reader_version` must be 2 or more with `config.dataset.columns`, got {reader_version}: "
             "leave it out, in a new run."
         )
     reading = Reading(
