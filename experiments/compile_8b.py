@@ -90,12 +90,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("line", nargs="?", choices=list(LINES))
     parser.add_argument("--micro-batches", type=int, default=WORKLOAD["micro_batches"], help="of the same batch")
+    parser.add_argument("--hosts", type=int, default=WORKLOAD["num_workers"], help="each with the same batch")
     parser.add_argument("--out", type=pathlib.Path, default=RESULTS)
     args = parser.parse_args()
-    devices = select_devices(None, TOPOLOGY, num_slices=1, num_devices=None, num_cpu_devices=1)
+    devices = select_devices(None, f"h100:{args.hosts}x8", num_slices=1, num_devices=None, num_cpu_devices=1)
+    batch_size = WORKLOAD["batch_size"] // WORKLOAD["num_workers"] * args.hosts
+    sizes = {"micro_batches": args.micro_batches, "num_workers": args.hosts, "batch_size": batch_size}
     for line in [args.line] if args.line else LINES:
         with tempfile.TemporaryDirectory() as folder:
-            config = make_config(LINES[line] | {"micro_batches": args.micro_batches}, pathlib.Path(folder))
+            config = make_config(LINES[line] | sizes, pathlib.Path(folder))
             row = {"line": line} | measure_step(config, devices)
         print(row)
         store_row(args.out, row)

@@ -32,7 +32,6 @@ STYLES = {
     "crossover_overlap": {"color": ALGORITHM_COLOURS["crossover_overlap"]},
     "diloco": {"color": ALGORITHM_COLOURS["diloco"]},
 }
-COMPARED = ("allreduce_overlap", "crossover_overlap")
 BANDWIDTHS = np.geomspace(0.1, 3200, 2000)  # Gbit/s of each host
 Rows = Mapping[str, Mapping[str, Any]]  # by line
 
@@ -78,12 +77,13 @@ def format_table(rows: Rows) -> str:
 def read_conditions() -> dict[str, tuple[Rows, float]]:
     """Return the rows and the kernels' speed beside a message, as assumed and then without each assumption.
 
-    Blocking AllReduce, whose compute is the unit of time, is always the line of the main table.
+    Lines that were not compiled under a condition are those of the main table.
     """
     rows = read_rows()
     one_micro_batch = rows | read_rows(RESULTS.with_name("compiled_8b_one_micro_batch.csv"))
     return {
         "as above": (rows, 1.0),
+        "32 hosts": (rows | read_rows(RESULTS.with_name("compiled_8b_32_hosts.csv")), 1.0),
         "the same batch in one micro-batch": (one_micro_batch, 1.0),
         "JAX 0.10.2, which Python 3.11 gets": (rows | read_rows(RESULTS.with_name("compiled_8b_jax_0.10.csv")), 1.0),
         "kernels at half speed beside a message": (rows, 0.5),
@@ -91,19 +91,27 @@ def read_conditions() -> dict[str, tuple[Rows, float]]:
     }
 
 
-def compute_speedup(rows: Rows, speed: float = 1.0) -> float:
-    """Compute how many times as fast overlapped gossip's step is at 50 Gbit/s as overlapped AllReduce's."""
-    allreduce, gossip = (compute_slowdown(rows, line, 50, speed) for line in COMPARED)
-    return float(allreduce / gossip)
+def compute_speedups(rows: Rows, speed: float = 1.0) -> tuple[float, float]:
+    """Compute how many times as fast gossip's step is at 50 Gbit/s as int8 AllReduce's, blocking and overlapped.
+
+    No overlapped form exists. It is assumed to hide its bytes behind as much compute as the one in bfloat16 does.
+    """
+    int8 = rows["allreduce_int8"]
+    [(_, hidden_seconds)] = json.loads(rows["allreduce_overlap"]["overlapping_messages"])
+    overlapped = {**int8, "overlapping_messages": json.dumps([[float(int8["sent_bytes"]), hidden_seconds]])}
+    gossip = compute_slowdown(rows, "crossover_overlap", 50, speed)
+    rivals = (compute_slowdown({**rows, "rival": row}, "rival", 50, speed) for row in (int8, overlapped))
+    return float(next(rivals) / gossip), float(next(rivals) / gossip)
 
 
 def format_conditions() -> str:
-    """Format the comparison of overlapped AllReduce and gossip under each condition as a Markdown table."""
-    header = ["condition", "speed-up at 50 Gbit/s", "AllReduce adds at most 5 % from", "gossip does from"]
+    """Format the comparison of gossip with AllReduce in int8 under each condition as a Markdown table."""
+    header = ["condition", "speed-up if AllReduce blocks", "if it overlapped", "gossip adds at most 5 % from"]
     table = [[*header, "gossip's GiB per GPU"], ["---"] * 5]
     for condition, (rows, speed) in read_conditions().items():
-        slowest = [format_slowest_link(rows, line, speed) for line in COMPARED]
-        table.append([condition, f"{compute_speedup(rows, speed):.1f}", *slowest, rows[COMPARED[1]]["gib_per_gpu"]])
+        speedups = [f"{speedup:.2f}" for speedup in compute_speedups(rows, speed)]
+        slowest = format_slowest_link(rows, "crossover_overlap", speed)
+        table.append([condition, *speedups, slowest, rows["crossover_overlap"]["gib_per_gpu"]])
     return _as_markdown(table)
 
 

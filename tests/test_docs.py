@@ -34,7 +34,6 @@ from crossover_jax.trainer.sweep.arms import make_plan
 from crossover_jax.trainer.sweep.grid import read_grid
 from experiments import links
 from experiments.finetuning import report
-from experiments.frontier import final_bits
 from experiments.paper import speed
 from experiments.paper.claims import batch_tables, verdict_table, worker_tables
 from experiments.studies import many_workers
@@ -423,9 +422,13 @@ def figures_of_links():
             means = [interval.mean for arm, interval in intervals.items() if re.match(arms[line], arm)]
         loss = f"{min(means):+.1f} to {max(means):+.1f} %"
         yield f"{links.LABELS[line]} | {links.format_slowest_link(rows, line)} | {row['gib_per_gpu']} | {loss}"
-    exact, gossip = (links.compute_slowdown(rows, line, 50) for line in ("allreduce_overlap", "crossover_overlap"))
-    yield f"{exact / gossip:.1f} times"
-    yield f"{min(links.compute_speedup(*condition) for condition in links.read_conditions().values()):.1f} times"
+    conditions = links.read_conditions()
+    for name, workers in (("as above", 8), ("32 hosts", 32)):
+        steps = [x[:, 1].mean() for (_, arm, n, _), x in cells.items() if arm == many_workers.GOSSIP and n == workers]
+        leads = " | ".join(f"{lead:.1f} times" for lead in links.compute_speedups(*conditions[name]))
+        yield f"| {workers} | {leads} | up to {100 * max(steps) - 100:.0f} % |"
+    yield f"{min(min(links.compute_speedups(*condition)) for condition in conditions.values()):.1f} times"
+    yield "50 Gbit/s"
     parameters, seconds = (float(rows["allreduce"][key]) for key in ("parameters", "compute_seconds"))
     yield from (f"{parameters / 1e9:.0f}B", f"{seconds:.1f} s")
     yield from (f"{100 * links.TOLERANCE:.0f} %", "up to 32 workers")
@@ -443,16 +446,22 @@ def figures_of_the_paper():
 def figures_of_benchmarks():
     (default_run,) = results("default_run")
     yield f"{100 * default_run['accuracy']:.0f} %"
-    rows = csv_rows.read(ROOT / "benchmarks/network/results/race.csv")
-    for link in race.STEPS_BY_LINK:
-        ours, theirs = (race.seconds_to_target(rows, arm, link).mean() for arm in ("default", "ddp"))
-        yield f"in {ours / theirs:.2f}"
+    four, many = (csv_rows.read(ROOT / f"benchmarks/network/results/{name}.csv") for name in ("race", "race_many"))
+    for rows, *arms in (
+        (four, "default", "int8"),
+        (many, "default", "int8"),
+        (four, "default", "local_sgd"),
+        (four, "auto", "local_sgd"),
+    ):
+        ours, theirs = (race.seconds_to_target(rows, arm, 12.5).mean() for arm in arms)
+        yield f"{ours / theirs:.2f}"
+    yield f"{many[0]['hosts']} hosts"
 
 
 def test_every_figure_of_the_readme_follows_from_a_stored_result():
     page = re.sub(r"\]\([^)]*\)", "]", (ROOT / "README.md").read_text())
     measured = (figures_of_links, figures_of_the_paper, figures_of_benchmarks)
-    sections = [("## Choose an algorithm", "## Run experiments"), ("## The paper's ideas", "## Install")]
+    sections = [("## Results", "## Run experiments"), ("## The paper's ideas", "## Extensions")]
     claims = " ".join(word for start, end in sections for word in page[page.index(start) : page.index(end)].split())
     page = " ".join(page.split())
     for figure in (figure for figures in measured for figure in figures()):
@@ -470,15 +479,15 @@ def test_the_page_of_results_links_to_its_figures_and_copies_none():
 
 
 @pytest.mark.parametrize(
-    ("table_of", "file", "folder", "column"),
+    ("table_of", "files", "folder", "column"),
     [
-        (race.table, "race.csv", "benchmarks", "time to the loss"),
-        (headline.table, "headline.csv", "benchmarks/headline", "to DDP's final loss"),
+        (race.table, ["race.csv", "race_many.csv"], "benchmarks", "time to the loss"),
+        (headline.table, ["headline.csv"], "benchmarks/headline", "to DDP's final loss"),
     ],
 )
-def test_rows_of_network_benchmarks_are_those_of_their_files(table_of, file, folder, column):
-    table = table_of(csv_rows.read(ROOT / "benchmarks" / "network" / "results" / file))
-    measured = [cells(line) for line in table.splitlines()]
+def test_rows_of_network_benchmarks_are_those_of_their_files(table_of, files, folder, column):
+    tables = [table_of(csv_rows.read(ROOT / "benchmarks" / "network" / "results" / file)) for file in files]
+    measured = [cells(line) for table in tables for line in table.splitlines()]
     shown = list(rows_below(folder, column))
     assert shown
     assert [row for row in shown if row not in measured] == []
@@ -510,18 +519,6 @@ def test_rows_of_the_default_recipes_are_those_of_their_study():
     page = (ROOT / "experiments" / "recipes" / "README.md").read_text().replace("\\|", "|").replace("`", "")
     for row in csv_rows.read(ROOT / "experiments" / "recipes" / "results.csv"):
         assert f"| {' | '.join(map(str, row.values()))} |" in page
-
-
-def test_rows_of_language_models_are_those_of_their_studies():
-    bits = {study: final_bits(results(study)) for study in ("lm_frontier", "lm_workers")}
-    measured = []
-    for arms in bits.values():
-        for arm, own in arms.items():
-            difference = "" if arm == "allreduce" else with_minus(f"{paired(own, arms['allreduce']):.4f}")
-            measured.append([f"{np.mean(list(own.values())):.4f}", difference, str(len(own))])
-    shown = list(rows_below("experiments/studies", "paired difference to AllReduce"))
-    assert shown
-    assert [row for row in shown if row[2:] not in measured] == []
 
 
 def by_arm_and_seed(study, metric, factor=1):
