@@ -1,7 +1,7 @@
 """Crossover-SGD (arXiv:2012.15198) in one file: a small ResNet, with Flax, optax, orbax and TFDS. Read it, and copy it.
 
 Each worker trains its own copy of the model. After every step, it averages each segment of its parameters with another
-peer. In a clone, these commands train eight workers to about 89 % on Fashion-MNIST:
+peer. In a clone, these commands train eight workers to about 90 % on Fashion-MNIST, in two minutes on two cores:
 
     make minimal    # pip install '.[trainer]', and then:
                     # crossover-jax prepare fashion_mnist --data_dir data
