@@ -449,6 +449,7 @@ def figures_of_benchmarks():
     four, many = (csv_rows.read(ROOT / f"benchmarks/network/results/{name}.csv") for name in ("race", "race_many"))
     for rows, *arms in (
         (four, "default", "int8"),
+        (four, "default", "powersgd"),
         (many, "default", "int8"),
         (four, "default", "local_sgd"),
         (four, "auto", "local_sgd"),
