@@ -712,6 +712,9 @@ class Island:
     async def _compute_final_average(
         self, own: list[np.ndarray], references: References, within: float, waited: float
     ) -> FinalMean:
+        # At its old address, a peer that has just restarted would count as gone. The run also ends without a roster.
+        with contextlib.suppress(Exception):
+            await asyncio.wait_for(self._look_around(self._pause), 2 * self._pause)
         return await ending.agree(self._node, own, references, within, self._pause / 4, waited)
 
     async def _leave(self) -> None:

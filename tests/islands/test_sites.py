@@ -257,6 +257,21 @@ def test_an_island_that_hangs_is_waited_for_no_longer_than_stated():
     run(scene())
 
 
+@pytest.mark.parametrize("after", [0.0, 0.2, 0.4, 0.6, 0.8])  # at any time between two readings of the roster
+def test_a_peer_whose_address_has_just_changed_is_part_of_the_mean(after):
+    async def scene():
+        network, addresses = Network(latency=0.01), {"a": "a:1", "b": "b:1"}
+        a, b = Site(network, "a", static(addresses)), Site(network, "b", roster := static(addresses))
+        await asyncio.gather(a.start(clock={}), b.start(clock={}))
+        roster.members = lambda: addresses | {"a": "before-its-restart:1"}
+        await asyncio.sleep(3 + after)
+        del roster.members
+        mean = (a.value + b.value) / 2
+        assert_one_mean(await asyncio.gather(a.finish(2.0), b.finish()), mean, "ab")
+
+    run(scene())
+
+
 def test_an_island_that_only_dials_out_may_miss_its_calls_at_the_end_for_a_while():
     async def scene():
         network = Network(latency=0.01)
