@@ -99,7 +99,8 @@ def test_every_public_name_has_an_example(site, package):
 
 
 def functions_of_the_guides(site):
-    guides = {"index", *site.CONTENTS["Use it"]}
+    parts = ("Gossip", "The trainer", "Hardware", "Extensions")
+    guides = {"index", *(name for part in parts for name in site.CONTENTS[part])}
     pages = [ROOT / page for page, name in site.pages().items() if name.removesuffix(".md") in guides]
     names = {name for page in pages for name in re.findall(r"\bcj\.(\w+)", page.read_text())}
     return {name: getattr(cj, name) for name in names if inspect.isfunction(getattr(cj, name))}
