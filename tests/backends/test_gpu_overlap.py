@@ -148,9 +148,10 @@ def lines_of_advice():
             is_hidden_in_part = advice.overlaps and advice.step > 1  # by a lack of compute, not by the schedule
             if not is_hidden_in_part:
                 lines[re.sub(r"every=\d+", "every", advice.take)] = advice, rate
-    # Only many workers get several rounds, whose time does not depend on their number.
+    # Only pure gossip of many workers gets several rounds, whose time does not depend on their number.
     rate = 4 * NUM_PARAMS
-    for_many = plan.recommend(NUM_PARAMS, plan.MANY, 1.0, plan.Link(rate, 0.0), overlap=False, from_scratch=True)
+    pure = {"rank": 0, "int8_allreduce": False, "overlap": False, "from_scratch": True}
+    for_many = plan.recommend(NUM_PARAMS, plan.MANY, 1.0, plan.Link(rate, 0.0), **pure)
     advice = plan.Advice.of(4, for_many.wire, for_many.step, for_many.reason, rounds=for_many.rounds)
     lines[advice.take] = advice, rate
     for name, line in lines.items():

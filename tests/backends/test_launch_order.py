@@ -106,4 +106,6 @@ def test_an_unchanged_optax_loop_has_one_message_in_flight(case, tmp_path):
     compiled, launches = compile_and_read_launches(lowered, tmp_path, {"xla_gpu_enable_triton_gemm": False})
     assert re.fullmatch("c*s[cm]*e[cm]*", launches), launches
     reported = overlap(compiled.as_text(), mesh)  # beside gossip: Adam's measurement, the bases and the projections
-    assert (reported.share, reported.messages, reported.queued) == (1.0, 5 if case == "own jit" else 4, 0)
+    assert (reported.share, reported.messages) == (1.0, 4)
+    # The gradient always waits for Adam's 34 numbers. That counts as queued if XLA places their end after it.
+    assert reported.queued <= (case == "explicit")
