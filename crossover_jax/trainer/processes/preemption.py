@@ -134,6 +134,8 @@ class Preemption:
                     yield
                 finally:
                     self._is_setting_up = False
+                if self._is_ctrl_c:  # its exception was swallowed, as in a callback of the garbage collector
+                    raise KeyboardInterrupt
                 barrier()  # a process that waits here for a slower one is still watched
         except _Interrupt:
             raise SetUpPreempted(SET_UP_MESSAGE) from None
@@ -148,9 +150,9 @@ class Preemption:
 
     def _on_ctrl_c(self, *_: object) -> None:
         """Ask the run to save and stop. During set-up, or the second time, raise `KeyboardInterrupt`."""
-        if self._is_setting_up or self._is_ctrl_c:
+        is_second, self._is_ctrl_c = self._is_ctrl_c, True
+        if self._is_setting_up or is_second:
             raise KeyboardInterrupt
-        self._is_ctrl_c = True
         if jax.process_count() > 1:
             os.kill(os.getpid(), signal.SIGTERM)  # JAX's preemption service listens only for SIGTERM
         else:

@@ -1,5 +1,6 @@
 """A run's folder is enough to resume it, a dry run checks what the set-up checks, and a flag holds or is refused."""
 
+import contextlib
 import json
 import os
 import pathlib
@@ -25,6 +26,7 @@ from crossover_jax.trainer.configs.config import SIZES
 from crossover_jax.trainer.configs.keys import keys_with
 from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.processes.preemption import Preemption
 from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
 from tests.trainer import line
@@ -315,8 +317,8 @@ def make_task():
     task = line.make_task()
     def loss(variables, batch, **kwargs):
         value = task.loss(variables, batch, **kwargs)
-        for size in range(2, 200):
-            value += jnp.sort(jnp.sin(value[:, None] * jnp.arange(size))).sum(1)
+        for size in range(2, 400):
+            value += 1e-6 * jnp.sort(jnp.sin(value[:, None] * jnp.arange(size))).sum(1)
         return value
     return type(task)(**vars(task) | {"loss": loss})
 """
@@ -337,6 +339,7 @@ def test_a_signal_during_set_up_gives_the_documented_code(number, marker, delay)
     pathlib.Path("slow.py").write_text(SLOW_TO_COMPILE)
     program = "import signal, crossover_jax.__main__ as main; signal.signal(2, signal.default_int_handler); main.run()"
     words = [sys.executable, "-uc", program, "train", "--task=slow.py", "--num_workers=1", "--workdir=slow"]
+    words.append("--steps=1000000")  # on a fast machine, the signal may come after set-up
     env = os.environ | {"PYTHONPATH": str(ROOT)}
     with subprocess.Popen(words, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         assert any(marker in text for text in process.stdout)
@@ -345,4 +348,15 @@ def test_a_signal_during_set_up_gives_the_documented_code(number, marker, delay)
         output = process.stdout.read()
     assert process.returncode == {signal.SIGTERM: 75, signal.SIGINT: 130}[number], output
     # Beside a compilation, that crashes only now and then.
-    assert "compiling" not in marker or "PYTHON SHUTS DOWN" not in output
+    assert "compiling" not in marker or "set up in" in output or "PYTHON SHUTS DOWN" not in output
+
+
+@pytest.mark.parametrize(("number", "error"), [(signal.SIGINT, KeyboardInterrupt), (signal.SIGTERM, trainer.Preempted)])
+def test_a_signal_ends_set_up_even_if_its_exception_is_swallowed(number, error):
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    swallowed = contextlib.suppress(KeyboardInterrupt)  # as in a callback of the garbage collector
+    try:
+        with pytest.raises(error), Preemption() as preemption, preemption.setting_up(), swallowed:
+            signal.raise_signal(number)
+    finally:
+        signal.signal(signal.SIGINT, previous)
