@@ -93,6 +93,7 @@ def test_it_checks_the_devices_and_compares_three_methods(tmp_path, monkeypatch)
     models = {name: float(megabytes) * 1e6 / (4 * 151_872) for name, _, megabytes in results}
     mean = 2 * 7 / 8  # in float32, over eight workers; a few more go into evaluations
     assert models["AllReduce"] == pytest.approx(STEPS * mean, rel=0.05)
-    assert models["Crossover-SGD"] == pytest.approx(STEPS / 4 + 5 * mean, rel=0.3)  # one byte
+    # One byte of gossip. On so narrow a model, the low-rank mean adds most of another.
+    assert 1.5 * STEPS / 4 < models["Crossover-SGD"] - 3 * mean < 2 * STEPS / 4
     assert mean < models["DiLoCo"] < mean + 1.2 * STEPS / 20 * mean / 16  # two bits, every 20 steps
     assert sum("image/png" in output.get("data", {}) for output in outputs) == 1

@@ -213,7 +213,7 @@ def test_no_message_of_the_overlapped_form_waits_for_the_gradient(model, micro_b
         config.update_from_flattened_dict({"inner.fsdp": 8, "batch_size": 128})
     else:
         config = trainer.load_config("imagenet", model="resnet50", batch_size=2048)
-    config.update(algorithm="crossover_overlap", num_workers=8, micro_batches=micro_batches)
+    config.update(algorithm="crossover_overlap", num_workers=8, micro_batches=micro_batches, mean_rank=0)
     config.crossover_overlap.peers = 3
     devices = gpu_devices("h100:8x8")
     cluster = summarize_devices(devices, available_memory(devices[0]))

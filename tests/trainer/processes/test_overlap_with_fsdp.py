@@ -21,6 +21,7 @@ KEYS = {"algorithm": "crossover_overlap", "steps": STEPS, "batch_size": 24, "sch
 KEYS |= {"dataset.sequence": 16, "dataset.eval_split": "validation[0%:1%]", "eval_every": 100, "eval_workers": False}
 KEYS |= {"model.options.num_layers": 1, "model.options.width": 16, "model.options.mlp_width": 32}
 KEYS |= {"checkpoint.every": 20, "crossover_overlap.peers": 3}
+KEYS["mean_rank"] = 0  # pure gossip has the same bits in two processes as in one
 
 
 @contextlib.contextmanager

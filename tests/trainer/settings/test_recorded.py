@@ -52,7 +52,7 @@ def test_a_command_resolves_as_in_version_0_9(case, tmp_path, monkeypatch):
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
     expected = dict(RECORDED[case])
     is_new_overlap = expected.get("algorithm") == "crossover_overlap" and not case.endswith("resumed")
-    if is_new_overlap and expected.get("num_workers", 8) <= 8:
+    if is_new_overlap:
         expected["crossover_overlap.peers"] = 1
     if expected.get("dataset.reader_version") == 3 and not case.endswith("resumed"):
         expected["dataset.reader_version"] = 4
