@@ -159,7 +159,7 @@ def test_steps_on_hosts_send_what_their_algorithms_must(tmp_path):
 
 
 def test_an_option_that_an_algorithm_does_not_have_is_refused():
-    for text in ("sgp/during", "allreduce/int8", "crossover/int2", "gossip"):
+    for text in ("sgp/during", "allreduce/int4", "crossover/int2", "gossip"):
         done = run(SCALING, "--algorithms", text)
         assert done.returncode == 1
         assert done.stderr.startswith("error: ")

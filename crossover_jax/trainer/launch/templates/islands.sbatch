@@ -114,7 +114,11 @@ elif [ "$code" -ge 128 ]; then  # killed. Any other error would recur
   # One line for each kill, beside the job's output. Slurm's own count includes the requeues at the time limit.
   record="$SLURM_SUBMIT_DIR/islands-$TASK.killed"
   kills=$((${SLURM_RESTART_COUNT:-0} + 1))
-  if echo "$(date) $code" >> "$record"; then kills="$(wc -l < "$record")"; fi
+  # No command substitution here: bash 5.2 fails to run the trap if SIGTERM arrives while it begins one.
+  if date "+%F %T $code" >> "$record"; then
+    kills=0
+    while read -r _; do kills=$((kills + 1)); done < "$record"
+  fi
   if [ "$kills" -le "$RESTARTS" ]; then
     scontrol requeue "$TASK"
   else
