@@ -76,6 +76,6 @@ from crossover_jax.workers.state import (
 )
 from crossover_jax.workers.step import per_worker
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 _old_names.install()  # last, because it builds on all of the above

@@ -1,7 +1,7 @@
 """Programs written against released versions keep working, and what they pickled loads.
 
 The versions are 0.1 (90c2415), 0.2 (3aa14ce), 0.3 (5d6172e), 0.4 (9c21214), 0.5 (b77b073), 0.6 (334a983),
-0.7 (e4d6ffea), 0.8 (37acfec0), 0.9 (20252a97), 0.10 (8d136e6b) and 0.11 (0aa7be51).
+0.7 (e4d6ffea), 0.8 (37acfec0), 0.9 (20252a97), 0.10 (8d136e6b), 0.11 (0aa7be51) and 0.12.
 `released/surface_*.txt` list what each version offered, read from its package by `inspect`; `...` stands for a default
 that is no literal. The other files there are the programs of its pages, unchanged. None of them is ever edited.
 """
@@ -29,7 +29,7 @@ from tests.released import pickles
 pytestmark = pytest.mark.filterwarnings("ignore:.*version 0.1:DeprecationWarning")
 
 RELEASED = pathlib.Path(__file__).parent / "released"
-VERSIONS = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11"]
+VERSIONS = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12"]
 WORKERS = 4
 SGD = optax.sgd(0.1, momentum=0.9)
 POOL, TABLE, CUT = topology.latin(WORKERS, 3), topology.shuffle(3, 3), cj.by_size(3)
@@ -175,8 +175,8 @@ def test_an_old_spelling_warns_at_the_users_line(line):
 def test_the_documented_modules_and_their_names_import_without_a_warning():
     """In a new process, since a module warns only when it is first imported."""
     pytest.importorskip("flax")  # the trainer's modules are among them
-    offered = json.loads((RELEASED / "trainer_0.11.json").read_text())
-    paths = {entry.partition("(")[0] for entry in [*surface("0.11")[1], *offered["names"]]}
+    offered = json.loads((RELEASED / "trainer_0.12.json").read_text())
+    paths = {entry.partition("(")[0] for entry in [*surface("0.12")[1], *offered["names"]]}
     names = sorted(path.split(":") for path in paths if "." not in path.partition(":")[2])
     lines = [f"import {module}" for module in offered["documented_modules"]]
     lines += [f"from {module} import {name}" for module, name in names]
@@ -224,7 +224,7 @@ def is_pickled(name, version):
 
 @pytest.fixture(scope="module", params=PICKLED)
 def pickled(request):
-    return pickle.loads((RELEASED / f"{request.param}.pickle").read_bytes())
+    return pickle.loads((RELEASED / f"{request.param}.pickle").read_bytes()) | {"version": request.param}
 
 
 @pytest.mark.parametrize(
@@ -235,7 +235,7 @@ def pickled(request):
 def test_a_pickled_state_trains_on_as_in_that_version(name, pickled):
     at_step_3, at_step_6 = pickled["states"][name]
     algorithm = pickles.ALGORITHMS[name]()
-    if name == "crossover_adamw":  # the default has improved since 0.11, and goes on from the same state
+    if (name, pickled["version"]) == ("crossover_adamw", "0.11"):  # today's better default goes on from the same state
         improved = pickles.train(algorithm, range(3, 6), at_step_3)
         jax.tree.map(functools.partial(np.testing.assert_allclose, atol=0.05), improved[0], at_step_6[0])
         algorithm = pickles.from_optax(cj.crossover_adamw(0.1, rank=0))

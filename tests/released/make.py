@@ -118,6 +118,7 @@ ON_FILES = {
     "0.10-single-replica": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap "
     "--config.checkpoint.single_replica=True",
     "0.11-overlap": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap",
+    "0.12-overlap": f"{_TRAIN} --task=heads.py --num_workers=8 --algorithm=crossover_overlap --config.mean_rank=2",
 }
 SWEEPS = {
     "0.6-sweep": "-m crossover_jax sweep --workdir=sweep --task=slope.py --grid algorithm=allreduce,crossover "

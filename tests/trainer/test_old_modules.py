@@ -32,7 +32,7 @@ def test_a_released_module_is_today_s_and_has_its_names(old):
     assert [name for name in [*RELEASED[old], *NAMES.get(old, ())] if not hasattr(module, name)] == []
 
 
-@pytest.mark.parametrize("version", ["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11"])
+@pytest.mark.parametrize("version", ["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12"])
 def test_the_released_modules_flags_and_config_keys_are_there(version):
     released = json.loads((ROOT / f"tests/released/trainer_{version}.json").read_text())
     for name in released["modules"]:
@@ -44,7 +44,7 @@ def test_the_released_modules_flags_and_config_keys_are_there(version):
     assert released["config"].items() <= as_json(default.get_config()).items()
 
 
-@pytest.mark.parametrize("version", ["0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11"])
+@pytest.mark.parametrize("version", ["0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12"])
 def test_the_trainer_s_functions_take_the_released_arguments(version):
     for entry in json.loads((ROOT / f"tests/released/trainer_{version}.json").read_text())["names"]:
         check_entry(entry)

@@ -1,4 +1,4 @@
-"""Runs of versions 0.3 to 0.11 on a user's files resume by the same command, as they began, and export and report."""
+"""Runs of versions 0.3 to 0.12 on a user's files resume by the same command, as they began, and export and report."""
 
 import json
 import pathlib
@@ -71,6 +71,7 @@ def resume(name, record):
         "0.10-overlap",
         "0.10-single-replica",
         "0.11-overlap",
+        "0.12-overlap",
     ),
 )
 def test_the_same_command_goes_on_as_that_version_did(name, record):
