@@ -83,5 +83,5 @@ def test_the_decoder_in_pytorch_computes_our_loss(tmp_path):
     ours = nnx.eval_shape(lambda: decoder(num_classes=256, image_shape=(), rngs=nnx.Rngs(0), **options))
     state = jax.tree.map_with_path(lambda keys, _: inputs[f"weights/{keys[-2].key}"], nnx.state(ours))
     logits = nnx.jit(lambda model: model(tokens, train=False, key=None))(nnx.merge(nnx.graphdef(ours), state))
-    loss = optax.softmax_cross_entropy_with_integer_labels(logits, labels.astype(int)).mean()
+    loss = optax.softmax_cross_entropy_with_integer_labels(logits, labels.astype(int)).mean().item()
     assert theirs(torch.tensor(tokens).long(), torch.tensor(labels).long()).item() == pytest.approx(loss, rel=1e-5)
