@@ -146,7 +146,7 @@ race: .venv/for-training
 race-peers: .venv/for-peers
 	.venv/peers/bin/python -m benchmarks.race --out=$(WORKDIR) peers
 
-# Our two arms with 16 hosts and a wider decoder, about 30 minutes.
+# Our two arms with 16 hosts and a wider decoder, about 25 minutes.
 race-many: .venv/for-training
 	$(BIN)/python -m benchmarks.race --out=$(WORKDIR) many
 
