@@ -1,7 +1,7 @@
 """What `crossover_adamw` and an int8 AllReduce cost in loss, with 8 to 128 workers that share a batch of fixed size.
 
     python -m experiments.studies.many_workers            # trains the runs that the results lack, and prints the table
-    python -m experiments.studies.many_workers --out=new.csv    # all of them, for about half an hour on two cores
+    python -m experiments.studies.many_workers --out=new.csv    # all of them, for about an hour on two cores
 
 A decoder of two layers predicts the next character of Python's standard library. Each arm is compiled once, for all
 learning rates, seeds and numbers of steps.
@@ -27,9 +27,13 @@ RESULTS = pathlib.Path(__file__).parents[1] / "results" / "many_workers.csv"
 VOCABULARY, LENGTH, BATCH, STEPS = 64, 32, 128, 400
 EXACT, INT8, GOSSIP = "AllReduce", "AllReduce in int8", "crossover_adamw"
 # For each width: the learning rates, of which AllReduce's best is the first; the numbers of workers; and the seeds.
-PROBLEMS = {32: ((0.032, 0.008), (8, 32, 128), (1, 2, 3)), 128: ((0.008,), (32,), (1,))}
-SHORTER = {32: (200, 283), 128: (340,)}  # AllReduce's further runs, for the steps to the same loss
-TUNING = ((32, 0.016), (32, 0.064), (128, 0.016))  # its further rates, with the first seed
+PROBLEMS = {
+    32: ((0.032, 0.008), (8, 32, 128), (1, 2, 3)),
+    128: ((0.004, 0.008), (32,), (1,)),
+    256: ((0.002, 0.004), (32,), (1,)),
+}
+SHORTER = {32: (200, 283), 128: (340,), 256: (340,)}  # AllReduce's further runs, for the steps to the same loss
+TUNING = {32: (0.016, 0.064), 128: (0.002, 0.016), 256: (0.001, 0.008)}  # its further rates, with the first seed
 
 
 class Run(NamedTuple):
@@ -45,7 +49,7 @@ def list_runs() -> Iterator[Run]:
     for width, (rates, workers, seeds) in PROBLEMS.items():
         for rate, seed, steps in itertools.product(rates, seeds, (STEPS, *SHORTER[width])):
             yield Run(width, EXACT, 1, rate, seed, steps)
-        yield from (Run(width, EXACT, 1, rate, 1) for tuned, rate in TUNING if tuned == width)
+        yield from (Run(width, EXACT, 1, rate, 1) for rate in TUNING[width])
         arms = (GOSSIP, INT8) if width == 32 else (GOSSIP,)
         yield from itertools.starmap(Run, itertools.product([width], arms, workers, rates, seeds))
 
