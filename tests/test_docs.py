@@ -465,7 +465,7 @@ def test_every_figure_of_the_readme_follows_from_a_stored_result():
     sections = [("## Results", "## Run experiments"), ("## The paper's ideas", "## Extensions")]
     claims = " ".join(word for start, end in sections for word in page[page.index(start) : page.index(end)].split())
     page = " ".join(page.split())
-    for figure in (figure for figures in measured for figure in figures()):
+    for figure in dict.fromkeys(figure for figures in measured for figure in figures()):  # two may be equal
         pattern = re.compile(r"(?<![\d.])" + re.escape(re.sub(r"-(?=\d)", "\u2212", figure)))
         assert pattern.search(page), figure
         page, claims = pattern.sub("", page), pattern.sub("", claims)
