@@ -5,6 +5,7 @@ that a page shows must be those of the CSV files, and every figure of the README
 """
 
 import argparse
+import collections
 import importlib
 import importlib.util
 import os
@@ -465,9 +466,9 @@ def test_every_figure_of_the_readme_follows_from_a_stored_result():
     sections = [("## Results", "## Run experiments"), ("## The paper's ideas", "## Extensions")]
     claims = " ".join(word for start, end in sections for word in page[page.index(start) : page.index(end)].split())
     page = " ".join(page.split())
-    for figure in dict.fromkeys(figure for figures in measured for figure in figures()):  # two may be equal
+    for figure, count in collections.Counter(figure for figures in measured for figure in figures()).items():
         pattern = re.compile(r"(?<![\d.])" + re.escape(re.sub(r"-(?=\d)", "\u2212", figure)))
-        assert pattern.search(page), figure
+        assert len(pattern.findall(page)) >= count, figure
         page, claims = pattern.sub("", page), pattern.sub("", claims)
     # Only a name and a definition remain. The other sections also have versions, flags and counts.
     assert re.findall(r"(?<![\w.-])\d[\d.]*", claims.replace("Gemma 3", "").replace("95 % interval", "")) == []
