@@ -20,12 +20,10 @@ from typing import NoReturn
 from crossover_jax import __version__
 from crossover_jax.commands import describe, inspection, plan, sweep, tools, training
 from crossover_jax.commands.declaration import Command
-from crossover_jax.commands.describe import TOPOLOGIES  # noqa: F401  # for callers
 from crossover_jax.commands.exits import PREEMPTED, ExitAtOnce, exit_at_once
 from crossover_jax.commands.extra import require_trainer
 from crossover_jax.commands.parser import exit_after_help, parse, refuse
 from crossover_jax.commands.screens import PROGRAM, overview
-from crossover_jax.deprecated import commands as deprecated_commands
 
 EXIT_GRACE_SECONDS = 10  # that a failed process has to end by itself
 
@@ -48,12 +46,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         if command in TRAINER_COMMANDS and not (command is tools.LAUNCH and tools.has_command(words)):
             require_trainer(command.name)
-        text = deprecated_commands.run_old_command(words)
     except ValueError as error:
         return _report_error(error)
-    if text is not None:
-        print(text)
-        return 0
     return COMMANDS[command](command, words[1:])
 
 

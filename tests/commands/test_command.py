@@ -206,19 +206,6 @@ def test_launch_files_are_written_and_named(tmp_path, capsys):
     assert capsys.readouterr().err.endswith("got 'nonsense'.\n")
 
 
-def test_plan_fits_and_checks_measurements_as_in_version_0_1(tmp_path, capsys):
-    """16 Mbit take 2 s at 8 Mbit/s. 2.2 s are 1.1 times that, and 20 % less than 2.75 s."""
-    head = "algorithm,hosts,rate,compute_s,step_s,payload_bytes\n"
-    (tmp_path / "x.csv").write_text(f"{head}sgp,4,8mbit,0,2.2,2000000\nsgp,4,16mbit,0,1.1,2000000\n")
-    (tmp_path / "y.csv").write_text(f"{head}sgp,4,8mbit,0,2.75,2000000\nsgp,4,16mbit,0,1.375,2000000\n")
-    assert main(["plan", "--fit", str(tmp_path / "x.csv")]) == 0
-    assert "1.100 times the transfer at the nominal rate; median error of steps 0.0 %" in capsys.readouterr().out
-    assert main(["plan", "--fit", str(tmp_path / "x.csv"), "--check", str(tmp_path / "y.csv")]) == 0
-    assert "median error of steps 20.0 %, of exchanges 20.0 %" in capsys.readouterr().out
-    assert main(["plan", "--fit", str(tmp_path / "none.csv")]) == 2
-    assert "none.csv cannot be read: No such file" in capsys.readouterr().err
-
-
 def test_windows_is_told_to_use_wsl(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "fcntl", None)
     assert main(["train"]) == 2

@@ -10,10 +10,11 @@ import pytest
 from PIL import Image
 
 import crossover_jax as cj
-from crossover_jax.__main__ import TOPOLOGIES, main
+from crossover_jax.__main__ import main
 from crossover_jax.costs.traced import trace_worker
 from crossover_jax.topology import derangements, exponential, pull
 from crossover_jax.topology.describe import as_text, describe, draw
+from crossover_jax.topology.names import TOPOLOGIES
 
 TOO_MANY = "a pool may have 16,777,216 messages, got {}: take fewer workers, peers or rounds."
 

@@ -12,8 +12,6 @@ from ml_collections import config_flags
 
 from crossover_jax.commands.foreign_flags import advise_on_foreign_name, suggest_similar_flag
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS
-from crossover_jax.deprecated import config_flags as old_flags
-from crossover_jax.deprecated import config_keys as old_keys
 from crossover_jax.trainer.cli.stored_command import load_command
 from crossover_jax.trainer.configs.hints import key_advice
 from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT  # noqa: F401  # for callers
@@ -42,7 +40,7 @@ def parse_flags(argv: Sequence[str], *, resumes: bool = False) -> list[str]:
             sys.exit(f"error: {argv[1]!r} belongs to no flag: write --flag=value, without spaces.")
         with contextlib.redirect_stdout(sys.stderr if getattr(flags.FLAGS, "dry_run", False) else sys.stdout):
             load = load_command if resumes else load_flags
-            config, is_old, name = load(source, overrides, getattr(flags.FLAGS, "workdir", None))
+            loaded = load(source, overrides, getattr(flags.FLAGS, "workdir", None))
     except flags.UnrecognizedFlagError as error:
         name = error.flagname.replace("-", "_")
         advice = advise_on_foreign_name(name) or key_advice(name) or suggest_similar_flag(name, flags.FLAGS)
@@ -50,13 +48,11 @@ def parse_flags(argv: Sequence[str], *, resumes: bool = False) -> list[str]:
     except (ValueError, flags.Error) as error:
         logging.debug("", exc_info=True)
         sys.exit(for_terminal(f"error: {error}"))
-    flags.FLAGS.config = config.lock()
-    _config_name = pathlib.Path(name.partition(":")[0]).stem
+    flags.FLAGS.config = config = loaded.config.lock()
+    _config_name = pathlib.Path(loaded.source.partition(":")[0]).stem
     if "allow_config_change" in flags.FLAGS:
-        # Translate the names in --allow_config_change, including those of older releases, to current config keys.
-        resizes = is_old and flags.FLAGS.resume_workers is not None
         allowed = [_find_allowed_key(name, source, config) for name in flags.FLAGS.allow_config_change]
-        flags.FLAGS.allow_config_change = old_flags.translate_allowed_keys(allowed, resizes_old_config=resizes)
+        flags.FLAGS.allow_config_change = allowed
     return argv
 
 
@@ -78,7 +74,6 @@ def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]
     >>> split_flags(["--config", "lm", "--seed", "1", "--noconfig.sgd.nesterov", "--profile"])
     ('lm', [('--seed', '1'), ('sgd.nesterov', 'false')], ['--profile'])
     """
-    defaults = {**DEFAULTS, **old_keys.DEFAULTS}
     source = None
     overrides = []
     others = []
@@ -106,9 +101,9 @@ def split_flags(words: Sequence[str]) -> tuple[str | None, Overrides, list[str]]
         elif value is None:
             has_value = bool(remaining) and not re.match(r"--|-[a-z]", remaining[0])
             name = (key or "").replace("-", "_")
-            if has_value and not isinstance(defaults.get(name), bool):
+            if has_value and not isinstance(DEFAULTS.get(name), bool):
                 value = remaining.pop(0)
-            elif key is not None and isinstance(defaults.get(name, False), bool):
+            elif key is not None and isinstance(DEFAULTS.get(name, False), bool):
                 value = "true"
             else:
                 raise flags.Error(f"{word} must have a value, as in {word}=VALUE.")
