@@ -1,5 +1,6 @@
 """Finds two of optax's wrappers where they cannot work with gossip. Neither shows in the state that gossip gets."""
 
+import contextlib
 import inspect
 from collections.abc import Iterator
 from types import FunctionType
@@ -38,12 +39,16 @@ def _get_code(transformation: Any) -> Any:
     return transformation.update.__code__
 
 
-def _list_nested_code(value: Any, seen: set[Any]) -> Iterator[Any]:
+def _list_nested_code(value: Any, seen: set[int]) -> Iterator[Any]:
     """Yield the code of a function, and of all functions that it closes over, also inside tuples and dicts."""
-    if isinstance(value, FunctionType) and value not in seen:
-        seen.add(value)
+    if id(value) in seen:  # a function or a container may hold itself
+        return
+    seen.add(id(value))
+    if isinstance(value, FunctionType):
         yield value.__code__
-        value = inspect.getclosurevars(value).nonlocals
-    if isinstance(value, tuple | list | dict):
+        for cell in value.__closure__ or ():
+            with contextlib.suppress(ValueError):  # a variable that was never bound leaves its cell empty
+                yield from _list_nested_code(cell.cell_contents, seen)
+    elif isinstance(value, tuple | list | dict):
         for item in value.values() if isinstance(value, dict) else value:
             yield from _list_nested_code(item, seen)

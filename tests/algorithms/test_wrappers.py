@@ -145,6 +145,56 @@ def test_a_bound_inside_the_call_is_warned_of_unless_blocking_gossip_keeps_it():
     np.testing.assert_array_equal(found, expected)
 
 
+SCHEDULES = {
+    "constant_schedule": (RATE,),
+    "cosine_decay_schedule": (RATE, 4),
+    "cosine_onecycle_schedule": (4, RATE),
+    "exponential_decay": (RATE, 2, 0.5),
+    "join_schedules": ([DECAY, optax.exponential_decay(RATE, 2, 0.5)], [2]),
+    "linear_onecycle_schedule": (10, RATE),
+    "linear_schedule": (RATE, 0.0, 4),
+    "piecewise_constant_schedule": (RATE, {2: 0.5}),
+    "piecewise_interpolate_schedule": ("linear", RATE, {2: 0.5}),
+    "polynomial_schedule": (RATE, 0.0, 2, 4),
+    "sgdr_schedule": ([{"init_value": 0.0, "peak_value": RATE, "warmup_steps": 1, "decay_steps": 2}] * 2,),
+    "warmup_constant_schedule": (0.0, RATE, 2),
+    "warmup_cosine_decay_schedule": (0.0, RATE, 1, 4),
+    "warmup_exponential_decay_schedule": (0.0, RATE, 1, 2, 0.5),
+}
+
+
+def test_every_schedule_of_optax_sets_the_rate():
+    assert SCHEDULES.keys() == {
+        name for name in dir(optax.schedules) if re.fullmatch(r"[a-z]\w+_(schedules?|decay)", name)
+    }
+    schedules = [getattr(optax.schedules, name)(*args) for name, args in SCHEDULES.items()]
+    optimizers = [cj.with_crossover(optax.sgd(schedule)) for schedule in schedules]
+
+    def descend(tx):
+        def step(state, _):
+            updates, opt_state = tx.update(jnp.ones(2), state[1], state[0])
+            return (state[0] + updates, opt_state), -updates[0]
+
+        return jax.lax.scan(step, (jnp.zeros(2), tx.init(jnp.zeros(2))), length=4)[1]
+
+    found = cj.per_worker(lambda _: [descend(tx) for tx in optimizers], 1)(jnp.zeros(1))
+    expected = jax.jit(lambda: [[schedule(count) for count in jnp.arange(4)] for schedule in schedules])()
+    np.testing.assert_allclose(np.squeeze(found), expected, atol=1e-6)
+
+
+def test_a_bound_is_found_beside_unbound_variables_and_containers_that_hold_themselves():
+    log, bound = [], optax.keep_params_nonnegative()
+    log.append({"log": log})
+
+    def update(updates, state, params):
+        return a_deleted if log is None else bound.update(updates, state, params)
+
+    a_deleted = None
+    del a_deleted
+    with pytest.warns(UserWarning, match="keep_params_nonnegative"):
+        cj.with_crossover(optax.GradientTransformation(bound.init, update))
+
+
 def test_apply_if_finite_around_the_call_is_refused_under_pmap_where_it_would_hang():
     tx = optax.apply_if_finite(cj.crossover_adamw(RATE, axis="batch"), 3)
     state = jax.tree.map(lambda x: np.stack([x] * N), (PARAMS, tx.init(PARAMS)))
