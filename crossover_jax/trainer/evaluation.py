@@ -132,8 +132,7 @@ def _keys_of_flags(args: argparse.Namespace) -> dict[str, Any]:
     """Translate --split and --eval_data into config keys."""
     keys = {
         "dataset.eval_split": args.split or "test",
-        "dataset.prefer_test": args.split == "test",  # takes the test split over a validation split
-        "dataset.requires_test": True,  # and refuses data that lack it
+        "dataset.prefer_test": args.split == "test",  # takes the test split, and refuses data that lack it
     }
     if args.eval_data is not None:  # a relative path would be looked for where the run was started
         keys["dataset.eval_data"] = args.eval_data if "://" in args.eval_data else os.path.abspath(args.eval_data)

@@ -15,9 +15,8 @@ the stream again up to that position, unless the stream can seek.
 Text is tokenized before training, into a cache that is read by memory map. So a batch is a function of the step, as
 resuming needs, and bad input shows before anything is compiled.
 
-A resumed run reads its files by the rules that it started with. `data/rules.py` has one record for each version of the
-readers, and no reader compares version numbers. Every heuristic for a data layout must be supported forever, so an
-unknown layout raises an error that suggests the `columns=` setting for it.
+An unknown layout raises an error that suggests the `columns=` setting for it. A run stores a digest of its data, so a
+change in how files are read stops the stored runs on such files until their users allow it.
 
 All input is either used or listed in the data report (`account.py`). A column counts as used only once a document has
 taken its value, and each string of a chat is looked for in the rendered text. Every layout of images becomes one list

@@ -4,7 +4,7 @@ grain does not export the classes of its stages, so they are recognized by their
 """
 
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import grain
@@ -12,7 +12,6 @@ import jax
 import numpy as np
 from absl import flags
 
-from crossover_jax.trainer import processes
 from crossover_jax.trainer.data.containers import is_instance
 from crossover_jax.trainer.data.examples import Examples, Preprocess
 
@@ -61,24 +60,6 @@ def strip_batch_and_prefetch(pipeline: Any) -> Pipeline:
     return pipeline
 
 
-def as_in_version_2(source: Any, name: str) -> Any:
-    """Unbatch a pipeline as `config.task_version` 2 did, which undoes nested batches but misses interleaved ones."""
-    stage = source
-    while is_instance(stage, "grain", *PREFETCHES) or _is_default_batch(stage):
-        (stage,) = stage.parents
-    if (
-        not isinstance(stage, Pipeline)
-        or not is_batched(stage)
-        or _last_stage(stage, BATCHES, _parent_stages) is not None
-    ):
-        return stage
-    processes.say(
-        f"WARNING: this run began by taking each of grain's batches in `{name}` for one example, and goes on so. A run "
-        "in another `workdir` takes them apart."
-    )
-    return lambda: stage
-
-
 def iterate_examples(pipeline: Any, epoch: int) -> Iterator[Any]:
     """Yield the single examples of one epoch of a pipeline, taking its batches apart."""
     batch_stage = _last_stage(pipeline, BATCHES)
@@ -105,22 +86,18 @@ def _require_leading_batch(first_batch: Any, batch_stage: Any) -> None:
         )
 
 
-def _parent_stages(stage: Any) -> Sequence[Any]:
-    return getattr(stage, "parents", ())
-
-
 def _sources(stage: Any) -> Sequence[Any]:
     """Return a stage's input stages. An interleave stage has no `parents`, so its first data set is used."""
     if is_instance(stage, "grain", "InterleaveIterDataset"):
         return list(itertools.islice(stage._datasets, 1))
-    return _parent_stages(stage)
+    return getattr(stage, "parents", ())
 
 
-def _last_stage(pipeline: Any, class_names: tuple[str, ...], sources: Callable = _sources) -> Any:
+def _last_stage(pipeline: Any, class_names: tuple[str, ...]) -> Any:
     """Find the last stage of a pipeline that has one of these classes, or return None."""
     if is_instance(pipeline, "grain", *class_names):
         return pipeline
-    stages = (_last_stage(source, class_names, sources) for source in sources(pipeline))
+    stages = (_last_stage(source, class_names) for source in _sources(pipeline))
     return next((stage for stage in stages if stage is not None), None)
 
 

@@ -13,8 +13,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
-from crossover_jax.trainer.data.split_names import HELD_OUT, Vocabulary
+from crossover_jax.trainer.data.split_names import HELD_OUT, splits_in
 from crossover_jax.trainer.files.bounded_yaml import BoundedLoader
 from crossover_jax.trainer.huggingface import hub, repository
 
@@ -73,7 +72,7 @@ def parse(location: str) -> tuple[str, str, str]:
     return url["repository"], urllib.parse.unquote(url["revision"] or ""), url["part"].strip("/")
 
 
-def select(location: str, revision: str | None = None, rules: Rules = LATEST_RULES) -> Selection:
+def select(location: str, revision: str | None = None) -> Selection:
     """List the files and splits that a URL names. `revision` overrides one in the URL. Raises `ValueError`."""
     repository_name, revision_in_url, part = parse(location)
     hub.require_extra()
@@ -83,10 +82,10 @@ def select(location: str, revision: str | None = None, rules: Rules = LATEST_RUL
     if subsets and (not part or part in subsets):
         subset = subsets[part or _default_subset(location, subsets)]
         if declared := _list_declared_files(subset, names):
-            return _choose_splits(source, declared, names, rules.text_names)
+            return _choose_splits(source, declared, names)
         part = str(subset.get("data_dir") or "").strip("/")
-    if rules.follows_datasets and (shards := _group_shards_by_split(part, names)):
-        return _choose_splits(source, shards, names, rules.text_names)
+    if shards := _group_shards_by_split(part, names):
+        return _choose_splits(source, shards, names)
     if matches := _match_names(part, names):
         return Selection(source, "" if glob.has_magic(part) else part, matches, {}, [])
     parts = list(dict.fromkeys([*subsets, *(name.partition("/")[0] for name in names)]))
@@ -95,11 +94,9 @@ def select(location: str, revision: str | None = None, rules: Rules = LATEST_RUL
     )
 
 
-def snapshot(
-    location: str, revision: str | None = None, wanted: Callable[[str], bool] = bool, rules: Rules = LATEST_RULES
-) -> Snapshot:
+def snapshot(location: str, revision: str | None = None, wanted: Callable[[str], bool] = bool) -> Snapshot:
     """Download the `wanted` files that a URL names. Raises `ValueError`."""
-    selection = select(location, revision, rules)
+    selection = select(location, revision)
     folder = selection.source.folder
     files = selection.source.download(filter(wanted, selection.names))
     splits = {split: [folder / name for name in filter(wanted, names)] for split, names in selection.splits.items()}
@@ -154,18 +151,14 @@ def _group_shards_by_split(part: str, names: Sequence[str]) -> dict[str, list[st
     return shards
 
 
-def _choose_splits(
-    source: repository.Snapshot, declared: Mapping[str, list[str]], names: Sequence[str], vocabulary: Vocabulary
-) -> Selection:
+def _choose_splits(source: repository.Snapshot, declared: Mapping[str, list[str]], names: Sequence[str]) -> Selection:
     """Choose the files for training, validation and test. If `train_sft` and `train_gen` match, the first wins."""
     splits = {}
     for purpose in ("train", *HELD_OUT):
-        candidates = [files for split, files in declared.items() if vocabulary.splits_in(split)[:1] == [purpose]]
+        candidates = [files for split, files in declared.items() if splits_in(split)[:1] == [purpose]]
         splits[purpose] = sorted(set(declared.get(purpose) or next(iter(candidates), [])))
     if not splits["train"]:
-        splits["train"] = sorted(
-            {name for split in declared if not vocabulary.splits_in(split) for name in declared[split]}
-        )
+        splits["train"] = sorted({name for split in declared if not splits_in(split) for name in declared[split]})
     chosen = {name for files in splits.values() for name in files}
     return Selection(source, "", sorted(chosen), splits, [name for name in names if name not in chosen])
 

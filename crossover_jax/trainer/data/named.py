@@ -15,7 +15,6 @@ from crossover_jax.trainer.data.datasets import DATASETS, Arrays, Dataset
 from crossover_jax.trainer.data.images.decoding import Unreadable
 from crossover_jax.trainer.data.images.locations import open_location
 from crossover_jax.trainer.data.images.prepared import Prepared, Records
-from crossover_jax.trainer.data.rules import LATEST_RULES
 from crossover_jax.trainer.data.sources import DataMissing
 
 MEMORY_BYTES = 8 * 2**30  # the limit on the decoded size of all splits; a larger data set is decoded during the run
@@ -29,7 +28,7 @@ def find(keys: ConfigDict) -> Prepared:
             f"{keys.name} is not prepared in {keys.data_dir}. Name its config too, as NAME/CONFIG, or prepare it.\n"
             + search.explain_preparation(keys.name, keys.data_dir)
         )
-    folder = open_location("--data_dir", str(builder.data_dir), None, Account(), LATEST_RULES)
+    folder = open_location("--data_dir", str(builder.data_dir), None, Account())
     return Prepared(folder, column_roles.parse(keys.columns, ("image", "label")))
 
 

@@ -112,19 +112,13 @@ class Template:
         return next((token for token in self._special_tokens if following.startswith(token)), None)
 
     def spans(
-        self,
-        text: str,
-        messages: Sequence[Message],
-        turns: Sequence[int],
-        options: Mapping[str, Any],
-        *,
-        by_excerpts: bool = True,
+        self, text: str, messages: Sequence[Message], turns: Sequence[int], options: Mapping[str, Any]
     ) -> list[Span]:
         """Find the character span of each assistant turn in the rendered `text`, with its end-of-turn token."""
         tagged = self._find_tagged_spans(text, messages, options)
         if tagged:
             return [self._extend_to_end_of_turn(text, tagged[turn]) for turn in turns]
-        if not by_excerpts or len(turns) <= 2 * EXCERPT_TURNS:
+        if len(turns) <= 2 * EXCERPT_TURNS:
             return [self._find_span(text, messages, turn, options) for turn in turns]
         # A long chat: locate a few turns per excerpt, and use the whole chat only where an excerpt renders differently.
         spans: list[Span] = []

@@ -19,7 +19,6 @@ from crossover_jax.trainer.configs.config import basis, choose, is_given, is_ope
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import ADAMS, BY_TIME, DEFAULTS, KEYS
 from crossover_jax.trainer.data import DATASETS, DataMissing, search
-from crossover_jax.trainer.data.rules import get_reader_rules
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.settings.checks import flat_settings, list_model_options
 from crossover_jax.trainer.settings.old_runs import has_ignored_epochs
@@ -84,21 +83,14 @@ def choose_augmentation(config: ConfigDict) -> None:
 
 
 def prefer_given_test_split(config: ConfigDict, recorded: StoredSettings) -> None:
-    """Evaluate --data on its test split, and not its validation split, if the user has named `test`.
-
-    A stored run that has named it before keeps the split that it got then, unless the user allows a change.
-    """
+    """Evaluate --data on its test split, and not its validation split, if the user has named `test`."""
     key = "dataset.eval_split"
     if not is_given(config, key) or config[key] != "test" or config.dataset.name != tasks.FILES:
         return
     # A config.json without its origins passes every value off as the user's.
     is_from_run = basis(config).repeated is not None and setting(config, key).depth > 0
-    is_new = recorded.given is not None and recorded.given.get(key) != "test" and not is_from_run
-    if is_new or key in recorded.may_change:
-        for name in ("dataset.prefer_test", "dataset.requires_test"):
-            if not is_given(config, name):
-                choose(config, name, True)
-    elif is_open(config, "dataset.prefer_test"):
+    is_asked = not is_from_run or key in recorded.may_change
+    if is_open(config, "dataset.prefer_test") or (is_asked and not is_given(config, "dataset.prefer_test")):
         choose(config, "dataset.prefer_test", True)
 
 
@@ -191,6 +183,6 @@ def avoid_all_pairs_on_tpus(config: ConfigDict, platform: str) -> None:
 def pin_date(config: ConfigDict) -> None:
     """Fix the date that chat templates print, so that all hosts and later resumes use the same."""
     dataset = config.dataset
-    if dataset.name == tasks.FILES and dataset.date is None and get_reader_rules(dataset.reader_version).records_date:
+    if dataset.name == tasks.FILES and dataset.date is None:
         days = processes.fetch(np.array([datetime.date.today().toordinal()], np.int32))
         choose(config, "dataset.date", datetime.date.fromordinal(int(days[0])).isoformat())

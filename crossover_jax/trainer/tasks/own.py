@@ -14,7 +14,6 @@ from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs import default, fashion_mnist
 from crossover_jax.trainer.configs.config import recording_reads, setting, settings
-from crossover_jax.trainer.data.grain_pipelines import as_in_version_2
 from crossover_jax.trainer.data.pipelines import evaluation_split, training_split
 from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.processes import caller_mesh
@@ -40,8 +39,6 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
 def _with_splits(task: Task, config: ml_collections.ConfigDict) -> Task:
     """Convert the task's training and evaluation data, of any supported type, to the trainer's `Split`s."""
     train_data, eval_data = task.train_data, task.eval_data
-    if config.task_version == 2:
-        train_data, eval_data = as_in_version_2(train_data, "train_data"), as_in_version_2(eval_data, "eval_data")
     has_steps = config.steps is not None
     train_data = training_split(train_data, task.preprocess, batch_size=config.batch_size, has_steps=has_steps)
     if isinstance(train_data, Ordered) and config.on_nan == "rollback":

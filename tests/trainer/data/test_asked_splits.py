@@ -75,19 +75,11 @@ def test_a_test_split_of_tfds_without_labels_is_refused(tmp_path):
         tasks.make_task(load(None, tmp_path / "pets", SIZES, "test"))
 
 
-@pytest.mark.parametrize("write", [write_folders, write_text])
-def test_a_stored_run_keeps_the_data_that_it_got_and_is_told(write, tmp_path, capsys):
-    config = load(write, tmp_path / "all", SIZES, "test")
-    of_0_10 = StoredSettings(as_json(config) | {"dataset.requires_test": False}, given_values(config))
-    assert len(tasks.make_task(with_config_rules(config, of_0_10)).eval_data) == SIZES["validation"]
-    assert "WARNING: this run keeps the held-out data" in capsys.readouterr().out
-
-
 @pytest.mark.parametrize("write", [write_tables, write_text])
-@pytest.mark.parametrize(("before", "allowed"), [(None, []), ("validation", []), ("test", ["dataset.eval_split"])])
+@pytest.mark.parametrize(("before", "allowed"), [(None, []), ("validation", []), ("test", [])])
 def test_a_stored_run_that_is_now_asked_for_the_test_split_gets_it(write, before, allowed, tmp_path):
     began = load(write, tmp_path / "all", SIZES, before)
-    recorded = StoredSettings(as_json(began) | {"dataset.requires_test": False}, given_values(began), allowed)
+    recorded = StoredSettings(as_json(began) | {"dataset.prefer_test": False}, given_values(began), allowed)
     config = with_config_rules(load(write, tmp_path / "all", SIZES, "test"), recorded)
     assert len(tasks.make_task(config).eval_data) == SIZES["test"]
 

@@ -71,12 +71,6 @@ def test_each_epoch_of_grain_has_its_own_augmentation(pipeline):
     np.testing.assert_array_equal(np.sort(epochs), np.sort(first(NOISY.repeat()).reshape(3, 24)))
 
 
-def test_a_run_of_version_0_4_keeps_its_reading_of_grain():
-    np.testing.assert_array_equal(
-        read(checked(NOISY, task_version=1)), first(NOISY)[shuffle_indices(np.arange(72), 24, 0)]
-    )
-
-
 def reusing_its_array():
     array = np.zeros(())
     for number in itertools.count():
@@ -132,13 +126,6 @@ def test_the_examples_are_those_of_grain_s_last_batches(name):
     task = checked(BATCHED[name], BATCHED[name], task_version=3)
     np.testing.assert_array_equal(read(task, len(expected) // BATCH), expected)
     np.testing.assert_array_equal(task.eval_data.read(np.arange(len(expected)), None), expected)
-
-
-def test_a_run_of_version_0_5_keeps_its_reading_of_batches(capsys):
-    assert read(checked(BATCHED["windows"], task_version=2)).shape == (72,)
-    assert "WARNING" not in capsys.readouterr().out
-    assert read(checked(BATCHED["threads"], task_version=2)).shape == (72, 4)
-    assert "each of grain's batches in `train_data` for one example" in capsys.readouterr().out
 
 
 WITH_PROCESSES = """

@@ -1,4 +1,4 @@
-"""Held-out data are never trained on silently, and stored runs keep their splits."""
+"""Held-out data are never trained on silently."""
 
 import json
 import pathlib
@@ -10,9 +10,7 @@ from crossover_jax.trainer.data import images
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import listing
 from crossover_jax.trainer.data.images import doubts
-from crossover_jax.trainer.settings.resolve import with_config_rules
 from crossover_jax.trainer.settings.revisions import pin_revisions
-from crossover_jax.trainer.settings.stored import StoredSettings
 from tests.trainer.data.hub_layouts import write
 from tests.trainer.documents import stored
 from tests.trainer.documents.reading import jsonl, load, load_whole_file, texts, write_data_file
@@ -34,14 +32,11 @@ PAIRS = [
 
 
 @pytest.mark.parametrize("pair", [*PAIRS, ("chat", "chat_test")], ids=" ".join)
-def test_text_is_held_out_by_its_name_but_not_in_a_stored_run(pair, tmp_path, capsys):
+def test_text_is_held_out_by_its_name(pair, tmp_path, capsys):
     train, held_out = (f"{name}.jsonl" for name in pair)
     write(tmp_path, [train, held_out])
     assert list(map(texts, load(tmp_path))) == [[train], [held_out]]
     assert "warning" not in capsys.readouterr().out
-    other = write_data_file(tmp_path / ".other.txt", "other")
-    assert texts(load(tmp_path, other, reader_version=2)[0]) == sorted([train, held_out])
-    assert "warning: 1 file trained on despite the name" in capsys.readouterr().out
 
 
 def tables(root, names):
@@ -61,12 +56,6 @@ def test_images_and_sheets_have_the_same_words(train, held_out, tmp_path):
         assert (len(data.train), len(data.evaluation)) == (4, 4)
     book = stored.workbook(**{name: [["text"], [name]] for name in (train, held_out)})
     assert texts(load_whole_file(write_data_file(tmp_path / "a.xlsx", book))) == [train]
-
-
-def test_a_stored_run_keeps_its_images_and_sheets(tmp_path):
-    assert len(images.load(tables(tmp_path, ["train", "tests"]), held_out=0.1, reader_version=2).train) == 6
-    book = stored.workbook(trn=[["text"], ["a"]], tst=[["text"], ["b"]])
-    assert texts(load_whole_file(write_data_file(tmp_path / "a.xlsx", book), reader_version=2)) == ["a", "b"]
 
 
 def write_flagged_table(root, header, training, held_out):
@@ -90,12 +79,11 @@ def write_flagged_table(root, header, training, held_out):
     ],
     ids=lambda columns: columns[0],
 )
-def test_a_column_of_yes_and_no_splits_the_rows_of_a_new_run(columns, tmp_path):
+def test_a_column_of_yes_and_no_splits_the_rows(columns, tmp_path):
     root = write_flagged_table(tmp_path, *columns)
     assert sorted(images.load(root, held_out=0.5).evaluation.source.entries[i].key for i in range(4)) == sorted(
         f"{row}.png" for row in range(8, 12)
     )
-    assert len(images.load(root, held_out=0.5, reader_version=3).train) == (8 if columns[0] == "is_valid" else 6)
 
 
 @pytest.mark.parametrize("columns", [("use", "train", "test"), ("valid", "0", "1")], ids=lambda columns: columns[0])
@@ -114,15 +102,11 @@ def test_a_label_that_stands_for_a_missing_value_or_an_error_is_a_warning():
         assert any("in a class called" in line for line in account.lines()) == (name in placeholders), name
 
 
-def test_only_a_new_run_takes_the_latest_rules(tmp_path):
-    config = trainer.load_config(model="decoder", data=str(write(tmp_path, ["a.txt"])))
-    assert with_config_rules(config).dataset.reader_version == 4
-    assert with_config_rules(config, StoredSettings({"dataset.reader_version": 2})).dataset.reader_version == 2
-
-
 def test_what_may_be_held_out_under_another_name_is_a_warning(tmp_path, capsys):
     load(write(tmp_path / "a", ["train.jsonl", "unseen.jsonl"]))
     assert "warning: 1 file of no split trained on" in capsys.readouterr().out
+    load(write(tmp_path / "d", ["chats.jsonl", "blood_test.jsonl"]))
+    assert "warning: 1 file trained on despite the name" in capsys.readouterr().out
     images.load(tables(tmp_path / "b", ["train", "unseen"]), held_out=0.1)
     assert "warning: 1 table of no split" in capsys.readouterr().out
     for row in ({"text": "a"}, {"question": "q", "answer": "a"}):
@@ -134,7 +118,6 @@ def test_a_link_does_not_bring_held_out_text_into_training(tmp_path):
     write(tmp_path, ["train/a.txt", "test/b.txt"])
     (tmp_path / "train" / "more").symlink_to("../test")
     assert list(map(texts, load(tmp_path))) == [["train/a.txt"], ["test/b.txt"]]
-    assert texts(load(tmp_path, reader_version=2)[0]) == ["test/b.txt", "train/a.txt"]
 
 
 @pytest.mark.parametrize("theirs", OF_DATASETS, ids=lambda theirs: theirs["files"])
@@ -144,12 +127,6 @@ def test_a_repository_has_the_splits_that_datasets_gives_it(theirs, hub, tmp_pat
         [source.name.removeprefix(f"{URL}/") for source in part] for part in listing.files(URL, None)[:2]
     )
     assert (train, held_out) == (theirs["train"], theirs.get("validation", theirs.get("test", [])))
-
-
-def test_a_stored_run_keeps_its_files_of_the_hub(hub, tmp_path):  # noqa: F811  # a fixture
-    names = ["data/train-00000-of-00001.jsonl", "raw/dump.jsonl", "requirements.txt"]
-    hub.publish("me/set", write(tmp_path, names), kind="dataset")
-    assert texts(load_whole_file(URL, reader_version=2)) == names
 
 
 @pytest.mark.parametrize("revision", ["refs%2Fconvert%2Fparquet", "refs/convert/parquet"])

@@ -30,10 +30,9 @@ def test_choices_are_labelled_like_the_answer(choices, answer, shown, warns):
 
 
 @pytest.mark.parametrize("name", ["lines.jsonl", "pandas.csv", "structs.parquet"])
-def test_they_are_in_every_format_but_not_in_a_stored_run(name, tmp_path):
+def test_they_are_in_every_format(name, tmp_path):
     path = write_data_file(tmp_path / name, stored.WAYS[name]([ROW]))
     assert "Q\n\n0. stone\n1. apple" in texts(load_whole_file(path))[0]
-    assert "Q\n\nstone\napple" in texts(load_whole_file(path, reader_version=2))[0]
 
 
 @pytest.mark.parametrize("answer", [2, -1, "C"])

@@ -1,9 +1,8 @@
-"""Workbooks, code pages, saved data sets and the Hub; what a file has beside its rows; and the files of stored runs."""
+"""Workbooks, code pages, saved data sets and the Hub, and what a file has beside its rows."""
 
 import datetime
 import json
 import os
-import pathlib
 import re
 
 import pytest
@@ -13,12 +12,11 @@ from crossover_jax.trainer.data import hub_datasets
 from crossover_jax.trainer.data.documents import parallel, sources, tokenizing
 from crossover_jax.trainer.huggingface import tokenizer
 from crossover_jax.trainer.planning.inspection import inspect_data
-from tests.trainer.documents import released_files, stored, tokenizer_cases
+from tests.trainer.documents import stored, tokenizer_cases
 from tests.trainer.documents.chats import assistant, user, with_template
 from tests.trainer.documents.reading import EOS, jsonl, load, load_whole_file, mark_trained_text, texts, write_data_file
 from tests.trainer.hub_server import hub as hub
 
-RELEASED = json.loads(pathlib.Path(__file__).with_name("released.json").read_text())
 CHATS = [{"messages": [user(f"Double {number}"), assistant(str(2 * number))], "id": number} for number in range(40)]
 SENTENCES = {
     "cp1250": ["Dzień dobry, jak się masz? Było miło.", "Příliš těžké, děkuji."],
@@ -117,7 +115,6 @@ def test_a_mapping_holds_in_every_format(name, tmp_path):
         ({"columns": "answer=reply"}, "write reply=answer"),
         ({"columns": "id"}, "pairs COLUMN=ROLE"),
         ({"encoding": "hex"}, "must be an encoding of text"),
-        ({"reader_version": 5}, "must be from 1 to 4"),
     ],
 )
 def test_a_wrong_setting_is_named(setting, cause, tmp_path):
@@ -140,25 +137,10 @@ def test_a_template_whose_end_of_turn_is_no_token_is_a_warning(name, warns, tmp_
     assert bool(re.search("warning: 40 of 40 rows .* no stop token.* eos_token", capsys.readouterr().out)) == warns
 
 
-# Stored runs
-
-
-@pytest.mark.parametrize("name", RELEASED)
-def test_a_stored_run_keeps_its_tokens_and_so_do_files_that_were_read_rightly(name, tiny, tmp_path):
-    files = (released_files.READ_RIGHTLY | released_files.MISREAD)[name]
-    assert released_files.digests(files, tmp_path, tiny["qwen"], reader_version=1) == RELEASED[name]
-    is_same = released_files.digests(files, tmp_path, tiny["qwen"]) == RELEASED[name]
-    assert is_same == (name in released_files.READ_RIGHTLY)
-
-
-def test_a_template_prints_the_day_of_the_run_which_an_old_cache_still_tells(tmp_path, cache_folder):
+def test_a_template_prints_the_day_of_the_run(tmp_path):
     path = write_data_file(tmp_path / "a.jsonl", jsonl(CHATS))
     then = load_whole_file(path, using=with_template("dated"), date="2025-01-31")
     assert texts(then)[0].startswith("31 Jan 2025")
-    summary = json.dumps({"counts": {"rows": 40, "noted": {}}, "parts": [then.part]})
-    noon = datetime.datetime(2025, 1, 31, 12).timestamp()
-    os.utime(write_data_file(cache_folder / "tokens" / "old" / "summary.json", summary), (noon, noon))
-    assert load_whole_file(path, using=with_template("dated"), reader_version=1).digest == then.digest
 
 
 # The Hub

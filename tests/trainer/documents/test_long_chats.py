@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.huggingface import template, tokenizer
 from tests.trainer.documents import tokenizer_cases as cases
 from tests.trainer.documents.chats import assistant, turns, user
@@ -28,9 +29,9 @@ def test_masks_are_those_of_the_whole_chat(name, tiny, tmp_path, monkeypatch):
     path = write_data_file(tmp_path / "a.jsonl", chat(30, with_tools=name == "qwen"))
     (ours,) = mark_trained_text(load_whole_file(path, using=tiny[name], sequence=4096), tiny[name])
     monkeypatch.setattr(tokenizer, "FEW_OFFSETS", 999)
-    assert [ours] == mark_trained_text(
-        load_whole_file(path, using=tiny[name], sequence=4096, reader_version=2), tiny[name]
-    )
+    monkeypatch.setattr(template, "EXCERPT_TURNS", 999)
+    monkeypatch.setenv(cache.VARIABLE, str(tmp_path / "cache"))  # or the first tokens would be read again
+    assert [ours] == mark_trained_text(load_whole_file(path, using=tiny[name], sequence=4096), tiny[name])
     assert ours.count("«") == 26
 
 

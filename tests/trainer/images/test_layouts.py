@@ -12,7 +12,6 @@ from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images.detection import looks_like_images
 from crossover_jax.trainer.data.images.locations import open_location
 from crossover_jax.trainer.data.images.packed import ArrowFile, PackedImages
-from crossover_jax.trainer.data.rules import LATEST_RULES
 from tests.trainer.images.labelled import (
     DECLARED,
     PETS,
@@ -259,5 +258,5 @@ def test_tables_in_a_bucket(tmp_path, bucket):
 def test_the_cached_images_of_a_table_follow_its_column_and_its_file(tmp_path):
     for columns in ({"front": [b"a"], "back": [b"b"]}, {"front": [b"another"]}):
         (tmp_path / "t.parquet").write_bytes(parquet(columns))
-        table = ArrowFile(open_location("--data", tmp_path, None, Account(), LATEST_RULES), "t.parquet")
+        table = ArrowFile(open_location("--data", tmp_path, None, Account()), "t.parquet")
         assert {name: [PackedImages(table, name).open(1).read()] for name in columns} == columns

@@ -1,4 +1,4 @@
-"""What a run keeps of its reading: in its export, for other sites, and across versions. And what `inspect` shows."""
+"""What a run keeps of its reading: in its export, and for other sites. And what `inspect` shows."""
 
 import pathlib
 import shutil
@@ -12,7 +12,6 @@ from crossover_jax.trainer import export, tasks, train
 from crossover_jax.trainer.tasks.images import classify, inspection, pretrained
 from crossover_jax.trainer.tasks.images.training import shared_settings
 from tests.released.archives import unpack_archive
-from tests.trainer.helpers import read_rows
 from tests.trainer.hub_server import hub  # noqa: F401  # a fixture
 from tests.trainer.images import resnets
 from tests.trainer.images.labelled import check_labels_and_count, pack_images, pictures, write
@@ -37,15 +36,6 @@ def config(tmp_path, monkeypatch):
 def held_out_loss(model):
     files = sorted(pathlib.Path("photos/TestSet").glob("*/*"))
     return np.mean([-np.log(row[file.parent.name]) for file, row in zip(files, classify(model, files), strict=True)])
-
-
-def test_a_run_that_0_3_misread_goes_on_as_it_began_and_exports(config, tmp_path, capsys):
-    uninterrupted = read_rows(tmp_path / "run")[-1]
-    train.train(config, "run")
-    assert "after step 3" in capsys.readouterr().out
-    assert read_rows(tmp_path / "run")[-1]["train/loss"] == pytest.approx(uninterrupted["train/loss"], rel=1e-5)
-    assert export.export("run", "out").loss == pytest.approx(0.7352, abs=1e-4)
-    assert pretrained.find("out", {}).weights.classes == ["TestSet", "TrainSet"]
 
 
 def test_a_new_run_reads_those_files_rightly_and_its_export_keeps_the_scale(config):

@@ -25,7 +25,7 @@ def read_parquet(path: pathlib.Path, advance: Callable[[int], None], schema: Sch
         number = 1
         for batch in arrow_batches.read_parquet(path, wanted):
             advance(size * len(batch) // file.metadata.num_rows)
-            yield from enumerate(_convert_to_dicts(batch, file.schema_arrow.names, schema), number)
+            yield from enumerate(_convert_to_dicts(batch, file.schema_arrow.names), number)
             number += len(batch)
 
 
@@ -39,7 +39,7 @@ def read_arrow(path: pathlib.Path, advance: Callable[[int], None], schema: Schem
         for batch in arrow_batches.read_arrow(path, reader, wanted):
             advance(file.tell() - position)
             position = file.tell()
-            yield from enumerate(_convert_to_dicts(batch, reader.schema.names, schema), number)
+            yield from enumerate(_convert_to_dicts(batch, reader.schema.names), number)
             number += len(batch)
 
 
@@ -47,19 +47,16 @@ def _select_columns(fields: pyarrow.Schema, schema: Schema) -> list[str]:
     """Validate a table's column names, and return those worth reading: known columns and string columns."""
     if not schema.is_header(tuple(fields.names)):
         raise schema.unknown(fields.names, None)
-    # Only reader version 1 sets `restore`. It reads just the known columns.
-    if schema.restore is not None:
-        return list(filter(schema.is_known, fields.names))
     if len(set(fields.names)) < len(fields):
         raise BadInput(f"the table must name each column once, got {', '.join(fields.names)}: rename one")
     return [field.name for field in fields if schema.is_known(field.name) or "string" in str(field.type)]
 
 
-def _convert_to_dicts(batch: pyarrow.RecordBatch, names: list[str], schema: Schema) -> Iterator[dict[str, Any]]:
+def _convert_to_dicts(batch: pyarrow.RecordBatch, names: list[str]) -> Iterator[dict[str, Any]]:
     columns = {name: [UNREAD] * len(batch) for name in names}
     for field, column in zip(batch.schema, batch.columns, strict=True):
         values = column.to_pylist(maps_as_pydicts="strict")
-        restore = schema.restore or _make_restorer(field.type, depth=0)
+        restore = _make_restorer(field.type, depth=0)
         columns[field.name] = values if restore is None else [_apply_restorer(restore, value) for value in values]
     return (dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True))
 

@@ -28,14 +28,12 @@ class Builder:
         mapping: Mapping[str, str],
         has_template: bool,
         remarks: list[Remark],
-        labels_choices: bool,
     ):
         self._row = row
         self._layout = layout
         self._mapping = mapping
         self._has_template = has_template
         self._remarks = remarks
-        self._labels_choices = labels_choices
         # The role of the column that holds the answer to train on.
         self._answering = "chosen" if "chosen" in layout else "answer"
         self.used: dict[str, str] = {}
@@ -212,7 +210,7 @@ class Builder:
 
     def _label_choices(self, column: str) -> list[str] | None:
         """Return a multiple-choice column as labelled lines, or None if it needs no labels."""
-        if not self._labels_choices or canonical_name(column) not in choices.NAMES:
+        if canonical_name(column) not in choices.NAMES:
             return None
         return choices.add_labels(column, self._row[column], self._cell(self._answering), self._remarks)
 

@@ -16,7 +16,7 @@ from crossover_jax.trainer.data.documents.builder import Builder, describe_readi
 from crossover_jax.trainer.data.documents.kinds import EMPTY, MAPPING, Document, Remark, Tally
 from crossover_jax.trainer.data.documents.layouts import Layout, canonical_name
 from crossover_jax.trainer.data.documents.sources import BadInput
-from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
+from crossover_jax.trainer.data.split_names import HELD_OUT, SPLITS
 from crossover_jax.trainer.quoting import for_shell
 
 
@@ -35,10 +35,9 @@ class Reader:
       dropping: the label columns whose value 0 or "no" excluded a row from training.
     """
 
-    def __init__(self, mapping: Mapping[str, str], *, has_template: bool, labels_choices: bool = True):
+    def __init__(self, mapping: Mapping[str, str], *, has_template: bool):
         self._mapping = mapping
         self._has_template = has_template
-        self._labels_choices = labels_choices
         # The columns with nested fields in the mapping, such as `translation` for `translation.en`.
         self._parents = {column[: dot.start()] for column in mapping for dot in re.finditer(r"\.", column)}
         self._layout = functools.lru_cache(maxsize=256)(self._choose_layout)
@@ -57,7 +56,7 @@ class Reader:
         if flags := self._find_flag_columns(row, layout):
             filled = tuple(column for column in filled if column not in flags)
             layout = self._layout(tuple(column for column in row if column not in flags), filled) or {}
-        builder = Builder(row, layout, self._mapping, self._has_template, remarks, self._labels_choices)
+        builder = Builder(row, layout, self._mapping, self._has_template, remarks)
         if self._is_marked_bad(row, layout.get("label", ()) + flags, builder.used, remarks):
             return None
         document = builder.document() if layout else ""
@@ -218,7 +217,7 @@ class Reader:
 def _names_held_out(values: Sequence[Any]) -> bool:
     """Return whether any cell names an evaluation split, such as "test", which suggests a column of splits."""
     words = {value for value in values if type(value) is str and len(value) < 16}
-    return any(VOCABULARY.splits.get(word.strip().lower()) in HELD_OUT for word in words)
+    return any(SPLITS.get(word.strip().lower()) in HELD_OUT for word in words)
 
 
 def _describe_columns(row: Mapping[str, Any]) -> Iterable[str]:

@@ -104,7 +104,6 @@ class Encoder:
     def __init__(self, tokenizer: Tokenizer, reading: Reading):
         self._tokenizer = tokenizer
         self._reading = reading
-        self._rules = reading.rules
         self._reader = reading.reader(has_template=tokenizer.has_template)
         self._dialect = functools.cache(Dialect)
 
@@ -177,7 +176,7 @@ class Encoder:
             remarks.append(NO_TOOLS)
             messages = [{**each, "content": each.get("content") or "", "tool_calls": None} for each in chat.messages]
             chat = Chat(messages, {**chat.options, "tools": None}, chat.first_trained)
-        return self._dialect(template).adapted(chat, remarks) if self._rules.adapts_chats else chat
+        return self._dialect(template).adapted(chat, remarks)
 
     def _apply_loss_mask(self, draft: _Rendered, text_ids: Ids, remarks: list[Remark], counts: Counts) -> Masked | None:
         """Mark the tokens that the loss ignores. Return None if the document is too long or has no target."""
@@ -193,11 +192,8 @@ class Encoder:
         require_embedded(ids, tokenizer, self._reading.vocab_size)
         if isinstance(source, Chat):
             template = self._get_chat_template(source)
-            spans = template.spans(
-                text, source.messages, turns, source.options, by_excerpts=self._rules.renders_excerpts
-            )
-            if self._rules.adapts_chats:
-                remarks.extend(audit.check(source, text, dict(zip(turns, spans, strict=True)), template))
+            spans = template.spans(text, source.messages, turns, source.options)
+            remarks.extend(audit.check(source, text, dict(zip(turns, spans, strict=True)), template))
             trained = tokenizer.tokens_within(text, ids, spans)
             key = hash_text("".join(message.get("content") or "" for message in source.messages))
             counts.chats += 1

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import cells, code_pages, json_rows, spreadsheets, tables
 from crossover_jax.trainer.data.documents.sources import BadInput, Rows, Schema, Source, read_bytes, read_text
-from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
 
 FORMATS = {
     ".txt": "plain",
@@ -61,7 +60,6 @@ def table_rows(
     is_header: Callable[[tuple[str, ...]], bool],
     encoding: str | None = None,
     account: Account | None = None,
-    rules: Rules = LATEST_RULES,
 ) -> Iterator[tuple[int, dict[str, Any]]]:
     """Yield the numbered rows of any table, such as one of image labels, with all columns.
 
@@ -74,9 +72,7 @@ def table_rows(
             f"the columns must be known, got {names}: give them roles with --config.dataset.columns", number
         )
 
-    schema = Schema(
-        is_header, bool, lambda _, first: isinstance(first, dict) and is_header(tuple(first)), unknown, rules=rules
-    )
+    schema = Schema(is_header, bool, lambda _, first: isinstance(first, dict) and is_header(tuple(first)), unknown)
     source = Source(path, name)
     file_report = Account()
     try:

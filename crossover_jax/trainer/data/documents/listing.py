@@ -9,12 +9,10 @@ from typing import NamedTuple
 
 from crossover_jax.trainer.data import cache, hub_datasets, text
 from crossover_jax.trainer.data.account import Account
-from crossover_jax.trainer.data.documents import version1
 from crossover_jax.trainer.data.documents.formats import FORMATS
 from crossover_jax.trainer.data.documents.sources import Source
 from crossover_jax.trainer.data.documents.splits import Splits, assign_hub_splits, assign_local_splits, path_names
-from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
-from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
+from crossover_jax.trainer.data.split_names import HELD_OUT, split_of, splits_in
 from crossover_jax.trainer.files.paths import is_bucket
 from crossover_jax.trainer.quoting import one_line
 
@@ -46,22 +44,16 @@ class _Location(NamedTuple):
     selection: hub_datasets.Selection | None
 
 
-def files(
-    data: str,
-    eval_data: str | None,
-    revision: str | None = None,
-    rules: Rules = LATEST_RULES,
-    eval_split: str | None = None,
-) -> Listing:
+def files(data: str, eval_data: str | None, revision: str | None = None, eval_split: str | None = None) -> Listing:
     """List the training and evaluation files of --data and --eval_data, downloading them if needed.
 
     Raises `ValueError` if either has none that can be read, or if there is no `eval_split`. None lets the files decide.
     """
-    locations = [_list_location("--data", data, revision, rules)]
+    locations = [_list_location("--data", data, revision)]
     readable, splits, _, selection = locations[0]
     train = readable
     held_out = []
-    if splits["validation"] or splits["test"] or (selection is not None and rules.follows_datasets):
+    if splits["validation"] or splits["test"] or selection is not None:
         train = splits["train"] or splits[None]  # an all.jsonl beside train.jsonl would have the held-out rows too
         held_out = splits["validation"] or splits["test"]
     if not train:
@@ -70,9 +62,7 @@ def files(
     if eval_split is not None and eval_data is None:
         held_out = _get_named_split({**(splits if held_out else {}), "train": train}, eval_split, data)
     if eval_data is not None:
-        locations.append(
-            _list_location("--eval_data", eval_data, hub_datasets.revision_for(eval_data, data, revision), rules)
-        )
+        locations.append(_list_location("--eval_data", eval_data, hub_datasets.revision_for(eval_data, data, revision)))
         readable, splits, _, _ = locations[1]
         held_out = splits["validation"] or splits["test"] or readable
         # Files that name no held-out split are the test data that the user means.
@@ -94,7 +84,7 @@ def files(
 def _get_named_split(splits: Splits, split: str, location: str) -> list[Source]:
     """Return the files of the split that the user names. Raises `ValueError`."""
     named = {name: sources for name, sources in splits.items() if name and sources}
-    name = VOCABULARY.split_of(split) if split.isalpha() else None
+    name = split_of(split) if split.isalpha() else None
     if name not in named:
         raise ValueError(
             f"`config.dataset.eval_split` must be one of the splits of {location}, {', '.join(named) or 'none'}, got "
@@ -103,18 +93,17 @@ def _get_named_split(splits: Splits, split: str, location: str) -> list[Source]:
     return named[name]
 
 
-def _list_location(flag: str, location: str, revision: str | None, rules: Rules) -> _Location:
+def _list_location(flag: str, location: str, revision: str | None) -> _Location:
     """List the files at one location, and sort them into splits and files to skip."""
     selection = None
     if hub_datasets.is_hub(location):
-        selection = hub_datasets.select(location, revision, rules)
+        selection = hub_datasets.select(location, revision)
         sources = _make_hub_sources(selection, selection.names)
         skipped = dict.fromkeys(_make_hub_sources(selection, selection.others), "not in this subset and these splits")
     else:
         sources = [Source(path, _display_name(location, path)) for path in text.files(location, flag)]
         skipped = dict.fromkeys(_find_hidden(location), "hidden")
-        if rules.skips_linked_copies:
-            skipped |= dict.fromkeys(_find_linked_copies(sources), LINKED_REASON)
+        skipped |= dict.fromkeys(_find_linked_copies(sources), LINKED_REASON)
     if not sources:
         raise ValueError(
             f"`{flag}` must be a file, a folder with files, or a pattern such as 'texts/**/*.txt', got {location}, "
@@ -123,13 +112,12 @@ def _list_location(flag: str, location: str, revision: str | None, rules: Rules)
     location_path = pathlib.PurePath(location)
     names_a_file = len(sources) == 1 and sources[0].path.name == location_path.name and not os.path.isdir(location)
     names_a_suffix = glob.has_magic(location) and location_path.suffix and not glob.has_magic(location_path.suffix)
-    suffixes = FORMATS if rules.has_column_roles else version1.SUFFIXES
     # A file that the user has named directly is always read.
     for source in () if names_a_file else sources:
-        is_of_program = rules.follows_datasets and source.plain_name in PROGRAM_FILES
+        is_of_program = source.plain_name in PROGRAM_FILES
         if is_of_program or ABOUT_THE_DATA.fullmatch(source.plain_name) or "__MACOSX" in source.path.parts:
             skipped[source] = "about the data"
-        elif not names_a_suffix and source.suffix not in suffixes:
+        elif not names_a_suffix and source.suffix not in FORMATS:
             skipped[source] = f"suffix {source.suffix}" if source.suffix else "no suffix"
     skipped |= dict.fromkeys(
         _find_exported_originals([source for source in sources if source not in skipped]), "also in another format"
@@ -137,13 +125,13 @@ def _list_location(flag: str, location: str, revision: str | None, rules: Rules)
     readable = [source for source in sources if source not in skipped]
     if not readable:
         raise ValueError(
-            f"`{flag}` must hold files that end in {', '.join(suffixes)}, got only {join_names(sources)}: name a "
+            f"`{flag}` must hold files that end in {', '.join(FORMATS)}, got only {join_names(sources)}: name a "
             "file, or a pattern such as 'texts/**/*.tex', to read others as plain text."
         )
-    if selection is not None and not selection.splits and rules.follows_datasets:
-        return _Location(readable, assign_hub_splits(readable, rules.text_names), skipped, selection)
-    if selection is None or not selection.splits:
-        return _Location(readable, assign_local_splits(readable, rules), skipped, selection)
+    if selection is not None and not selection.splits:
+        return _Location(readable, assign_hub_splits(readable), skipped, selection)
+    if selection is None:
+        return _Location(readable, assign_local_splits(readable), skipped, selection)
     splits: Splits = {None: []}
     for split, names in selection.splits.items():
         splits[split] = [source for source in _make_hub_sources(selection, names) if source not in skipped]
@@ -174,9 +162,9 @@ def _report_unread_files(
 
 
 def _warn_of_names(readable: Sequence[Source], train: set[Source], account: Account) -> None:
-    """Warn of training files whose names suggest evaluation data. This always uses the latest split keywords."""
+    """Warn of training files whose names suggest evaluation data."""
     named = {
-        source: {split for name in names for split in VOCABULARY.splits_in(name)}
+        source: {split for name in names for split in splits_in(name)}
         for source, names in zip(readable, path_names(readable), strict=True)
         if source in train
     }

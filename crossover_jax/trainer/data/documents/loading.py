@@ -7,11 +7,10 @@ import ml_collections
 
 from crossover_jax.trainer.configs.config import is_given
 from crossover_jax.trainer.data import asked_splits, column_roles
-from crossover_jax.trainer.data.documents import code_pages, layouts, listing, report, store, version1
+from crossover_jax.trainer.data.documents import code_pages, layouts, listing, report, store
 from crossover_jax.trainer.data.documents.packed import Packed
 from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import Source
-from crossover_jax.trainer.data.rules import LATEST, get_reader_rules
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 from crossover_jax.trainer.processes import say
 
@@ -32,7 +31,6 @@ def load(
     encoding: str | None = None,
     revision: str | None = None,
     date: str | None = None,
-    reader_version: int = LATEST,
     vocab_size: int | None = None,
     num_examples: int = 1,
 ) -> tuple[Packed, Packed]:
@@ -50,7 +48,6 @@ def load(
       encoding: the encoding of files that are not Unicode. None: Windows-1252, where that is plausible.
       revision: the commit of a data set of the Hub.
       date: the day that a chat template prints, as "2025-01-31". None: today.
-      reader_version: the rules by which files are read; a stored run keeps its own.
       vocab_size: the size of the model's embedding, which may lack some of the tokenizer's tokens.
       num_examples: how many documents are shown with their masks.
 
@@ -59,20 +56,14 @@ def load(
     """
     if sequence < 2:
         raise ValueError(f"`config.dataset.sequence` must be at least 2, got {sequence}.")
-    if not get_reader_rules(reader_version).has_column_roles and columns:
-        raise ValueError(
-            f"`config.dataset.reader_version` must be 2 or more with `config.dataset.columns`, got {reader_version}: "
-            "leave it out, in a new run."
-        )
     reading = Reading(
         sequence=sequence,
         mapping=tuple(column_roles.parse(columns, layouts.ROLES).items()),
         encoding=code_pages.normalize_encoding(encoding),
-        version=reader_version,
         vocab_size=vocab_size if vocab_size is not None and vocab_size < tokenizer.vocab_size else None,
         date=_parse_date(date) if tokenizer.prints_date else None,
     )
-    files = listing.files(str(data), None if eval_data is None else str(eval_data), revision, reading.rules, eval_split)
+    files = listing.files(str(data), None if eval_data is None else str(eval_data), revision, eval_split)
     for line in files.account.lines():
         say(line)
     if is_held_out_given and files.held_out and eval_data is None:
@@ -103,7 +94,7 @@ def load_dataset(
     dataset: ml_collections.ConfigDict, tokenizer: Tokenizer, *, vocab_size: int | None = None, num_examples: int = 1
 ) -> tuple[Packed, Packed]:
     """Load the packed training and evaluation sequences that `config.dataset` describes."""
-    train, evaluation = load(
+    return load(
         dataset.data_dir,
         dataset.eval_data,
         tokenizer,
@@ -115,12 +106,9 @@ def load_dataset(
         encoding=dataset.encoding,
         revision=dataset.revision,
         date=dataset.get("date"),
-        reader_version=dataset.reader_version,
         vocab_size=vocab_size,
         num_examples=num_examples,
     )
-    asked_splits.warn_of_stored_choice(dataset, evaluation.origin)
-    return train, evaluation
 
 
 def _tokenize_and_report(
@@ -128,13 +116,6 @@ def _tokenize_and_report(
 ) -> store.Entry:
     """Return the files' entry in the token cache, and print its report. Raises `ValueError` for too little text."""
     entry = store.entry(sources, tokenizer, reading, held_out=held_out)
-    # Runs of reader version 1 did not store the date that their template printed. Recover it from their cache entry.
-    if not reading.rules.records_date and reading.date == datetime.date.today():
-        for day, tokens_hash in version1.cached_days(entry.folder.parent, entry.counts.rows):
-            dated = store.entry(sources, tokenizer, reading._replace(date=day), held_out=held_out)
-            if dated.train.hash == tokens_hash:
-                entry = dated
-                break
     # A label column that excluded rows but also has values such as 2 is a class, not a filter. Tokenize again without
     # it.
     if class_columns := entry.counts.dropping & entry.counts.graded:

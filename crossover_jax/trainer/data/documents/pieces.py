@@ -36,7 +36,7 @@ class Writer:
         self._tokenizer = tokenizer
         self._sequence = reading.sequence
         self._vocab_size = reading.vocab_size
-        self._drops_spaces = reading.rules.drops_space_at_cuts and tokenizer.always_adds_space
+        self._drops_spaces = tokenizer.always_adds_space
         self._tokens = tokens
         self._index = index
         self._num_tokens = 0

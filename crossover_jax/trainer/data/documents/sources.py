@@ -16,7 +16,6 @@ from typing import IO, Any, NamedTuple
 
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import code_pages
-from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
 from crossover_jax.trainer.limits import MAX_ROW
 
 Rows = Iterator[tuple[int, Any]]  # (row number or first line number, row)
@@ -64,8 +63,6 @@ class Schema(NamedTuple):
     holds_rows: Callable[[str, Any], bool]  # whether a JSON list holds rows, given its key and first element
     # Makes the error for unknown columns, given their names and the line number.
     unknown: Callable[[Iterable[str], int | None], BadInput]
-    restore: Callable[[Any], Any] | None = None  # converts a Parquet cell; None converts it by its Arrow type
-    rules: Rules = LATEST_RULES
 
 
 def too_large(number: int | None = None) -> BadInput:

@@ -9,8 +9,7 @@ from typing import Any
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import sheet_sizes, tables
 from crossover_jax.trainer.data.documents.sources import BadInput, Rows, Schema
-from crossover_jax.trainer.data.rules import Rules
-from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
+from crossover_jax.trainer.data.split_names import HELD_OUT, split_of, words_of
 
 MIN_KEPT_COLUMNS = (
     64  # this many leading columns are kept even if empty, because a table without a header is read by position
@@ -25,7 +24,7 @@ def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
     """Yield the rows of every visible sheet that has a header, as strings, with their numbers. Raises `BadInput`."""
     errors = []
     has_rows = False
-    for name, grid in _read_sheets(path, schema.rules, account):
+    for name, grid in _read_sheets(path, account):
         top = enumerate(grid[: tables.TITLE_LINES + 1], 1)
         candidates = [tables.Header(number, list(map(_format_cell, cells)), "") for number, cells in top if any(cells)]
         try:
@@ -55,7 +54,7 @@ def read(path: pathlib.Path, schema: Schema, account: Account) -> Rows:
         raise NoTable(str(errors[0]), errors[0].number)
 
 
-def _read_sheets(path: pathlib.Path, rules: Rules, account: Account) -> Iterator[tuple[str, list[list[Any]]]]:
+def _read_sheets(path: pathlib.Path, account: Account) -> Iterator[tuple[str, list[list[Any]]]]:
     """Yield the name and cells of each visible sheet that is not meant for evaluation."""
     try:
         import python_calamine
@@ -65,7 +64,7 @@ def _read_sheets(path: pathlib.Path, rules: Rules, account: Account) -> Iterator
     try:
         with open(path, "rb") as file:
             workbook = python_calamine.CalamineWorkbook.from_filelike(file)
-        held_out = _find_evaluation_sheets(workbook.sheet_names, rules)
+        held_out = _find_evaluation_sheets(workbook.sheet_names)
         for sheet in workbook.sheets_metadata:
             if sheet.visible != python_calamine.SheetVisibleEnum.Visible:
                 account.note("sheet", f"`{sheet.name}` not read, as it is hidden", None)
@@ -73,11 +72,7 @@ def _read_sheets(path: pathlib.Path, rules: Rules, account: Account) -> Iterator
                 advice = "save it as a file for --eval_data, or rename it"
                 account.warn("sheet", f"`{sheet.name}` not read, as it is for evaluation", None, advice=advice)
             elif grid := workbook.get_sheet_by_name(sheet.name).to_python(skip_empty_area=False):
-                if (
-                    len(workbook.sheet_names) > 1
-                    and sheet.name not in held_out
-                    and VOCABULARY.split_of(sheet.name) in HELD_OUT
-                ):
+                if len(workbook.sheet_names) > 1 and sheet.name not in held_out and split_of(sheet.name) in HELD_OUT:
                     account.warn(
                         "sheet", f"`{sheet.name}` read despite its name", None, advice="to leave it out, hide it"
                     )
@@ -86,15 +81,14 @@ def _read_sheets(path: pathlib.Path, rules: Rules, account: Account) -> Iterator
         raise BadInput(f"the workbook is damaged or has a password ({error}): save it again") from None
 
 
-def _find_evaluation_sheets(sheets: list[str], rules: Rules) -> list[str]:
+def _find_evaluation_sheets(sheets: list[str]) -> list[str]:
     """Return the sheets whose names mark them as evaluation data.
 
     A name with other words, such as "Blood test", counts only beside a sheet for training.
     """
-    vocabulary = rules.text_names
-    has_train = rules.follows_datasets and "train" in map(vocabulary.split_of, sheets)
-    candidates = [name for name in sheets if has_train or len(vocabulary.words(name)) == 1]
-    return [name for name in candidates if vocabulary.split_of(name) in HELD_OUT]
+    has_train = "train" in map(split_of, sheets)
+    candidates = [name for name in sheets if has_train or len(words_of(name)) == 1]
+    return [name for name in candidates if split_of(name) in HELD_OUT]
 
 
 def _format_cell(value: Any) -> str:

@@ -36,7 +36,6 @@ CODE = (  # the source files that affect the tokens or the data report
     "data/account.py",
     "data/column_roles.py",
     "data/documents/*.py",
-    "data/rules.py",
     "data/split_names.py",
     "huggingface/sandbox.py",
     "huggingface/template.py",

@@ -9,7 +9,7 @@ from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.listing import Folder, printable
 from crossover_jax.trainer.data.images.path_columns import get_prefix
-from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY, Vocabulary
+from crossover_jax.trainer.data.split_names import HELD_OUT, SPLITS, split_of, words_of
 
 # Folder names that suggest a portion of the data, or the inputs and targets of a task such as segmentation.
 PORTIONS = {"batch", "part", "fold", "split", "shard", "chunk", "set", "site", "session", "dataset", "archive"}
@@ -59,12 +59,12 @@ def check_class_folders(parent: Folder, account: Account) -> None:
     inner_names = join_few(sorted({name for children in nested for name in children}))
     advice = f"if the classes are {inner_names}, pass --config.dataset.columns=folder{inner_depth}=label"
     are_shared = 2 * sum(count > 1 for count in counts.values()) >= len(counts)
-    are_portions = all(is_portion(name, parent.vocabulary) for name in names)
+    are_portions = all(map(is_portion, names))
     # There are at most three splits, and "train" alone may be the vehicle.
-    are_splits = len(names) <= 3 and any(map(parent.vocabulary.split_of, set(names) - {"train"}))
+    are_splits = len(names) <= 3 and any(map(split_of, set(names) - {"train"}))
     if are_shared and (are_portions or are_splits):
         raise refusal("which have the same sub-folders", advice)
-    is_suspect = are_portions or (are_shared and not all(is_portion(name, parent.vocabulary) for name in counts))
+    is_suspect = are_portions or (are_shared and not all(map(is_portion, counts)))
     report = account.warn if is_suspect else account.note
     fate = f"taken for classes, although they have {'the same ' if are_shared else ''}sub-folders"
     report("folder", fate, join_few(names), count=len(nested), advice=f"{advice}; {confirmation} confirms this reading")
@@ -73,7 +73,7 @@ def check_class_folders(parent: Folder, account: Account) -> None:
 def check_file_names(parent: Folder, account: Account) -> None:
     """Warn if the images for training have names such as train_1.jpg and test_1.jpg, as `datasets` allows."""
     counts = collections.Counter(
-        VOCABULARY.splits.get(get_prefix(file).lower()) for folder in parent.walk() for file in folder.files
+        SPLITS.get(get_prefix(file).lower()) for folder in parent.walk() for file in folder.files
     )
     num_held_out = sum(counts[name] for name in HELD_OUT)
     if num_held_out and counts["train"]:
@@ -90,7 +90,7 @@ def check_class_names(counts: Mapping[str, int], account: Account) -> None:
     for name, count in counts.items():
         first = spellings.setdefault(re.sub(r"[\s_]+|\.$", "", unicodedata.normalize("NFKC", name).casefold()), name)
         parts = re.split(r"\s*[,;| ]\s*", name)
-        if NO_CLASS.fullmatch(name) or VOCABULARY.splits.get(name.lower()) in HELD_OUT:
+        if NO_CLASS.fullmatch(name) or SPLITS.get(name.lower()) in HELD_OUT:
             account.warn("image", f"in a class called `{name}`", None, count=count, advice="if it is none, remove them")
         elif first != name and len(name) > 1:  # single letters such as "a" and "A" may be different classes
             fate = f"in the class `{name}`, beside `{first}`"
@@ -106,15 +106,15 @@ def _inner_folders(folder: Folder) -> dict[str, Folder]:
     """Return the sub-folders by name, looking through splits and through a folder that only wraps others."""
     inner = {}
     for name, below in folder.folders.items():
-        if folder.vocabulary.split_of(name) or (len(folder.folders) == 1 and below.folders):
+        if split_of(name) or (len(folder.folders) == 1 and below.folders):
             inner |= _inner_folders(below)
         else:
             inner[printable(name)] = below
     return inner
 
 
-def is_portion(name: str, vocabulary: Vocabulary) -> bool:
+def is_portion(name: str) -> bool:
     """Return whether a folder's name denotes a date, batch or split instead of a class."""
     is_date = re.fullmatch(r"(19|20)\d\d([-_.]?\d\d){0,2}", name)
-    words = {*vocabulary.words(name), *re.findall("[a-z]+", name.lower())}
-    return bool(is_date or vocabulary.split_of(name) or words & PORTIONS)
+    words = {*words_of(name), *re.findall("[a-z]+", name.lower())}
+    return bool(is_date or split_of(name) or words & PORTIONS)

@@ -21,11 +21,11 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.images.decoding import Unreadable, decode, deep_extent
 from crossover_jax.trainer.data.images.pixel_range import Extent
-from crossover_jax.trainer.data.rules import LATEST, get_reader_rules
 from crossover_jax.trainer.quoting import one_line
 
 MAX_NAMES = 5  # the most names to list in a message; the log has all of them
 CHUNK = 256  # images that are given to the threads at a time, so that Ctrl-C is not kept waiting
+CHECK_FORMAT = 4  # part of the key of cached checks: raise it when a check gives another result
 
 
 class Source(Protocol):
@@ -68,15 +68,15 @@ class Examples:
         return Examples(self.source, self.indices[which], self.classes[which], self.hashes[which], self.extents)
 
 
-def find_readable(source: Source, num_threads: int, reader_version: int = LATEST) -> Examples:
+def find_readable(source: Source, num_threads: int) -> Examples:
     """Return the images of `source` that can be decoded. The others are counted and named.
 
     Raises `ValueError` if none remains. A readable image is recorded in the cache folder, and is not decoded again
     while its stamp stays the same.
     """
     stamps = [source.stamp(index) for index in range(len(source))]
-    with _open_check_cache(source, reader_version) as checked:
-        problems = _check_new(source, stamps, checked, num_threads, reader_version)
+    with _open_check_cache(source) as checked:
+        problems = _check_new(source, stamps, checked, num_threads)
         for outdated in checked.keys() - set(stamps):
             del checked[outdated]
     _report_unreadable(source, problems)
@@ -120,9 +120,7 @@ def join_few(names: Sequence[str], separator: str = ", ") -> str:
     return shown
 
 
-def _check_new(
-    source: Source, stamps: list[str], notes: dict[str, list], num_threads: int, reader_version: int
-) -> dict[int, str]:
+def _check_new(source: Source, stamps: list[str], notes: dict[str, list], num_threads: int) -> dict[int, str]:
     """Decode the images not yet in `notes`, and add their class, hash and value range. Return errors by index."""
     new = [index for index, stamp in enumerate(stamps) if stamp not in notes]
     problems = {}
@@ -131,7 +129,7 @@ def _check_new(
         try:
             file, name = source.open(index)
             with file:
-                extent = deep_extent(file) if get_reader_rules(reader_version).measures_deep_pixels else None
+                extent = deep_extent(file)
                 if extent is None:
                     decode(file, channels=3, min_side=1)
                 file.seek(0)
@@ -169,12 +167,12 @@ def _report_unreadable(source: Source, problems: dict[int, str]) -> None:
 
 
 @contextlib.contextmanager
-def _open_check_cache(source: Source, reader_version: int) -> Iterator[dict[str, list]]:
+def _open_check_cache(source: Source) -> Iterator[dict[str, list]]:
     """Yield the cached results of earlier image checks by stamp, and save them on exit, also after Ctrl-C.
 
     Of several processes on a host, one checks and the others wait. Without a cache folder, each run checks anew.
     """
-    key = hashlib.sha256(json.dumps([source.location, PIL.__version__, reader_version]).encode()).hexdigest()[:32]
+    key = hashlib.sha256(json.dumps([source.location, PIL.__version__, CHECK_FORMAT]).encode()).hexdigest()[:32]
     with contextlib.ExitStack() as stack:
         path = cache.folder() / "images" / f"{key}.json"
         notes = {}

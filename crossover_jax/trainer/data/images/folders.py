@@ -7,7 +7,7 @@ from collections.abc import Collection
 from crossover_jax.trainer.data.images.entries import Entry, Files
 from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.listing import Folder, printable
-from crossover_jax.trainer.data.split_names import HELD_OUT
+from crossover_jax.trainer.data.split_names import HELD_OUT, split_of, splits_in
 from crossover_jax.trainer.quoting import for_shell
 
 UNNAMED = "all"  # the only split of --eval_data whose folders name none
@@ -21,8 +21,7 @@ def find_split_folders(root: Folder, known: Collection[str]) -> tuple[Folder, di
     top = _skip_wrappers(root, set(known) - {"train", "training"})
     train = _training_folder(top)
     candidates = _evaluation_folders(top, known or _list_classes(train or top))
-    if root.rules.follows_datasets:  # train_val is not its own validation split
-        candidates = [folder for folder in candidates if folder is not train]
+    candidates = [folder for folder in candidates if folder is not train]  # train_val is not its own validation split
     if train is None:
         # Without a folder for training, all folders that are not for evaluation are the classes.
         rest = {name: folder for name, folder in top.folders.items() if folder not in candidates}
@@ -54,7 +53,7 @@ def _name_splits(candidates: list[Folder], classes: Collection[str]) -> dict[str
     """Return the class folders' parent in the first of the `candidates` for each split."""
     splits: dict[str, Folder] = {}
     for folder in candidates:
-        is_validation = "validation" in folder.vocabulary.splits_in(folder.parts[-1])
+        is_validation = "validation" in splits_in(folder.parts[-1])
         splits.setdefault("validation" if is_validation else "test", _skip_wrappers(folder, classes))
     return splits
 
@@ -68,7 +67,6 @@ def find_classes_with_splits(root: Folder, known: Collection[str]) -> Folder | N
     if len(declared) > 1 and len({folder.parts[:-1] for folder in declared}) == 1:
         return next(folder for folder in root.walk() if declared[-1] in folder.folders.values())
     top = _skip_wrappers(root, known)
-    split_of = root.vocabulary.split_of
     splits = {split_of(name) for folder in top.folders.values() for name in folder.folders}
     if "train" in splits and len(splits) > 1 and None not in splits and not all(map(split_of, top.folders)):
         return top
@@ -101,7 +99,7 @@ def _list_classes(folder: Folder) -> list[str]:
 
 def _find_by_split(root: Folder, *splits: str) -> list[Folder]:
     """Return the sub-folders with one of these splits in their names, the shortest name first."""
-    names = [name for name in root.folders if set(splits).intersection(root.vocabulary.splits_in(name))]
+    names = [name for name in root.folders if set(splits).intersection(splits_in(name))]
     return [root.folders[name] for name in sorted(names, key=len)]
 
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from crossover_jax.trainer.data.column_roles import as_flag, normalize_name
 from crossover_jax.trainer.data.images.tables import Table, find_assigned, find_by_name, is_index, to_text
-from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
+from crossover_jax.trainer.data.split_names import HELD_OUT, innermost_split, other_words, split_of
 
 SHARD = re.compile(r"(.+?)-\d{5}-of-\d{5}.*")  # as `datasets` names the files of a split
 CAPTIONS = ("text", "caption", "prompt", "description")
@@ -66,7 +66,6 @@ def read_labels(table: Table, taken: Collection[str | None], roles: Mapping[str,
 
 def read_splits(table: Table, roles: Mapping[str, str]) -> tuple[list[str], list[str | None]]:
     """Return the columns that split the rows, if any, and each row's split as they or the table's path give it."""
-    split_of = table.folder.vocabulary.split_of
     table_split = split_of_table(table)
     named = find_assigned("split", table.columns, roles)
     unassigned = [column for column in table.columns if normalize_name(column) not in roles]
@@ -95,9 +94,9 @@ def _find_split_flags(table: Table, columns: list[str], *, is_named: bool) -> di
     Unless the user has named the column, its name must begin with "is": `train` alone may be a class.
     """
     flags = {}
-    for column in columns if table.folder.rules.reads_split_flags else ():
+    for column in columns:
         name, is_question = re.subn(r"^is[\W_]*", "", column.strip(), flags=re.IGNORECASE)
-        split = None if VOCABULARY.other_words(name) else VOCABULARY.split_of(name)
+        split = None if other_words(name) else split_of(name)
         cells = {cell.lower() for cell in table.cells(column)} - {""}
         if split and (is_question or is_named) and cells and cells <= BOOLEANS.keys():
             flags[column] = split
@@ -108,7 +107,7 @@ def split_of_table(table: Table) -> str | None:
     """Infer a table's split from the data set's card, or else from the names of its file and folders."""
     if split := table.folder.splits.get(table.file):
         return split
-    if split := table.folder.vocabulary.innermost_split([*table.folder.parts, table.file.rpartition(".")[0]]):
+    if split := innermost_split([*table.folder.parts, table.file.rpartition(".")[0]]):
         return split
     shard = SHARD.fullmatch(table.file)
     if shard and shard[1] != "data":

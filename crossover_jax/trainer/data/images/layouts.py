@@ -29,7 +29,6 @@ class Reading:
     roles: Mapping[str, str]  # by column
     classes: Sequence[str]  # if they are known already
     encoding: str | None
-    prefer_test: bool = False  # whether to evaluate on the test split even if there is a validation split
     lists_all_splits: bool = False  # of class folders; otherwise only the first for evaluation is listed
 
 
@@ -49,9 +48,6 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     """
     root = inventory.root
     label_columns = [column for column, role in reading.roles.items() if role == "label"]
-    # Reader version 1 supports only class folders.
-    if not root.rules.has_column_roles:
-        return _label_by_folders(inventory, reading, account)
     if label_columns and path_columns.is_path_column(label_columns[0]) and root.table is None:
         inventory.require_images(reading.flag)
         _require_columns(reading, [column for column in reading.roles if path_columns.is_path_column(column)], root)
@@ -85,7 +81,7 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
 def _label_by_folders(inventory: Inventory, reading: Reading, account: Account) -> Layout:
     root = inventory.root
     inventory.require_images(reading.flag)
-    if root.rules.has_column_roles and (parent := folders.find_classes_with_splits(root, reading.classes)) is not None:
+    if (parent := folders.find_classes_with_splits(root, reading.classes)) is not None:
         depth = len(parent.parts) + 1
         layout = _label_by_paths(root, dataclasses.replace(reading, roles={f"folder{depth}": "label"}))
     elif reading.flag == "--eval_data":
@@ -96,7 +92,7 @@ def _label_by_folders(inventory: Inventory, reading: Reading, account: Account) 
         layout = Layout({"train": folders.list_labelled_images(parent), **_list_held_out(held, reading)})
         if not held:
             doubts.check_file_names(parent, account)
-    if root.rules.has_column_roles and not reading.classes:
+    if not reading.classes:
         doubts.check_class_folders(parent, account)
     return layout._replace(depth=len(parent.parts) + 1)
 
@@ -164,11 +160,7 @@ def _should_prefer_tables(tabulated: Tabulated, folder_layout: Layout, account: 
     folder, file = tabulated.used[0]
     # The table labels one main folder, and the other folders hold only a few samples.
     is_one_folder = len(names) == 1 and len(rows) > 0.8 * len(class_of)
-    if (
-        (is_metadata and is_plain_label)
-        or is_one_folder
-        or all(doubts.is_portion(name, folder.vocabulary) for name in names)
-    ):
+    if (is_metadata and is_plain_label) or is_one_folder or all(map(doubts.is_portion, names)):
         return True
     if not is_plain_label:
         advice = f"for the classes of this table, pass {as_flag({tabulated.label_column: 'label'})}"

@@ -10,8 +10,7 @@ from typing import BinaryIO
 from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.images import decoding
 from crossover_jax.trainer.data.links import Visits
-from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
-from crossover_jax.trainer.data.split_names import Vocabulary
+from crossover_jax.trainer.data.split_names import innermost_split
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 
 # These names, in any letter case, and all names that begin with a dot are skipped.
@@ -43,17 +42,11 @@ class Folder:
     splits: dict[str, str] = dataclasses.field(default_factory=dict)
     table: str | None = None  # set on the root if the user named a table file in it instead of the folder
     is_remote: bool = False  # whether this root is a copy from a bucket or the Hub
-    rules: Rules = LATEST_RULES
-
-    @property
-    def vocabulary(self) -> Vocabulary:
-        """Return the words by which folder and file names indicate splits."""
-        return self.rules.image_names
 
     @property
     def split(self) -> str | None:
         """Return the split (train, validation or test) that the folder's path indicates, or None."""
-        return self.vocabulary.innermost_split(self.parts)
+        return innermost_split(self.parts)
 
     def below(self, name: str) -> "Folder":
         """Return the sub-folder of this name, which is added if it is new."""

@@ -20,7 +20,6 @@ from crossover_jax.trainer.data.images.layouts import Reading
 from crossover_jax.trainer.data.images.listing import printable
 from crossover_jax.trainer.data.images.locations import open_location
 from crossover_jax.trainer.data.images.pixel_range import PixelRange, fit, warn_of_lost_detail
-from crossover_jax.trainer.data.rules import LATEST, get_reader_rules
 
 
 class Labelled(NamedTuple):
@@ -41,13 +40,11 @@ def load(
     is_held_out_given: bool = False,
     train_split: str | None = None,
     eval_split: str | None = None,
-    prefer_test: bool = False,
     num_threads: int | None = None,
     columns: str | None = None,
     classes: Sequence[str] = (),
     encoding: str | None = None,
     revision: str | None = None,
-    reader_version: int = LATEST,
 ) -> Labelled:
     """Return the readable images of a data set, with their classes.
 
@@ -61,24 +58,21 @@ def load(
       is_held_out_given: whether the user has set `held_out`, and so gets a warning if it has no effect.
       train_split: the split to train on. None chooses by their names.
       eval_split: the same, for evaluation. Data that lack it are refused.
-      prefer_test: whether `test` is preferred to a validation split when `eval_split` is None.
       num_threads: the number of threads that check the images. None: one for each core.
       columns: the roles of columns, as "breed=label".
       classes: all classes in their order, of which the data may lack some. By default those of the data.
       encoding: the text encoding of tables that are not Unicode.
       revision: the commit of a Hub data set.
-      reader_version: the rules by which files are read; a stored run keeps its own.
     """
     decoding.configure_pillow()
     account = Account()
-    reading = Reading("--data", _parse_column_roles(columns), classes, encoding, prefer_test, eval_split is not None)
-    rules = get_reader_rules(reader_version)
-    root = open_location("--data", data, revision, account, rules)
+    reading = Reading("--data", _parse_column_roles(columns), classes, encoding, eval_split is not None)
+    root = open_location("--data", data, revision, account)
     eval_root = None
     eval_path = None
     if eval_data is not None:
         eval_revision = hub_datasets.revision_for(os.fspath(eval_data), os.fspath(data), revision)
-        eval_root = open_location("--eval_data", eval_data, eval_revision, account, rules)
+        eval_root = open_location("--eval_data", eval_data, eval_revision, account)
         eval_path = eval_root.path / (eval_root.table or "")
     selected = selection.select_splits(
         root, reading, account, train_split=train_split, eval_split=eval_split, eval_data=eval_path
@@ -97,14 +91,14 @@ def load(
         )
 
     num_threads = num_threads or available_cores()
-    train = find_readable(selected.train, num_threads, reader_version)
+    train = find_readable(selected.train, num_threads)
     if isinstance(selected.train, Files):
         _require_each_class(train, selected.train.classes)
     _require_classes_of_run(selected.train.name, train.classes.tolist(), classes)
     if eval_source is None:
         train, evaluation = hold_out(train, held_out)
     else:
-        evaluation = find_readable(eval_source, num_threads, reader_version)
+        evaluation = find_readable(eval_source, num_threads)
         _require_known_classes(evaluation, classes)
     _print_summary(train, evaluation, classes)
     origin = f"a held-out part of {train.source.name}" if eval_source is None else eval_source.name

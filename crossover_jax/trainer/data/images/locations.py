@@ -9,21 +9,14 @@ from crossover_jax.trainer.data.images import decoding, packed, tables
 from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.inventory import ARCHIVES
 from crossover_jax.trainer.data.images.listing import Folder, list_tree, printable
-from crossover_jax.trainer.data.rules import LATEST_RULES, Rules
 from crossover_jax.trainer.files.paths import is_bucket, run_path
 
 
-def open_location(
-    flag: str, location: str | os.PathLike, revision: str | None, account: Account, rules: Rules = LATEST_RULES
-) -> Folder:
+def open_location(flag: str, location: str | os.PathLike, revision: str | None, account: Account) -> Folder:
     """List the files at a local path, in a bucket or on the Hub as a folder tree. Raises `ValueError`."""
     if hub_datasets.is_hub(location):
-        root = _download_from_hub(flag, os.fspath(location), revision, account, rules)
-    else:
-        root = _list_folder_or_table(flag, location)
-    for folder in root.walk():
-        folder.rules = rules
-    return root
+        return _download_from_hub(flag, os.fspath(location), revision, account)
+    return _list_folder_or_table(flag, location)
 
 
 def _list_folder_or_table(flag: str, location: str | os.PathLike) -> Folder:
@@ -63,11 +56,9 @@ def _keep_images_and_table(root: Folder, table: str) -> None:
         folder.folders = {name: below for name, below in folder.folders.items() if below.files or below.folders}
 
 
-def _download_from_hub(flag: str, url: str, revision: str | None, account: Account, rules: Rules) -> Folder:
+def _download_from_hub(flag: str, url: str, revision: str | None, account: Account) -> Folder:
     """Download a Hub data set and list it by its commit, since the cache also has files of other subsets."""
-    snapshot = hub_datasets.snapshot(
-        url, revision, wanted=lambda name: not name.lower().endswith(ARCHIVES), rules=rules
-    )
+    snapshot = hub_datasets.snapshot(url, revision, wanted=lambda name: not name.lower().endswith(ARCHIVES))
     archives = [name for name in snapshot.skipped if name.lower().endswith(ARCHIVES)]
     advice = "download the data set, unpack it, and name its folder"
     if archives and not any(path.name.lower().endswith(decoding.ENDINGS + packed.ENDINGS) for path in snapshot.files):

@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping
 
 from crossover_jax.trainer.data.images.entries import Entry
 from crossover_jax.trainer.data.images.listing import Folder, printable
+from crossover_jax.trainer.data.split_names import innermost_split, split_of
 
 
 def is_path_column(column: str) -> bool:
@@ -34,11 +35,9 @@ def read(root: Folder, roles: Mapping[str, str], classes: Collection[str] = ()) 
             if not (label := cells.pop(column, None)):
                 continue
             if named := cells.get(column_of.get("split", "")):
-                split = root.vocabulary.split_of(named) or named
+                split = split_of(named) or named
             else:
-                split = root.vocabulary.innermost_split(
-                    cell for name, cell in cells.items() if name not in (*roles, "prefix")
-                )
+                split = innermost_split(cell for name, cell in cells.items() if name not in (*roles, "prefix"))
             splits[folder.splits.get(file) or split or "train"].append(Entry(folder, file, label))
     return dict(splits)
 

@@ -55,12 +55,12 @@ class Prepared:
             ) from None
         return Records(self, split, records)
 
-    def evaluation(self, train_split: str = "", *, prefer_test: bool) -> "Records | None":
+    def evaluation(self, train_split: str = "") -> "Records | None":
         """Open a labelled TFDS split that is not used for training, to evaluate on; None if there is none.
 
-        By default that is "validation", or else "test" if it has labels.
+        That is "validation", or else "test" if it has labels.
         """
-        for split in ("test", *search.EVAL_SPLITS) if prefer_test else search.EVAL_SPLITS:
+        for split in search.EVAL_SPLITS:
             if split in self.builder.info.splits and split not in re.findall(r"\w+", train_split):
                 records = self.split("eval_split", split)
                 if records.has_labels():

@@ -59,9 +59,7 @@ class FileIndex:
             return None
         if path.suffix.lower() not in ENDINGS or not os.path.isfile(path):
             return None
-        return self._outside.setdefault(
-            path.parent, Folder(os.fspath(path.parent), path.parent, rules=self._root.rules)
-        ), path.name
+        return self._outside.setdefault(path.parent, Folder(os.fspath(path.parent), path.parent)), path.name
 
     @functools.cached_property
     def _by_path(self) -> dict[str, File]:

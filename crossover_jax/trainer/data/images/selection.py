@@ -11,7 +11,7 @@ from crossover_jax.trainer.data.images.examples import Source
 from crossover_jax.trainer.data.images.inventory import Inventory
 from crossover_jax.trainer.data.images.layouts import Layout, Reading
 from crossover_jax.trainer.data.images.listing import Folder
-from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
+from crossover_jax.trainer.data.split_names import HELD_OUT, split_of
 
 if TYPE_CHECKING:
     from crossover_jax.trainer.data.images.prepared import Prepared
@@ -41,7 +41,7 @@ def select_splits(
         train = dataset.split("train_split", train_split or "train")
         records = None
         if eval_data is None and eval_split is None:
-            records = dataset.evaluation(train_split or "", prefer_test=reading.prefer_test)
+            records = dataset.evaluation(train_split or "")
         elif eval_data is None and eval_split is not None:
             records = dataset.split("eval_split", eval_split)
         dataset.note_unused([train] if records is None else [train, records], account)
@@ -61,7 +61,7 @@ def select_splits(
     eval_files = None
     if eval_data is None and eval_split is None:
         eval_files = _choose_evaluation_split(
-            {name: other for name, other in layout.splits.items() if other is not train_files}, reading
+            {name: other for name, other in layout.splits.items() if other is not train_files}
         )
     elif eval_data is None and eval_split is not None:
         eval_files = _get_named_split(layout, "eval_split", eval_split, root)
@@ -77,7 +77,7 @@ def select_eval_data(root: Folder, reading: Reading, account: Account, *, eval_s
     """Return the images of --eval_data: its split for evaluation, if it has one, or else all. Raises `ValueError`."""
     if dataset := _find_tfds_dataset(root, reading):
         if eval_split is None:
-            records = dataset.evaluation(prefer_test=reading.prefer_test) or dataset.split("eval_split", "all")
+            records = dataset.evaluation() or dataset.split("eval_split", "all")
         else:
             records = dataset.split("eval_split", eval_split)
         dataset.note_unused([records], account)
@@ -92,7 +92,7 @@ def select_eval_data(root: Folder, reading: Reading, account: Account, *, eval_s
     elif len(layout.splits) == 1:
         (eval_files,) = layout.splits.values()
     else:
-        eval_files = _choose_evaluation_split(layout.splits, reading) or _get_named_split(
+        eval_files = _choose_evaluation_split(layout.splits) or _get_named_split(
             layout, "eval_split", "validation", root
         )
     _report_unused_files(inventory, layout, [eval_files], account)
@@ -107,9 +107,7 @@ def _find_tfds_dataset(root: Folder, reading: Reading) -> "Prepared | None":
     return prepared.find(reading.flag, root, reading.roles)
 
 
-def _choose_evaluation_split(splits: Mapping[str, Files], reading: Reading) -> Files | None:
-    if reading.prefer_test and "test" in splits:
-        return splits["test"]
+def _choose_evaluation_split(splits: Mapping[str, Files]) -> Files | None:
     return splits.get("validation") or splits.get("test")
 
 
@@ -117,7 +115,7 @@ def _get_named_split(layout: Layout, key: str, split: str, root: Folder) -> File
     """Return the split that the config's `key` names."""
     name = split.removesuffix("[:]")
     if name not in layout.splits and name.isalpha():
-        name = root.vocabulary.split_of(name) or name
+        name = split_of(name) or name
     if name not in layout.splits:
         raise ValueError(
             f"`config.dataset.{key}` must be one of the labelled splits of {root.name}, {', '.join(layout.splits)}, "
@@ -129,7 +127,7 @@ def _get_named_split(layout: Layout, key: str, split: str, root: Folder) -> File
 def _report_unused_files(inventory: Inventory, layout: Layout, used: list[Files], account: Account) -> None:
     for name, files in layout.splits.items():
         if not any(files is chosen for chosen in used):
-            report = account.note if VOCABULARY.split_of(name) else account.warn
+            report = account.note if split_of(name) else account.warn
             report("image", f"of the unused split `{name}`", files.name_of(0), count=len(files))
     labelled = [entry for files in layout.splits.values() for entry in files.entries]
     inventory.note_unused(labelled, layout.tables, account)

@@ -14,7 +14,7 @@ from crossover_jax.trainer.data.documents import formats
 from crossover_jax.trainer.data.images import decoding, packed
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import FileIndex
-from crossover_jax.trainer.data.split_names import HELD_OUT, VOCABULARY
+from crossover_jax.trainer.data.split_names import HELD_OUT, other_words, split_of
 from crossover_jax.trainer.quoting import for_shell
 
 NumberedRows = list[tuple[int, dict[str, Any]]]
@@ -178,8 +178,8 @@ def note_unused(table: Table, used: Collection[str | None], roles: Mapping[str, 
 def _suggests_splits(table: Table, column: str) -> bool:
     """Return whether a column has a few different values, and these or its name refer to a held-out split."""
     values = set(table.cells(column))
-    names = [name for name in (column, *values) if not set(VOCABULARY.other_words(name)) - {"is", "in", "for"}]
-    return 1 < len(values) <= MOST_SPLITS and any(VOCABULARY.split_of(name) in HELD_OUT for name in names)
+    names = [name for name in (column, *values) if not set(other_words(name)) - {"is", "in", "for"}]
+    return 1 < len(values) <= MOST_SPLITS and any(split_of(name) in HELD_OUT for name in names)
 
 
 def _read_path_list(folder: Folder, file: str) -> NumberedRows:
@@ -217,9 +217,7 @@ def _rows_below_header(
         has_role = any(find_by_name(role, names) or find_assigned(role, names, roles) for role in ("image", "label"))
         return has_role and has_two_cells(names) and not any(map(has_image_ending, names))
 
-    rows = functools.partial(
-        formats.table_rows, folder.path / file, folder.name_of(file), encoding=encoding, rules=folder.rules
-    )
+    rows = functools.partial(formats.table_rows, folder.path / file, folder.name_of(file), encoding=encoding)
     top_lines: list[Sequence[str]] = []
 
     def note_line(names: Sequence[str]) -> bool:

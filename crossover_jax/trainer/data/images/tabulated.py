@@ -10,6 +10,7 @@ from crossover_jax.trainer.data.images.entries import Container, Entry
 from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import File, FileIndex
+from crossover_jax.trainer.data.split_names import innermost_split
 
 # Files with these extensions usually hold captions or metadata instead of labels.
 SELDOM_TABLES = (".txt", ".json")
@@ -36,7 +37,6 @@ class Tabulated:
         self.label_column = ""
         self.classes: list[str] = []  # in their order, if the tables declare them
         self._roles = roles
-        self._vocabulary = root.vocabulary
         self._of_no_split: list[str] = []  # the names of the tables that name no split
         self._index = FileIndex(root)
         self._rows: dict[tuple[Container, str | int], tuple[str, str | None]] = {}  # label and split of each image
@@ -65,7 +65,7 @@ class Tabulated:
         for (container, key), (label, split) in self._rows.items():
             if split is None and isinstance(container, Folder):
                 folders = [name for name in container.parts if name != label and name not in class_folders]
-                split = container.splits.get(str(key)) or self._vocabulary.innermost_split(folders)
+                split = container.splits.get(str(key)) or innermost_split(folders)
             splits[split or "train"].append(Entry(container, key, label))
         return dict(splits)
 
@@ -82,11 +82,7 @@ class Tabulated:
         """Record a table's read error, whose severity depends on how likely the file was to hold labels."""
         if file.lower().endswith(SELDOM_TABLES):
             self.asides.append(error)
-        elif (
-            file.lower().endswith(packed.ENDINGS)
-            or file.startswith("metadata.")
-            or self._vocabulary.innermost_split([file])
-        ):
+        elif file.lower().endswith(packed.ENDINGS) or file.startswith("metadata.") or innermost_split([file]):
             self.faults.append(error)
         else:
             self.remarks.append(error)

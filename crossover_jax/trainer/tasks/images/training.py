@@ -43,17 +43,14 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
         config.dataset.eval_data,
         held_out=config.dataset.held_out,
         is_held_out_given=is_given(config, "dataset.held_out"),
-        prefer_test=config.dataset.prefer_test,
         num_threads=config.dataset.num_threads,
         columns=config.dataset.columns,
         classes=() if config.dataset.classes is None else loading.parse_classes(config.dataset.classes),
         encoding=config.dataset.encoding,
         revision=config.dataset.revision,
-        reader_version=config.dataset.reader_version,
         train_split=None if config.dataset.train_split == defaults.train_split else config.dataset.train_split,
         eval_split=asked_splits.find_eval_split(config.dataset),
     )
-    asked_splits.warn_of_stored_choice(config.dataset, dataset.origin)
     if name in NAMES:
         # Now that the images' shape is known, fit the built-in model's input to it.
         classifier = make_untrained(name, options, dataset.shape)
