@@ -109,9 +109,7 @@ annotated = [path for path in library if "from jaxtyping import" in path.read_te
 install_import_hook([".".join(path.relative_to(ROOT).with_suffix("").parts) for path in annotated], "beartype.beartype")
 
 # These only forward to modules whose own files are collected.
-STUBS = ("train", "island", "export", "preflight", "report_page", "crash_test", "resize_test")
-collect_ignore = [f"experiments/{name}.py" for name in STUBS]
-collect_ignore += ["experiments/launch/local.py", *(path for path in ROOT.glob("experiments/*/*") if path.is_symlink())]
+collect_ignore = ["experiments/train.py", *(path for path in ROOT.glob("experiments/*/*") if path.is_symlink())]
 # Programs without doctests, which import optional packages.
 collect_ignore += ["benchmarks/task_data.py", "experiments/recipes/in_torch.py", "tests/trainer/launch/ray_driver.py"]
 collect_ignore += ["benchmarks/race/in_torch.py", "benchmarks/spot/in_torchft.py"]

@@ -54,8 +54,7 @@ from crossover_jax.algorithms.roles import Role, decay_mask, matrix_axes, weight
 from crossover_jax.algorithms.sending_ahead import update_correlation
 from crossover_jax.algorithms.transforms import crossover_adamw, with_crossover
 from crossover_jax.backends import gpus
-from crossover_jax.costs import plan
-from crossover_jax.deprecated import names as _old_names
+from crossover_jax.costs import compiled, plan, traced
 from crossover_jax.exchange.cuts import Cut, by_module, by_rows, by_size, whole
 from crossover_jax.exchange.mixing import Mix, average, chain, every, gossip, repeat
 from crossover_jax.exchange.rounds import is_channels
@@ -77,5 +76,3 @@ from crossover_jax.workers.state import (
 from crossover_jax.workers.step import per_worker
 
 __version__ = "0.12.0"
-
-_old_names.install()  # last, because it builds on all of the above

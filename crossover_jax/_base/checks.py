@@ -2,7 +2,6 @@
 
 import inspect
 import warnings
-from types import FrameType
 
 import numpy as np
 
@@ -22,18 +21,13 @@ def at_least(minimum: int, **arguments: int) -> None:
             warn_caller(f"`{name}` should be a number, got True, which counts as 1: pass the number that you mean.")
 
 
-def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:
-    """Warn about the line that called into the package. Python shows a `DeprecationWarning` for no other line."""
-    warnings.warn(message, category, stacklevel=find_caller_frame()[1])
-
-
-def find_caller_frame() -> tuple[FrameType, int]:
-    """Return the nearest stack frame outside of the package, and its `stacklevel` for a warning."""
+def warn_caller(message: str) -> None:
+    """Warn about the line that called into the package."""
     frame = inspect.currentframe()
     assert frame is not None
-    level = 0
+    level = 1
     while frame.f_back and (package := frame.f_globals.get("__name__", "").partition(".")[0]) in INTERNAL_PACKAGES:
         frame = frame.f_back
         if package == "crossover_jax":  # `warnings` does not count the frames of imports
             level += 1
-    return frame, level
+    warnings.warn(message, stacklevel=level)

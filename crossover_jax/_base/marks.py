@@ -10,7 +10,6 @@ state is not the output of an earlier step.
 
 import contextvars
 from collections.abc import Sequence
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -30,7 +29,6 @@ ALWAYS_COMPARES = contextvars.ContextVar("always_compares", default=False)
 
 HIGHEST = "crossover_jax.highest"
 AGREED = "crossover_jax.agreed"
-RESTARTED = "crossover_jax.restarted"
 ALWAYS_TRUE = "crossover_jax.always_true"
 SUCCESSORS = "crossover_jax.successors"
 UPDATE = "crossover_jax.update"
@@ -98,20 +96,6 @@ def equalize(values: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.Arr
     # One `pmax` gives both extremes, because max(~x) = ~min(x).
     largest, inverted_least = lax.pmax(jnp.stack([digest, ~digest]), axes)
     return lax.cond(largest == ~inverted_least, lambda: values, lambda: list(map(equalize_leaf, values)))
-
-
-def reset_at_first_step(step: Any, fast: PyTree, slow: PyTree) -> PyTree:
-    """Return the outer parameters `slow`, or at step 0 the worker's parameters `fast`.
-
-    Weights may have been loaded since `init` copied them.
-    """
-    return jax.tree.structure(slow).unflatten(_reset_marker(step, jax.tree.leaves(fast), jax.tree.leaves(slow)))
-
-
-@mark(RESTARTED)
-def _reset_marker(step: jax.Array, fast: list[jax.Array], slow: list[jax.Array]) -> list[jax.Array]:
-    """Reset the outer parameters at step 0, in a named call that `per_worker` can move out of the step."""
-    return [jnp.where(step == 0, x.astype(y.dtype), y) for x, y in zip(fast, slow, strict=True)]
 
 
 @mark(ALWAYS_TRUE)

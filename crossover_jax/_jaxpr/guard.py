@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from crossover_jax._base.axes import BEGIN_EQUAL, SAME, describe_varying_step
-from crossover_jax._base.marks import ALWAYS_TRUE, RESTARTED
+from crossover_jax._base.marks import ALWAYS_TRUE
 from crossover_jax._jaxpr.evaluation import evaluate
 from crossover_jax._jaxpr.reading import (
     Equation,
@@ -74,8 +74,6 @@ def find_marked_origins(step: Program, labels: Sequence[Differs], axes: Iterable
     def rule(equation: Equation, operands: Sequence[Differs], default: Callable[[], list]) -> Sequence[Differs]:
         if _is_begin_equal_marker(equation):
             marked.update(*operands)
-        if equation.params.get("name") == RESTARTED:  # ignore the reset of the outer parameters at step 0
-            return operands[len(operands) - len(equation.outvars) :]
         if equation.params.get("name") == ALWAYS_TRUE:  # this token only makes GPU messages wait for the gradient
             return [SHARED]
         return default()

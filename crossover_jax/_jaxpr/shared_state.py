@@ -1,7 +1,6 @@
 """Finds the state that must be equal on all workers, and moves its synchronization out of a traced step.
 
-Algorithms name that state by the markers of `_base/marks.py`. θ or `fast` are a worker's parameters, and φ or `slow`
-the outer parameters.
+Algorithms name that state by the markers of `_base/marks.py`.
 
 Each value gets a set of labels: the indices of the arguments that it comes from, and the axes along which it may differ
 even if these arguments do not. If a marked value cannot be traced to an argument, the step keeps its synchronization.
@@ -31,22 +30,11 @@ class SharedLeaf(NamedTuple):
     axes: tuple[str, ...]
 
 
-class WeightPair(NamedTuple):
-    """The positions of a parameter leaf and of its outer parameter, among a step's arguments and results."""
-
-    fast: int
-    slow: int
-    fast_result: int | None
-    slow_result: int | None
-    step: int | None  # the position of the step counter; None if the compiled step resets φ itself
-
-
 class SyncPlan(NamedTuple):
     """The leaves that a step's caller must synchronize between workers, because the step no longer does."""
 
     counts: tuple[SharedLeaf, ...] = ()  # step counters
     shared: tuple[SharedLeaf, ...] = ()  # all other state that must be equal
-    weights: tuple[WeightPair, ...] = ()
     may_diverge: bool = False  # the step can make shared values differ, so it compares them itself
 
 
@@ -59,13 +47,13 @@ def find_shared_state(
 
     `caller_indices` has each argument's index among the caller's leaves, or None for one that is made for each worker.
     """
-    if not any(_jit_name(equation) in (marks.HIGHEST, marks.AGREED, marks.RESTARTED) for equation in equations(step)):
+    if not any(_jit_name(equation) in (marks.HIGHEST, marks.AGREED) for equation in equations(step)):
         return SyncPlan()
     flow = _Dependencies(step, caller_indices, num_own, axes)
     counts, shared = flow.find_shared_leaves(marks.HIGHEST), flow.find_shared_leaves(marks.AGREED)
     if counts is None or not flow.depends_only_on(marks.HIGHEST, {count.argument for count in counts}):
         counts = ()
-    return SyncPlan(counts, shared or (), flow.find_weight_pairs(), may_diverge=shared is None)
+    return SyncPlan(counts, shared or (), may_diverge=shared is None)
 
 
 def hoist_synchronization(step: Program, plan: SyncPlan, unbound_axes: Sequence[tuple[str, int]]) -> Program:
@@ -76,8 +64,6 @@ def hoist_synchronization(step: Program, plan: SyncPlan, unbound_axes: Sequence[
     rules: dict[str | None, Callable[..., list[jax.Array]]] = {}
     if plan.counts:
         rules[marks.HIGHEST] = lambda _, count: [jnp.copy(count)]
-    if any(weights.step is not None for weights in plan.weights):
-        rules[marks.RESTARTED] = lambda equation, *operands: list(map(jnp.copy, operands[-len(equation.outvars) :]))
     if plan.may_diverge:
         rules[marks.AGREED] = lambda equation, *values: marks.equalize(values, _axes_inside(equation))
     if not rules:
@@ -135,7 +121,7 @@ class _Dependencies:
                 if self._may_differ(labels, kind):
                     return None
                 if (argument := self._find_argument(labels, variable)) in self._own:
-                    result = self._find_result(argument, taken=set())
+                    result = self._find_result(argument)
                     if result is not None and self._may_differ(self._results[kind][result], kind):
                         return None
                     by_argument[argument] = SharedLeaf(argument, result, axes)
@@ -144,28 +130,6 @@ class _Dependencies:
     def depends_only_on(self, mark: str, arguments: set[int]) -> bool:
         """Return whether the marked values depend on no per-worker arguments other than these."""
         return all(labels & self._own <= arguments for _, operands in self._marker_calls(mark) for labels in operands)
-
-    def find_weight_pairs(self) -> tuple[WeightPair, ...]:
-        """Pair each parameter among the step's arguments with its outer parameter.
-
-        The pairs have a `step` only if the caller can reset all outer parameters.
-        """
-        pairs: dict[int, WeightPair] = {}
-        taken: set[int | None] = set()
-        are_all_known = True
-        for equation, operands in self._marker_calls(marks.RESTARTED):
-            step, *arguments = map(self._find_argument, operands, equation.invars)
-            count = len(equation.outvars)
-            for fast, slow, labels in zip(arguments[:count], arguments[count:], operands[1 + count :], strict=True):
-                if not labels.isdisjoint(pairs):  # a later step of the same program
-                    continue
-                are_all_known &= step is not None and {fast, slow} <= self._own
-                if fast in self._own and slow in self._own:
-                    pairs[slow] = WeightPair(
-                        fast, slow, self._find_result(fast, taken), self._find_result(slow, taken), step
-                    )
-                    taken |= {pairs[slow].fast_result, pairs[slow].slow_result}
-        return tuple(weights if are_all_known else weights._replace(step=None) for weights in pairs.values())
 
     def _marker_calls(self, mark: str) -> list[tuple[Equation, Sequence[Differs]]]:
         """Return each call of a marker in the step, with the dependencies of its operands."""
@@ -176,10 +140,10 @@ class _Dependencies:
         label = next(iter(labels)) if len(labels) == 1 else None
         return label if isinstance(label, int) and self._kinds[label] == _shape_and_dtype(variable) else None
 
-    def _find_result(self, argument: int, taken: set[int | None]) -> int | None:
+    def _find_result(self, argument: int) -> int | None:
         """Find the result that is an argument's next value: it has the same type, and the fewest other dependencies."""
         alike = self._results.get(self._kinds[argument], {})
-        candidates = [position for position, labels in alike.items() if argument in labels and position not in taken]
+        candidates = [position for position, labels in alike.items() if argument in labels]
         return min(candidates, key=lambda position: len(alike[position]), default=None)
 
     def _may_differ(self, labels: Differs, kind: Any) -> bool:
@@ -198,7 +162,7 @@ class _Dependencies:
         mark, primitive = _jit_name(equation), equation.primitive.name
         if mark == marks.SUCCESSORS:
             return operands[1::2]  # the operands alternate (new, old), and each new value takes the old one's labels
-        if mark in (marks.HIGHEST, marks.AGREED, marks.RESTARTED):
+        if mark in (marks.HIGHEST, marks.AGREED):
             self._visits.append((equation, operands))
             return operands[len(operands) - len(equation.outvars) :]
         if primitive in _UNCHANGED or bodies(equation):

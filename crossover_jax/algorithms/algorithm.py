@@ -8,7 +8,6 @@ In formulas, x are the parameters, u is the optimizer's update, and W is the mix
 state that `per_worker` must keep equal on all workers, even if the user's loop resets or restores one worker.
 """
 
-import contextvars
 import functools
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
@@ -22,9 +21,6 @@ from crossover_jax._base import marks
 from crossover_jax._base.axes import all_axes, mark, set_temporarily
 from crossover_jax._base.checks import at_least, warn_caller
 from crossover_jax._base.leaves import PyTree, contains_node, drop_static_leaves, is_none, is_own_gradient, travels
-from crossover_jax._base.old_calls import accepts_old_calls, renamed_arguments
-from crossover_jax._jaxpr.tracing import current_trace
-from crossover_jax.algorithms import old_calls
 from crossover_jax.algorithms.optimizers import (
     CountedState,
     apply_if_finite,
@@ -46,7 +42,7 @@ from crossover_jax.algorithms.sending_ahead import AheadState, mix_ahead, with_l
 from crossover_jax.algorithms.wrappers import check_not_skipped
 from crossover_jax.backends.cpu_hosts import InTurn
 from crossover_jax.backends.gpus import add_barrier, beside_gradient, pin_layouts
-from crossover_jax.exchange.intervals import Step, first_step_in_program
+from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import AnyMix, Mix, as_mix, average, every
 from crossover_jax.exchange.packing import select_sent_leaves
 
@@ -57,19 +53,6 @@ CANNOT_OVERLAP = (
     "`mix` compiles to a conditional, so `{}` hides nothing of it: mix after the step, or use a mix without one "
     "(`by_size`, and a pool whose size divides the number of segments; not `every`)."
 )
-# If the caller passes `step=` to the `update` of `as_optax`: the state's own step count, and its JAX trace.
-_COUNT: contextvars.ContextVar[tuple[Any, Any]] = contextvars.ContextVar("count", default=(None, None))
-
-
-def age_of_state(step: Step) -> Step:
-    """Return a step counter that is 0 in the first update of a newly initialized state.
-
-    That is normally `step`. Under `as_optax` it is the state's own count, since the caller's steps may begin above 0.
-    """
-    count, trace = _COUNT.get()
-    if count is not None and trace == current_trace():  # an inner `jit` would cache the outer trace's count
-        return count
-    return marks.mark_successors(step, first_step_in_program(step))
 
 
 def identity_model(params: PyTree, state: PyTree) -> PyTree:
@@ -292,7 +275,6 @@ def _update_with_prediction(
     return _update_with_overlap(exchange, optimizer, grads, add_barrier(state), params, *others, extra=extra)
 
 
-@renamed_arguments(of_momentum="momentum_mix")
 def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | None = None) -> Algorithm:
     """Create an algorithm that mixes parameters and momentum after each update: x <- W(x + u), m <- V m.
 
@@ -365,8 +347,6 @@ class RelativeState(NamedTuple):
     reference: PyTree  # like the parameters, the same on all workers
 
 
-@renamed_arguments(renew="renew_every")
-@accepts_old_calls(old_calls.mix_relative)
 def mix_relative(
     optimizer: Optimizer,
     mix: AnyMix,
@@ -522,10 +502,7 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
         check_not_skipped()
         uses_own_count = step is None
         step = marks.max_over_workers(state.count) if step is None else step
-        with (
-            set_temporarily(marks.ALWAYS_COMPARES, uses_own_count and marks.ARE_NEEDED.get()),
-            set_temporarily(_COUNT, (None if uses_own_count else state.count, current_trace())),
-        ):
+        with set_temporarily(marks.ALWAYS_COMPARES, uses_own_count and marks.ARE_NEEDED.get()):
             new_params, algorithm_state = algorithm.update(updates, state.algorithm, params, step, **extra)
         count = jnp.maximum(state.count, jnp.asarray(step, jnp.int32)) + 1
         if uses_own_count:

@@ -17,7 +17,7 @@ from crossover_jax.algorithms import outer_optimizers
 from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.algorithms.diloco_steps import OuterStep, OuterValues, StreamedOuterStep
 from crossover_jax.algorithms.optimizers import as_optimizer, updates_in_some_calls
-from crossover_jax.algorithms.outer_steps import OuterState, as_inner, follow_loaded_weights, init_slow_weights
+from crossover_jax.algorithms.outer_steps import OuterState, as_inner, init_slow_weights
 from crossover_jax.exchange.intervals import Step, apply_every
 from crossover_jax.exchange.mixing import check_axis_and_leaves
 from crossover_jax.exchange.packing import Leaves, select_sent_leaves
@@ -219,9 +219,8 @@ def diloco(
         else:
             values = apply_every(every, step, lambda x, _: outer_step(mark_shared(x)), values, axis)
         params = jax.tree.map(lambda x, y: x if y is None else y, params, values.fast)
-        new_outer_state = (
-            marks.mark_successors(values.optimizer_state, optimizer_state) if has_marks else values.optimizer_state
-        )
-        return params, OuterState(inner_state, values.slow, (feedback._replace(error=values.error), new_outer_state))
+        shared = values.slow, values.optimizer_state
+        slow, optimizer_state = marks.mark_successors(shared, (state.slow, optimizer_state)) if has_marks else shared
+        return params, OuterState(inner_state, slow, (feedback._replace(error=values.error), optimizer_state))
 
-    return Algorithm(init, follow_loaded_weights(update, leaves) if has_marks else update)
+    return Algorithm(init, update)

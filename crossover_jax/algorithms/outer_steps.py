@@ -4,9 +4,8 @@ The inner optimizer updates the fast weights θ, which are the model's parameter
 weights φ, with φ − θ as its gradient. `outer` works with any mix, and `diloco` shares the helpers below it.
 """
 
-from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +16,7 @@ from crossover_jax._base import marks
 from crossover_jax._base.axes import all_axes
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree
-from crossover_jax.algorithms.algorithm import Algorithm, age_of_state, identity_model, mix_after
+from crossover_jax.algorithms.algorithm import Algorithm, identity_model, mix_after
 from crossover_jax.algorithms.optimizers import (
     apply_if_finite,
     as_optimizer,
@@ -28,7 +27,7 @@ from crossover_jax.algorithms.optimizers import (
 )
 from crossover_jax.algorithms.references import check_reference_dtype, make_reference, mix_weight_deltas
 from crossover_jax.backends.gpus import add_barrier, beside_gradient
-from crossover_jax.exchange.intervals import Step, apply_every, is_due
+from crossover_jax.exchange.intervals import apply_every
 from crossover_jax.exchange.mixing import AnyMix, as_mix, chain
 from crossover_jax.exchange.packing import Leaves, select_sent_leaves
 
@@ -159,31 +158,7 @@ def outer(
             return params, RelativeOuterState(stepped, slow, outer_state, reference)
         return params, OuterState(stepped, slow, outer_state)
 
-    def is_exchange_in_flight(step):
-        return overlap and is_due(step, every) is False
-
-    return Algorithm(init, follow_loaded_weights(update, mix.leaves, is_exchange_in_flight) if has_marks else update)
-
-
-def follow_loaded_weights(
-    update: Callable, leaves: Leaves, is_under_way: Callable[[Step], bool] = lambda step: False
-) -> Callable:
-    """Wrap `update` so that the slow weights φ pick up parameters that the user's loop has loaded or edited.
-
-    `is_under_way(step)` says whether an overlapped exchange of φ is in flight inside a `period`. The step must not
-    write φ then, or that exchange would have to wait for the loop of inner steps.
-    """
-
-    def update_with_marks(grads: PyTree, state: Any, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
-        fast = select_sent_leaves(params, leaves)
-        slow = marks.reset_at_first_step(age_of_state(step), fast, state.slow)
-        if not is_under_way(step):
-            state = state._replace(slow=slow)
-        params, new = update(grads, state, params, step, **extra)
-        fast, slow = marks.mark_successors((select_sent_leaves(params, leaves), new.slow), (fast, state.slow))
-        return jax.tree.map(lambda x, y: x if y is None else y, params, fast), new._replace(slow=slow)
-
-    return update_with_marks
+    return Algorithm(init, update)
 
 
 def as_inner(inner: Algorithm | optax.GradientTransformation) -> Algorithm:

@@ -19,8 +19,6 @@ from jax.typing import DTypeLike
 from crossover_jax._base.axes import must_begin_equal
 from crossover_jax._base.checks import at_least, warn_caller
 from crossover_jax._base.leaves import PyTree, contains_node, is_key, is_own_gradient
-from crossover_jax._base.old_calls import accepts_old_calls, renamed_arguments
-from crossover_jax.algorithms import old_presets
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
 from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.low_rank_mean import with_low_rank_mean
@@ -43,7 +41,6 @@ from crossover_jax.topology.random import advised_pool_size, balanced, latin, pu
 from crossover_jax.topology.tables import cycle, rotate, sample
 
 
-@renamed_arguments(where="leaves")
 def crossover(
     num_workers: int,
     *,
@@ -149,8 +146,6 @@ def _complete_pool(pool: Pool | None, num_workers: int, peers: int, cut: Cut | N
     return pool.with_peers(peers) if peers > 1 else pool
 
 
-@renamed_arguments(where="leaves")
-@accepts_old_calls(old_presets.crossover_sgd, crossover)
 def crossover_sgd(
     optimizer: Optimizer,
     num_workers: int,
@@ -387,7 +382,6 @@ def crossover_sgd_paper(
     return mix_after(optimizer, gossip(pool, cut, table, axis, specs=specs))
 
 
-@accepts_old_calls(old_presets.crossover_sgd_phases, crossover)
 def crossover_sgd_phases(
     optimizer: Optimizer, num_workers: int, *, axis: str | None = None, specs: PyTree = None
 ) -> Algorithm:

@@ -11,8 +11,6 @@ from jaxtyping import Array
 
 from crossover_jax._base.axes import axis_or_default, check_axis, vary
 from crossover_jax._base.leaves import PyTree, widened
-from crossover_jax._base.old_calls import accepts_old_calls, renamed_arguments
-from crossover_jax.algorithms import old_calls
 from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer, make_checked_init
 from crossover_jax.exchange.cuts import Cut
@@ -28,8 +26,6 @@ class PushSumState(NamedTuple):
     weights: jax.Array  # [segments, workers], the same on all workers
 
 
-@renamed_arguments(where="leaves")
-@accepts_old_calls(old_calls.push_sum)
 def push_sum(
     optimizer: optax.GradientTransformation,
     pool: Pool,

@@ -4,7 +4,7 @@ Start at `recommend`. In all functions, `params` is the number of parameters, `c
 communication, and `inside` the seconds to average gradients inside a worker. `work` is `compute + inside`. A wire
 format is the number format of messages.
 
-As `crossover_jax.plan`, it also exports the predictions of `transfers` and `step_times`, on which the advice rests.
+It is also `cj.plan`, and exports the predictions of `transfers` and `step_times`, on which the advice rests.
 """
 
 import math
@@ -180,7 +180,6 @@ def recommend(
     link: Link,
     inside: float = 0.0,
     *,
-    in_groups: bool = True,
     overlap: bool = True,
     from_scratch: bool = False,
     micro_batches: int | None = None,
@@ -208,14 +207,12 @@ def recommend(
 
     With `from_scratch`, for AdamW or Muon and random weights, one peer is followed by `diloco`, where its messages
     would take longer than compute. With `overlap=False` every exchange follows its step and adds to its time.
-    `in_groups` has no effect: `groups` wait for more bytes than AllReduce in bfloat16 does.
     Gossip of more than 128 workers never counts as overlapped, since its messages queue.
     Memory is ignored. Raises `ValueError` as `ways` does, and without compute.
 
     >>> recommend(8e9, 8, compute=4.0, link=Link(rate=50e9 / 8, latency=5e-5), from_scratch=True).take
     'with_low_rank_mean(crossover_sgd(opt, 8, peers=1, wire="int8", overlap=True))'
     """
-    del in_groups
     if compute <= 0:
         raise ValueError(f"`compute` must be positive to hide an exchange behind, got {compute:g}.")
     work = compute + inside

@@ -19,8 +19,8 @@ Step = Integer[Array, ""] | int | np.integer
 class PeriodPosition:
     """The position of the step that is being traced within a `period`, a program of several steps."""
 
-    def __init__(self, step: Array, first: Step, length: int, is_last: bool) -> None:
-        self.step, self.first, self.length, self.is_last = step, first, length, is_last
+    def __init__(self, step: Array, length: int, is_last: bool) -> None:
+        self.step, self.length, self.is_last = step, length, is_last
         self.was_asked = False  # whether `is_due` used the position, so that the last step needs its own trace
 
 
@@ -30,12 +30,6 @@ _POSITION: contextvars.ContextVar[PeriodPosition | None] = contextvars.ContextVa
 def tracing_at(position: PeriodPosition) -> contextlib.AbstractContextManager[None]:
     """Return a context that tells `is_due` which step of a multi-step program is being traced."""
     return set_temporarily(_POSITION, position)
-
-
-def first_step_in_program(step: Step) -> Step:
-    """Return the number of the first step of the multi-step program being traced, or `step` outside of one."""
-    position = _POSITION.get()
-    return position.first if position is not None and step is position.step else step
 
 
 def is_due(step: Step, every: int) -> bool | None:

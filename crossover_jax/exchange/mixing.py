@@ -16,9 +16,7 @@ from jaxtyping import Array
 from crossover_jax._base.axes import Axis, all_axes, axis_or_default, check_axis, mesh_platform
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, flatten
-from crossover_jax._base.old_calls import accepts_old_calls, renamed_arguments
 from crossover_jax.backends.cpu_hosts import InTurn
-from crossover_jax.exchange import old_calls
 from crossover_jax.exchange.cuts import Cut, check_cut
 from crossover_jax.exchange.intervals import Step, apply_every
 from crossover_jax.exchange.lowering import LARGEST_INDEX, Pieces, row_at
@@ -80,8 +78,6 @@ def as_mix(mix: AnyMix) -> Mix:
     return mix if isinstance(mix, Mix) else Mix(mix)
 
 
-@renamed_arguments(where="leaves")
-@accepts_old_calls(old_calls.gossip)
 def gossip(
     pool: Pool,
     cut: Cut,
@@ -138,8 +134,6 @@ def gossip(
     return exchange(pool, cut, table, axis, leaves, specs, wire, in_flight)
 
 
-@renamed_arguments(where="leaves")
-@accepts_old_calls(old_calls.exchange)
 def exchange(
     pool: Pool, cut: Cut, table: TableOrFunction, axis: str | None, leaves: Leaves, specs: PyTree, wire, in_flight
 ) -> Mix:
@@ -178,7 +172,6 @@ def fill_segments(values: Array, like: Array, dimension: int, bounds: tuple[int,
     return jnp.broadcast_to(jnp.expand_dims(along, [d for d in range(like.ndim) if d != dimension]), like.shape)
 
 
-@renamed_arguments(where="leaves")
 def average(axis: Axis | None = None, *, leaves: Leaves = None, specs: PyTree = None, wire: str | None = None) -> Mix:
     """Average over all workers, on two levels too, by all-reduce in float32 at least: x_i <- (1/n) Σ_j x_j.
 
@@ -252,7 +245,6 @@ def _is_single_sharded_worker(axis: str) -> bool:
     return jax.lax.axis_size(axis) == 1 and bool(inner_axes(axis))
 
 
-@accepts_old_calls(old_calls.every, as_mix)
 def every(k: int, mix: AnyMix) -> Mix:
     """Apply `mix` after every `k` steps, with the number of exchanges so far as its step. In between nothing is sent.
 

@@ -14,7 +14,6 @@ from jaxtyping import Array
 
 from crossover_jax._base.axes import STEP_CONTEXT, vary
 from crossover_jax._base.leaves import PyTree, broadcast_specs, contains_node, flatten, is_masked, travels
-from crossover_jax._base.old_calls import renamed_arguments
 from crossover_jax.backends.cpu_forms import concatenate, unpack
 from crossover_jax.exchange.cuts import Cut
 from crossover_jax.exchange.shards import OnParts, needs_specs, on_parts
@@ -22,7 +21,6 @@ from crossover_jax.exchange.shards import OnParts, needs_specs, on_parts
 Leaves = Callable[[str], bool] | None  # selects the leaves to send by name; None: all floating-point leaves
 
 
-@renamed_arguments(where="leaves")
 def map_packed(
     function: OnParts, tree: PyTree, cut: Cut, axis: str, leaves: Leaves, specs: PyTree, *replicated: Array
 ) -> PyTree:

@@ -15,7 +15,6 @@ from jax import lax
 from jaxtyping import Array
 
 from crossover_jax._base.leaves import widened
-from crossover_jax._base.old_calls import renamed_arguments
 from crossover_jax.backends.cpu_forms import largest_magnitudes, materialize
 from crossover_jax.exchange import signs
 
@@ -27,7 +26,6 @@ GRADIENT_WIRES = ("float32", "bfloat16", "int8")  # the others round too many sm
 FEEDBACK_WIRES = (*WIRES, *SIGN_BITS)
 
 
-@renamed_arguments(wire="name")
 def check_wire(name: str | None, known: Sequence[str] = WIRES) -> None:
     """Raise `ValueError` for an unknown dtype of messages."""
     if name not in (None, *known):

@@ -11,7 +11,6 @@ import numpy as np
 from jaxtyping import Int
 
 from crossover_jax._base.checks import at_least
-from crossover_jax._base.old_calls import renamed_arguments
 from crossover_jax.topology.matrices import metropolis
 from crossover_jax.topology.pool import Pool
 
@@ -129,7 +128,6 @@ def complete(num_workers: int) -> Pool:
     return _circulant(num_workers, [list(range(1, num_workers))])
 
 
-@renamed_arguments(max_degree="peers")
 def base(num_workers: int, peers: int = 1) -> Pool:
     """Build the Base-(k+1) graph, which averages any number of workers exactly, with up to k = `peers` peers each.
 

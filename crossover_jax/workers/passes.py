@@ -23,7 +23,6 @@ from crossover_jax._jaxpr.guard import SHARED, check_collectives, collectives
 from crossover_jax._jaxpr.reading import Program, open_jaxpr
 from crossover_jax._jaxpr.shared_state import find_shared_state, hoist_synchronization
 from crossover_jax.backends.gpus import warn_of_queued_messages, with_late_batch
-from crossover_jax.workers import old_loads
 from crossover_jax.workers.gathers import with_local_gathers
 from crossover_jax.workers.initial_weights import find_parameter_inputs
 from crossover_jax.workers.mapping import Binding
@@ -53,7 +52,6 @@ def run_passes(
     _check_kept(open_jaxpr(program), len(jax.tree.leaves(shapes[0])))
     _check_no_worker_hangs(program, leaves, num_own, axes)
     _check_processes_meet(program, axes)
-    old_loads.warn_of_loads_inside(program, axes)
     _warn_of_altered_updates(program, axes)
     warn_of_queued_messages(open_jaxpr(program))
     caller_indices = [None if is_key(x) else index for index, x in zip(caller_indices, leaves, strict=True)]

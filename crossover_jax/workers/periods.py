@@ -53,7 +53,7 @@ def period(step: OneStep, length: int) -> OneStep:
             nonlocal was_asked
             batch, i = inputs
             t = first + i
-            position = PeriodPosition(t, first, length, is_last)
+            position = PeriodPosition(t, length, is_last)
             with tracing_at(position):
                 state, outputs = step(unwrap_static_leaves(state), batch, t)
             was_asked |= position.was_asked

@@ -27,13 +27,11 @@ from crossover_jax._base.leaves import (
     unwrap_static_leaves,
     wrap_static_leaves,
 )
-from crossover_jax._base.old_calls import renamed_arguments
 from crossover_jax.backends.nccl import set_environment_if_early
 from crossover_jax.backends.placement import put_equal
 from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, get_mesh, stacked_shardings
 
 
-@renamed_arguments(where="workers")
 def copies(
     tree: PyTree | Callable[[], PyTree], workers: Workers, *, specs: PyTree = None, axis: Axis = "worker"
 ) -> PyTree:
@@ -78,7 +76,6 @@ def copies(
     return treedef.unflatten(map(copy, names, leaves, jax.tree.leaves(jax.tree.broadcast(shardings, tree))))
 
 
-@renamed_arguments(tree_or_function="tree", where="workers")
 def abstract_copies(
     tree: PyTree | Callable[[], PyTree], workers: Workers, *, specs: PyTree = None, axis: Axis = "worker"
 ) -> PyTree:
@@ -169,7 +166,6 @@ def _check_untied(tree: PyTree) -> None:
             )
 
 
-@renamed_arguments(where="workers")
 def split(batch: PyTree, workers: Workers, spec: P | None = None, *, axis: Axis = "worker") -> PyTree:
     """Split a flat batch `[batch, ...]` among the workers, `[workers, per worker, ...]`, and place it on their devices.
 
@@ -228,7 +224,6 @@ def describe_leaf(name: str, argument: str) -> str:
     return f"leaf {name!r} of {argument}" if name else argument
 
 
-@renamed_arguments(where="workers")
 def local_part(
     shape: Sequence[int], workers: Mesh | SharedDevices, spec: P | None = None, *, axis: Axis = "worker"
 ) -> tuple[slice, ...]:
@@ -269,7 +264,6 @@ def _volume(box: Iterable[tuple[int, int]]) -> int:
     return math.prod(stop - start for start, stop in box)
 
 
-@renamed_arguments(where="workers")
 def from_local(batch: PyTree, workers: Mesh | SharedDevices, spec: P | None = None, *, axis: Axis = "worker") -> PyTree:
     """Assemble global arrays `[workers, per worker, ...]` from the parts that each process holds.
 

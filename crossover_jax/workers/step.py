@@ -19,12 +19,11 @@ from jax.sharding import Mesh
 from crossover_jax._base.axes import Axis, StepContext, all_axes
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, as_spec, flatten, is_key, is_spec, wrap_static_leaves
-from crossover_jax._base.old_calls import renamed_arguments
 from crossover_jax.backends.gpus import JitWithOverlap, compiler_options
 from crossover_jax.workers import mapping
 from crossover_jax.workers.arguments import BY_NAME, Arguments, Batches, Place, Role, Roles, parameter_names
 from crossover_jax.workers.batches import reshard_over_workers, shard_within_worker
-from crossover_jax.workers.in_place_steps import InPlace, in_place  # noqa: F401  # for callers
+from crossover_jax.workers.in_place_steps import InPlace
 from crossover_jax.workers.initial_weights import Weight, warn_if_unequal
 from crossover_jax.workers.mapping import ChunkSize
 from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, get_mesh, stacked_shardings
@@ -33,7 +32,6 @@ from crossover_jax.workers.state import describe_leaf, split_among_workers
 from crossover_jax.workers.synchronization import SynchronizedStep, require_signature, split_static_arguments
 
 
-@renamed_arguments(where="workers")
 def per_worker(
     step: Callable[..., PyTree],
     workers: Workers,

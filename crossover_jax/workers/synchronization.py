@@ -22,13 +22,11 @@ import jax
 import jax.numpy as jnp
 
 from crossover_jax._base.axes import set_temporarily
-from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leafwise import wait_on_cpu
 from crossover_jax._base.leaves import PyTree, travels, widened
-from crossover_jax._jaxpr.shared_state import SharedLeaf, SyncPlan, WeightPair
+from crossover_jax._jaxpr.shared_state import SharedLeaf, SyncPlan
 from crossover_jax._jaxpr.tracing import is_tracing
 from crossover_jax.backends.placement import jit_with_sharding_like
-from crossover_jax.workers import old_loads
 from crossover_jax.workers.arguments import Role, Roles
 from crossover_jax.workers.consensus import are_values_on_host, workers_that_differ
 from crossover_jax.workers.own_meshes import explain_mesh_errors
@@ -40,7 +38,6 @@ class Signature:
     def __init__(self) -> None:
         self.plan: SyncPlan | None = None
         self.has_single_plan = True  # whether all traces had the same plan
-        self.has_warned = False  # about replaced parameters; further checks would make the host wait
 
     def register_plan(self, plan: SyncPlan) -> SyncPlan:
         """Record a trace's synchronization plan, and return the plan that this trace may rely on.
@@ -166,7 +163,7 @@ class SynchronizedStep:
             result = _synchronize_and_call(run, traced, signature, self._sizes)
         plan = signature.plan
         # Enable the fast path if the step has a single plan, in which only counters are shared.
-        if len(self._signatures) == 1 and signature.has_single_plan and plan and not (plan.shared or plan.weights):
+        if len(self._signatures) == 1 and signature.has_single_plan and plan and not plan.shared:
             self._counts = _find_counter_paths(plan.counts, traced, result)
         return result
 
@@ -241,7 +238,7 @@ def _synchronize_and_call(
 ) -> PyTree:
     """Make the shared state equal on all workers, run the step, and record which results are known to be equal."""
     plan = signature.plan
-    if plan is None or not (plan.counts or plan.shared or plan.weights):
+    if plan is None or not (plan.counts or plan.shared):
         return run(*arguments[0], **arguments[1])
     given, treedef = jax.tree.flatten(arguments)
     leaves = list(given)
@@ -249,11 +246,6 @@ def _synchronize_and_call(
     if are_values_on_host() and not is_tracing():  # elsewhere a comparison would make the host wait for its devices
         counts = _select_differing(counts, leaves)
     _equalize(counts, leaves, sizes)
-    # Reset the outer parameters at step 0, and support legacy loops that load weights without `load_weights`.
-    replaced, problem = old_loads.copy_loaded_weights(plan, leaves, is_checked=not signature.has_warned)
-    if problem:
-        warn_caller(problem)
-        signature.has_warned = True
     if not is_tracing():  # under the caller's `jit`, the comparison would be compiled into every step
         _equalize(_select_differing(_select_unverified(plan.shared, leaves), leaves), leaves, sizes)
     if any(new is not old for new, old in zip(leaves, given, strict=True)):
@@ -261,7 +253,7 @@ def _synchronize_and_call(
     del given, leaves  # drop the references to replaced arrays before the step runs
     result = run(*arguments[0], **arguments[1])
     if signature.has_single_plan and not is_tracing():
-        _record_equal_results(plan, jax.tree.leaves(result), replaced)
+        _record_equal_results(plan, jax.tree.leaves(result))
     return result
 
 
@@ -270,12 +262,11 @@ def _select_unverified(shared: tuple[SharedLeaf, ...], leaves: list[Any]) -> lis
     return [x for x in shared if (id(leaves[x.argument]), x.axes) not in _KNOWN_EQUAL]
 
 
-def _record_equal_results(plan: SyncPlan, results: list[jax.Array], replaced: set[WeightPair]) -> None:
+def _record_equal_results(plan: SyncPlan, results: list[jax.Array]) -> None:
     """Record a step's shared results as equal on all workers, so that the next call need not compare them."""
     for shared in (*plan.counts, *plan.shared):
         if shared.result is not None:
             _KNOWN_EQUAL[id(results[shared.result]), shared.axes] = results[shared.result]
-    old_loads.record_returned_weights(plan, results, replaced)
 
 
 def _select_differing(shared: list[SharedLeaf], leaves: list[Any]) -> list[SharedLeaf]:

@@ -138,7 +138,6 @@ def assert_all_have(state, w, atol):
     np.testing.assert_array_equal(state[0]["mask"], np.tile(MASK, (WORKERS, 1)))
 
 
-@pytest.mark.filterwarnings("ignore:.*load_weights")
 @pytest.mark.parametrize("habit", HABITS, ids=lambda habit: habit.__name__)
 @pytest.mark.parametrize(("name", "place"), CASES)
 def test_after_any_habit_all_workers_reach_the_target(name, place, habit):
@@ -149,13 +148,12 @@ def test_after_any_habit_all_workers_reach_the_target(name, place, habit):
     assert len(set(state[1].count.tolist())) == 1
 
 
-@pytest.mark.filterwarnings("ignore:.*load_weights")
 @pytest.mark.parametrize("num_steps", [0, 1, 11], ids=["before the first step", "after one", "later"])
 @pytest.mark.parametrize(("name", "place"), CASES)
 def test_loaded_weights_stay_without_a_gradient(name, place, num_steps):
     loop = loop_of(name, place)
-    _, own = loop.run(loop.begin(), num_steps, scale=0)
-    state = loop.run((cj.copies(weights(LOADED), loop.where), own), 3 * EVERY, scale=0)
+    state = loop.run(loop.begin(), num_steps, scale=0)
+    state = loop.run(cj.load_weights(*state, weights(LOADED)), 3 * EVERY, scale=0)
     assert_all_have(state, LOADED, atol=1e-6)
 
 

@@ -1,4 +1,4 @@
-"""`load_weights`, and the loops that replace parameters without it."""
+"""`load_weights` puts new weights into a running state."""
 
 from functools import partial
 
@@ -57,35 +57,11 @@ def test_loaded_weights_stay_and_copies_of_the_state_change_no_bit(name):
 TX = cj.as_optax(cj.diloco(optax.sgd(0.1), every=4))
 
 
-def idle_step(state):
-    updates, opt_state = TX.update(0 * state[0], state[1], state[0])
-    return state[0] + updates, opt_state
-
-
-def with_a_load_of_five(step, habit, load):
-    state = cj.copies((jnp.ones(3), TX.init(jnp.ones(3))), 4)
-    for t in range(40):
-        if t == 5 and habit == "copied before":
-            state = copied(state[0]), state[1]
-        if t == 6:
-            state = copied(state) if habit == "restored" else state
-            if habit == "freed":
-                state[0].delete()
-            state = load(*state)
-        state = step(state)
-    return state[0]
-
-
-@pytest.mark.parametrize(("habit", "of_0_8"), [("none", 5), ("freed", 9), ("copied before", 9), ("restored", 9)])
-def test_a_load_stays_whatever_became_of_the_old_weights_and_the_old_spelling_warns(habit, of_0_8):
-    step = cj.per_worker(idle_step, 4)
-    np.testing.assert_array_equal(
-        with_a_load_of_five(step, habit, partial(cj.load_weights, weights=np.full(3, 5.0))), 5
-    )
-    with pytest.warns(UserWarning, match="load_weights") as caught:
-        params = with_a_load_of_five(step, habit, lambda _, state: (jnp.full((4, 3), 5, jnp.float32), state))
-    assert len(caught) == 1
-    np.testing.assert_allclose(params, of_0_8, atol=0.02)
+def test_weights_are_loaded_after_the_old_ones_were_freed():
+    params, state = cj.copies((jnp.ones(3), TX.init(jnp.ones(3))), 4)
+    params.delete()
+    params, state = cj.load_weights(params, state, np.full(3, 5.0))
+    np.testing.assert_array_equal([params, state.algorithm.slow], 5)
 
 
 def test_a_part_of_a_module_of_nnx_is_loaded_by_its_names():

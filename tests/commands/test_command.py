@@ -151,14 +151,14 @@ main()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("start", [["experiments/island.py"], ["-m", "experiments.island"]], ids=" ".join)
+@pytest.mark.parametrize("start", [["experiments/train.py"], ["-m", "experiments.train"]], ids=" ".join)
 def test_the_paths_of_a_clone_have_the_same_help_and_spellings(start, capsys):
     def run(*words):
         return subprocess.run([sys.executable, *start, *words], cwd=ROOT, capture_output=True, text=True)
 
-    assert run("--help").stdout == help_of(capsys, "island", "--help")
-    (said,) = run("--plain-text", "--pace-ms=slow").stderr.splitlines()
-    assert said.startswith("error: flag --pace_ms=slow")
+    assert run("--help").stdout == help_of(capsys, "train", "--help")
+    (said,) = run("--num-processes=few").stderr.splitlines()
+    assert said.startswith("error: flag --num_processes=few")
 
 
 def test_the_choices_in_the_help_are_those_of_the_trainer():

@@ -384,7 +384,7 @@ def test_the_guide_s_tables_are_the_advice_on_every_link(from_scratch, overlap, 
             continue
         code = next(code for least, code in lines if models_per_step >= least)
         link = plan.Link(4e6 * models_per_step, 0.0)
-        advice = plan.recommend(1e6, 8, 1.0, link, in_groups=False, overlap=overlap, from_scratch=from_scratch)
+        advice = plan.recommend(1e6, 8, 1.0, link, overlap=overlap, from_scratch=from_scratch)
         take = re.sub(r"^with_low_rank_mean\((.*)\)$", r"\1", advice.take)
         assert take.startswith(code) or take.endswith(f"(opt, {code})"), models_per_step
         seen.add(code)

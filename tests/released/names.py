@@ -1,9 +1,9 @@
 """Lists what a release offers. Run it once, with that release on the path, and never edit what it writes.
 
-    PYTHONPATH=/tmp/0.5 python -P tests/released/names.py 0.5
+    PYTHONPATH=/tmp/0.12 python -P tests/released/names.py 0.12
 
-`surface_VERSION.txt` has the library's names and signatures. `trainer_VERSION.json` has every module, the trainer's
-names, the flags of each command, and the config keys with their defaults.
+`surface_VERSION.txt` has the library's names and signatures. `trainer_VERSION.json` has the trainer's names, the
+flags of each command, and the config keys with their defaults.
 """
 
 import ast
@@ -11,9 +11,9 @@ import importlib
 import inspect
 import json
 import pathlib
+import pkgutil
 import sys
 
-import crossover_jax
 from crossover_jax import trainer
 from crossover_jax.__main__ import COMMANDS
 from crossover_jax.trainer.configs import default
@@ -21,7 +21,7 @@ from crossover_jax.trainer.settings.checks import as_json
 
 HERE = pathlib.Path(__file__).parent
 PACKAGES = ["crossover_jax", "crossover_jax.topology", "crossover_jax.islands"]
-# What pages and examples import by the path of its module.
+# What pages and examples reach by the path of its module.
 DOCUMENTED_IN_LIBRARY = {
     "crossover_jax.compiled": "traffic",
     "crossover_jax.costs.traced": "wire_bytes",
@@ -67,7 +67,7 @@ def parameters_of(function):
 def entries(module, names):
     """Lines `module:name(parameters)`, also for the public attributes of classes."""
     for name in names:
-        value = getattr(importlib.import_module(module), name)
+        value = pkgutil.resolve_name(f"{module}.{name}")
         is_ours = getattr(value, "__module__", "crossover_jax").startswith("crossover_jax")
         yield f"{module}:{name}{parameters_of(value) if is_ours else ''}"
         if inspect.isclass(value) and is_ours:
@@ -83,24 +83,15 @@ def exported(package):
     return sorted(name for name, value in public.items() if value.__module__.startswith("crossover_jax"))
 
 
-def modules():
-    root = pathlib.Path(crossover_jax.__file__).parent
-    paths = [path.relative_to(root).with_suffix("").parts for path in root.rglob("*.py")]
-    names = ["".join(f".{part}" for part in parts if part != "__init__") for parts in paths]
-    return sorted(name for name in names if "._" not in name.replace(".__main__", ""))
-
-
 def main(version):
     library = {package: exported(package) for package in PACKAGES}
     library |= {module: names.split() for module, names in DOCUMENTED_IN_LIBRARY.items()}
-    lines = [f"crossover_jax import *: {' '.join(crossover_jax.__all__)}"]
-    lines += [entry for module, names in library.items() for entry in entries(module, names)]
+    lines = [entry for module, names in library.items() for entry in entries(module, names)]
     (HERE / f"surface_{version}.txt").write_text("\n".join(lines) + "\n")
 
     of_trainer = {"crossover_jax.trainer": sorted(trainer.__all__)}
     of_trainer |= {module: names.split() for module, names in DOCUMENTED_IN_TRAINER.items()}
     offered = {
-        "modules": modules(),
         "names": [entry for module, names in of_trainer.items() for entry in entries(module, names)],
         "documented_modules": sorted([*library, *of_trainer]),
         "flags": {command.name: " ".join(flag.name for flag in command.flags) for command in COMMANDS},

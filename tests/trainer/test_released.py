@@ -165,7 +165,7 @@ def test_a_simulated_run_of_the_first_version_goes_on_in_two_processes(unpack):
     unpack("0.1-text")
     expected = rows()[-1]
     _, *flags = make.COMMANDS["0.1-text"].split()
-    launch = ["experiments/launch/local.py", "--processes=2", "--devices-per-process=1", "--"]
+    launch = ["-m", "crossover_jax", "launch", "--processes=2", "--devices-per-process=1", "--"]
     changes = ["--config.simulate=no", "--allow_config_change=simulate"]
     subprocess.run([sys.executable, *launch, *flags, *changes], env=make.environment(ROOT), check=True)
     assert checkpoints.steps(RUN) == [3, 6]

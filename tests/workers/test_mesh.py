@@ -60,7 +60,7 @@ class Chip:
 
 @pytest.mark.parametrize("shape", [(2, 2, 1), (2, 4, 1), (4, 4, 1), (2, 2, 2), (2, 2, 4)])
 def test_a_slice_is_a_ring_of_direct_links_in_which_each_host_is_one_block(shape, monkeypatch):
-    monkeypatch.setattr(cj.mesh, "Mesh", lambda devices, *_, **__: devices)
+    monkeypatch.setattr("crossover_jax.workers.mesh.Mesh", lambda devices, *_, **__: devices)
     chips = []
     for number, x, y, z in np.ndindex(2, *shape):
         chips.append(Chip(len(chips), 100 * number + 4 * z + 2 * (y // 2) + x // 2, number, (x, y, z)))

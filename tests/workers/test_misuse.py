@@ -693,27 +693,17 @@ OF_ANOTHER_KIND = {
 }
 
 
-OF_VERSION_0_1 = {
-    "cj.mean": "`crossover_jax.mean` is the name of version 0.1: use `crossover_jax.mean_over_workers`.",
-    "cj.average(where=None)": "`average(where=...)` is the name of version 0.1: pass `leaves`.",
-    "cj.crossover_sgd(adam, 8, where=None)": "`crossover_sgd(where=...)` is the name of version 0.1: pass `leaves`.",
-    "cj.crossover_sgd(adam, 8, during=True)": "is of version 0.1: compose `crossover(n)` with `mix_during`",
-}
-
-
-def test_an_argument_of_another_kind_is_named_and_an_old_name_warns_in_the_users_program():
-    """In a separate process, because the type checker of the tests would raise first. Python shows a
-    `DeprecationWarning` only if it comes from `__main__`."""
+def test_an_argument_of_another_kind_is_named():
+    """In a separate process, because the type checker of the tests would raise first."""
     code = "import sys, numpy as np, optax, crossover_jax as cj\nadam = optax.adam(0.1)\nfor line in sys.argv[1:]:\n"
     code += "    try:\n        print('nothing', eval(line))\n    except (ValueError, Warning) as e:\n        print(e)"
-    expected, shown = OF_ANOTHER_KIND | OF_VERSION_0_1, "-Werror::DeprecationWarning:__main__"
     done = subprocess.run(
-        [sys.executable, shown, "-Werror::UserWarning:__main__", "-c", code, *expected],
+        [sys.executable, "-Werror::UserWarning:__main__", "-c", code, *OF_ANOTHER_KIND],
         cwd=ROOT,
         capture_output=True,
         text=True,
     )
-    for said, part in zip(done.stdout.splitlines(), expected.values(), strict=True):
+    for said, part in zip(done.stdout.splitlines(), OF_ANOTHER_KIND.values(), strict=True):
         assert part in said
 
 
@@ -1011,41 +1001,6 @@ def test_a_model_of_two_numbers_names_the_cut_that_was_given():
         cj.per_worker(cj.crossover(WORKERS, cut=cj.by_size(7)), WORKERS, (1,))(
             {"a": jnp.zeros(8), "b": jnp.zeros(8)}, jnp.int32(0)
         )
-
-
-# --- old names
-
-
-def test_old_names_work_and_warn():
-    x = jnp.arange(8.0)
-    for old, new in (
-        ("latin", cj.topology.latin),
-        ("Pool", cj.topology.Pool),
-        ("mix_all", cj.mix_with_momentum),
-        ("mean", cj.mean_over_workers),
-        ("average_grads", cj.allreduce_sgd),
-    ):
-        with pytest.warns(DeprecationWarning, match=f"`crossover_jax.{old}` is the name of version 0.1: use"):
-            assert getattr(cj, old) is new
-    with pytest.raises(AttributeError, match="module 'crossover_jax' has no attribute 'lattin'"):
-        cj.lattin  # noqa: B018 - the access is the test
-    pool, table, cut = cj.topology.latin(8, 4), cj.topology.shuffle(4, 4), cj.by_size(4)
-    y = jnp.arange(64.0).reshape(8, 8)
-    with pytest.warns(DeprecationWarning, match="order of version 0.1"):
-        old, named = cj.gossip(pool, table, cut), cj.gossip(pool, table, cut=cut)
-    with pytest.warns(DeprecationWarning, match="pass `leaves`"):
-        filtered = cj.average(where=lambda name: True)
-    with pytest.warns(DeprecationWarning, match="compose `crossover"):
-        during = cj.crossover_sgd(SGD, 8, during=True, rounds=2)
-    step = lambda mix: cj.per_worker(mix, 8, (1,), donate=False)(y, jnp.int32(0))
-    for mix in (old, named):
-        np.testing.assert_array_equal(step(mix), step(cj.gossip(pool, cut=cut, table=table)))
-    np.testing.assert_array_equal(step(filtered), step(cj.average()))
-    same = cj.mix_during(SGD, cj.repeat(2, cj.crossover(8)))
-    moved = [cj.per_worker(lambda y, a=a: a.update(y, a.init(y), y, 0)[0], 8, donate=False)(y) for a in (during, same)]
-    np.testing.assert_array_equal(*moved)
-    with pytest.warns(DeprecationWarning, match="pass `workers`"):
-        assert cj.copies(x, where=2).shape == (2, 8)
 
 
 @pytest.mark.parametrize("where", ["mesh", "simulated", "mesh, two devices each"])

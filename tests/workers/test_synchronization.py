@@ -1,10 +1,8 @@
 """What `per_worker` takes out of a step, and that states from elsewhere stay right however the step is called."""
 
 import gc
-import warnings
 import weakref
 from functools import partial
-from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -42,8 +40,8 @@ def step_of(tx):
     return step
 
 
-def first_state(tx, where=WORKERS, params=FRESH, specs=None):
-    return cj.copies((jnp.asarray(params), tx.init(jnp.asarray(FRESH))), where, specs=specs)
+def first_state(tx, where=WORKERS, specs=None):
+    return cj.copies((jnp.asarray(FRESH), tx.init(jnp.asarray(FRESH))), where, specs=specs)
 
 
 def undone(is_undone, old, new):
@@ -120,14 +118,12 @@ def test_the_count_is_reduced_only_in_steps_that_can_make_it_differ():
     [
         "_highest",
         "_agreed",
-        "_restarted",
         "_successors",
         "always_true",
         "_same_on_all_workers",
         "_begin_equal",
         "_max_marker",
         "_equal_marker",
-        "_reset_marker",
         "_successor_marker",
     ],
 )
@@ -171,7 +167,7 @@ def test_nothing_runs_beside_a_step_that_gets_what_it_returned(monkeypatch):
     state, targets = first_state(tx), jnp.asarray(TARGETS)
     with jax.transfer_guard("disallow"):
         state = step(state, targets)
-    for name in ("synchronization.jit_with_sharding_like", "old_loads._is_step_zero", "consensus._first_that_differs"):
+    for name in ("synchronization.jit_with_sharding_like", "consensus._first_that_differs"):
         monkeypatch.delattr(f"crossover_jax.workers.{name}")
     state = step(step(state, targets), targets)
     assert step._cache_size() == 1
@@ -181,116 +177,16 @@ def test_nothing_runs_beside_a_step_that_gets_what_it_returned(monkeypatch):
     assert params() is None
 
 
-def by_steps(tx, state, where=WORKERS, wrap=lambda step: step, **options):
-    step = wrap(cj.per_worker(step_of(tx), where, **options))
+def by_steps(tx, state):
+    step = cj.per_worker(step_of(tx), WORKERS)
     for _ in range(2 * EVERY):
         state = step(state, TARGETS)
     return state
 
 
-def directly(tx):
-    """The step without `as_optax`, which then does not count."""
-
-    def step(state, target, t):
-        params, own = tx.algorithm.update(state[0] - target, state[1].algorithm, state[0], t)
-        return params, state[1]._replace(algorithm=own)
-
-    return step
-
-
-def by_periods(tx, state):
-    step = cj.per_worker(cj.period(lambda *arguments: (directly(tx)(*arguments), ()), EVERY), WORKERS, 2)
-    for first in (0, EVERY):
-        state, _ = step(state, np.stack([TARGETS] * EVERY, 1), first)
-    return state
-
-
-def by_one_program(tx, state):
-    def train(state, x):
-        return lax.scan(lambda s, t: (directly(tx)(s, x, t), ()), state, jnp.arange(2 * EVERY))[0]
-
-    return cj.per_worker(train, WORKERS)(state, TARGETS)
-
-
-def by_numbered_steps(step, state):
-    step = cj.per_worker(step, WORKERS, 2)
-    for t in range(1, 2 * EVERY + 1):
-        state = step(state, TARGETS, t)
-    return state
-
-
-def by_a_computed_step(tx, state):
-    return by_numbered_steps(lambda s, x, t: directly(tx)(s, x, t - 1), state)
-
-
-def by_steps_from_one(tx, state):
-    return by_numbered_steps(lambda s, x, t: step_of(tx)(s, x, step=t), state)
-
-
-def by_vmap(tx, state):
-    return by_steps(tx, state, wrap=lambda _: jax.jit(jax.vmap(step_of(tx), axis_name="worker")))
-
-
 OVERLAPPED = cj.outer(optax.sgd(0.1), optax.sgd(0.7, momentum=0.9), cj.crossover(WORKERS), EVERY, overlap=True)
 
 
-@pytest.mark.parametrize(
-    ("train", "algorithm"),
-    [
-        (by_periods, OVERLAPPED),
-        (by_vmap, OVERLAPPED),
-        (by_one_program, OVERLAPPED),
-        (by_steps_from_one, OVERLAPPED),
-        slow(by_a_computed_step, OVERLAPPED),
-        (partial(by_steps, wrap=jax.jit), OVERLAPPED),
-        slow(by_periods, diloco()),
-        slow(by_one_program, diloco(stream=True)),
-        slow(by_vmap, diloco(stream=True)),
-    ],
-)
-def test_weights_that_are_loaded_after_init_train_as_those_loaded_before(train, algorithm):
-    tx = SimpleNamespace(**cj.as_optax(algorithm)._asdict(), algorithm=algorithm)
-    expected = train(tx, cj.copies((jnp.asarray(LOADED), tx.init(jnp.asarray(LOADED))), WORKERS))
-    jax.tree.map(np.testing.assert_array_equal, train(tx, first_state(tx, params=LOADED)), expected)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("stream", [False, True])
-def test_a_trained_model_that_replaces_the_parameters_of_a_train_state_is_fine_tuned(stream):
-    step, state = readme(cj.allreduce_sgd(optax.adam(1e-2)), WORKERS)
-    state = cj.copies(state, WORKERS)
-    for i in range(600):
-        state, trained = step(state, *batch(i))
-    step, fresh = readme(cj.diloco(optax.adam(1e-4), stream=stream), WORKERS)
-    state = cj.copies(fresh.replace(params=cj.mean_over_workers(state.params)), WORKERS)
-    for i in range(200):
-        state, loss = step(state, *batch(i))
-    assert loss.mean() < 1.5 * trained.mean() < 0.01
-
-
-@pytest.mark.filterwarnings("ignore:.*load_weights")
-@pytest.mark.slow
-def test_a_module_of_nnx_keeps_what_is_loaded_into_it_and_an_evaluation_changes_nothing():
-    nnx = pytest.importorskip("flax.nnx")
-
-    def train_step(model, optimizer, x):
-        optimizer.update(model, nnx.grad(lambda model: (model(x) ** 2).sum())(model))
-
-    step, evaluate = cj.per_worker(cj.in_place(train_step), WORKERS), cj.per_worker(lambda model: model, WORKERS)
-    tx, ends = cj.as_optax(diloco(0.01)), []
-    for seed, is_evaluated in ((0, False), (1, True)):
-        model = nnx.Linear(48, 2, rngs=nnx.Rngs(seed))
-        optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
-        nnx.update(model, nnx.state(nnx.Linear(48, 2, rngs=nnx.Rngs(0))))
-        model, optimizer = cj.copies((model, optimizer), WORKERS)
-        for _ in range(2 * EVERY):
-            (model, optimizer), _ = step((model, optimizer), TARGETS)
-            model = evaluate(model) if is_evaluated else model
-        ends.append(jax.tree.leaves(model))
-    jax.tree.map(np.testing.assert_array_equal, *ends)
-
-
-@pytest.mark.filterwarnings("ignore:.*load_weights")
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", ["one worker", "fsdp", "explicit", "groups"])
 def test_loads_and_resets_in_other_layouts(layout):
@@ -309,7 +205,7 @@ def test_loads_and_resets_in_other_layouts(layout):
     like = first_state(tx, WORKERS if layout == "groups" else where, specs=specs)
     placed = lambda x, like: jax.device_put(np.asarray(x), like.sharding if like.committed else None)
     state = step(jax.tree.map(placed, like, like), targets)
-    state = placed(np.tile(LOADED, (count, 1)), like[0]), state[1]
+    state = cj.load_weights(*state, LOADED)
     for _ in range(EVERY):
         state = step(state, targets)
     np.testing.assert_array_equal(state[0], np.tile(LOADED, (count, 1)))
@@ -338,15 +234,9 @@ def test_a_worker_that_is_reset_while_it_is_not_finite_spoils_nobody(how):
     np.testing.assert_allclose(state[1].algorithm.slow, np.tile(FRESH, (WORKERS, 1)), atol=1e-6)
 
 
-@pytest.mark.filterwarnings("ignore:.*load_weights")
-def test_pruned_weights_stay_zero_and_a_projection_before_every_step_is_part_of_the_step():
+def test_a_projection_before_every_step_is_part_of_the_step():
     tx = cj.as_optax(diloco(wire=None))
-    step, is_kept = cj.per_worker(step_of(tx), WORKERS), np.arange(48) % 2 == 0
-    state = first_state(tx)
-    for t in range(2 * EVERY):
-        state = (jnp.where(is_kept[None], state[0], 0), state[1]) if t == 3 else state
-        state = step(state, TARGETS * is_kept[None])
-    assert not np.any(state[0][:, ~is_kept])
+    step = cj.per_worker(step_of(tx), WORKERS)
 
     def project(params, t):
         return jnp.minimum(params, jnp.where(t < 3, jnp.inf, 0.5))
@@ -371,52 +261,6 @@ def test_a_clamp_in_the_step_gives_what_a_loop_in_numpy_does():
             fast = slow = slow - change - 0.5 * momentum
         fast = np.clip(fast, -0.5, 0.5)
     np.testing.assert_allclose(state[0], np.tile(fast, (WORKERS, 1)), atol=1e-5)
-
-
-@pytest.mark.parametrize("stream", [False, slow(True)])
-def test_a_step_that_can_load_weights_warns(stream):
-    step = step_of(tx := cj.as_optax(diloco(stream=stream)))
-    edited = lambda edit, state: (edit(state[0]), state[1])
-    load = lambda x: lambda params: jnp.where(x[0] > 0, LOADED, params)
-
-    def without_update(state, x):
-        updates, own = tx.update(state[0] - x, state[1], state[0])
-        return state[0] + jnp.where(x[0] > 0, 0, updates), own
-
-    steps = {
-        "before": (lambda s, x: step(edited(load(x), s), x), True),
-        "after": (lambda s, x: edited(load(x), step(s, x)), True),
-        "in a conditional": (lambda s, x: step(edited(lambda p: lax.cond(x[0] > 0, lambda: x, lambda: p), s), x), True),
-        "in a loop": (lambda s, x: lax.fori_loop(0, 3, lambda _, s: edited(load(x), step(s, x)), s), True),
-        "with a new state": (lambda s, x: step(undone(x[0] > 0, (x, tx.init(x)), s), x), False),
-        "frozen by a mask": (lambda s, x: edited(lambda p: jnp.where(x > 0, LOADED, p), step(s, x)), False),
-        "pruned from some step on": (lambda s, x: edited(lambda p: jnp.where(x[0] > 0, p * x, p), step(s, x)), False),
-        "normalized from some step on": (
-            lambda s, x: edited(lambda p: jnp.where(x[0] > 0, jnp.tanh(p), p), step(s, x)),
-            False,
-        ),
-        "the best are kept": (lambda s, x: ((new := step(s, x)), jnp.where(x[0] > 0, new[0], x)), False),
-        "an update of zero": (without_update, False),
-    }
-    for name, (each, can_load) in steps.items():
-        with warnings.catch_warnings(record=True, action="always") as caught:
-            cj.per_worker(each, WORKERS).trace(first_state(tx), TARGETS)
-        assert ["can replace the parameters" in str(x.message) for x in caught] == [True] * can_load, name
-
-
-@pytest.mark.parametrize("how", ["jit", "per_worker", "a checkpoint", slow("a mesh")])
-def test_a_load_into_a_copy_of_the_state_warns_and_the_advice_mends_it(how):
-    tx, where = cj.as_optax(diloco(0.001)), mesh() if how == "a mesh" else WORKERS
-    load = lambda state: (jnp.broadcast_to(LOADED, state[0].shape), state[1])
-    copied = {"jit": jax.jit(load), "a checkpoint": lambda state: load(jax.device_get(state))}
-    step = cj.per_worker(step_of(tx), where, donate=False)
-    state = step(first_state(tx, where), TARGETS)
-    step(jax.tree.map(jnp.copy, state), TARGETS)  # a copy alone is no load
-    state = copied.get(how, cj.per_worker(load, where))(state)
-    with pytest.warns(UserWarning, match="all workers have the same parameters, other than those.*load_weights"):
-        step(state, TARGETS)
-    state = by_steps(tx, cj.load_weights(*state, LOADED), where)
-    np.testing.assert_allclose(state[0], np.tile(LOADED, (WORKERS, 1)), atol=0.15)
 
 
 @pytest.mark.parametrize("stream", [slow(False), True])

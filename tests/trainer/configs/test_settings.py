@@ -247,7 +247,7 @@ def test_a_key_without_a_value_or_below_a_name_is_one_line(argument, message, tm
 
 @pytest.mark.parametrize(
     "way",
-    [["-m", "experiments.train"], pytest.param(["experiments/preflight.py"], marks=pytest.mark.slow)],
+    [["-m", "experiments.train"], pytest.param(["experiments/train.py"], marks=pytest.mark.slow)],
     ids=" ".join,
 )
 def test_as_a_script_and_as_a_module_a_misspelt_key_is_one_line(way, tmp_path):

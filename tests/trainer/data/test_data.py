@@ -645,7 +645,7 @@ def test_data_that_only_the_user_can_bring_are_explained(tmp_path, name, capsys)
 
 def test_the_command_explains_without_a_traceback(tmp_path):
     warnings = ["-W", "error", "-W", "ignore:jax.sharding.SingleDeviceSharding"]  # as in pyproject.toml
-    command = [sys.executable, *warnings, "-m", "experiments.data.prepare", "mnist", "--data_dir", str(tmp_path)]
+    command = [sys.executable, *warnings, "-m", "crossover_jax", "prepare", "mnist", "--data_dir", str(tmp_path)]
     done = subprocess.run(command, cwd=pathlib.Path(__file__).parents[3], capture_output=True, text=True, timeout=60)
     assert done.returncode == 1
     assert done.stderr.startswith("mnist is not prepared in")

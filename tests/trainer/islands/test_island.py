@@ -1,4 +1,4 @@
-"""Islands of the application, in threads of one process: the same run as with `python -m experiments.island`."""
+"""Islands of the application, in threads of one process: the same run as with `crossover-jax island`."""
 
 import dataclasses
 import errno

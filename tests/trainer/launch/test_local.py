@@ -294,8 +294,10 @@ def test_a_workdir_in_a_flag_file_counts(tmp_path):
 
 def test_a_clone_that_is_not_installed_starts_its_own_package_from_any_folder(tmp_path):
     clone = tmp_path / "clone"
-    for part in ("crossover_jax", "experiments/launch"):
-        shutil.copytree(ROOT / part, clone / part)
+    shutil.copytree(ROOT / "crossover_jax", clone / "crossover_jax")
+    (clone / "launch.py").write_text(
+        "import runpy; runpy.run_module('crossover_jax.trainer.launch.local', {}, '__main__')"
+    )
     (clone / "crossover_jax/__main__.py").write_text("import sys; print(__file__, sys.argv[1])")
     (tmp_path / "crossover_jax").mkdir()  # another one, in the working directory
     (tmp_path / "crossover_jax/__init__.py").write_text("raise SystemExit('the wrong package')")
@@ -304,7 +306,7 @@ def test_a_clone_that_is_not_installed_starts_its_own_package_from_any_folder(tm
     (packages,) = (tmp_path / "venv").glob("lib/*/site-packages")
     (packages / "others.pth").write_text(sysconfig.get_path("purelib"))
     done = subprocess.run(
-        [tmp_path / "venv/bin/python", clone / "experiments/launch/local.py", "--processes=1"],
+        [tmp_path / "venv/bin/python", clone / "launch.py", "--processes=1"],
         cwd=tmp_path,
         env={name: value for name, value in os.environ.items() if name != "PYTHONPATH"},
         capture_output=True,
