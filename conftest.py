@@ -13,7 +13,6 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # the threads of PyTorch, an orac
 import hypothesis
 import jax
 import pytest
-from absl import flags
 from jax.experimental import topologies
 from jaxtyping import install_import_hook
 
@@ -90,15 +89,6 @@ def _cache_outside_home(tmp_path_factory):
 def compiled_alike():
     """Processes that the test starts compile as this one does, to the same bits, even in a test of `tools`."""
     let_children_compile_cheaply(jax.config.read("jax_disable_most_optimizations"))
-
-
-@pytest.fixture(autouse=True)
-def _forget_parsed_flags():
-    """absl's flags are global, and the next test would otherwise take this one's --workdir."""
-    yield
-    for name in flags.FLAGS:
-        if flags.FLAGS[name].present:
-            flags.FLAGS[name].unparse()
 
 
 # Annotated shapes are checked at every call. Modules without them are left out: there the checks of plain types would

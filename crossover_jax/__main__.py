@@ -1,11 +1,12 @@
 """The command `crossover-jax`, also `python -m crossover_jax`: finds the chosen command and runs it.
 
-This is the only module of the library that imports the trainer, and it imports the chosen command's module alone,
-because absl's flags are global.
+This is the only module of the library that imports the trainer, and it imports the chosen command's module alone.
 """
 
 import argparse
+import contextlib
 import difflib
+import faulthandler
 import gc
 import importlib
 import os
@@ -54,6 +55,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run() -> NoReturn:
     """Run `main` and exit the process. After a failure, force the exit even if other threads are still running."""
     gc.set_threshold(50_000, 10, 10)  # imports and traces make a million objects, of which few are garbage
+    with contextlib.suppress(RuntimeError):  # stderr is closed
+        faulthandler.enable()  # a crash in native code shows where Python was
     if sys.argv[1:2] in (["train"], ["island"]):  # until the run takes the signal over, there is nothing to save
         signal.signal(signal.SIGTERM, lambda *_: exit_at_once(PREEMPTED))
     try:
@@ -112,14 +115,10 @@ def _run_main(module: str, command: Command, words: list[str]) -> int:
     return _import_trainer(module).main(words) or 0
 
 
-def _run_under_absl(module: str, command: Command, words: list[str]) -> int:
-    """Run a module of the trainer that takes a config. absl ends the process."""
-    if command is training.TRAIN:  # the imports take seconds
-        print("loading JAX and the trainer ...", file=sys.stderr, flush=True)
-    program = _import_trainer(module)
-    app = importlib.import_module("absl.app")
-    parser = partial(_import_trainer("cli.flags").parse_flags, command=command)
-    return app.run(program.main, argv=[PROGRAM, *words], flags_parser=parser)
+def _train(command: Command, words: list[str]) -> int:
+    """Run the command `train`, whose imports take seconds."""
+    print("loading JAX and the trainer ...", file=sys.stderr, flush=True)
+    return _run_main("cli.train", command, words)
 
 
 def _generate(command: Command, words: list[str]) -> int:
@@ -152,10 +151,10 @@ def _write_launch_files(args: argparse.Namespace) -> str:
 
 
 COMMANDS: dict[Command, Callable[[Command, list[str]], int]] = {
-    training.TRAIN: partial(_run_under_absl, "cli.train"),
+    training.TRAIN: _train,
     sweep.COMMAND: partial(_run_main, "cli.sweep"),
-    training.ISLAND: partial(_run_under_absl, "cli.island"),
-    inspection.COMMAND: partial(_run_under_absl, "cli.inspection"),
+    training.ISLAND: partial(_run_main, "cli.island"),
+    inspection.COMMAND: partial(_run_main, "cli.inspection"),
     tools.LAUNCH: partial(_run_main, "launch.local"),
     tools.LAUNCH_FILES: partial(_print_answer, _write_launch_files),
     tools.REPORT: partial(_print_answer, _report),
@@ -163,7 +162,7 @@ COMMANDS: dict[Command, Callable[[Command, list[str]], int]] = {
     tools.EXPORT: partial(_run_main, "export"),
     tools.GENERATE: _generate,
     tools.PREPARE: partial(_run_main, "data.prepare"),
-    training.PREFLIGHT: partial(_run_under_absl, "preflight"),
+    training.PREFLIGHT: partial(_run_main, "preflight"),
     plan.COMMAND: partial(_print_answer, plan.run),
     describe.COMMAND: partial(_print_answer, describe.run),
     tools.DOCTOR: _doctor,

@@ -25,12 +25,13 @@ from benchmarks.race import results as race
 from crossover_jax.__main__ import COMMANDS
 from crossover_jax.__main__ import main as crossover_jax
 from crossover_jax.commands.parser import parse
-from crossover_jax.trainer.cli import parsing
 from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.keys import SHORT
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting.intervals import paired
 from crossover_jax.trainer.settings import files as config_formats
 from crossover_jax.trainer.settings.checks import flat_settings
+from crossover_jax.trainer.settings.loading import SHIPPED
 from crossover_jax.trainer.sweep.arms import make_plan
 from crossover_jax.trainer.sweep.grid import read_grid
 from experiments import links
@@ -162,7 +163,7 @@ def test_every_block_is_tested_or_marked(page):
 
 @pytest.mark.parametrize("page", [page for page in PAGES if "```yaml" in page.read_text()], ids=name_of)
 def test_the_config_files_of_a_page_have_known_keys(page, tmp_path):
-    known = {"base", *parsing.SHORT, *flat_settings(default.get_config())}
+    known = {"base", *SHORT, *flat_settings(default.get_config())}
     for block in blocks(page, "yaml"):
         (tmp_path / "config.yaml").write_text(block)
         keys = config_formats.read(tmp_path / "config.yaml")
@@ -242,8 +243,8 @@ def check_flags(page, command, words):
             if name.endswith("/config.json"):  # a run's own
                 assert f"--workdir={name.removesuffix('/config.json')}" in page.read_text(), word
                 continue
-            assert name in parsing.SHIPPED or name in config_files(page) or (ROOT / name).is_file(), word
-    parse(command, [word for word in words if not word.startswith("--config")], fail=pytest.fail)
+            assert name in SHIPPED or name in config_files(page) or (ROOT / name).is_file(), word
+    parse(command, words, fail=pytest.fail)
 
 
 class Understood(Exception):

@@ -10,14 +10,14 @@ import sys
 import threading
 import time
 
-from absl import app
-
 from benchmarks.faults.control import SAVING, Control
 from benchmarks.faults.saves import SaveWatcher
 from benchmarks.faults.transports import Watched
+from crossover_jax.commands import training
+from crossover_jax.commands.parser import parse
 from crossover_jax.islands.network.transport import Tcp, Transport
 from crossover_jax.trainer import hooks
-from crossover_jax.trainer.cli import flags, island
+from crossover_jax.trainer.cli import island
 
 LOOK = 0.001  # seconds between two looks at the checkpoints; a save takes about a hundred times as long
 
@@ -50,13 +50,9 @@ class Hooks:
 
 
 def main(argv: list[str]) -> None:
-    control = Control(pathlib.Path(argv.pop(1)))
-
-    def run(rest: list[str]) -> None:
-        own = Hooks(control, pathlib.Path(flags.WORKDIR.value))
-        island.main(rest, on_step=own.on_step, transport=own.transport)
-
-    app.run(run, argv=argv, flags_parser=flags.parse_flags)
+    control, *words = argv[1:]
+    own = Hooks(Control(pathlib.Path(control)), pathlib.Path(parse(training.ISLAND, words).workdir))
+    island.main(words, on_step=own.on_step, transport=own.transport)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Defines `Command` and `Flag`, from which help screens, argparse parsers and absl flags are generated."""
+"""Defines `Command` and `Flag`, from which help screens and argparse parsers are generated."""
 
 import os
 from collections.abc import Callable
@@ -11,7 +11,7 @@ class Flag(NamedTuple):
     name: str  # "--plain_text", or without dashes a positional argument
     metavar: str  # the value's placeholder in the help; empty for a boolean flag
     help: str
-    type: Callable[[str], Any] = str  # `bool` makes a switch, `list` a list with commas
+    type: Callable[[str], Any] = str  # `bool` makes a switch
     default: Any = None
     choices: tuple[str, ...] | None = None
     nargs: str | None = None  # as in argparse
@@ -39,6 +39,15 @@ class Command(NamedTuple):
 def switch(name: str, help: str, *, default: bool | None = False, is_rare: bool = False) -> Flag:
     """Declare a boolean flag that takes no value."""
     return Flag(name, "", help, bool, default, is_rare=is_rare)
+
+
+def comma_list(word: str) -> list[str]:
+    """Split an argument at its commas.
+
+    >>> comma_list("steps, seed"), comma_list("")
+    (['steps', 'seed'], [])
+    """
+    return [item.strip() for item in word.split(",") if item.strip()]
 
 
 def path(word: str) -> str:

@@ -6,7 +6,7 @@ Those flags are not accepted as aliases, because many of them use other units.
 import difflib
 from collections.abc import Iterable
 
-from crossover_jax.commands.plain_flags import PLAIN_FLAGS, format_flag
+from crossover_jax.commands.plain_flags import format_flag
 
 # Our config key -> other trainers' names for it, separated by spaces.
 _NAMES_BY_KEY = {
@@ -83,8 +83,8 @@ def advise_on_foreign_name(name: str) -> str:
     return f"; write {_ADVICE[name]}" if name in _ADVICE else ""
 
 
-def suggest_similar_flag(name: str, other_flags: Iterable[str] = ()) -> str:
+def suggest_similar_flag(name: str, flags: Iterable[str]) -> str:
     """Return the end of an error that names the flag of which `name` may be a misspelling, or ""."""
-    names = [flag.removeprefix("--") for flag in (*PLAIN_FLAGS, *other_flags)]
+    names = [flag.removeprefix("--") for flag in flags]
     similar = difflib.get_close_matches(name, names, n=1, cutoff=0.75)
     return f"; did you mean --{similar[0]}?" if similar else ""

@@ -1,4 +1,4 @@
-"""Declares the command `inspect`. The trainer generates its absl flags from this declaration."""
+"""Declares the command `inspect`."""
 
 from crossover_jax.commands.declaration import Command, Flag, path
 from crossover_jax.commands.plain_flags import list_plain_flags

@@ -1,13 +1,12 @@
-"""Declares the commands `train`, `island` and `preflight`. The trainer generates its absl flags from them."""
+"""Declares the commands `train`, `island` and `preflight`."""
 
 from crossover_jax.commands import sites
-from crossover_jax.commands.declaration import Command, Flag, path, switch
+from crossover_jax.commands.declaration import Command, Flag, comma_list, path, switch
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS, list_plain_flags
 
-# The config parser and absl define these three flags. They are declared here only for the help.
 CONFIG = Flag("--config", "NAME|FILE", "a shipped config (lm, imagenet, ...) or a .py, .yaml, .toml or .json")
 CONFIG_KEY = Flag("--config.KEY", "VALUE", "set any key of the config, as in --config.crossover.wire=int8")
-VERBOSITY = Flag("--verbosity", "N", "1 adds the traceback to an error, and what libraries log", is_rare=True)
+VERBOSITY = Flag("--verbosity", "N", "1 adds the traceback to an error, and what libraries log", int, is_rare=True)
 
 # train
 
@@ -25,7 +24,7 @@ RESUME_WORKERS = Flag(
     choices=("overlap", "average"),
 )
 ALLOW_CONFIG_CHANGE = Flag(
-    "--allow_config_change", "KEY,KEY", "config keys that may differ from those of the run in --workdir", list, ()
+    "--allow_config_change", "KEY,KEY", "config keys that may differ from those of the run in --workdir", comma_list, ()
 )
 DRY_RUN = switch("--dry_run", "train nothing: print the settings and their origins, as YAML for --config")
 NO_USER_CODE = switch("--no_user_code", "refuse to import a task, an algorithm or an optimizer from Python code")
@@ -89,8 +88,7 @@ PLAIN_TEXT = switch("--plain_text", "use no TLS: anyone who reaches the port can
 BIND = Flag(
     "--bind",
     "HOST:PORT",
-    "where this island listens; with --join, leave it out to only dial out",
-    default="127.0.0.1:0",
+    "where this island listens; with --join, leave it out to only dial out (default: 127.0.0.1:0)",
 )
 ADVERTISE = Flag("--advertise", "HOST:PORT", "where others reach this island, if not at --bind")
 PATIENCE = Flag("--patience", "S", "seconds after which an absent island counts as gone", float, 60.0)
@@ -187,6 +185,7 @@ PREFLIGHT = Command(
         ISLAND_LINK,
         *(flag._replace(is_rare=True) for flag in (ROUND_TRIP_MS, HOST_MEMORY_GIB, STORAGE_MB_PER_S)),
         JSON,
+        VERBOSITY,
     ),
     (
         "--model=Qwen/Qwen3-8B --data=chat.jsonl --topology=h100:4x8",

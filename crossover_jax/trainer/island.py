@@ -15,7 +15,6 @@ import contextlib
 import dataclasses
 import errno
 import os
-import runpy
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -379,7 +378,3 @@ def join(island: islands.Island, start: Start, settings: Settings) -> TrainState
                 f"({error.strerror}: {error.filename})."
             ) from error
         raise
-
-
-if __name__ == "__main__":
-    runpy.run_module("crossover_jax.trainer.cli.island", run_name="__main__")

@@ -7,29 +7,27 @@ Compiling for GPUs needs the extra `preflight-gpu`, and for TPUs `preflight`. `-
 for CPU devices; `--platform=gpu` for the GPUs of this machine. Exit code 0: fits; 2: does not fit; 1: anything else.
 """
 
+import argparse
 import contextlib
 import json
 import math
 import os
-import pathlib
 import sys
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 from crossover_jax.trainer.quoting import for_terminal
 
 os.environ.setdefault("ALLOW_MULTIPLE_LIBTPU_LOAD", "1")
-if not __package__:  # as a script
-    sys.path[0] = str(pathlib.Path(__file__).resolve().parents[2])
 
 import jax
-from absl import app
 from ml_collections import ConfigDict
 
 from crossover_jax.commands import training
 from crossover_jax.costs.plan import Link
 from crossover_jax.trainer import data, processes, tasks
-from crossover_jax.trainer.cli import flags
+from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.core.sent_bytes import count_traffic
 from crossover_jax.trainer.data.speed import images_per_core_second
@@ -41,13 +39,7 @@ from crossover_jax.trainer.hardware.selection import select_devices
 from crossover_jax.trainer.islands.program import check_island_settings
 from crossover_jax.trainer.planning import island_times, storage, verdicts
 from crossover_jax.trainer.planning.island_sizes import IslandSizes
-from crossover_jax.trainer.planning.programs import (  # noqa: F401  # for callers
-    AbstractRun,
-    DoesNotFit,
-    analyze_evaluation,
-    analyze_program,
-    exchange,
-)
+from crossover_jax.trainer.planning.programs import AbstractRun, DoesNotFit
 from crossover_jax.trainer.planning.table import as_table
 from crossover_jax.trainer.settings.devices import usable_devices
 from crossover_jax.trainer.settings.effects import report_settings
@@ -57,17 +49,6 @@ from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.resolve import settle, with_config_rules
 from crossover_jax.trainer.task import get_language_model
 
-PLATFORM = flags.define(training.PLATFORM)
-TOPOLOGY = flags.define(training.TOPOLOGY)
-NUM_SLICES = flags.define(training.NUM_SLICES)
-NUM_DEVICES = flags.define(training.NUM_DEVICES)
-EXCHANGE_ONLY = flags.define(training.EXCHANGE_ONLY)
-STEP_TIME = flags.define(training.STEP_TIME)
-JSON = flags.define(training.JSON)
-AS_ISLAND = flags.define(training.AS_ISLAND)
-ROUND_TRIP_MS = flags.define(training.ROUND_TRIP_MS)
-HOST_MEMORY_GIB = flags.define(training.HOST_MEMORY_GIB)
-STORAGE_MB_PER_S = flags.define(training.STORAGE_MB_PER_S)
 USUAL_ROUND_TRIP_MS = 100.0  # between continents
 
 
@@ -270,47 +251,42 @@ def cores_for_input(
     return estimate
 
 
-def devices_of_flags() -> list[jax.Device]:
+def devices_of_flags(args: argparse.Namespace, config: ConfigDict) -> list[jax.Device]:
     """The devices that the flags describe. Raises `ValueError` if they ask for more than exist."""
-    config = flags.CONFIG.value
-    num_workers = 1 if AS_ISLAND.value else config.num_workers or 1
+    num_workers = 1 if args.island else config.num_workers or 1
     return select_devices(
-        PLATFORM.value,
-        TOPOLOGY.value,
-        num_slices=NUM_SLICES.value,
-        num_devices=NUM_DEVICES.value,
+        args.platform,
+        args.topology,
+        num_slices=args.num_slices,
+        num_devices=args.num_devices,
         num_cpu_devices=num_workers * config.inner.fsdp * config.inner.tensor,
     )
 
 
-def main(argv: list[str]) -> None:
+def main(words: Sequence[str]) -> None:
     """Run `crossover-jax preflight`, print its findings, and exit with code 2 if the run does not fit."""
-    del argv
+    args, config, _ = read_command_line(training.PREFLIGHT, words)
     try:
         # With --json, the standard output has nothing else.
-        with contextlib.redirect_stdout(sys.stderr if JSON.value else sys.stdout):
+        with contextlib.redirect_stdout(sys.stderr if args.json else sys.stdout):
             findings = preflight(
-                flags.CONFIG.value,
-                devices_of_flags(),
-                exchange_only=EXCHANGE_ONLY.value,
-                step_time=STEP_TIME.value,
-                island=AS_ISLAND.value,
-                round_trip_ms=ROUND_TRIP_MS.value,
-                host_memory_gib=HOST_MEMORY_GIB.value,
-                storage_mb_per_s=STORAGE_MB_PER_S.value,
+                config,
+                devices_of_flags(args, config),
+                exchange_only=args.exchange_only,
+                step_time=args.step_time,
+                island=args.island,
+                round_trip_ms=args.round_trip_ms,
+                host_memory_gib=args.host_memory_gib,
+                storage_mb_per_s=args.storage_mb_per_s,
             )
     except DoesNotFit as error:
         findings = error.findings
     except (ValueError, RuntimeError, OSError, BucketError, data.DataMissing) as error:
         sys.exit(for_terminal(f"error: {error}"))
-    print(json.dumps(findings) if JSON.value else as_table(findings), flush=True)
+    print(json.dumps(findings) if args.json else as_table(findings), flush=True)
     verdict = verdicts.Verdict(**{key: findings[key] for key in verdicts.Verdict._fields})
     if verdict.fits is False:
         print(verdict, file=sys.stderr)
         sys.exit(2)
-    if not JSON.value:
+    if not args.json:
         print(verdict)
-
-
-if __name__ == "__main__":
-    app.run(main, flags_parser=flags.parse_flags)

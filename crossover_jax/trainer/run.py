@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import jax
 import ml_collections
-from absl import flags, logging
+from absl import logging
 
 from crossover_jax.commands.exits import ExitAtOnce
 from crossover_jax.trainer import checkpoints, data, processes, tasks
@@ -157,8 +157,6 @@ def as_command(
     `Preempted` and the `passing` errors are transient: they exit with `passing_code`, and the command may be rerun.
     """
     processes.choose_platform()
-    if not flags.FLAGS["verbosity"].present:
-        logging.set_verbosity(logging.WARNING)  # TFDS logs each file that it reads
     try:
         prepare_gpus()
         with changes.scope(undo=False):

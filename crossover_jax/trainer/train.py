@@ -12,7 +12,6 @@ import gc
 import itertools
 import os
 import pathlib
-import runpy
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -519,7 +518,3 @@ def drawing_curves(run: Run, rows: list[Row]) -> Iterator[None]:
                     )
             except Exception as error:  # a failed plot must not cost the run its results
                 processes.say(f"WARNING: curves.png could not be drawn: {error!r}")
-
-
-if __name__ == "__main__":
-    runpy.run_module("crossover_jax.trainer.cli.train", run_name="__main__")

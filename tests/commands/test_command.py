@@ -10,13 +10,11 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax.__main__ import COMMANDS, TRAINER_COMMANDS, main
-from crossover_jax.commands import doctor, extra, inspection, tools, training
+from crossover_jax.commands import doctor, extra, tools, training
 from crossover_jax.commands.declaration import path
 from crossover_jax.commands.parser import parse
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-UNDER_ABSL = (training.TRAIN, training.ISLAND, training.PREFLIGHT, inspection.COMMAND)
-UNDER_ARGPARSE = [command for command in COMMANDS if command not in UNDER_ABSL]
 
 
 def name_of(command):
@@ -90,6 +88,8 @@ def test_the_version(capsys):
         (["trian"], "error: 'trian' is not a command; did you mean 'train'?"),
         (["--steps=3"], "error: '--steps=3' is not a command; `crossover-jax --help` lists them."),
         (["doctor", "--fast"], "error: unrecognized arguments: --fast; --help tells more."),
+        (["doctor", "--worker=2"], "error: unrecognized arguments: --worker=2; did you mean --workers?"),
+        (["islands", "r", "--json=ja"], "error: argument --json: must be True or False, got 'ja'; --help tells more."),
         (["launch-files"], "error: the following arguments are required: DIR; --help tells more."),
     ],
 )
@@ -117,10 +117,10 @@ def test_a_package_that_is_there_but_broken_shows_its_own_error(tmp_path):
     assert done.stderr.splitlines()[-1] == "ModuleNotFoundError: No module named 'a_package_that_it_forgot'"
 
 
-@pytest.mark.parametrize("command", UNDER_ARGPARSE, ids=name_of)
+@pytest.mark.parametrize("command", COMMANDS, ids=name_of)
 def test_examples_parse_and_every_flag_has_both_spellings(command):
     for example in command.examples:
-        parse(command, shlex.split(example))
+        parse(command, shlex.split(example.removesuffix(" &")))
     for flag in command.flags:
         if flag.is_positional or flag == training.CONFIG_KEY._replace(help=flag.help):
             continue
@@ -128,37 +128,57 @@ def test_examples_parse_and_every_flag_has_both_spellings(command):
         for mark in "-_":
             name = "--" + flag.name[2:].replace("-", mark).replace("_", mark)
             word = name if flag.type is bool else f"{name}={value}"
-            own, separator, passed_on = command.examples[0].partition(" -- ")
+            own, separator, passed_on = command.examples[0].removesuffix(" &").partition(" -- ")
             args = parse(command, [*shlex.split(own), word, *separator.split(), *passed_on.split()])
+            if flag.keys:
+                assert args.overrides[-1] == (flag.name, value)
+                continue
             parsed = getattr(args, flag.name[2:].replace("-", "_"))
             assert (parsed[-1] if flag.nargs or flag.is_repeated else parsed) == flag.type(value)
 
 
-def test_the_flags_of_absl_have_both_spellings_and_their_values_stay(tmp_path):
-    code = """
-import sys
-from crossover_jax.__main__ import main
-from crossover_jax.trainer.cli import island
-from crossover_jax.trainer.cli import flags
-from crossover_jax.trainer.cli import island_flags as own
-holders = [own.PLAIN_TEXT, own.PACE_MS, own.FOUND, own.STEP_LOG, flags.ALLOW_CONFIG_CHANGE, flags.WORKDIR]
-island.main = lambda argv: print(*(holder.value for holder in holders), flags.CONFIG.value.num_workers)
-main()
-"""
-    words = ["--plain-text", "--pace-ms", "3", "--nofound", "--step-log=~/a-b", "--allow-config-change=a_b,c"]
-    done = python(code, "island", *words, "--workdir=gs://b/a-b", "--config.num_workers=3", HOME=str(tmp_path))
-    assert done.stdout == f"True 3.0 False {tmp_path}/a-b ['a_b', 'c'] gs://b/a-b 3\n", done.stderr
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("", {"found": None, "plain_text": False, "overrides": [], "bind": None}),
+        ("--found --plain-text --pace-ms 3", {"found": True, "plain_text": True, "pace_ms": 3.0}),
+        ("--nofound --plain_text --noplain-text", {"found": False, "plain_text": False}),
+        ("--found=True --plain-text=false", {"found": True, "plain_text": False}),
+        ("--step-log=~/a-b --workdir=gs://b/a-b", {"step_log": "/home/a-b", "workdir": "gs://b/a-b"}),
+        ("--allow-config-change=a_b,c", {"allow_config_change": ["a_b", "c"]}),
+        (
+            "--config.b -1 --lr 2 --config lm --config.a --config.b=x=y --noconfig.c",
+            {
+                "config": "lm",
+                "overrides": [
+                    *[("--config.b", "-1"), ("--lr", "2"), ("--config.a", None)],
+                    *[("--config.b", "x=y"), ("--config.c", "false")],
+                ],
+            },
+        ),
+    ],
+)
+def test_the_forms_of_a_flag(line, expected, monkeypatch):
+    monkeypatch.setenv("HOME", "/home")
+    args = parse(training.ISLAND, ["--name=a", *line.split()])
+    assert {name: getattr(args, name) for name in expected} == expected
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("start", [["experiments/train.py"], ["-m", "experiments.train"]], ids=" ".join)
-def test_the_paths_of_a_clone_have_the_same_help_and_spellings(start, capsys):
-    def run(*words):
-        return subprocess.run([sys.executable, *start, *words], cwd=ROOT, capture_output=True, text=True)
+def test_a_switch_leaves_the_next_word_to_others():
+    assert parse(tools.EXPORT, ["--merge", "run", "out"]).workdir == "run"
+    assert parse(tools.LAUNCH, ["--shrink", "--", "--shrink"]).train_flags == ["--shrink"]
 
-    assert run("--help").stdout == help_of(capsys, "train", "--help")
-    (said,) = run("--num-processes=few").stderr.splitlines()
-    assert said.startswith("error: flag --num_processes=few")
+
+@pytest.mark.parametrize("verbosity", [[], ["--verbosity=1"]], ids=["default", "verbose"])
+def test_a_mistake_in_a_config_ends_with_1_and_shows_its_traceback_if_asked(verbosity, tmp_path):
+    (tmp_path / "own.py").write_text("def get_config():\n    return 1 / 0\n")
+    done = python(
+        "from crossover_jax.__main__ import run; run()", "preflight", f"--config={tmp_path}/own.py", *verbosity
+    )
+    *before, said = done.stderr.splitlines()
+    assert (done.returncode, "ZeroDivisionError" in said) == (1, True)
+    assert "    return 1 / 0" in before if verbosity else not before
+    assert "before flag parsing" not in done.stderr
 
 
 def test_the_choices_in_the_help_are_those_of_the_trainer():

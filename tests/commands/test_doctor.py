@@ -18,7 +18,7 @@ from crossover_jax.commands import device_checks
 from crossover_jax.commands.checks import machine
 from crossover_jax.costs import plan, profiles
 from crossover_jax.exchange import rounds
-from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch import job
 
 GOOD = {
     "title": "4 workers of 1 device(s), x, JAX y",
@@ -239,7 +239,7 @@ def test_two_processes_examine_together(tmp_path):
         "--processes",
         "2",
     ]
-    command += ["--coordinator", f"127.0.0.1:{local.free_port()}", "--out", str(tmp_path / "doctor.json")]
+    command += ["--coordinator", f"127.0.0.1:{job.free_port()}", "--out", str(tmp_path / "doctor.json")]
     command += ["--workers", "4", "--profile", str(tmp_path / "profile")]
     environment = {**os.environ, "JAX_PLATFORMS": "cpu"}
     started = [

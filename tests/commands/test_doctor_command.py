@@ -15,7 +15,7 @@ from crossover_jax.commands import doctor
 from crossover_jax.commands.checks.checkup import Checkup
 from crossover_jax.commands.checks.outcome import Outcome
 from crossover_jax.trainer import resume_check
-from crossover_jax.trainer.launch.local import free_port
+from crossover_jax.trainer.launch.job import free_port
 from tests import extras
 
 CHECKS = [

@@ -10,7 +10,7 @@ import time
 import numpy as np
 import pytest
 
-from crossover_jax.trainer.launch.local import free_port
+from crossover_jax.trainer.launch.job import free_port
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from tests.needs import find_trainer_python, in_pid_namespace
 

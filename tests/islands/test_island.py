@@ -28,7 +28,7 @@ from crossover_jax.islands import (
     look,
     static,
 )
-from crossover_jax.trainer.launch.local import free_port
+from crossover_jax.trainer.launch.job import free_port
 
 N = 3
 

@@ -17,7 +17,6 @@ from PIL import Image
 import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax.trainer import data, export, models, train
-from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.cli import train as train_command
 from crossover_jax.trainer.core import program
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, make_algorithm
@@ -562,7 +561,7 @@ def test_a_config_that_cannot_be_loaded_is_one_line(source, message, tmp_path):
     if source is not None:
         path.write_text(source)
     with pytest.raises(SystemExit, match=message) as error:
-        flags.parse_flags(["train.py", f"--config={path}", f"--workdir={tmp_path}"])
+        train_command.main([f"--config={path}", f"--workdir={tmp_path}"])
     assert "\n" not in error.value.code
 
 
@@ -581,27 +580,23 @@ def test_a_config_that_cannot_be_loaded_is_one_line(source, message, tmp_path):
     ids=repr,
 )
 def test_a_mistake_is_a_sentence_and_a_bug_a_traceback(raised, expected, tmp_path, monkeypatch):
-    flags.parse_flags(["train.py", f"--workdir={tmp_path}"])
-
     def fail(*args, **kwargs):
         raise raised
 
     monkeypatch.setattr(train_command, "train", fail)
     with pytest.raises(type(raised) if expected is None else SystemExit) as error:
-        train_command.main([])
+        train_command.main([f"--workdir={tmp_path}"])
     assert expected is None or error.value.code == expected
 
 
 @LOAD_MODULE
 def test_without_a_workdir_each_start_gets_a_new_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    flags.flags.FLAGS["workdir"].unparse()
-    flags.parse_flags(["train.py", "--config=lm"])
     used = []
     monkeypatch.setattr(train_command, "train", lambda config, workdir, **_: used.append(workdir))
     monkeypatch.setattr(train_command.time, "strftime", lambda form: {"%Y%m%d": "20270102", "%H%M%S": "030405"}[form])
-    train_command.main([])
-    train_command.main([])
+    train_command.main(["--config=lm"])
+    train_command.main(["--config=lm"])
     assert list(map(str, used)) == ["runs/lm-20270102-030405", "runs/lm-20270102-030405-2"]
 
 

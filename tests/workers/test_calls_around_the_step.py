@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from crossover_jax.trainer.launch.local import free_port
+from crossover_jax.trainer.launch.job import free_port
 
 PROGRAM = """
 import json, pathlib, re, sys

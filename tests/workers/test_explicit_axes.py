@@ -153,7 +153,7 @@ np.save(sys.argv[3], results(*IN_CI[0])[0][-2])
 
 @pytest.mark.slow
 def test_so_do_two_processes(tmp_path):
-    from crossover_jax.trainer.launch.local import free_port
+    from crossover_jax.trainer.launch.job import free_port
 
     port, environment = str(free_port()), os.environ | {"JAX_NUM_CPU_DEVICES": "4", "JAX_PLATFORMS": "cpu"}
     commands = [[sys.executable, "-c", TWO_PROCESSES, port, i, tmp_path / i] for i in "01"]

@@ -8,7 +8,7 @@ import sys
 import numpy as np
 import pytest
 
-from crossover_jax.trainer.launch.local import free_port
+from crossover_jax.trainer.launch.job import free_port
 
 pytestmark = pytest.mark.tools
 

@@ -12,7 +12,7 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
-from crossover_jax.trainer.launch.local import free_port
+from crossover_jax.trainer.launch.job import free_port
 
 MESH = cj.make_mesh(8, devices=jax.devices()[:8])
 WITH_INNER = cj.make_mesh(4, {"device": 2}, devices=jax.devices()[:8])

@@ -10,12 +10,10 @@ import pathlib
 import sys
 from collections.abc import Sequence
 
-from absl import flags
-
 from crossover_jax.commands import sweep as declaration
-from crossover_jax.commands.parser import parse, require
+from crossover_jax.commands.parser import require
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.cli.parsing import split_flags
+from crossover_jax.trainer.cli.parsing import parse_flags
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.files.workdir import METRICS
 from crossover_jax.trainer.limits import MAX_CELLS
@@ -42,19 +40,18 @@ def main(words: Sequence[str]) -> int:
     """
     processes.take_cpu()  # the accelerators are for the cells
     try:
-        base, overrides, others = split_flags(words)
-        args = parse(declaration.COMMAND, others)
+        args = parse_flags(declaration.COMMAND, words)
         require("jobs", args.jobs, args.jobs is None or args.jobs >= 1, "be at least 1")
         workdir = None if args.workdir is None else local_path("--workdir", args.workdir)
         if workdir is not None and (workdir / METRICS).exists():
             raise ValueError(f"`--workdir` must be a new folder or a sweep's, got the run {workdir}: name another.")
-        plan = make_plan(_build_grid(args, base, overrides, workdir))
+        plan = make_plan(_build_grid(args, args.config, args.overrides, workdir))
         sweep = assign_folders(plan, workdir or default_workdir(plan))
         return _print_commands(sweep) if args.commands else _train(sweep, args.jobs)
     except KeyboardInterrupt:
         print("interrupted; the same command goes on", file=sys.stderr)
         return INTERRUPTED
-    except (ValueError, OSError, flags.Error) as error:
+    except (ValueError, OSError) as error:
         print(for_terminal(f"error: {error}"), file=sys.stderr)
         return 2
 

@@ -5,17 +5,18 @@ import os
 import pathlib
 import signal
 import time
+from collections.abc import Sequence
 from functools import partial
 
 import numpy as np
-from absl import app
 
+from crossover_jax.commands import training
 from crossover_jax.commands.outputs import stdout_to_stderr
 from crossover_jax.trainer import processes, tasks, user_code
 from crossover_jax.trainer.checkpoints import NotSaved, project
 from crossover_jax.trainer.checkpoints.resume import Resume
-from crossover_jax.trainer.cli import flags, parsing
 from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refused
+from crossover_jax.trainer.cli.parsing import join_processes, read_command_line
 from crossover_jax.trainer.cli.stored_command import require_visible_run
 from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.dry_run import describe_settings
@@ -50,18 +51,17 @@ def _workdir_path(name: str, day: int, second: int, number: int) -> pathlib.Path
     return pathlib.Path("runs") / f"{name}-{day}-{second:06d}{suffix}"
 
 
-def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
-    """Run `crossover-jax train` with the parsed flags."""
-    del argv
-    config = flags.CONFIG.value
+def main(words: Sequence[str], *, on_step: StepHook | None = None) -> None:
+    """Run `crossover-jax train`."""
+    args, config, config_name = read_command_line(training.TRAIN, words)
     can_resume = config.checkpoint.every is not None  # launchers must not restart a run without checkpoints
     with (
         as_command(passing_code=processes.PREEMPTED if can_resume else 128 + signal.SIGTERM),
         contextlib.ExitStack() as stack,
     ):
-        workdir = flags.WORKDIR.value
-        resume = Resume(flags.RESUME_WORKERS.value, flags.ALLOW_CONFIG_CHANGE.value, flags.NO_USER_CODE.value)
-        flags.join_processes(before_start=partial(prepare_simulation, config))
+        workdir = args.workdir
+        resume = Resume(args.resume_workers, args.allow_config_change, args.no_user_code)
+        join_processes(args, before_start=partial(prepare_simulation, config))
         if workdir is not None:
             require_visible_run(config, workdir)
         if workdir is not None and (home := basis(config).directory) not in (None, os.getcwd()):
@@ -74,13 +74,13 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
         if workdir is None or new_folders:  # check only new runs: an older run may have a value that is now invalid
             check_values(config)
         tasks.require_outside_data(config, workdir or "runs")
-        if flags.DRY_RUN.value:
+        if args.dry_run:
             with stdout_to_stderr():
                 text = describe_settings(config, workdir, resume=resume)
             print(text if processes.is_first() else "", end="")
             return
         if workdir is None:
-            workdir = new_workdir(parsing.config_name())
+            workdir = new_workdir(config_name)
             new_folders.insert(0, workdir)
         try:
             with removed_if_refused(new_folders), watching_inputs(workdir, config):
@@ -88,17 +88,13 @@ def main(argv: list[str], *, on_step: StepHook | None = None) -> None:
                     config,
                     workdir,
                     resume=resume,
-                    profile=flags.PROFILE.value,
-                    wandb=flags.WANDB.value,
+                    profile=args.profile,
+                    wandb=args.wandb,
                     on_step=on_step,
                 )
         except (processes.Preempted, NotSaved) as error:
-            if flags.WORKDIR.value is None:  # the same command alone would name a new folder
+            if args.workdir is None:  # the same command alone would name a new folder
                 command = f"the same command with --workdir={for_shell(workdir)}"
                 error.args = (str(error).replace("the same command", command),)
             raise
         show_next_commands(config, workdir)
-
-
-if __name__ == "__main__":
-    app.run(main, flags_parser=flags.parse_flags)

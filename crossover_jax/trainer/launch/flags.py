@@ -1,13 +1,14 @@
 """Reads and changes the flags that the launcher hands on, without knowing them all. `--a-b` is `--a_b`."""
 
-import pathlib
 from collections.abc import Iterator, Mapping, Sequence
+
+from crossover_jax.commands.parser import expand_flagfiles
 
 
 def parse_flag_name(word: str) -> str | None:
     """Return the name of the flag in a command-line argument, or None if the argument is a value.
 
-    >>> parse_flag_name("--resume-workers=average"), parse_flag_name("-config.seed"), parse_flag_name("runs/a")
+    >>> parse_flag_name("--resume-workers=average"), parse_flag_name("--config.seed"), parse_flag_name("runs/a")
     ('resume_workers', 'config.seed', None)
     """
     if not word.startswith("-"):
@@ -22,7 +23,7 @@ def find_flag_value(flags: Sequence[str], name: str) -> str | None:
     'runs/keys'
     """
     found = None
-    words = _with_flagfiles(flags)
+    words = expand_flagfiles(flags)
     for word in words:
         if parse_flag_name(word) == name:
             found = _value(word, words)
@@ -35,7 +36,7 @@ def is_island(flags: Sequence[str]) -> bool:
     >>> is_island(["--found", "--name=a"]), is_island(["--config=lm"])
     (True, False)
     """
-    return any(parse_flag_name(word) in ("roster", "join", "found") for word in _with_flagfiles(flags))
+    return any(parse_flag_name(word) in ("roster", "join", "found") for word in expand_flagfiles(flags))
 
 
 def replace_flags(flags: Sequence[str], new: Mapping[str, str]) -> list[str]:
@@ -58,16 +59,3 @@ def _value(word: str, rest: Iterator[str]) -> str | None:
     """Return a flag's value: the text after "=", or else the next argument, which is consumed from `rest`."""
     _, equals, value = word.partition("=")
     return value if equals else next(rest, None)
-
-
-def _with_flagfiles(flags: Sequence[str], opened: Sequence[pathlib.Path] = ()) -> Iterator[str]:
-    """Yield the arguments, with each of absl's `--flagfile`s replaced by its lines."""
-    words = iter(flags)
-    for word in words:
-        if parse_flag_name(word) != "flagfile":
-            yield word
-            continue
-        path = pathlib.Path(_value(word, words) or "").expanduser()
-        if path.is_file() and path not in opened:  # the child processes report a bad flagfile
-            lines = [line.strip() for line in path.read_text(errors="replace").splitlines()]
-            yield from _with_flagfiles(lines, [*opened, path])

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from crossover_jax.trainer.files.paths import URL
 from crossover_jax.trainer.launch.failures import say
 from crossover_jax.trainer.launch.flags import find_flag_value, replace_flags
-from crossover_jax.trainer.launch.fleet import island_names, keep_running  # noqa: F401  # for callers
+from crossover_jax.trainer.launch.fleet import keep_running
 from crossover_jax.trainer.launch.job import Job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 

@@ -21,9 +21,9 @@ from collections.abc import Iterator, Sequence
 
 from crossover_jax.commands import parser, tools
 from crossover_jax.islands.hook.environment import PREFIX
-from crossover_jax.trainer.launch.failures import PREEMPTED, say  # noqa: F401  # for callers
+from crossover_jax.trainer.launch.failures import say
 from crossover_jax.trainer.launch.flags import find_flag_value, is_island, parse_flag_name
-from crossover_jax.trainer.launch.job import PROGRAM, Job, command, free_port  # noqa: F401  # for callers
+from crossover_jax.trainer.launch.job import PROGRAM, Job
 from crossover_jax.trainer.launch.members import check_command, run_members
 from crossover_jax.trainer.launch.restarts import run_with_restarts
 from crossover_jax.trainer.launch.shrinking import format_count, read_shape
@@ -153,7 +153,3 @@ def announcement(job: Job, islands: int) -> list[str]:
             "`crossover-jax train` or `crossover-jax island`"
         )
     return lines
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -3,6 +3,7 @@
 import json
 from typing import NamedTuple
 
+from crossover_jax.commands import training
 from crossover_jax.trainer.launch.flags import find_flag_value, replace_flags
 from crossover_jax.trainer.launch.job import Job
 
@@ -21,11 +22,11 @@ class Shape(NamedTuple):
 
 def read_shape(job: Job) -> Shape:
     """Read a job's numbers of workers and batch sizes from its flags. Exits if the config cannot be loaded."""
-    from crossover_jax.trainer.cli import flags  # takes seconds to import, and only shrinking needs it
+    from crossover_jax.trainer.cli.parsing import read_command_line  # slow to import, and only shrinking needs it
     from crossover_jax.trainer.settings.sizes import fill_sizes
 
-    flags.parse_flags(["train", *job.flags])
-    config = fill_sizes(flags.CONFIG.value, num_hosts=job.processes, devices_per_host=job.devices)
+    config = read_command_line(training.TRAIN, job.flags).config
+    config = fill_sizes(config, num_hosts=job.processes, devices_per_host=job.devices)
     return Shape(
         processes=job.processes,
         workers=config.num_workers,

@@ -22,7 +22,6 @@ import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, data, processes, train
 from crossover_jax.trainer.checkpoints import checksums, resume
 from crossover_jax.trainer.checkpoints.resume import Resume
-from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.cli import train as train_command
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core import evaluate, program
@@ -725,10 +724,9 @@ def test_a_preempted_run_says_start_again_by_its_exit_code_if_it_can(more, code,
     def fail(*args, **kwargs):
         raise train.Preempted("ended at step 3")
 
-    flags.parse_flags(["train.py", f"--workdir={tmp_path}", *more])
     monkeypatch.setattr(train_command, "train", fail)
     with pytest.raises(SystemExit) as error:
-        train_command.main([])
+        train_command.main([f"--workdir={tmp_path}", *more])
     assert error.value.code == code
     assert capsys.readouterr().out == "ended at step 3\n"
 

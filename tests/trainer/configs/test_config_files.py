@@ -5,10 +5,12 @@ import json
 import pytest
 from PIL import Image
 
+from crossover_jax.commands import training
 from crossover_jax.trainer import train
-from crossover_jax.trainer.cli import flags, parsing
+from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.sizes import fill_island_sizes, fill_sizes
+from tests.trainer.settings.resolving import parse_command as parsed
 
 pytestmark = pytest.mark.filterwarnings("ignore:the load_module")  # ml_collections reads configs by it
 
@@ -39,11 +41,6 @@ NESTED = {"steps": 1000, "simulate": "no", "sgd": {"nesterov": True}, "schedule.
 JSON = json.dumps(NESTED | {"model.options.hidden": [32], "checkpoint": {"every": None}}, indent=1)
 
 
-def parsed(*words):
-    flags.parse_flags(["train", *words])
-    return flags.CONFIG.value
-
-
 @pytest.fixture(autouse=True)
 def in_an_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -55,7 +52,7 @@ def test_a_file_means_what_its_keys_mean_on_the_command_line(name, text, encodin
     (tmp_path / name).write_text(text, encoding, newline=newline)
     expected = as_json(parsed(*(f"--config.{key}" for key in KEYS)))
     assert as_json(parsed(f"--config={name}")) == expected
-    assert parsing.config_name() == "c"
+    assert read_command_line(training.TRAIN, [f"--config={name}"]).config_name == "c"
 
 
 @pytest.mark.parametrize("words", [["--config=lm"], ["--config=imagenet"], ["--task=mine.py"], ["--data=a.jsonl"]])
@@ -121,8 +118,8 @@ def test_a_model_and_data_choose_the_config_that_suits_them(words, name, rate, t
     (tmp_path / "photos" / "cats").mkdir(parents=True)
     Image.new("RGB", (4, 4)).save(tmp_path / "photos" / "cats" / "A.JPG")
     (tmp_path / "photos" / "cats" / "A.txt").write_text("a caption")
-    config = parsed(*words.split())
-    assert parsing.config_name() == name
+    _, config, config_name = read_command_line(training.TRAIN, words.split())
+    assert config_name == name
     assert rate is None or config.schedule.learning_rate == rate
     assert (config.dataset.name == "files") == ("--data" in words)
 

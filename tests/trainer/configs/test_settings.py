@@ -9,15 +9,17 @@ import sys
 
 import pytest
 
+from crossover_jax.commands import training
 from crossover_jax.trainer import train
 from crossover_jax.trainer.checkpoints import resume
-from crossover_jax.trainer.cli import flags, parsing
+from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.configs import default, lm
 from crossover_jax.trainer.configs.config import begin_layer
 from crossover_jax.trainer.settings import checks as settings
 from crossover_jax.trainer.settings.checks import check_settings
 from crossover_jax.trainer.settings.resolve import with_config_rules
 from tests.trainer.helpers import override_config, read_rows, small_config
+from tests.trainer.settings.resolving import parse_command as parsed
 
 ROOT = pathlib.Path(__file__).parents[3]
 
@@ -92,19 +94,14 @@ def test_an_optimizer_for_one_worker_s_gradients_is_refused_where_it_would_see_t
 # ---- the command line ----
 
 
-def parsed(*words):
-    flags.parse_flags(["train.py", *words])
-    return flags.CONFIG.value
-
-
 @pytest.mark.parametrize(
     "name", ["cifar10_resnet", "decoder", "decoder_1b", "fashion_mnist", "imagenet", "lm", "lm_1m"]
 )
 def test_a_shipped_config_has_a_name(name):
     expected = importlib.import_module(f"crossover_jax.trainer.configs.{name}").get_config().to_dict()
     for words in ([f"--config={name}"], ["--config", name], [f"--config={ROOT}/experiments/configs/{name}.py"]):
-        assert parsed(*words).to_dict() == expected
-        assert parsing.config_name() == name
+        _, config, config_name = read_command_line(training.TRAIN, words)
+        assert (config.to_dict(), config_name) == (expected, name)
 
 
 @pytest.mark.parametrize(
@@ -113,6 +110,10 @@ def test_a_shipped_config_has_a_name(name):
         ("--config.steps=1e3 --config.checkpoint.every 2.5e2", {"steps": 1000, "checkpoint.every": 250}),
         ("--config.model.options.width=1e1 --config.seed=0x10", {"model.options.width": 10, "seed": 16}),
         ("--config.crossover.during --noconfig.sgd.nesterov", {"crossover.during": True, "sgd.nesterov": False}),
+        (
+            "--config.crossover.during True --config.sgd.nesterov False",
+            {"crossover.during": True, "sgd.nesterov": False},
+        ),
         ("--config.steps=None --config.steps=3", {"steps": 3}),
         ("--config.seed=1 --config=lm --config.steps=None", {"seed": 1, "steps": None, "batch_size": 64}),
         (f"--config={ROOT}/experiments/configs/fashion_mnist_study.py:gap/crossover --config.steps=2", {"steps": 2}),
@@ -147,21 +148,20 @@ def test_another_model_keeps_the_config_s_options_only_if_it_takes_them_all(word
 
 
 def test_a_flagfile_may_hold_the_config_and_its_keys(tmp_path):
-    (tmp_path / "flags").write_text("--config=lm\n--config.steps=None\n")
+    (tmp_path / "flags").write_text("--config=lm\n\n# --config=imagenet\n  --config.steps=None\n")
     config = parsed(f"--flagfile={tmp_path / 'flags'}")
     assert (config.dataset.name, config.steps) == ("text", None)
 
 
-def test_none_on_the_command_line_is_what_the_config_calls_none(tmp_path, monkeypatch):
+def test_none_on_the_command_line_is_what_the_config_calls_none(tmp_path):
     path = tmp_path / "own.py"
     path.write_text(
         "from experiments.configs import fashion_mnist\n\ndef get_config():\n    config = fashion_mnist.get_config()\n"
         "    config.crossover.in_flight = 2\n    return config\n"
     )
     arguments = [f"--config={path}", "--config.crossover.wire=int8", "--config.crossover.in_flight=None"]
-    monkeypatch.setattr(sys, "argv", ["train.py", *arguments])  # where ml_collections looks for config keys
-    flags.parse_flags(sys.argv)
-    assert (flags.CONFIG.value.crossover.wire, flags.CONFIG.value.crossover.in_flight) == ("int8", None)
+    config = parsed(*arguments)
+    assert (config.crossover.wire, config.crossover.in_flight) == ("int8", None)
 
 
 @pytest.mark.parametrize(
@@ -201,14 +201,14 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
             "`config.crossover.in_flight` must stay None where `config.algorithm` is 'outer'",
         ),
         (["--config.epochs=3", "--config.steps=None"], ""),
-        (["--clip_norm=4"], "error: Unknown command line flag 'clip_norm'; write --config.clip_norm\n"),
+        (["--clip_norm=4"], "error: unrecognized arguments: --clip_norm=4; write --config.clip_norm\n"),
         (
             ["--config.learning_rate=0.1"],
             "error: unknown key in --config: learning_rate; write schedule.learning_rate, or the flag --lr\n",
         ),
         (
-            ["--config.crossover.during", "False"],
-            "error: 'False' belongs to no flag: write --flag=value, without spaces.\n",
+            ["--profile", "False"],
+            "error: unrecognized arguments: False; write --flag=value, without spaces.\n",
         ),
     ],
 )
@@ -226,7 +226,10 @@ def test_the_command_line_s_own_keys_that_nothing_reads_are_refused(words, messa
 @pytest.mark.parametrize(
     ("argument", "message"),
     [
-        ("config.algorithm=sgp", r"'config\.algorithm=sgp' belongs to no flag: write --flag=value, without spaces\."),
+        (
+            "config.algorithm=sgp",
+            r"unrecognized arguments: config\.algorithm=sgp; write --flag=value, without spaces\.",
+        ),
         ("--config.seed=None", r"`config\.seed` must have a value, got None\."),
         ("--config.optimizer.b1=0", r"`config\.optimizer` is a name, here sgd; .*, got `config\.optimizer\.b1`\."),
         ("--config.algorithm.rounds=many", r"flag --config\.algorithm\.rounds=many: invalid literal"),
@@ -241,7 +244,7 @@ def test_the_command_line_s_own_keys_that_nothing_reads_are_refused(words, messa
 )
 def test_a_key_without_a_value_or_below_a_name_is_one_line(argument, message, tmp_path):
     with pytest.raises(SystemExit, match=f"^error: {message}") as error:
-        flags.parse_flags(["train.py", f"--workdir={tmp_path}", argument])
+        parsed(f"--workdir={tmp_path}", argument)
     assert "\n" not in error.value.code
 
 

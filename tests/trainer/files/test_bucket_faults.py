@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 
 from crossover_jax.trainer import checkpoints, train
-from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from tests.trainer import line
 from tests.trainer.helpers import drop_timings, read_rows
+from tests.trainer.settings.resolving import parse_command
 
 pytestmark = [pytest.mark.usefixtures("compiled_alike"), pytest.mark.filterwarnings("ignore:the load_module")]
 PATIENCE = 900  # seconds; only against hanging
@@ -86,8 +86,7 @@ def kill_in_a_save(group, bucket, output):
 
 
 def assert_as_on_a_disk(words, bucket, tmp_path):
-    flags.parse_flags(["train", *words])
-    _, rows = train.train(flags.CONFIG.value, tmp_path / "disk", devices=jax.devices()[:2])
+    _, rows = train.train(parse_command(*words), tmp_path / "disk", devices=jax.devices()[:2])
     assert drop_timings(read_rows(bucket)) == drop_timings(rows)
     steps = checkpoints.steps(tmp_path / "disk")
     assert sorted(int(path.name) for path in buckets.list_folder(bucket / "checkpoints")) == steps

@@ -50,14 +50,12 @@ def test_no_command_writes_to_a_url(url, tmp_path, monkeypatch, capsys):
 
 
 KILLED = """
-import functools, os, signal
-from absl import app
-from crossover_jax.trainer import train
-from crossover_jax.trainer.cli import flags
+import os, signal, sys
+from crossover_jax.trainer.cli import train
 def kill_in_the_fourth(step):
     if step.number == 4:
         os.kill(os.getpid(), signal.SIGKILL)
-app.run(functools.partial(train.main, on_step=kill_in_the_fourth), flags_parser=flags.parse_flags)
+train.main(sys.argv[1:], on_step=kill_in_the_fourth)
 """
 
 

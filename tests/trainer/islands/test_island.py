@@ -15,12 +15,10 @@ import numpy as np
 import optax
 import orbax.checkpoint as ocp
 import pytest
-from absl.testing import flagsaver
 
 from crossover_jax import islands
 from crossover_jax.trainer import checkpoints, data, export, island
 from crossover_jax.trainer.checkpoints.resume import Resume
-from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.cli import island as island_command
 from crossover_jax.trainer.configs import default, lm
 from crossover_jax.trainer.core.step import TrainState
@@ -239,9 +237,7 @@ def test_the_flags_give_patience_to_the_roster_and_a_folder_by_the_name(monkeypa
     calls = []
     monkeypatch.setattr(island_command, "train", lambda *args, **_: calls.append(args))
     monkeypatch.setattr(island_command.sys, "setswitchinterval", lambda seconds: None)
-    with flagsaver.flagsaver(workdir=None):
-        flags.parse_flags(["island.py", "--roster=roster", "--name=b", "--plain_text", "--patience=300"])
-        island_command.main([])
+    island_command.main(["--roster=roster", "--name=b", "--plain_text", "--patience=300"])
     ((_, workdir, own),) = calls
     assert (str(workdir), own.roster.patience, own.patience) == ("runs/island-b", 300, 300)
 

@@ -148,10 +148,11 @@ def test_a_run_keeps_its_commit_when_the_publisher_moves_on(hub, finished, tmp_p
 
 
 AS_IF_LARGE = """
-import runpy
+import sys
 from crossover_jax.trainer.checkpoints import omissions
+from crossover_jax.trainer.cli import train
 omissions.LARGE = 0
-runpy.run_module("crossover_jax.trainer.cli.train", run_name="__main__")
+train.main(sys.argv[1:])
 """
 
 

@@ -20,13 +20,13 @@ from typing import NamedTuple
 
 import jaxlib.version
 import pytest
-from absl import flags
 
+from crossover_jax.commands import training
+from crossover_jax.commands.parser import parse
 from crossover_jax.islands.network.roster import check_name
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.cli import island  # noqa: F401  # its flags
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.launch import files, local
+from crossover_jax.trainer.launch import failures, files
 from crossover_jax.trainer.settings.checks import check_settings
 from tests.trainer.launchers import (
     CACHE,
@@ -249,11 +249,16 @@ def launched(stub):
     return {name: (started, [next(joined) for _ in started]) for name, started in found.items()}
 
 
+def parse_value(name, value):
+    """What `island`, which also has the flags that launchers give to `train`, makes of one flag."""
+    return getattr(parse(training.ISLAND, ["--name=a", f"--{name}={value}"], pytest.fail), name, None)
+
+
 def join(started):
     names = set(inspect.signature(processes.join).parameters)
     asked = [
         (
-            {k: flags.FLAGS[k].parser.parse(v) for k, v in parse_flag_values(process.args).items() if k in names},
+            {k: parse_value(k, v) for k, v in parse_flag_values(process.args).items() if k in names},
             process.env,
         )
         for process in started
@@ -279,7 +284,7 @@ def test_every_process_has_flags_that_train_knows_and_joins_in_its_place(name, l
             elif key == "config":
                 assert importlib.import_module(f"crossover_jax.trainer.configs.{value}").get_config()
             else:
-                flags.FLAGS[key].parser.parse(value)
+                parse_value(key, value)
         assert env.keys() >= CACHE
     first = parse_flag_values(started[0].args)
     assert int(first["config.num_workers"]) == expected.workers
@@ -386,7 +391,7 @@ def test_a_host_that_fails_ends_the_others(tmp_path):
 
 
 def test_all_mean_the_same_exit_code():
-    assert processes.PREEMPTED == local.PREEMPTED == 75  # as in the launch files
+    assert processes.PREEMPTED == failures.PREEMPTED == 75  # as in the launch files
 
 
 @pytest.mark.parametrize(("code", "both"), [(75, True), (7, False)])
@@ -434,7 +439,7 @@ def test_every_island_has_flags_that_it_knows_and_a_name_a_folder_and_an_address
             kind = type(operator.attrgetter(key.removeprefix("config."))(changed))
             changed.update_from_flattened_dict({key.removeprefix("config."): kind(value)})
         elif key != "config":
-            flags.FLAGS[key].parser.parse(value)
+            parse_value(key, value)
     check_settings(changed)
     assert changed.num_workers == 8
     assert changed.batch_size % changed.num_workers == 0

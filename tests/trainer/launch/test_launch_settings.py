@@ -11,8 +11,9 @@ import pytest
 from jax._src import compiler
 from jax._src import config as jax_config
 
+from crossover_jax.commands import training
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.cli.parsing import split_flags
+from crossover_jax.trainer.cli.parsing import parse_flags
 from crossover_jax.trainer.launch import files, local
 from crossover_jax.trainer.launch.flags import find_flag_value
 from crossover_jax.trainer.settings.flags import load_flags
@@ -89,7 +90,8 @@ def test_config_and_batch_of_a_users_own_run_are_left_to_the_trainer(name, stub)
     config, batch_size, _ = chosen("--config.dataset.data_dir=elsewhere")
     assert (config, int(batch_size) % 256) == ("fashion_mnist", 0)
     words, _ = started(name, stub, "--dataset", "cifar10", "--num-workers=3", "--batch_size", "6", "--data_dir=mine")
-    config = load_flags(*split_flags(words)[:2]).config
+    args = parse_flags(training.ISLAND, ["--name=a", *(word for word in words if word not in ("train", "island"))])
+    config = load_flags(args.config, args.overrides).config
     assert (config.num_workers, config.batch_size, config.dataset.data_dir, config.dataset.augment) == (
         3,
         6,

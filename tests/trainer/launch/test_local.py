@@ -289,7 +289,8 @@ def test_a_workdir_in_a_flag_file_counts(tmp_path):
     file.write_text(f"--workdir=runs/b\n# --workdir=runs/c\n--flagfile={file}\n")
     assert find_flag_value(["--workdir=runs/a", f"--flagfile={file}"], "workdir") == "runs/b"
     assert find_flag_value(["--flagfile", str(file), "--workdir=runs/d"], "workdir") == "runs/d"
-    assert find_flag_value([f"--flagfile={tmp_path / 'missing'}"], "workdir") is None
+    with pytest.raises(SystemExit, match="--flagfile must be a text file that can be read"):
+        find_flag_value([f"--flagfile={tmp_path / 'missing'}"], "workdir")
 
 
 def test_a_clone_that_is_not_installed_starts_its_own_package_from_any_folder(tmp_path):

@@ -10,7 +10,6 @@ import jax
 import jax.numpy as jnp
 import ml_collections
 import pytest
-from absl.testing import flagsaver
 from jax import lax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -174,7 +173,7 @@ def test_the_command_shards_8b_over_a_host_and_refuses_it_on_one_card(tmp_path, 
     sent = {row["operation"]: row["bytes_per_chip"] for row in findings["step"]["collectives"]}
     assert sent["reduce-scatter"] > 7 / 8 * 2 * 6.97e9  # the layers' gradients, in bfloat16 at least
 
-    with flagsaver.flagsaver(), pytest.raises(SystemExit) as ending:
+    with pytest.raises(SystemExit) as ending:
         main([*words, "--topology=h100:1x1"])
     printed = capsys.readouterr()
     assert (ending.value.code, json.loads(printed.out)["fits"]) == (2, False)

@@ -12,7 +12,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from absl.testing import flagsaver
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -221,7 +220,7 @@ def test_the_command_tells_link_and_save_and_ends_with_2_for_a_small_host(capsys
     words = ["preflight", "--task=tests.trainer.planning.test_runs:linear_task", "--platform=cpu", "--island"]
     words += ["--num_devices=1", "--optimizer=adamw"]
     words += ["--link=8mbit", "--round_trip_ms=10", "--step_time=0.5", "--storage_mb_per_s=2", "--host_memory_gib=1"]
-    with flagsaver.flagsaver(), pytest.raises(SystemExit) as ending:
+    with pytest.raises(SystemExit) as ending:
         main([*words, "--json"])
     findings = json.loads(capsys.readouterr().out)
     assert (ending.value.code, findings["alternatives"]) == (2, ["hosts with 4.1 GiB of memory"])

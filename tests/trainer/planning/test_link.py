@@ -18,7 +18,6 @@ from crossover_jax.costs import plan
 from crossover_jax.costs.traced import trace_worker
 from crossover_jax.trainer import load_config, tasks, train
 from crossover_jax.trainer.checkpoints.resume import Resume
-from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.configs.keys import keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.algorithms import make_algorithm
@@ -31,7 +30,7 @@ from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.task import Variables
 from tests.trainer import line
 from tests.trainer.core.test_differences import SIZE, configured
-from tests.trainer.settings.resolving import resolve_for_hosts
+from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
 
 PARAMS = jnp.zeros(SIZE)
 
@@ -77,8 +76,8 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
     config.update_from_flattened_dict(link.advice_to_keys(advice, config))
     take_new_defaults(config)
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
-    flags.parse_flags(["train.py", "--config=lm", "--config.num_workers=4", *format_flags(advice).split()])
-    assert traced(make_algorithm(resolve_for_hosts(flags.CONFIG.value), opt, PARAMS)) == expected
+    config = parse_command("--config=lm", "--config.num_workers=4", *format_flags(advice).split())
+    assert traced(make_algorithm(resolve_for_hosts(config), opt, PARAMS)) == expected
 
 
 def test_the_one_calls_exchange_is_the_trainers():
@@ -97,8 +96,8 @@ def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover
     config = load_config(num_workers=64)
     config.update_from_flattened_dict(link.advice_to_keys(advice, config))
     assert traced(make_algorithm(config, opt, PARAMS), 64) == expected
-    flags.parse_flags(["train.py", "--config=lm", "--config.num_workers=64", *format_flags(advice).split()])
-    assert traced(make_algorithm(flags.CONFIG.value, opt, PARAMS), 64) == expected
+    config = parse_command("--config=lm", "--config.num_workers=64", *format_flags(advice).split())
+    assert traced(make_algorithm(config, opt, PARAMS), 64) == expected
     keys = link.advice_to_keys(advice, load_config(num_workers=64, crossover={"seed": 1}))
     assert (keys["algorithm"], keys["crossover.rounds"], keys["crossover.wire"]) == ("crossover", 3, "int8")
 

@@ -2,14 +2,14 @@
 
 import json
 import re
-import types
 
 import jax
 import pytest
 from jax.experimental import topologies
 
+from crossover_jax.commands import training
 from crossover_jax.trainer import data, models, preflight
-from crossover_jax.trainer.cli import flags
+from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.configs import decoder_1b, fashion_mnist, imagenet
 
 pytestmark = pytest.mark.full_compilation
@@ -98,7 +98,7 @@ def test_what_is_in_flight_across_a_period_is_a_line_of_its_own(overlap, monkeyp
     """Each of a worker's eight chips sends an eighth of a model and receives one. Without overlap, none does."""
     options = {"model__name": "mlp", "model__options": {"hidden": (512,)}, "period": 4, "algorithm": "outer"}
     found = config(4, **options, outer__every=4, outer__overlap=overlap)
-    flags_of(monkeypatch, found, EXCHANGE_ONLY=False)
+    flags_of(monkeypatch, found, exchange_only=False)
     preflight.main([])
     printed = dict(re.split(r"  +", line, maxsplit=1) for line in capsys.readouterr().out.splitlines())
     (value,) = (value for name, value in printed.items() if "in flight across a loop" in name)
@@ -163,7 +163,7 @@ def test_the_step_of_resnet50_compiles_for_a_pod():
 
 def test_an_evaluation_that_is_too_large_for_a_chip_ends_with_2(monkeypatch, capsys):
     monkeypatch.setattr(preflight, "available_memory", lambda _: 2**24)
-    flags_of(monkeypatch, config(4, **MLP, eval_batch_size=2**17), PLATFORM="cpu", NUM_DEVICES=4, EXCHANGE_ONLY=False)
+    flags_of(monkeypatch, config(4, **MLP, eval_batch_size=2**17), platform="cpu", num_devices=4, exchange_only=False)
     with pytest.raises(SystemExit) as end:
         preflight.main([])
     assert end.value.code == 2
@@ -187,29 +187,30 @@ def test_a_host_needs_the_cores_that_decode_its_images_within_a_step(monkeypatch
 
 
 def flags_of(monkeypatch, found, **values):
-    defaults = {"EXCHANGE_ONLY": True, "JSON": False, "NUM_SLICES": 4, "TOPOLOGY": "v5e:2x4", "PLATFORM": "tpu"}
-    defaults |= {"ROUND_TRIP_MS": None, "HOST_MEMORY_GIB": None, "STORAGE_MB_PER_S": 1000.0}
-    for name, value in {**defaults, "NUM_DEVICES": None, "STEP_TIME": None, "AS_ISLAND": False, **values}.items():
-        monkeypatch.setattr(preflight, name, types.SimpleNamespace(value=value))
-    monkeypatch.setattr(flags, "CONFIG", types.SimpleNamespace(value=found))
+    """Make the command take this config, and flags with these values."""
+    values = {"exchange_only": True, "num_slices": 4, "topology": "v5e:2x4", "platform": "tpu", **values}
+    words = [f"--{name}={value}" for name, value in values.items() if value is not None]
+    line = read_command_line(training.PREFLIGHT, words)._replace(config=found)
+    monkeypatch.setattr(preflight, "read_command_line", lambda *_: line)
+    return line
 
 
 def test_the_command_prints_a_table_or_json_and_tells_by_its_exit_code(monkeypatch, capsys):
     flags_of(monkeypatch, config(4))
     preflight.main([])
     assert "exchange: send over worker, DCN" in capsys.readouterr().out
-    flags_of(monkeypatch, config(4), JSON=True)
+    flags_of(monkeypatch, config(4), json=True)
     preflight.main([])
     assert json.loads(capsys.readouterr().out)["workers"] == 4
     flags_of(monkeypatch, config(3))
     with pytest.raises(SystemExit, match="must divide the number of devices, 32, got 3"):
         preflight.main([])
-    flags_of(monkeypatch, config(8), PLATFORM="cpu", NUM_DEVICES=8)
+    flags_of(monkeypatch, config(8), platform="cpu", num_devices=8)
     preflight.main([])
     out = capsys.readouterr().out
     assert "8: 8 workers of 1" in out
     assert "collective-permute over worker" in out
-    flags_of(monkeypatch, config(8), PLATFORM="cpu", NUM_DEVICES=1000)
+    flags_of(monkeypatch, config(8), platform="cpu", num_devices=1000)
     with pytest.raises(SystemExit, match=r"--num_devices must be at most 64 on this machine, got 1000"):
         preflight.main([])
 
@@ -218,8 +219,8 @@ def test_a_cpu_has_a_device_for_each_worker_unless_told_otherwise(monkeypatch):
     asked = {}
     monkeypatch.setattr(jax.config, "update", asked.__setitem__)  # these tests already have their devices
     for number, expected in ((None, 4), (2, 2)):
-        flags_of(monkeypatch, config(4), PLATFORM="cpu", NUM_DEVICES=number)
-        preflight.devices_of_flags()
+        line = flags_of(monkeypatch, config(4), platform="cpu", num_devices=number)
+        preflight.devices_of_flags(line.args, line.config)
         assert asked["jax_num_cpu_devices"] == expected
 
 

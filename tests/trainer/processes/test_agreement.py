@@ -9,7 +9,7 @@ import jax
 import numpy as np
 import pytest
 
-from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch import job
 from tests.trainer import line
 
 agreement = importlib.import_module("crossover_jax.trainer.processes.agreement")
@@ -63,8 +63,8 @@ def test_a_run_starts_although_a_process_reads_its_data_for_longer_than_a_collec
     flags += ["--num_workers=2", "--batch_size=8", "--config.steps=1", "--config.checkpoint.every=None"]
     environment = os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}
     environment["XLA_FLAGS"] = f"--xla_cpu_collective_timeout_seconds={seconds}"
-    port, output = local.free_port(), {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    started = [subprocess.Popen(local.command(flags, port, 2, i), env=environment, **output) for i in range(2)]
+    port, output = job.free_port(), {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    started = [subprocess.Popen(job.command(flags, port, 2, i), env=environment, **output) for i in range(2)]
     try:
         outputs = [process.communicate(timeout=600)[0] for process in started]
     finally:

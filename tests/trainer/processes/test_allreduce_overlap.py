@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch import job
 from tests.trainer.language import tiny
 
 # The trainer's loop would stop at a gradient that is not finite, so this calls its step.
@@ -72,7 +72,7 @@ def test_with_clipping_tied_embeddings_unequal_tokens_and_a_skipped_step(lora_ra
         "JAX_NUM_CPU_DEVICES": "2",
         "CROSSOVER_JAX_CACHE": str(tmp_path),
     }
-    command = [sys.executable, "-c", PROGRAM, f"127.0.0.1:{local.free_port()}", json.dumps(keys)]
+    command = [sys.executable, "-c", PROGRAM, f"127.0.0.1:{job.free_port()}", json.dumps(keys)]
     started = [subprocess.Popen([*command, index], env=environment) for index in "01"]
     try:
         assert [process.wait(timeout=900) for process in started] == [0, 0]

@@ -12,7 +12,7 @@ import pytest
 from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints.reading import restore
-from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch import job
 from tests.trainer.helpers import read_rows
 from tests.trainer.stand_in import wait_until
 
@@ -28,9 +28,9 @@ KEYS["mean_rank"] = 0  # pure gossip has the same bits in two processes as in on
 def two_processes(keys, workdir):
     flags = ["--config=lm", f"--workdir={workdir}", *(f"--config.{key}={value}" for key, value in keys.items())]
     environment = os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(keys["num_workers"])}
-    port = local.free_port()
+    port = job.free_port()
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    started = [subprocess.Popen(local.command(flags, port, 2, i), env=environment, **output) for i in range(2)]
+    started = [subprocess.Popen(job.command(flags, port, 2, i), env=environment, **output) for i in range(2)]
     try:
         yield started
     finally:

@@ -18,7 +18,7 @@ import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, data, processes, train
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core.program import make_program
-from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.settings.checks import fingerprint
 from tests.trainer.stand_in import wait_until
 
@@ -37,12 +37,12 @@ FLAGS = [
 
 def start(num_processes, devices, workdir, data_dir, *flags, own=None):
     """Start processes of train.py by hand; `own` maps a process to its extra flags."""
-    port = local.free_port()
+    port = job.free_port()
     environment = {**os.environ, "JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices)}
     flags = [*FLAGS, f"--workdir={workdir}", f"--config.dataset.data_dir={data_dir}", *flags]
     return [
         subprocess.Popen(
-            local.command([*flags, *(own or {}).get(i, [])], port, num_processes, i),
+            job.command([*flags, *(own or {}).get(i, [])], port, num_processes, i),
             env=environment,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -203,20 +203,19 @@ def test_sigterm_ends_all_after_the_same_period_whenever_each_gets_it(tmp_path, 
 
 ISLAND_THAT_COUNTS = """
 import atexit, sys
-from absl import app
-from crossover_jax.trainer import island, processes
-from crossover_jax.trainer.cli import flags
+from crossover_jax.trainer import processes
+from crossover_jax.trainer.cli import island
 fetched, fetch = [], processes.fetch
 processes.fetch = lambda tree: fetched.append(1) or fetch(tree)
 atexit.register(lambda: print("fetched", len(fetched), file=sys.stderr))
-app.run(island.main, flags_parser=flags.parse_flags)
+island.main(sys.argv[1:])
 """
 
 
 def test_all_hosts_of_an_island_run_the_programs_of_its_step_log(tmp_path, data_dir, cleanup):
     words = [*FLAGS, f"--config.dataset.data_dir={data_dir}", "--config.num_workers=1", "--config.steps=3"]
     words += [f"--workdir={tmp_path / 'a'}", f"--roster={tmp_path / 'roster'}", "--name=a", "--plain_text"]
-    words += [f"--step_log={tmp_path / 'new' / 'steps'}", f"--coordinator=localhost:{local.free_port()}"]
+    words += [f"--step_log={tmp_path / 'new' / 'steps'}", f"--coordinator=localhost:{job.free_port()}"]
     environment = {**os.environ, "JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}
     for i in range(2):
         command = [sys.executable, "-c", ISLAND_THAT_COUNTS, *words, "--num_processes=2", f"--process_id={i}"]

@@ -6,10 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from absl.testing import flagsaver
 
 from crossover_jax import trainer
-from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.cli.train import main
 from crossover_jax.trainer.tasks.checks import complete_task
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint
@@ -118,7 +116,7 @@ def test_a_complete_run_does_not_pass_its_results_off_as_new_ones(value, rate, k
 
 def test_a_stopped_run_names_the_folder_that_it_has_chosen(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    with flagsaver.flagsaver(workdir=None), pytest.raises(SystemExit):  # absl's flags outlive a test
-        main(flags.parse_flags(["train", f"--task={line.__file__}", "--config.simulate=yes"]), on_step=sigterm_at(1))
+    with pytest.raises(SystemExit):
+        main([f"--task={line.__file__}", "--config.simulate=yes"], on_step=sigterm_at(1))
     (workdir,) = (tmp_path / "runs").iterdir()
     assert f"the same command with --workdir=runs/{workdir.name} goes on" in capsys.readouterr().out

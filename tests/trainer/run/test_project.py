@@ -12,7 +12,6 @@ import pytest
 from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints.project import describe_project, find_folder
-from crossover_jax.trainer.cli import flags
 from tests.trainer import line
 from tests.trainer.images import photos
 from tests.trainer.run.test_stored_command import run_command
@@ -42,7 +41,6 @@ def _in_a_project(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", ["", *sys.path])  # as under `python -m`
     yield
     sys.modules.pop("own_task", None)
-    flags.flags.FLAGS.unparse_flags()
 
 
 def write_run(name):

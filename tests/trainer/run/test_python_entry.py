@@ -14,11 +14,9 @@ import jax
 import numpy as np
 import pytest
 import yaml
-from absl.testing import flagsaver
 from hypothesis import strategies as st
 
 from crossover_jax import trainer
-from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.cli import train as command
 from crossover_jax.trainer.configs import default, finetune
 from crossover_jax.trainer.configs.config import is_open
@@ -68,8 +66,7 @@ def test_the_command_a_file_and_python_give_the_same_config_and_metrics(keys, tm
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(keys))
     _, rows = trainer.train(trainer.load_config(**keys), tmp_path / "python")
     for name, words in {"flags": as_flags(keys), "file": [f"--config={tmp_path / 'config.yaml'}"]}.items():
-        with flagsaver.flagsaver():
-            command.main(flags.parse_flags(["train", *words, f"--workdir={tmp_path / name}"]))
+        command.main([*words, f"--workdir={tmp_path / name}"])
         assert (tmp_path / name / "config.json").read_text() == (tmp_path / "python" / "config.json").read_text()
         assert drop_timings(read_rows(tmp_path / name)) == drop_timings(rows)
 

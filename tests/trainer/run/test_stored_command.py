@@ -20,12 +20,11 @@ from crossover_jax import trainer
 from crossover_jax.commands.exits import ExitAtOnce
 from crossover_jax.trainer import checkpoints, train
 from crossover_jax.trainer.checkpoints.resume import Resume
-from crossover_jax.trainer.cli import flags
 from crossover_jax.trainer.cli import train as command
 from crossover_jax.trainer.configs.config import SIZES
 from crossover_jax.trainer.configs.keys import keys_with
 from crossover_jax.trainer.dry_run import describe_settings
-from crossover_jax.trainer.launch import local
+from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.processes.preemption import Preemption
 from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
@@ -40,9 +39,7 @@ class Compiling(Exception):
 
 
 def run_command(words):
-    flags.flags.FLAGS.unparse_flags()
-    parse_command(*words.split())
-    command.main([])
+    command.main(words.split())
 
 
 @pytest.fixture(scope="module")
@@ -58,8 +55,6 @@ def stored(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def _beside_a_copy(stored, tmp_path, monkeypatch):
     monkeypatch.chdir(shutil.copytree(stored, tmp_path / "copy"))
-    yield
-    flags.flags.FLAGS.unparse_flags()
 
 
 def test_the_workdir_alone_resumes_with_the_same_bits_and_names_the_code(stored, capsys):
@@ -97,7 +92,6 @@ def test_the_code_of_a_stranger_is_not_imported_if_that_is_forbidden(edits, said
 def test_a_repeated_command_turns_off_the_switch_that_it_leaves_out_and_the_workdir_alone_keeps_it():
     without = FLAGS.replace(" --config.checkpoint.every=2", "")
     for words, every in ((without, parse_command(*without.split()).checkpoint.every), ("", 2), ("--steps=6", 2)):
-        flags.flags.FLAGS.unparse_flags()
         assert parse_command("--workdir=run", *words.split()).checkpoint.every == every
 
 
@@ -196,7 +190,6 @@ def preempt_during_set_up(words):
 
 
 def settings_of(words):
-    flags.flags.FLAGS.unparse_flags()
     return as_json(parse_command(*words.split()))
 
 
@@ -245,9 +238,9 @@ def test_a_host_that_cannot_see_the_run_says_so():
     os.mkdir("other_host")
     environment = os.environ | {"PYTHONPATH": str(ROOT), "JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}
     options = {"env": environment, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    port = local.free_port()
+    port = job.free_port()
     started = [
-        subprocess.Popen(local.command(["--workdir=run"], port, 2, index), cwd=folder, **options)
+        subprocess.Popen(job.command(["--workdir=run"], port, 2, index), cwd=folder, **options)
         for index, folder in enumerate([".", "other_host"])
     ]
     try:

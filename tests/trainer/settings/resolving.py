@@ -7,7 +7,8 @@ from functools import partial
 
 from PIL import Image
 
-from crossover_jax.trainer.cli import flags
+from crossover_jax.commands import training
+from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
@@ -44,8 +45,7 @@ def write_inputs(folder):
 
 
 def parse_command(*words):
-    flags.parse_flags(["train", *words])
-    return flags.CONFIG.value
+    return read_command_line(training.TRAIN, words).config
 
 
 def resolve_for_hosts(config, hosts=4, is_island=False, **stored):

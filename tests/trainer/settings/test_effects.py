@@ -5,12 +5,11 @@ from functools import partial
 
 import jax
 import pytest
-from absl.testing import flagsaver
 
 from crossover_jax.commands import training
 from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import load_config, tasks
-from crossover_jax.trainer.cli import flags
+from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
 from crossover_jax.trainer.models.language.target import Target
@@ -76,11 +75,10 @@ def test_a_setting_that_acts_only_in_part_is_named(keys, message, capsys):
 
 
 def test_a_flag_of_another_command_is_named(capsys):
-    with flagsaver.flagsaver():
-        flags.parse_flags(["crossover-jax", "--profile"], training.TRAIN)
-        assert "--profile" not in capsys.readouterr().err
-        flags.parse_flags(["crossover-jax", "--profile"], training.PREFLIGHT)
-        assert "--profile has no effect" in capsys.readouterr().err
+    read_command_line(training.TRAIN, ["--profile"])
+    assert not capsys.readouterr().err
+    read_command_line(training.PREFLIGHT, ["--profile"])
+    assert capsys.readouterr().err == "WARNING: --profile has no effect: `preflight` does not read it.\n"
 
 
 @pytest.mark.parametrize(

@@ -4,12 +4,12 @@ import pathlib
 
 import pytest
 import yaml
-from absl.testing import flagsaver
 
 from crossover_jax.commands import training
 from crossover_jax.commands.foreign_flags import FOREIGN_KEYS
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS
-from crossover_jax.trainer.cli import flags, train
+from crossover_jax.trainer.cli import train
+from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.configs.keys import DEFAULTS, SHORT
 from crossover_jax.trainer.launch import shrinking
 from crossover_jax.trainer.launch.islands import island_flags
@@ -17,12 +17,6 @@ from crossover_jax.trainer.launch.job import Job
 from crossover_jax.trainer.settings.flags import find_key
 from crossover_jax.trainer.settings.origins import origins_text
 from tests.trainer.settings.resolving import parse_command
-
-
-@pytest.fixture(autouse=True)
-def restore_flags():
-    with flagsaver.flagsaver():
-        yield
 
 
 def record_settings(line):
@@ -100,9 +94,9 @@ def test_the_table_has_the_keys_and_defaults_of_the_config():
 
 
 def test_a_change_is_allowed_by_the_name_of_its_flag():
-    parse_command("--allow_config_change=lr,weight-decay,model,data,clip-norm")
+    args = read_command_line(training.TRAIN, ["--allow_config_change=lr,weight-decay,model,data,clip-norm"]).args
     expected = ["schedule.learning_rate", "sgd.weight_decay", "model.name", "data", "clip_norm"]
-    assert flags.ALLOW_CONFIG_CHANGE.value == expected
+    assert args.allow_config_change == expected
 
 
 def test_the_launcher_adds_no_spelling_that_disagrees():
@@ -117,12 +111,11 @@ def test_a_dry_run_prints_only_yaml_and_makes_no_folder(capfd):
     with open("my_config.py", "a") as file:
         file.write("print('a config that talks')")
     pathlib.Path("texts").write_text("some words " * 20_000)
-    parse_command("--config=my_config.py", "--lr=0.5", "--config.simulate=yes", "--dry-run")
-    train.main([])
+    train.main(["--config=my_config.py", "--lr=0.5", "--config.simulate=yes", "--dry-run"])
     assert yaml.safe_load(capfd.readouterr().out)["schedule.learning_rate"] == 0.5
     assert not pathlib.Path("runs").exists()
 
 
 def test_an_island_does_not_train_in_spite_of_dry_run():
     with pytest.raises(SystemExit, match="--dry_run must be given to `train`"):
-        flags.parse_flags(["crossover-jax", "--dry-run"], training.ISLAND)
+        read_command_line(training.ISLAND, ["--name=a", "--dry-run"])

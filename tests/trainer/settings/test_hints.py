@@ -3,7 +3,6 @@
 import pathlib
 
 import pytest
-from absl.testing import flagsaver
 
 from crossover_jax.trainer import load_config, processes
 from crossover_jax.trainer.cli import train
@@ -61,9 +60,7 @@ def test_a_refused_command_leaves_no_folder_and_removes_none(mistake, workdir, m
 
     monkeypatch.setattr(processes, "leave", leave)
     before = set(pathlib.Path().iterdir())
-    with flagsaver.flagsaver():
-        parse_command(mistake, *workdir)
-        with pytest.raises(SystemExit, match=r"^error: "):
-            train.main([])
+    with pytest.raises(SystemExit, match=r"^error: "):
+        train.main([mistake, *workdir])
     assert set(pathlib.Path().iterdir()) == before
     assert pathlib.Path("photos/cats/a.jpg").exists()

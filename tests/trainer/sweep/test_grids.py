@@ -5,7 +5,8 @@ import shlex
 import pytest
 
 from crossover_jax.__main__ import main
-from crossover_jax.trainer.cli.parsing import split_flags
+from crossover_jax.commands import training
+from crossover_jax.trainer.cli.parsing import parse_flags
 from crossover_jax.trainer.settings import loading
 from crossover_jax.trainer.sweep.arms import _digest, load_settings
 from crossover_jax.trainer.sweep.plan import read_sweep
@@ -47,7 +48,8 @@ def configs(tmp_path, monkeypatch, capsys):
     def of(line):
         assert main(["sweep", "--commands", "--workdir=sweep", *shlex.split(line)]) == 0
         commands = [shlex.split(command)[2:] for command in capsys.readouterr().out.splitlines()]
-        return [loading.load(*split_flags(words)[:2]).config for words in commands]
+        parsed = [parse_flags(training.TRAIN, words) for words in commands]
+        return [loading.load(args.config, args.overrides).config for args in parsed]
 
     return of
 

@@ -12,7 +12,6 @@ import zlib
 
 import numpy as np
 import pytest
-from absl.testing import flagsaver
 
 from crossover_jax.__main__ import main
 from crossover_jax.topology.names import pool_of
@@ -98,8 +97,8 @@ def project(tmp_path, monkeypatch):
 
 def train(words):
     """As in a new process. Returns the error, if any."""
-    with flagsaver.flagsaver(), pytest.raises(SystemExit) as ending:
-        main(words)
+    with pytest.raises(SystemExit) as ending:
+        sys.exit(main(words) or None)
     for name in [name for name in sys.modules if "_of_task" in name or name == "crossover_jax_task_task"]:
         del sys.modules[name]
     return ending.value.code
