@@ -1,7 +1,6 @@
 """Prepares the built-in data sets with TFDS' own builders, replacing the parts that need TensorFlow."""
 
 import contextlib
-import fcntl
 import functools
 import os
 import pathlib
@@ -10,6 +9,7 @@ import tempfile
 import types
 from collections.abc import Callable, Iterator
 
+import filelock
 import tensorflow_datasets as tfds
 from tensorflow_datasets.core import shuffle
 from tensorflow_datasets.core.read_only_builder import builder_from_files
@@ -268,21 +268,16 @@ BUILDERS = {
 def _lock_preparation(data_dir: pathlib.Path, name: str) -> Iterator[bool]:
     """Lock the preparation of a data set, and yield whether a process that this one waited for has failed.
 
-    Without the lock, the second process to finish would fail at its last rename. A failure is recorded inside the lock
-    file, because NFS shows that file's contents at once, but new folders only after a minute.
+    Without the lock, the second process to finish would fail at its last rename. Failures are logged in a file that
+    already exists, because NFS shows a file's new contents at once, but new files and folders only after a minute.
     """
-    with open(data_dir / f".{name}.lock", "a+") as lock:
-        has_waited = False
+    failures = data_dir / f".{name}.failures"
+    failures.touch()
+    earlier = failures.read_text()
+    with filelock.FileLock(data_dir / f".{name}.lock"):  # released when the process ends, even if it is killed
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # released when the process ends, even if it is killed
-        except BlockingIOError:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            has_waited = True
-        lock.seek(0)
-        has_failed = has_waited and lock.read() == "failed"
-        lock.truncate(0)
-        try:
-            yield has_failed
+            yield failures.read_text() != earlier
         except Exception:
-            lock.write("failed")
+            with open(failures, "a") as log:
+                log.write("failed\n")
             raise
