@@ -5,8 +5,8 @@ Most other helpers recognize the headers, index columns and separators that spre
 """
 
 import ast
-import codecs
 import csv
+import json
 import os
 import pathlib
 import re
@@ -153,15 +153,14 @@ def _require_size(size: int, num_workers: int) -> None:
 
 
 def _decode_text(content: bytes) -> str:
-    """Decode a file as UTF-16, UTF-8 or cp1252. Raises `ValueError` for binary files and XML."""
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return content.decode("utf-16")
-    if b"\0" in content or content.lstrip().startswith(b"<"):
-        raise ValueError("the format must be text or .npy: save it as CSV, by `numpy.save` or by `write_edgelist`.")
+    """Decode a file as Unicode or else cp1252. Raises `ValueError` for binary files and XML."""
     try:
-        return content.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        return content.decode("cp1252", errors="replace")
+        text = content.decode(json.detect_encoding(content))
+    except UnicodeDecodeError:  # Excel's CSV; only the names of nodes and columns depend on the code page
+        text = content.decode("cp1252", errors="replace")
+    if "\0" in text or text.lstrip().startswith("<"):
+        raise ValueError("the format must be text or .npy: save it as CSV, by `numpy.save` or by `write_edgelist`.")
+    return text
 
 
 def _split_into_cells(text: str) -> list[Line]:

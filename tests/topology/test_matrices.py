@@ -172,7 +172,7 @@ TEXTS = {
 }
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 @pytest.mark.parametrize("name", TEXTS)
 def test_a_graph_is_read_as_people_save_it(name, encoding, tmp_path):
     (tmp_path / "graph.csv").write_bytes(TEXTS[name].encode(encoding))

@@ -38,6 +38,10 @@ NOT_TEXT = {  # by their first bytes
     b"\xff\xff\xff\xff": "a compressed Arrow file: decompress it",
     b"version https://git-lfs": "a pointer of Git LFS: fetch the data with `git lfs pull`",
     b"PAR1\x15": "a compressed Parquet file: decompress it",
+    b"\x1f\x8b": "a file of gzip: add .gz to its name, or decompress it",
+    b"BZh91AY&SY": "a file of bzip2: add .bz2 to its name, or decompress it",
+    b"\xfd7zXZ\0": "a file of xz: add .xz to its name, or decompress it",
+    b"\x28\xb5\x2f\xfd": "a file of zstd: add .zst to its name, or decompress it",
 }
 LOOKS_LIKE_JSON = re.compile(r'\s*(\[\s*)?{\s*"')
 

@@ -20,7 +20,15 @@ from crossover_jax.trainer.limits import MAX_ROW
 
 Rows = Iterator[tuple[int, Any]]  # (row number or first line number, row)
 BLOCK = 2**18  # bytes that are read at a time
-COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".zstd")
+
+
+def _open_zstd(file: IO[bytes]) -> IO[bytes]:
+    import pyarrow  # Python has no zstd before 3.14
+
+    return pyarrow.CompressedInputStream(file, "zstd")
+
+
+DECOMPRESSORS = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open, ".zst": _open_zstd, ".zstd": _open_zstd}
 
 
 class Source(NamedTuple):
@@ -38,7 +46,7 @@ class Source(NamedTuple):
     def plain_name(self) -> str:
         """Return the file's name in lower case, without a suffix of compression."""
         name = pathlib.PurePath(self.path.name.lower())
-        return name.stem if name.suffix in COMPRESSED else name.name
+        return name.stem if name.suffix in DECOMPRESSORS else name.name
 
 
 class BadInput(ValueError):
@@ -81,18 +89,21 @@ def out_of_memory(error: MemoryError) -> BadInput:
 
 
 def read_bytes(path: pathlib.Path, advance: Callable[[int], None]) -> Generator[bytes, None, None]:
-    """Yield the file in blocks, decompressed if its first bytes say so.
+    """Yield the file in blocks, decompressed if its suffix says so.
 
     `advance` is a progress callback that takes the number of bytes just read from the disk.
     """
-    with open(path, "rb") as file, contextlib.ExitStack() as stack:
-        stream = stack.enter_context(_open_decompressed(file))
+    decompress = DECOMPRESSORS.get(path.suffix.lower(), contextlib.nullcontext)
+    with open(path, "rb") as file, decompress(file) as stream:
         position = 0
         while True:
             try:
                 block = stream.read(BLOCK)
             except (EOFError, OSError, lzma.LZMAError, zlib.error) as error:
-                raise BadInput(f"the file is damaged or incomplete ({error}): copy or download it again") from None
+                raise BadInput(
+                    f"the file is damaged or incomplete ({error}): copy or download it again or, if it is not "
+                    "compressed as its suffix says, rename it"
+                ) from None
             advance(file.tell() - position)
             position = file.tell()
             if not block:
@@ -111,7 +122,6 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
     if name == "utf-8" and encoding is not None and not _is_code_page(encoding):
         name = encoding
     is_undecided = name == "utf-8" and encoding != "utf-8"  # as long as all bytes are ASCII
-    is_guess = False
     decoder = codecs.getincrementaldecoder(name)()
     newlines = io.IncrementalNewlineDecoder(None, translate=True)
     line = 1
@@ -120,11 +130,8 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
             is_undecided = False
             block += b"".join(itertools.islice(blocks, 3))  # the block may end inside its first non-ASCII character
             if not code_pages.is_utf8(block, strictly=encoding is not None):
-                name = encoding or code_pages.WESTERN
-                is_guess = encoding is None
+                name = encoding or _guess_encoding(block, line, account)
                 decoder = codecs.getincrementaldecoder(name)()
-                if is_guess and account is not None:
-                    _warn_of_guessed_encoding(block.decode(name, "replace"), line, account)
         try:
             text = newlines.decode(decoder.decode(block, final=not block), final=not block)
         except UnicodeDecodeError as error:
@@ -135,9 +142,6 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
         if "\0" in text:
             line += text.count("\n", 0, text.index("\0"))
             raise BadInput("the file must be text, and has a zero byte: unpack it, or save it as UTF-8", line)
-        if is_guess and (garbled := code_pages.NOT_WESTERN.search(text)):
-            sample = text[max(garbled.start() - 10, 0) : garbled.end() + 10]
-            raise _make_encoding_error(f"as {name} it reads {sample!r}", line + text.count("\n", 0, garbled.start()))
         if text:
             yield text
         if not block:
@@ -152,12 +156,19 @@ def _is_code_page(encoding: str) -> bool:
     return sample.decode(encoding, "replace") == sample.decode()
 
 
-def _warn_of_guessed_encoding(text: str, line: int, account: Account) -> None:
+def _guess_encoding(block: bytes, line: int, account: Account | None) -> str:
+    """Return Windows-1252, with a warning that shows a word to check, or raise `BadInput` if it does not fit."""
+    name = code_pages.WESTERN
+    text = block.decode(name, "replace")
     word = re.search(r"\w{0,20}[^\x00-\x7f]\w{0,20}", text)
     assert word is not None
-    advice = f"if {word[0]!r} is not what it says, name another with --config.dataset.encoding"
     line += text.count("\n", 0, word.start())
-    account.warn("file", f"not in UTF-8, and read in the encoding {code_pages.WESTERN}", line, advice=advice)
+    if not code_pages.is_western(block):
+        raise _make_encoding_error(f"as {name} it reads {word[0]!r}", line)
+    if account is not None:
+        advice = f"if {word[0]!r} is not what it says, name another with --config.dataset.encoding"
+        account.warn("file", f"not in UTF-8, and read in the encoding {name}", line, advice=advice)
+    return name
 
 
 def _make_encoding_error(evidence: str, line: int) -> BadInput:
@@ -166,22 +177,6 @@ def _make_encoding_error(evidence: str, line: int) -> BadInput:
         f"--config.dataset.encoding to one such as {code_pages.EXAMPLES}",
         line,
     )
-
-
-def _open_decompressed(file: io.BufferedReader) -> Any:
-    magic = file.peek(10)
-    if magic.startswith(b"\x1f\x8b"):
-        return gzip.open(file)
-    # Bzip2's marker for a block, or for the end of the stream.
-    if magic.startswith(b"BZh") and magic[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):
-        return bz2.open(file)
-    if magic.startswith(b"\xfd7zXZ\0"):
-        return lzma.open(file)
-    if magic.startswith((b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")):  # pzstd begins with a frame to skip
-        import pyarrow
-
-        return pyarrow.CompressedInputStream(file, "zstd")
-    return file
 
 
 def read_varint(file: IO[bytes], max_bytes: int) -> int | None:
