@@ -155,6 +155,59 @@ def make_task():
         eval_data={name: column[:128] for name, column in data.items()},
     )
 """
+# The loss clips a trained matrix and moves a frozen one. Version 0.5 dropped both writes.
+WRITING_TASK = """import jax.numpy as jnp
+import numpy as np
+from flax import nnx
+
+from crossover_jax.trainer import nnx_task
+
+
+class Model(nnx.Module):
+    def __init__(self, rngs):
+        self.online, self.target = nnx.Linear(4, 2, rngs=rngs), nnx.Linear(4, 2, rngs=rngs)
+
+
+def loss(model, batch):
+    errors = model.online(batch["x"]) - batch["x"][:, :2] - 0.1 * model.target(batch["x"])
+    model.online.kernel[...] = jnp.clip(model.online.kernel[...], -0.9, 0.9)
+    model.target.kernel[...] = 0.9 * model.target.kernel[...] + 0.1 * model.online.kernel[...]
+    return jnp.square(errors).mean(1)
+
+
+def make_task():
+    x = np.random.RandomState(0).randint(-4, 5, (1024, 4)).astype(np.float32) / 4
+    trained = nnx.All(nnx.Param, nnx.PathContains("online"))
+    return nnx_task(Model, loss, wrt=trained, train_data={"x": x[128:]}, eval_data={"x": x[:128]})
+"""
+HALF_PRECISION_TASK = """import jax
+import jax.numpy as jnp
+import numpy as np
+
+from crossover_jax.trainer import Task
+
+
+def init(key):
+    return {"w": jax.random.normal(key, (4, 8), jnp.bfloat16) / 2, "v": jnp.full((8, 2), 0.25, jnp.bfloat16)}
+
+
+def loss(variables, batch, *, key, train):
+    return jnp.square(jnp.tanh(batch @ variables.params["w"]) @ variables.params["v"] - batch[:, :2]).mean(1)
+
+
+def make_task():
+    x = np.random.RandomState(0).randint(-4, 5, (1024, 4)).astype(np.float32) / 4
+    return Task(init=init, loss=loss, train_data=x[128:], eval_data=x[:128])
+"""
+# One arm for each key whose value for new runs went into the names of folders. The last has its rate tuned.
+ARMS = """arms:
+  AllReduce: {algorithm: allreduce, optimizer: adamw, schedule.learning_rate: 0.01}
+  Muon: {optimizer: muon, schedule.learning_rate: 0.01}
+  DiLoCo: {algorithm: diloco, diloco.every: 2, schedule.learning_rate: 0.01}
+  gossip: {algorithm: crossover, optimizer: gossip_adamw}
+tune: [0.01, 0.03]
+seeds: 1
+"""
 ALGORITHM = """import crossover_jax as cj
 
 
@@ -186,6 +239,22 @@ def write_instructions(path):
             print(json.dumps({"instruction": f"Add {n}", "output": str(n + 1), "history": [["Say 1", "1"]]}), file=file)
 
 
+def write_talks(folder):
+    """Version 0.4 trains on both files, and later ones hold out the second."""
+    folder.mkdir()
+    write_chats(folder / "chat.jsonl")
+    lines = (folder / "chat.jsonl").read_text().splitlines(keepends=True)
+    (folder / "chat.jsonl").write_text("".join(lines[:200]))
+    (folder / "chat_test.jsonl").write_text("".join(lines[200:]))
+
+
+def write_captions(path):
+    """With a column that version 0.3 ignores, and later ones refuse."""
+    with open(path, "w") as file:
+        for n in range(240):
+            print(json.dumps({"instruction": f"Add {n}", "output": str(n + 1), "image": f"{n}.png"}), file=file)
+
+
 def write_notes(path):
     path.write_text("".join(f"Worker {n} sends segment {n % 7} to worker {n + 1}.\n\n" for n in range(120)))
 
@@ -199,12 +268,29 @@ def write_photos(folder):
             Image.fromarray(pixels).save(folder / name / f"{number}.png")
 
 
+def write_scans(folder):
+    """With a column that splits the table from version 0.12 on."""
+    folder.mkdir()
+    rng, lines = np.random.RandomState(0), ["file,label,Is Test"]
+    for number in range(48):
+        name, lowest = (("dark", 0), ("light", 100))[number % 2]
+        Image.fromarray(rng.randint(lowest, lowest + 156, (4, 4, 3)).astype(np.uint8)).save(folder / f"{number}.png")
+        lines.append(f"{number}.png,{name},{'yes' if number < 8 else 'no'}")
+    (folder / "labels.csv").write_text("\n".join(lines) + "\n")
+
+
 WRITERS = {
     "base": write_model,
     "chat.jsonl": write_chats,
     "instructions.jsonl": write_instructions,
     "notes.txt": write_notes,
+    "talks": write_talks,
+    "captions.jsonl": write_captions,
     "photos": write_photos,
+    "scans": write_scans,
+    "writes.py": lambda path: path.write_text(WRITING_TASK),
+    "half.py": lambda path: path.write_text(HALF_PRECISION_TASK),
+    "arms.yaml": lambda path: path.write_text(ARMS),
     "slope.py": lambda path: path.write_text(TASK),
     "sites.py": lambda path: path.write_text(SITES),
     "mlp.py": lambda path: path.write_text(NNX_TASK),

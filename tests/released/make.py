@@ -3,6 +3,8 @@
     mkdir /tmp/0.2 && git archive 3aa14ce | tar -x -C /tmp/0.2
     python -m tests.released.make 0.2 /tmp/0.2
 
+That writes the version's missing archives, and never one that exists. A name such as 0.2-island writes only that one.
+
 A run trains to its end, and then loses every checkpoint but that of step 3, as if it had been killed before its last
 save. Its later rows show how that version went on. An island is stopped by SIGTERM. Data sets are made, not stored.
 A run on a user's files comes with these, with its export, and with the parameters that it had at its end.
@@ -60,6 +62,10 @@ _SITE = (
 )
 _OUTER_SITE = f"{_SITE} --algorithm=diloco --config.diloco.every=8"
 _HEADS = f"{_TRAIN} --task=heads.py --config.num_workers=4 --config.schedule.learning_rate=0.02"
+_HALF = (
+    "--task=half.py --config.num_workers=2 --config.schedule.learning_rate=0.02 --config.crossover.wire=int8 "
+    "--config.differences=True"
+)
 # Runs on a user's files (`inputs.py`). They leave to the trainer what it can choose, since a later one may choose anew.
 ON_FILES = {
     "0.3-lora": f"{_TRAIN} {_CHATS} --lora=2 --config.num_workers=4",
@@ -119,10 +125,37 @@ ON_FILES = {
     "--config.checkpoint.single_replica=True",
     "0.11-overlap": f"{_TRAIN} --task=heads.py --num_workers=4 --algorithm=crossover_overlap",
     "0.12-overlap": f"{_TRAIN} --task=heads.py --num_workers=8 --algorithm=crossover_overlap --config.mean_rank=2",
+    "0.12-text": f"{_TRAIN} --model=base --data=notes.txt --config.dataset.sequence=16 --lora=2 --num_workers=2",
+    # Today's reader splits the files of these two otherwise, and refuses those of the third.
+    "0.4-misread": f"{_TRAIN} --model=base --data=talks --config.dataset.sequence=64 --lora=2 --config.num_workers=2",
+    "0.11-misread": f"{_TRAIN} --model=resnet8 --data=scans --config.model.options.width=1 --num_workers=2 "
+    "--config.model.options.image_size=8",
+    "0.3-refused": f"{_TRAIN} --model=base --data=captions.jsonl --config.dataset.sequence=64 --lora=2 "
+    "--config.num_workers=2",
+    # Deltas from a reference in the bfloat16 of the model's files. That of 0.3-differences is in float32.
+    "0.12-differences": f"{_TRAIN} {_CHATS} --num_workers=2 --config.crossover.wire=int8 --optimizer=sgd --lr=0.1",
+    # Version 0.4 trains a task's bfloat16 parameters as they are, and later ones in float32.
+    "0.4-half": f"{_TRAIN} {_HALF}",
+    "0.12-half": f"{_TRAIN} {_HALF}",
+    "0.5-writes": f"{_TRAIN} --task=writes.py --config.num_workers=2 --config.schedule.learning_rate=0.02",
 }
+_SWEEP = "-m crossover_jax sweep --workdir=sweep --jobs=1 --config.steps=6 --config.num_workers=2"
 SWEEPS = {
     "0.6-sweep": "-m crossover_jax sweep --workdir=sweep --task=slope.py --grid algorithm=allreduce,crossover "
     "--seeds=2 --jobs=1 --config.steps=6 --config.num_workers=4",
+    "0.7-sweep": f"{_SWEEP} arms.yaml --task=filters.py",
+    "0.9-sweep": f"{_SWEEP} arms.yaml --config=lm --data=notes.txt --config.dataset.sequence=8 --config.batch_size=8 "
+    "--config.model.options.num_layers=1 --config.model.options.width=4 --config.model.options.num_heads=1 "
+    "--config.model.options.mlp_width=4",
+    "0.12-sweep": f"{_SWEEP} arms.yaml --task=filters.py",
+    # Its plan names a key that later versions lack.
+    "0.12-roles-sweep": f"{_SWEEP} --task=filters.py --optimizer=muon --grid roles_by_use=true,false --seeds=2",
+}
+# The optimizers whose states `own_states.py` saves, as a user's program does.
+OWN_STATES = {
+    "0.9-own-states": ("gossip_adamw",),
+    "0.11-own-states": ("crossover_adamw", "with_crossover"),
+    "0.12-own-states": ("crossover_adamw", "with_crossover", "gossip_adamw"),
 }
 # The command of a second island, which runs at the same time.
 PEERS = {
@@ -222,14 +255,20 @@ def packed(member):
     return member
 
 
-def write_run_on_files(name, tree):
+def write_inputs(command, folder):
+    """Write the user's files that a command names, and list them."""
     from tests.released import inputs
 
+    files = [file for file in inputs.WRITERS if f"={file}" in command or file in command.split()]
+    for file in files:
+        inputs.WRITERS[file](folder / file)
+    return files
+
+
+def write_run_on_files(name, tree):
     with tempfile.TemporaryDirectory() as temporary:
         folder = pathlib.Path(temporary)
-        files = [file for file in inputs.WRITERS if f"={file}" in ON_FILES[name]]
-        for file in files:
-            inputs.WRITERS[file](folder / file)
+        files = write_inputs(ON_FILES[name], folder)
         (folder / "configs").symlink_to(tree / "crossover_jax/trainer/configs")
         write_run(name, folder, tree)
         export = [sys.executable, "-m", "crossover_jax", "export", "run", "exported"]
@@ -241,45 +280,55 @@ def write_run_on_files(name, tree):
 
 
 def write_sweep(name, tree):
-    from tests.released import inputs
-
     with tempfile.TemporaryDirectory() as temporary:
         folder = pathlib.Path(temporary)
-        inputs.WRITERS["slope.py"](folder / "slope.py")
+        files = write_inputs(SWEEPS[name], folder)
         with started(name, folder, tree) as (process,):
             assert process.wait() == 0
+        if "--data" in SWEEPS[name]:  # a language model's checkpoints are large, and a finished sweep needs none
+            for checkpoints in list(folder.glob("sweep/*/*/checkpoints")):
+                shutil.rmtree(checkpoints)
         with tarfile.open(HERE / f"{name}.tar.xz", "w:xz") as archive:
-            for part in ("sweep", "slope.py"):
+            for part in ("sweep", *files):
                 archive.add(folder / part, part, filter=packed)
 
 
-def main(version, tree):
-    for name in [name for name in SWEEPS if name.startswith(f"{version}-")]:
-        write_sweep(name, tree)
-    if names := [name for name in ON_FILES if name.startswith(f"{version}-")]:
-        for name in names:
-            write_run_on_files(name, tree)
-    else:
-        write_runs_on_data_sets(version, tree)
+def write_own_states(name, tree):
+    with tempfile.TemporaryDirectory() as temporary:
+        command = [sys.executable, HERE / "own_states.py", temporary, *OWN_STATES[name]]
+        subprocess.run(command, env=environment(tree), check=True)
+        with tarfile.open(HERE / f"{name}.tar.xz", "w:xz") as archive:
+            for part in OWN_STATES[name]:
+                archive.add(pathlib.Path(temporary, part), part, filter=packed)
 
 
-def write_runs_on_data_sets(version, tree):
+def main(wanted, tree):
+    tables = (ON_FILES, write_run_on_files), (SWEEPS, write_sweep), (OWN_STATES, write_own_states)
+    for table, write in (*tables, (COMMANDS, write_run_on_data_set)):
+        for name in table:
+            if wanted in (name, name.partition("-")[0]) and not (HERE / f"{name}.tar.xz").exists():
+                write(name, tree)
+
+
+def write_run_on_data_set(name, tree):
     from tests.trainer import made_up
 
-    with open(HERE / f"{version}-states.jsonl", "w") as file:
-        subprocess.run([sys.executable, HERE / "states.py", version], env=environment(tree), stdout=file, check=True)
+    version = name.partition("-")[0]
+    if not (states := HERE / f"{version}-states.jsonl").exists():
+        states.write_bytes(
+            subprocess.check_output([sys.executable, HERE / "states.py", version], env=environment(tree))
+        )
     with tempfile.TemporaryDirectory() as temporary:
         scratch = pathlib.Path(temporary)
         made_up.prepare(scratch / "data", scratch)
-        for name in [name for name in COMMANDS if name.startswith(f"{version}-")]:
-            folder = scratch / name
-            folder.mkdir()
-            furnish(folder, tree, scratch / "data")
-            write_run(name, folder, tree)
-            with tarfile.open(HERE / f"{name}.tar.xz", "w:xz") as archive:
-                for part in ("run", "roster", "exported"):
-                    if (folder / part).exists():
-                        archive.add(folder / part, part, filter=packed)
+        folder = scratch / name
+        folder.mkdir()
+        furnish(folder, tree, scratch / "data")
+        write_run(name, folder, tree)
+        with tarfile.open(HERE / f"{name}.tar.xz", "w:xz") as archive:
+            for part in ("run", "roster", "exported"):
+                if (folder / part).exists():
+                    archive.add(folder / part, part, filter=packed)
 
 
 if __name__ == "__main__":
