@@ -1,7 +1,6 @@
 """Validates a task by tracing it, before anything is compiled, and infers the fields that it leaves unset.
 
-`complete_task` is the entry point. `version` is `config.task_version`, which is 3 for new runs. The branches for lower
-versions let runs from earlier releases resume with their old behaviour, and warn where that is wrong.
+`complete_task` is the entry point.
 """
 
 import contextlib
@@ -31,16 +30,15 @@ from crossover_jax.trainer.tasks.writes import with_writes, written_names
 
 PyTree = Any
 SAMPLE_SIZE = 1024  # examples from which the mean weight is estimated
-OLD_RUN_NOTICE = ", as in all of this run so far. A run in another `workdir` does it right."
 
 
-def complete_task(task: Task, rows: int, seed: int = 0, version: int = 3) -> Task:
+def complete_task(task: Task, rows: int, seed: int = 0) -> Task:
     """Validate a task, convert its data to `Split`s, and fill in its mean loss weight and frozen digest.
 
     Raises `ValueError` for a mistake.
 
-    `rows` is the number of examples in a call of its loss. Without data, only the variables are checked. `seed` and
-    `version` are the config's `seed` and `task_version`.
+    `rows` is the number of examples in a call of its loss. Without data, only the variables are checked. `seed` is
+    the config's.
     """
     variables = jax.eval_shape(partial(first_variables, task, 0))
     _check_variables(variables)
@@ -58,12 +56,10 @@ def complete_task(task: Task, rows: int, seed: int = 0, version: int = 3) -> Tas
     _warn_of_fixed_noise(trace)
     new = terms.state if isinstance(terms.state, Variables) else Variables(None, terms.state)
     _check_state(variables, new)
-    if any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(variables.params)) and version < 3:
-        processes.say(f"WARNING: complex parameters follow the conjugate of their gradient{OLD_RUN_NOTICE}")
     if task.mean_weight is None:
         mean_weight = terms.value.size / rows
         if terms.weight is not None:
-            mean_weight = _estimate_mean_weight(task, variables, rows, seed, version)
+            mean_weight = _estimate_mean_weight(task, variables, rows, seed)
         task = dataclasses.replace(task, mean_weight=mean_weight)
     assert task.mean_weight is not None
     if not 0 < task.mean_weight < np.inf:
@@ -76,13 +72,10 @@ def complete_task(task: Task, rows: int, seed: int = 0, version: int = 3) -> Tas
     # A loss returns `Variables` as its state only if it may also write to trained or frozen parameters.
     if not isinstance(terms.state, Variables):
         return task
-    written = written_names(trace, variables, new)
-    if written and version < 3:
-        processes.say(f"WARNING: what the loss writes to {written[0].partition('/')[2]} is dropped{OLD_RUN_NOTICE}")
-    return with_writes(task, written if version > 2 else [])
+    return with_writes(task, written_names(trace, variables, new))
 
 
-def with_coupling(task: Task, batch_size: int, *, num_workers: int, version: int) -> Task:
+def with_coupling(task: Task, batch_size: int, *, num_workers: int) -> Task:
     """Set `couples_examples` if the traced evaluation loss of an example may depend on others in its batch."""
     if task.couples_examples is not None:
         return task
@@ -102,9 +95,7 @@ def with_coupling(task: Task, batch_size: int, *, num_workers: int, version: int
         (first, is_used), (second, _) = map(traced, sizes)
         # A loss that uses its key, the last input, may draw noise that depends on an example's place in the batch.
         degree = max(detect_coupling(first, second, sizes), Coupling.POSSIBLE if is_used[-1] else Coupling.NONE)
-    if version < 3 and degree == Coupling.CERTAIN and (num_workers > 1 or len(task.eval_data) % batch_size):
-        processes.say(f"WARNING: the loss couples examples, but evaluation pads and splits its batches{OLD_RUN_NOTICE}")
-    if version < 3 or degree == Coupling.NONE:
+    if degree == Coupling.NONE:
         return task
     if degree == Coupling.CERTAIN and num_workers > 1:
         processes.say(
@@ -213,7 +204,7 @@ def _check_state(before: Variables, after: Variables) -> None:
             )
 
 
-def _estimate_mean_weight(task: Task, variables: Variables, rows: int, seed: int, version: int) -> float:
+def _estimate_mean_weight(task: Task, variables: Variables, rows: int, seed: int) -> float:
     """Estimate an example's mean loss weight under the initial variables, from the same sample on all processes."""
 
     def weights(variables: Variables, batch: PyTree, key: jax.Array) -> jax.Array:
@@ -224,18 +215,10 @@ def _estimate_mean_weight(task: Task, variables: Variables, rows: int, seed: int
     trace = jax.make_jaxpr(weights)(variables, task.train_data.shapes(rows), jax.eval_shape(jax.random.key, 0))
     program, is_used = without_dead_code(trace)  # this usually removes the model, so that its weights need not be read
     needed = {name: leaf for name, leaf in itertools.compress(by_name(variables).items(), is_used)}
-    if needed and version < 3:
-        processes.say(
-            f"WARNING: the mean of `Loss.weight` is estimated with zeros for {next(iter(needed))}{OLD_RUN_NOTICE}"
-        )
-        values = [np.zeros(leaf.shape, leaf.dtype) for leaf in needed.values()]
-    else:
-        loaded = by_name((task.pretrained or Variables(None))._replace(frozen=task.frozen))
-        drawn = jax.jit(lambda: [x for name, x in by_name(first_variables(task, seed)).items() if name in needed])()
-        initial = dict(zip(needed, drawn, strict=False)) | {
-            name: on_host(loaded[name]) for name in needed.keys() & loaded
-        }
-        values = [jnp.asarray(initial[name], leaf.dtype) for name, leaf in needed.items()]
+    loaded = by_name((task.pretrained or Variables(None))._replace(frozen=task.frozen))
+    drawn = jax.jit(lambda: [x for name, x in by_name(first_variables(task, seed)).items() if name in needed])()
+    initial = dict(zip(needed, drawn, strict=False)) | {name: on_host(loaded[name]) for name in needed.keys() & loaded}
+    values = [jnp.asarray(initial[name], leaf.dtype) for name, leaf in needed.items()]
 
     run = jax.jit(as_function(program))
     sample = np.random.default_rng(0).choice(
@@ -243,8 +226,6 @@ def _estimate_mean_weight(task: Task, variables: Variables, rows: int, seed: int
     )
     sums = []
     for number, indices in enumerate(np.resize(sample, (-(-len(sample) // rows), rows))):
-        batch_and_key = jax.tree.leaves(
-            (stack_columns(task.train_data.read(indices, None)), jax.random.key(number * (version > 2)))
-        )
+        batch_and_key = jax.tree.leaves((stack_columns(task.train_data.read(indices, None)), jax.random.key(number)))
         sums += run(*values, *itertools.compress(batch_and_key, is_used[-len(batch_and_key) :]))
     return float(np.concatenate(sums)[: len(sample)].mean(dtype=np.float64))

@@ -1,6 +1,5 @@
 """Binds the axis names used by a loss that was written for another training loop, and explains its mesh errors."""
 
-import contextvars
 import re
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -8,7 +7,6 @@ from typing import Any
 
 import jax
 
-from crossover_jax._base.axes import set_temporarily
 from crossover_jax._jaxpr.axis_names import (
     call_under_axes,
     call_with_axis_aliases,
@@ -19,9 +17,6 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.task import Loss, LossFunction, Variables
 
 PyTree = Any
-# Holds `config.task_version` while a user's loss runs. It is a context variable, because the loss of `nnx_task`, which
-# reads it, may be nested inside the user's own wrappers.
-VERSION = contextvars.ContextVar("task_version", default=3)
 # Maps patterns in JAX's and Flax's errors to our advice, for cases where theirs does not apply inside the trainer.
 ADVICE = {
     r"mesh passed to shard_map": (
@@ -42,9 +37,7 @@ ADVICE = {
 }
 
 
-def bind_loss_axes(
-    loss: LossFunction, axes: Mapping[str, str | None], *, num_workers: int, version: int
-) -> LossFunction:
+def bind_loss_axes(loss: LossFunction, axes: Mapping[str, str | None], *, num_workers: int) -> LossFunction:
     """Wrap a loss so that the axis names of its collectives are bound.
 
     Raises `ValueError` for a name whose meaning the user must give in `axes`.
@@ -59,34 +52,33 @@ def bind_loss_axes(
     def adapted_loss(variables: Variables, batch: PyTree, /, *, key: jax.Array, train: bool) -> Loss | jax.Array:
         call = partial(call_with_axis_aliases, partial(loss, variables, batch, key=key, train=train), aliases, "worker")
         local_names: list[str] = []
-        with set_temporarily(VERSION, version):
-            while True:
-                try:
-                    result = call_under_axes(call, local_names)
-                    break
-                except NameError as error:
-                    unbound = re.search(r"unbound axis name: ([\w-]+)", str(error))
-                    if unbound is None or unbound[1] in local_names:
-                        raise
-                    if unbound[1] == "worker" and call.func is not call_with_unit_axis:
-                        call = partial(call_with_unit_axis, call, "worker")
-                    else:
-                        local_names.append(unbound[1])
-                except (ValueError, TypeError, RuntimeError) as error:
-                    for pattern, advice in ADVICE.items():
-                        if re.search(pattern, str(error), re.IGNORECASE):
-                            raise ValueError(advice).with_traceback(error.__traceback__) from error
+        while True:
+            try:
+                result = call_under_axes(call, local_names)
+                break
+            except NameError as error:
+                unbound = re.search(r"unbound axis name: ([\w-]+)", str(error))
+                if unbound is None or unbound[1] in local_names:
                     raise
-            for name in local_names:
-                if name not in known_names and num_workers > 1:
-                    _check_local_axis(call, name, local_names, version)
-                    known_names.add(name)
+                if unbound[1] == "worker" and call.func is not call_with_unit_axis:
+                    call = partial(call_with_unit_axis, call, "worker")
+                else:
+                    local_names.append(unbound[1])
+            except (ValueError, TypeError, RuntimeError) as error:
+                for pattern, advice in ADVICE.items():
+                    if re.search(pattern, str(error), re.IGNORECASE):
+                        raise ValueError(advice).with_traceback(error.__traceback__) from error
+                raise
+        for name in local_names:
+            if name not in known_names and num_workers > 1:
+                _check_local_axis(call, name, local_names)
+                known_names.add(name)
         return result
 
     return adapted_loss
 
 
-def _check_local_axis(call: Callable[[], Any], name: str, names: list[str], version: int) -> None:
+def _check_local_axis(call: Callable[[], Any], name: str, names: list[str]) -> None:
     """Refuse or report a collective over an undeclared axis, which would not reach the other workers."""
     users = find_axis_users(jax.make_jaxpr(call, axis_env=[(each, 1) for each in names])(), name)
     # Source locations of the collectives outside of BatchNorm. [""] means that the location is unknown.
@@ -94,11 +86,6 @@ def _check_local_axis(call: Callable[[], Any], name: str, names: list[str], vers
     mapping = f'`axes={{"{name}": "worker"}}`'
     if not locations:
         processes.say(f"note: BatchNorm's axis {name!r} is one worker's batch; the task's {mapping} takes all workers'")
-    elif version < 3:  # a run from an earlier release keeps its behaviour, and only gets a warning
-        processes.say(
-            f"WARNING: the collective over {name!r}{locations[0]} stays inside each worker, as it has since this run "
-            f"began. With the task's {mapping}, it reaches all workers."
-        )
     else:
         raise ValueError(
             f'a collective must name the axis "worker", got {name!r}{locations[0]}: rename it, or give the task '

@@ -96,8 +96,8 @@ def _complete_for_config(task: Task, config: ConfigDict) -> Task:
     """Validate and complete a task for the config's micro-batch size."""
     with recording_reads():  # so that these reads of the config do not count as the task's
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
-        seed, version = config.seed, config.task_version
-    return complete_task(task, rows=rows, seed=seed, version=version)
+        seed = config.seed
+    return complete_task(task, rows=rows, seed=seed)
 
 
 def _make_builtin_task(config: ConfigDict, *, with_data: bool) -> Task:
@@ -116,7 +116,7 @@ def _make_user_task(config: ConfigDict, *, with_data: bool) -> Task:
     del with_data  # the user's function decides what it reads
     task = _complete_for_config(own.make_task(config), config)
     with recording_reads():
-        task = with_coupling(task, config.eval_batch_size, num_workers=config.num_workers, version=config.task_version)
+        task = with_coupling(task, config.eval_batch_size, num_workers=config.num_workers)
     widened = with_master_weights(task) if config.master_weights else task
     if widened is not task:
         processes.say("note: the task's 16-bit parameters have float32 master weights, which are trained and sent")

@@ -13,7 +13,6 @@ from typing import Any, Protocol
 import jax
 import jax.numpy as jnp
 import ml_collections
-import numpy as np
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs import default
@@ -25,7 +24,7 @@ from crossover_jax.trainer.models.language import kernel_choice, sharding, targe
 from crossover_jax.trainer.models.language.causal_lm import CausalLM
 from crossover_jax.trainer.task import Loss, Task, Trained, Variables
 from crossover_jax.trainer.tasks import untrained_tokens
-from crossover_jax.trainer.tasks.language_model import LanguageModel, as_dtype, bind, model_of
+from crossover_jax.trainer.tasks.language_model import LanguageModel, bind, model_of
 from crossover_jax.trainer.tasks.language_model import default_dtype as default_dtype
 
 PyTree = Any
@@ -76,9 +75,6 @@ def language_task(
         _require_data(config.dataset, train_data, eval_data)
     model = model_of(config)
     stored = model.stored_variables()
-    # Weight deltas are taken against a reference that has the dtype of these pretrained leaves.
-    if not config.narrow_reference:
-        stored = stored._replace(params=as_dtype(stored.params, np.float32))
     if with_data or target.is_planning():
         model = _with_kernel(model, config.dataset.sequence)
     graphdef, _, _ = model.abstract()

@@ -1,8 +1,7 @@
 """Turns a Flax NNX module and its loss into a `Task`.
 
 `nnx_task` splits the module into a graph definition and plain dicts of variables. The task's loss merges them into a
-module at each call, runs the user's loss, and returns the variables that it changed. `VERSION` is
-`config.task_version`: 3 for new runs, and lower for runs from earlier releases, which keep their old behaviour.
+module at each call, runs the user's loss, and returns the variables that it changed.
 """
 
 import dataclasses
@@ -20,7 +19,6 @@ from jax.sharding import AbstractMesh
 
 from crossover_jax.trainer.task import Loss, Task, Variables
 from crossover_jax.trainer.tasks.fingerprint import hash_function
-from crossover_jax.trainer.tasks.foreign_loss import VERSION
 from crossover_jax.trainer.tasks.model_mesh import find_model_mesh, without_mesh
 from crossover_jax.trainer.tasks.sharding import AnnotatedTask, axis_roles
 from crossover_jax.trainer.tasks.variables import by_name, hash_tree, to_shape_dtype
@@ -246,7 +244,7 @@ def _make_functional_loss(loss: Callable, parts: _Parts, trained: Any, mesh: Abs
             model.train()
         else:
             model.eval()
-        _set_attributes(model, eval_modes if VERSION.get() > 2 else {})
+        _set_attributes(model, eval_modes)
         old_attributes = _get_attributes(model)
         old_params = by_name(nnx.state(model, nnx.Any(trained, nnx.Param)))
         result = loss(model, batch, **arguments)
@@ -274,7 +272,7 @@ def _make_functional_loss(loss: Callable, parts: _Parts, trained: Any, mesh: Abs
             result = step({}, first_changes)(variables, batch, key)
             # The loss has changed Python attributes. A plain loop would pass them to the next step, but a compiled step
             # cannot. So trace a second step with these changes, and require that it behaves like the first.
-            if train and first_changes and VERSION.get() > 2:
+            if train and first_changes:
                 steps = step({}, {}), step(first_changes, second_changes)
                 first, second = (hash_function(each, variables, batch, key) for each in steps)
                 if first != second or not second_changes.items() <= first_changes.items():

@@ -1,8 +1,4 @@
-"""Loads a user's task, from `--task=FILE:FUNCTION` or from Python, and adapts it to the trainer.
-
-`config.task_version` is 3 for new runs. The branches for lower versions keep the behaviour of runs that an earlier
-release began.
-"""
+"""Loads a user's task, from `--task=FILE:FUNCTION` or from Python, and adapts it to the trainer."""
 
 import dataclasses
 import inspect
@@ -32,8 +28,8 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
     with caller_mesh.restore():
         task = _load(config)
     with recording_reads():  # so that these reads of the config do not count as the task's
-        task = _with_error_locations(with_worker_axes(_adapt_loss(task, config), config.task_version))
-        return _with_splits(task, config) if config.task_version > 1 else task
+        task = _with_error_locations(with_worker_axes(_adapt_loss(task, config)))
+        return _with_splits(task, config)
 
 
 def _with_splits(task: Task, config: ml_collections.ConfigDict) -> Task:
@@ -83,11 +79,8 @@ def _adapt_loss(task: Task, config: ml_collections.ConfigDict) -> Task:
     """Adapt the task's loss to a worker's axes, and report layers that were built in evaluation mode."""
     if isinstance(task, ModuleTask) and (layers := task.layers_in_eval_mode):
         names = layers[0] + (f" and {len(layers) - 1} more" if len(layers) > 1 else "")
-        if config.task_version > 2:
-            processes.say(f"note: in evaluation mode, as built, also in training: {names}; `model.train()` ends that")
-        else:
-            processes.say(f"WARNING: built in evaluation mode, but in training mode since this run began: {names}.")
-    loss = bind_loss_axes(task.loss, task.axes or {}, num_workers=config.num_workers, version=config.task_version)
+        processes.say(f"note: in evaluation mode, as built, also in training: {names}; `model.train()` ends that")
+    loss = bind_loss_axes(task.loss, task.axes or {}, num_workers=config.num_workers)
     return dataclasses.replace(task, loss=loss)
 
 

@@ -57,16 +57,12 @@ def axis_roles(axes: Roles | None) -> Roles:
     return ROLES | {name: None if role == "worker" else role for name, role in (axes or {}).items()}
 
 
-def with_worker_axes(task: Task, version: int) -> Task:
-    """Rename the axes in a task's `specs` to the worker's. With `config.task_version` 1, names stay as they are."""
+def with_worker_axes(task: Task) -> Task:
+    """Rename the axes in a task's `specs` to the worker's."""
     specs = task.specs
     if specs is not None and not isinstance(specs, Variables):  # a bare tree of specs describes the whole model
         specs = Variables(specs, frozen=specs if isinstance(task, AnnotatedTask) else None)
-    if version > 1:
-        specs = rename_axes(specs, axis_roles(task.axes))
-    elif isinstance(task, AnnotatedTask):
-        task = dataclasses.replace(task, annotations=None)
-    return dataclasses.replace(task, specs=specs)
+    return dataclasses.replace(task, specs=rename_axes(specs, axis_roles(task.axes)))
 
 
 def rename_axes(specs: PyTree, roles: Roles) -> PyTree:

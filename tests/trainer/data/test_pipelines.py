@@ -123,7 +123,7 @@ BATCHED = {
 @pytest.mark.parametrize("name", BATCHED)
 def test_the_examples_are_those_of_grain_s_last_batches(name):
     expected = np.concatenate(list(BATCHED[name]))
-    task = checked(BATCHED[name], BATCHED[name], task_version=3)
+    task = checked(BATCHED[name], BATCHED[name])
     np.testing.assert_array_equal(read(task, len(expected) // BATCH), expected)
     np.testing.assert_array_equal(task.eval_data.read(np.arange(len(expected)), None), expected)
 
@@ -144,7 +144,7 @@ def make_task():
 @pytest.mark.slow
 def test_grain_s_processes_run_the_functions_of_a_task_s_file(tmp_path):
     (tmp_path / "mine.py").write_text(WITH_PROCESSES)
-    task = tasks.make_task(config_of(task=str(tmp_path / "mine.py"), task_version=3))
+    task = tasks.make_task(config_of(task=str(tmp_path / "mine.py")))
     expected = np.arange(24).reshape(3, 4, 2).transpose(0, 2, 1).ravel() / 2  # each process has every second example
     np.testing.assert_array_equal(read(task, 3), expected)
 

@@ -70,13 +70,12 @@ def test_the_mlp_in_chunks_gives_the_results_of_transformers(name, tmp_path, mon
     assert_as_stored(name, of_tiny(name, tmp_path, remat=True))
 
 
-@pytest.mark.parametrize(("is_narrow", "dtypes"), [(True, {"float32", "bfloat16"}), (False, {"float32"})])
-def test_the_reference_of_differences_has_the_dtype_of_the_files_in_new_runs(is_narrow, dtypes, tmp_path):
+def test_the_reference_of_differences_has_the_dtype_of_the_files(tmp_path):
     config = config_of(tiny.write("qwen2", tmp_path / "m"))
-    config.update(num_workers=2, differences=True, narrow_reference=is_narrow)
+    config.update(num_workers=2, differences=True)
     state = build_program(config, language.make_task(config, with_data=False), 2, num_steps=10).shapes
     assert {leaf.dtype.name for leaf in jax.tree.leaves(state.params)} == {"float32"}
-    assert {leaf.dtype.name for leaf in jax.tree.leaves(state.algorithm) if leaf.ndim > 1} == dtypes
+    assert {leaf.dtype.name for leaf in jax.tree.leaves(state.algorithm) if leaf.ndim > 1} == {"float32", "bfloat16"}
 
 
 @pytest.mark.gpus

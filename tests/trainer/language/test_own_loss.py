@@ -45,7 +45,6 @@ def test_workers_split_an_evaluation_unless_the_loss_itself_couples_rows(config)
         terms = language.next_token_loss(model, batch, **options)
         return terms._replace(value=terms.value - terms.value.mean())
 
-    config = override_config(config, task_version=3)
     for task, is_coupled in [(str(EXAMPLE), False), (trainer.language_task(config, loss=centered), True)]:
         assert bool(tasks.make_task(with_arguments(config, task=task, algorithm=None)).couples_examples) == is_coupled
 

@@ -36,7 +36,7 @@ def task_of(model, loss=loss, **arguments):
 def config_of(**changes):
     config = task_config.get_config()
     config.update(num_workers=2, batch_size=BATCH, eval_batch_size=32, steps=STEPS, log_every=1, eval_every=100.0)
-    config.update(optimizer="sgd", algorithm="allreduce", task_version=3)
+    config.update(optimizer="sgd", algorithm="allreduce")
     config.sgd.update(momentum=0.0, weight_decay=0.0)
     config.schedule.update(learning_rate=RATE, warmup=0.0)
     config.schedule.cosine.end = 1.0
@@ -184,9 +184,8 @@ def test_large_leaves_are_sharded_where_annotations_are_silent_and_odd_sizes_sta
     assert (specs["large"], specs["odd"]) == (P("fsdp", "tensor"), P())
 
 
-def test_a_run_of_version_0_4_keeps_its_name_and_sharding():
+def test_a_task_object_keeps_the_name_that_checkpoints_have_stored():
     assert with_arguments(config_of(), task=task_of(modules.Plain), algorithm=None).task == "<Task>"
-    assert set(set_up(task_of(modules.Annotated), inner__fsdp=2, task_version=1).values()) == {P()}
 
 
 def test_frozen_arrays_need_not_be_the_module_s(capsys):

@@ -60,7 +60,7 @@ def train(workdir, task, num_devices=1, on_step=None, **changes):
 
 
 def set_up(task, **changes):
-    return tasks.make_task(with_arguments(config_of(**{"task_version": 3} | changes), task=task, algorithm=None))
+    return tasks.make_task(with_arguments(config_of(**changes), task=task, algorithm=None))
 
 
 @functools.cache
@@ -320,36 +320,3 @@ def test_a_loss_for_one_batch_size_is_evaluated_as_far_as_it_can_be(capsys):
     assert not set_up(task, num_workers=2).couples_examples
     assert "whole batch of 5 the task's `loss` fails" in warnings_in(capsys)[0]
     assert set_up(dataclasses.replace(task, eval_data=TRAIN), num_workers=2).couples_examples
-
-
-# Stored runs
-
-
-def test_a_run_of_version_0_5_keeps_its_direction_for_complex_parameters(tmp_path):
-    old, new = (
-        train(tmp_path / str(version), MODELS["complex fit"].task(), num_workers=1, steps=1, task_version=version)[0]
-        for version in (2, 3)
-    )
-    assert new.params["slope"].imag > 0
-    np.testing.assert_allclose(old.params["slope"], new.params["slope"].conj())
-
-
-@pytest.mark.parametrize(
-    ("name", "warning"),
-    [
-        ("target network", "writes to target/bias is dropped"),
-        ("clipped weights", "writes to kernel is dropped"),
-        ("dropout turned off", "in training mode since this run began: model.layers.1"),
-        ("codebook over a mapped axis", "collective over 'batch' at .*model_table.py.* stays inside each worker"),
-        ("rank in the batch", "evaluation pads and splits"),
-        ("complex fit", "conjugate"),
-        ("rematerialized adapters", None),
-        ("masked attention", None),
-    ],
-)
-def test_a_run_of_version_0_5_is_told_what_it_computes_wrongly(name, warning, capsys):
-    task = set_up(MODELS[name].task(axes=None), task_version=2)
-    warnings = warnings_in(capsys)
-    assert re.search(warning, warnings[0]) if warning else warnings == []
-    assert not task.couples_examples
-    assert by_name(task.frozen).keys() == by_name(MODELS[name].task().frozen).keys()

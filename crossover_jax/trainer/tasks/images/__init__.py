@@ -3,4 +3,3 @@
 # ruff: noqa: F401  # imported for callers
 
 from crossover_jax.trainer.tasks.images.prediction import classify
-from crossover_jax.trainer.tasks.images.training import make_task
