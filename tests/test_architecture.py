@@ -19,7 +19,8 @@ ALLOWED = {  # which other folders each folder of the library may import
     "exchange": {"_base", "_jaxpr", "backends", "topology"},
     "workers": {"_base", "_jaxpr", "backends", "topology", "exchange"},
     "algorithms": {"_base", "_jaxpr", "backends", "topology", "exchange", "costs"},
-    "islands": {"_base", "topology", "exchange", "algorithms"},
+    "migrations": set(),
+    "islands": {"_base", "topology", "exchange", "algorithms", "migrations"},
     "commands": {
         "__version__",
         "_base",

@@ -47,14 +47,12 @@ from crossover_jax.trainer.islands.program import (
     single_island_config,
     site_label,
 )
-from crossover_jax.trainer.islands.recipe import find_old_defaults, mark_roster
 from crossover_jax.trainer.islands.settings import Settings, check, expected_names, settings_from
 from crossover_jax.trainer.islands.sites import Sites
 from crossover_jax.trainer.islands.terms import connection_terms, data_settings
 from crossover_jax.trainer.loop import Loop
 from crossover_jax.trainer.planning.admission import check_step, must_offload
 from crossover_jax.trainer.processes import (
-    Preempted,  # noqa: F401  # what `train` raises, for its callers
     changes,
 )
 from crossover_jax.trainer.reporting.baseline import with_baseline
@@ -64,7 +62,7 @@ from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.layout import fill_default_sizes
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.resolve import settle, with_config_rules
-from crossover_jax.trainer.settings.sites import adopt_old_defaults, pin_batch_size
+from crossover_jax.trainer.settings.sites import pin_batch_size
 from crossover_jax.trainer.settings.stored import automatic_layout_keys, read_stored_settings
 from crossover_jax.trainer.task import Task
 
@@ -221,7 +219,6 @@ def run_island(
             island.compile()
             start = with_baseline(start, island_program.evaluate, island_program.program.task)
             start = start._replace(state=join(island, start, settings), outer_state=None)
-            mark_roster(island_program.config, settings.roster)
             checkpoints.set_aside(run.storage.root, start.damaged)
         processes.say(f"{island.life} begins from {island.status()['origin']}, at {island.clock:.0f} examples")
         job = IslandJob(island_program, settings, island, sites, stored)
@@ -289,8 +286,6 @@ def set_up(
                 config, None if may_change else record, settings.roster, settings.name, settings.tls, seconds
             )
         check_island_settings(with_config_rules(config))
-    if not record:
-        config = adopt_old_defaults(config, find_old_defaults(settings.roster, settings.name, settings.tls))
     stored = record.island if record else None
     if stored and stored.local_batch_size != settings.local_batch_size:
         may_change += automatic_layout_keys(config)

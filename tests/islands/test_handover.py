@@ -105,25 +105,12 @@ def test_a_connection_whose_first_answer_is_lost_loses_no_piece(sent):
     assert len({connection for connection, _ in sent}) == handover.CONNECTIONS - 1
 
 
-def test_a_newcomer_of_0_7_gets_all_pieces_in_order_on_its_connection(sent):
-    async def scene():
-        _, b = await nodes(Network(latency=0.01))
-        async with b.ask("a", "state", checksums=[]) as (conversation, head):
-            bodies = []
-            while "values" not in head:
-                head, body = await conversation.receive(PIECE)
-                bodies.append(body)
-        return b"".join(bodies), head["values"]
-
-    assert run(scene()) == (STATE["w"].tobytes(), [7])
-
-
-async def fetched_from_script(messages, first=0):
+async def fetched_from_script(messages):
     """From a donor that says these heads, each with the piece of the number beside it."""
     batch = Pieces(STATE).batch(0, 1 << 30, list)
 
     async def answer(conversation, request):
-        await conversation.send(a.hello() | {"ready": True} | batch.description | messages[0])
+        await conversation.send(a.hello() | {"ready": True, "first": 0} | batch.description | messages[0])
         for head, number in messages[1:]:
             await conversation.send(a.hello() | {"values": batch.values} | head, *batch.pieces[number])
 
@@ -131,12 +118,7 @@ async def fetched_from_script(messages, first=0):
     a._answer_fetch = answer
     receiver = Receiver(Pieces(FRESH))
     receiver.begin(batch.description)
-    await b.fetch("a", "state", receiver, first=first)
-    return receiver
-
-
-def test_a_donor_of_0_7_sends_all_pieces_without_numbers_whatever_is_asked():
-    assert_whole(run(fetched_from_script([{}, *(({}, number) for number in range(NUM_PIECES))], first=40)))
+    await b.fetch("a", "state", receiver)
 
 
 @pytest.mark.parametrize(
@@ -144,6 +126,7 @@ def test_a_donor_of_0_7_sends_all_pieces_without_numbers_whatever_is_asked():
     [
         ([{"first": 3}], "not in this protocol"),
         ([{}, ({"piece": 0}, 0), ({"piece": 0}, 0)], "piece 0 of state has come, and was not asked for"),
+        ([{}, ({}, 0)], "piece None of state has come"),
         ([{}, ({"piece": [1]}, 0)], r"piece \[1\] of state has come"),
         ([{}, ({"piece": NUM_PIECES - 1}, 0)], "pieces are missing"),
     ],

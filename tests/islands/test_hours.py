@@ -233,7 +233,7 @@ def test_a_stale_checkpoint_that_comes_at_the_very_end_only_takes_the_mean():
         ({"terms": {"classes": "dog, cat"}}, "classes must be as on a, cat, dog, got dog, cat"),
         ({"like": np.ones(5, np.float32)}, "a has another model"),
         ({"wire": "int8"}, "a has another cut or wire"),
-        ({}, r"0\.3 \(protocol 2\) and 0\.4 \(protocol 3\) cannot work together"),
+        ({}, "protocols 3 and 4 cannot work together"),
     ],
 )
 def test_what_would_never_work_is_refused_by_name_at_once(keys, reason):
@@ -244,7 +244,7 @@ def test_what_would_never_work_is_refused_by_name_at_once(keys, reason):
         await asyncio.sleep(2)
         if not keys:
             hello = a.island._node.hello()
-            a.island._node.hello = lambda: hello | {"protocol": 2}
+            a.island._node.hello = lambda: hello | {"protocol": 3}
         for roster in listed("ab"), through("a:1"):
             with pytest.raises(Mismatch, match=reason):
                 await asyncio.wait_for(Site(network, "b", roster, **terms | keys).start().task, 1.0)

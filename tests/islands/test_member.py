@@ -176,26 +176,20 @@ def test_a_newcomer_outlasts_an_exchange_that_compiles_for_long(tmp_path, monkey
     assert params.tolist() == [1.0] * 32
 
 
-@pytest.mark.parametrize(("other", "term"), [({"frozen": [jnp.zeros(3)]}, "frozen"), ({"num_steps": 7}, "num_steps")])
+@pytest.mark.parametrize(
+    ("other", "term"),
+    [
+        ({"frozen": [jnp.zeros(3)]}, "frozen"),
+        ({"frozen": [jnp.arange(3.0)[::-1]]}, "frozen"),
+        ({"num_steps": 7}, "num_steps"),
+    ],
+)
 def test_an_island_of_another_run_is_refused(tmp_path, other, term):
     a = member_of(tmp_path, "a", wait=0.0)
-    started(a, frozen=[jnp.ones(3)])
+    started(a, frozen=[jnp.arange(3.0)])
     with pytest.raises(islands.Mismatch, match=term):
-        started(member_of(tmp_path, "b"), **{"frozen": [jnp.ones(3)]} | other)
+        started(member_of(tmp_path, "b"), **{"frozen": [jnp.arange(3.0)]} | other)
     a.leave()
-
-
-def test_frozen_weights_in_other_places_are_refused(tmp_path):
-    a, matrix = member_of(tmp_path, "a", wait=0.0), jnp.arange(4.0).reshape(2, 2)
-    state = started(a, frozen=matrix)
-    with concurrent.futures.ThreadPoolExecutor() as pool:
-        joining = pool.submit(started, member_of(tmp_path, "b"), frozen=matrix.T)
-        while not joining.done():
-            a.island.exchange(state[0], state, delivered=0)
-            time.sleep(0.05)
-    a.leave()
-    with pytest.raises(islands.Mismatch, match="frozen weights of b must be those of a"):
-        joining.result()
 
 
 def test_all_name_a_site_with_other_data_that_has_ended_early(tmp_path, caplog):

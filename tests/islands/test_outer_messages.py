@@ -69,7 +69,7 @@ def scaled(factor):
         (in_bodies(scaled(np.nan), of_means=False), "a change must be finite"),
         (in_bodies(lambda x: x[:-1], of_means=True), "means must have 36 bytes each, got 35"),
         (in_bodies(scaled(1e9), of_means=True), "a mean must be finite and at most 100 times as large"),
-        (in_heads(protocol=2), "(protocol 2)"),
+        (in_heads(protocol=2), "protocols 2 and"),
         (in_heads(request=[3, [[7, None, 0, None]]]), "an offer must have one of 1 rows"),
         (in_heads(request=[3, [[0, None, 0, {"b": "all"}]]]), "work must be numbers of samples by name"),
         (in_heads(replies=[[[99, 1, 0, ""], [[-5, 1, False, [{}, {}], 0]]]]), "a mean must lead to a later version"),

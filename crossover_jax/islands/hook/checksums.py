@@ -1,6 +1,5 @@
 """Checksums of trees that stay on their devices, and do not depend on their sharding."""
 
-import functools
 import zlib
 
 import jax
@@ -11,11 +10,10 @@ from crossover_jax._base.checksum import checksum_of_words
 from crossover_jax._base.leaves import PyTree, drop_static_leaves
 
 
-def checksum(tree: PyTree, *, with_positions: bool = False) -> int:
+def checksum(tree: PyTree) -> int:
     """Hash the bits of all numbers in a tree, on the devices.
 
-    All hosts must call this. With `with_positions`, the hash also depends on the order of a leaf's elements. Islands of
-    version 0.8 support only the hash without it.
+    All hosts must call this. The hash also depends on the order of a leaf's elements.
 
     >>> checksum({"w": jnp.ones(3)}) == checksum([np.ones(3)]) != checksum([np.ones(3) + 1e-6])
     True
@@ -24,13 +22,10 @@ def checksum(tree: PyTree, *, with_positions: bool = False) -> int:
         x for x in jax.tree.leaves(drop_static_leaves(tree)) if jax.dtypes.issubdtype(jnp.result_type(x), np.number)
     ]
     # Wait for each leaf's program before starting the next: on CPU hosts, concurrent collectives could get mixed up.
-    return zlib.crc32(b"".join(np.asarray(_sum_of_bits(leaf, with_positions)).tobytes() for leaf in leaves))
+    return zlib.crc32(b"".join(np.asarray(_sum_of_bits(leaf)).tobytes() for leaf in leaves))
 
 
-@functools.partial(jax.jit, static_argnums=1)
-def _sum_of_bits(leaf: jax.Array, with_positions: bool) -> jax.Array:
+@jax.jit
+def _sum_of_bits(leaf: jax.Array) -> jax.Array:
     """Reduce a leaf's float32 bit patterns to one uint32 checksum."""
-    bits = jax.lax.bitcast_convert_type(jnp.real(leaf).astype(jnp.float32), jnp.uint32)
-    if with_positions:
-        return checksum_of_words(bits)
-    return jnp.sum(bits ^ (bits >> 16), dtype=jnp.uint32)  # narrow types fill only the upper bits
+    return checksum_of_words(jax.lax.bitcast_convert_type(jnp.real(leaf).astype(jnp.float32), jnp.uint32))

@@ -29,7 +29,6 @@ from crossover_jax.islands.hook.records import Records
 from crossover_jax.islands.hook.shortfalls import shortfalls
 from crossover_jax.islands.island import Island, LongAway
 from crossover_jax.islands.lifecycle.ending import Ending
-from crossover_jax.islands.lifecycle.joining import Mismatch
 from crossover_jax.islands.network.roster import Roster, check_name, directory
 from crossover_jax.islands.network.transport import Tls
 from crossover_jax.islands.outer.settings import Diloco
@@ -205,13 +204,12 @@ class Member:
             terms={name: str(value) for name, value in terms.items()},
             **self._options,
         )
-        self._report_to_peers(index=self.index, frozen=checksum(frozen, with_positions=True))
+        self._report_to_peers(index=self.index)
         # For `join`, None marks a fresh state. A restarted founder passes {}: its state is the checkpoint of step 0.
         clock = record.get("counts", {} if _broadcast_decision(self._has_founded()) else None)
         outer_state = records.outer_state(record, params) if records and self._algorithm else None
         try:
             state = island.join((params, opt_state), clock, found=self._found, outer_state=outer_state)
-            self._check_frozen_weights()
         except BaseException:
             self.leave()
             raise
@@ -351,11 +349,6 @@ class Member:
                 f"`num_islands` must be {record['num_islands']}, as in checkpoint {record['step']}, got "
                 f"{self.num_islands}: resume with that number, even if fewer islands come, or begin a new run."
             )
-        names = by_island(record.get("counts", {}))
-        # Checkpoints of version 0.8 lack `num_islands`, so compare with the number of islands that have trained.
-        if names and "num_islands" not in record and len(names) != self.num_islands:
-            sentence = "%s resumes the steps of %d islands as one of %d: if that number is new, `run_step` is wrong"
-            log.warning(sentence, self.name, len(names), self.num_islands)
 
     def _has_founded(self) -> bool:
         """Return whether this island founded the run in an earlier start.
@@ -367,19 +360,6 @@ class Member:
         if not isinstance(roster, directory) or not (roster.path / "begun").exists():
             return False
         return roster.is_founder(self.name) if self._found is None else self._found
-
-    def _check_frozen_weights(self) -> None:
-        """Raise `Mismatch` if a peer's frozen weights have the same values in other positions.
-
-        `join` has already compared a checksum, but that one ignores positions, for compatibility with version 0.8.
-        """
-        own, peers = self._figures["frozen"], self.island.census.entries()
-        others = [name for name, peer in peers.items() if not peer.absence and peer.figures.get("frozen", own) != own]
-        if _broadcast_decision(bool(others)):
-            raise Mismatch(
-                f"the frozen weights of {self.name} must be those of {', '.join(others) or 'its peers'}, got the same "
-                "values in other places: load the same conversion of the model on all islands."
-            )
 
     # Peers
 

@@ -352,10 +352,8 @@ def _shares_history(counts: Counts, founder: str, status: Head) -> bool:
         return True
     if any(count and life.startswith(f"{founder}@") for life, count in counts.items()):
         return False  # it has trained in the checkpoint's run, and then begun again from the seed
-    # Checkpoints up to version 0.9 omit a founder that had not trained yet, so test whether the founder's clock knows
-    # the checkpoint's samples. That test is void for a founder of a version without branches, which merges the counts
-    # of any island that asks for its status.
-    return bool(parse_branches(status)) and not counts.keys().isdisjoint(as_dict(status.get("clock")))
+    # A checkpoint may omit a founder that had not trained yet. Then the founder's clock knows the checkpoint's samples.
+    return not counts.keys().isdisjoint(as_dict(status.get("clock")))
 
 
 async def _fetch_state(

@@ -31,8 +31,7 @@ PURPOSES = {
 }
 DEFAULT_PURPOSE = "logging"
 # DiLoCo's messages are so small that plain headers would add 25 % to the traffic. So after the first such request, a
-# connection compresses its headers, as one deflate stream in each direction. Gossip never triggers this, so it stays
-# compatible with older versions.
+# connection compresses its headers, as one deflate stream in each direction.
 DEFLATING_REQUEST = "outer"
 DEFLATED_BIT = 1 << 31  # the flag bit in the length of a compressed header
 

@@ -39,6 +39,7 @@ from crossover_jax.islands.outer.sizes import compute_sizes
 from crossover_jax.islands.outer.store import Plan, Store
 from crossover_jax.islands.protocol.clock import by_island
 from crossover_jax.islands.protocol.heads import is_count
+from crossover_jax.migrations.islands import migrate_outer_record
 
 log = logging.getLogger("crossover_jax.islands")
 # Optimizers with these states update only in some steps. An outer step that overwrote the latest local steps would
@@ -115,7 +116,7 @@ class OuterSteps:
 
     def discard(self, donor: Head) -> None:
         """Forget the global parameters, which belong to the replaced state, and note how far the donor's are."""
-        samples = donor.get("samples")  # donors up to version 0.11 do not tell
+        samples = donor.get("samples")
         lacked = initial_state(samples if is_count(samples) else 0.0, parse_work(donor))
         for part in self.replica:
             part.discard(lacked)
@@ -126,7 +127,7 @@ class OuterSteps:
             return
         self._has_begun, self._has_bases = True, False
         if outer_state is not None:
-            self._restore_statistics(outer_state.record)
+            self._restore_statistics(migrate_outer_record(outer_state.record))
         if outer_state is not None and not is_taken:
             self._background.updates.record_magnitude(self._store.restore(*map(jax.tree.leaves, outer_state[:2])))
             states = saved.states_from_record(outer_state.record, self._store.checksums())
@@ -160,8 +161,7 @@ class OuterSteps:
         background = self._background
         background.shares.restore(record["peers"])
         background.norms.restore(record["norms"])
-        # Checkpoints of 0.8 lack this, and keep their old outlier bound.
-        background.norms.usual = record.get("usual_norm", 0.0)
+        background.norms.usual = record["usual_norm"]
         self._schedule.resume(record["due_tick"], served_tick=record["tick"])
 
     def _init_from_parameters(self, leaves: list[Any]) -> None:

@@ -73,8 +73,6 @@ class Diloco:
         """The settings that must be equal on all islands, as texts by name. The others may differ."""
         return {
             "algorithm": "diloco",
-            # Version 0.7 prints this text in its mismatch error.
-            "diloco.protocol": "2 (upgrade all islands to crossover-jax 0.8 or later)",
             "diloco.every": str(self.every),
             "diloco.learning_rate": repr(float(self.learning_rate)),
             "diloco.momentum": repr(float(self.momentum)),

@@ -10,7 +10,7 @@ from typing import Any, TypeGuard
 
 from crossover_jax.islands.network.roster import NAME, OBSERVER
 from crossover_jax.islands.network.stream import Head
-from crossover_jax.islands.protocol.layout import PROTOCOL, VERSIONS, Layout
+from crossover_jax.islands.protocol.layout import PROTOCOL, Layout
 
 STATE, PARAMS = "state", "params"
 FINAL, MEAN = "last parameters", "mean"  # available once an island has finished
@@ -99,17 +99,13 @@ def parse_hosts(head: Head) -> list[str]:
 def describe_version_mismatch(head: Head) -> str:
     """Return the error message for a header of another protocol version; empty for one of ours.
 
-    >>> print(describe_version_mismatch({}))
-    islands of crossover-jax 0.2 (protocol 1) and 0.4 (protocol 3) cannot work together: install the same version on all
+    >>> print(describe_version_mismatch({"protocol": 3}))
+    islands of crossover-jax with the protocols 3 and 4 cannot work together: install the same version on all
     """
-    value = head.get("protocol", 1)  # protocol 1 had no such field
-    if value == PROTOCOL:
+    if (theirs := head.get("protocol")) == PROTOCOL:
         return ""
-    version = VERSIONS.get(value, "of another version") if isinstance(value, int) else "of another version"
-    return (
-        f"islands of crossover-jax {version} (protocol {printable(value)}) and {VERSIONS[PROTOCOL]} "
-        f"(protocol {PROTOCOL}) cannot work together: {SAME_VERSION}"
-    )
+    protocols = f"{printable(theirs)} and {PROTOCOL}"
+    return f"islands of crossover-jax with the protocols {protocols} cannot work together: {SAME_VERSION}"
 
 
 def describe_model_mismatch(head: Head, layout: Layout) -> str:

@@ -10,8 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-PROTOCOL = 3
-VERSIONS = {1: "0.2", 2: "0.3", 3: "0.4"}  # the package version that introduced each protocol
+PROTOCOL = 4
 Segment = tuple[Any, ...]  # as encoded for the wire: one vector of bits for each dtype
 # (segment, offered, mine, theirs, fraction) -> offered + fraction (theirs − mine), as encoded for the wire
 Mixed = Callable[[int, Segment, Segment, Segment, float], Segment]

@@ -4,7 +4,7 @@ Such a transfer is a handover. A piece is the content of one message. A batch is
 copies to the host in one step, and an order is a request for a batch.
 
 The first connection begins with the tree's description and ends with its last piece. On a fast link the receiver opens
-more connections, each of which carries the next unsent piece. Version 0.7 uses only the first connection.
+more connections, each of which carries the next unsent piece.
 """
 
 import asyncio
@@ -260,14 +260,14 @@ async def take(
     name = head["from"]
     if "ready" not in head:
         head, _ = await _skip_keep_alives(lambda: receive(0), what, patience)
-    if "ready" not in head or head.get("first", 0) not in (0, first):
+    if "ready" not in head or head.get("first") not in (0, first):
         raise LinkError("an answer that is not in this protocol")
     if head.get("digest") != receiver.digest:
         raise ValueError(
             f"the {what} of island {name!r} must have this one's names, shapes and dtypes, and has others: start all "
             "islands with the same model and optimizer."
         )
-    first = first if head.get("first") else 0  # a donor of version 0.7 always sends all pieces
+    first = first if head["first"] else 0  # a tree that no longer changes is always sent whole
     sizes = receiver.begin(head, first)
     inbox = _Inbox(sizes, connect, head.get("handover"))
     last = {}
@@ -275,7 +275,7 @@ async def take(
         inbox.read(receive, first)
         while receiver.missing:
             head, body = await _skip_keep_alives(inbox.get, what, patience)
-            number = head["piece"]
+            number = head.get("piece")
             if not _is_valid_index(number) or number not in receiver.missing:
                 raise LinkError(f"piece {printable(number)} of {what} has come, and was not asked for")
             if head.get("same") is True and number < num_checksums:
@@ -356,11 +356,10 @@ class _Inbox:
         while True:
             head, body = await receive(self._longest)
             num_bytes += len(body)
-            head = {"piece": number} | head  # a donor of version 0.7 does not number them
             await self._queue.put((head, body))
             if "wait" in head:
                 continue
-            if head["piece"] == self._last:
+            if head.get("piece") == self._last:
                 return
             number += 1
             if len(self._tasks) == 1 and self._connect and num_bytes >= FAST_BYTES_PER_SECOND * max(now() - began, 1):
@@ -375,7 +374,7 @@ class _Inbox:
             except LinkError:  # the other connections carry its pieces
                 return
             while "end" not in (message := await receive(self._longest))[0]:
-                await self._queue.put(({"piece": None} | message[0], message[1]))
+                await self._queue.put(message)
 
 
 def _is_valid_index(value: Any) -> TypeGuard[int]:

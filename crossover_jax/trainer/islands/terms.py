@@ -7,7 +7,6 @@ from ml_collections import ConfigDict
 
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs.keys import keys_with
-from crossover_jax.trainer.settings.sites import fitted_keys
 from crossover_jax.trainer.task import Task, get_language_model
 
 
@@ -18,8 +17,7 @@ def connection_terms(config: ConfigDict, task: Task) -> dict[str, str]:
     """
     terms = {f"--config.{key}": str(config[key]) for key in keys_with(scope="terms")}
     terms |= {f"--config.{key}": str(value) for key, value in data_settings(config, task).items()}
-    if fitted_keys(config):  # omitted otherwise, to stay compatible with islands of version 0.4
-        terms["--config.fitted"] = config.fitted
+    terms["--config.fitted"] = config.fitted
     if config.lora.rank is not None:
         terms["--config.lora.alpha"] = f"{config.lora.alpha or 2 * config.lora.rank:g}"
     if tasks.get_task_kind(config).has_named_data:  # MNIST and Fashion-MNIST have the same shapes

@@ -7,7 +7,7 @@ it fits its shapes to its own data. Epochs and warm-up must be equal on all isla
 values, and each island derives the real ones from the census, the shared count of all sites' examples.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Any
 
 from ml_collections import ConfigDict
@@ -116,18 +116,6 @@ def _is_site_key(key: str, config: ConfigDict) -> bool:
     if config.dataset.name == tasks.FILES and key in ("dataset.train_split", "dataset.eval_split"):
         return True
     return key in KEYS and KEYS[key].scope in ("host", "site")
-
-
-def adopt_old_defaults(config: ConfigDict, old_defaults: Mapping[str, Any]) -> ConfigDict:
-    """Give a joining island's unset keys the defaults of the older version with which the run began."""
-    config = config.copy_and_resolve_references()
-    for key, value in old_defaults.items():
-        if is_open(config, key):
-            put(config, key, Setting(value, "stored"))
-    is_unfitted = not is_open(config, "fitted") and config.fitted == NOTHING_FITTED
-    if is_unfitted and is_open(config, "relative_steps"):  # match peers whose run began before version 0.5
-        put(config, "relative_steps", Setting(False, "stored"))
-    return config
 
 
 def pin_batch_size(config: ConfigDict, batch_size: int) -> ConfigDict:

@@ -17,7 +17,7 @@ import orbax.checkpoint as ocp
 import pytest
 
 from crossover_jax import islands
-from crossover_jax.trainer import checkpoints, data, export, island
+from crossover_jax.trainer import checkpoints, data, export, island, processes
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli import island as island_command
 from crossover_jax.trainer.configs import default, lm
@@ -172,7 +172,7 @@ def test_who_comes_after_the_end_has_nothing_to_train(config, tmp_path, capsys):
 @pytest.mark.slow
 def test_an_island_that_is_started_again_after_the_end_says_if_it_has_missed_the_mean(config, tmp_path, capsys):
     config.steps = 2
-    with pytest.raises(island.Preempted):
+    with pytest.raises(processes.Preempted):
         train(config, tmp_path / "a", settings(tmp_path, "a"), on_step=sigterm_at(1))
     island.mark_ended(islands.directory(tmp_path / "roster"), 32)
     train(config, tmp_path / "a", settings(tmp_path, "a"))
@@ -201,7 +201,7 @@ def test_an_island_evaluates_logs_and_resumes_as_a_mesh_does(config, tmp_path, b
     monkeypatch.setitem(sys.modules, "wandb", service)
     examples = len(data.load("text", "train", data_dir=config.dataset.data_dir, sequence=64))
     config.steps, config.eval_every = 6, 39.5 / examples  # 12 own steps of 8 examples; evaluations at 5, 10 and the end
-    with pytest.raises(island.Preempted, match=r"^ended at step 7 by SIGTERM"):
+    with pytest.raises(processes.Preempted, match=r"^ended at step 7 by SIGTERM"):
         train(config, bucket, settings(tmp_path, "a"), on_step=sigterm_at(7), wandb="gossip")
     assert checkpoints.read_metadata(bucket, 7)["best"][0] == 5
 
@@ -274,7 +274,7 @@ def test_a_full_disk_ends_no_island(slope, tmp_path, capsys):
 
 @pytest.mark.parametrize(
     "error",
-    [islands.NoState("nobody is there"), island.Preempted("told to end")],
+    [islands.NoState("nobody is there"), processes.Preempted("told to end")],
     ids=str,
 )
 def test_an_island_that_may_go_on_later_has_the_exit_code_that_says_start_again(error, monkeypatch, capsys):

@@ -1,7 +1,5 @@
 """BatchNorm on islands: our ResNets do without the statistics of batches, and other models get a warning."""
 
-import json
-
 import jax
 import numpy as np
 import pytest
@@ -60,17 +58,6 @@ def test_a_pretrained_resnet_keeps_its_statistics_through_a_resume_and_an_export
             assert np.array_equal(before[name], after[name]) == ("running" in name), name
     with pytest.raises(ValueError, match="must be batch or frozen for the weights"):
         pretrained.find(str(tmp_path / "out"), {"norm": "group"})
-
-
-def test_an_island_without_the_recipe_fine_tunes_as_those_of_version_0_4(tmp_path, monkeypatch):
-    monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
-    files = {
-        "model": resnets.write_one_block(tmp_path / "base"),
-        "data": photos.write(tmp_path / "photos", {"cat": 9, "dog": 9}),
-    }
-    alone(trainer.load_config(**files, steps=1, fitted="none"), tmp_path / "a", devices=jax.devices()[:1], patience=1.0)
-    values = json.loads((tmp_path / "a/config.json").read_text())
-    assert (values["relative_steps"], values.get("model.options.norm")) == (False, None)
 
 
 @pytest.mark.slow

@@ -1,13 +1,10 @@
 """Islands fit shapes to their own data, and agree on the length. The oracle is the rule in the docs."""
 
-import contextlib
-
 import jax
 import pytest
 
-from crossover_jax import islands, trainer, whole
+from crossover_jax import trainer, whole
 from crossover_jax.islands.simulated import Network
-from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.islands import joining
 from crossover_jax.trainer.islands.program import make_island_program
 from crossover_jax.trainer.islands.terms import connection_terms
@@ -16,7 +13,6 @@ from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.resolve import apply_task_rules
 from experiments.islands import virtual_sites
 from tests.trainer.helpers import sigterm_at
-from tests.trainer.launchers import free_port
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved, with_documents  # noqa: F401  # a fixture
 from tests.trainer.settings import resolving
 from tests.trainer.slopes import make_slope_task
@@ -57,10 +53,10 @@ def test_a_founder_and_a_late_site_agree(counts, batch_sizes, expected):
     assert "20 examples make 64 steps" in "".join(results["a"].lines)
 
 
-def test_a_stored_run_of_version_0_4_keeps_the_preset_and_its_terms():
+def test_a_stored_run_that_fitted_nothing_keeps_the_preset():
     made = program(40, as_json(resolved(ISLAND, task=make_slope_task(40, 1))))
     assert (made.examples, made.total_for(40, made.batch_size_for([64, 8]))) == (64, 3 * 128)
-    assert "--config.fitted" not in connection_terms(made.config, made.program.task)
+    assert connection_terms(made.config, made.program.task)["--config.fitted"] == "none"
 
 
 @pytest.mark.parametrize(
@@ -77,57 +73,16 @@ def test_a_run_resumes_with_its_recipe_and_can_be_extended(tmp_path):
     assert alone(tmp_path, epochs=14, allow=["epochs"])[-1]["clock"] == 14 * 40
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_newcomer_learns_from_the_roster_whether_the_run_has_a_recipe(is_old, tmp_path, capsys):
-    with pytest.raises(trainer.Preempted):
-        alone(tmp_path, on_step=sigterm_at(1), **({"fitted": "none"} if is_old else {}))
-    islands.directory(tmp_path / "roster").begun()
-    batch_size = checkpoints.read_metadata(tmp_path / "a", 1)["config"]["batch_size"]
-    (tmp_path / "a").rename(tmp_path / "lost")
-    capsys.readouterr()
-    with pytest.raises(islands.NoState):
-        alone(tmp_path)
-    assert f" batch_size={batch_size}," in capsys.readouterr().out
-    assert batch_size == (128 if is_old else 8)
-
-
-@pytest.mark.parametrize(
-    ("peer_settings", "batch_size"),
-    [({"batch_size": 128}, 128), ({"fitted": "none"}, 128), ({"fitted": "batch_size"}, 16), (None, 16)],
-    ids=["0.4", "resumed 0.4", "new", "no peer"],
-)
-def test_a_newcomer_on_a_list_learns_it_from_a_peer(peer_settings, batch_size, tmp_path, capsys):
-    address = f"127.0.0.1:{free_port()}"
-    roster = islands.static({"a": address, "b": f"127.0.0.1:{free_port()}"})
-    params = {"w": jax.numpy.zeros(1)}
-    config = trainer.load_config(task=make_slope_task(40, 1), num_workers=2)
-    with contextlib.ExitStack() as stack:
-        if peer_settings is not None:
-            peer = islands.Island(
-                roster, "a", like=params, cut=whole(), tls=None, bind=address, patience=1.0, settings=peer_settings
-            )
-            stack.callback(peer.leave)
-            peer.join(params, found=True)
-        with pytest.raises((islands.NoState, islands.Mismatch)):  # the peer only tells its settings
-            trainer.train_island(
-                config, tmp_path, name="b", roster=roster, plain_text=True, patience=1.0, devices=jax.devices()[:1]
-            )
-    assert f" batch_size={batch_size}," in capsys.readouterr().out
-
-
-@pytest.mark.parametrize(("founder", "expected"), [("new", (2048, 2)), ("given", (2048, 8)), ("0.4", (1024, 16))])
+@pytest.mark.parametrize(("founder", "expected"), [("new", (2048, 2)), ("given", (2048, 8))])
 def test_long_chats_of_a_site_that_joins_are_not_cut_to_the_founders(founder, expected, with_documents, monkeypatch):  # noqa: F811  # a fixture
     def fitted(config):
         return fitting.fit_to_text(fitting.fit_to_sites(config, ISLAND), ISLAND)
 
     config = resolved(ISLAND, **with_documents([50] * 50), **({"batch_size": 8} if founder == "given" else {}))
-    if founder == "0.4":
-        told = {key: value for key, value in as_json(config).items() if key not in ("fitted", "round_up_steps")}
-    else:
-        told = as_json(fitted(config))
-        assert told["dataset.sequence"] == 64
+    told = as_json(fitted(config))
+    assert told["dataset.sequence"] == 64
     monkeypatch.setattr(joining, "_fetch_peer_settings", lambda *_: told)
     config = joining.config_of_run(trainer.load_config(**with_documents([1500] * 300)), {}, None, "b", None, 0)
     config = fitted(resolving.resolve_for_hosts(config, hosts=1, is_island=True))
     assert (config.dataset.sequence, config.batch_size) == expected
-    assert config.fitted == told.get("fitted", "none")
+    assert config.fitted == told["fitted"]

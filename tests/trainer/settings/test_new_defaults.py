@@ -2,12 +2,9 @@
 
 import pytest
 
-from crossover_jax import islands
 from crossover_jax.trainer.checkpoints.resume import Resume, check_config
 from crossover_jax.trainer.files.record import parse_record
-from crossover_jax.trainer.islands.recipe import find_old_defaults, mark_roster
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.sites import adopt_old_defaults
 from crossover_jax.trainer.settings.stored import read_stored_settings
 from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
 
@@ -47,14 +44,3 @@ def test_a_run_takes_and_drops_both_with_its_algorithm():
     assert resume(exact, second, may_change=["algorithm"]) == first
     check_config(first, second, Resume(allow=["algorithm"]))
     check_config(second, first, Resume(allow=["algorithm"]))
-
-
-@pytest.mark.parametrize("has_sketches", [False, True])
-def test_a_new_island_has_the_optimizer_state_of_the_run_that_it_joins(has_sketches, tmp_path):
-    roster = islands.directory(tmp_path)
-    mark_roster(
-        resolve_for_hosts(parse_command("--task=mine.py", f"--config.{SKETCH}={has_sketches}"), is_island=True), roster
-    )
-    roster.begun()
-    newcomer = adopt_old_defaults(parse_command("--task=mine.py"), find_old_defaults(roster, "b", None))
-    assert resolve_for_hosts(newcomer, is_island=True)[SKETCH] == has_sketches
