@@ -19,7 +19,7 @@ from tests.trainer.images import photos, resnets
 PATHS = [path.relative_to(ROOT).with_suffix("") for path in sorted(ROOT.glob("crossover_jax/**/*.py"))]
 MODULES = [".".join(path.parts).removesuffix(".__init__") for path in PATHS]
 # The modules that need more than the library, or than the trainer. Only functions import the last.
-NEED_TRAINER = ("crossover_jax.trainer.", "crossover_jax.deprecated.configs", "crossover_jax.deprecated.config_flags")
+NEED_TRAINER = ("crossover_jax.trainer.",)
 NEED_HUGGINGFACE = ("crossover_jax.trainer.huggingface.sandbox",)
 CHATS = "--model=base --data=chat.jsonl --lora=2"
 SHORT = "--config.steps=2 --config.num_workers=2 --config.simulate=yes"

@@ -82,6 +82,7 @@ EVAL = Command(
         Flag("--eval_data", "PATH", "other files, for a run on --data", path),
         Flag("--step", "N|best|last", "which checkpoint of a run", default="last"),
         Flag("--workers", "mean|I", "a run's averaged model, or that of worker I", default="mean"),
+        Flag("--allow_config_change", "data", "score the run's data even if they have changed", choices=("data",)),
         *RUN_INPUTS,
     ),
     ("runs/first", "runs/first --step=best --split=train", "models/first"),

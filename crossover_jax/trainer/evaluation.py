@@ -110,7 +110,7 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
         return with_objects(config, task=args.task, algorithm=args.algorithm)
 
     config = load_config({})
-    task = add_run_data(record, config, stored_run.task_without_data(record, config, with_frozen=False))
+    task = _rebuild_task(record, config, any_data=args.allow_config_change == "data")
     if args.split is None and args.eval_data is None:
         return config, task
     kind = tasks.get_task_kind(config)
@@ -126,6 +126,20 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
     if kind.is_user_code:
         _check_flags_took_effect(args, config, read_keys, task, asked_task)
     return asked, asked_task
+
+
+def _rebuild_task(record: Record, config: ConfigDict, *, any_data: bool) -> Task:
+    """Rebuild the run's task with its data, which must be those of the run unless the user accepts `any_data`."""
+    if any_data:
+        stored_run.announce_import(config.task, "task")
+        return stored_run.task_with_data(record, config, any_data=True)
+    try:
+        return add_run_data(record, config, stored_run.task_without_data(record, config, with_frozen=False))
+    except stored_run.OtherData as error:
+        raise ValueError(
+            f"{error} To score the data as they are now, pass --allow_config_change=data; the run may have trained on "
+            "some that are now held out."
+        ) from None
 
 
 def _keys_of_flags(args: argparse.Namespace) -> dict[str, Any]:

@@ -10,6 +10,8 @@
 
 A task with an `export` of its own, such as a language model, writes other files. The host holds one model at a time.
 
+Without the run's data, the model is written all the same, with the metrics that the run has logged.
+
 No worker ever ran the averaged model, so its BatchNorm statistics are recomputed unless --batch_norm=average. The new
 ones are kept if they score no worse on the held-out data.
 """
@@ -90,6 +92,7 @@ class _Request(NamedTuple):
     merge: bool
     dtype: str | None
     evaluate: str
+    needs_data: bool  # whether the user has asked for an evaluation, or has named the run's data or task
 
 
 @changes.scope()
@@ -154,9 +157,9 @@ def export(
         _require_choice("dtype", dtype, EXPORT_DTYPES)
     if examples < 1:
         raise ValueError(f"`--examples` must be at least 1, got {examples}.")
-    request = _Request(
-        None, _make_island_gatherer(roster, keys, plain_text), batch_norm, examples, merge, dtype, evaluate
-    )
+    needs_data = evaluate == "yes" or data_dir is not None or task is not None
+    gather = _make_island_gatherer(roster, keys, plain_text)
+    request = _Request(None, gather, batch_norm, examples, merge, dtype, evaluate, needs_data)
     check_vacant(target)
 
     def export_step(number: int) -> Figures:
@@ -212,22 +215,23 @@ def _export(
     `record` is the checkpoint's. The card's metrics come from a new evaluation, or else from the row of
     metrics.jsonl that the run logged at this step.
     """
-    task = stored_run.task_without_data(record, config, with_frozen=request.merge)
+    task = stored_run.task_without_data(record, config, with_frozen=request.merge, is_optional=not request.needs_data)
     stored = open_stored_models(workdir, record, config, task)
     row = row_at(workdir, record.step)
     recalibrates = _should_recalibrate(record, config, task, stored, request)
     # The logged metrics describe only the workers' mean with its original BatchNorm statistics.
-    is_logged_model = request.worker is None and request.gather is None and not recalibrates
-    metrics = mean_metrics(row) if is_logged_model else {}
-    evaluates = _should_evaluate(config, task, stored, request.evaluate, has_figures=bool(metrics))
+    logged = mean_metrics(row) if request.worker is None and request.gather is None else {}
+    evaluates = _should_evaluate(config, task, stored, request.evaluate, has_figures=bool(logged) and not recalibrates)
     if evaluates or recalibrates:
         try:
             task = add_run_data(record, config, task)
-        except (ValueError, OSError, data.DataMissing) as error:
-            if request.evaluate == "yes" or get_language_model(task) is None:
+        except stored_run.INPUT_ERRORS as error:
+            if request.needs_data:
                 raise
             processes.say(f"WARNING: the model is exported without its data: {error}")
-            evaluates = False
+            evaluates = recalibrates = False
+    is_logged_model = request.worker is None and request.gather is None and not recalibrates
+    metrics = logged if is_logged_model else {}
 
     held_out = HeldOut(config, task, stored.shapes.params) if task is not None and evaluates else None
     is_single_replica = record.single_replica
@@ -255,8 +259,8 @@ def _export(
                 model, batch_norm_note = recalibrated
             if evaluates:
                 metrics = old_metrics if objection else new_metrics
-            elif objection and request.worker is None and request.gather is None:
-                metrics = mean_metrics(row)
+            elif objection:
+                metrics = logged
         else:
             processes.say("note: the task's means and variances are no running averages, and are not recalibrated")
     if held_out is not None:
@@ -292,9 +296,9 @@ def _should_recalibrate(
     # Islands have averaged their statistics. Recalibrating on local data would give each island a different model.
     if _is_mean_of_islands(record):
         return False
-    if tasks.get_task_kind(config).is_user_code and (task is None or tasks.digests(task) != record.data):
+    if task is None or (tasks.get_task_kind(config).is_user_code and tasks.digests(task) != record.data):
         processes.say(
-            "WARNING: BatchNorm keeps the running statistics of training: recalibrating them needs `task=` with the "
+            "WARNING: BatchNorm keeps the running statistics of training: recalibrating them needs the task and the "
             "data of the run."
         )
         return False
@@ -474,7 +478,10 @@ def _publish(
         publish(out, fill)
         return
     if task is None and record.model.has_own_export:
-        processes.say("WARNING: only the variables are written. For the task's own files, pass `task=` to `export`.")
+        processes.say(
+            "WARNING: only the variables are written. For the task's own files, export again with the run's --task or "
+            "--data_dir."
+        )
     tree = plain({"params": model.params, "model_state": model.state})
     if task is not None and record.config.get("task") is None:
         readme = card.builtin_card(record, task.eval_data, summary)

@@ -133,7 +133,7 @@ class Loop:
         self._checked_step: int | None = None  # the last step at which `_repair_state` ran
         self._repaired_state: TrainState | None = None  # its result, if it changed anything
         self._sent_bytes = collections.Counter((start.window or {}).get("sent_bytes", {}))
-        if traffic is not None and not self._sent_bytes:  # older checkpoints have no count
+        if traffic is not None and not self._sent_bytes:  # the record has no count
             self._sent_bytes.update(traffic.of_steps(0, start.step))
         with contextlib.ExitStack() as resources:
             self.log = self._open_log(start, position, rewinds)
@@ -358,7 +358,6 @@ class Loop:
             self._checkpoints.amend(position.step, progress, score=score, wins_tie=wins_tie)
         else:
             record = self._job.record(position) | progress | {"project": self._project}
-            record["directory"] = self._project["directory"]  # where earlier versions look for it
             record["given_values"] = given_values(self._run.config)
             record["fingerprint"] = self._fingerprint
             stored, outer_record = outer_state.attach_outer_state(state, self._job.outer_state())

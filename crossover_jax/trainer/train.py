@@ -365,7 +365,7 @@ def settle_config(
     resume = resume._replace(allow=[*resume.allow, *automatic_layout_keys(given), *automatic_muon_keys(config)])
     if root is not None and record is not None and with_data:
         with processes.agreement():
-            check_record(root, record, as_json(config) | {"data": tasks.digests(task)}, resume)
+            check_record(root, record, config, task, resume)
             require_steps_ahead(config, record.step, count_steps(config, task.train_data))
     suggest_link_flag(config, task, jax.process_count())
     return Settled(config, task, slow_steps, cluster, devices, resume, record)

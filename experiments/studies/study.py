@@ -18,7 +18,7 @@ import ml_collections
 import numpy as np
 
 from crossover_jax.trainer.files import csv_rows
-from crossover_jax.trainer.settings.checks import upgrade_config
+from crossover_jax.trainer.settings.checks import with_all_keys
 
 Row = dict[str, Any]
 TUNING, FINAL = "tuning", "final"
@@ -165,7 +165,7 @@ def run_config(study: Study, run: Run) -> ml_collections.ConfigDict:
     config = study.config.copy_and_resolve_references()
     config.simulate, config.period = "yes", 1
     config.update_from_flattened_dict(dict(study.arms[run.arm].overrides))
-    config = upgrade_config(config)
+    config = with_all_keys(config)
     if run.stage != TUNING or not has_splits(config):
         return config
     if config.dataset.name == "text":  # `eval_split` is a part of "test"

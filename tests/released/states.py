@@ -28,7 +28,7 @@ CASES = {
 
 
 def shapes_of(overrides):
-    """One worker's state of a linear model, by the module paths that every version has."""
+    """One worker's state of a linear model, by the module paths of versions 0.1 and 0.2."""
     from experiments.program import make_program
 
     from experiments import data

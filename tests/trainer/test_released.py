@@ -1,8 +1,9 @@
-"""What released versions stored opens whole. Their own code wrote the runs in tests/released."""
+"""What versions 0.1 and 0.2 stored opens whole. Their own code wrote the runs in tests/released."""
 
 import json
 import math
 import pathlib
+import re
 import subprocess
 import sys
 
@@ -11,13 +12,14 @@ import numpy as np
 import pytest
 
 import crossover_jax as cj
-from crossover_jax.algorithms.optimizers import is_track_finite_state
-from crossover_jax.deprecated.checkpoints import stored_like
+from crossover_jax._base.leaves import flatten
+from crossover_jax.migrations.first_config import migrate_first_config
+from crossover_jax.migrations.states import migrate_state
 from crossover_jax.trainer import checkpoints, data, export
 from crossover_jax.trainer.checkpoints.reading import record_digest
 from crossover_jax.trainer.core.program import make_program
 from crossover_jax.trainer.reporting import report_page
-from crossover_jax.trainer.settings.checks import config_of
+from crossover_jax.trainer.settings.checks import as_json, check_settings, config_of
 from tests.cases import slow_except
 from tests.released import make, states
 from tests.released.archives import unpack_archive
@@ -41,12 +43,12 @@ def unpack(tmp_path, data_dir, monkeypatch):
     return unpack
 
 
-def run_command(name, *more, devices=make.NUM_DEVICES):
+def run_command(*words, devices=make.NUM_DEVICES):
     environment = make.environment(ROOT) | {"JAX_NUM_CPU_DEVICES": str(devices)}
-    command = [sys.executable, *make.COMMANDS[name].split(), *more]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, "-m", "crossover_jax", *words], env=environment, capture_output=True, text=True
+    )
     assert done.returncode == 0, done.stderr
-    return done.stdout
 
 
 def rows():
@@ -64,17 +66,7 @@ def restored(step, on_mesh=False):
     like = cj.abstract_copies(program.shapes, workers, specs=program.specs)
     state = checkpoints.restore(RUN, record, like)
     checkpoints.verify(record, state)
-    return state, like
-
-
-def test_a_released_program_still_indexes_a_record_and_restores_by_it(unpack):
-    step = unpack("0.1-images")
-    expected, like = restored(step)
-    with pytest.warns(DeprecationWarning, match="read_metadata"):
-        record = checkpoints.read_record(RUN, step)
-    assert record["step"] == step
-    checkpoints.verify(record, state := checkpoints.restore(RUN, record, like))
-    jax.tree.map(np.testing.assert_array_equal, state.params, expected.params)
+    return checkpoints.migrate(record, state, like), like
 
 
 @pytest.mark.each_value_once
@@ -116,24 +108,59 @@ def test_a_leaf_without_its_stored_checksum_is_damage(name, ending, unpack):
         restored(step)
 
 
-@pytest.mark.filterwarnings("ignore:.*is a key of version 0.1")
 @pytest.mark.parametrize(("version", "number"), [("0.1", 1), ("0.2", 2)])
-def test_every_algorithm_and_optimizer_has_the_leaves_that_it_had(version, number):
-    recorded = [json.loads(line) for line in (make.HERE / f"{version}-states.jsonl").read_text().splitlines()]
-    assert [overrides for overrides, _ in recorded] == states.CASES[version]
-    for overrides, leaves in recorded:
-        assert states.described(stored_like(states.shapes_of(overrides), number, is_track_finite_state)) == leaves, (
-            overrides
-        )
+def test_the_state_of_every_algorithm_and_optimizer_migrates_to_todays_leaves(version, number, unpack):
+    step = unpack(f"{version}-images")
+    base = checkpoints.read_metadata(RUN, step)["config"] | {"model.name": "mlp", "num_workers": 8}
+    base = {key: value for key, value in base.items() if not key.startswith("model.options")}
+    base |= (
+        {"optimizer.name": "sgd"} if number == 1 else {"optimizer": "sgd", "algorithm": "crossover", "clip_norm": None}
+    )
+    for overrides, leaves in map(json.loads, (make.HERE / f"{version}-states.jsonl").read_text().splitlines()):
+        values = migrate_first_config(base | overrides) if number == 1 else base | overrides
+        config = config_of(values | {"model.options.hidden": ()})
+        if config.optimizer == "muon":  # a linear model has no hidden matrix
+            assert not any("/muon/inner_state/0/mu/" in leaf for leaf in leaves)
+        shapes = cj.abstract_copies(make_program(config, data.describe("fashion_mnist"), 8, 10).shapes, 1)
+        like = dict(zip(*flatten(shapes)[:2], strict=True))
+        parts = [re.fullmatch(r"(\S+) (\w+)(.*)", leaf).groups() for leaf in leaves]
+        stored = {name: np.zeros([1, *json.loads(shape)], dtype) for name, dtype, shape in parts}
+        migrated = migrate_state(stored, like, as_json(config), number)
+        assert sorted(states.described(migrated)) == sorted(states.described(like)), overrides
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (
+            {"algorithm.name": "sgp", "algorithm.peers": 2, "algorithm.rounds": 3},
+            {"sgp.peers": 2, "crossover.rounds": 1},
+        ),
+        ({"algorithm.name": "crossover_neither"}, {"algorithm": "crossover_paper", "crossover_paper.segments": 1}),
+        ({"algorithm.renew": 2, "algorithm.wire": "int8"}, {"crossover.renew_every": 2, "crossover.wire": "int8"}),
+        ({"algorithm.segments": 0}, {"crossover.segments": None, "crossover.pool_size": None, "crossover.wire": None}),
+        ({"algorithm.cut": "rows", "algorithm.segments": 0}, {"crossover.segments": 8, "crossover.pool_size": 2}),
+        ({"optimizer.name": "lars", "optimizer.trust_coefficient": 0.5}, {"lars.coefficient": 0.5, "adamw.b2": 0.95}),
+        ({"optimizer.momentum": 0.8}, {"adamw.b1": 0.8, "adamw.b2": 0.99, "sgd.momentum": 0.9}),
+        ({"optimizer.decay": "polynomial", "optimizer.power": 2.0}, {"schedule.polynomial.power": 2.0}),
+        ({"steps": 0, "checkpoint.every": 0, "on_nan": "rollback"}, {"steps": None, "on_nan": "stop"}),
+    ],
+    ids=str,
+)
+def test_a_config_of_the_first_version_gets_todays_keys(old, new, unpack):
+    step = unpack("0.1-images")
+    config = config_of(migrate_first_config(checkpoints.read_metadata(RUN, step)["config"] | old))
+    assert {key: config[key] for key in new} == new
+    check_settings(config)
 
 
 @pytest.mark.usefixtures("compiled_alike")
 @pytest.mark.parametrize("name", slow_except(["0.1-images", "0.1-text", "0.2-images"], "0.1-text"))
-def test_its_own_command_goes_on_as_that_version_did(name, unpack):
+def test_its_workdir_alone_goes_on_as_that_version_did(name, unpack):
     step = unpack(name)
     expected = rows()
     (RUN / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in expected[:step]))
-    run_command(name)
+    run_command("train", "--workdir=run")
     found = rows()
     assert len(found) == len(expected) == 6
     for row, old in zip(found, expected, strict=True):
@@ -152,8 +179,16 @@ def test_its_own_command_goes_on_as_that_version_did(name, unpack):
 @pytest.mark.usefixtures("compiled_alike")
 def test_a_run_of_the_first_version_goes_on_with_fewer_workers_and_another_rate(unpack):
     unpack("0.1-images")
-    changes = ["--config.optimizer.learning_rate=0", "--allow_config_change=optimizer.learning_rate"]
-    run_command("0.1-images", "--config.num_workers=2", "--resume_workers=average", *changes, devices=2)
+    changes = ["--lr=0", "--allow_config_change=schedule.learning_rate,crossover.pool_size"]
+    run_command(
+        "train",
+        "--workdir=run",
+        "--num_workers=2",
+        "--config.crossover.pool_size=1",
+        "--resume_workers=average",
+        *changes,
+        devices=2,
+    )
     before, after = (by_plain_orbax(RUN / f"checkpoints/{step}/state") for step in (3, 6))
     for key in [key for key in before if key.startswith("params/")]:
         np.testing.assert_allclose(after[key], [before[key].mean(0)] * 2, atol=1e-6)
@@ -164,10 +199,8 @@ def test_a_run_of_the_first_version_goes_on_with_fewer_workers_and_another_rate(
 def test_a_simulated_run_of_the_first_version_goes_on_in_two_processes(unpack):
     unpack("0.1-text")
     expected = rows()[-1]
-    _, *flags = make.COMMANDS["0.1-text"].split()
-    launch = ["-m", "crossover_jax", "launch", "--processes=2", "--devices-per-process=1", "--"]
     changes = ["--config.simulate=no", "--allow_config_change=simulate"]
-    subprocess.run([sys.executable, *launch, *flags, *changes], env=make.environment(ROOT), check=True)
+    run_command("launch", "--processes=2", "--devices-per-process=1", "--", "--workdir=run", *changes)
     assert checkpoints.steps(RUN) == [3, 6]
     assert rows()[-1]["eval/mean/loss"] == pytest.approx(expected["eval/mean/loss"], rel=1e-3)
 
@@ -177,7 +210,7 @@ def test_an_island_goes_on_with_its_roster(unpack):
     step = unpack("0.2-island")
     before = rows()
     clock = checkpoints.read_metadata(RUN, step)["clock"]
-    run_command("0.2-island")
+    run_command("island", *make.COMMANDS["0.2-island"].split()[2:])
     assert rows()[: len(before)] == before
     record = checkpoints.read_metadata(RUN, checkpoints.steps(RUN)[-1])
     assert record["examples"] == 20 * 64
@@ -200,6 +233,18 @@ def test_it_exports_the_mean_of_its_workers(name, unpack):
         assert exported.keys() == model.keys()
         for key, leaf in exported.items():
             np.testing.assert_allclose(model[key], leaf, atol=1e-6)
+
+
+@pytest.mark.parametrize("name", slow_except(RUNS, "0.1-images", "0.1-text"))
+def test_it_exports_without_its_data(name, unpack, capsys):
+    step = unpack(name)
+    pathlib.Path("data").unlink()
+    pathlib.Path("text.txt").unlink()
+    export.main(["run", "again"])
+    assert "exported without its data" in capsys.readouterr().out
+    state = by_plain_orbax(RUN / f"checkpoints/{step}/state")
+    for key, leaf in by_plain_orbax(pathlib.Path("again/model")).items():
+        np.testing.assert_allclose(leaf, state[key].mean(0), atol=1e-6)
 
 
 @pytest.mark.parametrize("name", RUNS)

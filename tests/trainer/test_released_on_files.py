@@ -1,18 +1,24 @@
-"""Runs of versions 0.3 to 0.12 on a user's files resume by the same command, as they began, and export and report."""
+"""Runs of versions 0.3 to 0.12 on a user's files open by their folders, resume, export and report."""
 
 import json
 import pathlib
 import re
 import shutil
+import subprocess
+import sys
 
+import jax
 import numpy as np
 import pytest
 import safetensors.numpy
 
+import crossover_jax as cj
 from crossover_jax.__main__ import main
 from crossover_jax.trainer import checkpoints, export
+from crossover_jax.trainer.checkpoints import outer_state, single_replica, stored_run
 from crossover_jax.trainer.cli.stored_command import load_command
 from crossover_jax.trainer.configs.config import basis
+from crossover_jax.trainer.core.program import build_program
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.reporting import report_page
 from tests.cases import slow_except
@@ -23,6 +29,12 @@ from tests.trainer.helpers import read_rows
 ROOT = pathlib.Path(__file__).parents[2]
 RUNS = list(make.ON_FILES)
 ON_A_MESH = [name for name in RUNS if not name.endswith("island")]
+MISREAD = ["0.3-lora-by-path", "0.4-misread", "0.11-misread"]  # today's reader reads their files otherwise
+REFUSED = ["0.3-refused", "0.5-writes"]
+RESUMABLE = [name for name in ON_A_MESH if name not in MISREAD + REFUSED]
+# These go on by other rules: Adam's estimate of the signal, Muon's correction of its bias, or the roles of weights.
+BY_OTHER_RULES = ["0.4-gossip", "0.4-photos", "0.5-simulated", "0.5-muon", "0.5-lora", "0.6-diloco", "0.6-muon"]
+BY_OTHER_RULES += ["0.6-adamw", "0.6-isotropic", "0.7-stream", "0.7-roles", "0.9-overlap"]
 RUN = pathlib.Path("run")
 
 
@@ -48,51 +60,155 @@ def newest_record():
 def resume(name, record):
     with make.started(name, ".", ROOT) as processes:
         assert {process.wait(900) for process in processes} == {0}
+    assert_same_run(record)
+
+
+def assert_same_run(record):
     began, now = record.run_config, newest_record().run_config
     assert {key: now[key] for key in began} == began
     assert newest_record().data == record.data
+
+
+def train(*flags):
+    """Resume by the folder alone, and return the finished process."""
+    command = [sys.executable, "-m", "crossover_jax", "train", "--workdir=run", *flags]
+    return subprocess.run(command, env=make.environment(ROOT), capture_output=True, text=True)
+
+
+def forget_later_rows(record):
+    """Leave the metrics that a run has when it is killed at its checkpoint, and return all."""
+    rows = read_rows(RUN)
+    (RUN / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows[: record.step]))
+    return rows
+
+
+def stored_files():
+    return {path: path.read_bytes() for path in RUN.rglob("*") if path.is_file() and "logs" not in path.parts}
+
+
+def as_documented(stored, record):
+    """Convert the leaves that plain orbax reads, as docs/design.md says."""
+    leaves = {name.removesuffix("/value"): leaf for name, leaf in stored.items()}
+    if any(name.endswith("/ns_coeffs") for name in leaves):
+        renames = {"muon/inner_state/0/mu/": "muon/inner_state/0/trace/", "adam/inner_state/0/": "adam/inner_state/"}
+        for name, leaf in list(leaves.items()):
+            if name.endswith(("/ns_coeffs", "muon/inner_state/0/count")):
+                del leaves[name]
+            elif name.endswith("/3/count"):
+                leaves[name.replace("/3/count", "/2/count")] = leaves.pop(name)
+            for old, new in renames.items():
+                if old in name:
+                    del leaves[name]
+                    leaves[name.replace(old, new)] = leaf / np.float32(1 - 0.95) if "muon" in old else leaf
+    if not any(name.endswith("/sketches") for name in leaves):
+        leaves = {name: leaf for name, leaf in leaves.items() if "/last/tree/" not in name}
+    for name in record.stored_once:
+        leaves[name] = np.repeat(leaves[name], record.num_workers, 0)
+    return leaves
+
+
+@pytest.mark.parametrize(
+    "name",
+    slow_except(
+        [name for name in RUNS if name not in REFUSED],
+        *("0.3-differences", "0.4-gossip", "0.5-muon", "0.6-diloco", "0.6-island", "0.7-roles", "0.8-stream"),
+        *("0.9-overlap", "0.10-single-replica", "0.12-overlap"),
+    ),
+)
+def test_the_leaves_are_those_that_plain_orbax_reads_or_their_conversion(name, record):
+    config = stored_run.rebuild_config(record)
+    program = build_program(config, stored_run.make_task(record, config), record.num_workers, 1)
+    mesh = cj.make_mesh(record.num_workers, devices=jax.devices()[: record.num_workers])
+    like = outer_state.stored_like(record, cj.abstract_copies(program.shapes, mesh))
+    if record.single_replica:
+        like = single_replica.abstract_replica(like)
+    state = checkpoints.restore(RUN, record, like)
+    checkpoints.verify(record, state)
+    state = checkpoints.migrate(record, state, like)
+    for leaf, wanted in zip(jax.tree.leaves(state), jax.tree.leaves(like), strict=True):
+        assert (leaf.shape, leaf.dtype) == (wanted.shape, wanted.dtype)
+        assert isinstance(wanted, np.ndarray) or leaf.sharding.is_equivalent_to(wanted.sharding, leaf.ndim)
+
+    found = {key.removesuffix("/value"): leaf for key, leaf in make.by_name(state).items()}
+    expected = as_documented(make.by_plain_orbax(RUN / f"checkpoints/{record.step}/state"), record)
+    for key in found.keys() - expected.keys():
+        assert "/last/tree/" in key
+        assert not found.pop(key).any()
+    assert found.keys() == expected.keys()
+    for key, leaf in found.items():  # a reference of weight deltas has the values of its files in either dtype
+        np.testing.assert_array_equal(leaf.astype(expected[key].dtype), expected[key], key)
 
 
 @pytest.mark.usefixtures("compiled_alike")
 @pytest.mark.parametrize(
     "name",
     slow_except(
-        ON_A_MESH,
-        "0.3-lora-by-path",
-        "0.4-algorithm",
-        "0.6-muon",
-        "0.7-muon",
-        "0.7-roles",
-        "0.8-stream",
-        "0.8-during",
-        "0.8-allreduce",
-        "0.9-overlap",
-        "0.9-allreduce",
-        "0.10-overlap",
-        "0.10-single-replica",
-        "0.11-overlap",
-        "0.12-overlap",
+        RESUMABLE,
+        *("0.3-task", "0.4-algorithm", "0.4-gossip", "0.5-muon", "0.6-diloco", "0.6-muon", "0.7-muon", "0.7-roles"),
+        *("0.8-stream", "0.9-overlap", "0.9-allreduce", "0.10-single-replica", "0.11-overlap", "0.12-overlap"),
     ),
 )
-def test_the_same_command_goes_on_as_that_version_did(name, record):
-    expected = read_rows(RUN)
-    (RUN / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in expected[: record.step]))
-    resume(name, record)
+def test_the_workdir_alone_goes_on_without_a_jump(name, record):
+    expected = forget_later_rows(record)
+    done = train()
+    assert done.returncode == 0, done.stderr
+    assert_same_run(record)
     for row, old in zip(read_rows(RUN), expected, strict=True):
+        # The first loss is that of the restored weights. Processors round differently.
+        is_exact = name not in BY_OTHER_RULES or row["step"] <= record.step + 1
         for key in {"step", "learning_rate", "train/loss", "eval/mean/loss"} & old.keys():
-            assert row[key] == pytest.approx(old[key], rel=1e-3), key  # processors round differently
+            rel = 1e-3 if is_exact and (name not in BY_OTHER_RULES or key != "eval/mean/loss") else 0.03
+            assert row[key] == pytest.approx(old[key], rel=rel), key
 
     before, after = (make.parameters_in(RUN / f"checkpoints/{step}/state") for step in (3, 6))
     with np.load("last.npz") as last:
-        moved, missed = (sum(np.abs(last[key] - tree[key]).sum() for key in last) for tree in (before, after))
-    assert missed < 0.02 * moved
-    if name == "0.7-roles":  # and for good, since they are recorded now
-        kinds = {name: kind for name, (kind, _, _) in newest_record().model.roles.items()}
-        assert kinds == {"depthwise": "matrix", "hidden": "matrix", "last": "matrix", "rates": "unknown"}
+        last = {key: last[key].view(after[key].dtype) for key in last}  # numpy does not store the name of bfloat16
+    moved, missed = (sum(np.abs(last[key] - tree[key]).sum() for key in last) for tree in (before, after))
+    assert missed < (0.3 if name in BY_OTHER_RULES else 0.02) * moved
+    if name == "0.7-roles":  # today's trace finds a table and a head, but the state has Muon's momentum for them
+        roles = newest_record().model.roles
+        assert [roles[name][0] for name in ("depthwise", "hidden", "last")] == ["matrix"] * 3
     if name in ("0.8-stream", "0.9-allreduce"):
         assert record.stored_once
-    if name == "0.3-lora-by-path":
-        assert newest_record().config["schedule.learning_rate"] == 2e-5
+
+
+@pytest.mark.usefixtures("compiled_alike")
+@pytest.mark.parametrize("name", slow_except(RESUMABLE, "0.8-during", "0.12-text"))
+def test_the_same_command_goes_on(name, record):
+    expected = forget_later_rows(record)
+    resume(name, record)
+    assert read_rows(RUN)[record.step]["train/loss"] == pytest.approx(expected[record.step]["train/loss"], rel=1e-3)
+
+
+@pytest.mark.usefixtures("compiled_alike")
+@pytest.mark.parametrize("name", slow_except(MISREAD, "0.11-misread"))
+def test_files_that_are_now_read_otherwise_need_a_flag(name, record, capsys):
+    expected, files = forget_later_rows(record), stored_files()
+    refused = train()
+    assert refused.returncode != 0
+    assert re.search("this version reads them otherwise.*--allow_config_change=data", refused.stderr)
+    with pytest.raises(SystemExit, match=r"this version reads them otherwise.*--allow_config_change=data"):
+        main(["eval", "run"])
+    assert main(["eval", "run", "--allow_config_change=data"]) == 0
+    assert "loss" in capsys.readouterr().out
+    assert stored_files() == files
+
+    done = train("--allow_config_change=data")
+    assert done.returncode == 0, done.stderr
+    assert read_rows(RUN)[-1]["train/loss"] == pytest.approx(expected[-1]["train/loss"], rel=0.1)
+
+
+@pytest.mark.usefixtures("compiled_alike")
+@pytest.mark.parametrize("name", ["0.3-refused"])
+def test_files_that_are_now_refused_are_read_by_the_errors_advice(name, record):
+    expected, files = forget_later_rows(record), stored_files()
+    refused = train()
+    assert refused.returncode != 0
+    assert stored_files() == files
+    advice = re.search(r"--config\.dataset\.columns=\S*ignore", refused.stderr)[0]
+    done = train(advice, "--allow_config_change=data")
+    assert done.returncode == 0, done.stderr
+    assert read_rows(RUN)[-1]["train/loss"] == pytest.approx(expected[-1]["train/loss"], rel=0.1)
 
 
 @pytest.mark.parametrize("name", slow_except(ON_A_MESH, "0.3-task", "0.4-algorithm", "0.11-overlap"))
@@ -107,7 +223,9 @@ def test_the_workdir_alone_finds_its_files_from_another_folder(name, record, tmp
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
-@pytest.mark.parametrize("name", [name for name in ON_A_MESH if name.startswith(tuple(sources.COMMITS))])
+@pytest.mark.parametrize(
+    "name", [name for name in RESUMABLE if name.startswith(tuple(sources.COMMITS)) and name not in BY_OTHER_RULES]
+)
 def test_it_goes_on_to_the_bits_that_its_version_reaches_on_this_processor(name, record, tmp_path_factory):
     twin = shutil.copytree(".", tmp_path_factory.mktemp("twin"), symlinks=True, dirs_exist_ok=True)
     source = sources.unpacked(name.partition("-")[0], tmp_path_factory)
@@ -159,7 +277,16 @@ def arrays_in(folder):
 
 
 @pytest.mark.parametrize(
-    "name", slow_except(RUNS, "0.3-differences", "0.3-task", "0.3-island", "0.4-nf4", "0.5-nnx", "0.7-stream")
+    "name",
+    slow_except(
+        [name for name in RUNS if name not in MISREAD + REFUSED],
+        "0.3-differences",
+        "0.3-task",
+        "0.3-island",
+        "0.4-nf4",
+        "0.5-nnx",
+        "0.7-stream",
+    ),
 )
 def test_it_exports_what_that_version_did(name, record):
     figures = export.export("run", "again")
@@ -182,6 +309,30 @@ def test_it_exports_what_that_version_did(name, record):
         assert figures.loss < loss
     else:
         assert figures.loss == pytest.approx(loss, abs=2e-4)
+
+
+def assert_exports_the_mean(record):
+    """Export the run, and compare its weights with those that its own version exported."""
+    export.export("run", "again")
+    arrays, expected = arrays_in(pathlib.Path("again")), arrays_in(pathlib.Path("exported"))
+    names = [name for name in expected if not name.startswith("model_state/")]  # BatchNorm's are not recalibrated
+    assert names
+    for name in names:
+        np.testing.assert_allclose(arrays[name], expected[name], rtol=1e-4, atol=1e-6, err_msg=name)
+
+
+@pytest.mark.parametrize("name", slow_except(RUNS, "0.3-photos", "0.3-task", "0.5-lora", "0.5-nnx"))
+def test_it_exports_and_reports_without_its_data_and_code(name, record):
+    for path in pathlib.Path().iterdir():
+        if path.name not in ("run", "exported", "base", "wide", "configs", "cache", "local.py"):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    assert_exports_the_mean(record)
+    assert main(["report", "run"]) == 0
+
+
+@pytest.mark.parametrize("name", slow_except(MISREAD + REFUSED, "0.11-misread", "0.5-writes"))
+def test_it_exports_though_its_files_are_read_otherwise(name, record):
+    assert_exports_the_mean(record)
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ from crossover_jax.trainer.checkpoints.reading import (
     FORMAT,
     load_newest_record,
     load_record,
+    migrate,
     read_metadata,
     restore,
     shard_for_resize,

@@ -1,7 +1,7 @@
 """Reads one model from a checkpoint: the mean of its workers, or one of them. The optimizer's state is not read.
 
 It averages in chunks, so it needs memory for one float32 model plus less than 1 GiB, for any number of workers.
-Checkpoints before format 4 need more, for a few chunks of up to 2 GB. So does an algorithm with its own `model`, whose
+A checkpoint with larger chunks needs more, for a few of them. So does an algorithm with its own `model`, whose
 inputs are loaded for all workers onto one device.
 """
 

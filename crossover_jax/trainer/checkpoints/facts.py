@@ -8,7 +8,7 @@ from crossover_jax.trainer.task import Task, get_language_model
 
 
 def model_facts(task: Task, algorithm: cj.Algorithm, *, is_shared_weights: bool = False) -> dict[str, Any]:
-    """Return the description of the model that a checkpoint's record stores as "model", since format 4.
+    """Return the description of the model that a checkpoint's record stores as "model".
 
     `is_shared_weights` says that evaluations at this step use DiLoCo's slow weights instead of the workers' mean.
     """

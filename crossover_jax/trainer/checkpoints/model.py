@@ -30,7 +30,7 @@ from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.task import Task, Variables
-from crossover_jax.trainer.tasks.variables import first_variables
+from crossover_jax.trainer.tasks.variables import by_name, first_variables
 
 T = TypeVar("T")
 
@@ -94,7 +94,8 @@ def open_stored_models(
         optimizer = optax.identity()
     else:
         announce_import(config.optimizer, "optimizer")
-        optimizer = make_optimizer(config, 1, roles=None if task is None else task.roles)
+        unknown = dict.fromkeys(by_name(shapes.params), cj.Role("unknown"))
+        optimizer = make_optimizer(config, 1, roles=unknown if task is None else task.roles)
     algorithm = make_algorithm(config, optimizer, shapes.params, task=task)
     shapes = shapes._replace(algorithm=jax.eval_shape(algorithm.init, shapes.params))
     if not is_built_in and task is not None:
@@ -115,6 +116,7 @@ def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restore
             like = single_replica.abstract_replica(cj.abstract_copies(program.shapes, 1))
         state = checkpoints.restore(workdir, record, like, None if task.pretrained is None else task.pretrained.params)
         checkpoints.verify(record, state)
+        state = checkpoints.migrate(record, state, like)
         if record.single_replica:
             state = start_workers(state, record.config, record.config, program, record.num_workers)
         state, _ = outer_state.split(record, state)

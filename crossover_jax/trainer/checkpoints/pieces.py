@@ -7,7 +7,7 @@ piece is one worker's values in a chunk, and a box is the tuple of slices that l
 import itertools
 import math
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -44,9 +44,7 @@ class StoredLeaves:
         self._arrays: dict[str, str] = {}
         for path, leaf in jax.tree.leaves_with_path(metadata.tree):
             keys = [jax.tree_util.keystr((key,), simple=True) for key in path]
-            name = "/".join(keys)
-            if name not in self._described:  # a record leaves out the attribute in which flax.nnx keeps an array
-                name = "/".join(keys[:-1])
+            name = self.recorded_name("/".join(keys))
             self._keys[name] = keys
             self._arrays[name] = leaf.name
 
@@ -70,7 +68,7 @@ class StoredLeaves:
 
     def recorded_name(self, name: str) -> str:
         """Translate a leaf's path, in `nested_shapes` or in the task's tree, to its name in the checkpoint's record."""
-        return name if name in self._described else name.rpartition("/")[0]
+        return recorded_name(name, self._described)
 
     def whole(self, name: str) -> np.ndarray:
         """Read a whole leaf, of all workers, into a numpy array."""
@@ -110,6 +108,11 @@ class StoredLeaves:
         if not is_verified and sums.tolist() != self._described[name]["sums"]:
             raise Damaged(f"{name} is not as it was saved")
         self._verified.add(name)
+
+
+def recorded_name(path: str, names: Container[str]) -> str:
+    """Return a leaf's name among a record's `names`, which leave out the attribute in which flax.nnx keeps an array."""
+    return path if path in names else path.rpartition("/")[0]
 
 
 def boxes(shape: Sequence[int], box_shape: Sequence[int]) -> list[Box]:

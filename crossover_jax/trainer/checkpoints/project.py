@@ -118,7 +118,7 @@ def _find_moved_project(project: Project, workdir: RunPath, parents: list[str]) 
     if project.workdir is not None:
         way = os.path.relpath(project.directory, project.workdir)
         return [os.path.normpath(os.path.join(os.path.realpath(workdir), way))]
-    # Before version 0.12, a run did not record its own folder. A copy shows by the original run at the same path.
+    # Without the run's own folder in the record, a copy shows by the original run at the same path.
     original = pathlib.Path(project.directory)
     return [parent for parent in parents if (original / os.path.relpath(workdir, parent) / FOLDER).is_dir()]
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import orbax.checkpoint as ocp
 from etils import epath
@@ -14,26 +15,26 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.leaves import flatten
-from crossover_jax.algorithms.optimizers import is_track_finite_state
-from crossover_jax.deprecated import checkpoints as old_formats
+from crossover_jax.migrations.records import migrate_record
+from crossover_jax.migrations.states import migrate_state
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints import omissions, replicas
 from crossover_jax.trainer.checkpoints.checksums import inspect
 from crossover_jax.trainer.checkpoints.costs import concurrent_read_gigabytes
 from crossover_jax.trainer.checkpoints.errors import Damaged, classify_read_errors, clear_traceback_locals
 from crossover_jax.trainer.checkpoints.folders import FOLDER, steps
+from crossover_jax.trainer.checkpoints.pieces import recorded_name
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 from crossover_jax.trainer.files.record import Record, parse_record
 from crossover_jax.trainer.files.workdir import read_rows
 from crossover_jax.trainer.settings.checks import complete_recorded_values
+from crossover_jax.trainer.tasks.variables import by_name
 from crossover_jax.workers.mesh import Workers, get_mesh
 
 PyTree = Any
 T = TypeVar("T")
-# Format 4 added omitted leaves, and format 5 added leaves that are stored once for all workers. A format that changes a
-# leaf needs a migration in deprecated/checkpoints.py.
-FORMAT = 5
+FORMAT = 5  # a change of the leaves needs a migration in `migrations/states.py`
 SINGLE_REPLICA_FORMAT = 6  # so that earlier releases refuse it, instead of taking it for all workers
 
 
@@ -55,8 +56,9 @@ def try_newest_first(
 
 
 def load_record(workdir: RunPath, step: int) -> Record:
-    """Read a checkpoint's record. Raises as `read_metadata` does."""
-    return parse_record(read_metadata(workdir, step))._replace(location=workdir)
+    """Read a checkpoint's record, of any release. Raises as `read_metadata` does."""
+    metadata = migrate_record(read_metadata(workdir, step), lambda: _read_logged_metrics(workdir, step))
+    return parse_record(metadata)._replace(location=workdir)
 
 
 def load_newest_record(workdir: RunPath) -> Record | None:
@@ -65,7 +67,7 @@ def load_newest_record(workdir: RunPath) -> Record | None:
 
 
 def read_metadata(workdir: RunPath, step: int) -> dict[str, Any]:
-    """Read and verify a checkpoint's JSON metadata, and migrate it if its format is an earlier one.
+    """Read and verify a checkpoint's JSON metadata, as it is stored.
 
     Raises `Damaged`, `Unreadable`, and `ValueError` for a format of a later version.
     """
@@ -77,11 +79,7 @@ def read_metadata(workdir: RunPath, step: int) -> dict[str, Any]:
         actual, expected = record_digest({k: v for k, v in record.items() if k != "digest"}), record["digest"]
     if actual != expected or record["step"] != step:
         raise Damaged("its record is not as it was written")
-    if record["format"] in old_formats.FORMATS:
-        return old_formats.migrated_record(
-            record, complete_recorded_values({}), lambda: _read_logged_metrics(workdir, step)
-        )
-    if record["format"] not in (3, 4, FORMAT, SINGLE_REPLICA_FORMAT):
+    if record["format"] not in range(1, SINGLE_REPLICA_FORMAT + 1):
         raise ValueError(
             f"the checkpoint of step {step} must have format {SINGLE_REPLICA_FORMAT} or an earlier one, got "
             f"{record['format']}, of another version of this code: go on with that one, or name another `workdir`."
@@ -95,21 +93,29 @@ def restore(workdir: RunPath, record: Record, like: PyTree, first_params: PyTree
     `first_params` are the task's pretrained parameters. If the checkpoint omits the reference weights for weight
     deltas, these are rebuilt from `first_params`. Does not wait for other processes. Raises `Damaged`, `Unreadable`,
     and `ValueError` if `like` has other leaves than the checkpoint.
+
+    Leaves that need a migration are returned as they are stored, in a flat dict: call `verify`, and then `migrate`.
     """
-    record = parse_record(record)
     require_state(record)
-    if record.omitted:
-        with jax.transfer_guard("allow"):
-            return omissions.restore_reference(_read_state(workdir, record, like), like, first_params)
-    if record.format not in old_formats.FORMATS:
-        return _read_state(workdir, record, like)
-    # Legacy formats: read the state in its old structure, and then migrate it.
-    stored_like = old_formats.stored_like(like, record.format, is_track_finite_state)
-    stored = _read_state(workdir, record, stored_like)
+    require_leaves(record, like)
+    is_current = _describe(like) == _describe_stored(record)
+    if not is_current:
+        like = _place_stored_leaves(record, like)
+    state = _read_state(workdir, record, like, by_names=not is_current)
+    if not record.omitted:
+        return state
     with jax.transfer_guard("allow"):
-        _verify_replaced(record, stored_like, stored)
-        state = old_formats.migrated_state(stored, like, record.format, is_track_finite_state)
-        return jax.tree.map(_put_on_devices, state, like)
+        return omissions.restore_reference(state, like, first_params)
+
+
+def migrate(record: Record, state: PyTree, like: PyTree) -> PyTree:
+    """Convert a restored and verified state to the leaves of `like`. All processes must call this."""
+    if _describe(like) == _describe_stored(record):
+        return state
+    names, shapes, treedef = flatten(like)
+    with jax.transfer_guard("allow"):
+        leaves = _migrate_leaves(record, state, like)
+        return treedef.unflatten(_put_like(leaves[name], shape) for name, shape in zip(names, shapes, strict=True))
 
 
 def require_state(record: Record) -> None:
@@ -126,9 +132,11 @@ def require_leaves(record: Record, like: PyTree, parts: tuple[str, ...] = ("",))
 
     Only stored leaves whose names begin with one of the prefixes `parts` are compared.
     """
-    names, leaves, _ = flatten(like)
-    wanted = {name: [list(leaf.shape), str(leaf.dtype)] for name, leaf in zip(names, leaves, strict=True)}
-    saved = {name: leaf["array"] for name, leaf in record.leaves.items() if name.startswith(parts)}
+    wanted = _describe(like)
+    saved = {name: array for name, array in _describe_stored(record).items() if name.startswith(parts)}
+    if saved != wanted:
+        migrated = jax.eval_shape(lambda leaves: _migrate_leaves(record, leaves, like), _stored_shapes(record))
+        saved = {name: array for name, array in _describe(migrated).items() if name.startswith(parts)}
     if wrong := [name for name in {**saved, **wanted} if saved.get(name) != wanted.get(name)]:
         name = wrong[0]
         raise ValueError(
@@ -138,13 +146,49 @@ def require_leaves(record: Record, like: PyTree, parts: tuple[str, ...] = ("",))
         )
 
 
-def _read_state(workdir: RunPath, record: Record, like: PyTree) -> PyTree:
-    """Read a checkpoint's arrays with orbax, and broadcast deduplicated leaves to all workers."""
-    require_leaves(record, like)
+def _describe(state: PyTree) -> dict[str, list]:
+    """Return the shape and dtype of each leaf, as a record has them."""
+    return {name: [list(leaf.shape), str(leaf.dtype)] for name, leaf in by_name(state).items()}
+
+
+def _describe_stored(record: Record) -> dict[str, list]:
+    return {name: leaf["array"] for name, leaf in record.leaves.items()}
+
+
+def _stored_shapes(record: Record) -> dict[str, jax.ShapeDtypeStruct]:
+    return {
+        name: jax.ShapeDtypeStruct(shape, jnp.dtype(dtype)) for name, (shape, dtype) in _describe_stored(record).items()
+    }
+
+
+def _migrate_leaves(record: Record, leaves: dict[str, Any], like: PyTree) -> dict[str, Any]:
+    return migrate_state(leaves, by_name(like), complete_recorded_values(record.config), record.format)
+
+
+def _place_stored_leaves(record: Record, like: PyTree) -> dict[str, Any]:
+    """Place each stored leaf as `like` does the leaf of its name or its shape, or else on all devices."""
+    wanted = by_name(like)
+    shardings = {leaf.shape: leaf.sharding for leaf in wanted.values() if isinstance(leaf, jax.ShapeDtypeStruct)}
+    everywhere = next(iter(shardings.values()))
+    if isinstance(everywhere, NamedSharding):
+        everywhere = everywhere.update(spec=P())
+    return {
+        name: wanted[name]
+        if name in wanted and wanted[name].dtype == leaf.dtype
+        else leaf.update(sharding=shardings.get(leaf.shape, everywhere))
+        for name, leaf in _stored_shapes(record).items()
+    }
+
+
+def _read_state(workdir: RunPath, record: Record, like: PyTree, *, by_names: bool) -> PyTree:
+    """Read a checkpoint's arrays with orbax, and broadcast deduplicated leaves to all workers.
+
+    With `by_names`, `like` is a flat dict, and not the tree that was saved.
+    """
     like = omissions.drop_leaves(like, record.omitted)
     path = workdir / FOLDER / str(record.step) / "state"
+    path = epath.Path(path if is_bucket(path) else os.path.abspath(path))
     stored = omissions.replace_empty_leaves(replicas.deduplicate(like, record.stored_once))
-    args = ocp.args.PyTreeRestore(stored, restore_args=ocp.checkpoint_utils.construct_restore_args(stored))
     with (
         classify_read_errors(path.parent),
         contextlib.closing(
@@ -152,21 +196,31 @@ def _read_state(workdir: RunPath, record: Record, like: PyTree) -> PyTree:
         ) as handler,
         jax.transfer_guard("allow"),
     ):
-        stored = handler.restore(epath.Path(path if is_bucket(path) else os.path.abspath(path)), args=args)
+        stored = _read_by_names(handler, path, stored) if by_names else _read_tree(handler, path, stored)
         stored = omissions.restore_empty_leaves(stored, like)
     return replicas.repeat_for_workers(stored, like) if record.stored_once else stored
 
 
+def _read_tree(handler: ocp.PyTreeCheckpointHandler, path: epath.Path, like: PyTree) -> PyTree:
+    return handler.restore(path, args=ocp.args.PyTreeRestore(like, ocp.checkpoint_utils.construct_restore_args(like)))
+
+
+def _read_by_names(handler: ocp.PyTreeCheckpointHandler, path: epath.Path, like: dict[str, Any]) -> dict[str, Any]:
+    """Read named leaves, for which orbax needs the tree that it has saved."""
+    metadata: Any = handler.metadata(path)
+    names, _, treedef = flatten(metadata.tree)
+    names = [recorded_name(name, like) for name in names]
+    leaves = jax.tree.leaves(_read_tree(handler, path, treedef.unflatten(like[name] for name in names)))
+    return like | dict(zip(names, leaves, strict=True))
+
+
 def verify(record: Record, state: PyTree) -> None:
     """Compare the checksums of all leaves on the devices of all processes. Raises `Damaged`, naming leaf and worker."""
-    record = parse_record(record)
-    if record.format in old_formats.FORMATS:
-        _verify_kept(record, old_formats.stored_like(state, record.format, is_track_finite_state))
-        return
     leaf_checksums, worker_checksums, _ = processes.fetch(inspect(state))
-    expected = np.array([leaf["sums"] for leaf in record.leaves.values()], np.uint32)
+    names = list(by_name(state))
+    expected = np.array([record.leaves[name]["sums"] for name in names], np.uint32)
     if leaves := np.flatnonzero((leaf_checksums != expected).any(-1)).tolist():
-        name = list(record.leaves)[leaves[0]]
+        name = names[leaves[0]]
         if name in record.omitted:
             raise ValueError(
                 f"{record.config['model.name']} must have the weights that the run began from, since it sends "
@@ -179,37 +233,10 @@ def verify(record: Record, state: PyTree) -> None:
         )
 
 
-def _verify_replaced(record: Record, stored_like: PyTree, stored: PyTree) -> None:
-    """Verify the checksums of the legacy leaves that migration replaces. Each process holds them whole, in numpy."""
-    names, leaves, _ = flatten(stored)
-    likes = jax.tree.leaves(stored_like)
-    replaced = {name: x for name, x, like in zip(names, leaves, likes, strict=True) if isinstance(like, np.ndarray)}
-    if replaced:
-        sums, _, _ = inspect(list(replaced.values()))
-        _compare_checksums(record, list(replaced), np.asarray(sums))
-
-
-def _verify_kept(record: Record, stored: PyTree) -> None:
-    """Verify the checksums of the legacy leaves that migration keeps unchanged."""
-    names, leaves, _ = flatten(stored)
-    kept = {name: leaf for name, leaf in zip(names, leaves, strict=True) if isinstance(leaf, jax.Array)}
-    sums, _, _ = processes.fetch(inspect(list(kept.values())))
-    _compare_checksums(record, list(kept), sums)
-
-
-def _compare_checksums(record: Record, names: list[str], sums: np.ndarray) -> None:
-    """Raise `Damaged` if the checksums of these leaves differ from the recorded ones."""
-    wrong = [name for name, actual in zip(names, sums.tolist(), strict=True) if actual != record.leaves[name]["sums"]]
-    if wrong:
-        raise Damaged(f"{wrong[0]} is not as it was saved ({len(wrong)} of {len(record.leaves)} leaves)")
-
-
-def _put_on_devices(leaf: jax.Array | np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Array:
-    if isinstance(leaf, jax.Array):
-        return leaf
-    if like.sharding is None:
-        return jax.device_put(leaf)
-    return jax.make_array_from_callback(leaf.shape, like.sharding, lambda index: leaf[index])
+def _put_like(leaf: Any, like: Any) -> Any:
+    """Give a leaf the sharding of `like`, if that has one."""
+    sharding = getattr(like, "sharding", None)
+    return leaf if sharding is None else jax.device_put(leaf, sharding)
 
 
 def _read_logged_metrics(workdir: RunPath, last_step: int) -> list[dict[str, Any]]:

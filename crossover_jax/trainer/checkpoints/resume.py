@@ -16,12 +16,12 @@ import ml_collections
 
 import crossover_jax as cj
 from crossover_jax._base.outer_state import OuterState
-from crossover_jax.deprecated.config_keys import todays_keys
-from crossover_jax.trainer import checkpoints, processes
+from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, outer_state, single_replica
 from crossover_jax.trainer.checkpoints.conversion import find_earlier_shapes, start_workers
 from crossover_jax.trainer.checkpoints.errors import describe_common_cause
 from crossover_jax.trainer.checkpoints.project import find_shadowed_task
+from crossover_jax.trainer.checkpoints.stored_run import OTHER_DATA, with_comparable_data
 from crossover_jax.trainer.configs.keys import ALGORITHMS, KEYS, key_in_effect, keys_with, optimizer_family
 from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.step import TrainState
@@ -29,6 +29,7 @@ from crossover_jax.trainer.files.paths import RunPath, is_bucket
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.processes.log import log_traceback
 from crossover_jax.trainer.settings.checks import as_json, complete_recorded_values
+from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import by_name
 from crossover_jax.workers.mesh import Workers
 
@@ -85,7 +86,7 @@ def first_or_restored(
     now = as_json(config) | {"data": provenance["data"]}
 
     def restore_target(record: Record) -> TrainState:
-        check_record(workdir, record, now, resume)
+        check_record(workdir, record, config, program.task, resume)
         return stored_shapes(record, config, program, workers)
 
     pretrained = program.task.pretrained
@@ -98,6 +99,7 @@ def first_or_restored(
             ) from damaged[max(damaged)]
         return _initialize_new_run(program, workers)
     record, state = newest
+    record = with_comparable_data(record, config, program.task)
     if damaged:
         checkpoints.set_aside(workdir, list(damaged))
         processes.say(f"going back to step {record.step}; the damaged are in {workdir / checkpoints.DAMAGED}")
@@ -119,11 +121,14 @@ def first_or_restored(
     )
 
 
-def check_record(workdir: RunPath, record: Record, now: dict[str, Any], resume: Resume) -> None:
-    """Raise `ValueError` unless a run on a mesh with the settings `now` may resume this checkpoint."""
+def check_record(
+    workdir: RunPath, record: Record, config: ml_collections.ConfigDict, task: Task, resume: Resume
+) -> None:
+    """Raise `ValueError` unless a run on a mesh with this config and task may resume this checkpoint."""
     if record.island:
         raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
-    check_config(_settings_of(record), now, resume, given=record.given_values)
+    was = _settings_of(with_comparable_data(record, config, task))
+    check_config(was, as_json(config) | {"data": tasks.digests(task)}, resume, given=record.given_values)
 
 
 def _initialize_new_run(program: Program, workers: Workers) -> Start:
@@ -244,11 +249,11 @@ def read_newest(
 def read(
     workdir: RunPath, step: int, like: Callable[[Record], TrainState], first_params: Any = None
 ) -> tuple[Record, TrainState | None]:
-    """Restore and verify one checkpoint's record and, if it has one, its state, placed as `like(record)` says.
+    """Restore, verify and migrate one checkpoint's record and, if it has one, its state, placed as `like(record)` says.
 
     If one process fails, all raise. They raise `Damaged` only if no process had another kind of error.
     """
-    record, state, error = None, None, None
+    record, placement, state, error = None, None, None, None
     try:
         record = checkpoints.load_record(workdir, step)
         placement = like(record)
@@ -265,6 +270,7 @@ def read(
     assert record is not None
     if state is not None:
         checkpoints.verify(record, state)
+        state = checkpoints.migrate(record, state, placement)
     return record, state
 
 
@@ -278,9 +284,8 @@ def _warn_of_differences(now: dict[str, Any], provenance: dict[str, Any], record
     if "num_workers" in changed:
         return
     has_other_code = record.provenance.get("code") != provenance.get("code")
-    is_other_version = has_other_code or record.format < checkpoints.FORMAT
     for name, value in provenance.items():
-        if name == "data" or (name in TRACED and (changed or is_other_version)):
+        if name == "data" or (name in TRACED and (changed or has_other_code)):
             continue  # this difference follows from changed settings or versions, which are reported themselves
         if (before := record.provenance.get(name, value)) != value:
             what = TRACED.get(name, name)
@@ -337,7 +342,7 @@ def check_config(
         raise ValueError(
             f"`config.batch_size` must stay {was['batch_size']} in this workdir, got {now['batch_size']}: name another."
         )
-    allowed = set(todays_keys(resume.allow))
+    allowed = set(resume.allow)
     if resizes:
         allowed.discard("num_workers")  # only --resume_workers allows this change
         if resume.matrix is not None:
@@ -355,6 +360,8 @@ def check_config(
     details = "; ".join(f"{key} is {was.get(key)}, not {now.get(key)}" for key in forbidden)
     unset = [key for key in forbidden if given is not None and key not in (*given, "data")]
     cause = f"the trainer chose {', '.join(unset)} when that run began, and " if unset else ""
+    if "data" in forbidden:
+        details += f" ({OTHER_DATA})"
     raise ValueError(
         f"`workdir` must hold a run of this config, but {cause}in its checkpoint {details}: name another one, or pass "
         f"{' and '.join(flags)}."

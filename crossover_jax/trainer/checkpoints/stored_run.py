@@ -6,7 +6,7 @@ from functools import partial
 
 import ml_collections
 
-from crossover_jax.trainer import models, processes, tasks, user_code
+from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.checkpoints import project
 from crossover_jax.trainer.checkpoints.project import CODE_KEYS
 from crossover_jax.trainer.configs.config import Setting, set_basis, setting
@@ -18,7 +18,13 @@ from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint, describe_change
 from crossover_jax.trainer.tasks.kinds import without_user_task
 
+OTHER_DATA = "the files have changed, or this version reads them otherwise than the one that began the run"
+INPUT_ERRORS = (ValueError, OSError, data.DataMissing)  # of code or data that are gone, changed or refused
 DEVICE_SPECIFIC_KEYS = ("model.options.attention",)  # this machine may lack the kernel
+
+
+class OtherData(ValueError):
+    """The data that are read now are not those of the stored run."""
 
 
 def rebuild_config(
@@ -78,21 +84,25 @@ def is_available(name: str | None) -> bool:
     return name is None or isinstance(name, user_code.ObjectName) or not user_code.is_in_no_file(name)
 
 
-def task_with_data(record: Record, config: ml_collections.ConfigDict) -> Task:
+def task_with_data(record: Record, config: ml_collections.ConfigDict, *, any_data: bool = False) -> Task:
     """Rebuild a stored run's task, with its data.
 
-    Raises `ValueError` and `DataMissing` unless the data and the frozen weights are those of the run.
+    Raises `ValueError` and `DataMissing` unless the frozen weights and, without `any_data`, the data are the run's.
     """
     task = make_task(record, config)
     require_same_frozen(record, config, task)
-    require_same_data(record, config, task)
+    if not any_data:
+        require_same_data(record, config, task)
     return task
 
 
-def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with_frozen: bool) -> Task | None:
+def task_without_data(
+    record: Record, config: ml_collections.ConfigDict, *, with_frozen: bool, is_optional: bool = False
+) -> Task | None:
     """Rebuild a stored run's task, without loading its data where that is possible.
 
-    Returns None if the run got the task as a Python object, and it is no language task.
+    Returns None if the run got the task as a Python object, and it is no language task. A task that `is_optional` is
+    treated likewise if it cannot be built, as when it needs data that are gone.
 
     A language model's weights are not downloaded, unless they are frozen and the caller needs them.
     """
@@ -103,10 +113,18 @@ def task_without_data(record: Record, config: ml_collections.ConfigDict, *, with
         config = without_user_task(config)
     announce_import(config.task, "task")
     kind = _get_task_kind(config)
-    if kind.needs_data:
-        return task_with_data(record, config)
     if not kind.is_language_model:
-        task = make_task(record, config, with_data=False)
+        try:
+            task = make_task(record, config, with_data=kind.needs_data)
+            if kind.needs_data:
+                require_same_data(record, config, task)
+        except INPUT_ERRORS as error:
+            if not is_optional:
+                raise
+            processes.say(f"WARNING: going on without the run's task, which cannot be rebuilt: {error}")
+            return (
+                None if facts is None else task_without_data(record, without_user_task(config), with_frozen=with_frozen)
+            )
         require_same_frozen(record, config, task)
         _warn_of_other_task(record, config.task, task)
         return task
@@ -150,19 +168,27 @@ def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task:
 
 
 def require_same_data(record: Record, config: ml_collections.ConfigDict, task: Task) -> None:
-    """Raise `ValueError` if the task's data are not those of the run."""
+    """Raise `OtherData` if the task's data are not those of the run."""
     digests = tasks.digests(task)
+    record = with_comparable_data(record, config, task)
     if digests == record.data:
         return
     if tasks.get_task_kind(config).is_user_code:
-        raise ValueError(
-            f"{config.task} must give the data of the run, {record.data}, got {digests}: draw random "
-            "data and splits from a fixed seed, or pass --evaluate=no."
+        raise OtherData(
+            f"{config.task} must give the data of the run, {record.data}, got {digests}: draw random data and splits "
+            "from a fixed seed."
         )
-    raise ValueError(
-        f"`--data_dir` must hold the data of the run, {record.data}, got {digests} in "
-        f"{config.dataset.data_dir}: name the folder that it was trained from."
+    raise OtherData(
+        f"`--data_dir` must hold the data of the run, {record.data}, got {digests} in {config.dataset.data_dir} "
+        f"({OTHER_DATA}): name the folder that it was trained from."
     )
+
+
+def with_comparable_data(record: Record, config: ml_collections.ConfigDict, task: Task) -> Record:
+    """Mark the record's digests if the task scales pixels that the run did not, since digests cover only the files."""
+    if record.model.scales_pixels or tasks.get_task_kind(config).data_settings(task).get("dataset.pixel_range") is None:
+        return record
+    return record._replace(data=f"{record.data} with unscaled pixels")
 
 
 def _warn_of_other_task(record: Record, name: str, task: Task) -> None:

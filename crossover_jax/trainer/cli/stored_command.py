@@ -10,12 +10,14 @@ import os
 import pathlib
 import socket
 import sys
-from collections.abc import Mapping, Set
+import tempfile
+from collections.abc import Iterator, Mapping, Set
 from typing import Any, NamedTuple
 
 from ml_collections import ConfigDict
 
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS, format_flag
+from crossover_jax.migrations.configs import migrate_origins
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import project
 from crossover_jax.trainer.checkpoints.folders import FOLDER
@@ -27,6 +29,7 @@ from crossover_jax.trainer.files.record import Project
 from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.settings import files
+from crossover_jax.trainer.settings.checks import complete_recorded_values
 from crossover_jax.trainer.settings.flags import load_flags
 from crossover_jax.trainer.settings.loading import LoadedConfig, Overrides
 from crossover_jax.trainer.settings.origins import list_given_values
@@ -39,11 +42,11 @@ RESULTS = (METRICS, CONFIG, PLAN, "roster")  # a folder with one of these holds 
 class StoredCommand(NamedTuple):
     """What a run's folder says about its command."""
 
-    file: str  # the name of the file to load it from
+    file: str | None  # the name of the file to load it from; None if only its checkpoints have its config
     has_checkpoints: bool
-    given: Mapping[str, Any] | None = None  # what the user had set; None before version 0.5
+    given: Mapping[str, Any] | None = None  # what the user had set; None without an origins.json
     preset: str | None = None
-    project: Project | None = None  # None before version 0.12
+    project: Project | None = None
     was_refused: bool = False  # whether its set-up has failed, so that the next command may be a correction
 
 
@@ -57,7 +60,7 @@ def load_command(source: str | None, overrides: Overrides, workdir: str | None) 
     if stored is None and is_alone:
         _require_no_results(root)
     # Without origins, only a command without settings is known to lack something.
-    if stored is None or source not in (None, stored.preset) or (stored.given is None and overrides):
+    if stored is None or source not in (None, stored.preset) or (stored.file and stored.given is None and overrides):
         return load_flags(source, overrides, workdir)
     if not stored.has_checkpoints and not is_alone and _replaces_run(stored, overrides):
         return load_flags(source, overrides)
@@ -67,7 +70,8 @@ def load_command(source: str | None, overrides: Overrides, workdir: str | None) 
         is_repeated = _repeats_run((stored.given or {}).keys(), given_values(repeated.config).keys())
         if stored.given is not None and has_same_preset and is_repeated and not is_alone:
             return repeated
-    loaded = _complete_command(stored, overrides, root)
+    with _command_file(stored, root) as path:
+        loaded = _complete_command(stored, path, overrides, root)
     kept = {key: value for key, value in given_values(loaded.config).items() if setting(loaded.config, key).depth}
     if kept and not stored.has_checkpoints:
         words = ", ".join(f"{key}={value}" for key, value in kept.items())
@@ -86,9 +90,22 @@ def require_visible_run(config: ConfigDict, workdir: str) -> None:
                 )
 
 
-def _complete_command(stored: StoredCommand, overrides: Overrides, root: RunPath) -> LoadedConfig:
+@contextlib.contextmanager
+def _command_file(stored: StoredCommand, root: RunPath) -> Iterator[pathlib.Path]:
+    """Provide a local file with the run's command, which is written from a checkpoint if the run has none."""
+    if stored.file is not None:
+        yield (cache.ensure_local("--workdir", root, [CONFIG, ORIGINS]) / stored.file).absolute()
+        return
+    record = checkpoints.load_newest_record(root)
+    assert record is not None
+    with tempfile.TemporaryDirectory() as folder:
+        path = pathlib.Path(folder, CONFIG)
+        path.write_text(json.dumps(complete_recorded_values(record.run_config)))
+        yield path
+
+
+def _complete_command(stored: StoredCommand, path: pathlib.Path, overrides: Overrides, root: RunPath) -> LoadedConfig:
     """Load the stored command with the overrides. Its relative paths start at `basis(config).directory`."""
-    path = (cache.ensure_local("--workdir", root, [CONFIG, ORIGINS]) / stored.file).absolute()
     values = files.read(path)
     if "base" in values:  # it would be imported before --no_user_code is read
         raise ValueError(f"{path} must be as its run wrote it, got a `base`: remove it, or pass the file as --config.")
@@ -155,7 +172,9 @@ def _read_command(root: RunPath) -> StoredCommand | None:
         has_checkpoints = (root / FOLDER).exists() and any(path.name.isdigit() for path in (root / FOLDER).iterdir())
         if has_checkpoints and (root / CONFIG).exists():
             stored = StoredCommand(CONFIG, has_checkpoints)
-        origins = json.loads((root / ORIGINS).read_text())
+        elif has_checkpoints and not (root / ORIGINS).exists() and checkpoints.load_newest_record(root):
+            return StoredCommand(None, has_checkpoints)
+        origins = migrate_origins(json.loads((root / ORIGINS).read_text()))
         return StoredCommand(
             file=stored.file if stored else ORIGINS,
             has_checkpoints=has_checkpoints,

@@ -18,7 +18,6 @@ from typing import Any, Literal, NamedTuple
 
 from ml_collections import ConfigDict, FieldReference
 
-from crossover_jax.deprecated.configs import Suggestion, WithOldKeys, suggested_keys
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, OPTION_GROUPS, SHORT, keys_with
 from crossover_jax.trainer.configs.values import expand_shorthand, typed
@@ -28,7 +27,6 @@ Origin = Literal["default", "preset", "chosen", "stored", "user"]
 PRECEDENCE = ("default", "preset", "chosen", "stored", "user")
 SIZES = keys_with(if_none="chosen")
 GROUPS = {key.rpartition(".")[0] for key in DEFAULTS}  # excludes free-form groups such as `model.options`
-_Suggestion = Suggestion  # the name in pickles of version 0.4
 _read_keys: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("read_keys", default=None)
 
 
@@ -40,7 +38,6 @@ class Setting(NamedTuple):
     is_open: bool = False  # only suggested: a stored run's value or a rule may replace it
     depth: int = 0  # of a user's value: 0 for flags, arguments and assignments, 1 for the file under them, and so on
     replaced: "Setting | None" = None  # what was there before a rule wrote this
-    was_merged: bool = False  # a dict was assigned to its group, which before version 0.6 reset it to its default
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -55,7 +52,7 @@ class Basis(NamedTuple):
     is_automatic: bool = False  # whether --task, --model and --data have chosen it
     repeated: Mapping[str, Any] | None = None  # the values in the config.json of a run
     stored: Mapping[str, Any] = {}  # the values of the run that is resumed
-    roles: Mapping[str, Any] | None = {}  # the resumed run's parameter roles, as in its record
+    roles: Mapping[str, Any] = {}  # the resumed run's parameter roles, as in its record
     python_file: str | None = None  # the user's config file, with the argument of its `get_config`
     directory: str | None = None  # to which its paths are relative, if a stored run has completed the command
 
@@ -103,8 +100,6 @@ class Group(ConfigDict):
 
     def _merge(self, values: dict | ConfigDict) -> None:
         """Assign the given keys in this group of the config, and keep the values of the others."""
-        for key, entry in settings(self).items():
-            put(self, key, entry._replace(was_merged=True))
         fields = values.items(preserve_field_references=True) if isinstance(values, ConfigDict) else values.items()
         with self.unlocked():  # unknown keys are accepted here, and reported when the run starts
             for key, value in fields:
@@ -128,7 +123,7 @@ class Group(ConfigDict):
         vars(self).update({name: state[name] for name in ("_prefix", "_basis") if name in state})
 
 
-class Config(WithOldKeys, Group):
+class Config(Group):
     """The config of a run.
 
     >>> config = Config({"inner": {"fsdp": 1}})
@@ -149,13 +144,6 @@ class Config(WithOldKeys, Group):
             self.update_from_flattened_dict(dict(expand_shorthand(key, value)))
         else:
             super().__setitem__(key, value)
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__(state)
-        if "_settings" not in state:  # pickled by version 0.4
-            for key, value in given_values(self).items():
-                origin = "default" if value == DEFAULTS.get(key) else "preset"
-                put(self, key, Setting(value, origin, is_open=key in suggested_keys(self)))
 
     def origin(self, key: str) -> Origin:
         """Who has set the dotted `key`: "default", "preset", "user", "stored" or "chosen"."""

@@ -22,8 +22,7 @@ class Reader(NamedTuple):
       description: names the runs that meet the condition, as in "a run with --lora".
       cause: the config key that decides, or a fact about the run from `collect_run_facts`.
       reads: whether a run with this value of `cause` reads the key.
-      is_strict: whether a non-default value is an error in other runs, instead of a warning. Settings that a release
-        has accepted must not become errors.
+      is_strict: whether a non-default value is an error in other runs, instead of a warning.
     """
 
     description: str
@@ -45,8 +44,6 @@ class Key:
       follows: the keys that this one depends on. If one changes, this key's stored value is discarded and chosen anew.
       if_none: whether None is refused, turns something off, or leaves the value to the trainer.
       is_open: whether the default is only a suggestion. A rule may replace it, and a stored run keeps its own value.
-      unrecorded: what runs did before the key existed, if that is not the default. Such a key must be open.
-      for_new_runs: the value that replaces an open default in new runs that read the key. Released defaults stay.
       on_resume: whether it must be the "same", is "free" to differ, or may differ with a "resize" (--resume_workers).
       is_layout: whether a resume on other devices chooses it anew.
       is_exchange: whether --link chooses it.
@@ -62,8 +59,6 @@ class Key:
     follows: tuple[str, ...] = ()
     if_none: Literal["refused", "off", "chosen"] = "refused"
     is_open: bool = False
-    unrecorded: Any = ABSENT
-    for_new_runs: Any = ABSENT
     on_resume: Literal["same", "free", "resize"] = "same"
     is_layout: bool = False
     is_exchange: bool = False

@@ -70,7 +70,6 @@ LANGUAGE_MODEL = Reader("a language model on --data", "has_language_model")
 HUB_MODEL = Reader("a model of the Hub", "has_hub_model")
 HUB_DATA = Reader("a data set of the Hub", "dataset.data_dir", lambda path: str(path).startswith("hf://"))
 ADAPTER = Reader("a run whose --model is an adapter", "has_adapter")
-DIFFERENCES = Reader("full fine-tuning that sends weight deltas", "has_pretrained_reference")
 STREAMED = Reader("a run with --config.diloco.stream=True", "diloco.stream")
 DURING = _strict("a run with --config.crossover.during=True", "crossover.during")
 GOSSIP = Reader("a run with --config.outer.mix=crossover", "outer.mix", lambda mix: mix == "crossover")
@@ -136,7 +135,6 @@ GENERAL = [
         "before the last evaluation, estimate the workers' own scores from a sample",
         read_by=(MESH._replace(is_strict=False), Reader("a run with `config.eval_workers`", "eval_workers")),
         is_open=True,
-        unrecorded=False,
         on_resume="free",
     ),
     _size("eval_batch_size", 1024, "on a mesh, a multiple of the number of devices; None: 2,048 tokens for each"),
@@ -198,16 +196,6 @@ DATA = [
         on_resume="free",  # the digest of the data tells whether the split has changed
         scope="site",
     ),
-    Key(
-        "dataset.requires_test",
-        False,
-        "refuse data without that split, instead of evaluating on another; a new run takes True",
-        read_by=(Reader("a run with --config.dataset.eval_split=test", "dataset.prefer_test"),),
-        is_open=True,
-        for_new_runs=True,
-        on_resume="free",
-        scope="site",
-    ),
     _of_host("dataset.eval_data", str, "--eval_data; None: a validation folder, or a part held out", read_by=(FILES,)),
     Key("dataset.held_out", 0.05, "the fraction of --data to evaluate on, if no other", PART, (FILES, NO_EVAL_DATA)),
     _of_site("dataset.columns", str, "the roles of columns in --data; None: by their names", read_by=(COLUMNS,)),
@@ -227,19 +215,8 @@ DATA = [
         str,
         "that a chat template prints, as 2025-01-31; None: the run's first day",
         read_by=(LANGUAGE_MODEL,),
-        follows=("dataset.name", "dataset.reader_version"),
+        follows=("dataset.name",),
         is_open=True,
-    ),
-    Key(
-        "dataset.reader_version",
-        2,
-        "the rules by which --data is read; a new run takes 4, and a stored run keeps its own",
-        Check("from 1 to 4", lambda version: version in (1, 2, 3, 4)),
-        (FILES._replace(is_strict=False),),
-        is_open=True,
-        unrecorded=1,
-        for_new_runs=4,
-        scope="site",
     ),
     Key(
         "dataset.partition",
@@ -291,19 +268,6 @@ MODEL = [
         "if the base has never learned its end-of-turn token, end turns with a stop token that it has",
         read_by=(LORA._replace(is_strict=False),),
         is_open=True,
-        unrecorded=False,
-    ),
-    Key(
-        "task_version",
-        2,
-        "a new run takes 3, and a stored run keeps its own; 2 adapts a task as version 0.5 did, and warns where that "
-        "is wrong; 1 also ignores its sharding annotations, and reads its data only by index",
-        Check("1, 2 or 3", lambda version: version in (1, 2, 3)),
-        (Reader("a run with --task", "task"),),
-        is_open=True,
-        unrecorded=1,
-        for_new_runs=3,
-        scope="site",
     ),
     Key(
         "master_weights",
@@ -311,7 +275,6 @@ MODEL = [
         "train a task's bfloat16 and float16 parameters in float32; its loss still gets its own dtypes",
         read_by=(Reader("a run with --task", "task"),),
         is_open=True,
-        unrecorded=False,
     ),
 ]
 
@@ -344,7 +307,6 @@ _LARS = (_MOMENTUM, _NESTEROV, _WEIGHT_DECAY, Key("coefficient", 0.0025, "the tr
 _B1 = Key("b1", 0.9, "decay of Adam's first moment", BELOW_1)
 _B2 = Key("b2", 0.95, "decay of Adam's second moment", BELOW_1)
 _SHARED_B2 = Key("b2", 0.99, "the same; unless you set it, a new run takes `adamw.b2`", BELOW_1)
-_SKETCH = Key("sketch", False, "sketch past gradients, not copy; a new run takes True", is_open=True, for_new_runs=True)
 _MEASURED = Key(
     "measured",
     False,
@@ -362,21 +324,12 @@ OPTIMIZERS = [
         "roles",
         str,
         "overrule what weights are to Muon, weight decay and LARS: fc/kernel=matrix,pos*=table,qkv/kernel=matrix:0:1+2",
-        read_by=(_strict("a run with `config.roles_by_use`", "roles_by_use"),),
-    ),
-    Key(
-        "roles_by_use",
-        True,
-        "read those roles from the traced loss; False, as in runs of version 0.6: from the names of the weights",
-        is_open=True,
-        unrecorded=False,
     ),
     Key(
         "relative_steps",
         False,
         "scale each layer's step by the size of its weights, but for a classifier's head; chosen for pretrained ones",
         is_open=True,
-        unrecorded=False,
     ),
     Key(
         "step_factor",
@@ -395,7 +348,7 @@ OPTIMIZERS = [
     ),
     *group("optimizer", "gossip_lars", *_LARS),
     *group("optimizer", "adamw", _B1, _B2, _NESTEROV, _WEIGHT_DECAY),
-    *group("optimizer", "gossip_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY, _SKETCH, _MEASURED),
+    *group("optimizer", "gossip_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY, _MEASURED),
     *group("optimizer", "oracle_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY),
     *group(
         "optimizer",
@@ -405,12 +358,10 @@ OPTIMIZERS = [
         Key("exclude", str, "hidden matrices that AdamW updates instead, named likewise"),
         Key(
             "version",
-            1,
-            "a new run takes 2, or 3 on accelerators with bfloat16, in which 3 orthogonalizes; a stored run keeps its "
-            "own; 1 gives Muon only the scanned layers of a decoder",
-            Check("1, 2 or 3", lambda version: version in (1, 2, 3)),
+            2,
+            "2 orthogonalizes in float32, and 3 in bfloat16; a new run takes 3 on accelerators that have bfloat16",
+            Check("2 or 3", lambda version: version in (2, 3)),
             is_open=True,
-            for_new_runs=2,
         ),
     ),
 ]
@@ -421,12 +372,7 @@ _wire = partial(Key, "wire", str, "the dtype of messages; None: that of the para
 _rounds = partial(Key, "rounds", 1, "exchanges in a row, each with other peers", COUNT)
 _during = partial(Key, "during", False, "mix while the gradient is computed, not after the update")
 _all_pairs = partial(
-    Key,
-    "all_pairs",
-    False,
-    "up to 128 workers send to all others, as one collective; a new run takes True, except on TPUs",
-    is_open=True,
-    for_new_runs=True,
+    Key, "all_pairs", True, "up to 128 workers send to all others, as one collective; on TPUs, False", is_open=True
 )
 _OUTER_STEP = (
     Key("learning_rate", 0.7, "of the outer step", FACTOR),
@@ -443,7 +389,6 @@ ALGORITHMS = [
         one_of("data", "equal", "speed"),
         (ISLANDS,),
         is_open=True,
-        unrecorded="speed",
         scope="terms",
     ),
     Key("link", str, "--link: a worker's bandwidth, 100mbit or auto; it chooses the exchange", read_by=(MESH,)),
@@ -461,14 +406,6 @@ ALGORITHMS = [
         (MESH, PEERS, Reader("an algorithm other than allreduce", "algorithm", lambda name: name != "allreduce")),
         follows=("algorithm",),
         is_open=True,
-    ),
-    Key(
-        "narrow_reference",
-        True,
-        "hold the initial weights for those deltas in the dtype of the model's files; False: float32",
-        read_by=(LANGUAGE_MODEL, DIFFERENCES),
-        is_open=True,
-        unrecorded=False,
     ),
     *_algorithm(
         "allreduce",
@@ -562,16 +499,7 @@ ALGORITHMS = [
         Key("isotropic", False, "first give each matrix of the mean change equal singular values (IsoLoCo), for AdamW"),
         Key("wire", "int2", "the encoding of messages; float32: exact", one_of(*FEEDBACK_WIRES)),
         Key("error_decay", 0.9, "the share of the quantization error that is sent later; 0: none", FRACTION),
-        Key(
-            "keep_zeros", False, "weights without a change stay; a new run takes True", is_open=True, for_new_runs=True
-        ),
-        Key(
-            "refuse_outliers",
-            False,
-            "leave out changes whose norm is far above the others'; a new run takes True",
-            is_open=True,
-            for_new_runs=True,
-        ),
+        Key("refuse_outliers", True, "leave out changes whose norm is far above the others'", is_open=True),
         Key(
             "offload",
             bool,

@@ -8,7 +8,6 @@ dtype of messages. With `relative`, workers send deltas from shared reference we
 
 import math
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
 import jax
@@ -21,7 +20,6 @@ from crossover_jax import topology
 from crossover_jax._base import marks
 from crossover_jax._base.axes import set_temporarily
 from crossover_jax.algorithms.roles import Roles
-from crossover_jax.deprecated.roles_by_name import hidden_matrices
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
@@ -391,8 +389,7 @@ def _diloco(
     if keys["refuse_outliers"]:
         outer_optimizer = optax.chain(outer_optimizer, cj.count_refusals())
     if isotropic:
-        all_matrices = partial(hidden_matrices, include="*") if roles is None else cj.matrix_axes(roles)
-        equalize = cj.equalize_singular_values(all_matrices, keep_zeros=keys["keep_zeros"])
+        equalize = cj.equalize_singular_values(None if roles is None else cj.matrix_axes(roles))
         outer_optimizer = optax.chain(equalize, outer_optimizer)
     return cj.diloco(optimizer, outer_optimizer, specs=specs, **keys)
 

@@ -8,7 +8,6 @@ import optax
 import crossover_jax as cj
 from crossover_jax.algorithms.muon import unchecked_muon
 from crossover_jax.algorithms.roles import MATRIX_KINDS, Roles, match_names
-from crossover_jax.deprecated import roles_by_name
 from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.task import by_name
 
@@ -18,16 +17,13 @@ PyTree = Any
 def make_muon(
     rate: float | jax.Array | optax.Schedule,
     *,
-    roles: Roles | None,
+    roles: Roles,
     version: int,
     include: str | None,
     exclude: str | None,
     **keys: float,
 ) -> optax.GradientTransformation:
-    if roles is None or version == 1:
-        # Without the task's roles, and in runs that began with version 1, matrices are selected by their names.
-        return roles_by_name.muon(rate, version=version, include=include, exclude=exclude, **keys)
-    return unchecked_muon(rate, roles_for_muon(roles, include, exclude), bfloat16=version >= 3, **keys)
+    return unchecked_muon(rate, roles_for_muon(roles, include, exclude), bfloat16=version == 3, **keys)
 
 
 def roles_for_muon(roles: Roles, include: str | None, exclude: str | None) -> dict[str, cj.Role]:
@@ -45,15 +41,10 @@ def roles_for_muon(roles: Roles, include: str | None, exclude: str | None) -> di
     return roles
 
 
-def describe(
-    params: PyTree, *, roles: Roles | None, version: int, include: str | None, exclude: str | None, **_: Any
-) -> str:
+def describe(params: PyTree, *, roles: Roles, include: str | None, exclude: str | None, **_: Any) -> str:
     """Return a log line with the number of parameters that Muon updates, and the matrices that it leaves to AdamW."""
     leaves = by_name(params)
-    if roles is None or version == 1:
-        kinds = roles_by_name.kinds(params, version, include, exclude)
-    else:
-        kinds = {name: role.kind for name, role in roles_for_muon(roles, include, exclude).items()}
+    kinds = {name: role.kind for name, role in roles_for_muon(roles, include, exclude).items()}
     num_weights = sum(leaf.size for name, leaf in leaves.items() if kinds[name] == "matrix")
     others = [name for name in leaves if kinds[name] not in ("matrix", "elementwise")]
     return (

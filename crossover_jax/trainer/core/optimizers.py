@@ -14,7 +14,6 @@ from jax import lax
 import crossover_jax as cj
 from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.algorithms.roles import Roles
-from crossover_jax.deprecated.roles_by_name import matrices
 from crossover_jax.trainer import user_code
 from crossover_jax.trainer.core import muon
 from crossover_jax.trainer.core.definitions import OptimizerDefinition, foreign_optimizer, load_optimizer
@@ -34,7 +33,7 @@ def make_optimizer(
     """Build the optimizer that `config.optimizer` names, with its options, schedule and clipping.
 
     Built-in optimizers apply weight decay only to matrices, output heads and embedding tables. The task's `roles`
-    identify these parameters; without roles, they are identified by name.
+    identify these parameters; without roles, all leaves of two axes or more decay. Muon needs them.
 
     First, a gradient whose norm over all leaves exceeds `config.clip_norm` is scaled down to it. This applies to each
     worker's own gradient, but to the average if the algorithm averages gradients ("allreduce"). At the same limit,
@@ -144,7 +143,7 @@ def _build_optimizer(
 
 def decayed_leaves(roles: Roles | None) -> Callable[[PyTree], PyTree]:
     """Return the mask function that selects the leaves with weight decay and trust ratios."""
-    return matrices if roles is None else cj.decay_mask(roles)
+    return partial(jax.tree.map, lambda leaf: leaf.ndim > 1) if roles is None else cj.decay_mask(roles)
 
 
 def _with_relative_steps(optimizer: optax.GradientTransformation, factor: float) -> optax.GradientTransformation:
@@ -217,11 +216,9 @@ def _make_gossip_lars(
 
 
 def _make_gossip_adamw(
-    rate: ScalarOrSchedule, num_workers: int, *, mask: Callable, sketch: bool, **keys: Any
+    rate: ScalarOrSchedule, num_workers: int, *, mask: Callable, **keys: Any
 ) -> optax.GradientTransformation:
-    # New runs use the sketch. A run without it is an older one, and keeps the signed estimate that it began with.
-    signed = not (sketch or keys.get("measured"))
-    return cj.gossip_adamw(rate, num_workers, mask=mask, sketch=sketch, signed=signed, **keys)
+    return cj.gossip_adamw(rate, num_workers, mask=mask, sketch=True, **keys)
 
 
 def _make_oracle_adamw(rate, *, mask, b1, b2, weight_decay):
@@ -240,10 +237,6 @@ def outside_head(params: PyTree) -> PyTree:
     {'fc': {'bias': False}, 'stem': {'bias': True}}
     """
     return jax.tree.map_with_path(lambda path, _: jax.tree_util.keystr(path[:1], simple=True) != HEAD, params)
-
-
-lars = partial(cj.lars, mask=matrices)
-scale_by_trust_ratio = partial(cj.scale_by_trust_ratio, mask=matrices)
 
 
 def scale_by_oracle_adam(b1: float, b2: float, eps: float = 1e-8, axis: str = "worker") -> optax.GradientTransformation:

@@ -30,6 +30,7 @@ from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks import builtin, variables
 from crossover_jax.trainer.tasks.loss import training_loss
+from crossover_jax.trainer.tasks.roles import with_roles
 from crossover_jax.workers.mesh import Workers, get_mesh
 
 PyTree = Any
@@ -69,7 +70,8 @@ def make_program(
     config: ml_collections.ConfigDict, dataset: data.Dataset, workers: Workers, num_steps: int, **overrides: Any
 ) -> Program:
     """Build the training program for the config's built-in model on `dataset`, which need not hold its examples."""
-    return build_program(config, builtin.task_on(config, dataset, dataset), workers, num_steps, **overrides)
+    task = with_roles(builtin.task_on(config, dataset, dataset), config)
+    return build_program(config, task, workers, num_steps, **overrides)
 
 
 def build_program(
@@ -115,8 +117,6 @@ def build_program(
         micro_batches=config.micro_batches,
         specs=specs,
         period=config.period,
-        # A user's task that began before release 0.6 keeps its unconjugated complex gradients.
-        conjugates=config.task is None or config.task_version > 2,
         overlap=None if get_mesh(workers) is None else make_overlapped_allreduce(config, optimizer),
     )
     names, _, _ = flatten(params)

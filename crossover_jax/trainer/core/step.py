@@ -68,7 +68,6 @@ def train_step(
     micro_batches: int = 1,
     specs: TrainState | None = None,
     is_cpu: bool = False,
-    conjugates: bool = True,
     overlap: OverlappedAllReduce | None = None,
 ) -> tuple[TrainState, PyTree]:
     """Run one worker's step, the gradient and then the algorithm's update, and return its state and metrics.
@@ -77,7 +76,7 @@ def train_step(
     gradients are averaged before a single optimizer step and round. Dropout keys differ between workers, steps and
     micro-batches. `specs.params` gives the sharding of gradients inside the worker. `is_cpu` says that the step is
     compiled for CPUs. JAX's gradient of a complex parameter is the conjugate of the direction of ascent, so the step
-    `conjugates` it, except in runs that began before version 0.6. Raises `ValueError` if the batch cannot be divided.
+    conjugates it. Raises `ValueError` if the batch cannot be divided.
     With `overlap`, the backward pass averages the gradients in place of `algorithm`, if the model allows it.
     """
     params = algorithm.model(state.params, state.algorithm)
@@ -101,8 +100,7 @@ def train_step(
         written, (grads, metrics) = _average_locally(
             gradient, params, written, batch, micro_batches, param_specs, is_cpu
         )
-        if conjugates:
-            grads = jax.tree.map(lambda leaf: leaf.conj() if jnp.iscomplexobj(leaf) else leaf, grads)
+        grads = jax.tree.map(lambda leaf: leaf.conj() if jnp.iscomplexobj(leaf) else leaf, grads)
         squared_norms = concatenate([_squared_norm(leaf) for leaf in jax.tree.leaves(grads)])
     bad = ~jnp.isfinite(squared_norms)
     metrics = {
@@ -269,7 +267,6 @@ def make_train_step(
     micro_batches: int = 1,
     specs: TrainState | None = None,
     period: int = 1,
-    conjugates: bool = True,
     overlap: OverlappedAllReduce | None = None,
 ) -> jax.stages.Wrapped:
     """Build the jitted `(state, batch, step) -> (state, metrics)` of all workers; metrics are `[workers]`.
@@ -291,7 +288,6 @@ def make_train_step(
             micro_batches=micro_batches,
             specs=specs,
             is_cpu=get_platform(workers) == "cpu",
-            conjugates=conjugates,
             overlap=overlap,
         )
         run_steps = one_step if period == 1 else make_period(one_step, period)

@@ -1,9 +1,8 @@
-"""The typed form of a checkpoint's JSON metadata. Only `parse_record` knows that JSON, for every release."""
+"""The typed form of a checkpoint's JSON metadata. Only `parse_record` knows that JSON."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from crossover_jax.deprecated import checkpoints as old_formats
 from crossover_jax.trainer.files.paths import RunPath
 
 T = TypeVar("T", "ModelFacts", "IslandRecord", "Record")
@@ -19,13 +18,15 @@ class Best(NamedTuple):
 class ModelFacts(NamedTuple):
     """What a reader must know of the model without the run's data or code. `checkpoints/facts.py` writes it."""
 
-    is_known: bool = True  # False before format 4
+    is_known: bool = True  # False if the record has none of these
     is_params: bool = False  # whether the algorithm's model is the stored parameters
     is_shared_weights: bool = False  # whether evaluations at this step took DiLoCo's slow weights
     has_own_export: bool = False
     starts_from_files: bool = False
+    scales_pixels: bool = True  # whether images of over 8 bits were scaled to their range of values
     language: Mapping[str, Any] | None = None
-    roles: Mapping[str, Any] | None = {}  # of the parameters; None if the rules of release 0.7 must derive them
+    # Of the parameters. A kind alone says only whether Muon updates one: "matrix", or else "head".
+    roles: Mapping[str, Any] = {}
 
 
 class IslandRecord(NamedTuple):
@@ -46,7 +47,7 @@ class Project(NamedTuple):
     """Where a run was started. `checkpoints/project.py` finds its files by this."""
 
     directory: str | None = None  # to which the config's paths are relative
-    workdir: str | None = None  # the run's own folder at that time; None in a bucket, and before version 0.12
+    workdir: str | None = None  # the run's own folder at that time; None in a bucket, or if it is not known
     digests: Mapping[str, str] = {}  # of a sample of the files at each relative path
 
 
@@ -59,7 +60,7 @@ class Record(NamedTuple):
     step: int = 0
     provenance: Mapping[str, Any] = {}
     fingerprint: Mapping[str, Any] | None = None  # of a user's task
-    given_values: Mapping[str, Any] | None = None  # what the user had set; None before version 0.5
+    given_values: Mapping[str, Any] | None = None  # what the user had set; None if that is not known
     project: Project = Project()
     location: RunPath | None = None  # the run's folder from which this was read; it is not stored
     model: ModelFacts = ModelFacts()
@@ -95,12 +96,9 @@ class Record(NamedTuple):
         return {"config": config, "step": self.step, "provenance": self.provenance, "fingerprint": self.fingerprint}
 
 
-def parse_record(metadata: Mapping[str, Any] | Record) -> Record:
-    """Convert the metadata of a checkpoint or an export. Released programs may pass it wherever a `Record` belongs."""
-    if isinstance(metadata, Record):
-        return metadata
-    metadata = old_formats.fill_later_entries(metadata)
-    config = dict(metadata["config"])
+def parse_record(metadata: Mapping[str, Any]) -> Record:
+    """Convert the metadata of a checkpoint or an export. Stored metadata must have been migrated."""
+    config = dict(metadata.get("config", {}))
     data, given = config.pop("data", ""), config.pop("given", None)
     return _take_fields(
         Record,
@@ -108,11 +106,11 @@ def parse_record(metadata: Mapping[str, Any] | Record) -> Record:
         config=config,
         run_config=given or config,
         data=data,
-        project=Project(**metadata.get("project", {"directory": metadata.get("directory")})),
+        project=Project(**metadata.get("project", {})),
         location=None,
-        model=_take_fields(ModelFacts, metadata["model"]),
+        model=_take_fields(ModelFacts, metadata.get("model", {"is_known": False})),
         island=_take_fields(IslandRecord, metadata) if "clock" in metadata else None,
-        best=metadata["best"] and Best(*metadata["best"]),
+        best=metadata.get("best") and Best(*metadata["best"]),
     )
 
 

@@ -7,7 +7,7 @@ from ml_collections import ConfigDict
 from crossover_jax import islands
 from crossover_jax.trainer.configs.config import is_given
 from crossover_jax.trainer.core.algorithms import CUTS, NUM_ROW_SEGMENTS
-from crossover_jax.trainer.settings.diloco import BETWEEN_ISLANDS, island_refuses_outliers
+from crossover_jax.trainer.settings.diloco import BETWEEN_ISLANDS
 
 ALGORITHMS = ("crossover", "diloco")
 
@@ -36,7 +36,7 @@ def exchange_arguments(config: ConfigDict) -> dict[str, Any]:
             keys.wire,
             keys.error_decay,
             offload=keys.get("offload"),
-            refuse_outliers=island_refuses_outliers(config),
+            refuse_outliers=config.diloco.refuse_outliers,
         )
     except ValueError as error:
         raise ValueError(f"In `config.diloco`, {error}") from None

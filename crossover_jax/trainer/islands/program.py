@@ -32,7 +32,7 @@ from crossover_jax.trainer.core.program import (
 )
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.islands.exchange import exchange_arguments
-from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys, upgrade_config
+from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys, with_all_keys
 from crossover_jax.trainer.settings.length import fitted_epochs, fitted_warmup
 from crossover_jax.trainer.settings.sites import fitted_keys
 from crossover_jax.trainer.task import Task
@@ -127,7 +127,7 @@ def make_island_program(
       ValueError: for settings that do not fit together.
       data.DataMissing: if the data cannot be found.
     """
-    config = upgrade_config(config)
+    config = with_all_keys(config)
     check_settings(config)
     check_island_settings(config)
     task = task or tasks.make_task(config)

@@ -2,11 +2,11 @@
 
 import json
 import pathlib
-import re
 from collections.abc import Mapping
 from typing import Any
 
 from crossover_jax._base.leaves import flatten
+from crossover_jax.migrations.records import migrate_record, read_card
 from crossover_jax.trainer import data
 from crossover_jax.trainer.files.record import Record, parse_record
 from crossover_jax.trainer.huggingface import hub
@@ -60,12 +60,11 @@ def write_training(folder: pathlib.Path, record: Record) -> None:
 def read_training(folder: pathlib.Path) -> Record | None:
     """Read how an exported model was trained, or return None if the folder is no export."""
     if (folder / TRAINING).is_file():
-        config = (stored := hub.read_json(folder / TRAINING)).get("config")
-        return parse_record(stored) if isinstance(config, dict) and "data" in config else None
-    # Up to version 0.9, the card had the whole config.
-    text = (folder / "README.md").read_text("utf-8") if (folder / "README.md").is_file() else ""
-    found = re.search(r'```json\n(.*"model.name".*?)```\s+The data were ([^\n]*)\.\n', text, re.DOTALL)
-    return None if found is None else parse_record({"config": json.loads(found[1]) | {"data": found[2]}})
+        stored = hub.read_json(folder / TRAINING)
+    else:
+        stored = read_card((folder / "README.md").read_text("utf-8") if (folder / "README.md").is_file() else "") or {}
+    is_ours = isinstance(stored.get("config"), dict) and "data" in stored["config"]
+    return parse_record(migrate_record(stored)) if is_ours else None
 
 
 def how_to_call(dataset: data.Dataset) -> tuple[str, str]:

@@ -28,7 +28,8 @@ if not __package__:  # as a script
 from crossover_jax.commands.outputs import prepare_output_file
 from crossover_jax.commands.parser import parse
 from crossover_jax.commands.tools import REPORT
-from crossover_jax.deprecated.checkpoints import migrated_rows
+from crossover_jax.migrations.configs import migrate_config
+from crossover_jax.migrations.records import migrate_rows
 from crossover_jax.trainer import checkpoints, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.core.sent_bytes import PURPOSES
@@ -51,7 +52,7 @@ from crossover_jax.trainer.reporting.evaluations import evaluations, megabytes
 from crossover_jax.trainer.reporting.mixing_pattern import STEPS, exchanges
 from crossover_jax.trainer.reporting.svg import Line
 from crossover_jax.trainer.reporting.verdict import History
-from crossover_jax.trainer.settings.checks import as_json, config_of
+from crossover_jax.trainer.settings.checks import as_json, complete_recorded_values, config_of
 
 ACCURACY = "accuracy, %"
 MOST_WORKERS = 64  # more would make the matrices unreadable
@@ -121,7 +122,7 @@ def read_run(workdir: RunPath, name: str, copy: pathlib.Path | None = None) -> R
     # This is an island. It repeats step numbers after a restart, so keep all its rows.
     if "clock" in rows[-1]:
         return Run(name, list(all_rows(files)), config.get("given", config), None, history)
-    return Run(name, migrated_rows(rows, config), config, status.get("num_steps"), history, read_partition(files))
+    return Run(name, migrate_rows(rows, config), config, status.get("num_steps"), history, read_partition(files))
 
 
 def read_partition(workdir: pathlib.Path) -> dict[str, Any] | None:
@@ -130,11 +131,11 @@ def read_partition(workdir: pathlib.Path) -> dict[str, Any] | None:
 
 
 def recorded_config(workdir: RunPath, files: pathlib.Path) -> dict[str, Any]:
-    """Read a run's config from its config.json, or for older runs from a checkpoint."""
+    """Read a run's config from its config.json, or else from a checkpoint."""
     if (files / CONFIG).is_file():
-        return json.loads((files / CONFIG).read_text())
+        return migrate_config(json.loads((files / CONFIG).read_text()))
     record = checkpoints.load_newest_record(workdir)
-    return record.run_config if record else {}
+    return complete_recorded_values(record.run_config) if record else {}
 
 
 def workdirs_in(folder: pathlib.Path) -> list[pathlib.Path]:

@@ -4,6 +4,7 @@
 `sgd.momentum` with AdamW. Recorded values are a config as a checkpoint stores it: a flat dict with dotted keys.
 """
 
+import copy
 import importlib.metadata
 import inspect
 import json
@@ -17,7 +18,6 @@ import numpy as np
 from ml_collections import ConfigDict
 
 from crossover_jax._jaxpr.reading import open_jaxpr
-from crossover_jax.deprecated import configs as old_configs
 from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import (
@@ -31,7 +31,7 @@ from crossover_jax.trainer.configs.config import (
     setting,
     settings,
 )
-from crossover_jax.trainer.configs.declaration import ABSENT, Reader
+from crossover_jax.trainer.configs.declaration import Reader
 from crossover_jax.trainer.configs.hints import require_known
 from crossover_jax.trainer.configs.keys import DECAYS, DEFAULTS, KEYS, key_in_effect, keys_with
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, check_user_algorithm
@@ -59,8 +59,6 @@ TRAINER_KEY_PREFIXES = (
     "algorithm_options.",
     "optimizer_options.",
 )
-# For keys that older checkpoints lack: the value that reproduces the behaviour of those runs.
-UNRECORDED = {name: key.unrecorded for name, key in KEYS.items() if key.unrecorded is not ABSENT}
 
 
 def flat_settings(config: ConfigDict | dict, prefix: str = "") -> dict[str, Any]:
@@ -92,7 +90,7 @@ def complete_recorded_values(recorded: dict[str, Any]) -> dict[str, Any]:
     >>> complete_recorded_values({"seed": 3})["seed"], complete_recorded_values({"seed": 3})["period"]
     (3, 1)
     """
-    return {**DEFAULTS, **UNRECORDED, **recorded}
+    return {**DEFAULTS, **recorded}
 
 
 def config_of(recorded: dict[str, Any]) -> ConfigDict:
@@ -110,39 +108,40 @@ def config_of(recorded: dict[str, Any]) -> ConfigDict:
     return ConfigDict(nested)
 
 
-def upgrade_config(config: ConfigDict) -> ConfigDict:
-    """Translate a config of an earlier version into today's keys. A current one is returned as it is.
+def with_all_keys(config: ConfigDict) -> Config:
+    """Return a `Config` with the values of any `ConfigDict`, and defaults for the keys that it lacks.
 
     >>> config = default.get_config()
-    >>> upgrade_config(config) is config
-    True
-    >>> config.steps = 0
-    >>> upgrade_config(config).steps is None
-    True
+    >>> with_all_keys(config) is config, with_all_keys(ConfigDict({"seed": 3})).period
+    (True, 1)
     """
     values = flat_settings(config)
-    is_todays = isinstance(config, Config) and DEFAULTS.keys() <= values.keys() and not old_configs.is_old(config)
-    if is_todays and config.epochs != 0:
+    if isinstance(config, Config) and DEFAULTS.keys() <= values.keys():
         return config
-    config = old_configs.upgraded(with_all_keys(config), default.get_config())
-    mark_defaults_as_unset(config)
-    return config
-
-
-def with_all_keys(config: ConfigDict) -> Config:
-    """Return a `Config` with the values of any `ConfigDict`, and defaults for the keys that it lacks."""
-    defaults = default.get_config()
-    complete: Any = old_configs.with_todays_keys(config, defaults)
-    values = flat_settings(config)
+    defaults, complete = default.get_config(), Config(copy.deepcopy(config)).unlock()
+    _fill_defaults(complete, copy.deepcopy(defaults))
     for key, entry in settings(defaults).items():
-        if key not in values and complete[key] == entry.value:
+        if key not in values:
             put(complete, key, entry)
     if not isinstance(config, Config):
         for key, entry in settings(complete).items():  # nested groups may come from a `Config`, with origins
             if entry.replaced:
                 put(complete, key, Setting(entry.value))
-        mark_defaults_as_unset(complete)
-    return complete
+    mark_defaults_as_unset(complete)
+    return complete.lock() if config.is_locked else complete
+
+
+def _fill_defaults(config: ConfigDict, defaults: ConfigDict, prefix: str = "") -> None:
+    """Add the keys that `config` lacks, in place. Raises `ValueError` for a group where a value belongs."""
+    for key, value in defaults.items(preserve_field_references=True):
+        if key not in config:
+            config[key] = value
+        elif isinstance(value, ConfigDict):
+            _fill_defaults(config[key], value, f"{prefix}{key}.")
+        elif isinstance(config[key], ConfigDict):
+            raise ValueError(
+                f"`config.{prefix}{key}` must be a value such as {defaults[key]!r}, got a group: assign a value."
+            )
 
 
 def mark_defaults_as_unset(config: ConfigDict) -> None:

@@ -21,7 +21,6 @@ from crossover_jax.trainer.configs.keys import ADAMS, BY_TIME, DEFAULTS, KEYS
 from crossover_jax.trainer.data import DATASETS, DataMissing, search
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.settings.checks import flat_settings, list_model_options
-from crossover_jax.trainer.settings.old_runs import has_ignored_epochs
 from crossover_jax.trainer.settings.stored import StoredSettings, has_same_dependencies
 
 PRESET_RECIPES = {"cifar10_resnet": "cifar10", "imagenet": "imagenet2012"}
@@ -41,10 +40,10 @@ def keep_pins_of_repeated_run(config: ConfigDict) -> None:
             choose(config, key, values[key], "stored")
 
 
-def prefer_given_epochs(config: ConfigDict, recorded: StoredSettings) -> None:
+def prefer_given_epochs(config: ConfigDict) -> None:
     """Unset the number of steps if the user has set the epochs with a higher precedence."""
     is_outranked = setting(config, "steps").rank < setting(config, "epochs").rank
-    if is_given(config, "epochs") and is_outranked and not has_ignored_epochs(config, recorded):
+    if is_given(config, "epochs") and is_outranked:
         choose(config, "steps", None)
 
 
@@ -141,14 +140,6 @@ def choose_checkpoint_interval(config: ConfigDict) -> None:
         choose(config, "checkpoint.every", BY_TIME)
 
 
-def take_new_defaults(config: ConfigDict) -> None:
-    """Give unset keys the defaults that only new runs get, if the run reads those keys."""
-    values = flat_settings(config)
-    for name, key in KEYS.items():
-        if key.for_new_runs is not ABSENT and is_open(config, name) and not key.unmet_readers(values):
-            choose(config, name, key.for_new_runs)
-
-
 def takes_exact_means(config: ConfigDict) -> bool:
     """Return whether the advised gossip has exact means. With SGD or non-IID data, three peers did as well."""
     if config.mean_rank is not None:
@@ -176,7 +167,7 @@ def choose_peers(config: ConfigDict, recorded: StoredSettings) -> None:
 def avoid_all_pairs_on_tpus(config: ConfigDict, platform: str) -> None:
     """Give a new run on TPUs a topology with few permutes. The choice is stored, so other devices resume with it."""
     for key in ("crossover.all_pairs", "crossover_overlap.all_pairs"):
-        if platform == "tpu" and setting(config, key).origin == "chosen":
+        if platform == "tpu" and is_open(config, key) and not KEYS[key].unmet_readers(flat_settings(config)):
             choose(config, key, False)
 
 

@@ -87,7 +87,7 @@ def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSett
 
 
 def _was_automatic(recorded: StoredSettings, key: str) -> bool:
-    """Return whether the stored run's user left `key` to the trainer. Before version 0.5, that is not known."""
+    """Return whether the stored run's user left `key` to the trainer."""
     return recorded.given is not None and key not in recorded.given and key in recorded.values
 
 

@@ -4,11 +4,11 @@ from ml_collections import ConfigDict
 
 from crossover_jax.algorithms.diloco import MIN_PERIOD_RATIO, describe_unstable_feedback
 from crossover_jax.backends import cpu_hosts
-from crossover_jax.trainer.configs.config import choose, given_values, is_open, with_values
+from crossover_jax.trainer.configs.config import choose, is_open, with_values
 from crossover_jax.trainer.settings.stored import StoredSettings
 
 # Islands always run DiLoCo with these values.
-BETWEEN_ISLANDS = {"diloco.stream": True, "diloco.isotropic": False, "diloco.keep_zeros": True}
+BETWEEN_ISLANDS = {"diloco.stream": True, "diloco.isotropic": False}
 
 
 def can_stream(config: ConfigDict, every: int) -> bool:
@@ -34,12 +34,4 @@ def choose_island_outer_steps(config: ConfigDict) -> ConfigDict:
     """Return an island's config with the `diloco` keys that islands cannot vary set to their fixed values."""
     if config.algorithm != "diloco":
         return config
-    return with_values(config, BETWEEN_ISLANDS | {"diloco.refuse_outliers": island_refuses_outliers(config)})
-
-
-def island_refuses_outliers(config: ConfigDict) -> bool:
-    """Whether an island rejects outlier pseudo-gradients, which it does unless the user explicitly disabled that.
-
-    The key's default of False does not count, because islands rejected outliers before the key existed.
-    """
-    return config.diloco.refuse_outliers or "diloco.refuse_outliers" not in given_values(config)
+    return with_values(config, BETWEEN_ISLANDS)

@@ -15,7 +15,6 @@ from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.costs import plan
 from crossover_jax.trainer import configs, models, processes, tasks
 from crossover_jax.trainer.configs.config import basis, given_values, is_given, setting, settings
-from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import (
     ALGORITHMS,
     BY_TIME,
@@ -26,7 +25,7 @@ from crossover_jax.trainer.configs.keys import (
     key_in_effect,
     optimizer_family,
 )
-from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, sends_differences
+from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys
 from crossover_jax.trainer.core.graph_gossip import describe_graph
 from crossover_jax.trainer.core.optimizers import decayed_leaves, optimizer_definition
 from crossover_jax.trainer.data import DATASETS
@@ -102,7 +101,6 @@ def collect_run_facts(config: ConfigDict, task: Task, params: PyTree, *, is_isla
         # An island with a local copy of the model still passes the revision on to peers that download from the Hub.
         "has_hub_model": config.model.name not in models.MODELS and (is_island or hub.is_on_hub(config.model.name)),
         "has_adapter": model is not None and model.source.adapter is not None,
-        "has_pretrained_reference": task.pretrained is not None and sends_differences(config, task),
         "can_send_differences": not is_island or algorithm_keys(config).get("wire") not in (None, "float32"),
         "has_matrices": any(jax.tree.leaves(decayed_leaves(task.roles)(params))),
     }
@@ -166,9 +164,9 @@ def _describe_choices(config: ConfigDict) -> Iterator[str]:
             is_expected = KEYS[key] in ALGORITHMS or (config.optimizer == "muon" and KEYS[key] in OPTIMIZERS)
             if is_dropped and not is_expected and key_in_effect(key, config.optimizer) == key:
                 dropped.append(f"{key}={before.value}")
-        elif entry.origin == "stored" and before.value not in (None, entry.value) and KEYS[key].unrecorded is ABSENT:
+        elif entry.origin == "stored" and before.value not in (None, entry.value):
             is_as_new_run = key in ("round_up_steps", "fitted") or (key, entry.value) == ("checkpoint.every", BY_TIME)
-            if not is_as_new_run and entry.value != KEYS[key].for_new_runs:
+            if not is_as_new_run:
                 kept.append(f"{key}={entry.value}")
         elif entry.origin == "chosen" and repeated.get(key, entry.value) != entry.value:
             chosen_again.append(f"{key}={entry.value} (was {repeated[key]})")

@@ -73,7 +73,7 @@ def translate_flags(overrides: Overrides, values: Mapping[str, Any] | None = Non
             conflict = f"{' and '.join(written for written, _ in by_name.values())} disagree about `{key}`"
             if any(name in PLAIN_FLAGS and name[2:] not in SHORT for name in by_name):
                 raise ValueError(f"{conflict}: leave one out.")
-            # Only warn: released scripts, including our launch files, rely on the last of these spellings winning.
+            # Only warn: the launch files rely on the last of these spellings winning.
             if "--data" not in by_name:
                 print(f"WARNING: {conflict}: the last one counts.", file=sys.stderr)
     return translated

@@ -29,7 +29,7 @@ from crossover_jax.trainer.core.program import build_program, count_steps, first
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
-from crossover_jax.trainer.settings.defaults import take_new_defaults, takes_exact_means
+from crossover_jax.trainer.settings.defaults import takes_exact_means
 from crossover_jax.trainer.settings.diloco import can_stream
 from crossover_jax.trainer.settings.muon import with_muon_defaults
 from crossover_jax.trainer.settings.optimizer import MEASURED, choose_measurement, gossips_at_every_step, with_optimizer
@@ -333,7 +333,6 @@ def _prefer_muon(config: ConfigDict) -> None:
     is_users = any(key == "optimizer" or key.startswith(ADAMS) for key in given_values(config))
     if config.optimizer == "adamw" and not is_users:
         choose(config, "optimizer", "muon")
-        choose(config, "muon.version", KEYS["muon.version"].for_new_runs)
         drop_unread(config)
 
 
@@ -347,8 +346,7 @@ def _format_choice(chosen: ConfigDict, given: ConfigDict) -> str:
 
 
 def with_keys(config: ConfigDict, keys: Mapping[str, Any]) -> ConfigDict:
-    """Return a copy of `config` with the values in `keys` set, and the defaults that depend on them recomputed."""
+    """Return a copy of `config` with the values in `keys` set, and the keys that then have no effect reset."""
     config = with_values(config, keys)
-    take_new_defaults(config)
     drop_unread(config)
     return config

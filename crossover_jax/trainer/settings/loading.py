@@ -5,6 +5,7 @@ a preset if none is named. A run's own config.json can be loaded too, to repeat 
 says which values the user had set.
 """
 
+import copy
 import difflib
 import importlib
 import os
@@ -17,10 +18,7 @@ from typing import Any, NamedTuple
 from ml_collections import ConfigDict
 
 from crossover_jax.algorithms.algorithm import Algorithm
-from crossover_jax.deprecated import config_flags as old_flags
-from crossover_jax.deprecated import config_keys as old_keys
-from crossover_jax.deprecated import configs as old_configs
-from crossover_jax.deprecated import modules as old_modules
+from crossover_jax.migrations.configs import migrate_config
 from crossover_jax.trainer import tasks, user_code
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import (
@@ -29,7 +27,6 @@ from crossover_jax.trainer.configs.config import (
     basis,
     begin_layer,
     given_values,
-    is_open,
     put,
     set_basis,
     setting,
@@ -40,7 +37,7 @@ from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
 from crossover_jax.trainer.configs.values import expand_shorthand, typed
 from crossover_jax.trainer.files.workdir import CONFIG, ORIGINS
 from crossover_jax.trainer.settings import files as config_files
-from crossover_jax.trainer.settings.checks import flat_settings, mark_defaults_as_unset, upgrade_config, with_all_keys
+from crossover_jax.trainer.settings.checks import flat_settings, mark_defaults_as_unset, with_all_keys
 from crossover_jax.trainer.settings.origins import read_origins
 from crossover_jax.trainer.settings.resolve import apply_config_rules
 from crossover_jax.trainer.task import Task
@@ -52,6 +49,8 @@ SHIPPED = (
 )
 DEFAULT_CONFIG = CONFIGS / "fashion_mnist.py"
 MAY_BE_NONE = [name for name in DEFAULTS if KEYS[name].is_optional]
+# A run's own config.json is recognized by having keys of algorithms and optimizers that exclude each other.
+RUN_CONFIG_KEYS = {"sgd.momentum", "lars.coefficient", "adamw.b1", "sgp.peers", "crossover_paper.seed"}
 PINNED_KEYS = {name for key in KEYS.values() if key.follows for name in (key.name, *key.follows)}
 
 Overrides = Sequence[tuple[str, Any]]  # dotted keys with their values, in the order in which they are set
@@ -59,7 +58,6 @@ Overrides = Sequence[tuple[str, Any]]  # dotted keys with their values, in the o
 
 class LoadedConfig(NamedTuple):
     config: ConfigDict
-    is_old: bool  # whether it was written for version 0.1
     source: str  # the name or file that it comes from
 
 
@@ -108,25 +106,24 @@ def load_config(
 
 def load(source: str | None, overrides: Overrides) -> LoadedConfig:
     """Load the config of `--config=SOURCE`, apply the overrides, and lock it. Raises `ValueError`."""
-    was_old = False
     if source is None:
         source = _choose_preset(dict(overrides)) or DEFAULT_CONFIG.stem
         config = _load_python(source)
         set_basis(config, is_automatic=True)
     elif config_files.is_config_file(source):
-        config, was_old = _load_file(pathlib.Path(source).expanduser(), dict(overrides))
+        config = _load_file(pathlib.Path(source).expanduser(), dict(overrides))
     else:
         config = _load_python(source)
-    config, is_old = _apply_overrides(config, overrides)
+    _apply_overrides(config, overrides)
     apply_config_rules(config)  # not on a copy, which would cut the references between a user's keys
-    return LoadedConfig(config.lock(), was_old or is_old, source)
+    return LoadedConfig(config.lock(), source)
 
 
 def with_arguments(config: ConfigDict, **arguments: Any) -> ConfigDict:
-    """Copy a caller's config, translate keys of earlier versions, and set the arguments that are not None."""
+    """Copy a caller's config, add the keys that it lacks, and set the arguments that are not None."""
     overrides = [(key, value) for key, value in arguments.items() if value is not None]
-    config = as_given(upgrade_config(config))
-    return _apply_overrides(config, overrides)[0] if overrides else config
+    config = as_given(with_all_keys(config))
+    return _apply_overrides(config, overrides) if overrides else config
 
 
 def _expand_short_names(values: Mapping[str, Any]) -> Overrides:
@@ -134,8 +131,8 @@ def _expand_short_names(values: Mapping[str, Any]) -> Overrides:
     return [override for name, value in values.items() for override in expand_shorthand(name, value)]
 
 
-def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict, bool]:
-    """Load a YAML, TOML or JSON config; return it, and whether it was written for version 0.1.
+def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> ConfigDict:
+    """Load a YAML, TOML or JSON config.
 
     The `later` overrides may decide which preset it starts from.
     """
@@ -148,13 +145,14 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict
     if path.name == ORIGINS and "is_automatic" in values:  # the command of a run that has no config.json yet
         config = _switch_preset(read_origins(path, None)[0], later)
         set_basis(config, repeated={key: value for key in PINNED_KEYS if (value := values.get(f"keys.{key}.value"))})
-        return config, False
+        return config
     base = values.pop("base", None)
     if base is not None:
         _check_base(str(base), path)
+    is_run_config = base is None and values.keys() >= RUN_CONFIG_KEYS
+    if is_run_config:
+        values = migrate_config(values)
     overrides = _expand_short_names(values)
-    # A run's own config.json is recognized by having the keys of all optimizers.
-    is_run_config = base is None and old_keys.SOURCES.keys() <= values.keys()
     if is_run_config and path.name == CONFIG and path.with_name(ORIGINS).exists():
         config, edits = read_origins(path.with_name(ORIGINS), values)
         overrides = _expand_short_names(edits)
@@ -169,10 +167,10 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> tuple[ConfigDict
     # The file's `epochs` override the `steps` that its base config has set.
     if "epochs" in values and "steps" not in values and "steps" in given_values(config):
         overrides = [*overrides, ("steps", None)]
-    config, is_old = _apply_overrides(config, overrides)
+    _apply_overrides(config, overrides)
     if is_run_config:
         _guess_origins(config)
-    return config, is_old
+    return config
 
 
 def _check_base(base: str, path: pathlib.Path) -> None:
@@ -196,8 +194,6 @@ def _guess_origins(config: ConfigDict) -> None:
     """
     set_basis(config, repeated=flat_settings(config))
     mark_defaults_as_unset(config)
-    if config.relative_steps and is_open(config, "step_factor"):  # a run of version 0.5, which had no such key
-        config.step_factor = 1.0
     if config.steps is not None:
         put(config, "epochs", Setting(config.epochs, "preset"))
     for key in DEFAULTS:
@@ -252,8 +248,7 @@ def _load_python(source: str) -> ConfigDict:
     name, colon, argument = source.partition(":")
     path = pathlib.Path(name).expanduser()
     if path.is_file():
-        # It may import from the current folder, as under `python -m`, and the shipped configs by their old paths.
-        old_modules.install()
+        # It may import from the current folder, as under `python -m`.
         user_code.add_to_path(os.getcwd())
         module = user_code.run_file(path, "config")
     elif name in SHIPPED:
@@ -267,25 +262,17 @@ def _load_python(source: str) -> ConfigDict:
     if not isinstance(config, ConfigDict):
         raise ValueError(f"`get_config()` of {path} must return a `ConfigDict`, got {type(config).__name__}.")
     if path.is_file():
-        config = with_all_keys(config)
+        config = with_all_keys(copy.deepcopy(config))  # the file may return the same object again
         set_basis(config, python_file=source)
     return config
 
 
-def _apply_overrides(config: Any, overrides: Overrides) -> tuple[ConfigDict, bool]:
-    """Apply overrides and translate old keys; return the config, and whether it had keys of version 0.1."""
+def _apply_overrides(config: ConfigDict, overrides: Overrides) -> ConfigDict:
+    """Apply overrides in place, with a higher precedence than what the user has set before."""
     begin_layer(config)
-    old = {key: str(value) for key, value in overrides if old_flags.is_old_key(key)}
     for key, value in overrides:
-        if key not in old:
-            _set_key(config, key, value)
-    without_old = flat_settings(config)
-    old_flags.set_old_keys(config, old)
-    is_old = old_configs.is_old(config)
-    config = upgrade_config(config)
-    if old:
-        old_flags.warn_of_old_flags(without_old, config)
-    return config, is_old
+        _set_key(config, key, value)
+    return config
 
 
 def _set_key(config: ConfigDict, key: str, value: Any) -> None:

@@ -8,7 +8,7 @@ from ml_collections import ConfigDict
 import crossover_jax as cj
 from crossover_jax.algorithms.muon import default_rate
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import as_given, basis, choose, given_values, is_given, setting
+from crossover_jax.trainer.configs.config import as_given, basis, choose, given_values, is_given, is_open, setting
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.muon import roles_for_muon
 from crossover_jax.trainer.core.program import count_steps
@@ -30,7 +30,7 @@ def with_muon_defaults(
         return config
     config = config.copy_and_resolve_references()
     has_bfloat16 = target is not None and target.platform != "cpu" and not target.emulates_bfloat16
-    if has_bfloat16 and task.roles is not None and setting(config, VERSION).origin == "chosen":
+    if has_bfloat16 and is_open(config, VERSION):
         choose(config, VERSION, IN_BFLOAT16)
     keys = [key for key in (RATE, DECAY, B2) if setting(config, key).origin not in ("user", "stored")]
     stored = basis(config).stored
@@ -39,7 +39,7 @@ def with_muon_defaults(
             choose(config, key, stored[key], "stored")
         if not is_island and _has_other_algorithm(config):
             _adapt_to_algorithm(config, task)
-    elif task.roles is not None and keys:
+    elif keys:
         # Islands have different amounts of data, so they agree on the run's length only if `config.steps` is set.
         has_length = config.steps is not None or not (is_island or task.train_data is None)
         num_steps = count_steps(config, task.train_data) if has_length else None
@@ -49,7 +49,7 @@ def with_muon_defaults(
         for key in keys:
             choose(config, key, defaults[key])
         processes.say(f"recipe: {', '.join(f'{key}={config[key]:g}' for key in keys)}, for Muon on this model")
-    if RATE not in keys and task.roles is not None and not (stored or is_island or config.link):
+    if RATE not in keys and not (stored or is_island or config.link):
         _note_low_rate(config, task)
     return config
 
@@ -95,7 +95,7 @@ def _adapt_to_algorithm(config: ConfigDict, task: Task) -> None:
     stored = basis(config).stored
     old_workers = _count_gossip_workers(config_of(dict(stored)))
     new_workers = _count_gossip_workers(config)
-    if task.roles is None or (old_workers > 1) == (new_workers > 1) or config[RATE] != stored[RATE]:
+    if (old_workers > 1) == (new_workers > 1) or config[RATE] != stored[RATE]:
         return
     num_steps = count_steps(config, task.train_data)
     old = _compute_defaults(config, task, True, num_steps, old_workers)

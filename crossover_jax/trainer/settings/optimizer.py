@@ -13,17 +13,21 @@ from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, undo, with_values
-from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, OPTIMIZERS, optimizer_family
+from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, OPTIMIZERS, key_in_effect, optimizer_family
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, algorithm_keys
 from crossover_jax.trainer.core.optimizer_use import check_optimizer_use
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
-from crossover_jax.trainer.settings.defaults import take_new_defaults, takes_exact_means
-from crossover_jax.trainer.settings.old_runs import keeps_hyperparameter
-from crossover_jax.trainer.settings.stored import StoredSettings, has_muon_from_link, has_other_algorithm
+from crossover_jax.trainer.settings.defaults import takes_exact_means
+from crossover_jax.trainer.settings.stored import (
+    StoredSettings,
+    has_muon_from_link,
+    has_other_algorithm,
+    is_given_as_before,
+)
 from crossover_jax.trainer.task import Task
 
-SKETCH, MEASURED = "gossip_adamw.sketch", "gossip_adamw.measured"
+MEASURED = "gossip_adamw.measured"
 SHARED_KEYS = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
 
 
@@ -53,14 +57,11 @@ def with_optimizer(config: ConfigDict, num_workers: int, recorded: StoredSetting
     config = config.copy_and_resolve_references()
     # What was chosen for another algorithm, as before --link has chosen one, no longer holds.
     undo(config, ["optimizer", *SHARED_KEYS])
-    if setting(config, SKETCH).origin == "chosen":
-        undo(config, [SKETCH])
     _choose_variant(config, num_workers, recorded)
     was_measured = recorded.has(MEASURED) and recorded.values[MEASURED] and not has_other_algorithm(config, recorded)
     if was_measured and not is_given(config, MEASURED):  # it was dropped while the optimizer was still the preset's
         choose(config, MEASURED, True, "stored")
     share_hyperparameters(config, recorded)
-    take_new_defaults(config)
     drop_unread(config)
     return config
 
@@ -78,18 +79,14 @@ def _choose_variant(config: ConfigDict, num_workers: int, recorded: StoredSettin
     is_outranked = setting(config, "optimizer").rank < setting(config, "algorithm").rank
     if config.algorithm == "allreduce" and is_outranked and optimizer_definition(config).with_allreduce:
         choose(config, "optimizer", optimizer_for_allreduce(config["optimizer"]))
-    is_replaced = setting(config, "optimizer").origin == "chosen" or recorded.values.get(SKETCH)
-    if config[SKETCH] and config.optimizer != "gossip_adamw" and is_replaced:
-        choose(config, SKETCH, False)  # even if the user set it, since it was meant for the replaced optimizer
 
 
 def choose_measurement(config: ConfigDict) -> None:
     """Let `gossip_adamw` measure its noise between the workers of a new run that gossips at every step."""
     if is_open(config, MEASURED) or setting(config, MEASURED).origin == "chosen":
-        has_sketches = config.optimizer == "gossip_adamw" and config[SKETCH]
         may_all_reduce = gossips_at_every_step(config, config.num_workers) and takes_exact_means(config)
         may_all_reduce &= config.algorithm != "gossip"  # its graph says which workers can reach each other
-        choose(config, MEASURED, has_sketches and may_all_reduce)
+        choose(config, MEASURED, config.optimizer == "gossip_adamw" and may_all_reduce)
 
 
 def _is_preset_adam_unsuited(config: ConfigDict) -> bool:
@@ -111,12 +108,23 @@ def share_hyperparameters(config: ConfigDict, recorded: StoredSettings) -> None:
         source = max([target, *others], key=lambda each: setting(config, each).rank)
         if setting(config, source).origin == "default":  # the variants' defaults differ, and the plain one's wins
             source = f"{forms[0]}.{key}"
-        if keeps_hyperparameter(config, source, target, recorded):
+        if _keeps_hyperparameter(config, source, target, recorded):
             choose(config, target, recorded.values[f"{recorded.values['optimizer']}.{key}"], "stored")
         elif source != target:
             choose(config, target, config[source], setting(config, source).origin)
         for other in others:
             choose(config, other, DEFAULTS[other])
+
+
+def _keeps_hyperparameter(config: ConfigDict, source: str, target: str, recorded: StoredSettings) -> bool:
+    """Return whether a resumed run keeps its value of `target`, since the user has not changed `source`."""
+    was = recorded.values.get("optimizer", "")
+    if was not in optimizer_family(config["optimizer"]) or not recorded.has(key_in_effect(target, was)):
+        return False
+    is_unset = not is_given(config, source) and source not in (recorded.given or {})
+    return recorded.has(source) and (
+        is_unset or is_open(config, source) or is_given_as_before(config, source, recorded)
+    )
 
 
 def drop_unused_optimizer(config: ConfigDict, task: Task) -> ConfigDict:

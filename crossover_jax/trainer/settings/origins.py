@@ -7,6 +7,7 @@ from typing import Any
 
 from ml_collections import ConfigDict
 
+from crossover_jax.migrations.configs import migrate_origins
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import PRECEDENCE, Setting, basis, put, set_basis, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
@@ -28,7 +29,7 @@ def read_origins(path: pathlib.Path, values: Mapping[str, Any] | None) -> tuple[
     """
     config = default.get_config()
     try:
-        content = json.loads(path.read_bytes())
+        content = migrate_origins(json.loads(path.read_bytes()))
         recorded = {key: _setting_from_json(fields) for key, fields in content["keys"].items()}
         if values is None:
             values = {key: entry.value for key, entry in recorded.items() if entry.value is not ABSENT}

@@ -3,9 +3,8 @@
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer.configs.config import Setting, choose, is_given, is_open, put, set_basis, setting
-from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
-from crossover_jax.trainer.settings import old_runs, stored
+from crossover_jax.trainer.settings import stored
 from crossover_jax.trainer.settings.stored import StoredSettings
 
 
@@ -20,25 +19,16 @@ def pin_stored_settings(config: ConfigDict, recorded: StoredSettings) -> None:
         value = recorded.values[key]
         was_chosen = KEYS[key].is_exchange and keeps_exchange
         was_chosen |= key == "optimizer" and stored.has_muon_from_link(config, recorded)
-        if old_runs.was_reset_by_dict(config, key, recorded):
-            choose(config, key, value, "stored")
-        elif (is_open(config, key) and recorded.has(key)) or (was_chosen and not is_given(config, key)):
+        if (is_open(config, key) and recorded.has(key)) or (was_chosen and not is_given(config, key)):
             choose(config, key, value, "stored")
             if key in given_before:  # it stays the user's, though this command leaves it out
                 put(config, key, Setting(value, "stored", replaced=Setting(given_before[key], depth=1)))
-        elif old_runs.is_given_as_before(config, key, recorded):
-            if KEYS[key].follows and (key in given_before or config[key] == value):  # a branch may have moved since
-                put(config, key, Setting(value, "stored", replaced=setting(config, key)))
-            else:
-                old_runs.keep_meaning_of_flag(config, key, value, was_chosen=was_chosen)
+        elif KEYS[key].follows and stored.is_given_as_before(config, key, recorded):  # a branch may have moved since
+            put(config, key, Setting(value, "stored", replaced=setting(config, key)))
 
 
 def _still_applies(config: ConfigDict, key: str, recorded: StoredSettings) -> bool:
     """Return whether the stored run has a value for `key` that was meant for the model and algorithm of this config."""
     if key not in recorded.values or not stored.has_same_dependencies(config, key, recorded.values):
         return False
-    if key.startswith(f"{config.algorithm}.") and stored.has_other_algorithm(config, recorded):
-        return False
-    # A run that only now begins to read a key takes today's default.
-    is_old_default = KEYS[key].for_new_runs is not ABSENT and recorded.values[key] == DEFAULTS[key]
-    return not (is_old_default and KEYS[key].unmet_readers(recorded.values))
+    return not (key.startswith(f"{config.algorithm}.") and stored.has_other_algorithm(config, recorded))

@@ -3,9 +3,8 @@
 A rule is a function that chooses values which the user has not set. The rules run in three stages, by what they need:
 only the config, then the devices, and then the data and the model.
 
-The config must have today's keys: `loading.py` translates older ones. Beyond the first stage, all processes must call
-these functions, outside of any `processes.agreement` block. They raise `ValueError` for settings that do not fit
-together.
+Beyond the first stage, all processes must call these functions, outside of any `processes.agreement` block. They raise
+`ValueError` for settings that do not fit together.
 """
 
 import contextlib
@@ -86,9 +85,8 @@ def apply_config_rules(config: ConfigDict, recorded: StoredSettings = NEW_RUN) -
         require_json(key, value)
     pin_stored_settings(config, recorded)  # first, since the other rules leave stored values alone
     defaults.prefer_given_test_split(config, recorded)
-    defaults.take_new_defaults(config)
     defaults.keep_pins_of_repeated_run(config)
-    defaults.prefer_given_epochs(config, recorded)
+    defaults.prefer_given_epochs(config)
     defaults.reset_keys_of_other_dataset(config)
     defaults.locate_tfds_dataset(config)
     defaults.choose_augmentation(config)

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 from ml_collections import ConfigDict
 
-from crossover_jax.deprecated.config_keys import todays_keys
 from crossover_jax.trainer.configs.config import (
     given_values,
     is_given,
@@ -30,9 +29,9 @@ class StoredSettings(NamedTuple):
     """The settings of a stored run, by dotted keys."""
 
     values: Mapping[str, Any] = {}  # empty for a new run
-    given: Mapping[str, Any] | None = None  # what its user had set; None before version 0.5
+    given: Mapping[str, Any] | None = None  # what its user had set; None if that is not known
     may_change: Collection[str] = ()  # keys to choose anew
-    roles: Mapping[str, Any] | None = {}  # as in `ModelFacts`
+    roles: Mapping[str, Any] = {}  # as in `ModelFacts`
     is_island: bool = False
 
     def has(self, key: str) -> bool:
@@ -55,21 +54,25 @@ def read_stored_settings(
     """
     if record is None:
         return NEW_RUN
-    chosen_anew = set(todays_keys(may_change))
+    chosen_anew = set(may_change)
     if resizes or record.provenance.get("devices of each process", device_counts()) != device_counts():
         chosen_anew.update(keys_with(is_layout=True))
     values = complete_recorded_values(record.run_config)
     if values["optimizer"] == NO_OPTIMIZER:  # trace the algorithm again to confirm that it needs no optimizer
         chosen_anew.add("optimizer")
-    roles = record.model.roles
-    if roles and "roles" in chosen_anew:
-        roles = {}
+    roles = {} if "roles" in chosen_anew else record.model.roles
     return StoredSettings(values, record.given_values, chosen_anew, roles, is_island=record.island is not None)
 
 
 def automatic_layout_keys(config: ConfigDict) -> list[str]:
     """Return the sharding and batching keys that the devices decide, which may change freely on a resume."""
     return [key for key in keys_with(is_layout=True) if is_open(config, key) and key != "num_workers"]
+
+
+def is_given_as_before(config: ConfigDict, key: str, recorded: StoredSettings) -> bool:
+    """Return whether the user sets `key` to the same value as when the resumed run began."""
+    before = recorded.values if recorded.given is None else recorded.given
+    return is_given(config, key) and recorded.has(key) and key in before and before[key] == config[key]
 
 
 def has_same_dependencies(config: ConfigDict, key: str, values: Mapping[str, Any]) -> bool:

@@ -12,7 +12,6 @@ from ml_collections import ConfigDict
 import crossover_jax as cj
 from crossover_jax._jaxpr.roles import classify_weights
 from crossover_jax.algorithms.roles import get_role, override_roles, trace_loss
-from crossover_jax.deprecated import first_roles_by_use
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import basis, recording_reads
 from crossover_jax.trainer.data.documents.batch_shapes import batch_shapes
@@ -28,13 +27,8 @@ OVERRIDE = re.compile(
 
 
 def with_roles(task: Task, config: ConfigDict) -> Task:
-    """Set each parameter's role, such as matrix or embedding, from its use in the loss and from overrides.
-
-    Without `config.roles_by_use`, `Task.roles` is set to None, and roles are inferred from the parameters' names.
-    """
+    """Set each parameter's role, such as matrix or embedding, from its use in the loss and from overrides."""
     with recording_reads():  # so that these reads of the config do not count as the task's
-        if not config.roles_by_use:
-            return dataclasses.replace(task, roles=None)
         overrides = parse_overrides(config.roles)
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
         # Only a language task that is built to plan its sharding has no data.
@@ -47,34 +41,44 @@ def with_roles(task: Task, config: ConfigDict) -> Task:
         frozen=jax.tree.map(to_shape_dtype, task.frozen)
     )
     program, positions = trace_loss(loss, variables, (batch, jax.eval_shape(jax.random.key, 0)))
-    stored = basis(config).roles
-    # None marks a run of release 0.7, which stored no roles. Derive them again by that release's rules.
-    if stored is None:
-        role_by_position = dict(enumerate(first_roles_by_use.roles_of_arguments(program, len(positions))))
-    else:
-        weights = by_name(variables._replace(state=None))
-        role_by_position = classify_weights(program, [positions[name] for name in weights]).roles
+    weights = by_name(variables._replace(state=None))
+    role_by_position = classify_weights(program, [positions[name] for name in weights]).roles
     names = zip(by_name(variables.params), by_name(Variables(variables.params)), strict=True)
     roles = {name: role_by_position[positions[full_name]] for name, full_name in names}
     roles = override_roles(roles, variables.params, task.roles or {}, "Task.roles")
     roles = override_roles(roles, variables.params, overrides, "config.roles")
     roles = {name: get_role(name, leaf, roles) for name, leaf in by_name(variables.params).items()}
-    return dataclasses.replace(task, roles=_keep_stored_roles(roles, stored or {}))
+    return dataclasses.replace(task, roles=_keep_stored_roles(roles, basis(config).roles, by_name(variables.params)))
 
 
-def _keep_stored_roles(roles: Mapping[str, cj.Role], stored: Mapping[str, Sequence[Any]]) -> dict[str, cj.Role]:
+def _keep_stored_roles(
+    roles: Mapping[str, cj.Role], stored: Mapping[str, Any], params: Mapping[str, Any]
+) -> dict[str, cj.Role]:
     """Replace parameter roles by those that the run began with, and report differences.
 
     The optimizer's state and the weight decay depend on the roles, so another loss or a later release must not change
     them.
     """
-    kept = {name: cj.Role(kind, tuple(inputs), tuple(outputs)) for name, (kind, inputs, outputs) in stored.items()}
+    kept = {name: _read_role(stored[name], role, params[name]) for name, role in roles.items() if name in stored}
     if changed := [name for name, role in roles.items() if kept.get(name, role) != role]:
         processes.say(
             f"note: {some_of(changed)} keep the roles that this run began with, although a new run would give them "
             "others; --allow_config_change=roles takes those."
         )
     return {name: kept.get(name, role) for name, role in roles.items()}
+
+
+def _read_role(stored: str | Sequence[Any], traced: cj.Role, leaf: jax.ShapeDtypeStruct) -> cj.Role:
+    """Convert a record's role. A kind alone says only whether Muon updates the weight, so the trace gives the rest."""
+    if not isinstance(stored, str):
+        kind, inputs, outputs = stored
+        return cj.Role(kind, tuple(inputs), tuple(outputs))
+    if (stored == "matrix") == (traced.kind == "matrix"):
+        return traced
+    *inputs, output = range(leaf.ndim)
+    return cj.Role(
+        "matrix" if stored == "matrix" else "head", traced.inputs or tuple(inputs), traced.outputs or (output,)
+    )
 
 
 def parse_overrides(text: str | None) -> dict[str, Any]:

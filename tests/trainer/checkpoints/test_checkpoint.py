@@ -31,7 +31,6 @@ from crossover_jax.trainer.files import storage
 from crossover_jax.trainer.files import workdir as workdir_module
 from crossover_jax.trainer.reporting import report
 from crossover_jax.trainer.settings import checks as settings
-from crossover_jax.trainer.settings.defaults import take_new_defaults
 from tests.trainer.helpers import assert_same_bits, drop_timings, sigterm_at
 from tests.trainer.made_up import NUM_TRAIN
 from tests.trainer.run.set_ups import share_set_ups
@@ -380,7 +379,6 @@ def made_of():
 
     def start(config, workdir, options=resume.SAME, devices=None, data_now=None):
         config = config.copy_and_resolve_references()
-        take_new_defaults(config)  # as `train` did for the stored run
         train_set = data.load(config.dataset.name, "train", data_dir=config.dataset.data_dir)
         where = program.place_workers(config, devices or jax.devices())
         made = {

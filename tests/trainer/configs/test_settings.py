@@ -50,7 +50,7 @@ GROUPS = {name: choice for choice, names in settings.CHOICES.items() for name in
 KEYS = {key: value for key, value in settings.flat_settings(default.get_config()).items() if group_of(key) in GROUPS}
 OTHER_WORDS = {"crossover.pool": "balanced", "crossover.cut": "rows", "crossover.wire": "int8"}
 OTHER_WORDS |= {"outer.mix": "average", "outer.wire": "int8", "des_loc.wire": "int8", "multi_gossip.wire": "int4"}
-OTHER_WORDS |= {"gossip.topology": "torus", "gossip.wire": "int8", "diloco.wire": "int1", "muon.version": 2}
+OTHER_WORDS |= {"gossip.topology": "torus", "gossip.wire": "int8", "diloco.wire": "int1", "muon.version": 3}
 OTHER_WORDS |= {"allreduce.wire": "bfloat16", "crossover_overlap.wire": "int4", "diloco.offload": True}
 OTHER_WORDS |= {"crossover_overlap.collective": "ppermute"}
 
@@ -183,13 +183,7 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
     check_settings(config)
     now = settings.flat_settings(config)
     assert {key: now[key] for key in left} == left
-    unread = (
-        "crossover."
-        if "algorithm" in given
-        else ("adamw.", "gossip_adamw.sketch")
-        if "optimizer" in given
-        else "checkpoint.keep"
-    )
+    unread = "crossover." if "algorithm" in given else "adamw." if "optimizer" in given else "checkpoint.keep"
     assert all(now[key] == value for key, value in before.items() if key not in given and not key.startswith(unread))
 
 

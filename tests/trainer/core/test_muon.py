@@ -67,7 +67,7 @@ def test_pretrained_weights_keep_the_rate_and_the_decay_of_their_config(tmp_path
     assert (config[RATE], config[DECAY]) == (2e-4, 0)
 
 
-@pytest.mark.parametrize("began_with", [{}, {RATE: 0.032, DECAY: 0.03, "roles_by_use": False}, {B2: 0.95}], ids=str)
+@pytest.mark.parametrize("began_with", [{}, {RATE: 0.032, DECAY: 0.03}, {B2: 0.95}], ids=str)
 def test_a_stored_run_keeps_its_values_also_if_it_is_extended(began_with):
     stored = as_json(with_defaults(config="lm")) | began_with
     assert as_json(with_defaults(stored, config="lm", steps=9000)) == stored | {"steps": 9000}

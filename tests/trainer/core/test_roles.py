@@ -12,7 +12,6 @@ import pytest
 from flax import linen, nnx
 
 import crossover_jax as cj
-from crossover_jax.deprecated import roles_by_name
 from crossover_jax.trainer import Preempted, Task, Variables, checkpoints, models, tasks
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at
@@ -96,7 +95,11 @@ def test_the_models_of_plain_loops(name):
 
 
 def assert_decay_as_by_names(task):
-    assert cj.decay_mask(task.roles)(params_of(task)) == roles_by_name.matrices(params_of(task))
+    expected = {
+        name: x.ndim > 1 and not name.endswith(("norm", "bias", "scale"))
+        for name, x in by_name(params_of(task)).items()
+    }
+    assert by_name(cj.decay_mask(task.roles)(params_of(task))) == expected
 
 
 DECODER = {
@@ -250,7 +253,6 @@ def misleading_tree():
 @pytest.mark.parametrize("name", ["sgd", "adamw", "gossip_adamw", "lars", "gossip_lars", "muon"])
 def test_each_optimizer_decays_by_roles(name):
     config = config_of(optimizer=name, num_workers=1, **{f"{name}__weight_decay": 0.5})
-    config.muon.version = 2
     optimizer, params = make_optimizer(config, 10, roles=MISLEADING), misleading_tree()
     updates, _ = optimizer.update(jax.tree.map(np.zeros_like, params), optimizer.init(params), params)
     for leaf, update in updates.items():

@@ -8,6 +8,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax import trainer
 from crossover_jax.backends import cpu_hosts
+from crossover_jax.migrations.configs import migrate_whole_config
 from crossover_jax.trainer import loop
 from crossover_jax.trainer.checkpoints.model import read_model, restore
 from crossover_jax.trainer.settings.checks import complete_recorded_values
@@ -39,7 +40,7 @@ def test_a_new_run_streams_where_that_suits_but_not_between_cpu_hosts(keys, stre
     def resolved():
         return resolve(configured(RUN | keys), choose_sizes=lambda config: config).diloco
 
-    assert (resolved().stream, resolved().keep_zeros, resolved().refuse_outliers) == (streams, True, True)
+    assert (resolved().stream, resolved().refuse_outliers) == (streams, True)
     monkeypatch.setattr(cpu_hosts, "are_in_use", lambda: True)
     assert not resolved().stream
 
@@ -48,9 +49,11 @@ def test_error_feedback_that_diverges_is_refused_unless_the_run_has_begun_with_i
     config = configured(RUN | {"diloco.error_decay": 1.0})
     with pytest.raises(ValueError, match=r"`config.diloco.error_decay` must be at most 0.95 with the wire int2, got 1"):
         resolve(config, choose_sizes=lambda config: config)
-    stored = StoredSettings(complete_recorded_values({"algorithm": "diloco", "diloco.error_decay": 1.0}))
+    stored = StoredSettings(
+        complete_recorded_values(migrate_whole_config({"algorithm": "diloco", "diloco.error_decay": 1.0}))
+    )
     keys = resolve(config, choose_sizes=lambda config: config, recorded=stored).diloco
-    assert (keys.stream, keys.keep_zeros, keys.refuse_outliers) == (False, False, False)
+    assert (keys.stream, keys.refuse_outliers) == (False, False)
 
 
 class Killed(Exception):

@@ -23,7 +23,6 @@ from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.defaults import take_new_defaults
 from crossover_jax.trainer.settings.muon import with_muon_defaults
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import StoredSettings
@@ -74,7 +73,6 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
         expected = traced(cj.advised(opt, advice, relative=True))
     config = load_config(num_workers=4)
     config.update_from_flattened_dict(link.advice_to_keys(advice, config))
-    take_new_defaults(config)
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
     config = parse_command("--config=lm", "--config.num_workers=4", *format_flags(advice).split())
     assert traced(make_algorithm(resolve_for_hosts(config), opt, PARAMS)) == expected
@@ -126,7 +124,7 @@ STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True,
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [
-        ({}, STUDIED | {"optimizer": "gossip_adamw", "gossip_adamw.sketch": True, RATE: 4e-3}),
+        ({}, STUDIED | {"optimizer": "gossip_adamw", RATE: 4e-3}),
         ({"num_workers": 2}, STUDIED),
         ({"crossover.wire": "int8"}, STUDIED | {"crossover.wire": "int8"}),
         ({"link": "100kbit", "algorithm": "crossover"}, STUDIED | {"algorithm": "crossover"}),

@@ -14,7 +14,7 @@ from tests.trainer.settings.resolving import ROOT, parse_command
 
 OVERLAPPED = {"algorithm": "crossover_overlap", "crossover_overlap.wire": "int8", "crossover_overlap.all_pairs": True}
 BLOCKING = {"algorithm": "multi_gossip", "multi_gossip.wire": "int8"}
-SKETCHED = {"optimizer": "gossip_adamw", "gossip_adamw.sketch": True}
+CORRECTED = {"optimizer": "gossip_adamw"}
 MEASURED = "gossip_adamw.measured"
 
 
@@ -30,7 +30,7 @@ def stored(config):
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--config=lm", OVERLAPPED | SKETCHED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": 4}),
+        ("--config=lm", OVERLAPPED | CORRECTED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": 4}),
         ("--config=lm --num_workers=16", OVERLAPPED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": 8}),
         (
             "--config=lm --num_workers=16 --config.mean_rank=0",
@@ -47,7 +47,7 @@ def stored(config):
         ("--model=mlp", BLOCKING | {"multi_gossip.rounds": 1}),
         ("--model=mlp --optimizer=lars --num_workers=16", BLOCKING | {"multi_gossip.rounds": 3, "mean_rank": 0}),
         ("--model=mlp --optimizer=optax:sgd --config.optimizer_options.momentum=0.9", BLOCKING),
-        ("--config=lm --num_workers=256 --batch_size=256", BLOCKING | SKETCHED),
+        ("--config=lm --num_workers=256 --batch_size=256", BLOCKING | CORRECTED),
     ],
 )
 def test_a_new_run_takes_the_advice_and_keeps_it_in_one_process(flags, expected, capsys):

@@ -41,7 +41,7 @@ TEXT = {"model": "decoder", "data": "book.txt"}
         (TASK, {"label_smoothing": 0.1, "lora.rank": 2, "model.options.depth": 3, "dataset.augment": True}, False),
         (TASK | {"num_workers": 1}, {"crossover.wire": "int8", "algorithm": "crossover"}, False),
         (IMAGES | {"gossip_adamw.b2": 0.5}, {"adamw.b2": 0.9, "dataset.held_out": 0.3, "model.base": "b"}, False),
-        (TEXT, {"dataset.classes": "a,b", "model.revision": "v2", "narrow_reference": False}, False),
+        (TEXT, {"dataset.classes": "a,b", "model.revision": "v2"}, False),
     ],
 )
 def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, tmp_path, monkeypatch, capsys):

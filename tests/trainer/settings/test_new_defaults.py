@@ -1,4 +1,4 @@
-"""New runs take sketches, and peers by their number of workers. Stored runs go on as they began."""
+"""New runs take peers by their number of workers. Stored runs go on as they began."""
 
 import pytest
 
@@ -8,22 +8,13 @@ from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.stored import read_stored_settings
 from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
 
-SKETCH, PEERS = "gossip_adamw.sketch", "crossover_overlap.peers"
+PEERS = "crossover_overlap.peers"
 OVERLAP = "--config=lm --algorithm=crossover_overlap"
 
 
 def resume(command, stored, **options):
     recorded = read_stored_settings(parse_record({"config": stored, "provenance": {}}), **options)
     return as_json(resolve_for_hosts(parse_command(*command.split()), recorded=recorded))
-
-
-@pytest.mark.parametrize("command", ["--optimizer=gossip_adamw", "--task=mine.py", OVERLAP])
-def test_only_new_runs_take_sketches(command):
-    new = as_json(resolve_for_hosts(parse_command(*command.split())))
-    assert (new["optimizer"], new[SKETCH]) == ("gossip_adamw", True)
-    assert resume(command, new) == new
-    assert resume(command, {key: new[key] for key in new if key != SKETCH}) == new | {SKETCH: False}
-    assert not resolve_for_hosts(parse_command(*command.split(), f"--config.{SKETCH}=False"))[SKETCH]
 
 
 @pytest.mark.parametrize(("num_workers", "peers", "resized"), [(8, 1, 16), (16, 3, 8)])
@@ -40,7 +31,7 @@ def test_a_run_takes_and_drops_both_with_its_algorithm():
     exact = "--config=lm --algorithm=allreduce"
     first = as_json(resolve_for_hosts(parse_command(*exact.split())))
     second = resume(OVERLAP, first, may_change=["algorithm"])
-    assert (second[SKETCH], second[PEERS]) == (True, 1)
+    assert (second["optimizer"], second[PEERS]) == ("gossip_adamw", 1)
     assert resume(exact, second, may_change=["algorithm"]) == first
     check_config(first, second, Resume(allow=["algorithm"]))
     check_config(second, first, Resume(allow=["algorithm"]))

@@ -7,6 +7,7 @@ import sysconfig
 
 import pytest
 
+from crossover_jax.migrations.configs import NOW_TRUE, migrate_config
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
@@ -24,7 +25,7 @@ RECORDED = dict(map(json.loads, (make.HERE / "resolved_0.9.jsonl").read_text().s
 
 
 def resolve_case(case):
-    """Return the values of "NAME new", "NAME resumed" or "HOSTS FLAGS" that differ from the defaults of 0.9."""
+    """Return the values of "NAME new", "NAME resumed" or "HOSTS FLAGS" under the keys that 0.9 had."""
     name, *words = case.split()
     record = None
     if name in COMMANDS:
@@ -40,22 +41,20 @@ def resolve_case(case):
     values["dataset.data_dir"] = values["dataset.data_dir"].replace(sysconfig.get_path("stdlib"), "STDLIB")
     if record is None:
         values["dataset.date"] = None
-    released = [key for key in values if key in DEFAULTS or "options." in key]
-    return {key: values[key] for key in released if values[key] != DEFAULTS.get(key)}
+    return {key: value for key, value in values.items() if key in DEFAULTS or "options." in key}
 
 
-@pytest.mark.filterwarnings("ignore:.*is a key of version 0.1")
 @pytest.mark.parametrize("case", slow_except(list(RECORDED), *list(RECORDED)[::7]))
 def test_a_command_resolves_as_in_version_0_9(case, tmp_path, monkeypatch):
     (tmp_path / "empty").mkdir()
     monkeypatch.chdir(tmp_path / "empty")
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
-    expected = dict(RECORDED[case])
+    expected = migrate_config(DEFAULTS | RECORDED[case])
     is_new_overlap = expected.get("algorithm") == "crossover_overlap" and not case.endswith("resumed")
     if is_new_overlap:
         expected["crossover_overlap.peers"] = 1
-    if expected.get("dataset.reader_version") == 3 and not case.endswith("resumed"):
-        expected["dataset.reader_version"] = 4
+    if not case.endswith("resumed"):
+        expected |= dict.fromkeys(NOW_TRUE, True)
     if re.fullmatch(r"(3|16) --config=\w+", case):  # between hosts, the old default now needs its name
         case += " --algorithm=crossover"
     assert resolve_case(case) == expected

@@ -5,19 +5,18 @@ import itertools
 import json
 import pathlib
 import random
-import shlex
 
 import pytest
 import yaml
 
 from crossover_jax.trainer import load_config
-from crossover_jax.trainer.configs.config import basis, settings
+from crossover_jax.trainer.configs.config import settings
 from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, KEYS, SHORT, key_in_effect
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
 from crossover_jax.trainer.settings.effects import find_ignored_settings
 from tests.cases import slow_except
-from tests.trainer.settings.resolving import ROOT, get_stable_values, parse_command, resolve_for_hosts, store
+from tests.trainer.settings.resolving import get_stable_values, parse_command, resolve_for_hosts, store
 
 STARTS = [
     {"config": "fashion_mnist"},
@@ -173,29 +172,3 @@ def test_an_edit_of_a_run_s_config_is_the_user_s():
     edits = {"batch_size": 64, "gossip_adamw.b2": 0.9, "algorithm": "allreduce"}
     path.write_text(json.dumps(json.loads(path.read_text()) | edits))
     assert get_stable_values(load_config(path)) == get_stable_values(load_config(**STARTS[6], **edits))
-
-
-RELEASED = [json.loads(line) for line in (ROOT / "tests/released/resolved_0.4.jsonl").read_text().splitlines()]
-
-
-@pytest.mark.parametrize("case", RELEASED, ids=lambda case: f"{case['command']} on {case['hosts']}")
-def test_shipped_configs_and_documented_commands_resolve_as_in_version_0_4(case):
-    defaults = json.loads((ROOT / "tests/released/trainer_0.4.json").read_text())["config"]
-    command, *words = shlex.split(case["command"])
-    config = parse_command(*words)
-    values = get_stable_values(config, hosts=case["hosts"], is_island=command == "island")
-    defaults["checkpoint.every"] = -1  # a new default: by time, where nobody has set a number of steps
-    if values["dataset.name"] == "files":
-        defaults["dataset.reader_version"] = 4
-    if "--model=resnet" in words:  # pretrained
-        new_defaults = {"model.options.norm": "frozen", "schedule.learning_rate": 1e-4}
-    elif basis(config).preset == "task":
-        new_defaults = {"schedule.learning_rate": 4e-3}
-        if values["num_workers"] > 1:
-            new_defaults |= {"optimizer": "gossip_adamw", "gossip_adamw.b2": 0.999, "gossip_adamw.weight_decay": 0.01}
-            new_defaults |= {key: defaults[key] for key in ("adamw.b2", "adamw.weight_decay")}
-    else:
-        new_defaults = {}
-    new_keys = DEFAULTS.keys() - defaults.keys()
-    expected = defaults | case["changes"] | new_defaults
-    assert {key: value for key, value in values.items() if key not in new_keys} == expected

@@ -70,41 +70,25 @@ def test_an_assigned_dict_leaves_the_other_keys_of_its_group():
 
 
 @pytest.mark.parametrize(
-    ("command", "assigned", "began_with"),
+    ("command", "began_with"),
     [
-        ({"config": "decoder", "optimizer": "gossip_adamw"}, {}, {"gossip_adamw.b2": 0.99}),
-        ({"optimizer": "oracle_adamw"}, {}, {"oracle_adamw.b2": 0.99}),
-        ({"optimizer": "gossip_adamw", "adamw.b2": 0.95}, {}, {"gossip_adamw.b2": 0.99}),
-        ({"config": "lm"}, {"adamw": {"b1": 0.8}}, {"adamw.b2": 0.95, "adamw.weight_decay": 5e-4}),
-        ({"config": "lm", "adamw.b2": 0.9}, {"adamw": {"b1": 0.8}}, {"adamw.b2": 0.95}),
-        ({"config": "lm"}, {"crossover": {"wire": "int4"}}, {"crossover.rounds": 1}),
-        ({"data": "photos"}, {"adamw": {"b1": 0.8}}, {"gossip_adamw.b2": 0.99, "gossip_adamw.weight_decay": 5e-4}),
+        ({"config": "decoder", "optimizer": "gossip_adamw"}, {"gossip_adamw.b2": 0.99}),
+        ({"optimizer": "oracle_adamw"}, {"oracle_adamw.b2": 0.99}),
+        ({"optimizer": "gossip_adamw", "adamw.b2": 0.95}, {"gossip_adamw.b2": 0.99}),
         (
             {"task": "mine.py"},
-            {},
             {"optimizer": "adamw", "schedule.learning_rate": 1e-3, "adamw.b2": 0.999, "adamw.weight_decay": 0.01}
-            | {"gossip_adamw.b2": 0.99, "gossip_adamw.weight_decay": 5e-4, "task_version": 2}
-            | {"gossip_adamw.sketch": False},
+            | {"gossip_adamw.b2": 0.99, "gossip_adamw.weight_decay": 5e-4},
         ),
     ],
-    ids=range(8),
+    ids=range(4),
 )
-def test_a_run_of_version_0_5_resumes_as_it_began(command, assigned, began_with):
+def test_a_run_resumes_with_the_hyperparameters_that_it_began_with(command, began_with):
     config = load_config(**command)
-    for group, values in assigned.items():
-        config[group] = values
     new = resolve_for_hosts(config)
     stored = as_json(new) | began_with
     assert stored != as_json(new)
     assert as_json(resolve_for_hosts(config, recorded=StoredSettings(stored, given_values(new)))) == stored
-
-
-def test_a_default_that_version_0_5_forgot_beside_an_assigned_dict_stays_without_effect_on_resume():
-    stored = get_stable_values(load_config(data="photos"), hosts=1)
-    config = load_config(data="photos", gossip_adamw={"b2": 0.99})
-    config.inner = {"tensor": 1}
-    assert resolve_for_hosts(config, hosts=1).adamw.b2 == 0.99
-    assert resolve_for_hosts(config, hosts=1, recorded=StoredSettings(stored, {})).adamw.b2 == 0.999
 
 
 NUMBERS = [key for key in DEFAULTS if KEYS[key].value_type in (int, float)]

@@ -1,0 +1,62 @@
+"""Converts stored configs, which are flat dicts with dotted keys, and a run's origins.json."""
+
+from collections.abc import Mapping
+from typing import Any
+
+Values = Mapping[str, Any]
+
+# These selected the behaviour of an earlier release. A stored run goes on by today's rules.
+REMOVED = (
+    *("task_version", "roles_by_use", "narrow_reference", "gossip_adamw.sketch", "diloco.keep_zeros"),
+    *("dataset.reader_version", "dataset.requires_test"),
+)
+# What runs did before a key existed, if that is not its default.
+UNRECORDED = {
+    "sample_eval_workers": False,
+    "lora.check_end_of_turn": False,
+    "master_weights": False,
+    "weighting": "speed",
+    "crossover.all_pairs": False,
+    "crossover_overlap.all_pairs": False,
+    "diloco.refuse_outliers": False,
+}
+# The keys whose default was False up to version 0.12, with the settings of the runs that read them.
+NOW_TRUE: Mapping[str, Values] = {
+    "crossover.all_pairs": {"algorithm": "crossover", "crossover.during": True},
+    "crossover_overlap.all_pairs": {"algorithm": "crossover_overlap"},
+    "diloco.refuse_outliers": {"algorithm": "diloco"},
+}
+
+
+def migrate_config(values: Values) -> dict[str, Any]:
+    """Return today's keys and values for a stored config, or for a part of one.
+
+    >>> migrate_config({"algorithm": "sgp", "diloco.refuse_outliers": False, "muon.version": 1, "task_version": 2})
+    {'algorithm': 'sgp', 'diloco.refuse_outliers': True, 'muon.version': 2}
+    """
+    config = {key: value for key, value in values.items() if key not in REMOVED}
+    if config.get("muon.version") == 1:
+        config["muon.version"] = 2
+    for key, settings in NOW_TRUE.items():
+        if key in config and any(config.get(name, value) != value for name, value in settings.items()):
+            config[key] = True  # a run must leave the keys that it does not read at their defaults
+    return config
+
+
+def migrate_whole_config(values: Values, *, is_island: bool = False) -> dict[str, Any]:
+    """Migrate a run's config, and add the later keys whose defaults would change the run."""
+    of_islands = {"diloco.refuse_outliers": True} if is_island else {}
+    return migrate_config({**UNRECORDED, **of_islands, **values})
+
+
+def migrate_origins(content: Values) -> dict[str, Any]:
+    """Migrate the content of an origins.json, as `migrate_config` does the config.json beside it."""
+    values = migrate_config({key: entry.get("value") for key, entry in content["keys"].items()})
+    keys = {key: entry for key, entry in content["keys"].items() if key in values}
+    for key, default in {**dict.fromkeys(NOW_TRUE, True), "muon.version": 2}.items():
+        if key in keys:
+            keys[key] = keys[key] | {"value": values[key]}
+            original = keys[key].get("replaced", keys[key])
+            if original["origin"] == "default" or (key == "muon.version" and original["value"] == 1):
+                keys[key]["replaced"] = {"value": default, "origin": "default", "is_open": True}
+    return {**content, "keys": keys}
