@@ -18,7 +18,15 @@ from tests.trainer.documents.reading import EOS, jsonl, load, load_whole_file, m
 from tests.trainer.hub_server import hub as hub
 
 CHATS = [{"messages": [user(f"Double {number}"), assistant(str(2 * number))], "id": number} for number in range(40)]
-SENTENCES = {"cp1251": "Где причал?", "gbk": "码头在北边。", "shift_jis": "これはペンです", "cp850": "Café für alle"}
+SENTENCES = {
+    "cp1250": ["Dzień dobry, jak się masz? Było miło.", "Příliš těžké, děkuji."],
+    "cp1251": ["Где причал?"],
+    "cp1254": ["İskele kuzeyde değil."],
+    "gbk": ["码头在北边。"],
+    "shift_jis": ["これはペンです"],
+    "mac_roman": ["Café für alle"],
+    "cp850": ["Café für alle"],
+}
 
 
 def test_a_table_that_excel_saved_in_western_europe_is_read_with_a_word_to_check(tmp_path, capsys, monkeypatch):
@@ -30,7 +38,19 @@ def test_a_table_that_excel_saved_in_western_europe_is_read_with_a_word_to_check
     assert re.search("warning: 1 file .* cp1252: .*line 3: if 'Größe' is not", capsys.readouterr().out)
 
 
-@pytest.mark.parametrize(("encoding", "text"), SENTENCES.items())
+@pytest.mark.parametrize("text", ["£5", "20°C", "½ ± ¼", "© 2020"])
+def test_a_short_western_file_of_symbols_is_read(text, tmp_path):
+    assert texts(load_whole_file(write_data_file(tmp_path / "a.csv", f"text\n{text}".encode("cp1252")))) == [text]
+
+
+def test_another_code_page_is_refused_far_into_a_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(sources, "BLOCK", 8)
+    path = write_data_file(tmp_path / "a.txt", ("Café\n" + "plain\n" * 20 + "Było miło").encode("cp1250"))
+    with pytest.raises(ValueError, match=r"line 22: .*--config\.dataset\.encoding"):
+        load_whole_file(path)
+
+
+@pytest.mark.parametrize(("encoding", "text"), [(name, text) for name in SENTENCES for text in SENTENCES[name]])
 def test_another_code_page_is_refused_until_it_is_named(encoding, text, tmp_path):
     write_data_file(tmp_path / "a.csv", f"text\n{text}".encode(encoding))
     write_data_file(tmp_path / "b.csv", f"text\n{text}")
@@ -39,14 +59,7 @@ def test_another_code_page_is_refused_until_it_is_named(encoding, text, tmp_path
     assert texts(load_whole_file(tmp_path, encoding=encoding)) == [text, text]
 
 
-def test_a_code_page_that_resembles_windows_1252_shows_in_the_warning(tmp_path, capsys):
-    path = write_data_file(tmp_path / "a.csv", "text\nDzień dobry".encode("cp1250"))
-    load_whole_file(path)
-    assert "line 2: if 'Dzieñ' is not what it says" in capsys.readouterr().out
-    assert texts(load_whole_file(path, encoding="cp1250")) == ["Dzień dobry"]
-
-
-@pytest.mark.parametrize("content", [b"caf\xc3\xa9 \xff", b"caf\xc3"])
+@pytest.mark.parametrize("content", [b"caf\xc3\xa9 \xff", b"\xe9 caf\xc3\xa9", b"caf\xc3"])
 def test_damaged_utf8_is_not_taken_for_a_code_page(content, tmp_path):
     with pytest.raises(ValueError, match="must be Unicode"):
         load_whole_file(write_data_file(tmp_path / "a.txt", content))

@@ -1,10 +1,26 @@
 """Tells UTF-8 from legacy code pages, in which Excel saves CSV files without declaring the encoding."""
 
 import codecs
-
-import charset_normalizer
+import re
 
 WESTERN = "cp1252"
+# Matches the garbage that other code pages, or damaged UTF-8, give when decoded as Windows-1252. charset_normalizer
+# does not serve: alone, Windows-1252 passes for most Polish or Turkish text; among rivals, it loses on half of all
+# Western samples; and either way "£5" is refused. The pattern starts at a non-ASCII character and looks back, so that
+# `re` skips ASCII quickly.
+NOT_WESTERN = re.compile(
+    r"""
+    [\x80-\uffff] (?:
+      (?<=[\u00c0-\u00ff]{4}) | (?<=\b[\u00c0-\u00ff]{3})\b      # Cyrillic, Greek, Hebrew, Arabic
+    | (?<=[\u00a1-\u00ff]{5}) | (?<=[ƒˆ\u02dc¤¦¨¬¯\u00b8])       # Chinese, Japanese, Korean
+    | (?<=\u201a.\u201a) | (?<=[ÂÃ][\u00a0-\u00bf]|â€)           # Japanese; UTF-8
+    | (?<=[ýþðÝÞÐ]) | (?<=ì)[a-z] | (?<=ø[íáì]) | (?<=\bè)[a-z]{3}  # Turkish, Czech
+    | (?<=[a-z][¹³¿¾\u201a„†‡‰])[a-z] | (?<=[a-z]{2}[¹³ñ])\b(?<!m³) | (?<=\bsiê)\b  # Polish; DOS
+    | (?<=[a-z][À-ÖØ-ÞŠŒŽŸ])                                     # the classic Mac OS
+    )
+    """,
+    re.VERBOSE,
+)
 EXAMPLES = "cp1252 (Western Europe), cp1250 (Central Europe), cp1251 (Cyrillic), gbk, shift_jis or mac_roman"
 
 
@@ -19,11 +35,6 @@ def normalize_encoding(encoding: str | None) -> str | None:
             f"`config.dataset.encoding` must be an encoding of text, got {encoding!r}: name one such as {EXAMPLES}."
         ) from None
     return codecs.lookup(encoding).name
-
-
-def is_western(sample: bytes) -> bool:
-    """Return whether bytes are plausible as Windows-1252. Other code pages are not guessed: they are often confused."""
-    return charset_normalizer.from_bytes(sample, cp_isolation=[WESTERN]).best() is not None
 
 
 def is_utf8(block: bytes, *, strictly: bool) -> bool:

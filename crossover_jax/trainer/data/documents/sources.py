@@ -122,6 +122,7 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
     if name == "utf-8" and encoding is not None and not _is_code_page(encoding):
         name = encoding
     is_undecided = name == "utf-8" and encoding != "utf-8"  # as long as all bytes are ASCII
+    is_guess = False
     decoder = codecs.getincrementaldecoder(name)()
     newlines = io.IncrementalNewlineDecoder(None, translate=True)
     line = 1
@@ -130,8 +131,11 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
             is_undecided = False
             block += b"".join(itertools.islice(blocks, 3))  # the block may end inside its first non-ASCII character
             if not code_pages.is_utf8(block, strictly=encoding is not None):
-                name = encoding or _guess_encoding(block, line, account)
+                name = encoding or code_pages.WESTERN
+                is_guess = encoding is None
                 decoder = codecs.getincrementaldecoder(name)()
+                if is_guess and account is not None:
+                    _warn_of_guessed_encoding(block.decode(name, "replace"), line, account)
         try:
             text = newlines.decode(decoder.decode(block, final=not block), final=not block)
         except UnicodeDecodeError as error:
@@ -142,6 +146,9 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
         if "\0" in text:
             line += text.count("\n", 0, text.index("\0"))
             raise BadInput("the file must be text, and has a zero byte: unpack it, or save it as UTF-8", line)
+        if is_guess and (garbled := code_pages.NOT_WESTERN.search(text)):
+            sample = text[max(garbled.start() - 10, 0) : garbled.end() + 10]
+            raise _make_encoding_error(f"as {name} it reads {sample!r}", line + text.count("\n", 0, garbled.start()))
         if text:
             yield text
         if not block:
@@ -156,19 +163,12 @@ def _is_code_page(encoding: str) -> bool:
     return sample.decode(encoding, "replace") == sample.decode()
 
 
-def _guess_encoding(block: bytes, line: int, account: Account | None) -> str:
-    """Return Windows-1252, with a warning that shows a word to check, or raise `BadInput` if it does not fit."""
-    name = code_pages.WESTERN
-    text = block.decode(name, "replace")
+def _warn_of_guessed_encoding(text: str, line: int, account: Account) -> None:
     word = re.search(r"\w{0,20}[^\x00-\x7f]\w{0,20}", text)
     assert word is not None
+    advice = f"if {word[0]!r} is not what it says, name another with --config.dataset.encoding"
     line += text.count("\n", 0, word.start())
-    if not code_pages.is_western(block):
-        raise _make_encoding_error(f"as {name} it reads {word[0]!r}", line)
-    if account is not None:
-        advice = f"if {word[0]!r} is not what it says, name another with --config.dataset.encoding"
-        account.warn("file", f"not in UTF-8, and read in the encoding {name}", line, advice=advice)
-    return name
+    account.warn("file", f"not in UTF-8, and read in the encoding {code_pages.WESTERN}", line, advice=advice)
 
 
 def _make_encoding_error(evidence: str, line: int) -> BadInput:
