@@ -46,7 +46,6 @@ def gossip_adamw(
     mu_dtype: DTypeLike | None = None,
     nesterov: bool = False,
     sketch: bool = False,
-    signed: bool = False,
     measured: bool = False,
     axis: str | None = None,
 ) -> optax.GradientTransformation:
@@ -69,7 +68,6 @@ def gossip_adamw(
       nesterov: use Nesterov's momentum, as `optax.nadamw` does.
       sketch: keep small sketches of earlier gradients instead of a copy of the last one. Take it for new runs, as the
         trainer does. It is off by default only so that stored states keep their shapes.
-      signed: use the estimate of versions up to 0.9, which takes an oscillation for noise, to repeat their runs.
       measured: measure the noise between the workers, as `crossover_adamw` does, by an all-reduce of at most 34 numbers
         per leaf at every step. That is more accurate than one worker's estimate. The state is that of `sketch`.
       axis: with `measured`, the named axis of the workers; by default that of `per_worker`, or else "worker".
@@ -82,7 +80,7 @@ def gossip_adamw(
     >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8, sketch=True), num_workers=8)
     >>> state = algorithm.init({"w": jnp.zeros((100, 100))})
     """
-    options: dict[str, Any] = {"sketch": sketch, "signed": signed, "measured": measured, "axis": axis}
+    options: dict[str, Any] = {"sketch": sketch, "measured": measured, "axis": axis}
     adam = scale_by_gossip_adam(
         num_workers, b1, b2, eps, eps_root=eps_root, mu_dtype=mu_dtype, nesterov=nesterov, **options
     )
@@ -102,7 +100,6 @@ def scale_by_gossip_adam(
     mu_dtype: DTypeLike | None = None,
     nesterov: bool = False,
     sketch: bool = False,
-    signed: bool = False,
     measured: bool = False,
     axis: str | None = None,
 ) -> optax.GradientTransformation:
@@ -121,8 +118,7 @@ def scale_by_gossip_adam(
 
     With `sketch`, random projections of each leaf onto at most 4,096 values replace that gradient in the state, and q_t
     comes from the products with two earlier gradients (`sketches.estimate_signal_share`). It counts a steady μ once,
-    and an oscillation of any period up to twice. With `signed`, q_t = g_t · g_(t−1). That is unbiased for a steady μ,
-    but feeds an oscillation with √n times longer steps.
+    and an oscillation of any period up to twice.
 
     These estimates are wrong if the workers' gradients differ by more than batch noise (private data). With `measured`,
     q_t comes instead from the mean of a few projections over the workers on `axis`, a step late
@@ -150,9 +146,6 @@ def scale_by_gossip_adam(
             'pass `static_args="num_workers"` to `optax.inject_hyperparams`.'
         )
     at_least(1, num_workers=num_workers)
-    if signed and (sketch or measured):
-        other = "sketch" if sketch else "measured"
-        raise ValueError(f"`signed` needs the whole previous gradient, got `{other}=True`: leave out one of the two.")
     sketch, measured = sketch or measured, measured and num_workers > 1
 
     def init(params: PyTree) -> ScaleByGossipAdamState:
@@ -175,8 +168,6 @@ def scale_by_gossip_adam(
                 q = last
             elif sketch:
                 q = estimate_signal_share(last, num_workers) * inner_product(grad, grad)
-            elif signed:
-                q = inner_product(grad, last)
             else:
                 q = jnp.minimum(2 * jnp.abs(inner_product(grad, last)), inner_product(grad, grad))
             return b2 * signal + (1 - b2) * q

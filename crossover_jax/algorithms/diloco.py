@@ -63,7 +63,6 @@ def diloco(
     delay: int = 2,
     wire: str | None = "int2",
     error_decay: float = 0.9,
-    keep_zeros: bool = True,
     refuse_outliers: bool = True,
     axis: str | None = None,
     leaves: Leaves = None,
@@ -108,7 +107,6 @@ def diloco(
         The other wires are those of `gossip`. None: no quantization.
       error_decay: what quantization leaves out is added to the next change, times this. 0: no error feedback.
         Above 0.95, "int1" and "int2" diverge, and a warning says so.
-      keep_zeros: a weight that no worker changes stays as it is. False: "int1" and "int2" send zero as a small value.
       refuse_outliers: leave a change out of the mean if it is not finite, or far above both the other workers' and
         the earlier ones; docs/design.md has the bounds, and `count_refusals` counts. With `stream`, a
         worker that is `every` times above the bound is reset to φ at once, and any other segment by segment. False:
@@ -190,7 +188,7 @@ def diloco(
             must_begin_equal(state.slow)
         # A worker is reset at once only if it exceeds the outlier bound `every` times. After a reset its
         # pseudo-gradient covers a single step, so with a lower threshold a lasting fault would pass the outlier test.
-        owners = Owners(all_axes(axis), Wire(wire, keeps_zeros=keep_zeros), specs, far_off=every)
+        owners = Owners(all_axes(axis), Wire(wire), specs, far_off=every)
         outer_step = OuterStep(owners, optimizer, error_decay, refuse_outliers, has_history=step >= 2 * every)
 
         def inner_step(inner_state: PyTree) -> tuple[PyTree, PyTree]:

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -13,10 +12,11 @@ from crossover_jax._base.leaves import PyTree, widened
 MatrixAxes = tuple[int | Sequence[int], int | Sequence[int]]  # input axes and output axes; others are batch axes
 
 
-def equalize_singular_values(
-    matrix_axes: Callable[[PyTree], PyTree] | None = None, *, keep_zeros: bool = True
-) -> optax.GradientTransformation:
+def equalize_singular_values(matrix_axes: Callable[[PyTree], PyTree] | None = None) -> optax.GradientTransformation:
     """Replace each matrix U S Vᵀ of the updates by mean(S) U Vᵀ. It keeps no state.
+
+    Singular values that are zero up to rounding stay zero and do not count in the mean, so weights that no worker has
+    changed do not move.
 
     Chained before the outer optimizer of `diloco`, this is IsoLoCo. It suits an inner AdamW; Muon's steps are already
     of that form. The decomposition is exact and not sharded, so it suits matrices of up to 1,024 rows and columns.
@@ -25,8 +25,6 @@ def equalize_singular_values(
     Args:
       matrix_axes: gives for each leaf of the updates its axes of inputs and of outputs, as optax's
         `MuonDimensionNumbers` do, or None to leave it unchanged. By default all leaves with two axes are matrices.
-      keep_zeros: singular values that are zero up to rounding stay zero, and do not count in the mean. False raises
-        them too, in arbitrary directions, which moves weights that no worker has changed.
 
     Reference: IsoLoCo, arXiv:2607.03011.
 
@@ -40,15 +38,13 @@ def equalize_singular_values(
     def equalize(updates: PyTree, params: PyTree) -> PyTree:
         del params
         if matrix_axes is None:
-            return jax.tree.map(
-                lambda leaf: _equalize_leaf(leaf, (0, 1) if leaf.ndim == 2 else None, keep_zeros), updates
-            )
-        return jax.tree.map(partial(_equalize_leaf, keep_zeros=keep_zeros), updates, matrix_axes(updates))
+            return jax.tree.map(lambda leaf: _equalize_leaf(leaf, (0, 1) if leaf.ndim == 2 else None), updates)
+        return jax.tree.map(_equalize_leaf, updates, matrix_axes(updates))
 
     return optax.stateless(equalize)
 
 
-def _equalize_leaf(leaf: jax.Array, axes: MatrixAxes | None, keep_zeros: bool) -> jax.Array:
+def _equalize_leaf(leaf: jax.Array, axes: MatrixAxes | None) -> jax.Array:
     """Replace the singular values of each matrix in a leaf by their mean."""
     if axes is None or not leaf.size:
         return leaf
@@ -58,11 +54,10 @@ def _equalize_leaf(leaf: jax.Array, axes: MatrixAxes | None, keep_zeros: bool) -
     matrices = moved.reshape(-1, *(math.prod(leaf.shape[axis] for axis in side) for side in (inputs, outputs)))
     left, singular_values, right = jnp.linalg.svd(matrices.astype(widened(leaf.dtype)), full_matrices=False)
     mean = singular_values.mean(-1)
-    if keep_zeros:
-        is_kept = singular_values > max(matrices.shape[1:]) * float(jnp.finfo(mean.dtype).eps) * singular_values[:, :1]
-        mean = mean / jnp.maximum(is_kept.mean(-1, dtype=mean.dtype), 1 / is_kept.shape[1])
-        # Rounding makes all-zero rows and columns slightly nonzero, and the next outer step would amplify that.
-        left = jnp.where(is_kept[:, None] & jnp.any(matrices != 0, axis=2, keepdims=True), left, 0)
-        right = jnp.where(jnp.any(matrices != 0, axis=1, keepdims=True), right, 0)
+    is_kept = singular_values > max(matrices.shape[1:]) * float(jnp.finfo(mean.dtype).eps) * singular_values[:, :1]
+    mean = mean / jnp.maximum(is_kept.mean(-1, dtype=mean.dtype), 1 / is_kept.shape[1])
+    # Rounding makes all-zero rows and columns slightly nonzero, and the next outer step would amplify that.
+    left = jnp.where(is_kept[:, None] & jnp.any(matrices != 0, axis=2, keepdims=True), left, 0)
+    right = jnp.where(jnp.any(matrices != 0, axis=1, keepdims=True), right, 0)
     equalized = mean[:, None, None].astype(left.dtype) * (left @ right)
     return jnp.moveaxis(equalized.reshape(moved.shape), last_axes, inputs + outputs).astype(leaf.dtype)

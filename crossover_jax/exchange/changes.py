@@ -26,7 +26,7 @@ from jaxtyping import Array, Bool, Float, UInt8
 
 from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
 from crossover_jax.exchange.means import BUCKET_BYTES, group_into_buckets
-from crossover_jax.exchange.wire import Seams, Wire, find_seams
+from crossover_jax.exchange.wire import SIGN_BITS, Seams, Wire, find_seams
 
 Rows = list[Array]  # one array per bucket: `[rows, length]`, or `[length]` for a single row
 NORM_BYTES = 2  # each message of a change ends with its norm, as a bfloat16
@@ -73,8 +73,8 @@ class Codec:
         rows = []
         for bucket in self._buckets:
             values = concatenate([leaves[i].reshape(-1) for i in bucket.leaves])
-            # With `keeps_zeros`, a block that contains a zero spends a quantization level on it. So avoid zeros.
-            padding = jnp.finfo(values.dtype).tiny if self._wire.keeps_zeros else 0
+            # In int1 and int2, a block that contains a zero spends a quantization level on it. So avoid zeros.
+            padding = jnp.finfo(values.dtype).tiny if self._wire.name in SIGN_BITS else 0
             missing = self.num_owners * bucket.row.size - values.size
             rows.append(jnp.pad(values, (0, missing), constant_values=padding).reshape(self.num_owners, -1))
         return rows

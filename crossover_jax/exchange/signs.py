@@ -17,38 +17,33 @@ THRESHOLD = 1.25
 ZERO_THRESHOLD = 0.75  # the same threshold for a choice between zero and one magnitude; the optimum is 0.77
 
 
-def to_codes(blocks: Array, mask: Array, bits: int, keeps_zeros: bool = False) -> tuple[Array, Array]:
+def to_codes(blocks: Array, mask: Array, bits: int) -> tuple[Array, Array]:
     """Quantize blocks of values to one or two bits, and return the codes and each block's magnitudes.
 
     A code's lowest bit is its sign. The magnitudes are `[blocks, bits]`, in bfloat16.
 
-    By default no code decodes to zero. With `keeps_zeros`, a block that contains zeros uses zero as its small magnitude
-    (two bits), or in place of one of the signs (one bit).
+    Only in a block that contains zeros does a code decode to zero: as its small magnitude (two bits), or in place of
+    one of the signs (one bit).
 
     >>> blocks, mask = jnp.array([[1.0, -3.0, -8.0], [0.0, 4.0, -6.0]]), jnp.ones((2, 3), bool)
-    >>> codes, magnitudes = to_codes(blocks, mask, bits=2, keeps_zeros=True)
+    >>> codes, magnitudes = to_codes(blocks, mask, bits=2)
     >>> codes.tolist(), magnitudes.tolist()
     ([[0, 1, 3], [0, 2, 3]], [[2.0, 8.0], [0.0, 5.0]])
     """
     sizes = jnp.abs(blocks)
     codes = (mask & (blocks < 0)).astype(jnp.uint8)
     magnitudes = _masked_mean(sizes, mask)
-    if bits == 1 and keeps_zeros:
-        has_zeros = jnp.any(mask & (sizes == 0), axis=1, keepdims=True)
+    threshold = THRESHOLD * magnitudes
+    has_zeros = jnp.any(mask & (sizes == 0), axis=1, keepdims=True)
+    if bits == 1:
         sparse_codes, sparse_magnitudes = _quantize_sparse(blocks, mask)
         return jnp.where(has_zeros, sparse_codes, codes), jnp.where(
             has_zeros, sparse_magnitudes, _clip_to_bfloat16(magnitudes)
         )
-    if bits == 2:
-        threshold = THRESHOLD * magnitudes
-        is_nonzero = mask
-        if keeps_zeros:
-            has_zeros = jnp.any(mask & (sizes == 0), axis=1, keepdims=True)
-            threshold = jnp.where(has_zeros, ZERO_THRESHOLD * _masked_mean(sizes, mask & (sizes > 0)), threshold)
-            is_nonzero = mask & ~has_zeros
-        is_large = mask & (sizes > threshold)
-        codes = codes | (is_large.astype(jnp.uint8) << 1)
-        magnitudes = jnp.concatenate([_masked_mean(sizes, is_nonzero & ~is_large), _masked_mean(sizes, is_large)], 1)
+    threshold = jnp.where(has_zeros, ZERO_THRESHOLD * _masked_mean(sizes, mask & (sizes > 0)), threshold)
+    is_nonzero, is_large = mask & ~has_zeros, mask & (sizes > threshold)
+    codes = codes | (is_large.astype(jnp.uint8) << 1)
+    magnitudes = jnp.concatenate([_masked_mean(sizes, is_nonzero & ~is_large), _masked_mean(sizes, is_large)], 1)
     return codes, _clip_to_bfloat16(magnitudes)
 
 

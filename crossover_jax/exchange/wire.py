@@ -109,7 +109,6 @@ class Wire(NamedTuple):
     name: str | None = None
     toward_zero: bool = False
     seams: Seams | None = None  # the leaf boundaries in one message; they matter only for integers' scales
-    keeps_zeros: bool = False  # int1 and int2 send zeros as zeros, as all other wires do
     keeps_nans: bool = False  # int8 and int4 decode a message with a NaN as all NaN, instead of sending a zero for it
 
     def with_seams(self, starts: Iterable[int]) -> "Wire":
@@ -206,7 +205,7 @@ class Wire(NamedTuple):
         """Quantize a vector to one or two bits per value, and pack it into bytes."""
         blocks = _finite_blocks(x)
         is_value = _to_blocks(jnp.ones(x.shape, bool))  # padding would lower the mean magnitudes
-        to_codes = partial(signs.to_codes, bits=bits, keeps_zeros=self.keeps_zeros)
+        to_codes = partial(signs.to_codes, bits=bits)
         if self.seams is None:
             codes, magnitudes = to_codes(blocks, is_value)
         else:

@@ -31,7 +31,7 @@ def adamw(rate: Scalar, b1: float = 0.9) -> optax.GradientTransformation:
 
 def gossip_adam_by_parts(rate: Scalar, axes: int) -> optax.GradientTransformation:
     """`gossip_adamw` with a ratio of signal to noise for each index of a leaf's first `axes`, but never of its last."""
-    inner = scale_by_gossip_adam(WORKERS, signed=True)
+    inner = scale_by_gossip_adam(WORKERS)
 
     def mapped(function: Callable, leaf: jax.Array) -> Callable:
         for _ in range(min(axes, leaf.ndim - 1)):
@@ -55,7 +55,7 @@ def in_int4(optimizer: optax.GradientTransformation, stream: int) -> cj.Algorith
 
 def overlapped(rate: Scalar, b1: float = 0.9, stream: int = 4) -> cj.Algorithm:
     """By default what `--link` takes on a slow link."""
-    optimizer = cj.gossip_adamw(rate, WORKERS, b1=b1, weight_decay=0, signed=True)
+    optimizer = cj.gossip_adamw(rate, WORKERS, b1=b1, weight_decay=0)
     return cj.mix_relative(optimizer, cj.crossover(WORKERS, wire="int4", stream=stream), overlap=True)
 
 
@@ -84,7 +84,7 @@ EXCHANGES: dict[str, Callable[[Scalar], cj.Algorithm]] = {
 }
 # The model's leaves are `[layers, outputs, inputs]`.
 ADAMS: dict[str, Callable[[Scalar], cj.Algorithm]] = {
-    PER_LEAF: lambda rate: in_int4(cj.gossip_adamw(rate, WORKERS, weight_decay=0, signed=True), stream=4),
+    PER_LEAF: lambda rate: in_int4(cj.gossip_adamw(rate, WORKERS, weight_decay=0), stream=4),
     "ratio per layer": lambda rate: in_int4(gossip_adam_by_parts(rate, axes=1), stream=4),
     "ratio per row": lambda rate: in_int4(gossip_adam_by_parts(rate, axes=2), stream=4),
 }

@@ -7,9 +7,7 @@ eval_every: 8  # so only at the end
 eval_workers: false
 dataset.eval_split: "test[0%:1%]+test[10%:11%]+test[20%:21%]+test[30%:31%]+test[40%:41%]+test[50%:51%]+test[60%:61%]\
   +test[70%:71%]+test[80%:81%]+test[90%:91%]"
-# The stored results have the blocking outer step, and Muon with Adam's bias correction in its momentum.
-roles_by_use: false
-diloco: {stream: false, keep_zeros: false, refuse_outliers: false}
+diloco: {stream: false, refuse_outliers: false}
 muon: {b2: 0.99, weight_decay: 0.03}
 arms:
   AllReduce, AdamW: {algorithm: allreduce, adamw.weight_decay: 0.2}

@@ -8,9 +8,7 @@ eval_every: 8  # so only at the end
 eval_workers: false
 seed: 1000
 seeds: 1
-# The stored results have the blocking outer step, and Muon with Adam's bias correction in its momentum.
-roles_by_use: false
-diloco: {stream: false, keep_zeros: false, refuse_outliers: false}
+diloco: {stream: false, refuse_outliers: false}
 muon: {b2: 0.99, weight_decay: 0.03}
 arms:
   AllReduce, AdamW 0.016 0.03: {algorithm: allreduce, adamw.weight_decay: 0.03}

@@ -14,7 +14,6 @@ from experiments.studies.study import Arm, Study
 STEPS = 1600
 CORRECTED: dict[str, object] = {
     "optimizer": "gossip_adamw",
-    "gossip_adamw.sketch": False,
     "gossip_adamw.b2": 0.99,
     "gossip_adamw.weight_decay": 0.1,
     "adamw.b2": 0.95,  # as in `default.py`, because groups not chosen must keep their defaults

@@ -7,7 +7,6 @@ steps: 1600
 eval_every: 8  # so only at the end
 eval_workers: false
 simulate: "yes"
-gossip_adamw.sketch: false
 mean_rank: 0
 dataset.eval_split: "test[0%:1%]+test[10%:11%]+test[20%:21%]+test[30%:31%]+test[40%:41%]+test[50%:51%]+test[60%:61%]\
   +test[70%:71%]+test[80%:81%]+test[90%:91%]"

@@ -7,7 +7,6 @@ crossover_overlap.all_pairs: false
 eval_every: 8  # so only at the end
 eval_workers: false
 simulate: "yes"
-gossip_adamw.sketch: false
 mean_rank: 0
 seed: 1000
 seeds: 1

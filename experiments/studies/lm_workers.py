@@ -13,7 +13,6 @@ from experiments.studies.study import Arm, Study
 
 WORKERS = 32
 ORACLE = {name.replace("gossip_adamw", "oracle_adamw"): value for name, value in CORRECTED.items()}
-del ORACLE["oracle_adamw.sketch"]
 ORACLE["optimizer"] = "oracle_adamw"
 ARMS: dict[str, dict[str, object]] = {
     "three rounds in int8": {},

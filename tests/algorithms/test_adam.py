@@ -1,7 +1,5 @@
 """Adam for gossiping workers against numpy, and against the second moment that an all-reduce would see."""
 
-import itertools
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -38,18 +36,17 @@ def noisy(signal, steps=400, workers=WORKERS, size=4000, seed=0):
     return np.random.default_rng(seed).normal(size=(workers, steps, size)).astype(np.float32) + signal
 
 
-@pytest.mark.parametrize("signed", [False, True])
-def test_it_is_the_docstrings_equation(signed):
+def test_it_is_the_docstrings_equation():
     n, b1, b2 = 8, 0.8, 0.95
     rng = np.random.default_rng(0)
     gradients = rng.normal(size=(6, 3, 4)) + 0.5
-    _, updates = run(cj.scale_by_gossip_adam(n, b1, b2, eps=0.0, signed=signed), gradients)
+    _, updates = run(cj.scale_by_gossip_adam(n, b1, b2, eps=0.0), gradients)
     m = v = np.zeros((3, 4))
     signal = 0.0
     for t, g in enumerate(gradients):
         if t:
             product = np.sum(g * gradients[t - 1])
-            signal = b2 * signal + (1 - b2) * (product if signed else min(2 * abs(product), np.sum(g * g)))
+            signal = b2 * signal + (1 - b2) * min(2 * abs(product), np.sum(g * g))
         m, v = b1 * m + (1 - b1) * g, b2 * v + (1 - b2) * g**2
         m_hat, v_hat = m / (1 - b1 ** (t + 1)), v / (1 - b2 ** (t + 1))
         r = np.clip(signal / (1 - b2**t) / v_hat.sum(), 0, 1) if t else 1.0
@@ -60,13 +57,11 @@ def test_it_is_the_docstrings_equation(signed):
 @pytest.mark.parametrize("signal", [0.0, 0.1, 0.3, 1.0])
 @pytest.mark.parametrize("workers", [2, 8, 32])
 def test_the_second_moment_is_that_of_the_average_gradient(signal, workers):
-    """It is μ² + σ²/n for any share of noise in the gradient. Plain Adam's is μ² + σ²."""
+    """It is μ² + σ²/n, or up to twice that, for any share of noise in the gradient. Plain Adam's is μ² + σ²."""
     gradients = noisy(signal, workers=1)[0]
-    found = second_moment(cj.scale_by_gossip_adam(workers, eps=0.0, signed=True), gradients).mean()
     cautious = second_moment(cj.scale_by_gossip_adam(workers, eps=0.0), gradients).mean()
     plain = second_moment(optax.scale_by_adam(b2=0.99, eps=0.0), gradients).mean()
     right = signal**2 + 1 / workers
-    assert found == pytest.approx(right, rel=0.06)
     assert right < cautious < 2 * right
     assert plain == pytest.approx(signal**2 + 1, rel=0.03)
 
@@ -141,24 +136,10 @@ def test_a_step_that_is_left_out_leaves_no_trace_in_the_signal():
     assert np.isfinite(params["w"]).all()
 
 
-def test_clipping_noise_at_zero_biases_each_element_upwards_and_hardly_a_leaf():
-    """Why q is summed: for pure noise v'/v is 1/n, but per element 1 + 0.4 (n − 1) √((1 − β)/(1 + β)) times that."""
-    n, beta = 8, 0.99
-    g = np.random.default_rng(0).normal(size=(800, 10_000))
-    q = np.zeros(10_000)
-    for before, now in itertools.pairwise(g):
-        q = beta * q + (1 - beta) * before * now
-    each = 1 / n + (1 - 1 / n) * np.clip(q, 0, 1).mean()
-    assert each * n == pytest.approx(1 + 0.4 * (n - 1) * np.sqrt((1 - beta) / (1 + beta)), rel=0.03)
-    tx = cj.scale_by_gossip_adam(n, b2=beta, eps=0.0, signed=True)
-    assert second_moment(tx, noisy(0.0, workers=1)[0]).mean() * n < 1.06
-
-
-@pytest.mark.parametrize(("signed", "ratio"), [(False, 1), (True, 4)])
-def test_only_the_signed_estimate_takes_a_gradient_that_flips_at_every_step_for_noise(signed, ratio):
+def test_a_gradient_that_flips_at_every_step_is_no_noise():
     flipping = np.tile(np.float32([[1.0], [-1.0]]), (100, 50))
-    plain, ours = (run(cj.scale_by_gossip_adam(n, eps=0.0, signed=signed), flipping)[1][-1] for n in (1, 16))
-    np.testing.assert_allclose(ours / plain, ratio, rtol=1e-3)
+    plain, ours = (run(cj.scale_by_gossip_adam(n, eps=0.0), flipping)[1][-1] for n in (1, 16))
+    np.testing.assert_allclose(ours / plain, 1, rtol=1e-3)
 
 
 def test_private_data_is_no_noise_that_averages_out():
@@ -214,7 +195,7 @@ def test_the_gradient_before_is_no_momentum_that_travels():
     n, rate, b1, b2 = WORKERS, 0.1, 0.8, 0.95
     pool, cut, table = cj.topology.latin(n, 4, seed=1), cj.by_size(4, align=1), cj.topology.shuffle(4, 4, seed=3)
     mix = cj.gossip(pool, cut, table)
-    algorithm = cj.mix_with_momentum(cj.gossip_adamw(rate, n, b1, b2, eps=0.0, weight_decay=0.0, signed=True), mix)
+    algorithm = cj.mix_with_momentum(cj.gossip_adamw(rate, n, b1, b2, eps=0.0, weight_decay=0.0), mix)
     rng = np.random.default_rng(0)
     gradients = rng.normal(size=(5, n, 3, 4)) + 0.5
     with jax.enable_x64(True):
@@ -228,7 +209,8 @@ def test_the_gradient_before_is_no_momentum_that_travels():
     signal = np.zeros(n)
     for t, g in enumerate(gradients):
         if t:
-            signal = b2 * signal + (1 - b2) * np.sum(g * gradients[t - 1], (1, 2))
+            product = np.sum(g * gradients[t - 1], (1, 2))
+            signal = b2 * signal + (1 - b2) * np.minimum(2 * abs(product), np.sum(g * g, (1, 2)))
         m, v = b1 * m + (1 - b1) * g, b2 * v + (1 - b2) * g**2
         m_hat, v_hat = m / (1 - b1 ** (t + 1)), v / (1 - b2 ** (t + 1))
         r = np.clip(signal / (1 - b2**t) / v_hat.sum((1, 2)), 0, 1) if t else np.ones(n)

@@ -185,7 +185,7 @@ def test_singular_values_that_are_zero_stay_zero():
 def test_blocks_with_zeros_have_a_code_for_zero(sign):
     x = sign * jnp.array([0.0, 4.0, 6.0, -5.0, 0.5])
     for wire, expected in (("int2", [0, 5, 5, -5, 0]), ("int1", [0, 5, 5, 0, 0])):
-        np.testing.assert_allclose(sign * jax.jit(Wire(wire, keeps_zeros=True).quantize)(x), expected, rtol=2**-7)
+        np.testing.assert_allclose(sign * jax.jit(Wire(wire).quantize)(x), expected, rtol=2**-7)
 
 
 @pytest.mark.parametrize(("options", "is_mesh"), [({"wire": "float32"}, False), ({}, True), ({"stream": True}, False)])

@@ -21,7 +21,7 @@ TOLERANCE = 0.05  # the tolerance for a sum of standard normal values, whose qua
 
 def mean_and_error(change: jax.Array) -> tuple[jax.Array, ...]:
     """Average `change` over the workers in two bits, and return the mean and this worker's quantization error."""
-    owners = Owners(("worker",), Wire("int2", keeps_zeros=True))
+    owners = Owners(("worker",), Wire("int2"))
     error, _, _ = owners.scatter(change, None)
     return owners.gather(error)
 

@@ -60,7 +60,7 @@ class Segmentation:
             Bucket(leaves, [windows[i] for i in leaves], count, layout)
             for leaves, count, layout in zip(members, num_windows, codecs(Wire()), strict=True)
         ]
-        self.codec = PartCodec(codecs(Wire(wire, keeps_zeros=True)), num_windows)
+        self.codec = PartCodec(codecs(Wire(wire)), num_windows)
         self.residual_codec = PartCodec(codecs(Wire(RESIDUAL_WIRE)), num_windows)
         self.message_bytes, self.residual_bytes = self.codec.message_bytes, self.residual_codec.message_bytes
         self.row_bytes = sum(vector.size * vector.dtype.itemsize for vector in self.codec.vectors)
