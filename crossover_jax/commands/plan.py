@@ -4,6 +4,7 @@ import argparse
 from typing import NamedTuple
 
 from crossover_jax._base.text_tables import as_table
+from crossover_jax._base.units import format_bytes, format_seconds
 from crossover_jax.commands.declaration import Command, Flag, switch
 from crossover_jax.commands.parser import require
 from crossover_jax.costs import plan
@@ -94,7 +95,7 @@ def _format_advice(workload: _Workload, args: argparse.Namespace, *, from_scratc
     """Format the recommended algorithm as code and as flags, with the reason and its caveats."""
     advice = _recommend(workload, args, from_scratch=from_scratch)
     lines = [
-        f"Take  {advice.take}: {_format_seconds(advice.step)} a step.",
+        f"Take  {advice.take}: {format_seconds(advice.step)} a step.",
         f"Flags {format_flags(advice)} --num_workers={args.workers}",
         advice.reason,
     ]
@@ -126,7 +127,7 @@ def _format_step_times(workload: _Workload, args: argparse.Namespace) -> str:
     ways = [way for way in plan.ways(*workload, micro_batches=args.micro_batches) if way.name != plan.IDEAL_ALLREDUCE]
     bandwidths = plan.where_it_pays(*workload, micro_batches=args.micro_batches)
     groups = [
-        (group.gossiping, group.members, _format_seconds(group.averaging), _format_seconds(group.step))
+        (group.gossiping, group.members, format_seconds(group.averaging), format_seconds(group.step))
         for group in plan.groups(*workload)
     ]
     return f"""{title}
@@ -160,21 +161,11 @@ def _format_slowest_links(workload: _Workload, every: int) -> str:
 def _format_table(ways: list[plan.Way], tokens: float | None) -> str:
     """Format each algorithm's bytes, exchange time and step time as a table."""
     rows = [
-        (way.name, way.wire, _format_bytes(way.sent), _format_seconds(way.transfer), _format_seconds(way.step))
+        (way.name, way.wire, format_bytes(way.sent), format_seconds(way.transfer), format_seconds(way.step))
         + ((f"{way.sent / tokens:.4g} B",) if tokens else ())
         for way in ways
     ]
     return as_table(("algorithm", "wire", "sent", "exchange", "step", *(["per token"] if tokens else [])), rows)
-
-
-def _format_bytes(size: float) -> str:
-    return f"{size / 1e6:.4g} MB" if size < 1e9 else f"{size / 1e9:,.2f} GB"
-
-
-def _format_seconds(seconds: float) -> str:
-    return (
-        f"{1e3 * seconds:.4g} ms" if seconds < 9.999 else f"{seconds:.4g} s" if seconds < 999 else f"{seconds:,.0f} s"
-    )
 
 
 def _format_bandwidth_range(pays: tuple[float, float] | None) -> str:

@@ -101,8 +101,9 @@ def hub(tmp_path_factory, monkeypatch):
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(home / "hub"))
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
-        monkeypatch.setattr(repository, "PAUSES", (0.0,) * 2)
-        monkeypatch.setattr(repository, "RATE_LIMIT_PAUSES", (0.0,) * 3)
+        monkeypatch.setattr(repository, "BACKOFF", lambda state: 0.0)
+        monkeypatch.setattr(repository, "RETRIES", 2)
+        monkeypatch.setattr(repository, "RATE_LIMIT_RETRIES", 3)
         yield server
         server.closing.set()
         server.shutdown()

@@ -8,6 +8,7 @@ from typing import Any
 import jax
 from tqdm import tqdm
 
+from crossover_jax._base.units import format_bytes
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints import omissions
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
@@ -52,7 +53,7 @@ def read_grace_period() -> float:
 
 def report_save(num_bytes: int, seconds: float, notice_seconds: float) -> None:
     """Log a save's size and duration, and warn if it outlasts the grace period. Small saves are not printed."""
-    cost = f"a checkpoint holds {_format_bytes(num_bytes)}, and saving it took {seconds:.1f} s"
+    cost = f"a checkpoint holds {format_bytes(num_bytes)}, and saving it took {seconds:.1f} s"
     with tqdm.external_write_mode():
         if seconds > notice_seconds:
             processes.say(
@@ -70,10 +71,6 @@ def warn_of_small_disk(workdir: RunPath, num_bytes: int, keep: int) -> None:
     free = shutil.disk_usage(workdir).free
     if free < (keep + 2) * num_bytes:
         processes.say(
-            f"WARNING: {workdir} has {_format_bytes(free)} free, and may have to hold {keep + 2} checkpoints of up to "
-            f"{_format_bytes(num_bytes)}: make room, or lower `config.checkpoint.keep`."
+            f"WARNING: {workdir} has {format_bytes(free)} free, and may have to hold {keep + 2} checkpoints of up to "
+            f"{format_bytes(num_bytes)}: make room, or lower `config.checkpoint.keep`."
         )
-
-
-def _format_bytes(num_bytes: int) -> str:
-    return f"{num_bytes / 1e9:.1f} GB" if num_bytes >= 1e9 else f"{num_bytes / 1e6:.1f} MB"

@@ -1,7 +1,6 @@
 """Removes the folders that a command has created, if it fails with a user error before training begins."""
 
 import contextlib
-import fcntl
 import os
 import pathlib
 import shutil
@@ -10,7 +9,7 @@ from collections.abc import Iterator
 import jax
 
 from crossover_jax.trainer.files.paths import is_bucket, run_path
-from crossover_jax.trainer.files.storage import LOCK
+from crossover_jax.trainer.files.storage import make_lock
 from crossover_jax.trainer.files.workdir import CONFIG
 from crossover_jax.trainer.run import USER_ERRORS
 
@@ -40,8 +39,7 @@ def removed_if_refused(new_folders: list[pathlib.Path]) -> Iterator[None]:
 
 def _remove(workdir: pathlib.Path, *parents: pathlib.Path) -> None:
     """Delete a workdir and its empty parents, unless a run has begun in it."""
-    with open(workdir / LOCK, "a") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with make_lock(workdir):
         if (workdir / CONFIG).exists():  # the run has begun
             return
         shutil.rmtree(workdir)

@@ -5,7 +5,7 @@ import contextlib
 import pathlib
 import sys
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import absl.flags
 from absl import logging
@@ -103,7 +103,7 @@ def _parse_beside_train(command: Command, words: Sequence[str]) -> argparse.Name
     return args
 
 
-def _find_allowed_key(name: str, source: str | None, config: ConfigDict) -> str:
+def _find_allowed_key(name: str, source: str | None, config: Any) -> str:
     """Return the key that a name in --allow_config_change means. There, `data` means the content of the data."""
     name = normalize_key(name, source)
     is_flag = f"--{name}" in PLAIN_FLAGS and name != "data" and name not in list_config_keys(source)

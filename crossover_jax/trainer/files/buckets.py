@@ -3,10 +3,10 @@
 import contextlib
 import logging
 import pathlib
-import time
 from collections.abc import Callable
 from typing import TypeVar
 
+import tenacity
 from etils import epath
 
 from crossover_jax.trainer import processes
@@ -28,31 +28,37 @@ def call_with_retries(path: RunPath, request: Callable[[], T], patience: float |
     answered.
     """
     logging.getLogger("gcsfs").setLevel(logging.CRITICAL)  # it logs a traceback for each error that it raises
-    deadline = time.monotonic() + (PATIENCE if patience is None else patience)
-    has_warned = False
-    while True:
-        try:
-            return request()
-        except (FileNotFoundError, BucketError):
-            raise
-        except Exception as error:  # gcsfs, aiohttp, requests and Google's libraries raise different types
-            reason = f"{type(error).__name__}: {(str(error).splitlines() or [''])[0][:300]}"
-            if not _is_outage(error):
-                raise BucketError(
-                    f"{path} must be in a bucket that exists and that this account may read and write, got {reason}; "
-                    "check its name and the credentials (`gcloud auth application-default login`)."
-                ) from error
-            if time.monotonic() >= deadline:
-                raise BucketError(
-                    f"the bucket of {path} does not answer ({reason}): start again when it does."
-                ) from error
-            if not has_warned:
-                processes.say(f"WARNING: waiting for the bucket of {path}: {reason}")
-                has_warned = True
-        time.sleep(PAUSE)
+
+    def warn_once(state: tenacity.RetryCallState) -> None:
+        if state.attempt_number == 1 and state.outcome is not None:
+            processes.say(f"WARNING: waiting for the bucket of {path}: {_summarize(state.outcome.exception())}")
+
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception(_is_outage),
+        stop=tenacity.stop_after_delay(PATIENCE if patience is None else patience),
+        wait=tenacity.wait_fixed(PAUSE),
+        before_sleep=warn_once,
+        reraise=True,
+    )
+    try:
+        return retrying(request)
+    except (FileNotFoundError, BucketError, processes.Preempted):
+        raise
+    except Exception as error:  # gcsfs, aiohttp, requests and Google's libraries raise different types
+        reason = _summarize(error)
+        if _is_outage(error):
+            raise BucketError(f"the bucket of {path} does not answer ({reason}): start again when it does.") from error
+        raise BucketError(
+            f"{path} must be in a bucket that exists and that this account may read and write, got {reason}; "
+            "check its name and the credentials (`gcloud auth application-default login`)."
+        ) from error
 
 
-def _is_outage(error: Exception) -> bool:
+def _summarize(error: BaseException | None) -> str:
+    return f"{type(error).__name__}: {(str(error).splitlines() or [''])[0][:300]}"
+
+
+def _is_outage(error: BaseException) -> bool:
     """Whether a request's error is transient, and so worth a retry."""
     from gcsfs.retry import is_retriable
 

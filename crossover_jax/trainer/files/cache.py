@@ -8,7 +8,6 @@ never mistaken for a complete one.
 import base64
 import concurrent.futures
 import contextlib
-import fcntl
 import glob
 import os
 import pathlib
@@ -19,8 +18,10 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+import filelock
 import tqdm
 
+from crossover_jax._base.units import format_bytes
 from crossover_jax.trainer.files.buckets import BucketError, call_with_retries
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 from crossover_jax.trainer.quoting import one_line
@@ -178,13 +179,13 @@ def file_lock(path: pathlib.Path, activity: str) -> Iterator[None]:
 
     If the lock is taken, this prints "waiting for another process that <activity>".
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with open(path, "w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # released when the process ends, even if it is killed
-        except BlockingIOError:
-            print(f"waiting for another process that {one_line(activity)}", file=sys.stderr, flush=True)
-            fcntl.flock(lock, fcntl.LOCK_EX)
+    lock = filelock.FileLock(path, fallback_to_soft=False)  # a soft lock would outlive a killed process
+    try:
+        held = lock.acquire(blocking=False)
+    except filelock.Timeout:
+        print(f"waiting for another process that {one_line(activity)}", file=sys.stderr, flush=True)
+        held = lock.acquire()
+    with held:
         yield
 
 
@@ -201,7 +202,7 @@ def _download_missing(url: RunPath, missing: Sequence[Object], scratch: pathlib.
     free = shutil.disk_usage(scratch).free
     if needed > free:
         raise DataMissing(
-            f"{url} needs {_format_size(needed)} in {folder()}, which has {_format_size(free)} free: make room, or set "
+            f"{url} needs {format_bytes(needed)} in {folder()}, which has {format_bytes(free)} free: make room, or set "
             f"{VARIABLE} to a folder on a larger disk."
         )
     stop = threading.Event()
@@ -271,7 +272,3 @@ def progress(title: str, num_bytes: int) -> Iterator[Callable[[int], None]]:
                 bar.update(more)
 
         yield advance
-
-
-def _format_size(num_bytes: int) -> str:
-    return tqdm.tqdm.format_sizeof(num_bytes, "B")

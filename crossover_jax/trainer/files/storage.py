@@ -6,14 +6,15 @@ uploaded whenever they have changed. Checkpoints are written directly to `root`,
 """
 
 import contextlib
-import fcntl
 import os
 import pathlib
 import shutil
 import tempfile
 import threading
 from collections.abc import Iterator
-from typing import IO, Protocol
+from typing import Protocol
+
+import filelock
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.files import buckets, lease
@@ -58,22 +59,28 @@ def open_storage(workdir: str | os.PathLike) -> Storage:
     return Disk(pathlib.Path(root))
 
 
+def make_lock(workdir: pathlib.Path) -> filelock.BaseFileLock:
+    """Return the lock of a run's folder on a disk. Acquiring it raises `filelock.Timeout` at once if it is taken."""
+    # A soft lock would outlive a killed run, and keep its restart on another host out.
+    return filelock.FileLock(workdir / LOCK, blocking=False, thread_local=False, fallback_to_soft=False)
+
+
 class Disk:
     """A folder on a file system. The system releases its lock however the process ends."""
 
     def __init__(self, root: pathlib.Path):
         self.root = self.local = root
-        self._lock: IO[str] | None = None
+        self._lock = make_lock(root)
         with self._explain_write_errors():
             root.mkdir(parents=True, exist_ok=True)
 
     def lock(self) -> None:
         """Take an exclusive file lock on the run's folder, and check that checkpoints can be written there."""
         with self._explain_write_errors():
-            self._lock = open(self.root / LOCK, "w")  # noqa: SIM115  # until `close`
+            (self.root / LOCK).open("a").close()  # so that any error below is about locking
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+            self._lock.acquire()
+        except filelock.Timeout:
             raise ValueError(
                 f"`workdir` must be of one run at a time, got {self.root} where another runs. Processes that are to "
                 "train together must first be joined, as by --distributed=yes or `trainer.ray_trainer`."
@@ -92,8 +99,7 @@ class Disk:
         """Do nothing, because files on a disk are written in place."""
 
     def close(self) -> None:
-        if self._lock is not None:
-            self._lock.close()
+        self._lock.release()
 
     @contextlib.contextmanager
     def _explain_write_errors(self) -> Iterator[None]:

@@ -8,15 +8,14 @@ import contextlib
 import dataclasses
 import json
 import pathlib
-import random
 import re
 import sys
-import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Literal, TypeVar
 
 import numpy as np
+import tenacity
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.files.outputs import replacing
@@ -25,8 +24,9 @@ T = TypeVar("T")
 Kind = Literal["model", "dataset"]
 NOUNS = {"model": "model", "dataset": "data set"}
 COMMIT = re.compile("[0-9a-f]{40}")
-PAUSES = (1.0, 2.0, 4.0, 8.0)  # seconds between attempts
-RATE_LIMIT_PAUSES = (*PAUSES, 15.0, 30.0, 60.0, 60.0, 60.0, 60.0)  # the Hub counts requests in windows of five minutes
+BACKOFF = tenacity.wait_exponential_jitter(max=60)  # 1, 2, 4, ... seconds; by the jitter, hosts do not retry at once
+RETRIES = 4
+RATE_LIMIT_RETRIES = 10  # the Hub counts requests in windows of five minutes
 
 
 @dataclasses.dataclass(frozen=True)
@@ -182,24 +182,25 @@ def _call_with_retries(request: Callable[[], T], what: str, retries: int | None 
     import httpx2  # comes with huggingface_hub
     from huggingface_hub import errors
 
-    attempt = 0
-    while True:
-        try:
-            return request()
-        except (OSError, httpx2.HTTPError, errors.HFValidationError) as caught:
-            error: BaseException = caught
-        if isinstance(error, errors.LocalEntryNotFoundError):  # how a download reports any failed request
-            error = error.__cause__ or error
+    def should_retry(state: tenacity.RetryCallState) -> bool:
+        error = _cause_of(state.outcome and state.outcome.exception())
         status = _http_status(error)
         is_transient = isinstance(error, httpx2.TransportError) or status in (408, 429) or status >= 500
-        pauses = (RATE_LIMIT_PAUSES if status == 429 else PAUSES)[:retries]
-        if not is_transient or attempt >= len(pauses):
-            raise ValueError(_explain_hub_error(error, what)) from error
-        if attempt == 0:
+        if is_transient and state.attempt_number == 1:
             _warn(f"waiting for the Hub to serve {what}: {_summarize_error(error)}")
-        # Add jitter, so that the hosts do not all retry at once.
-        time.sleep(pauses[attempt] * random.SystemRandom().uniform(1, 1.25))
-        attempt += 1
+        return is_transient and state.attempt_number <= (retries or (RATE_LIMIT_RETRIES if status == 429 else RETRIES))
+
+    try:
+        return tenacity.Retrying(retry=should_retry, wait=BACKOFF)(request)
+    except (OSError, httpx2.HTTPError, errors.HFValidationError) as error:
+        raise ValueError(_explain_hub_error(_cause_of(error), what)) from _cause_of(error)
+
+
+def _cause_of(error: Any) -> Any:
+    """Return the error of the request itself, which a download reports as a missing local file."""
+    from huggingface_hub import errors
+
+    return (error.__cause__ or error) if isinstance(error, errors.LocalEntryNotFoundError) else error
 
 
 def _explain_hub_error(error: BaseException, what: str) -> str:

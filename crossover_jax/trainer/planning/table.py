@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from crossover_jax._base.units import format_seconds
 from crossover_jax.trainer.core.sent_bytes import format_sent_bytes
 from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.hardware.memory import as_size
@@ -50,7 +51,7 @@ def as_table(findings: dict[str, Any]) -> str:
         rows["a checkpoint"] += f"; while it is saved, {size} per chip beside the state"
     if findings.get("save_seconds"):
         rate = findings["checkpoint_bytes"] / findings["save_seconds"]
-        rows["time to save"] = f"{_format_duration(findings['save_seconds'])}, if storage takes {rate / 1e6:,.0f} MB/s"
+        rows["time to save"] = f"{format_seconds(findings['save_seconds'])}, if storage takes {rate / 1e6:,.0f} MB/s"
     return report.table(rows)
 
 
@@ -74,26 +75,20 @@ def _link_rows(link: dict[str, Any]) -> dict[str, str]:
     """Format the table's rows on the network link, synchronization period and time to join."""
     seconds, least = link["period_seconds"], link["least_period_steps"]
     if "period_steps" in link:
-        period = f"{link['period_steps']:,.0f} steps or {_format_duration(seconds)}"
+        period = f"{link['period_steps']:,.0f} steps or {format_seconds(seconds)}"
         if round(link["period_steps"]) > least:
             period += f"; a faster link would give {least} steps"
     else:
-        period = f"{_format_duration(seconds)} or {least} steps, whichever is longer; see --step_time"
-    join = f"{_format_duration(link['join_seconds'])} until the first step"
+        period = f"{format_seconds(seconds)} or {least} steps, whichever is longer; see --step_time"
+    join = f"{format_seconds(link['join_seconds'])} until the first step"
     if "outer_state_seconds" in link:
-        join += f", then {_format_duration(link['outer_state_seconds'])} for φ and its momentum"
+        join += f", then {format_seconds(link['outer_state_seconds'])} for φ and its momentum"
     rate, round_trip = 8e-6 * link["bytes_per_second"], 1e3 * link["round_trip_seconds"]
     return {
         "link": f"{rate:g} Mbit/s, round trips of {round_trip:g} ms, {link['islands']} islands",
         "link: period": f"at least {period}",
         "link: time to join": f"at least {join}",
     }
-
-
-def _format_duration(seconds: float) -> str:
-    if seconds < 100:
-        return f"{seconds:.3g} s"
-    return f"{seconds / 60:.1f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
 
 
 def _layout_rows(findings: dict[str, Any]) -> dict[str, str]:

@@ -98,7 +98,7 @@ def test_an_object_that_changes_while_it_is_copied_is_not_kept(bucket, texts):
 
 def test_a_disk_that_is_too_small_or_cannot_be_written_is_a_sentence(bucket, texts, copied, cache_folder, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: types.SimpleNamespace(free=500))
-    with pytest.raises(data.DataMissing, match=f"^{bucket} needs 570B in {cache_folder}, which has 500B free: make"):
+    with pytest.raises(data.DataMissing, match=f"^{bucket} needs 570 B in {cache_folder}, which has 500 B free: make"):
         data.load("text", "train", data_dir=str(bucket))
     assert not copied
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", os.fspath(texts / "a.txt"))

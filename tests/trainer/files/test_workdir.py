@@ -1,5 +1,7 @@
 """Where a run may write, and what a killed run leaves."""
 
+import errno
+import fcntl
 import pathlib
 import signal
 import subprocess
@@ -9,6 +11,7 @@ import pytest
 from etils import epath
 
 from crossover_jax.trainer import export, train
+from crossover_jax.trainer.files import storage
 from experiments import figures, sweep
 from tests.trainer.helpers import make_train_arguments, read_rows, read_scalars, small_config
 
@@ -70,3 +73,14 @@ def test_a_killed_run_leaves_every_row_to_tensorboard_too(config, tmp_path):
     assert [row["step"] for row in rows] == [1, 2, 3]
     values = {(tag, row["step"]): value for row in rows for tag, value in row.items() if tag != "step"}
     assert read_scalars(tmp_path / "run") == pytest.approx(values, rel=1e-6)
+
+
+def test_a_file_system_without_locks_gets_a_warning_and_no_lock_that_outlives_its_run(tmp_path, monkeypatch, capsys):
+    def flock(*args):
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    monkeypatch.setattr(fcntl, "flock", flock)
+    runs = [storage.open_storage(tmp_path) for _ in range(2)]  # the first stands for one that was killed
+    for run in runs:
+        run.lock()
+        assert "would not notice each other: Function not implemented" in capsys.readouterr().out
