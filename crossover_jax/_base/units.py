@@ -19,5 +19,5 @@ def format_seconds(seconds: float) -> str:
     ['200.3 ms', '12.5 s', '20.0 min', '2.5 h']
     """
     if seconds < 999:
-        return f"{1e3 * seconds:.4g} ms" if seconds < 9.999 else f"{seconds:.4g} s"
+        return f"{1e3 * seconds:.4g} ms" if seconds < 0.9999 else f"{seconds:.4g} s"
     return f"{seconds / 60:.1f} min" if seconds < 6000 else f"{seconds / 3600:,.1f} h"

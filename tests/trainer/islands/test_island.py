@@ -278,13 +278,13 @@ def test_a_full_disk_ends_no_island(slope, tmp_path, capsys):
     ids=str,
 )
 def test_an_island_that_may_go_on_later_has_the_exit_code_that_says_start_again(error, monkeypatch, capsys):
-    def fail():
+    def fail(args):
         raise error
 
     monkeypatch.setattr(island_command, "settings_of_flags", fail)
     monkeypatch.setattr(island_command.sys, "setswitchinterval", lambda seconds: None)
     with pytest.raises(SystemExit) as ended:
-        island_command.main([])
+        island_command.main(["--name=a"])
     assert ended.value.code == os.EX_TEMPFAIL
     assert capsys.readouterr().out == f"{error}\n"
 

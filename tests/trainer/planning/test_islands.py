@@ -228,7 +228,7 @@ def test_the_command_tells_link_and_save_and_ends_with_2_for_a_small_host(capsys
     assert findings["link"]["join_seconds"] == pytest.approx(12 * MIB / 1e6, rel=0.01)
     assert findings["save_seconds"] == pytest.approx(12 * MIB / 2e6, rel=0.01)
     assert set(findings["synchronization"]["programs"]) == {"pack", "add"}
-    assert "at least 12.58 s until the first step" in preflight.as_table(findings)
+    assert f"at least {findings['link']['join_seconds']:.2f} s until the first step" in preflight.as_table(findings)
 
 
 @pytest.mark.parametrize(

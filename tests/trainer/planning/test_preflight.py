@@ -2,6 +2,7 @@
 
 import json
 import re
+import types
 
 import jax
 import pytest

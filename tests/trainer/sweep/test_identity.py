@@ -88,7 +88,7 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "dont_write_bytecode", True)  # which would miss an edit within a second
     monkeypatch.setattr(command, "train", mock_train)
     monkeypatch.setattr(page, "_figures", lambda *_: [])
-    monkeypatch.setattr(command.flags, "join_processes", lambda **_: None)
+    monkeypatch.setattr(command, "join_processes", lambda *_, **__: None)
     write("count.txt", "0")
     write("shards/a", "a")
     for write_version in FILES.values():
