@@ -2,8 +2,6 @@
 
 Here an *axis* belongs to the original argument, a weight, and a *dimension* to a value that is computed from it. A
 `View` maps dimensions to axes.
-
-`deprecated/first_roles_by_use.py` relies on `follow_operation` and `follow_gather` to give stored runs their roles.
 """
 
 import itertools

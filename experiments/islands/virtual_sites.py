@@ -89,8 +89,7 @@ def train(
                             await asyncio.sleep(site.pauses[steps])
             seconds = now()
             record = view.record() | {"clock": island.counts}
-            if hasattr(island, "outer_state"):  # `interruptions.py` also runs against version 0.7
-                saved = {"outer_state": island.outer_state()}
+            saved = {"outer_state": island.outer_state()}
             if seconds < end:
                 state = state._replace(params=(await island.finished(state.params)).params)
             await island.left()
