@@ -353,14 +353,3 @@ def test_a_sweep_reports_the_curves_that_it_did(name):
     assert main(["report", "sweep"]) == 0
     assert len(expected) >= 4  # two arms, two seeds
     assert [{key: row[key] for key in expected[0]} for row in csv_rows.read(curves)] == expected
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("unpacked", "compiled_alike")
-@pytest.mark.parametrize("name", make.SWEEPS)
-def test_a_sweep_s_own_command_keeps_its_cells(name):
-    metrics = {path: path.read_bytes() for path in pathlib.Path("sweep").glob("*/*/metrics.jsonl")}
-    with make.started(name, ".", ROOT) as (process,):
-        assert process.wait(900) == 0
-    assert len(metrics) == 4
-    assert {path: path.read_bytes() for path in metrics} == metrics

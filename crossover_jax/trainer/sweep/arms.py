@@ -160,6 +160,7 @@ def _make_arm(grid: Grid, base: str | None, name: str, settings: Settings, basel
         baseline=baseline,
         is_tuned=is_tuned,
         validation_flags=_flags(validation),
+        validation_digest=processes.digest(repr(_flags(validation)).encode()),
         is_simulated=config.simulate == "yes",
     )
 
@@ -199,20 +200,12 @@ def _flags(settings: Settings) -> list[str]:
     return [f"--config.{key}={text}" for key, text in settings.items()]
 
 
-def select_hashed_values(config: ConfigDict) -> dict[str, Any]:
-    """Return the values that differ from their defaults, for the name of an arm's folder."""
-    # Version 0.9 lacked these keys, so their automatic values must not rename its folders.
-    later_keys = {"gossip_adamw.sketch", "crossover.all_pairs", "crossover_overlap.all_pairs"}
-    ignored = later_keys - given_values(config).keys()
-    return {key: x for key, x in as_json(config).items() if x != DEFAULTS.get(key, ...) and key not in ignored}
-
-
 def _digest(config: ConfigDict) -> str:
     """Hash an arm's values, the keys that the user has set, and the preset, all of which decide how it trains.
 
-    Default values are left out, so keys that a later release adds do not change the hash.
+    Default values are left out, so a new key does not change the hash.
     """
-    values = select_hashed_values(config)
+    values = {key: value for key, value in as_json(config).items() if value != DEFAULTS.get(key, ...)}
     given = given_values(config)
     for settings in (values, given):
         settings.pop("seed", None)

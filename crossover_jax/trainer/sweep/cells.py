@@ -7,11 +7,14 @@ import json
 import pathlib
 import re
 import sys
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from crossover_jax.commands.screens import PROGRAM
-from crossover_jax.trainer.files.workdir import CONFIG, DIVERGED, FINISHED, METRICS, STATUS, Row, read_rows
+from crossover_jax.migrations.configs import migrate_config, migrate_origins
+from crossover_jax.trainer.files.workdir import CONFIG, DIVERGED, FINISHED, METRICS, ORIGINS, STATUS, Row, read_rows
 from crossover_jax.trainer.quoting import for_shell
+from crossover_jax.trainer.settings.origins import list_given_values
 
 SHOWN_CHARACTERS = 600  # of the error that has ended a cell
 
@@ -38,7 +41,7 @@ class Cell(NamedTuple):
 
     def config(self) -> dict[str, Any]:
         """Read the run's config.json, which is empty before the run starts."""
-        return read_json(self.workdir / CONFIG)
+        return migrate_config(read_json(self.workdir / CONFIG))
 
     def has_ended(self) -> bool:
         """Return whether the run has finished or diverged. Either is final: a rerun would end alike."""
@@ -71,6 +74,40 @@ class Cell(NamedTuple):
         """Return the last error message in the run's log, or "" if there is none."""
         errors = [line for line in self.printed_lines() if re.match(r"error: |[\w.]+(Error|Exception)\b", line)]
         return errors[-1].removeprefix("error: ")[:SHOWN_CHARACTERS] if errors else ""
+
+
+class Start(NamedTuple):
+    """The settings with which a run began, before the trainer chose any, by today's keys."""
+
+    preset: str | None
+    values: dict[str, Any]
+    preset_keys: set[str]
+    given: dict[str, Any]  # the values that the user has set
+    by_flags: dict[str, Any]  # those of them that no config file has set
+    retired_keys: list[str]  # which the user had set to something that can no longer be set
+
+    @classmethod
+    def of(cls, stored: Mapping[str, Any]) -> "Start":
+        """Make it from the content of an origins.json."""
+        origins = migrate_origins(stored)
+        originals = {key: entry.get("replaced", entry) for key, entry in origins["keys"].items()}
+        given = list_given_values(origins)
+        return cls(
+            preset=origins["preset"],
+            values={key: entry.get("value") for key, entry in originals.items()},
+            preset_keys={key for key, entry in originals.items() if entry["origin"] == "preset"},
+            given=given,
+            by_flags={key: value for key, value in given.items() if not originals[key].get("depth")},
+            retired_keys=[
+                key for key, x in list_given_values(stored).items() if [*migrate_config({key: x}).values()] != [x]
+            ],
+        )
+
+
+def read_start(workdir: pathlib.Path) -> Start | None:
+    """Read the settings with which a run began, or return None if it has no origins.json."""
+    origins = read_json(workdir / ORIGINS)
+    return Start.of(origins) if "keys" in origins else None
 
 
 def read_json(path: pathlib.Path) -> dict[str, Any]:

@@ -53,7 +53,8 @@ class InputRecord:
         self.header: dict[str, Any] = {}
         self.entries: dict[Input, dict[str, Any]] = {}
         self.outputs: set[str] = set()  # files that cells write themselves, and so are no inputs
-        self.versions: list[dict[str, str]] = []  # the package versions with which cells were started
+        # The package versions with which cells were started, by their folders' names. None: by some cell of the arm.
+        self.versions: dict[str | None, list[dict[str, str]]] = {}
         self._num_read_bytes = 0
         self._read_new_lines()
 
@@ -115,7 +116,7 @@ class InputRecord:
         elif "output" in fields:
             self.outputs.add(fields["output"])
         elif "versions" in fields:
-            self.versions.append(fields["versions"])
+            self.versions.setdefault(fields.get("cell"), []).append(fields["versions"])
         else:
             self.header = self.header or fields
 

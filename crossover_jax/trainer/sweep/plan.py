@@ -15,7 +15,7 @@ import pathlib
 import statistics
 from typing import NamedTuple
 
-from crossover_jax.trainer import processes
+from crossover_jax.migrations.sweeps import migrate_plan
 from crossover_jax.trainer.files.workdir import Row, rewrite
 from crossover_jax.trainer.loop import goodness
 from crossover_jax.trainer.sweep.cells import Cell, folder_name
@@ -36,6 +36,7 @@ class Arm(NamedTuple):
     baseline: str  # the arm that it is paired with, or itself
     is_tuned: bool
     validation_flags: list[str]  # empty if tuning must use the same held-out data as the final cells
+    validation_digest: str  # in the names of the tuning runs' folders
     is_simulated: bool  # else a cell takes all devices
 
 
@@ -46,7 +47,7 @@ class Plan(NamedTuple):
     seeds: list[int]
     rates: list[float]  # ascending
     tuning_seeds: list[int]
-    tunes_by_last_score: bool = False  # True in plans of version 0.7, whose tuning ignores early stopping
+    tunes_by_last_score: bool = False  # whether tuning ignores early stopping
 
 
 class Sweep(NamedTuple):
@@ -118,7 +119,7 @@ class Sweep(NamedTuple):
             name, folder = f"rate {rate:g}, {name}", f"rate{rate}-{folder}"
             flags.insert(0, f"--config.{LEARNING_RATE}={rate}")
         if is_tuning:
-            name, folder = f"tuning, {name}", f"tuning-{processes.digest(repr(arm.validation_flags).encode())}-{folder}"
+            name, folder = f"tuning, {name}", f"tuning-{arm.validation_digest}-{folder}"
             flags = [*arm.validation_flags, *flags]
         return Cell(f"{arm.name}, {name}", (*arm.flags, *flags), self.workdir / arm.folder / folder_name(folder))
 
@@ -142,12 +143,13 @@ def read_pending(workdir: pathlib.Path) -> Sweep | None:
 def _read(path: pathlib.Path) -> Sweep:
     """Read a plan's JSON file. Raises `ValueError` if it is damaged or of a later version."""
     try:
-        content = json.loads(path.read_text())
-        if content["format"] in (1, FORMAT):
-            arms = [Arm(**{"folder": arm_folder_name(arm["name"], arm["digest"])} | arm) for arm in content["arms"]]
-            by_last_score = content.get("tunes_by_last_score", True)
-            plan = Plan(arms, content["seeds"], content["rates"], content["tuning_seeds"], by_last_score)
+        content = migrate_plan(json.loads(path.read_text()))
+        if content["format"] == FORMAT:
+            arms = [Arm(**arm) for arm in content["arms"]]
+            plan = Plan(
+                arms, content["seeds"], content["rates"], content["tuning_seeds"], content["tunes_by_last_score"]
+            )
             return Sweep(plan, path.parent)
-    except (ValueError, KeyError, TypeError):
+    except (ValueError, KeyError, TypeError, AttributeError):
         pass
     raise ValueError(f"{path} is damaged, or of a later version: the sweep's own command writes it again.")

@@ -1,31 +1,26 @@
 """Finds the runs of a sweep whose results may be out of date, without running any of the user's code.
 
 An arm is one combination of settings, and a cell is one run of an arm. A cell is stale if its command would now use
-other files, settings or defaults. It is "unwatched" if it was trained by version 0.6, which did not record its input
-files.
+other files, settings or code. It is "unwatched" if its input files were not recorded.
 """
 
 import collections
 import os
-import pathlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from crossover_jax.deprecated.config_flags import is_old_key
-from crossover_jax.trainer import user_code
-from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
+from crossover_jax.trainer import processes, user_code
+from crossover_jax.trainer.configs.keys import DEFAULTS
 from crossover_jax.trainer.configs.values import Word, typed
-from crossover_jax.trainer.files.workdir import ORIGINS
 from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.settings.checks import complete_recorded_values
 from crossover_jax.trainer.settings.loading import SHIPPED
-from crossover_jax.trainer.sweep.cells import Cell, read_json
+from crossover_jax.trainer.sweep.cells import Cell, Start, read_start
 from crossover_jax.trainer.sweep.grid import parse_settings
 from crossover_jax.trainer.sweep.inputs import CODE_KEYS, LIBRARY_FOLDERS, InputRecord, named_inputs
 from crossover_jax.trainer.sweep.plan import Sweep
 
-UNWATCHED = "May be stale, since version 0.6 did not record the files that it read; a new --workdir trains them anew"
+UNWATCHED = "May be stale, since the files that they read were not recorded; a new --workdir trains them anew"
 
 
 def stale_notes(sweep: Sweep) -> list[str]:
@@ -37,59 +32,43 @@ def stale_notes(sweep: Sweep) -> list[str]:
         cells = [cell for cell in sweep.cells(arm) if cell.has_ended()]
         if not cells:
             continue
-        versions += record.versions
         directory = record.header.get("directory", "")
         if os.path.isdir(directory) and (paths := record.changed_paths(directory)):
             causes[f"Trained before the latest change of {some_of(paths)}"].append(arm.name)
+        by_other_code: dict[str, list[Cell]] = collections.defaultdict(list)
         for cell in cells:
             is_unwatched = not record.header or cell.workdir.name in record.header["unwatched"]
-            if is_unwatched:
-                versions.append({"code": "0.6"})
-            if keys := differing_keys(cell.workdir, cell.flags):
+            own = record.versions.get(cell.workdir.name) or ([] if is_unwatched else record.versions.get(None, []))
+            versions += own
+            if (codes := sorted({each["code"] for each in own})) != [processes.code_version()]:
+                by_other_code[", ".join(codes) or "not recorded"].append(cell)
+            start = read_start(cell.workdir)
+            if start and (keys := _differing_keys(start, cell.flags)):
                 cause = f"Stale, since trained with another setting of {', '.join(keys)} than its command"
                 causes[cause].append(cell.name)
                 continue
-            if keys := _outdated_keys(cell):
-                causes[f"Trained with an earlier {', '.join(keys)} than its command takes today"].append(cell.name)
+            if start and (keys := start.retired_keys):
+                causes[f"Trained with a setting of {', '.join(keys)} that no longer exists"].append(cell.name)
             if is_unwatched and _reads_users_files(cell):
                 causes[UNWATCHED].append(cell.name)
+        for code, marked in by_other_code.items():
+            cause = f"Trained by another version of crossover_jax ({code}), whose results may differ from this one's"
+            causes[cause] += [arm.name] if marked == cells else [cell.name for cell in marked]
         configs = [cell.config() for cell in sweep.final_cells(arm).values() if cell.has_ended()]
         if keys := [key for key in _varying_keys(configs) if key != "seed"]:
             causes[f"The trainer chose different values of {', '.join(keys)} for the seeds of"].append(arm.name)
     notes = [f"{cause}: {'; '.join(names)}." for cause, names in causes.items()]
-    if packages := ["crossover_jax" if name == "code" else name for name in _varying_keys(versions)]:
+    if packages := [name for name in _varying_keys(versions) if name != "code"]:
         notes.append(f"The cells were started with different versions of {', '.join(packages)}.")
     return notes
 
 
-def differing_keys(workdir: pathlib.Path, flags: Sequence[str]) -> list[str]:
+def _differing_keys(start: Start, flags: Sequence[str]) -> list[str]:
     """List the config keys in which these flags differ from those with which a stored run began."""
     _, settings = parse_settings(flags)
-    origins = read_json(workdir / ORIGINS).get("keys")
-    if origins is None or any(map(is_old_key, settings)):  # an old key is recorded under other names
-        return []
-    originals = {key: entry.get("replaced", entry) for key, entry in origins.items() if key in DEFAULTS}
-    # Keep the values that the user set by flags. Entries with a `depth` above 0 come from a config file.
-    stored = {
-        key: typed(key, entry.get("value"))
-        for key, entry in originals.items()
-        if entry["origin"] == "user" and not entry.get("depth")
-    }
+    stored = {key: typed(key, value) for key, value in start.by_flags.items() if key in DEFAULTS}
     asked = {key: typed(key, Word(text)) for key, text in settings.items() if key in DEFAULTS}
     return sorted(key for key in stored.keys() | asked.keys() if stored.get(key, ...) != asked.get(key, ...))
-
-
-def _outdated_keys(cell: Cell) -> list[str]:
-    """List the config keys of a run whose default has changed in a later release."""
-    stored = cell.config()
-    values = complete_recorded_values(stored)
-    origins = read_json(cell.workdir / ORIGINS).get("keys", {})
-    keys = [key for key in KEYS.values() if stored and key.for_new_runs is not ABSENT and not key.unmet_readers(values)]
-    names = [key.name for key in keys if values[key.name] < key.for_new_runs]
-    # For built-in models, `roles_by_use` leaves weight decay unchanged. It matters only for Muon or a user's task.
-    if stored and not values["roles_by_use"] and (values["optimizer"] == "muon" or values["task"] is not None):
-        names.append("roles_by_use")
-    return [name for name in names if origins.get(name, {}).get("origin") != "user"]
 
 
 def _reads_users_files(cell: Cell) -> bool:

@@ -41,7 +41,7 @@ def watching_inputs(workdir: str | os.PathLike, config: ConfigDict) -> Iterator[
     if not (arm_folder / INPUTS).is_file():
         yield
         return
-    watcher = _Watcher(InputRecord(arm_folder), config)
+    watcher = _Watcher(InputRecord(arm_folder), config, pathlib.Path(workdir).absolute().name)
     watchers = _watchers()
     watchers.append(watcher)
     try:
@@ -68,7 +68,7 @@ def _watchers() -> list["_Watcher"]:
 class _Watcher:
     """Records the files that a run reads and writes, and refuses inputs that have changed."""
 
-    def __init__(self, record: InputRecord, config: ConfigDict):
+    def __init__(self, record: InputRecord, config: ConfigDict, cell: str):
         self._record = record
         self._began = time.time()
         self._directory = os.getcwd()
@@ -90,8 +90,8 @@ class _Watcher:
             path = vars(module).get("__file__") if inspect.ismodule(module) and name != "__main__" else None
             if isinstance(path, str) and path.endswith(".py") and not path.startswith(self._ignored_prefixes):
                 self._check(Input(portable(path)), 0)
-        if (own_versions := versions()) not in record.versions:
-            record.append(versions=own_versions)
+        if (own_versions := versions()) not in record.versions.get(cell, []):
+            record.append(versions=own_versions, cell=cell)
 
     def notice(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Handle an audit event in which a file is opened or renamed, or a folder is listed."""

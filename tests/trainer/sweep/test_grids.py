@@ -8,7 +8,6 @@ from crossover_jax.__main__ import main
 from crossover_jax.commands import training
 from crossover_jax.trainer.cli.parsing import parse_flags
 from crossover_jax.trainer.settings import loading
-from crossover_jax.trainer.sweep.arms import _digest, load_settings
 from crossover_jax.trainer.sweep.plan import read_sweep
 
 FILES = {
@@ -228,15 +227,3 @@ def test_a_mistake_is_named_before_anything_is_written(line, content, said, tmp_
     assert main(["sweep", "--commands", *line.split()]) == 2
     assert said in capsys.readouterr().err
     assert [path.name for path in tmp_path.iterdir()] == ["a.yaml"]
-
-
-@pytest.mark.parametrize(
-    ("settings", "released"),
-    [
-        ({"optimizer": "gossip_adamw"}, "c9b1882fc837"),
-        ({"algorithm": "crossover_overlap"}, "d7c7ff50fd8b"),
-        ({"crossover.during": "True"}, "1064db41fe14"),
-    ],
-)
-def test_new_defaults_leave_an_arm_in_its_folder_of_version_0_9(settings, released):
-    assert _digest(load_settings(None, settings)) == released

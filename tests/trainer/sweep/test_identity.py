@@ -189,12 +189,12 @@ def test_a_cell_that_was_trained_by_another_command_is_named(capsys):
 def test_seeds_that_differ_in_more_than_their_seed_are_named(capsys, monkeypatch):
     first, second = missing_cells(capsys, "--seeds=2")
     assert train(first) is None
-    monkeypatch.setattr(watch, "versions", lambda versions=watch.versions: versions() | {"jax": "99"})
+    monkeypatch.setattr(watch, "versions", lambda versions=watch.versions: versions() | {"jax": "99", "code": "abc"})
     assert train(second) is None
     stored = pathlib.Path(second[-1].removeprefix("--workdir="), "config.json")
-    stored.write_text(json.dumps(json.loads(stored.read_text()) | {"task_version": 2}))
+    stored.write_text(json.dumps(json.loads(stored.read_text()) | {"micro_batches": 2}))
     reported_loss()
     printed = capsys.readouterr().out
-    assert "earlier task_version than its command takes today: topology=graph.txt, seed 1." in printed
-    assert "different values of task_version for the seeds of: topology=graph.txt." in printed
+    assert "crossover_jax (abc), whose results may differ from this one's: topology=graph.txt, seed 1." in printed
+    assert "different values of micro_batches for the seeds of: topology=graph.txt." in printed
     assert "different versions of jax." in printed
