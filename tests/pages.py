@@ -31,7 +31,7 @@ def config_files(page):
     return {name: block for name, block in named.items() if name}
 
 
-def commands_of_the_readme_s_table():
-    page = (ROOT / "README.md").read_text()
+def commands_of_the_readme_s_table(root=ROOT):
+    page = (root / "README.md").read_text()
     command = re.search(r"add its flags to\s`crossover-jax (.*)`", page)[1]
     return [shlex.split(f"{command} {flags}") for flags in re.findall(r"^\|.* `(--.*)` \|$", page, re.MULTILINE)]

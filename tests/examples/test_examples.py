@@ -31,9 +31,9 @@ every_example = pytest.mark.parametrize("name", slow_except(NAMES, *set(NAMES) -
 every_example_again = pytest.mark.parametrize("name", slow_except(NAMES, "first", "flax_nnx"))
 
 
-def source_of(name):
+def source_of(name, root=ROOT):
     """The source of an example, cut to a few steps, on the devices of the tests."""
-    source = (ROOT / "examples" / f"{name}.py").read_text()
+    source = (root / "examples" / f"{name}.py").read_text()
     source = re.sub(r"^jax\.config\.update\(\"jax_(platforms|num_cpu_devices)\".*\n", "", source, flags=re.MULTILINE)
     source = re.sub(r"^length = 16", "length = 2", source, flags=re.MULTILINE)
     source = source.replace("layers = 32, 64, 2", "layers = 32, 64, 1")  # compilation takes most of the time
