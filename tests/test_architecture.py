@@ -32,21 +32,9 @@ ALLOWED = {  # which other folders each folder of the library may import
         "algorithms",
         "islands",
     },
-    "deprecated": {
-        "_base",
-        "_jaxpr",
-        "backends",
-        "topology",
-        "exchange",
-        "costs",
-        "algorithms",
-        "workers",
-        "commands",
-    },
-    "__main__": {"__version__", "commands", "deprecated"},  # and by name the one module of the trainer that was chosen
+    "__main__": {"__version__", "commands"},  # and by name the one module of the trainer that was chosen
 }
 LIBRARIES = {"jax", "numpy", "optax", "jaxtyping"}
-FOR_THE_TRAINER = {"configs.py": {"ml_collections"}, "config_flags.py": {"absl", "ml_collections"}}  # in deprecated/
 EXTRAS = {
     "keys.py": {"cryptography"},
     "describe.py": {"matplotlib"},
@@ -99,7 +87,7 @@ def test_the_library_needs_jax_numpy_optax_and_jaxtyping_only():
     import sys
 
     for path in SOURCES:
-        allowed = LIBRARIES | {"crossover_jax"} | set(sys.stdlib_module_names) | FOR_THE_TRAINER.get(path.name, set())
+        allowed = LIBRARIES | {"crossover_jax"} | set(sys.stdlib_module_names)
         found = {name.split(".")[0] for name in imports(path)}
         assert found <= allowed | EXTRAS.get(path.name, set()), path
         first = {name.split(".")[0] for node in ast.parse(path.read_text()).body for name in imports_of(node)}

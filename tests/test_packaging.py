@@ -57,9 +57,8 @@ def test_every_module_that_the_trainer_imports_is_in_an_extra():
         assert not owners or owners & named, f"{module} of {owners}"
 
 
-def test_the_extra_has_its_old_name_too_and_holds_what_the_command_looks_for():
+def test_the_extra_holds_what_the_command_looks_for():
     extras = PROJECT["project"]["optional-dependencies"]
-    assert extras["experiments"] == ["crossover_jax[trainer]"]
     named = " ".join(extras["trainer"]).replace("-", "_")
     assert [name for name in extra.PACKAGES if name not in named] == []
 

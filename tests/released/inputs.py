@@ -268,6 +268,17 @@ def write_photos(folder):
             Image.fromarray(pixels).save(folder / name / f"{number}.png")
 
 
+def write_deep(folder):
+    """Images of 10 bits in files of 16, which versions after 0.3 scale to their range."""
+    rng = np.random.RandomState(0)
+    for name, lowest in (("dark", 0), ("light", 400)):
+        (folder / name).mkdir(parents=True)
+        for number in range(24):
+            Image.fromarray(rng.randint(lowest, lowest + 624, (4, 4)).astype(np.uint16)).save(
+                folder / name / f"{number}.png"
+            )
+
+
 def write_scans(folder):
     """With a column that splits the table from version 0.12 on."""
     folder.mkdir()
@@ -287,6 +298,7 @@ WRITERS = {
     "talks": write_talks,
     "captions.jsonl": write_captions,
     "photos": write_photos,
+    "deep": write_deep,
     "scans": write_scans,
     "writes.py": lambda path: path.write_text(WRITING_TASK),
     "half.py": lambda path: path.write_text(HALF_PRECISION_TASK),

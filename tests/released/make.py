@@ -132,6 +132,8 @@ ON_FILES = {
     "--config.model.options.image_size=8",
     "0.3-refused": f"{_TRAIN} --model=base --data=captions.jsonl --config.dataset.sequence=64 --lora=2 "
     "--config.num_workers=2",
+    "0.3-deep": f"{_TRAIN} --model=mlp --data=deep --config.model.options.hidden=(4,) --config.num_workers=2 "
+    "--config.model.options.image_size=4",
     # Deltas from a reference in the bfloat16 of the model's files. That of 0.3-differences is in float32.
     "0.12-differences": f"{_TRAIN} {_CHATS} --num_workers=2 --config.crossover.wire=int8 --optimizer=sgd --lr=0.1",
     # Version 0.4 trains a task's bfloat16 parameters as they are, and later ones in float32.

@@ -29,7 +29,7 @@ from tests.trainer.helpers import read_rows
 ROOT = pathlib.Path(__file__).parents[2]
 RUNS = list(make.ON_FILES)
 ON_A_MESH = [name for name in RUNS if not name.endswith("island")]
-MISREAD = ["0.3-lora-by-path", "0.4-misread", "0.11-misread"]  # today's reader reads their files otherwise
+MISREAD = ["0.3-lora-by-path", "0.3-deep", "0.4-misread", "0.11-misread"]  # today's reader reads their files otherwise
 REFUSED = ["0.3-refused", "0.5-writes"]
 RESUMABLE = [name for name in ON_A_MESH if name not in MISREAD + REFUSED]
 # These go on by other rules: Adam's estimate of the signal, Muon's correction of its bias, or the roles of weights.
@@ -136,7 +136,10 @@ def test_the_leaves_are_those_that_plain_orbax_reads_or_their_conversion(name, r
         assert not found.pop(key).any()
     assert found.keys() == expected.keys()
     for key, leaf in found.items():  # a reference of weight deltas has the values of its files in either dtype
-        np.testing.assert_array_equal(leaf.astype(expected[key].dtype), expected[key], key)
+        if "/muon/" in key and name in BY_OTHER_RULES:  # XLA rounds the division otherwise
+            np.testing.assert_allclose(leaf, expected[key], rtol=1e-6, err_msg=key)
+        else:
+            np.testing.assert_array_equal(leaf.astype(expected[key].dtype), expected[key], key)
 
 
 @pytest.mark.usefixtures("compiled_alike")
@@ -157,7 +160,7 @@ def test_the_workdir_alone_goes_on_without_a_jump(name, record):
         # The first loss is that of the restored weights. Processors round differently.
         is_exact = name not in BY_OTHER_RULES or row["step"] <= record.step + 1
         for key in {"step", "learning_rate", "train/loss", "eval/mean/loss"} & old.keys():
-            rel = 1e-3 if is_exact and (name not in BY_OTHER_RULES or key != "eval/mean/loss") else 0.03
+            rel = 1e-3 if is_exact and (name not in BY_OTHER_RULES or key != "eval/mean/loss") else 0.05
             assert row[key] == pytest.approx(old[key], rel=rel), key
 
     before, after = (make.parameters_in(RUN / f"checkpoints/{step}/state") for step in (3, 6))
@@ -190,12 +193,13 @@ def test_files_that_are_now_read_otherwise_need_a_flag(name, record, capsys):
     with pytest.raises(SystemExit, match=r"this version reads them otherwise.*--allow_config_change=data"):
         main(["eval", "run"])
     assert main(["eval", "run", "--allow_config_change=data"]) == 0
-    assert "loss" in capsys.readouterr().out
+    loss = float(re.search(r"^\W*loss\W+(\d\S*)", capsys.readouterr().out, re.MULTILINE)[1])
     assert stored_files() == files
 
     done = train("--allow_config_change=data")
     assert done.returncode == 0, done.stderr
-    assert read_rows(RUN)[-1]["train/loss"] == pytest.approx(expected[-1]["train/loss"], rel=0.1)
+    assert read_rows(RUN)[: record.step] == expected[: record.step]
+    assert read_rows(RUN)[-1]["eval/mean/loss"] < 1.05 * loss  # three more steps, from those weights
 
 
 @pytest.mark.usefixtures("compiled_alike")
@@ -209,6 +213,30 @@ def test_files_that_are_now_refused_are_read_by_the_errors_advice(name, record):
     done = train(advice, "--allow_config_change=data")
     assert done.returncode == 0, done.stderr
     assert read_rows(RUN)[-1]["train/loss"] == pytest.approx(expected[-1]["train/loss"], rel=0.1)
+
+
+FROM_EXPORT = """import dataclasses, pathlib
+import orbax.checkpoint as ocp
+import writes
+
+def make_task():
+    task = writes.make_task()
+    stored = ocp.StandardCheckpointer().restore(pathlib.Path("again/model").absolute())
+    return dataclasses.replace(task, pretrained=task.pretrained._replace(params=stored["params"]))
+"""
+
+
+@pytest.mark.usefixtures("compiled_alike")
+@pytest.mark.parametrize("name", ["0.5-writes"])
+def test_a_task_whose_writes_were_dropped_goes_on_from_its_export(name, record):
+    loss, files = read_rows(RUN)[record.step]["train/loss"], stored_files()
+    refused = train("--allow_config_change=data,task")
+    assert "export the run and begin a new one from that" in refused.stderr
+    assert stored_files() == files
+    export.export("run", "again")
+    pathlib.Path("from_export.py").write_text(FROM_EXPORT)
+    main(["train", "--task=from_export.py", "--workdir=new", "--num_workers=2", "--steps=1"])
+    assert read_rows(pathlib.Path("new"))[0]["train/loss"] == pytest.approx(loss, rel=0.2)  # of another batch
 
 
 @pytest.mark.parametrize("name", slow_except(ON_A_MESH, "0.3-task", "0.4-algorithm", "0.11-overlap"))
@@ -318,7 +346,9 @@ def assert_exports_the_mean(record):
     names = [name for name in expected if not name.startswith("model_state/")]  # BatchNorm's are not recalibrated
     assert names
     for name in names:
-        np.testing.assert_allclose(arrays[name], expected[name], rtol=1e-4, atol=1e-6, err_msg=name)
+        # Without its task, an export keeps float32 master weights.
+        found, wanted = (x.astype(expected[name].dtype).astype(np.float32) for x in (arrays[name], expected[name]))
+        np.testing.assert_allclose(found, wanted, rtol=1e-4, atol=1e-6, err_msg=name)
 
 
 @pytest.mark.parametrize("name", slow_except(RUNS, "0.3-photos", "0.3-task", "0.5-lora", "0.5-nnx"))

@@ -4,6 +4,7 @@ import dataclasses
 import os
 from functools import partial
 
+import jax
 import ml_collections
 
 from crossover_jax.trainer import data, models, processes, tasks, user_code
@@ -17,6 +18,7 @@ from crossover_jax.trainer.settings.checks import config_of
 from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint, describe_change
 from crossover_jax.trainer.tasks.kinds import without_user_task
+from crossover_jax.trainer.tasks.variables import by_name, first_variables
 
 OTHER_DATA = "the files have changed, or this version reads them otherwise than the one that began the run"
 INPUT_ERRORS = (ValueError, OSError, data.DataMissing)  # of code or data that are gone, changed or refused
@@ -118,6 +120,7 @@ def task_without_data(
             task = make_task(record, config, with_data=kind.needs_data)
             if kind.needs_data:
                 require_same_data(record, config, task)
+            _require_stored_state(record, task)
         except INPUT_ERRORS as error:
             if not is_optional:
                 raise
@@ -150,6 +153,13 @@ def task_without_data(
     return dataclasses.replace(
         task, model=language_model, export=partial(export_files, language_model, has_chats=facts["has_chats"])
     )
+
+
+def _require_stored_state(record: Record, task: Task) -> None:
+    """Raise `ValueError` if the task has a model state that the checkpoint lacks, such as weights that it now writes."""
+    state = by_name({"model_state": jax.eval_shape(partial(first_variables, task, 0)).state})
+    if record.leaves and (missing := state.keys() - record.leaves.keys()):
+        raise ValueError(f"the task must have the model state of the checkpoint, got {min(missing)} besides.")
 
 
 def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task: Task) -> None:

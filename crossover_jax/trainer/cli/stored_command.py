@@ -59,8 +59,9 @@ def load_command(source: str | None, overrides: Overrides, workdir: str | None) 
     stored = _read_command(root)
     if stored is None and is_alone:
         _require_no_results(root)
-    # Without origins, only a command without settings is known to lack something.
-    if stored is None or source not in (None, stored.preset) or (stored.file and stored.given is None and overrides):
+    # Without origins, a command that names its own task or model is taken to be complete.
+    has_subject = any(_key_of(name) in SUBJECT_KEYS for name, _ in overrides)
+    if stored is None or source not in (None, stored.preset) or (stored.given is None and has_subject):
         return load_flags(source, overrides, workdir)
     if not stored.has_checkpoints and not is_alone and _replaces_run(stored, overrides):
         return load_flags(source, overrides)

@@ -179,6 +179,7 @@ def _crossover(
     momentum_rounds: int | None,
     renew_every: int | None,
     during: bool,
+    all_pairs: bool = False,
     ahead: bool = False,
     relative: bool = False,
     reference_dtype: Any = None,
@@ -195,7 +196,7 @@ def _crossover(
             f"`config.crossover.momentum_rounds` must be None with `config.differences`, got {momentum_rounds}: "
             "momentum travels without a reference."
         )
-    exchange = _choose_exchange(num_workers, params, **keys) | {"specs": specs}
+    exchange = _choose_exchange(num_workers, params, all_pairs=all_pairs and during, **keys) | {"specs": specs}
     if num_workers == 1 and keys["wire"] is None and not (relative or renew_every or momentum_rounds):
         one_round = cj.chain()  # no exchange: a single worker would only pack and unpack its parameters
     elif local_steps == rounds == 1 and not (momentum_rounds or renew_every or during or ahead):

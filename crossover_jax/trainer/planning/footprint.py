@@ -193,7 +193,8 @@ def _models_in_flight(config: ConfigDict, cluster: Cluster) -> float:
     keys = algorithm_keys(config)
     peers, num_workers = keys.get("peers", 1), config.num_workers
     messages = 1 + peers
-    if keys.get("all_pairs") and cluster.target.platform == "gpu" and 2 < num_workers < cluster.num_devices:
+    has_all_pairs = keys.get("all_pairs") and keys.get("during", True)  # blocking gossip does not read that key
+    if has_all_pairs and cluster.target.platform == "gpu" and 2 < num_workers < cluster.num_devices:
         messages = 2 * peers * num_workers / (num_workers - 1)  # an all-to-all holds a block for every worker, twice
     if config.algorithm == "crossover_overlap" or keys.get("ahead"):
         return messages * ALL_BYTES.get(keys["wire"], 4) / 4

@@ -108,7 +108,7 @@ def config_of(recorded: dict[str, Any]) -> ConfigDict:
     return ConfigDict(nested)
 
 
-def with_all_keys(config: ConfigDict) -> Config:
+def with_all_keys(config: ConfigDict) -> ConfigDict:
     """Return a `Config` with the values of any `ConfigDict`, and defaults for the keys that it lacks.
 
     >>> config = default.get_config()

@@ -1,8 +1,13 @@
 """New overlapped runs send to all other workers, except on TPUs. A stored run keeps its peers until told otherwise."""
 
+import jax
+import numpy as np
+import optax
 import pytest
 
+from crossover_jax.migrations.configs import migrate_whole_config
 from crossover_jax.trainer.checkpoints.resume import Resume, check_config
+from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.files.record import parse_record
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
@@ -30,6 +35,7 @@ def test_a_run_of_version_0_9_resumes(before, now, allowed, expected):
     stored = {
         key: value for key, value in as_json(resolve_for_hosts(parse_command(before))).items() if "all_pairs" not in key
     }
+    stored = migrate_whole_config(stored)
     recorded = read_stored_settings(parse_record({"config": stored, "provenance": {}}), may_change=allowed)
     config = resolve_for_hosts(parse_command(now), recorded=recorded)
     assert config[config.algorithm].all_pairs is expected
@@ -53,3 +59,10 @@ def test_a_run_resumes_on_another_platform_with_the_peers_that_it_had(first, sec
 
 def test_tpus_take_all_pairs_if_asked():
     assert settle_on("tpu", OVERLAP, "--config.crossover_overlap.all_pairs=True").crossover_overlap.all_pairs
+
+
+def test_blocking_gossip_keeps_its_small_pool():
+    params = {"w": np.ones(4096, np.float32)}
+    algorithm = make_algorithm(settle_on("gpu", "--algorithm=crossover"), optax.sgd(0.1), params)
+    update = jax.make_jaxpr(algorithm.update, axis_env=[("worker", 16)])(params, algorithm.init(params), params, 0)
+    assert str(update).count("ppermute") == 8  # and not one for each of the 15 others
