@@ -4,8 +4,6 @@ Each measurement is a row of a CSV file. An exchange is modelled to take `latenc
 payload / nominal bandwidth` seconds.
 """
 
-import csv
-import os
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -75,21 +73,6 @@ def as_text(found: Fit, rows: Sequence[Row]) -> str:
         + f"\n\nlatency {1e6 * found.latency:.3g} µs, {found.slowdown:.3f} times the transfer at the nominal rate; "
         f"median error of steps {100 * step_error:.1f} %, of exchanges {100 * exchange_error:.1f} %"
     )
-
-
-def read(path: str | os.PathLike[str]) -> list[dict[str, str]]:
-    """Read measured step times from a CSV file.
-
-    Raises `ValueError` if the file cannot be read or lacks a column.
-    """
-    try:
-        with open(path, newline="") as file:
-            rows = list(csv.DictReader(file))
-    except OSError as error:
-        raise ValueError(f"{path} cannot be read: {error.strerror}.") from None
-    if lacking := [name for name in MEASURED if not rows or name not in rows[0]]:
-        raise ValueError(f"{path} must have rows with {', '.join(MEASURED)}, it lacks {', '.join(lacking)}.")
-    return rows
 
 
 def bits_per_second(rate: str) -> float:

@@ -26,6 +26,7 @@ from crossover_jax.trainer.checkpoints import continuation, single_replica, stor
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.project import describe_project
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, check_record, first_or_restored
+from crossover_jax.trainer.checkpoints.stored_run import with_comparable_data
 from crossover_jax.trainer.core.algorithms import streams_between_workers
 from crossover_jax.trainer.core.applied_rate import applied_schedule
 from crossover_jax.trainer.core.evaluate import Evaluator, evaluator_for_training
@@ -365,7 +366,8 @@ def settle_config(
     resume = resume._replace(allow=[*resume.allow, *automatic_layout_keys(given), *automatic_muon_keys(config)])
     if root is not None and record is not None and with_data:
         with processes.agreement():
-            check_record(root, record, config, task, resume)
+            now = as_json(config) | {"data": tasks.digests(task)}
+            check_record(root, with_comparable_data(record, config, task), now, resume)
             require_steps_ahead(config, record.step, count_steps(config, task.train_data))
     suggest_link_flag(config, task, jax.process_count())
     return Settled(config, task, slow_steps, cluster, devices, resume, record)

@@ -16,7 +16,7 @@ import ml_collections
 
 import crossover_jax as cj
 from crossover_jax._base.outer_state import OuterState
-from crossover_jax.trainer import checkpoints, processes, tasks
+from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.checkpoints import Best, Damaged, Unreadable, outer_state, single_replica
 from crossover_jax.trainer.checkpoints.conversion import find_earlier_shapes, start_workers
 from crossover_jax.trainer.checkpoints.errors import describe_common_cause
@@ -29,7 +29,6 @@ from crossover_jax.trainer.files.paths import RunPath, is_bucket
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.processes.log import log_traceback
 from crossover_jax.trainer.settings.checks import as_json, complete_recorded_values
-from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import by_name
 from crossover_jax.workers.mesh import Workers
 
@@ -86,7 +85,7 @@ def first_or_restored(
     now = as_json(config) | {"data": provenance["data"]}
 
     def restore_target(record: Record) -> TrainState:
-        check_record(workdir, record, config, program.task, resume)
+        check_record(workdir, with_comparable_data(record, config, program.task), now, resume)
         return stored_shapes(record, config, program, workers)
 
     pretrained = program.task.pretrained
@@ -121,14 +120,11 @@ def first_or_restored(
     )
 
 
-def check_record(
-    workdir: RunPath, record: Record, config: ml_collections.ConfigDict, task: Task, resume: Resume
-) -> None:
-    """Raise `ValueError` unless a run on a mesh with this config and task may resume this checkpoint."""
+def check_record(workdir: RunPath, record: Record, now: dict[str, Any], resume: Resume) -> None:
+    """Raise `ValueError` unless a run on a mesh with the settings `now` may resume this checkpoint."""
     if record.island:
         raise ValueError(f"`workdir` must hold a run of `train`, got {workdir}, an island's: name another one.")
-    was = _settings_of(with_comparable_data(record, config, task))
-    check_config(was, as_json(config) | {"data": tasks.digests(task)}, resume, given=record.given_values)
+    check_config(_settings_of(record), now, resume, given=record.given_values)
 
 
 def _initialize_new_run(program: Program, workers: Workers) -> Start:

@@ -225,8 +225,7 @@ def test_the_command_line_s_own_keys_that_nothing_reads_are_refused(words, messa
             r"unrecognized arguments: config\.algorithm=sgp; write --flag=value, without spaces\.",
         ),
         ("--config.seed=None", r"`config\.seed` must have a value, got None\."),
-        ("--config.optimizer.b1=0", r"`config\.optimizer` is a name, here sgd; .*, got `config\.optimizer\.b1`\."),
-        ("--config.algorithm.rounds=many", r"flag --config\.algorithm\.rounds=many: invalid literal"),
+        ("--config.optimizer.b1=0", r"unknown key in --config: optimizer\.b1"),
         ("--config.steps=2.5", r"`config\.steps` must be a whole number, got '2\.5'"),
         ("--config.steps", r"--config\.steps must have a value"),
         (

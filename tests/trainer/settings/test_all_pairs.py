@@ -5,6 +5,7 @@ import numpy as np
 import optax
 import pytest
 
+import crossover_jax as cj
 from crossover_jax.migrations.configs import migrate_whole_config
 from crossover_jax.trainer.checkpoints.resume import Resume, check_config
 from crossover_jax.trainer.core.algorithms import make_algorithm
@@ -64,5 +65,6 @@ def test_tpus_take_all_pairs_if_asked():
 def test_blocking_gossip_keeps_its_small_pool():
     params = {"w": np.ones(4096, np.float32)}
     algorithm = make_algorithm(settle_on("gpu", "--algorithm=crossover"), optax.sgd(0.1), params)
-    update = jax.make_jaxpr(algorithm.update, axis_env=[("worker", 16)])(params, algorithm.init(params), params, 0)
-    assert str(update).count("ppermute") == 8  # and not one for each of the 15 others
+    mesh = cj.make_mesh(16, devices=jax.devices()[:16])
+    step = cj.per_worker(lambda x: algorithm.update(x, algorithm.init(x), x, 0)[0], mesh)
+    assert step.lower(cj.copies(params, mesh)).as_text().count("collective_permute") == 8  # and not 15, for all others

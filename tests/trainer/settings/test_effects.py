@@ -1,6 +1,7 @@
 """A setting that cannot act is named at the start of the run, and a run of version 0.4 goes on as it began."""
 
 import dataclasses
+import json
 from functools import partial
 
 import jax
@@ -87,16 +88,16 @@ def test_a_flag_of_another_command_is_named(capsys):
         (IMAGES | {"optimizer": "gossip_adamw"}, {"gossip_adamw.b2": 0.99, "gossip_adamw.weight_decay": 5e-4}),
         (IMAGES | {"gossip_adamw.b2": 0.99}, {"gossip_adamw.b2": 0.999}),
         ({"config": "lm", "epochs": 5}, {"steps": 800}),
-        ({"algorithm": partial(line.make_algorithm, local_steps=4)}, {"algorithm": "<make_algorithm>"}),
         ({"link": "1mbit", "crossover.wire": "int8"}, {"crossover.wire": "int4"}),
         ({"link": "1mbit", "algorithm": "sgp", "sgp.peers": 2}, {"algorithm": "outer", "sgp.peers": 1}),
     ],
-    ids=range(6),
+    ids=range(5),
 )
-def test_a_command_that_version_0_4_misread_resumes_its_run_again_and_again(keys, stored):
+def test_a_command_that_version_0_4_misread_resumes_by_its_stored_config_again_and_again(keys, stored, tmp_path):
     values = as_json(resolve_for_hosts(load_config(**keys))) | stored
-    first = resolve_for_hosts(load_config(**keys), recorded=StoredSettings(values))
-    second = resolve_for_hosts(load_config(**keys), recorded=StoredSettings(values, given_values(first)))
+    (path := tmp_path / "config.json").write_text(json.dumps(values))
+    first = resolve_for_hosts(load_config(path), recorded=StoredSettings(values))
+    second = resolve_for_hosts(load_config(path), recorded=StoredSettings(values, given_values(first)))
     assert as_json(first) == as_json(second) == values
 
 

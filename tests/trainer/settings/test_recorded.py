@@ -7,7 +7,7 @@ import sysconfig
 
 import pytest
 
-from crossover_jax.migrations.configs import NOW_TRUE, migrate_config
+from crossover_jax.migrations.configs import migrate_config
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
@@ -39,7 +39,7 @@ def resolve_case(case):
     cluster = Cluster(Target("cpu"), "cpu", int(name) if name.isdigit() else 1, 4, None, name.endswith("island"))
     values = as_json(settle(parse_command(*words), cluster, None, read_stored_settings(record)).config)
     values["dataset.data_dir"] = values["dataset.data_dir"].replace(sysconfig.get_path("stdlib"), "STDLIB")
-    if record is None:
+    if record is None or record.config.get("dataset.date") is None:
         values["dataset.date"] = None
     return {key: value for key, value in values.items() if key in DEFAULTS or "options." in key}
 
@@ -54,7 +54,7 @@ def test_a_command_resolves_as_in_version_0_9(case, tmp_path, monkeypatch):
     if is_new_overlap:
         expected["crossover_overlap.peers"] = 1
     if not case.endswith("resumed"):
-        expected |= dict.fromkeys(NOW_TRUE, True)
+        expected |= {"diloco.refuse_outliers": True}
     if re.fullmatch(r"(3|16) --config=\w+", case):  # between hosts, the old default now needs its name
         case += " --algorithm=crossover"
     assert resolve_case(case) == expected
