@@ -32,6 +32,7 @@ COMMAND = Command(
             is_repeated=True,
             is_rare=True,
         ),
+        training.TRUST_CODE._replace(is_rare=True),
         *list_plain_flags(),
         training.CONFIG._replace(is_rare=True),
     ),

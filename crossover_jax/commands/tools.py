@@ -6,6 +6,7 @@ Their implementations are elsewhere, and are imported only when they run.
 from collections.abc import Sequence
 
 from crossover_jax.commands.declaration import Command, Flag, path, switch
+from crossover_jax.commands.training import TRUST_CODE
 
 LAUNCH = Command(
     "launch",
@@ -62,20 +63,19 @@ LAUNCH_FILES = Command(
 BATCH_NORM = ("recalibrate", "average")
 EVALUATE = ("auto", "yes", "no")
 EXPORT_DTYPES = ("float32", "bfloat16", "float16")
-NO_USER_CODE = switch("--no_user_code", "import no Python code that a run names, such as its task")
 RUN_INPUTS = (
     Flag("--data_dir", "DIR", "where the data are (default: as in the run)", path),
     Flag("--base", "MODEL", "where the model that the run began from is (default: as in the run)", path),
     Flag("--task", "FILE:FUNCTION", "where a task of your own is (default: as in the run)"),
     Flag("--algorithm", "FILE:FUNCTION", "the same for an algorithm of your own"),
-    NO_USER_CODE,
+    TRUST_CODE,
 )
 EVAL = Command(
     "eval",
     "score a run's checkpoint or an export on held-out data",
     """Print the metrics of a checkpoint or an export, on the run's held-out data or on other data. Nothing in RUN
     changes. A checkpoint is scored with the BatchNorm statistics of training, which `export` may recompute. A run's own
-    --task or --algorithm is Python code, which is named and then imported, unless --no_user_code.""",
+    --task or --algorithm is imported only if you have trained with the same files, or with --trust_code.""",
     (
         Flag("run", "RUN", "the folder or gs:// URL of a run or an export", path),
         Flag("--split", "SPLIT", "another split of the data set, such as validation or train[:1000]"),
@@ -92,8 +92,8 @@ EXPORT = Command(
     "write one model of a run, for transformers and peft, or for flax and orbax",
     """Export one model from a run's checkpoint, with a model card, README.md, that has the lines that load it. A model
     of Hugging Face becomes such a folder again; any other an orbax checkpoint. No worker ever ran the averaged model,
-    so its BatchNorm statistics are recomputed unless --batch_norm=average. A run's own --task or --algorithm is Python
-    code, which is named and then imported, unless --no_user_code.""",
+    so its BatchNorm statistics are recomputed unless --batch_norm=average. A run's own --task or --algorithm is
+    imported only if you have trained with the same files, or with --trust_code.""",
     (
         Flag("workdir", "WORKDIR", "the folder or gs:// URL of a run", path),
         Flag("out", "OUT", "a new or empty folder, or such a gs:// URL", path),
@@ -125,8 +125,8 @@ GENERATE = Command(
     "print a language model's answer to a prompt",
     """Print a language model's answer to a prompt, as it is made. If the model has a chat template, the prompt is a
     user's turn; otherwise the model continues it. Sampling follows the model's generation_config.json, and is greedy
-    without one; flags come first. A run's own --task or --algorithm is Python code, which is named and then imported,
-    unless --no_user_code.""",
+    without one; flags come first. A run's own --task or --algorithm is imported only if you have trained with the
+    same files, or with --trust_code.""",
     (
         Flag("model", "MODEL", "an export or another model's folder, a name on the Hub, or the WORKDIR of a run", path),
         Flag("--prompt", "TEXT", "what the model answers or continues", required=True),
@@ -149,7 +149,7 @@ GENERATE = Command(
             choices=("nf4", "int8", "none"),
         ),
         Flag("--ignore", "NAME,...", "unknown fields of config.json that change nothing", default=""),
-        NO_USER_CODE,
+        TRUST_CODE,
     ),
     ('models/first --prompt="What is gossip?"', 'runs/first --prompt="Gossip is" --raw --temperature=0.8 --seed=1'),
 )

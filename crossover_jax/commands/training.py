@@ -27,7 +27,9 @@ ALLOW_CONFIG_CHANGE = Flag(
     "--allow_config_change", "KEY,KEY", "config keys that may differ from those of the run in --workdir", comma_list, ()
 )
 DRY_RUN = switch("--dry_run", "train nothing: print the settings and their origins, as YAML for --config")
-NO_USER_CODE = switch("--no_user_code", "refuse to import a task, an algorithm or an optimizer from Python code")
+TRUST_CODE = switch(
+    "--trust_code", "import the Python files that a stored run names, even if you have not trained with them"
+)
 PROFILE = switch("--profile", "record steps 10 to 15 in WORKDIR/profile, for TensorBoard or Perfetto")
 WANDB = Flag("--wandb", "PROJECT", "also send metrics to Weights & Biases; needs `pip install wandb`")
 
@@ -68,7 +70,7 @@ TRAIN = Command(
         CONFIG_KEY,
         WORKDIR,
         DRY_RUN,
-        *(flag._replace(is_rare=True) for flag in (RESUME_WORKERS, ALLOW_CONFIG_CHANGE, NO_USER_CODE, PROFILE, WANDB)),
+        *(flag._replace(is_rare=True) for flag in (RESUME_WORKERS, ALLOW_CONFIG_CHANGE, TRUST_CODE, PROFILE, WANDB)),
         *PROCESS_FLAGS,
         VERBOSITY,
     ),
@@ -128,7 +130,7 @@ ISLAND = Command(
         TIMEOUT,
         PACE_MS,
         STEP_LOG,
-        *(flag._replace(is_rare=True) for flag in (ALLOW_CONFIG_CHANGE, PROFILE, WANDB)),
+        *(flag._replace(is_rare=True) for flag in (ALLOW_CONFIG_CHANGE, TRUST_CODE, PROFILE, WANDB)),
         *PROCESS_FLAGS,
         VERBOSITY,
     ),
@@ -173,6 +175,7 @@ PREFLIGHT = Command(
     Exit code 0: it compiles and fits; 2: it does not fit; 1: anything else.""",
     (
         *(flag for flag in list_plain_flags() if flag.name != ISLAND_LINK.name),
+        TRUST_CODE._replace(is_rare=True),
         CONFIG,
         CONFIG_KEY,
         PLATFORM,

@@ -34,7 +34,6 @@ from crossover_jax.trainer.reporting import card, report
 from crossover_jax.trainer.reporting.figures import HeldOut
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import first_variables, on_host
-from crossover_jax.trainer.user_code import with_objects
 
 
 @changes.scope(undo=False)
@@ -106,8 +105,8 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
 
     def load_config(values: dict[str, Any]) -> ConfigDict:
         changed = record._replace(config=record.config | values)
-        config = stored_run.rebuild_config(changed, base=base, data_dir=args.data_dir, no_user_code=args.no_user_code)
-        return with_objects(config, task=args.task, algorithm=args.algorithm)
+        code = {"task": args.task, "algorithm": args.algorithm, "trust_code": args.trust_code}
+        return stored_run.rebuild_config(changed, base=base, data_dir=args.data_dir, **code)
 
     config = load_config({})
     task = _rebuild_task(record, config, any_data=args.allow_config_change == "data")
@@ -121,7 +120,7 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
         raise ValueError(f"`--eval_data` needs a run on --data, got one on {config.dataset.name}: pass --split.")
     asked = as_stored(load_config(_keys_of_flags(args) | kind.data_settings(task)))  # records which keys are read
     with recording_reads() as read_keys:
-        eval_data = stored_run.make_task(record, asked).eval_data
+        eval_data = stored_run.make_task(asked).eval_data
     asked_task = dataclasses.replace(task, eval_data=eval_data)
     if kind.is_user_code:
         _check_flags_took_effect(args, config, read_keys, task, asked_task)
@@ -131,7 +130,6 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
 def _rebuild_task(record: Record, config: ConfigDict, *, any_data: bool) -> Task:
     """Rebuild the run's task with its data, which must be those of the run unless the user accepts `any_data`."""
     if any_data:
-        stored_run.announce_import(config.task, "task")
         return stored_run.task_with_data(record, config, any_data=True)
     try:
         return add_run_data(record, config, stored_run.task_without_data(record, config, with_frozen=False))

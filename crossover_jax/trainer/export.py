@@ -71,7 +71,6 @@ from crossover_jax.trainer.task import Task, Trained, Variables, get_language_mo
 from crossover_jax.trainer.tasks import batch_norm as task_statistics
 from crossover_jax.trainer.tasks.loss import loss_terms
 from crossover_jax.trainer.tasks.variables import place, to_shape_dtype
-from crossover_jax.trainer.user_code import with_objects
 
 PyTree = Any
 BATCH = 256  # examples per forward pass: a single device may export what many devices trained
@@ -114,7 +113,7 @@ def export(
     roster: str | None = None,
     keys: str | None = None,
     plain_text: bool = False,
-    no_user_code: bool = False,
+    trust_code: bool = False,
 ) -> Figures:
     """Write one model of a run, as `crossover-jax export` does: completely or not at all.
 
@@ -136,7 +135,7 @@ def export(
       roster: of running islands, whose mean is exported. `workdir` is then that of one of them.
       keys: the folder of these islands' keys.
       plain_text: whether these islands communicate without TLS.
-      no_user_code: import no Python code that the run names as its task or algorithm.
+      trust_code: import the Python files that the run names, even if you have not trained with them.
 
     Returns:
       The held-out metrics. `loss` is NaN if neither the run nor the export has evaluated this model.
@@ -164,11 +163,12 @@ def export(
 
     def export_step(number: int) -> Figures:
         record = checkpoints.load_record(root, number)
-        config = stored_run.rebuild_config(record, base=base, data_dir=data_dir, no_user_code=no_user_code)
+        config = stored_run.rebuild_config(
+            record, base=base, data_dir=data_dir, task=task, algorithm=algorithm, trust_code=trust_code
+        )
         worker = parse_worker(workers, record)
         if merge and config.lora.rank is None:
             raise ValueError(f"`--merge` must be left out for a run without --lora, got {root}: it has no adapter.")
-        config = with_objects(config, task=task, algorithm=algorithm)
         return _export(root, target, record, config, request._replace(worker=worker))
 
     return read_at_step(root, str(step), export_step)

@@ -64,7 +64,7 @@ def load(
     ignore: Collection[str] = (),
     base: str | None = None,
     quantize: str | None = None,
-    no_user_code: bool = False,
+    trust_code: bool = False,
 ) -> Loaded:
     """Load a language model from a run, a folder or the Hub, onto as few devices as hold it. Raises `ValueError`.
 
@@ -79,7 +79,7 @@ def load(
         if not _may_be_language_model(root):
             raise wrong_kind_error
         with contextlib.redirect_stdout(sys.stderr):  # a user's task may print, and stdout is for the answer
-            _, task, variables = read_model(name, step or "last", base=base, no_user_code=no_user_code)
+            _, task, variables = read_model(name, step or "last", base=base, trust_code=trust_code)
         if not isinstance(task, language.LanguageTask):
             raise wrong_kind_error
         model = dataclasses.replace(task.model, dtype=dtype, remat=False, kernel="blockwise")
@@ -232,7 +232,7 @@ def _print_answer(args: argparse.Namespace) -> None:
     model, source, is_chat = load(
         args.model,
         step=args.step,
-        no_user_code=args.no_user_code,
+        trust_code=args.trust_code,
         dtype=args.dtype,
         ignore=args.ignore.split(","),
         base=args.base,

@@ -20,6 +20,7 @@ from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.compilation_cache import add_checksums, turn_off_unless_shared, use_compilation_cache
 from crossover_jax.trainer.files.paths import RunPath
 from crossover_jax.trainer.files.storage import Storage, open_storage
+from crossover_jax.trainer.files.trust import remember_code
 from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.hardware.grant import require_granted_accelerators
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
@@ -117,7 +118,11 @@ class Run:
             self._require_same_checkpoints()
             self.storage.start()
             turn_off_unless_shared()
-            yield
+            try:
+                yield
+            finally:  # the workdir alone also resumes a run that was stopped in its set-up
+                remember_code(self.config)
+        self.at_end(lambda: remember_code(self.config))  # with the modules that training has imported
         if is_saved and not self.preemption.can_be_asked:
             processes.say(
                 "WARNING: outside the main thread, SIGTERM and Ctrl-C end this run without a save: pass "

@@ -22,7 +22,7 @@ from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, processes, tasks
-from crossover_jax.trainer.checkpoints import continuation, single_replica, stored_run
+from crossover_jax.trainer.checkpoints import continuation, single_replica
 from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.project import describe_project
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, check_record, first_or_restored
@@ -359,8 +359,6 @@ def settle_config(
     with processes.agreement():
         record = None if root is None else checkpoints.load_newest_record(root)
         recorded = read_stored_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
-        if record is not None or resume.no_user_code:
-            stored_run.admit_stored_code(with_config_rules(given, recorded), no_user_code=resume.no_user_code)
     cluster, devices = choose_devices(given, devices, recorded)
     config, task, slow_steps = settle(given, cluster, devices if with_data else None, recorded)
     resume = resume._replace(allow=[*resume.allow, *automatic_layout_keys(given), *automatic_muon_keys(config)])

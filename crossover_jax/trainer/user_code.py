@@ -22,18 +22,29 @@ from typing import Any
 import cloudpickle
 import ml_collections
 
+from crossover_jax.trainer.quoting import one_line
+
 # Frames below these folders are not the user's.
 LIBRARIES = (
     str(pathlib.Path(__file__).parents[1]),
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
     "<",
 )
-FORBIDDEN_PREFIX = "<forbidden "  # the prefix for names of code that --no_user_code forbids to import
+CODE_KEYS = ("task", "algorithm", "optimizer")  # the keys of a config that may name a user's code
+UNTRUSTED_PREFIX = "<untrusted "  # of the name that stands for a stored run's file which must not be imported
 MOST_ITEMS = 16  # longer lists and arrays count as data, and are left out of an object's name
 
 
 class Unavailable(ValueError):
-    """A run's user code cannot be loaded: it was passed as a Python object, or importing it is forbidden."""
+    """A run's user code cannot be loaded: it was passed as a Python object, or it is not trusted."""
+
+
+def make_untrusted_error(key: str, file: str) -> Unavailable:
+    """Return the error for a stored run's `file` that is needed as its `key`, such as "task", and is not trusted."""
+    return Unavailable(
+        f"`--trust_code` must be given to import the stored {key}, since you have not trained with {one_line(file)} as "
+        "it is now: read that code first."
+    )
 
 
 class ObjectName(str):
@@ -124,11 +135,8 @@ def load(name: str, key: str) -> Any:
     """
     if isinstance(name, ObjectName):
         return name.target
-    if name.startswith(FORBIDDEN_PREFIX):
-        raise Unavailable(
-            f"`--no_user_code` must be left out, since this needs the run's {key}, {name[len(FORBIDDEN_PREFIX) : -1]}: "
-            "read that code first."
-        )
+    if name.startswith(UNTRUSTED_PREFIX):
+        raise make_untrusted_error(key, name[len(UNTRUSTED_PREFIX) : -1])
     if is_in_no_file(name):
         raise Unavailable(
             f"`{key}` must be passed again, since this run got {name} in Python and no file has it: write "

@@ -18,7 +18,6 @@ from crossover_jax.trainer.checkpoints.errors import describe_common_cause
 from crossover_jax.trainer.checkpoints.pieces import StoredLeaves
 from crossover_jax.trainer.checkpoints.reading import require_leaves, require_state
 from crossover_jax.trainer.checkpoints.stored_run import (
-    announce_import,
     rebuild_config,
     task_with_data,
     task_without_data,
@@ -29,6 +28,7 @@ from crossover_jax.trainer.core.program import Program, build_program
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.files.record import Record
+from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks.variables import by_name, first_variables
 
@@ -46,15 +46,16 @@ class Restored(NamedTuple):
     state: TrainState
 
 
+@changes.scope()
 def read_model(
-    workdir: str | os.PathLike, step: str = "last", *, base: str | None = None, no_user_code: bool = False
+    workdir: str | os.PathLike, step: str = "last", *, base: str | None = None, trust_code: bool = False
 ) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
     """Load a run's config, its task without data, and its averaged model. Raises `ValueError` and `Damaged`."""
     root = run_path("WORKDIR", workdir)
 
     def read(number: int) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
         record = checkpoints.load_record(root, number)
-        config = rebuild_config(record, base=base, no_user_code=no_user_code)
+        config = rebuild_config(record, base=base, trust_code=trust_code)
         task = task_without_data(record, config, with_frozen=True)
         model = open_stored_models(root, record, config, task).read()
         return config, task, Variables(model.params, model.state, None if task is None else task.frozen)
@@ -87,13 +88,11 @@ def open_stored_models(
         return StoredModels(leaves, num_workers, shapes)
     if record.model.is_params or record.island:  # the stored parameters are the model itself
         return StoredModels(leaves, num_workers, shapes, takes_shared_weights=record.model.is_shared_weights)
-    announce_import(config.algorithm, "algorithm")
     is_built_in = not user_code.is_user_code(config.algorithm)
     if is_built_in and user_code.is_user_code(config.optimizer):
         # A built-in `model` ignores the optimizer's state, so the user's code need not be imported.
         optimizer = optax.identity()
     else:
-        announce_import(config.optimizer, "optimizer")
         unknown = dict.fromkeys(by_name(shapes.params), cj.Role("unknown"))
         optimizer = make_optimizer(config, 1, roles=unknown if task is None else task.roles)
     algorithm = make_algorithm(config, optimizer, shapes.params, task=task)
@@ -103,6 +102,7 @@ def open_stored_models(
     return StoredModels(leaves, num_workers, shapes, algorithm, is_built_in=is_built_in)
 
 
+@changes.scope()
 def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restored:
     """Restore and verify a whole checkpoint on one device. Raises `Damaged`; for "last" only if all are damaged."""
 

@@ -18,8 +18,8 @@ from crossover_jax.trainer import models, tasks, user_code
 from crossover_jax.trainer.checkpoints.folders import FOLDER
 from crossover_jax.trainer.files.paths import URL, RunPath, is_bucket
 from crossover_jax.trainer.files.record import Project
+from crossover_jax.trainer.user_code import CODE_KEYS
 
-CODE_KEYS = ("task", "algorithm", "optimizer")
 PATH_KEYS = (*CODE_KEYS, "model.name", "model.base", "gossip.topology", "dataset.eval_data", "dataset.data_dir")
 SAMPLED_FILES, SAMPLED_BYTES = 16, 2**20  # of a folder, and of each file
 

@@ -44,7 +44,6 @@ class Resume(NamedTuple):
 
     matrix: str | None = None  # "overlap" or "average": how a different number of workers takes over
     allow: Sequence[str] = ()  # the config keys that may differ from the checkpoint's
-    no_user_code: bool = False  # refuse to import the run's task, algorithm or optimizer
 
 
 SAME = Resume()

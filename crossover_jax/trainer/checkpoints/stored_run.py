@@ -3,22 +3,23 @@
 import dataclasses
 import os
 from functools import partial
+from typing import Any
 
 import jax
 import ml_collections
 
 from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.checkpoints import project
-from crossover_jax.trainer.checkpoints.project import CODE_KEYS
-from crossover_jax.trainer.configs.config import Setting, set_basis, setting
+from crossover_jax.trainer.configs.config import basis, set_basis
+from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.models.language import target
-from crossover_jax.trainer.quoting import one_line
 from crossover_jax.trainer.settings.checks import config_of
 from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint, describe_change
 from crossover_jax.trainer.tasks.kinds import without_user_task
 from crossover_jax.trainer.tasks.variables import by_name, first_variables
+from crossover_jax.trainer.user_code import CODE_KEYS
 
 OTHER_DATA = "the files have changed, or this version reads them otherwise than the one that began the run"
 INPUT_ERRORS = (ValueError, OSError, data.DataMissing)  # of code or data that are gone, changed or refused
@@ -30,12 +31,18 @@ class OtherData(ValueError):
 
 
 def rebuild_config(
-    record: Record, *, base: str | None = None, data_dir: str | None = None, no_user_code: bool = False
+    record: Record,
+    *,
+    base: str | None = None,
+    data_dir: str | None = None,
+    task: Any = None,
+    algorithm: Any = None,
+    trust_code: bool = False,
 ) -> ml_collections.ConfigDict:
     """Rebuild a run's config from a checkpoint's record, without the BatchNorm groups that only training needs.
 
-    `base` and `data_dir` say where the model that it began from and its data are now. With `no_user_code`, the
-    config cannot import the run's own task, algorithm or optimizer.
+    `base` and `data_dir` say where the model that it began from and its data are now, and `task` and `algorithm`
+    replace its own. Without `trust_code`, the config can import only that of the run's code which `files.trust` admits.
 
     >>> config = rebuild_config(Record({"seed": 3, "model.options.bn_groups": 8}, {}, "mnist"))
     >>> config.seed, config.model.options.bn_groups
@@ -44,7 +51,16 @@ def rebuild_config(
     config = config_of({key: value for key, value in record.config.items() if key not in DEVICE_SPECIFIC_KEYS})
     if "bn_groups" in config.model.options:
         config.model.options.bn_groups = 1
-    _resolve_paths(config, record, imports=not no_user_code)
+    folders = _resolve_paths(config, record)
+    named = {key: value for key, value in {"task": task, "algorithm": algorithm}.items() if value is not None}
+    home = folders.get("task") or record.project.directory
+    if task is not None and not _is_task_of_run(task, record, config):
+        home = None
+    for key in CODE_KEYS:
+        if key not in named and user_code.needs_import(config[key]):
+            _admit_code(config, key, folders.get(key), trust_code=trust_code)
+    config = user_code.with_objects(config, **named)
+    set_basis(config, directory=home if user_code.needs_import(config.task) else None)
     if data_dir is not None:
         config.dataset.data_dir = _for_task(config, "dataset.data_dir", data_dir)
     if base is not None:
@@ -53,32 +69,28 @@ def rebuild_config(
         if os.fspath(base) != config.model.name:
             config.model.revision = None
         config.model.name = _for_task(config, "model.name", base)
-    for key in CODE_KEYS:
-        if no_user_code and user_code.needs_import(config[key]):
-            processes.say(f"--no_user_code: going by the run's config, without its {key} {one_line(config[key])}")
-            config[key] = f"{user_code.FORBIDDEN_PREFIX}{config[key]}>"
     set_basis(config, roles=record.model.roles, stored=record.config)
     return config.lock()
 
 
-def announce_import(name: str | None, key: str) -> None:
-    """Tell the user that a run's own Python code is about to be imported, since the run may be someone else's."""
-    if name is not None and user_code.needs_import(name):
-        source = one_line(user_code.split(name, key)[0])
-        processes.say(f"importing {source}, the Python code of the run's {key}; --no_user_code forbids that")
+def _is_task_of_run(task: Any, record: Record, config: ml_collections.ConfigDict) -> bool:
+    """Return whether the caller names the run's task: by its path from here, or by a name that means nothing here."""
+    if not isinstance(task, str | os.PathLike):
+        return False
+    path = project.list_paths({"task": os.fspath(task)}).get("task")
+    if task == record.config.get("task") and path and not project.list_matches(os.curdir, path):
+        return True
+    return task == config.task and user_code.split(task)[0].endswith(".py")
 
 
-def admit_stored_code(config: ml_collections.ConfigDict, *, no_user_code: bool) -> None:
-    """Refuse all of a run's code, or else name that which no flag or argument names.
-
-    The refusal ignores who set a key, since a stranger's files would be the witness.
-    """
-    for key in CODE_KEYS:
-        name = config[key]
-        if no_user_code and user_code.needs_import(name):
-            user_code.load(f"{user_code.FORBIDDEN_PREFIX}{name}>", key)  # raises
-        if setting(config, key).rank < Setting(name).rank:
-            announce_import(name, key)
+def _admit_code(config: ml_collections.ConfigDict, key: str, folder: str | None, *, trust_code: bool) -> None:
+    """Make the run's code under `key`, whose project is `folder`, importable if it is trusted, and else unavailable."""
+    unknown = None if trust_code else trust.admit(user_code.split(config[key], key)[0], folder or os.getcwd())
+    if unknown is not None:
+        config[key] = f"{user_code.UNTRUSTED_PREFIX}{unknown}>"
+        processes.say(f"note: going by the run's config alone. {user_code.make_untrusted_error(key, unknown)}")
+    elif folder is not None:
+        user_code.add_to_path(folder)
 
 
 def is_available(name: str | None) -> bool:
@@ -91,7 +103,7 @@ def task_with_data(record: Record, config: ml_collections.ConfigDict, *, any_dat
 
     Raises `ValueError` and `DataMissing` unless the frozen weights and, without `any_data`, the data are the run's.
     """
-    task = make_task(record, config)
+    task = make_task(config)
     require_same_frozen(record, config, task)
     if not any_data:
         require_same_data(record, config, task)
@@ -113,11 +125,10 @@ def task_without_data(
         if facts is None:
             return None
         config = without_user_task(config)
-    announce_import(config.task, "task")
     kind = _get_task_kind(config)
     if not kind.is_language_model:
         try:
-            task = make_task(record, config, with_data=kind.needs_data)
+            task = make_task(config, with_data=kind.needs_data)
             if kind.needs_data:
                 require_same_data(record, config, task)
             _require_stored_state(record, task)
@@ -134,9 +145,9 @@ def task_without_data(
 
     # A language model: build the task from shapes first, and load frozen weights only if they are needed.
     with target.planning(target.current()):
-        task = make_task(record, config, with_data=False)
+        task = make_task(config, with_data=False)
     if task.frozen is not None and (with_frozen or get_language_model(task).source.stored):
-        task = make_task(record, config, with_data=False)
+        task = make_task(config, with_data=False)
         require_same_frozen(record, config, task)
     if facts is None:
         return task
@@ -219,15 +230,9 @@ def _get_task_kind(config: ml_collections.ConfigDict) -> tasks.Kind:
         raise ValueError(f"The run began from {config.model.name}; --base names it if it has moved. {error}") from None
 
 
-def make_task(record: Record, config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
+def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
     """Build a stored run's task. The user's code runs in its project's folder, where it may open files."""
-    name, path = record.config.get("task"), project.list_paths(record.config).get("task")
-    folder = None
-    if user_code.needs_import(config.task) and name is not None:
-        found = project.find_folder(record.project, record.location, path) if path else None
-        if config.task in (name, project.join_folder(found or "", "task", name)):  # else --task has replaced it
-            folder = found or record.project.directory
-    with project.working_in(folder, imports=True):
+    with project.working_in(basis(config).directory, imports=True):
         return tasks.make_task(config, with_data=with_data)
 
 
@@ -237,11 +242,12 @@ def _for_task(config: ml_collections.ConfigDict, key: str, value: str | os.PathL
     return os.path.abspath(path) if config.task and path and project.list_matches(os.curdir, path) else os.fspath(value)
 
 
-def _resolve_paths(config: ml_collections.ConfigDict, record: Record, *, imports: bool) -> None:
-    """Make the relative paths of a run's config valid in the current folder. With `imports`, so are its modules."""
+def _resolve_paths(config: ml_collections.ConfigDict, record: Record) -> dict[str, str]:
+    """Make the relative paths of a run's config valid in the current folder, and return each key's project folder."""
+    folders = {}
     for key, path in project.list_paths(record.config).items():
-        folder = project.find_folder(record.project, record.location, path)
-        if folder is not None and folder != os.getcwd():
-            config.update_from_flattened_dict({key: project.join_folder(folder, key, config[key])})
-            if imports and key in CODE_KEYS:
-                user_code.add_to_path(folder)
+        if (folder := project.find_folder(record.project, record.location, path)) is not None:
+            folders[key] = folder
+            if folder != os.getcwd():
+                config.update_from_flattened_dict({key: project.join_folder(folder, key, config[key])})
+    return folders

@@ -17,6 +17,7 @@ from crossover_jax.commands.parser import expand_flagfiles, parse, refuse
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli.stored_command import load_command
+from crossover_jax.trainer.configs.config import set_basis
 from crossover_jax.trainer.configs.hints import key_advice
 from crossover_jax.trainer.configs.keys import DEFAULTS
 from crossover_jax.trainer.configs.values import Word
@@ -49,6 +50,7 @@ def read_command_line(command: Command, words: Sequence[str]) -> CommandLine:
         logging.debug("", exc_info=True)
         _fail(f"error: {error}")
     config = loaded.config.lock()
+    set_basis(config, trusts_code=bool(args.trust_code))
     args.allow_config_change = [_find_allowed_key(name, args.config, config) for name in args.allow_config_change or ()]
     return CommandLine(args, config, pathlib.Path(loaded.source.partition(":")[0]).stem)
 

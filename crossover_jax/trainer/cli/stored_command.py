@@ -31,7 +31,7 @@ from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.settings import files
 from crossover_jax.trainer.settings.checks import complete_recorded_values
 from crossover_jax.trainer.settings.flags import load_flags
-from crossover_jax.trainer.settings.loading import LoadedConfig, Overrides
+from crossover_jax.trainer.settings.loading import LoadedConfig, Overrides, mark_stored_code
 from crossover_jax.trainer.settings.origins import list_given_values
 from crossover_jax.trainer.sweep.plan import PLAN
 
@@ -108,8 +108,8 @@ def _command_file(stored: StoredCommand, root: RunPath) -> Iterator[pathlib.Path
 def _complete_command(stored: StoredCommand, path: pathlib.Path, overrides: Overrides, root: RunPath) -> LoadedConfig:
     """Load the stored command with the overrides. Its relative paths start at `basis(config).directory`."""
     values = files.read(path)
-    if "base" in values:  # it would be imported before --no_user_code is read
-        raise ValueError(f"{path} must be as its run wrote it, got a `base`: remove it, or pass the file as --config.")
+    if "base" in values:  # it would be imported before anything is known to be trusted
+        raise ValueError(f"{path} must be as its run wrote it, got a `base`: remove that, or pass it as --config.")
     if stored.file == ORIGINS:
         values = {key: values.get(f"keys.{key}.value") for key in (*project.PATH_KEYS, "dataset.name")}
     inherited = {key: value for key, value in values.items() if key not in map(_key_of, dict(overrides))}
@@ -118,6 +118,7 @@ def _complete_command(stored: StoredCommand, path: pathlib.Path, overrides: Over
     with project.working_in(home, imports=False):  # the model's and the data's files decide the preset
         loaded = load_flags(os.fspath(path), [*elsewhere, *overrides])
     set_basis(loaded.config, directory=home)
+    mark_stored_code(loaded.config, named=[_key_of(name) for name, _ in overrides])
     return loaded
 
 

@@ -6,6 +6,7 @@ An arm is one combination of settings, and a cell is one run of an arm.
 import argparse
 import contextlib
 import itertools
+import os
 import pathlib
 import sys
 from collections.abc import Sequence
@@ -14,17 +15,20 @@ from crossover_jax.commands import sweep as declaration
 from crossover_jax.commands.parser import require
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli.parsing import parse_flags
+from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.files.workdir import METRICS
 from crossover_jax.trainer.limits import MAX_CELLS
+from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.quoting import for_terminal, some_of
 from crossover_jax.trainer.run import INTERRUPTED
-from crossover_jax.trainer.settings.loading import Overrides
+from crossover_jax.trainer.settings import files
+from crossover_jax.trainer.settings.loading import Overrides, mark_stored_code
 from crossover_jax.trainer.sweep import runner
-from crossover_jax.trainer.sweep.arms import make_plan, reconstruct_grid
+from crossover_jax.trainer.sweep.arms import load_settings, make_plan, reconstruct_grid
 from crossover_jax.trainer.sweep.cells import Cell
 from crossover_jax.trainer.sweep.folders import assign_folders, default_workdir
-from crossover_jax.trainer.sweep.grid import Grid, add_flags, read_grid
+from crossover_jax.trainer.sweep.grid import Grid, add_flags, parse_settings, read_grid
 from crossover_jax.trainer.sweep.inputs import InputRecord
 from crossover_jax.trainer.sweep.page import write_report
 from crossover_jax.trainer.sweep.plan import PENDING, PLAN, Sweep, read_pending, read_sweep
@@ -33,6 +37,7 @@ from crossover_jax.trainer.sweep.slots import slots_of_machine
 SLURM_ARRAY_TASKS = 1000
 
 
+@changes.scope()
 def main(words: Sequence[str]) -> int:
     """Run `crossover-jax sweep`.
 
@@ -46,6 +51,11 @@ def main(words: Sequence[str]) -> int:
         if workdir is not None and (workdir / METRICS).exists():
             raise ValueError(f"`--workdir` must be a new folder or a sweep's, got the run {workdir}: name another.")
         plan = make_plan(_build_grid(args, args.config, args.overrides, workdir))
+        for arm in plan.arms:
+            config = load_settings(*parse_settings(arm.flags))
+            if not args.trust_code:
+                trust.require_trusted_code(config)  # --config may be a run's
+            trust.vouch_for_code(config)
         sweep = assign_folders(plan, workdir or default_workdir(plan))
         return _print_commands(sweep) if args.commands else _train(sweep, args.jobs)
     except KeyboardInterrupt:
@@ -64,6 +74,9 @@ def _build_grid(args: argparse.Namespace, base: str | None, overrides: Overrides
         add_flags(grid, args, base, overrides)
         return grid
     plan = (read_pending(workdir) or read_sweep(workdir)).plan
+    for arm in () if args.trust_code else plan.arms:
+        _require_trusted_flags(arm.flags)
+        _require_trusted_flags([*arm.flags, *arm.validation_flags])
     grid = reconstruct_grid(plan)
     add_flags(grid, args, base, overrides)
     if grid.num_seeds is not None:  # keep the stored seeds, and add new ones up to the requested number
@@ -73,6 +86,17 @@ def _build_grid(args: argparse.Namespace, base: str | None, overrides: Overrides
         )
         grid.axes["seed"] = [{"seed": str(seed)} for seed in seeds]
     return grid
+
+
+def _require_trusted_flags(flags: Sequence[str]) -> None:
+    """Raise `ValueError` if the flags of a stored plan lead to Python code that is not trusted."""
+    base, settings = parse_settings(flags)
+    source = base
+    if base is not None and files.is_config_file(base):
+        source = str(files.read(pathlib.Path(base).expanduser()).get("base"))
+    if source and os.path.isfile(os.path.expanduser(file := source.partition(":")[0])):
+        trust.require_trust(file, "config")
+    trust.require_trusted_code(mark_stored_code(load_settings(base, settings)))
 
 
 def _stored_sweep(workdir: pathlib.Path) -> Sweep | None:

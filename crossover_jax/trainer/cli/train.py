@@ -21,6 +21,7 @@ from crossover_jax.trainer.cli.stored_command import require_visible_run
 from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.files.paths import is_bucket
+from crossover_jax.trainer.files.trust import require_trusted_code
 from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.planning.cores import prepare_simulation
 from crossover_jax.trainer.quoting import for_shell
@@ -60,16 +61,18 @@ def main(words: Sequence[str], *, on_step: StepHook | None = None) -> None:
         contextlib.ExitStack() as stack,
     ):
         workdir = args.workdir
-        resume = Resume(args.resume_workers, args.allow_config_change, args.no_user_code)
+        resume = Resume(args.resume_workers, args.allow_config_change)
         join_processes(args, before_start=partial(prepare_simulation, config))
         if workdir is not None:
             require_visible_run(config, workdir)
         if workdir is not None and (home := basis(config).directory) not in (None, os.getcwd()):
             workdir = workdir if is_bucket(workdir) else os.path.abspath(workdir)
-            has_code = any(user_code.needs_import(config[key]) for key in project.CODE_KEYS)
-            stack.enter_context(project.working_in(home, imports=has_code and not resume.no_user_code))
+            paths = project.list_paths({key: config[key] for key in user_code.CODE_KEYS}).values()
+            stack.enter_context(project.working_in(home, imports=any(project.list_matches(home, p) for p in paths)))
             with stdout_to_stderr():  # a dry run prints only YAML
                 processes.say(f"note: working in {home}, where the run has its files")
+        with processes.agreement():
+            require_trusted_code(config)  # before a module could be found in the run's project
         new_folders = missing_folders(pathlib.Path("runs") if workdir is None else workdir)
         if workdir is None or new_folders:  # check only new runs: an older run may have a value that is now invalid
             check_values(config)

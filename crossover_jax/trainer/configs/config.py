@@ -55,6 +55,8 @@ class Basis(NamedTuple):
     roles: Mapping[str, Any] = {}  # the resumed run's parameter roles, as in its record
     python_file: str | None = None  # the user's config file, with the argument of its `get_config`
     directory: str | None = None  # to which its paths are relative, if a stored run has completed the command
+    stored_code: frozenset[str] = frozenset()  # the names of code that come from a run's files, not from the caller
+    trusts_code: bool = False  # whether the caller has passed --trust_code
 
 
 class Group(ConfigDict):

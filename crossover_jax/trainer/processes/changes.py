@@ -2,9 +2,11 @@
 
 import contextlib
 import os
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterator
+from importlib.machinery import PathFinder
 from typing import Any
 
 import jax
@@ -14,6 +16,7 @@ from crossover_jax.trainer.processes import caller_mesh
 _lock = threading.RLock()
 _open_scopes: list[object] = []  # scopes can nest, and overlap if several islands train in threads
 _undo = contextlib.ExitStack()
+_finders = contextlib.ExitStack()  # removed also without `undo`, since they would refuse the caller's imports
 
 
 @contextlib.contextmanager
@@ -32,6 +35,7 @@ def scope(*, undo: bool = True) -> Iterator[None]:
         with _lock:
             _open_scopes.remove(token)
             if not _open_scopes:
+                _finders.close()
                 callbacks = _undo.pop_all()
                 if undo:
                     callbacks.close()
@@ -63,6 +67,14 @@ def add_variable(name: str, value: str) -> None:
     """Set an environment variable that was unset, until the trainer returns to its caller."""
     undo_later(os.environ.pop, name, None)
     os.environ[name] = value
+
+
+def add_finder(finder: Any) -> None:
+    """Ask `finder` for modules before `sys.path` is searched, until the last scope ends. Does nothing outside one."""
+    with _lock:
+        if _open_scopes and finder not in sys.meta_path:
+            sys.meta_path.insert(sys.meta_path.index(PathFinder), finder)
+            _finders.callback(sys.meta_path.remove, finder)
 
 
 def ignore_warnings(message: str = "", category: type[Warning] = Warning, module: str = "") -> None:

@@ -12,7 +12,7 @@ import os
 import pathlib
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ml_collections import ConfigDict
@@ -35,7 +35,7 @@ from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.hints import key_advice
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
 from crossover_jax.trainer.configs.values import expand_shorthand, typed
-from crossover_jax.trainer.files.workdir import CONFIG, ORIGINS
+from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS
 from crossover_jax.trainer.settings import files as config_files
 from crossover_jax.trainer.settings.checks import flat_settings, mark_defaults_as_unset, with_all_keys
 from crossover_jax.trainer.settings.origins import read_origins
@@ -143,11 +143,14 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> ConfigDict:
     if not values:  # no error, since runs may have begun with such a file
         print(f"WARNING: --config={path} sets no key, so the run takes the defaults.", file=sys.stderr)
     if path.name == ORIGINS and "is_automatic" in values:  # the command of a run that has no config.json yet
-        config = _switch_preset(read_origins(path, None)[0], later)
+        config = mark_stored_code(_switch_preset(read_origins(path, None)[0], later))
         set_basis(config, repeated={key: value for key in PINNED_KEYS if (value := values.get(f"keys.{key}.value"))})
         return config
     base = values.pop("base", None)
+    is_stored = values.keys() >= RUN_CONFIG_KEYS or _is_file_of_run(path)
     if base is not None:
+        if is_stored and str(base).partition(":")[0] not in (*SHIPPED, "default"):
+            raise ValueError(f"{path} must be as its run wrote it, got a `base`: remove that, or pass it as --config.")
         _check_base(str(base), path)
     is_run_config = base is None and values.keys() >= RUN_CONFIG_KEYS
     if is_run_config:
@@ -158,7 +161,7 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> ConfigDict:
         overrides = _expand_short_names(edits)
         config = _switch_preset(config, {**dict(overrides), **later})
         set_basis(config, repeated=values)
-        return _apply_overrides(config, overrides)
+        return mark_stored_code(_apply_overrides(config, overrides))
     is_other_model = is_run_config and later.get("model.name", values.get("model.name")) != values.get("model.name")
     outdated = {"model.revision": None} if is_other_model else {}
     source = base or _choose_preset({**dict(overrides), **outdated, **later})
@@ -170,7 +173,25 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> ConfigDict:
     _apply_overrides(config, overrides)
     if is_run_config:
         _guess_origins(config)
+    return mark_stored_code(config) if is_stored else config
+
+
+def mark_stored_code(config: ConfigDict, named: Collection[str] = ()) -> ConfigDict:
+    """Note that the config's code comes from a stored run, except for the `named` keys, and return the config."""
+    names = set()
+    for key in user_code.CODE_KEYS:
+        entry = None if key in named else setting(config, key)
+        while entry is not None:  # undoing the trainer's choices brings the replaced values back
+            names.add(str(entry.value))
+            entry = entry.replaced
+    set_basis(config, stored_code=frozenset(names))
     return config
+
+
+def _is_file_of_run(path: pathlib.Path) -> bool:
+    """Return whether a config file is that of a run or an export, even if its keys have been edited."""
+    beside = ("checkpoints", "training.json", METRICS, ORIGINS)
+    return path.name in (CONFIG, ORIGINS) and any(path.with_name(name).exists() for name in beside)
 
 
 def _check_base(base: str, path: pathlib.Path) -> None:
@@ -272,6 +293,8 @@ def _apply_overrides(config: ConfigDict, overrides: Overrides) -> ConfigDict:
     begin_layer(config)
     for key, value in overrides:
         _set_key(config, key, value)
+        if key in user_code.CODE_KEYS:  # the caller names this code
+            set_basis(config, stored_code=basis(config).stored_code - {str(config[key])})
     return config
 
 

@@ -20,6 +20,7 @@ from crossover_jax.trainer.configs.config import as_given, is_open, recording_re
 from crossover_jax.trainer.configs.values import require_json
 from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
+from crossover_jax.trainer.files.trust import require_trusted_code
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning import admission
@@ -71,6 +72,8 @@ def settle(
     choose_sizes = partial(layout.choose_sizes, cluster=cluster, recorded=recorded, local_batch_size=local_batch_size)
     config = as_given(config)  # defaults, preset, file and flags, without earlier choices
     apply_config_rules(config, recorded)
+    with processes.agreement():
+        require_trusted_code(config)
     config = apply_device_rules(config, choose_sizes, recorded, cluster)
     if devices is not None:
         effects.announce_run(config, cluster)

@@ -29,6 +29,7 @@ from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import ADAMS, KEYS, NORM, NOTHING_FITTED, RUN_RECIPE, SITE_RECIPE, key_in_effect
 from crossover_jax.trainer.models.resnet import small_resnet
 from crossover_jax.trainer.settings.checks import as_json, complete_recorded_values, drop_unread
+from crossover_jax.trainer.user_code import CODE_KEYS
 
 SGD_RATE = 0.03
 
@@ -105,7 +106,8 @@ def adopt_run_settings(own: ConfigDict, run_values: dict[str, Any]) -> ConfigDic
     for key, value in adopted.items():
         if key.startswith("model.options."):
             put(config, key, Setting(ABSENT))  # remove it first, since the run's value may have another type
-        put(config, key, Setting(value, "stored"))
+        if key not in CODE_KEYS or value != local[key]:  # code that the user has named stays trusted
+            put(config, key, Setting(value, "stored"))
     return config
 
 

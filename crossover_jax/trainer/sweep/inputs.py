@@ -13,7 +13,6 @@ import importlib.util
 import json
 import os
 import pathlib
-import site
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
@@ -21,17 +20,13 @@ from typing import Any, Literal, NamedTuple
 from crossover_jax.topology.names import TOPOLOGIES
 from crossover_jax.trainer import models, processes, tasks, user_code
 from crossover_jax.trainer.configs.keys import DEFAULTS, RECIPES
+from crossover_jax.trainer.files.trust import LIBRARY_FOLDERS
 from crossover_jax.trainer.settings import files as config_files
+from crossover_jax.trainer.user_code import CODE_KEYS
 
 INPUTS = "sweep-inputs.jsonl"
-CODE_KEYS = ("task", "algorithm", "optimizer")
 MAX_HASHED_BYTES = 2**28  # a larger file or folder is known by its sizes and modification times
 CLOCK_SECONDS = 2  # the resolution of the coarsest file systems' times
-LIBRARY_FOLDERS = tuple(
-    os.path.join(folder, "")
-    for folder in (*user_code.LIBRARIES, *site.getsitepackages(), site.getusersitepackages())
-    if os.path.isabs(folder)
-)
 
 
 class Input(NamedTuple):

@@ -22,8 +22,9 @@ import jax
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer.files import cache
+from crossover_jax.trainer.files.trust import LIBRARY_FOLDERS
 from crossover_jax.trainer.settings.checks import as_json, versions
-from crossover_jax.trainer.sweep.inputs import INPUTS, LIBRARY_FOLDERS, Input, InputRecord, named_inputs, portable
+from crossover_jax.trainer.sweep.inputs import INPUTS, Input, InputRecord, named_inputs, portable
 
 EVENTS = frozenset({"open", "os.rename", "os.listdir", "os.scandir"})
 WRITING = os.O_WRONLY | os.O_CREAT

@@ -50,7 +50,7 @@ def test_workers_split_an_evaluation_unless_the_loss_itself_couples_rows(config)
 
 
 @pytest.mark.slow
-def test_the_example_trains_on_a_quantized_base_and_exports_what_it_reported(config, tmp_path, capsys):
+def test_the_example_trains_on_a_quantized_base_and_exports_what_it_reported(config, tmp_path, capsys, monkeypatch):
     batch = held_out(config)
     config = override_config(config, task=str(EXAMPLE))
     with config.unlocked():
@@ -66,7 +66,8 @@ def test_the_example_trains_on_a_quantized_base_and_exports_what_it_reported(con
     assert loss_of(tmp_path / "adapter", batch) == pytest.approx(last["cross_entropy"], abs=1e-4)
     assert "a base in nf4" in (tmp_path / "adapter" / "README.md").read_text()
     assert answer(capsys, tmp_path / "run") == answer(capsys, tmp_path / "merged")
-    assert answer(capsys, tmp_path / "run", "--no_user_code") == answer(capsys, tmp_path / "merged")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "stranger"))  # who has not trained with the task
+    assert answer(capsys, tmp_path / "run") == answer(capsys, tmp_path / "merged")
     jobs = {name: tiny.unpack_batch(batch) | {"folder": tmp_path / name} for name in ("adapter", "merged")}
     theirs = tiny.ask_oracle(jobs, tmp_path)
     assert theirs["merged"]["loss"] == pytest.approx(last["cross_entropy"], abs=1e-4)

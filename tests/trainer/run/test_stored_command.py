@@ -57,11 +57,10 @@ def _beside_a_copy(stored, tmp_path, monkeypatch):
     monkeypatch.chdir(shutil.copytree(stored, tmp_path / "copy"))
 
 
-def test_the_workdir_alone_resumes_with_the_same_bits_and_names_the_code(stored, capsys):
+def test_the_workdir_alone_resumes_with_the_same_bits(stored, capsys):
     shutil.rmtree("run/checkpoints/4")
     run_command("--workdir=run")
-    said = capsys.readouterr().out
-    assert said.index("resuming from its checkpoint of step 2") < said.index("importing line.py, the Python code of")
+    assert "resuming from its checkpoint of step 2" in capsys.readouterr().out
     assert "the trainer chose seed when" in try_command("--workdir=run --seed=1 --lr=1")
     found, expected = (checkpoints.read_metadata(folder / "run", 4) for folder in (pathlib.Path(), stored))
     assert (found["leaves"], found["config"]) == (expected["leaves"], expected["config"])
@@ -70,14 +69,14 @@ def test_the_workdir_alone_resumes_with_the_same_bits_and_names_the_code(stored,
 @pytest.mark.parametrize(
     ("edits", "said"),
     [
-        ({}, r"--no_user_code.*line\.py"),
-        ({"task": "other.py"}, r"--no_user_code.*other\.py"),
-        ({"task": None, "optimizer": "other.py:make"}, r"--no_user_code.*other\.py"),
+        ({}, r"--trust_code.*line\.py"),
+        ({"task": "other.py"}, r"--trust_code.*other\.py"),
+        ({"task": None, "optimizer": "other.py:make"}, r"--trust_code.*other\.py"),
         ({"base": "other.py"}, "`base`"),
     ],
 )
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_the_code_of_a_stranger_is_not_imported_if_that_is_forbidden(edits, said, is_damaged):
+def test_the_code_of_a_stranger_is_not_imported(edits, said, is_damaged):
     for name in ("line.py", "other.py"):
         pathlib.Path(name).write_text("open('imported', 'w').close()")
     config = pathlib.Path("run/config.json")
@@ -85,7 +84,7 @@ def test_the_code_of_a_stranger_is_not_imported_if_that_is_forbidden(edits, said
     for record in pathlib.Path("run").glob("checkpoints/*/record/metadata") if is_damaged else ():
         record.write_text("{")
     with pytest.raises(SystemExit, match=said):
-        run_command("--workdir=run --no_user_code")
+        run_command("--workdir=run")
     assert not pathlib.Path("imported").exists()
 
 
