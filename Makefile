@@ -110,7 +110,7 @@ endef
 .venv/trainers/for-%: examples/trainers/%.txt pyproject.toml | .venv/for-uv
 	PYENV_VERSION=3.12 python3.12 -m venv --clear --without-pip .venv/trainers/$*
 	echo libtpu > .venv/trainers/excluded.txt
-	$(BIN)/uv pip install --quiet --python .venv/trainers/$* --excludes .venv/trainers/excluded.txt -r $< --editable .
+	$(BIN)/uv pip install --quiet --python .venv/trainers/$* --excludes .venv/trainers/excluded.txt -r $< --editable '.[islands]'
 	@touch $@
 
 # What the command trains without flags; FLAGS adds some. Its workers share the devices or cores that it finds.

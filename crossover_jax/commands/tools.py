@@ -12,8 +12,8 @@ LAUNCH = Command(
     "launch",
     "run several processes or islands on this machine, and restart those that are killed",
     """Run one job of several processes on this machine, with CPU devices, or several islands. Islands are named a, b,
-    c, ..., each with a folder below --workdir, and talk in plain text unless --keys follows `--`. Without
-    --workdir, the launcher makes a folder in runs/ and says which.
+    c, ..., each with a folder below --workdir, and get temporary keys unless --keys or --plain_text follows `--`.
+    All listen only on the loopback. Without --workdir, the launcher makes a folder in runs/ and says which.
 
     With --islands, any command may follow `--`. It chooses its own devices, and gets the variables CJ_ISLAND_* that
     `islands.Member.from_env` reads.

@@ -1,4 +1,4 @@
-"""Runs islands, and restarts a killed one while the others continue. It needs only the standard library."""
+"""Runs islands, and restarts a killed one while the others continue. It needs no optional package to do so."""
 
 import collections
 import contextlib
@@ -6,12 +6,17 @@ import itertools
 import math
 import signal
 import string
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 
+from crossover_jax.commands.parser import refuse
+from crossover_jax.islands.network.keys import make_keys
 from crossover_jax.trainer.launch import failures
 from crossover_jax.trainer.launch.failures import say
 from crossover_jax.trainer.launch.supervisor import POLL_SECONDS, ProcessGroup, Terminations, exit_code
+
+KEY_DAYS = 3000  # longer than any run; the keys are deleted at its end
 
 
 def keep_running(
@@ -62,6 +67,21 @@ def keep_running(
                     group.send_signal(signal.SIGKILL)
             time.sleep(POLL_SECONDS)
     return exit_code(first_failure)
+
+
+@contextlib.contextmanager
+def temporary_keys(islands: int, plain_text: str) -> Iterator[str]:
+    """Provide a private folder with keys for the islands, since other users of this machine reach the loopback too.
+
+    `plain_text` is the setting that does without keys.
+    """
+    with tempfile.TemporaryDirectory(prefix="crossover-jax-keys-") as folder:
+        try:
+            make_keys(folder, itertools.islice(island_names(), islands), days=KEY_DAYS)
+        except ValueError as error:
+            refuse(f"error: {error} {plain_text} does without encryption.")
+        print(f"launch: until they end, the islands have their keys in {folder}", flush=True)
+        yield folder
 
 
 def island_names() -> Iterator[str]:

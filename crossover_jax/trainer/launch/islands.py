@@ -4,16 +4,21 @@ import hashlib
 import os
 from collections.abc import Sequence
 
+from crossover_jax.commands.parser import expand_flagfiles
 from crossover_jax.trainer.files.paths import URL
 from crossover_jax.trainer.launch.failures import say
-from crossover_jax.trainer.launch.flags import find_flag_value, replace_flags
-from crossover_jax.trainer.launch.fleet import keep_running
+from crossover_jax.trainer.launch.flags import find_flag_value, parse_flag_name, replace_flags
+from crossover_jax.trainer.launch.fleet import keep_running, temporary_keys
 from crossover_jax.trainer.launch.job import Job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
 
 def run_islands(job: Job, islands: int, *, restarts: int, grace: float) -> int:
     """Run copies of `job` as islands until all end, and return the exit code of the first lasting failure."""
+    if not any(parse_flag_name(word) in ("keys", "plain_text") for word in expand_flagfiles(job.flags)):
+        with temporary_keys(islands, "--plain_text after --") as keys:
+            job = job._replace(flags=[*job.flags, f"--keys={keys}"])
+            return run_islands(job, islands, restarts=restarts, grace=grace)
     workdir = _workdir(job.flags)
     if URL.match(workdir) and find_flag_value(job.flags, "roster") is None:
         say(f"the islands find each other in {default_roster(workdir)}")
@@ -26,10 +31,10 @@ def run_islands(job: Job, islands: int, *, restarts: int, grace: float) -> int:
 
 
 def island_flags(flags: Sequence[str], name: str, islands: int) -> list[str]:
-    """Return the flags of one island, with its name, its folder, and defaults for roster, keys and workers.
+    """Return the flags of one island, with its name, its folder, and defaults for roster and workers.
 
     >>> island_flags(["--workdir=gs://bucket/run", "--roster=here"], "b", islands=2)
-    ['--roster=here', '--workdir=gs://bucket/run/b', '--name=b', '--config.num_workers=2', '--plain_text']
+    ['--roster=here', '--workdir=gs://bucket/run/b', '--name=b', '--config.num_workers=2']
     """
     workdir = _workdir(flags)
     overrides = {"workdir": os.path.join(workdir, name), "name": name}  # pathlib would take a slash from "gs://"
@@ -37,8 +42,6 @@ def island_flags(flags: Sequence[str], name: str, islands: int) -> list[str]:
         overrides["roster"] = default_roster(workdir)
     if find_flag_value(flags, "num_workers") is None and find_flag_value(flags, "config.num_workers") is None:
         overrides["config.num_workers"] = str(islands)
-    if find_flag_value(flags, "keys") is None:
-        return [*replace_flags(flags, overrides), "--plain_text"]
     return replace_flags(flags, overrides)
 
 

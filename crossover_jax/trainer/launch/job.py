@@ -26,6 +26,7 @@ class Job(NamedTuple):
         port = free_port()
         variables = environment(self.devices)
         variables["LOCAL_WORLD_SIZE"] = str(jobs_on_host * self.processes)  # they share the cores for decoding
+        variables["JAX_COORDINATOR_BIND_ADDRESS"] = f"localhost:{port}"  # by default, it listens on all interfaces
         for process_id in range(self.processes):
             line = command(self.flags, port, self.processes, process_id, program=self.program)
             group.start(line, env=variables)

@@ -6,7 +6,7 @@
     crossover-jax launch --islands 2 --restarts 3 --roster=runs/roster -- python train.py
 
 Its flags and help are `commands.tools.LAUNCH`. `restarts.py` runs a single job, and `islands.py` the trainer's islands.
-`members.py` runs a user's own command as islands, and needs no optional dependencies.
+`members.py` runs a user's own command as islands, and needs only the extra `islands`, to make their keys.
 """
 
 import argparse

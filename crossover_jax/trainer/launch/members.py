@@ -1,5 +1,6 @@
 """Runs any command as islands: each gets the variables that `islands.Member.from_env` reads."""
 
+import contextlib
 import os
 import shutil
 from collections.abc import Sequence
@@ -8,7 +9,7 @@ from crossover_jax.commands.parser import refuse
 from crossover_jax.islands.hook.environment import PREFIX
 from crossover_jax.trainer.launch import accelerators
 from crossover_jax.trainer.launch.failures import say
-from crossover_jax.trainer.launch.fleet import keep_running
+from crossover_jax.trainer.launch.fleet import keep_running, temporary_keys
 from crossover_jax.trainer.launch.sessions import Sessions
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 
@@ -21,8 +22,6 @@ def run_members(
     If `devices` is given, each island gets that many CPU devices. Otherwise it gets a share of the accelerators.
     """
     shared = {**os.environ, f"{PREFIX}ROSTER": roster, f"{PREFIX}COUNT": str(islands)}
-    if not os.environ.get(f"{PREFIX}KEYS"):
-        shared[f"{PREFIX}PLAIN_TEXT"] = "1"
     if devices:
         shared |= {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices)}
     try:
@@ -35,7 +34,10 @@ def run_members(
             say(f"island {name} gets {' '.join(map('='.join, device_envs[index].items()))}")
         group.start(command, env=shared | device_envs[index] | {f"{PREFIX}INDEX": str(index), f"{PREFIX}NAME": name})
 
-    return keep_running(start, islands, restarts=restarts, grace=grace, group_type=Sessions)
+    with contextlib.ExitStack() as stack:
+        if not shared.get(f"{PREFIX}KEYS") and shared.get(f"{PREFIX}PLAIN_TEXT", "") in ("", "0"):
+            shared[f"{PREFIX}KEYS"] = stack.enter_context(temporary_keys(islands, f"{PREFIX}PLAIN_TEXT=1"))
+        return keep_running(start, islands, restarts=restarts, grace=grace, group_type=Sessions)
 
 
 def check_command(command: Sequence[str], islands: int, processes: int | None) -> None:

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import NoReturn
 
 import jax
@@ -130,6 +131,8 @@ def join(
     if process_id == 0 and coordinator is not None:  # JAX would end the process without a Python error
         require_address("--coordinator", coordinator, host="")
     jax.config.update("jax_cpu_collectives_implementation", "gloo")  # for CPU devices; others have their own
+    if os.environ.get("JAX_COORDINATOR_BIND_ADDRESS", "").startswith("localhost:"):  # so no other host can join
+        _keep_gloo_on_loopback()
     try:
         # In a thread, because Python handles no signal while it waits for the others in native code.
         ThreadPoolExecutor(1).submit(
@@ -146,6 +149,14 @@ def join(
     except (ValueError, RuntimeError) as error:  # JAX supports only Open MPI 4, or Open MPI 5 with mpi4py
         hint = f"; pass {', '.join(by_hand)} yourself" if missing else ""
         raise ValueError(f"cannot join the other processes: {error}{hint}") from error
+
+
+def _keep_gloo_on_loopback() -> None:
+    """Make Gloo listen on the loopback, and not at the address of this host's name. JAX has no option for that."""
+    from jaxlib import _jax
+
+    on_loopback = partial(_jax.make_gloo_tcp_collectives, hostname="127.0.0.1")
+    changes.set_attribute(_jax, "make_gloo_tcp_collectives", on_loopback)
 
 
 def keep_xla_caches_off_buckets() -> None:

@@ -41,7 +41,7 @@ def test_each_island_gets_its_variables_at_each_start(tmp_path, monkeypatch):
     assert main(["launch", "--islands=2", "--restarts=1", "--", sys.executable, "-S", "-c", PROGRAM]) == 0
     (a,), (b, restarted) = starts_of(tmp_path, "a"), starts_of(tmp_path, "b")
     (roster,) = (tmp_path / "runs").iterdir()
-    shared = {"ROSTER": f"runs/{roster.name}", "COUNT": "2", "PLAIN_TEXT": "1", "ALGORITHM": "diloco"}
+    shared = {"ROSTER": f"runs/{roster.name}", "COUNT": "2", "KEYS": a["CJ_ISLAND_KEYS"], "ALGORITHM": "diloco"}
     for variables, own in ((a, {"NAME": "a", "INDEX": "0"}), (b, {"NAME": "b", "INDEX": "1"})):
         assert {key[10:]: text for key, text in variables.items() if key.startswith("CJ_ISLAND_")} == shared | own
     assert restarted == b

@@ -31,6 +31,7 @@ todo = (json.loads(flags["plan"]).get(name, []) + ["wait"] * 9)[start]
 told = []
 signal.signal(signal.SIGTERM, lambda *_: told.append(1))
 called = {"flags": flags, "pid": os.getpid(), "devices": os.environ["JAX_NUM_CPU_DEVICES"]}
+called["keys"] = os.listdir(flags["keys"]) if os.path.isdir(flags.get("keys", "")) else []
 called["on host"] = os.environ["LOCAL_WORLD_SIZE"]
 (folder / ".start").write_text(json.dumps(called))
 (folder / ".start").rename(folder / f"start-{start}")
@@ -67,7 +68,9 @@ def test_each_island_has_a_name_and_a_folder_and_all_have_one_roster(folder, cap
         flags = call["flags"]
         assert (flags["name"], flags["workdir"]) == (name, f"{folder}/{name}")
         assert (flags["roster"], flags["config.num_workers"]) == (f"{folder}/roster", "3")
-        assert flags["plain_text"] == ""
+        assert "plain_text" not in flags
+        assert {"ca.crt", f"{name}.crt", f"{name}.key"} <= set(call["keys"])
+        assert not os.path.exists(flags["keys"])
         assert (call["devices"], call["on host"]) == ("1", "3")
     assert capsys.readouterr().err == ""
 
@@ -79,6 +82,11 @@ def test_what_is_said_of_roster_keys_and_number_stays(folder):
     assert {f"--{name}={call['flags'][name]}" for name in ("roster", "keys", "config.num_workers")} == set(said)
     assert "plain_text" not in call["flags"]
     assert call["devices"] == "2"
+
+
+def test_plain_text_is_taken_only_if_it_is_asked_for(folder):
+    assert main(arguments(folder, {"a": [0]}, islands=1, flags=["--plain_text"])) == 0
+    assert "keys" not in starts(folder)["a"][0]["flags"]
 
 
 def test_an_island_that_was_killed_is_started_again_alone(folder, capsys):
