@@ -7,10 +7,13 @@ peer. In a clone, these commands train eight workers to about 90 % on Fashion-MN
                     # crossover-jax prepare fashion_mnist --data_dir data
                     # python experiments/minimal.py
 
-The same command resumes a run. On several hosts, start it on each with `--num_processes` and a shared `--workdir`.
+The same command resumes a run. On several hosts, start it on each with `--num_processes`, or by Slurm's `srun`, and
+with a shared `--workdir`. That may be gs://BUCKET/FOLDER, after `pip install '.[gcs]'`.
 """
 
 import argparse
+import glob
+import os
 from typing import Any
 
 import jax
@@ -19,13 +22,13 @@ import numpy as np
 import optax
 import orbax.checkpoint as ocp
 import tensorflow_datasets as tfds
-from etils import epath
 from flax import linen as nn
 from flax.training import train_state
 
 import crossover_jax as cj
 
 Batch = tuple[np.ndarray, np.ndarray]  # images and labels
+RECIPE = ("algorithm", "num_workers", "batch_size", "learning_rate", "epochs", "dataset")  # fixed for a whole run
 
 
 class Block(nn.Module):
@@ -138,9 +141,16 @@ def train(args: argparse.Namespace) -> None:
     state = cj.copies(TrainState.create(apply_fn=model.apply, tx=tx, **variables), workers)  # leaves: [workers, ...]
     step = cj.per_worker(train_step, workers, split=["batch"])  # one `shard_map`; each worker gets its part of a batch
 
-    folder = epath.Path(args.workdir or f"runs/minimal/{args.algorithm}").resolve()
+    folder = args.workdir or f"runs/minimal/{args.algorithm}"
+    folder = folder if "://" in folder else os.path.abspath(os.path.expanduser(folder))
+    if glob.has_magic(folder) or folder.partition("://")[0] not in (folder, "gs"):
+        raise ValueError(f"--workdir must be a path without [ * ?, or such a gs:// URL, for orbax; got {folder}.")
+    recipe = {name: getattr(args, name) for name in RECIPE}
     with ocp.CheckpointManager(folder, options=ocp.CheckpointManagerOptions(max_to_keep=2)) as checkpoints:
         if first_epoch := checkpoints.latest_step() or 0:
+            stored = checkpoints.metadata(first_epoch).custom_metadata or recipe
+            if changed := " ".join(f"--{name}={stored[name]}" for name in RECIPE if stored[name] != recipe[name]):
+                raise ValueError(f"the run in {folder} has {changed}: pass that, or name a new --workdir.")
             state = checkpoints.restore(first_epoch, args=ocp.args.StandardRestore(state))
             log(f"resuming after epoch {first_epoch} of {args.epochs}, from {folder}")
         for epoch in range(first_epoch, args.epochs):
@@ -149,7 +159,7 @@ def train(args: argparse.Namespace) -> None:
             for indices in np.split(order[: steps_per_epoch * args.batch_size], steps_per_epoch):
                 state, losses = step(state, (images[indices], labels[indices]))
                 total_loss += losses
-            checkpoints.save(epoch + 1, args=ocp.args.StandardSave(state))
+            checkpoints.save(epoch + 1, args=ocp.args.StandardSave(state), custom_metadata=recipe)
             loss, accuracy = jnp.mean(total_loss) / steps_per_epoch, evaluate(state, test_data)
             distance = cj.consensus_distance(state.params)
             log(f"epoch {epoch + 1}: loss {loss:.3f}, test accuracy {accuracy:.2%}, workers {distance:.3f} apart")
@@ -159,6 +169,14 @@ def log(line: str) -> None:
     """Print a line on the first host."""
     if jax.process_index() == 0:
         print(line, flush=True)
+
+
+def find_gpus(args: argparse.Namespace) -> list[int] | None:
+    """Return all GPUs of a host on which Slurm has started one process. JAX would take only the first."""
+    is_alone = os.environ.get("SLURM_STEP_NUM_NODES") == str(args.num_processes)
+    if not is_alone or "JAX_LOCAL_DEVICE_IDS" in os.environ:
+        return None
+    return list(range(int(os.environ.get("SLURM_GPUS_ON_NODE", 0)))) or None
 
 
 def main() -> None:
@@ -171,12 +189,12 @@ def main() -> None:
     parser.add_argument("--dataset", default="fashion_mnist", help="images of one size, which TFDS has prepared")
     parser.add_argument("--data_dir", default="data")
     parser.add_argument("--workdir", help="for checkpoints; by default runs/minimal/ALGORITHM")
-    parser.add_argument("--num_processes", type=int, default=1)
+    parser.add_argument("--num_processes", type=int, default=int(os.environ.get("SLURM_STEP_NUM_TASKS", 1)))
     parser.add_argument("--process_id", type=int, help="found automatically under Slurm and on TPU pods")
     parser.add_argument("--coordinator", help="HOST:PORT of process 0; found automatically too")
     args = parser.parse_args()
     if args.num_processes > 1:
-        jax.distributed.initialize(args.coordinator, args.num_processes, args.process_id)
+        jax.distributed.initialize(args.coordinator, args.num_processes, args.process_id, find_gpus(args))
     train(args)
 
 

@@ -30,9 +30,11 @@ import crossover_jax as cj
 
 AXIS = "diloco"
 TOTALS = ("learning/total_weights", "evaluation/total_weights", "evaluation/total_loss")  # other metrics are means
+# Stochastic rounding needs unrounded updates, but those of gossip are differences of weights in their own dtype.
 REFUSED = """enable_streaming_diloco shard_optimizer_over_data optimizer_memory_host_offload lora.enable_lora
     parameter_memory_host_offload skip_step_on_spikes trainable_parameters_mask compiled_trainstep_file
     using_pipeline_parallelism moe_dropless_fallback load_full_state_path elastic_enabled
+    param_update_stochastic_rounding
     enable_emergency_checkpoint enable_multi_tier_checkpointing"""  # the last two assume that slices are equal
 initialize, get_optimizer, setup_train_loop = train.initialize, optimizers.get_optimizer, train_utils.setup_train_loop
 load_state, cudnn_attention = checkpointing.load_state_if_possible, AttentionOp.cudnn_jax_flash_attention

@@ -115,6 +115,7 @@ EXPERTS = """model_name=deepseek3-tiny override_model_config=true base_num_decod
 LOCAL = "local_checkpoint_directory=local local_checkpoint_period=1"
 REFUSED_SETTINGS = {
     "spikes": ("skip_step_on_spikes=true", "`skip_step_on_spikes` must be off with gossip"),
+    "rounding": ("param_update_stochastic_rounding=true", "`param_update_stochastic_rounding` must be off"),
     "emergency": (f"enable_emergency_checkpoint=true {LOCAL}", "`enable_emergency_checkpoint` must be off"),
     "multi_tier": (
         f"enable_multi_tier_checkpointing=true multi_tier_checkpointing_backup_interval_minutes=1 {LOCAL}",

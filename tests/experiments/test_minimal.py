@@ -5,12 +5,14 @@ import os
 import shutil
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import jax
 import numpy as np
 import optax
 import orbax.checkpoint as ocp
 import pytest
+from flax import linen as nn
 
 import crossover_jax as cj
 from experiments import minimal
@@ -99,6 +101,54 @@ def test_two_processes_learn_and_resume_bitwise(algorithm, tmp_path, monkeypatch
     assert read_bits(tmp_path / "run/2/default") == expected
 
 
+@pytest.fixture
+def run_small(tmp_path, monkeypatch):
+    """Run the program in this process, on eight made-up images and without compiling its step."""
+    images = np.zeros((8, 4, 4, 1), np.uint8), np.zeros(8, np.int32)
+    builder = SimpleNamespace(info=SimpleNamespace(features={"label": SimpleNamespace(num_classes=2)}))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(minimal.tfds, "builder", lambda *_, **__: builder)
+    monkeypatch.setattr(minimal, "read_split", lambda *_: images)
+    monkeypatch.setattr(minimal, "Block", lambda *_: lambda x, train: nn.BatchNorm(not train)(x))
+    monkeypatch.setattr(minimal, "make_workers", lambda workers: workers)
+    monkeypatch.setattr(cj, "per_worker", lambda *_, **__: lambda state, batch: (state, np.zeros(2)))
+
+    def run(*flags):
+        monkeypatch.setattr(sys, "argv", ["", "--num_workers=2", "--batch_size=4", "--algorithm=sgp", *flags])
+        minimal.main()
+
+    return run
+
+
+def test_a_run_resumes_only_with_its_own_flags(run_small, capsys):
+    run_small("--workdir=run")
+    for flag in ("--batch_size=2", "--algorithm=allreduce", "--epochs=5", "--learning_rate=1", "--num_workers=4"):
+        with pytest.raises(ValueError, match=f"has {flag.partition('=')[0]}=.*new --workdir"):
+            run_small("--workdir=run", flag)
+    run_small("--workdir=run", "--data_dir=moved")
+    assert "resuming after epoch 3" in capsys.readouterr().out
+
+
+def test_a_bucket_reaches_orbax_as_it_is_and_other_odd_folders_are_refused(run_small, monkeypatch):
+    monkeypatch.setattr(ocp, "CheckpointManager", lambda folder, **_: sys.exit(str(folder)))
+    with pytest.raises(SystemExit, match=r"^gs://bucket/run$"):
+        run_small("--workdir=gs://bucket/run")
+    for folder in ("lr[0.1]", "s3://bucket/run"):
+        with pytest.raises(ValueError, match="--workdir must be"):
+            run_small(f"--workdir={folder}")
+
+
+@pytest.mark.parametrize(("tasks", "expected"), [(4, list(range(8))), (32, None)])
+def test_under_slurm_a_host_s_only_process_takes_all_its_gpus(tasks, expected, run_small, monkeypatch):
+    for name, value in {"STEP_NUM_TASKS": tasks, "STEP_NUM_NODES": 4, "GPUS_ON_NODE": 8}.items():
+        monkeypatch.setenv(f"SLURM_{name}", str(value))
+    calls = []
+    monkeypatch.setattr(jax.distributed, "initialize", lambda *arguments: calls.append(arguments))
+    monkeypatch.setattr(minimal, "train", lambda _: None)
+    run_small()
+    assert calls == [(None, tasks, None, expected)]
+
+
 def test_the_file_is_short_and_imports_only_the_top_of_the_library():
     source = (ROOT / "experiments/minimal.py").read_text()
     imports = [
@@ -107,4 +157,4 @@ def test_the_file_is_short_and_imports_only_the_top_of_the_library():
     assert [line for line in imports if "crossover_jax" in line or "experiments" in line] == [
         "import crossover_jax as cj"
     ]
-    assert len(source.splitlines()) <= 250
+    assert len(source.splitlines()) < 220

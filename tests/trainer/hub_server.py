@@ -15,7 +15,10 @@ from crossover_jax.trainer.huggingface import repository
 
 INFO = re.compile(r"/api/(?P<kind>model|dataset)s/(?P<name>[^/]+/[^/]+)/revision/(?P<revision>[^/]+)")
 FILE = re.compile(r"(/(?P<kind>dataset)s)?/(?P<name>[^/]+/[^/]+)/resolve/(?P<revision>[^/]+)/(?P<file>.+)")
+TREE = re.compile(r"/api/(?P<kind>model|dataset)s/(?P<name>[^/]+/[^/]+)/tree/(?P<revision>[^/]+)")
+PAGE = 1000
 SILENCE = "silence"
+SPENT = {"X-Error-Code": "EgressLimitReached", "X-Error-Message": "You have downloaded 9 TB."}
 
 
 class Hub(http.server.ThreadingHTTPServer):
@@ -25,6 +28,7 @@ class Hub(http.server.ThreadingHTTPServer):
         self.revisions = {}  # (kind, name, branch or commit): (commit, files)
         self.requests = []
         self.faults = []  # the answers to the next requests: a status, SILENCE, or None for the right one
+        self.most_siblings = None  # where the list of files in a repository's info is cut
         self.closing = threading.Event()
 
     def publish(self, name, folder, kind="model", branch="main"):
@@ -40,7 +44,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         hub = self.server
         path = urllib.parse.urlsplit(self.path).path
-        match = INFO.fullmatch(path) or FILE.fullmatch(path)
+        match = INFO.fullmatch(path) or TREE.fullmatch(path) or FILE.fullmatch(path)
         if match is None:
             return self.answer(404)
         hub.requests.append(f"{self.command} {path}")
@@ -48,15 +52,21 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if fault == SILENCE:
             return hub.closing.wait()
         if fault is not None:
-            return self.answer(fault)
+            return self.answer(fault, headers=SPENT if fault == 402 else None)
         kind, name, revision = match["kind"] or "model", match["name"], urllib.parse.unquote(match["revision"])
         if (kind, name, revision) not in hub.revisions:
             code = "RevisionNotFound" if (kind, name, "main") in hub.revisions else "RepoNotFound"
             return self.answer(404, headers={"X-Error-Code": code})
         commit, files = hub.revisions[kind, name, revision]
         if match.re is INFO:
-            info = {"id": name, "sha": commit, "siblings": [{"rfilename": file} for file in files]}
+            info = {"id": name, "sha": commit, "siblings": [{"rfilename": file} for file in files][: hub.most_siblings]}
             return self.answer(200, json.dumps(info).encode())
+        if match.re is TREE:
+            entries = [{"type": "directory", "path": "folder", "oid": "0"}]
+            entries += [{"type": "file", "path": file, "size": len(files[file]), "oid": "0"} for file in files]
+            start = int(self.path.partition("cursor=")[2] or 0)
+            link = {"Link": f'<{hub.url}{path}?cursor={start + PAGE}>; rel="next"'} if entries[start + PAGE :] else {}
+            return self.answer(200, json.dumps(entries[start : start + PAGE]).encode(), link)
         content = files.get(urllib.parse.unquote(match["file"]))
         if content is None:
             return self.answer(404, headers={"X-Error-Code": "EntryNotFound", "X-Repo-Commit": commit})

@@ -1,7 +1,8 @@
 """Downloads a Hub model or data set at one commit, with few requests and with retries during an outage.
 
-One request gives a revision's commit and the names of its files. This file list is saved in the Hub's cache folder. So
-a fully downloaded commit needs no further request, and a partial download is never mistaken for a complete one.
+One request gives a revision's commit and, unless it has many, the names of its files. This list is saved in the Hub's
+cache folder. So a fully downloaded commit needs no further request, and a partial download is never mistaken for a
+complete one.
 """
 
 import contextlib
@@ -19,6 +20,7 @@ import tenacity
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.files.outputs import replacing
+from crossover_jax.trainer.quoting import one_line
 
 T = TypeVar("T")
 Kind = Literal["model", "dataset"]
@@ -26,6 +28,7 @@ NOUNS = {"model": "model", "dataset": "data set"}
 COMMIT = re.compile("[0-9a-f]{40}")
 BACKOFF = tenacity.wait_exponential_jitter(max=60)  # 1, 2, 4, ... seconds; by the jitter, hosts do not retry at once
 RETRIES = 4
+TRUSTED_FILES = range(1, 1000)  # the Hub may cut a longer list in a repository's info, or leave it empty
 RATE_LIMIT_RETRIES = 10  # the Hub counts requests in windows of five minutes
 
 
@@ -121,14 +124,28 @@ def _request_snapshot(repository: str, revision: str, kind: Kind) -> Snapshot:
         cause = _summarize_error(error.__cause__ or error)
         _warn(f"the Hub does not serve {name} ({cause}): taking commit {cached.commit} from the cache")
         return cached
-    files = tuple(sorted(sibling.rfilename for sibling in info.siblings or ()))
-    result = Snapshot(repository, kind, str(info.sha), files)
-    _try_write_atomically(_listing_path(repository, result.commit, kind), json.dumps(files))
+    result = _read_cached_listing(repository, str(info.sha), kind)
+    if result is None:
+        files = [sibling.rfilename for sibling in info.siblings or ()]
+        if len(files) not in TRUSTED_FILES:
+            files = _call_with_retries(
+                partial(_list_tree, repository, str(info.sha), kind), f"the {NOUNS[kind]} {name}"
+            )
+        result = Snapshot(repository, kind, str(info.sha), tuple(sorted(files)))
+        _try_write_atomically(_listing_path(repository, result.commit, kind), json.dumps({"all": result.files}))
     if revision != result.commit:
         _try_write_atomically(
             _cache_folder(repository, kind) / "refs" / revision, result.commit
         )  # huggingface_hub reads this file too
     return result
+
+
+def _list_tree(repository: str, commit: str, kind: Kind) -> list[str]:
+    """List all files of a commit, with one request for each thousand."""
+    from huggingface_hub import HfApi, RepoFile
+
+    entries = HfApi().list_repo_tree(repository, recursive=True, revision=commit, repo_type=kind)
+    return [entry.path for entry in entries if isinstance(entry, RepoFile)]
 
 
 def _find_cached_snapshot(repository: str, revision: str, kind: Kind) -> Snapshot | None:
@@ -156,7 +173,10 @@ def _read_cached_listing(repository: str, commit: str, kind: Kind) -> Snapshot |
         files = json.loads(_listing_path(repository, commit, kind).read_text())
     except (OSError, ValueError):
         return None
-    return Snapshot(repository, kind, commit, tuple(files))
+    if isinstance(files, dict):
+        return Snapshot(repository, kind, commit, tuple(files["all"]))
+    # A bare list is that of the repository's info.
+    return Snapshot(repository, kind, commit, tuple(files)) if len(files) in TRUSTED_FILES else None
 
 
 def _cache_folder(repository: str, kind: Kind) -> pathlib.Path:
@@ -185,14 +205,16 @@ def _call_with_retries(request: Callable[[], T], what: str, retries: int | None 
     def should_retry(state: tenacity.RetryCallState) -> bool:
         error = _cause_of(state.outcome and state.outcome.exception())
         status = _http_status(error)
-        is_transient = isinstance(error, httpx2.TransportError) or status in (408, 429) or status >= 500
+        is_transient = (
+            isinstance(error, httpx2.TransportError) or _is_from_xet(error) or status in (408, 429) or status >= 500
+        )
         if is_transient and state.attempt_number == 1:
             _warn(f"waiting for the Hub to serve {what}: {_summarize_error(error)}")
         return is_transient and state.attempt_number <= (retries or (RATE_LIMIT_RETRIES if status == 429 else RETRIES))
 
     try:
         return tenacity.Retrying(retry=should_retry, wait=BACKOFF)(request)
-    except (OSError, httpx2.HTTPError, errors.HFValidationError) as error:
+    except (OSError, RuntimeError, httpx2.HTTPError, errors.HFValidationError) as error:
         raise ValueError(_explain_hub_error(_cause_of(error), what)) from _cause_of(error)
 
 
@@ -201,6 +223,11 @@ def _cause_of(error: Any) -> Any:
     from huggingface_hub import errors
 
     return (error.__cause__ or error) if isinstance(error, errors.LocalEntryNotFoundError) else error
+
+
+def _is_from_xet(error: BaseException | None) -> bool:
+    """Whether an error is a failed transfer of a large file. Xet raises these built-in types, and no subclass."""
+    return type(error) in (RuntimeError, ConnectionError, TimeoutError)
 
 
 def _explain_hub_error(error: BaseException, what: str) -> str:
@@ -213,6 +240,12 @@ def _explain_hub_error(error: BaseException, what: str) -> str:
         advice = "it has no such branch, tag or commit"
     elif isinstance(error, errors.HFValidationError) or status in (401, 404):
         advice = "check the spelling of its name or folder, or run `hf auth login` if it is private"
+    elif status == 402:
+        advice = one_line(getattr(error, "server_message", None) or "your account's downloads are used up").rstrip(".")
+    elif _is_from_xet(error):
+        advice = (
+            "check the network and the free space of HF_HOME, or set HF_HUB_DISABLE_XET=1 to download by plain HTTP"
+        )
     elif status == 403:
         advice = "give your token (HF_TOKEN) the right to read it, or ask who runs your proxy"
     elif status == 429:

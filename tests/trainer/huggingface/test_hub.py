@@ -4,6 +4,7 @@ import hashlib
 import json
 import shutil
 
+import huggingface_hub
 import numpy as np
 import pytest
 from huggingface_hub import constants, scan_cache_dir
@@ -52,6 +53,7 @@ def test_a_passing_failure_is_waited_for(faults, hub, commit):
 @pytest.mark.parametrize(
     ("name", "fault", "message"),
     [
+        (NAME, 402, r"HTTP 402 Payment Required\): You have downloaded 9 TB\.$"),
         (NAME, 403, r"HTTP 403 Forbidden\): give your token"),
         (NAME, 429, r"HTTP 429 Too Many Requests\): set HF_TOKEN"),
         (NAME, 502, r"HTTP 502 Bad Gateway\): check the network"),
@@ -63,6 +65,35 @@ def test_a_lasting_failure_is_named(name, fault, message, hub, commit):
     hub.faults = [fault] * 9
     with pytest.raises(ValueError, match=message):
         pretrained.open_model(name)
+
+
+@pytest.mark.parametrize("most", [0, 1000, 1500])
+def test_a_list_of_files_that_the_hub_has_cut_is_completed(most, hub):
+    files, commit = {f"folder/{number:04}.png": b"" for number in range(3000)}, "a" * 40
+    hub.revisions["dataset", NAME, commit] = commit, files
+    hub.most_siblings = most
+    cached = repository._listing_path(NAME, commit, "dataset")
+    cached.parent.mkdir(parents=True)
+    cached.write_text(json.dumps(list(files)[:most]))
+    assert repository.snapshot(NAME, commit, kind="dataset").files == tuple(files)
+    as_a_new_process(hub)
+    assert repository.snapshot(NAME, commit, kind="dataset").files == tuple(files)
+    assert hub.requests == []
+
+
+@pytest.mark.parametrize("error", [RuntimeError, ConnectionError, TimeoutError])
+def test_a_failed_transfer_of_xet_is_tried_again_and_then_named(error, hub, commit, monkeypatch):
+    download, failures = huggingface_hub.hf_hub_download, [error("Task error")] * 5
+
+    def fail_at_first(*args, **kwargs):
+        if failures:
+            raise failures.pop()
+        return download(*args, **kwargs)
+
+    monkeypatch.setattr(huggingface_hub, "hf_hub_download", fail_at_first)
+    with pytest.raises(ValueError, match=r"Task error.*HF_HUB_DISABLE_XET=1"):
+        repository.snapshot(NAME).download(["config.json"])
+    assert repository.snapshot(NAME).download(["config.json"])[0].is_file()
 
 
 def test_a_mute_hub_does_not_hold_a_cached_model(hub, commit, monkeypatch, capsys):
