@@ -60,7 +60,7 @@ from crossover_jax.trainer.files.outputs import check_vacant, publish
 from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.files.variables import WEIGHTS_FOLDER
 from crossover_jax.trainer.files.variables import to_plain_dicts as plain
-from crossover_jax.trainer.files.workdir import Row
+from crossover_jax.trainer.files.workdir import Row, require_outside_checkpoints
 from crossover_jax.trainer.hardware.memory import enlarge_pool
 from crossover_jax.trainer.loop import goodness
 from crossover_jax.trainer.processes import changes
@@ -159,6 +159,7 @@ def export(
     needs_data = evaluate == "yes" or data_dir is not None or task is not None
     gather = _make_island_gatherer(roster, keys, plain_text)
     request = _Request(None, gather, batch_norm, examples, merge, dtype, evaluate, needs_data)
+    require_outside_checkpoints("OUT", target)
     check_vacant(target)
 
     def export_step(number: int) -> Figures:

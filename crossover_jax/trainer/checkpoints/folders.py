@@ -15,9 +15,11 @@ from collections.abc import Sequence
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.workdir import CHECKPOINTS
 
-FOLDER = "checkpoints"
+FOLDER = CHECKPOINTS
 DAMAGED = "damaged"
+INDEX = "manifest.ocdbt"
 COMMITTED = "commit_success.txt"
 UNFINISHED = re.compile(r"[0-9]+\.(orbax-checkpoint-tmp.*|deleted)")  # on a disk
 
@@ -40,6 +42,16 @@ def delete(workdir: RunPath, step: int) -> None:
         path.unlink()
     else:
         _remove_folder(path.rename(path.with_name(f"{step}.deleted")))
+
+
+def require_merged(workdir: RunPath, step: int) -> None:
+    """Delete a new checkpoint and raise `OSError` if it lacks the index without which no array can be read.
+
+    orbax only logs that it has not written one.
+    """
+    if not (workdir / FOLDER / str(step) / "state" / INDEX).exists():
+        delete(workdir, step)
+        raise OSError(f"orbax has not written its {INDEX}")
 
 
 def delete_unfinished(workdir: RunPath) -> None:

@@ -20,7 +20,7 @@ from etils import epath
 from crossover_jax.trainer.checkpoints.checksums import piece_checksums
 from crossover_jax.trainer.checkpoints.errors import Damaged, classify_read_errors
 from crossover_jax.trainer.checkpoints.folders import FOLDER
-from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.paths import RunPath, is_bucket, plain_name
 from crossover_jax.trainer.files.record import Record
 
 Box = tuple[slice, ...]
@@ -35,9 +35,8 @@ class StoredLeaves:
         self._stored_once = record.stored_once
         self._folder = workdir / FOLDER / str(record.step)
         self._verified: set[str] = set()
-        state = str(self._folder / "state") if is_bucket(workdir) else os.path.abspath(self._folder / "state")
-        self._store = f"{state}/" if is_bucket(workdir) else {"driver": "file", "path": f"{state}/"}
-        with classify_read_errors(self._folder):
+        self._state = self._folder / "state" if is_bucket(workdir) else os.path.abspath(self._folder / "state")
+        with classify_read_errors(self._folder), plain_name(self._state) as state:
             metadata: Any = ocp.PyTreeCheckpointHandler().metadata(epath.Path(state))
         self._driver = "zarr3" if metadata.use_zarr3 else "zarr"
         self._keys: dict[str, list[str]] = {}
@@ -88,8 +87,9 @@ class StoredLeaves:
             return
         is_verified = name in self._verified
         sums = np.zeros(2, np.uint32)
-        with classify_read_errors(self._folder, name):
-            store = {"driver": "ocdbt", "base": self._store, "path": f"{self._arrays[name]}/"}
+        with classify_read_errors(self._folder, name), plain_name(self._state) as state:
+            base = f"{state}/" if is_bucket(state) else {"driver": "file", "path": f"{state}/"}
+            store = {"driver": "ocdbt", "base": base, "path": f"{self._arrays[name]}/"}
             array: Any = ts.open({"driver": self._driver, "kvstore": store}, read=True).result()
             chunk_workers, *chunk_shape = array.chunk_layout.read_chunk.shape
             is_once = name in self._stored_once

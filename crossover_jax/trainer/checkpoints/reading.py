@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -25,7 +24,7 @@ from crossover_jax.trainer.checkpoints.errors import Damaged, classify_read_erro
 from crossover_jax.trainer.checkpoints.folders import FOLDER, steps
 from crossover_jax.trainer.checkpoints.pieces import recorded_name
 from crossover_jax.trainer.files import buckets
-from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.paths import RunPath, is_bucket, plain_name
 from crossover_jax.trainer.files.record import Record, parse_record
 from crossover_jax.trainer.files.workdir import read_rows
 from crossover_jax.trainer.settings.checks import complete_recorded_values
@@ -187,16 +186,16 @@ def _read_state(workdir: RunPath, record: Record, like: PyTree, *, by_names: boo
     """
     like = omissions.drop_leaves(like, record.omitted)
     path = workdir / FOLDER / str(record.step) / "state"
-    path = epath.Path(path if is_bucket(path) else os.path.abspath(path))
     stored = omissions.replace_empty_leaves(replicas.deduplicate(like, record.stored_once))
     with (
         classify_read_errors(path.parent),
+        plain_name(path) as name,
         contextlib.closing(
             ocp.PyTreeCheckpointHandler(restore_concurrent_gb=concurrent_read_gigabytes(like))
         ) as handler,
         jax.transfer_guard("allow"),
     ):
-        stored = _read_by_names(handler, path, stored) if by_names else _read_tree(handler, path, stored)
+        stored = (_read_by_names if by_names else _read_tree)(handler, epath.Path(name), stored)
         stored = omissions.restore_empty_leaves(stored, like)
     return replicas.repeat_for_workers(stored, like) if record.stored_once else stored
 

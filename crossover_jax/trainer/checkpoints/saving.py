@@ -8,10 +8,10 @@ until the next save, which waits for up to `buckets.PATIENCE`. An outage of over
 checkpoint. Buckets were tested only against an emulator.
 """
 
+import contextlib
 import itertools
 import json
 import math
-import os
 import pathlib
 import time
 from collections.abc import Callable
@@ -36,7 +36,7 @@ from crossover_jax.trainer.checkpoints.reading import (
 )
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files import buckets
-from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.paths import RunPath, is_bucket, plain_name
 from crossover_jax.trainer.files.record import Best, Record, parse_record
 from crossover_jax.trainer.files.sharing import is_shared
 from crossover_jax.trainer.files.workdir import rewrite
@@ -107,6 +107,8 @@ class Checkpoints:
         if processes.is_first():
             self._delete_unfinished()
         self._thread = ThreadPoolExecutor(1)
+        self._names = contextlib.ExitStack()
+        self._plain_workdir = self._names.enter_context(plain_name(workdir))
 
     @property
     def save_seconds(self) -> float:
@@ -206,6 +208,7 @@ class Checkpoints:
     def close(self) -> None:
         """Let a save that is under way end. Does not wait for other processes, which may have failed."""
         self._thread.shutdown()
+        self._names.close()
 
     def _best_with(self, step: int, score: float | None, wins_tie: bool) -> Best | None:
         """Return the best checkpoint, counting a new one with this score."""
@@ -252,8 +255,8 @@ class Checkpoints:
                 # The default writes from one thread for all saves, and raises the errors of one save in the next.
                 checkpoint_metadata_store=ocp.metadata.metadata_store(enable_write=True, blocking_write=True),
             )
-            path = self._workdir / folders.FOLDER / str(record["step"])
-            checkpointer.save(str(path) if is_bucket(path) else os.path.abspath(path), args=ocp.args.Composite(**items))
+            path = f"{self._plain_workdir}/{folders.FOLDER}/{record['step']}"
+            checkpointer.save(path, args=ocp.args.Composite(**items))
         return _StartedWrite(checkpointer, parse_record(record), _count_bytes(saved), began)
 
     def _finish(self, begun: Future, best: Best | None) -> _FinishedWrite:
@@ -263,6 +266,8 @@ class Checkpoints:
         checkpointer.close()
         seconds = time.monotonic() - began
         if processes.is_first():
+            if record.has_state and not is_bucket(self._workdir):
+                folders.require_merged(self._workdir, record.step)
             self._delete_old(best)
         return _FinishedWrite(record, num_bytes, seconds)
 

@@ -21,6 +21,7 @@ from crossover_jax.trainer.configs.config import set_basis
 from crossover_jax.trainer.configs.hints import key_advice
 from crossover_jax.trainer.configs.keys import DEFAULTS
 from crossover_jax.trainer.configs.values import Word
+from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.settings.flags import find_key, list_config_keys, load_flags, normalize_key
 
@@ -46,7 +47,7 @@ def read_command_line(command: Command, words: Sequence[str]) -> CommandLine:
     try:
         with contextlib.redirect_stdout(sys.stderr if args.dry_run else sys.stdout):
             loaded = load(args.config, args.overrides, args.workdir)
-    except ValueError as error:
+    except (ValueError, BucketError) as error:
         logging.debug("", exc_info=True)
         _fail(f"error: {error}")
     config = loaded.config.lock()

@@ -24,9 +24,9 @@ from crossover_jax.trainer.checkpoints.folders import FOLDER
 from crossover_jax.trainer.configs.config import basis, given_values, set_basis, setting
 from crossover_jax.trainer.configs.keys import KEYS
 from crossover_jax.trainer.files import cache
-from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
+from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.files.record import Project
-from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS
+from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, require_outside_checkpoints
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.settings import files
 from crossover_jax.trainer.settings.checks import complete_recorded_values
@@ -202,9 +202,7 @@ def _require_no_results(root: RunPath) -> None:
             return
     except Exception as error:  # of any storage client
         raise ValueError(f"`--workdir` must be a folder that can be read, got {root}: {error}") from error
-    if not is_bucket(root):
-        runs = [path.parent for path in (root.absolute(), root.absolute().parent) if path.name == FOLDER]
-        found += [run / METRICS for run in runs if pathlib.Path(run, METRICS).exists()]
+    require_outside_checkpoints("--workdir", root)
     if found:
         raise ValueError(
             f"`--workdir` alone must name a run of `train` that has stored its command, or a new folder, got {root} "

@@ -17,7 +17,7 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli.parsing import parse_flags
 from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.files.paths import local_path
-from crossover_jax.trainer.files.workdir import METRICS
+from crossover_jax.trainer.files.workdir import METRICS, require_outside_checkpoints
 from crossover_jax.trainer.limits import MAX_CELLS
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.quoting import for_terminal, some_of
@@ -50,6 +50,8 @@ def main(words: Sequence[str]) -> int:
         workdir = None if args.workdir is None else local_path("--workdir", args.workdir)
         if workdir is not None and (workdir / METRICS).exists():
             raise ValueError(f"`--workdir` must be a new folder or a sweep's, got the run {workdir}: name another.")
+        if workdir is not None:
+            require_outside_checkpoints("--workdir", workdir)
         plan = make_plan(_build_grid(args, args.config, args.overrides, workdir))
         for arm in plan.arms:
             config = load_settings(*parse_settings(arm.flags))

@@ -1,10 +1,11 @@
-"""Locks a run's folder in a bucket with a lease: a lock file that expires unless its holder keeps rewriting it.
+"""Locks a run's folder where the system cannot: with a lease, a file that expires unless its holder rewrites it.
 
 A "generation" is Cloud Storage's version number of an object. Every write is conditional on the generation that it
 replaces, so only one of several concurrent writers succeeds. No clocks are compared: a process that finds the object
 watches it, and takes it over if it has not changed for `LEASE` seconds.
 """
 
+import abc
 import contextlib
 import json
 import math
@@ -14,14 +15,17 @@ import secrets
 import socket
 import threading
 import time
+from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.buckets import BucketError
+from crossover_jax.trainer.files.outputs import replacing
 from crossover_jax.trainer.files.paths import RunPath
 
+T = TypeVar("T")
 LEASE = 60.0  # seconds; a holder that cannot reach the bucket for so long may lose the lock
 ABSENT = 0  # as a generation: the object must not exist
 TIMEOUT = 10.0  # seconds for one request
@@ -34,17 +38,11 @@ class _Holder(NamedTuple):
     about: dict[str, Any]
 
 
-class Lease:
+class _Lease(abc.ABC):
     """The lock at `path`. It must be renewed well within `LEASE` seconds."""
 
     def __init__(self, path: RunPath):
-        from google.cloud import storage  # epath has no conditional writes
-
-        bucket, _, name = str(path).removeprefix("gs://").partition("/")
         self._path = path
-        # No project is needed to use a bucket, and credentials of a user may have none.
-        self._bucket = buckets.call_with_retries(path, lambda: storage.Client(project=None)).bucket(bucket)
-        self._name = name
         self._about = {
             "token": secrets.token_hex(8),
             "host": socket.gethostname(),
@@ -57,8 +55,8 @@ class Lease:
 
     def acquire(self) -> None:
         """Take the lock, from a killed run if need be. Raises `ValueError` if its holder is alive."""
-        while not buckets.call_with_retries(self._path, self._write):
-            holder = buckets.call_with_retries(self._path, self._read)
+        while not self._call(self._write):
+            holder = self._call(self._read)
             if holder is not None and not self._has_ended(holder):
                 raise ValueError(
                     f"`workdir` must be of one run at a time, got {self._path.parent} where another runs, on "
@@ -70,18 +68,15 @@ class Lease:
         """Rewrite the lock to show that its holder is alive. Raises `BucketError`, also if another run has taken it."""
         if time.monotonic() - self._written_at < LEASE / 30:  # a bucket takes one write per second to an object
             return
-        if not buckets.call_with_retries(self._path, self._write, patience):
+        if not self._call(self._write, patience):
             raise BucketError(
                 f"another run has taken over {self._path.parent}, whose lock this one did not renew for {LEASE:g} s: "
                 "this one ends, and writes nothing more."
             )
 
+    @abc.abstractmethod
     def release(self, patience: float = 0.0) -> None:
-        """Delete the lock if it is still ours. If the bucket is down for `patience` seconds, let the lock expire."""
-        blob = self._bucket.blob(self._name)
-        delete = partial(blob.delete, if_generation_match=self._generation, retry=None, timeout=TIMEOUT)
-        with contextlib.suppress(Exception):
-            buckets.call_with_retries(self._path, delete, patience)
+        """Delete the lock if it is still ours, or else let it expire."""
 
     def _has_ended(self, holder: _Holder) -> bool:
         """Whether the holder has died or let go. Takes `LEASE` seconds if it has died on another host."""
@@ -95,10 +90,77 @@ class Lease:
         while seconds_unchanged < LEASE:
             time.sleep(LEASE / 30)
             seconds_unchanged += LEASE / 30
-            current_holder = buckets.call_with_retries(self._path, self._read)
+            current_holder = self._call(self._read)
             if current_holder is None or current_holder.generation != holder.generation:
                 return current_holder is None
         return True
+
+    def _call(self, request: Callable[[], T], patience: float | None = None) -> T:
+        del patience
+        return request()
+
+    @abc.abstractmethod
+    def _write(self) -> bool:
+        """Write the lock, and return False if another process has written it in between."""
+
+    @abc.abstractmethod
+    def _read(self) -> _Holder | None:
+        """Return the lock's generation and holder, or None if there is no lock."""
+
+
+class DiskLease(_Lease):
+    """A lease on a file system without locks. If two runs take an expired one at once, `renew` ends one of them."""
+
+    def release(self, patience: float = 0.0) -> None:
+        with contextlib.suppress(OSError):
+            if (holder := self._read()) is not None and holder.generation == self._generation:
+                self._path.unlink()
+
+    def _write(self) -> bool:
+        with self._writing:
+            began, generation = time.monotonic(), secrets.randbits(63) + 1
+            holder, path = self._read(), pathlib.Path(self._path)
+            if holder is not None and holder.generation != self._generation:
+                return False
+            try:
+                with open(path, "xb") if holder is None else replacing(path) as file:
+                    file.write(json.dumps(self._about | {"generation": generation}).encode())
+            except FileExistsError:
+                return False
+            self._generation, self._written_at = generation, began
+            return True
+
+    def _read(self) -> _Holder | None:
+        try:
+            about = json.loads(self._path.read_bytes())
+        except FileNotFoundError:
+            return None
+        except ValueError:  # its first writer has not finished
+            return _Holder(-1, {})
+        return _Holder(about["generation"], about)
+
+
+class Lease(_Lease):
+    """A lease in a bucket."""
+
+    def __init__(self, path: RunPath):
+        from google.cloud import storage  # epath has no conditional writes
+
+        bucket, _, name = str(path).removeprefix("gs://").partition("/")
+        super().__init__(path)
+        # No project is needed to use a bucket, and credentials of a user may have none.
+        self._bucket = buckets.call_with_retries(path, lambda: storage.Client(project=None)).bucket(bucket)
+        self._name = name
+
+    def release(self, patience: float = 0.0) -> None:
+        """Delete the lock if it is still ours. If the bucket is down for `patience` seconds, let the lock expire."""
+        blob = self._bucket.blob(self._name)
+        delete = partial(blob.delete, if_generation_match=self._generation, retry=None, timeout=TIMEOUT)
+        with contextlib.suppress(Exception):
+            buckets.call_with_retries(self._path, delete, patience)
+
+    def _call(self, request: Callable[[], T], patience: float | None = None) -> T:
+        return buckets.call_with_retries(self._path, request, patience)
 
     def _write(self) -> bool:
         """Write the lock by compare-and-swap. Return False if another process has written it in between."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import BinaryIO
 
 from crossover_jax.trainer.files import buckets
-from crossover_jax.trainer.files.paths import RunPath, is_bucket
+from crossover_jax.trainer.files.paths import RunPath, is_bucket, plain_name
 
 COMPLETION_MARKER = "README.md"  # uploaded last to mark the folder as complete, because a bucket cannot rename folders
 MAX_IN_MEMORY_BYTES = 2**26  # files up to this size in bytes are uploaded from memory, in one request
@@ -56,10 +56,11 @@ def publish(out: RunPath, fill: Callable[[pathlib.Path], None]) -> None:
 
 def _rename_into_place(out: pathlib.Path, fill: Callable[[pathlib.Path], None]) -> None:
     """Let `fill` write a temporary folder, and rename it to `out`."""
-    unfinished = out.with_name(f".{out.name}.{os.getpid()}")
+    unfinished = out.with_name(f".{os.urandom(8).hex()}.new")
     try:
         unfinished.mkdir()
-        fill(unfinished)
+        with plain_name(unfinished) as name:
+            fill(pathlib.Path(name))
         unfinished.rename(out)  # replaces an empty folder
     except OSError as error:
         raise ValueError(f"`OUT` must be a folder that can be written, got {out}: {error.strerror}.") from None

@@ -1,14 +1,18 @@
 """Parses path arguments, which may name local or mounted files, or files in Google Cloud Storage."""
 
+import contextlib
 import importlib.util
 import os
 import pathlib
 import re
+import tempfile
+from collections.abc import Iterator
 
 from etils import epath
 from etils.epath import backend
 
 URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/+")  # also with one slash, because pathlib collapses two
+SPECIAL = re.compile(r"[^\w/.,=+@ -]|\.__lock")  # in a glob pattern, in a URL, or for tensorstore
 RunPath = pathlib.Path | epath.Path
 
 
@@ -49,6 +53,21 @@ def run_path(name: str, path: str | os.PathLike) -> RunPath:
         )
     _disable_listing_cache()
     return epath.Path(f"gs://{inside}")
+
+
+@contextlib.contextmanager
+def plain_name(folder: str | os.PathLike) -> Iterator[str]:
+    """Provide an absolute name of an existing folder that orbax takes literally: its own, or a temporary link's.
+
+    orbax uses a path as a glob pattern. With brackets in it, a save reports success and can never be read.
+    """
+    name = str(folder) if is_bucket(folder) else os.path.abspath(folder)
+    if is_bucket(name) or not SPECIAL.search(name):
+        yield name
+        return
+    with tempfile.TemporaryDirectory(prefix="crossover-jax-") as scratch:
+        os.symlink(name, link := os.path.join(scratch, "folder"))
+        yield link
 
 
 def is_bucket(path: str | os.PathLike) -> bool:

@@ -8,6 +8,7 @@ uploaded whenever they have changed. Checkpoints are written directly to `root`,
 import contextlib
 import os
 import pathlib
+import re
 import shutil
 import tempfile
 import threading
@@ -20,9 +21,10 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.files import buckets, lease
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
-from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, WANDB_ID
+from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, WANDB_ID, require_outside_checkpoints
 
 LOCK = "lock"
+LEASE = "lease"  # takes its place on a file system without locks
 # Seconds to retry a request at the end of a run: longer than a rate limit, shorter than a preemption notice.
 LAST_PATIENCE = 10.0
 
@@ -54,6 +56,12 @@ class Storage(Protocol):
 def open_storage(workdir: str | os.PathLike) -> Storage:
     """Open a run's folder on a disk or in a bucket, creating it if needed. Raises `ValueError` or `BucketError`."""
     root = run_path("workdir", workdir)
+    if is_bucket(root) and re.search(r"[][*?#%]", str(root)):
+        raise ValueError(
+            f"`workdir` in a bucket must have none of [ ] * ? # %, which orbax and the bucket's clients do not take "
+            f"literally, got {root}: name another folder."
+        )
+    require_outside_checkpoints("workdir", root)
     if is_bucket(root):
         return Bucket(root)
     return Disk(pathlib.Path(root))
@@ -66,11 +74,14 @@ def make_lock(workdir: pathlib.Path) -> filelock.BaseFileLock:
 
 
 class Disk:
-    """A folder on a file system. The system releases its lock however the process ends."""
+    """A folder on a file system. The system releases its lock however the process ends; a lease expires."""
 
     def __init__(self, root: pathlib.Path):
         self.root = self.local = root
         self._lock = make_lock(root)
+        self._lease: lease.DiskLease | None = None
+        self._closing = threading.Event()
+        self._renewer = threading.Thread(target=self._renew_regularly, name="lease", daemon=True)
         with self._explain_write_errors():
             root.mkdir(parents=True, exist_ok=True)
 
@@ -85,8 +96,12 @@ class Disk:
                 f"`workdir` must be of one run at a time, got {self.root} where another runs. Processes that are to "
                 "train together must first be joined, as by --distributed=yes or `trainer.ray_trainer`."
             ) from None
-        except OSError as error:  # a file system without locks
-            processes.say(f"WARNING: two runs on {self.root} would not notice each other: {error.strerror}")
+        except OSError:  # a file system without locks
+            own = lease.DiskLease(self.root / LEASE)
+            with self._explain_write_errors():
+                own.acquire()
+            self._lease = own
+            self._renewer.start()
         with self._explain_write_errors():
             # Only process 0 creates this file: if several hosts write one object of a mounted bucket, all but one fail.
             (self.root / METRICS).touch()
@@ -96,10 +111,21 @@ class Disk:
         """Do nothing, because files on a disk need no background upload."""
 
     def sync(self) -> None:
-        """Do nothing, because files on a disk are written in place."""
+        """Only check the lease, if there is one, because files on a disk are written in place."""
+        if self._lease is not None:
+            self._lease.renew()
 
     def close(self) -> None:
         self._lock.release()
+        if self._lease is not None:
+            self._closing.set()
+            self._renewer.join()
+            self._lease.release()
+
+    def _renew_regularly(self) -> None:
+        while not self._closing.wait(lease.LEASE / 6):
+            with contextlib.suppress(BucketError, OSError):  # `sync` reports a lasting error
+                self.sync()
 
     @contextlib.contextmanager
     def _explain_write_errors(self) -> Iterator[None]:

@@ -9,6 +9,8 @@ import jax
 import numpy as np
 import orbax.checkpoint as ocp
 
+from crossover_jax.trainer.files.paths import plain_name
+
 PyTree = Any
 WEIGHTS_FOLDER = "model"  # the checkpoint's folder in an export
 
@@ -41,8 +43,8 @@ def read_variables(folder: pathlib.Path, name: str, params: PyTree, state: PyTre
         return leaf
 
     try:
-        with ocp.StandardCheckpointer() as checkpointer:
-            saved: PyTree = checkpointer.restore(folder.resolve() / WEIGHTS_FOLDER)
+        with ocp.StandardCheckpointer() as checkpointer, plain_name(folder) as plain:
+            saved: PyTree = checkpointer.restore(pathlib.Path(plain, WEIGHTS_FOLDER))
         num_saved, num_wanted = len(jax.tree.leaves(saved)), sum(leaf.size > 0 for leaf in jax.tree.leaves(shapes))
         variables = jax.tree.map_with_path(take, shapes)
     except Exception as error:  # orbax and tensorstore raise errors of many types, with pages of text

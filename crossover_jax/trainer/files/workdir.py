@@ -14,6 +14,7 @@ from crossover_jax.trainer.files.outputs import replacing
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
 
 Row = dict[str, Any]
+CHECKPOINTS = "checkpoints"
 METRICS = "metrics.jsonl"
 CONFIG = "config.json"
 ORIGINS = "origins.json"
@@ -22,6 +23,26 @@ STATUS = "status.json"
 FINISHED, DIVERGED = "finished", "diverged"  # values of "outcome" in status.json
 WANDB_ID = "wandb_id"  # a resumed run continues the same run of Weights & Biases
 SEGMENT_METRIC_PREFIX = "eval/consensus/"  # prefix of the metrics with each segment's consensus distance
+
+
+def require_outside_checkpoints(name: str, folder: RunPath) -> None:
+    """Raise `ValueError` if a folder for new results is among the checkpoints of a run, which deletes those."""
+    real = folder if is_bucket(folder) else pathlib.Path(os.path.realpath(folder))
+
+    def exists(path: RunPath) -> bool:
+        return buckets.call_with_retries(path, path.exists) if is_bucket(path) else os.path.exists(path)
+
+    for path in (real, *real.parents):
+        if path.name == CHECKPOINTS and exists(path.parent / METRICS):
+            advice = f"that run goes on by --workdir={path.parent}, and anything new needs another folder"
+        elif path.name.isdigit() and not is_bucket(path) and exists(path / "record" / "metadata"):
+            advice = f"to go on from {path}, name the run that has it as {CHECKPOINTS}/{path.name}"
+            if path.parent.name == CHECKPOINTS:
+                advice += f", {path.parent.parent}"
+        else:
+            continue
+        if not exists(real / CHECKPOINTS):  # a run that is there already can still be resumed
+            raise ValueError(f"`{name}` must not be inside the checkpoints of a run, got {folder}: {advice}.")
 
 
 @contextlib.contextmanager

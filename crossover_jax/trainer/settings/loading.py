@@ -35,7 +35,7 @@ from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.hints import key_advice
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
 from crossover_jax.trainer.configs.values import expand_shorthand, typed
-from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS
+from crossover_jax.trainer.files.workdir import CHECKPOINTS, CONFIG, METRICS, ORIGINS
 from crossover_jax.trainer.settings import files as config_files
 from crossover_jax.trainer.settings.checks import flat_settings, mark_defaults_as_unset, with_all_keys
 from crossover_jax.trainer.settings.origins import read_origins
@@ -190,7 +190,7 @@ def mark_stored_code(config: ConfigDict, named: Collection[str] = ()) -> ConfigD
 
 def _is_file_of_run(path: pathlib.Path) -> bool:
     """Return whether a config file is that of a run or an export, even if its keys have been edited."""
-    beside = ("checkpoints", "training.json", METRICS, ORIGINS)
+    beside = (CHECKPOINTS, "training.json", METRICS, ORIGINS)
     return path.name in (CONFIG, ORIGINS) and any(path.with_name(name).exists() for name in beside)
 
 

@@ -146,7 +146,7 @@ def _try_lock(file: IO[str]) -> bool:
     """Lock a file without blocking, and return False if another process holds the lock."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    # Errors other than `BlockingIOError` mean that the file system has no locks, of which `train` warns.
+    # Errors other than `BlockingIOError` mean that the file system has no locks. `train` then takes a lease.
     except OSError as error:
         return not isinstance(error, BlockingIOError)
     return True

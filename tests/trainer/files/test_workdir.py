@@ -3,17 +3,24 @@
 import errno
 import fcntl
 import pathlib
+import re
 import signal
 import subprocess
 import sys
 
+import jax
+import numpy as np
 import pytest
 from etils import epath
 
-from crossover_jax.trainer import export, train
-from crossover_jax.trainer.files import storage
+from crossover_jax import trainer
+from crossover_jax.trainer import checkpoints, export, train
+from crossover_jax.trainer.files import lease, paths, storage
+from crossover_jax.trainer.files.buckets import BucketError
 from experiments import figures, sweep
 from tests.trainer.helpers import make_train_arguments, read_rows, read_scalars, small_config
+from tests.trainer.run import small
+from tests.trainer.test_evaluation import run_eval
 
 ROOT = pathlib.Path(__file__).parents[3]
 
@@ -75,12 +82,53 @@ def test_a_killed_run_leaves_every_row_to_tensorboard_too(config, tmp_path):
     assert read_scalars(tmp_path / "run") == pytest.approx(values, rel=1e-6)
 
 
-def test_a_file_system_without_locks_gets_a_warning_and_no_lock_that_outlives_its_run(tmp_path, monkeypatch, capsys):
+def test_a_file_system_without_locks_has_one_run_at_a_time_and_outlives_a_killed_one(tmp_path, monkeypatch):
     def flock(*args):
         raise OSError(errno.ENOSYS, "Function not implemented")
 
     monkeypatch.setattr(fcntl, "flock", flock)
-    runs = [storage.open_storage(tmp_path) for _ in range(2)]  # the first stands for one that was killed
-    for run in runs:
-        run.lock()
-        assert "would not notice each other: Function not implemented" in capsys.readouterr().out
+    monkeypatch.setattr(lease, "LEASE", 1.0)
+    first, second, third = (storage.open_storage(tmp_path) for _ in range(3))
+    first.lock()
+    with pytest.raises(ValueError, match="must be of one run at a time"):
+        second.lock()
+    first._closing.set()  # it hangs, or was killed on another host
+    third.lock()
+    with pytest.raises(BucketError, match="another run has taken over"):
+        first.sync()
+    first.close()
+    assert (tmp_path / storage.LEASE).exists()
+    third.close()
+    assert not (tmp_path / storage.LEASE).exists()
+
+
+def test_a_run_and_its_export_can_be_read_whatever_their_folders_are_called(tmp_path, capsys):
+    folder = tmp_path / "lr[0.1]/**/día 1?/%41#\\{a}.__lock"
+    expected, rows = small.train(tmp_path / "plain", "tests.trainer.line:make_task")
+    small.train(folder / "run", "tests.trainer.line:make_task")
+    resumed, _ = small.train(folder / "run", "tests.trainer.line:make_task")
+    np.testing.assert_equal(*jax.device_get((resumed.params, expected.params)))
+    trainer.export(folder / "run", folder / "[model]")
+    assert run_eval(capsys, str(folder / "[model]"))["loss"] == pytest.approx(rows[-1]["eval/mean/loss"], abs=1e-4)
+
+
+def test_a_save_that_cannot_be_read_is_no_success(tmp_path, monkeypatch):
+    monkeypatch.setattr(paths, "SPECIAL", re.compile("^$"))
+    with pytest.raises(checkpoints.NotSaved, match="manifest"):
+        small.train(tmp_path / "lr[0.1]")
+    assert not checkpoints.steps(tmp_path / "lr[0.1]")
+
+
+@pytest.mark.parametrize("name", ["run/checkpoints", "run/checkpoints/6/", "run/checkpoints/7/a", "latest", "copy/6"])
+def test_nothing_starts_inside_checkpoints(name, tmp_path):
+    for record in (tmp_path / "run/checkpoints/6/record", tmp_path / "copy/6/record"):
+        record.mkdir(parents=True)
+        (record / "metadata").touch()
+    (tmp_path / "run/metrics.jsonl").touch()
+    (tmp_path / "latest").symlink_to("run/checkpoints/6")
+    before = sorted(tmp_path.rglob("*"))
+    for start in (storage.open_storage, lambda out: trainer.export(tmp_path / "run", out)):
+        with pytest.raises(ValueError, match="must not be inside the checkpoints of a run"):
+            start(tmp_path / name)
+    assert sorted(tmp_path.rglob("*")) == before
+    storage.open_storage(tmp_path / "checkpoints/6")  # a user's own folder of that name

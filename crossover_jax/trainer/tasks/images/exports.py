@@ -43,7 +43,7 @@ def write(trained: Trained, *, name: str, classifier: Classifier, classes: Seque
     else:
         with ocp.StandardCheckpointer() as checkpointer:
             checkpointer.save(
-                folder.resolve() / WEIGHTS_FOLDER, to_plain_dicts({"params": params, "model_state": state or {}})
+                folder.absolute() / WEIGHTS_FOLDER, to_plain_dicts({"params": params, "model_state": state or {}})
             )
         description = {
             "architecture": classifier.architecture,
