@@ -196,6 +196,6 @@ def test_the_launcher_says_what_it_starts_and_that_accelerators_stay_idle(tmp_pa
 
     (tmp_path / "nvidia0").touch()
     assert local.main(["--islands=3", "--", f"--workdir={tmp_path}"], program=["true"]) == 0
-    first, warning = capsys.readouterr().out.splitlines()
+    first, warning, _ = capsys.readouterr().out.splitlines()
     assert first == "launch: starting 3 islands of 1 process with 1 virtual CPU device each: 3 devices on 2 cores"
     assert "accelerators stay idle" in warning

@@ -229,7 +229,7 @@ def test_flags_complete_a_run_without_checkpoints_unless_they_name_another_model
 def test_the_workdir_alone_starts_no_model_among_other_results(file):
     pathlib.Path(file).parent.mkdir(exist_ok=True)
     pathlib.Path(file).touch()
-    with pytest.raises(SystemExit, match="`--workdir` (alone must name a run|must not be inside the checkpoints)"):
+    with pytest.raises(SystemExit, match=r"`--workdir` (alone must name a run|must not be inside the checkpoints)"):
         parse_command(f"--workdir={os.path.dirname(file)}")
 
 
