@@ -16,7 +16,7 @@ from crossover_jax.algorithms.sending_ahead import AheadState
 def load_adamw_state(state: PyTree, stored: PyTree) -> PyTree:
     """Fill a new state of `crossover_adamw` from one of `optax.adamw`, whose moments and schedule then go on.
 
-    Call it before `copies`. With `pretrained=True`, make `state` from the stored weights.
+    Call it before `copies`. Make `state` from the stored weights, which become the reference of weight deltas.
 
     Args:
       state: the result of `tx.init`, or a `TrainState` or `nnx.Optimizer` around it.

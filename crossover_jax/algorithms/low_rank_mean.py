@@ -9,7 +9,7 @@ gradient G, and means ⟨·⟩ over the workers,
 all-reduce finds the bases, and a second one these projections. Factors are stored as `[matrices, rank, length]`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -19,17 +19,28 @@ import optax
 from jax import lax
 from jaxtyping import Array
 
+from crossover_jax._base import marks
 from crossover_jax._base.axes import axis_or_default, check_axis
 from crossover_jax._base.checks import at_least
-from crossover_jax._base.leaves import PyTree, widened
+from crossover_jax._base.checksum import checksum_of_words
+from crossover_jax._base.leaves import PyTree, broadcast_specs, widened
 from crossover_jax.algorithms.algorithm import Algorithm, identity_model
+from crossover_jax.algorithms.references import put_slice, take_slice
 from crossover_jax.backends.gpus import add_barrier, after_exchange
-from crossover_jax.costs.exact_means import SCOPE, Shape, default_rank, find_matrix_axes, is_averaged_whole
+from crossover_jax.costs.exact_means import (
+    SCOPE,
+    ZERO_CHECK_BITS,
+    Shape,
+    default_rank,
+    find_matrix_axes,
+    is_averaged_whole,
+)
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.means import distances_to_mean, sum_together
 from crossover_jax.exchange.packing import Leaves, sent_leaf_indices
-from crossover_jax.exchange.shards import with_auto_axes
+from crossover_jax.exchange.shards import map_shards, with_auto_axes
 
+ByIndex = dict[int, Array]
 Factors = tuple[Array, Array]  # one along the rows of a leaf's matrices, and one along their columns
 RIDGE = 1e-3  # directions weaker than this, relative to the strongest, are mostly rounding errors, and fade out
 _einsum = partial(jnp.einsum, precision=lax.Precision.HIGHEST)  # workers differ only in the low bits of their weights
@@ -42,8 +53,9 @@ def with_low_rank_mean(
 
     It keeps the workers' mean and the algorithm's state. Its two all-reduces block, and together send about
     12 · rank · (rows + columns) bytes per matrix. Vectors and other small leaves are averaged whole, and complex leaves
-    not at all. A leaf that is equal on all workers stays as it is, bit for bit. If the optimizer holds only some
-    elements of a matrix fixed, those stay fixed only in the workers' mean.
+    not at all. A leaf that is equal on all workers stays as it is, bit for bit. Weights that are zero on all
+    workers stay zero, and a matrix is left out while its zeros differ between them. Other elements that the optimizer
+    holds fixed stay so only in the workers' mean.
 
     Args:
       algorithm: an optimizer with its exchange, as `crossover_sgd(optax.adam(1e-3), 32)`.
@@ -72,23 +84,65 @@ def with_low_rank_mean(
             "`crossover_sgd(optimizer, n)`, without `as_optax`."
         )
 
-    def update(grads: PyTree, state: PyTree, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
+    return algorithm if rank == 0 else with_exact_means(algorithm, rank, axis=axis, leaves=leaves)
+
+
+def with_exact_means(
+    algorithm: Algorithm,
+    rank: int | None,
+    *,
+    follows: bool = False,
+    axis: str | None = None,
+    leaves: Leaves = None,
+    specs: PyTree = None,
+) -> Algorithm:
+    """Add the low-rank mean to an algorithm, and with `follows` let the reference of `mix_relative` follow the model.
+
+    The reference's slices ride in the mean's second all-reduce. Without a mean, they take that all-reduce alone.
+    """
+    if rank is not None:
+        at_least(0, rank=rank)
+    has_marks = marks.ARE_NEEDED.get()
+
+    def update(grads: PyTree, state: Any, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
         check_axis(name := axis_or_default(axis))
-        weights, n = jax.tree.leaves(params), lax.axis_size(name)
-        chosen = [i for i in sent_leaf_indices(params, leaves) if weights[i].size and not jnp.iscomplexobj(weights[i])]
-        used_rank = default_rank([weights[i].shape for i in chosen], n) if rank is None else rank
-        if not (chosen and used_rank and n > 1):
+        old, n = jax.tree.leaves(params), lax.axis_size(name)
+        chosen = [i for i in sent_leaf_indices(params, leaves) if old[i].size and not jnp.iscomplexobj(old[i])]
+        used_rank = default_rank([old[i].shape for i in chosen], n) if rank is None else rank
+        averaged = chosen if used_rank and n > 1 else []
+        if not (averaged or (chosen and follows)):
             return algorithm.update(grads, state, params, step, **extra)
         flat_grads = jax.tree.leaves(grads) * (2 if isinstance(params, optax.LookaheadParams) else 1)
-        large = {i: flat_grads[i] for i in chosen if not is_averaged_whole(weights[i].shape, used_rank)}
-        spans = with_auto_axes(partial(_find_spans, rank=used_rank), large, step)
-        grads, spans = add_barrier((grads, spans))  # or the gradient would stay in memory during the exchange
+        spans = {i: flat_grads[i] for i in averaged if not is_averaged_whole(old[i].shape, used_rank)}
+        if averaged:
+            spans = with_auto_axes(partial(_find_spans, rank=used_rank), spans, step)
+            grads, spans = add_barrier((grads, spans))  # or the gradient would stay in memory during the exchange
         params, state = algorithm.update(grads, state, params, step, **extra)
         weights, treedef = jax.tree.flatten(params)
-        agreed = with_auto_axes(partial(_agree, axis=name), {i: weights[i] for i in chosen}, spans, keeps_sharding=True)
+
+        def map_chosen(function: Callable[..., Array], *trees: Any) -> dict[int, Array]:
+            """Apply a function to each device's shards, since XLA would gather a leaf to slice a sharded axis."""
+            *lists, own_specs = ([tree[i] for i in chosen] for tree in (*trees, broadcast_specs(specs, params)))
+            return dict(zip(chosen, map_shards(function, lists, own_specs, name, jnp.asarray(step)), strict=True))
+
+        slices = map_chosen(take_slice, weights) if follows else {}
+        agreed, slices = with_auto_axes(
+            partial(_agree, axis=name),
+            ({i: weights[i] for i in averaged}, slices),
+            spans,
+            {i: old[i] for i in spans},
+            keeps_sharding=True,
+        )
+        if follows:
+            reference = treedef.flatten_up_to(state.reference)
+            renewed = map_chosen(put_slice, reference, slices)
+            reference = treedef.unflatten(renewed.get(i, leaf) for i, leaf in enumerate(reference))
+            state = state._replace(
+                reference=marks.mark_successors(reference, state.reference) if has_marks else reference
+            )
         return treedef.unflatten(agreed.get(i, leaf) for i, leaf in enumerate(weights)), state
 
-    return algorithm if rank == 0 else algorithm._replace(update=update)
+    return algorithm._replace(update=update)
 
 
 def _find_spans(grads: dict[int, Array], step: Step, *, rank: int) -> dict[int, Factors]:
@@ -99,14 +153,34 @@ def _find_spans(grads: dict[int, Array], step: Step, *, rank: int) -> dict[int, 
 
 
 @jax.named_scope(SCOPE)
-def _agree(weights: dict[int, Array], spans: dict[int, Factors], *, axis: str) -> dict[int, Array]:
-    """Average the weights along the mean of their spans, or whole if they have none."""
-    spans = after_exchange(spans, min(weights.values(), key=jnp.size))
+def _agree(
+    values: tuple[ByIndex, ByIndex], spans: dict[int, Factors], old: ByIndex, *, axis: str
+) -> tuple[ByIndex, ByIndex]:
+    """Average the weights along the mean of their spans, or whole if they have none, and average the slices."""
+    (weights, slices), n = values, lax.axis_size(axis)
+    if spans:
+        spans = after_exchange(spans, min(weights.values(), key=jnp.size))
     bases = jax.tree.map(_orthonormalize, sum_together(spans, axis))
     wide = {i: x.astype(widened(x.dtype)) for i, x in weights.items()}
-    distances = distances_to_mean({i: _project(x, bases[i]) if i in bases else x for i, x in wide.items()}, axis)
-    changes = {i: _lift(d, bases[i], wide[i].shape) if i in bases else d for i, d in distances.items()}
-    return {i: (wide[i] + changes[i]).astype(x.dtype) for i, x in weights.items()}
+    projections = {i: _project(x, bases[i]) if i in bases else x for i, x in wide.items()}
+    others = {i: _hash_zeros(old[i], weights[i]) for i in bases}, {i: x / n for i, x in slices.items()}
+    changes, (bits, slices) = distances_to_mean(projections, axis, others)
+    for i in bases:
+        changes[i] = _spare_zeros(_lift(changes[i], bases[i], wide[i].shape), wide[i], bits[i], n)
+    return {i: (wide[i] + changes[i]).astype(x.dtype) for i, x in weights.items()}, slices
+
+
+@partial(jax.jit, inline=True)
+def _hash_zeros(old: Array, new: Array) -> Array:
+    """Return the bits of a checksum of where a leaf has stayed zero. A large leaf also has new zeros by chance."""
+    checksum = checksum_of_words(((old == 0) & (new == 0)).astype(jnp.uint32))
+    return ((checksum >> (31 - jnp.arange(ZERO_CHECK_BITS, dtype=jnp.uint32))) & 1).astype(jnp.float32)
+
+
+@partial(jax.jit, static_argnames="n", inline=True)
+def _spare_zeros(change: Array, x: Array, bit_counts: Array, n: int) -> Array:
+    """Leave zeros as they are. That keeps the mean only if all workers have the same ones; otherwise nothing moves."""
+    return jnp.where((bit_counts % n == 0).all() & (x != 0), change, 0)
 
 
 @partial(jax.jit, inline=True)  # traced once for each shape

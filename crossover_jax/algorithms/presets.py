@@ -21,7 +21,7 @@ from crossover_jax._base.checks import at_least, warn_caller
 from crossover_jax._base.leaves import PyTree, contains_node, is_key, is_own_gradient
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
 from crossover_jax.algorithms.diloco import diloco
-from crossover_jax.algorithms.low_rank_mean import with_low_rank_mean
+from crossover_jax.algorithms.low_rank_mean import with_exact_means, with_low_rank_mean
 from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer, is_line_search
 from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.push_sum import push_sum
@@ -298,6 +298,30 @@ def multi_gossip(
     return repeat(
         rounds, crossover(num_workers, pool=pool, table=rotate, wire=wire, axis=axis, leaves=leaves, specs=specs)
     )
+
+
+def default_exchange(
+    make_gossip: Callable[..., Algorithm],
+    rank: int | None,
+    *,
+    may_all_reduce: bool = True,
+    wire: str | None,
+    **selection: Any,
+) -> Algorithm:
+    """Complete the gossip of `crossover_adamw`, of `with_crossover` and of the trainer's default.
+
+    Quantized messages carry deltas from a reference in bfloat16, which follows the model if workers may all-reduce.
+
+    Args:
+      make_gossip: builds the gossip from `relative` and `reference_dtype`, as `crossover_sgd` takes them.
+      rank: of the low-rank mean.
+      may_all_reduce: whether the reference is renewed.
+      wire: the dtype of the gossip's messages.
+      **selection: the gossip's `axis`, `leaves` and `specs`.
+    """
+    relative = wire not in (None, "float32")
+    algorithm = make_gossip(relative=relative, reference_dtype="bfloat16" if relative else None)
+    return with_exact_means(algorithm, rank, follows=relative and may_all_reduce, **selection)
 
 
 def advised(

@@ -1,18 +1,23 @@
 """Exchanges weight deltas from a shared reference, since they lose less to quantization than whole weights do.
 
-The reference is a copy of the parameters that is equal on all workers, usually the initial weights.
+The reference is a copy of the parameters that is equal on all workers. It begins as the initial weights, and *follows*
+the model if each step renews a thin slice of it from the workers' mean.
 """
 
+from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax import lax
 from jax.typing import DTypeLike
 
-from crossover_jax._base.leaves import PyTree, travels
+from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax.algorithms.optimizers import difference
+from crossover_jax.costs.exact_means import find_slice
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix
+from crossover_jax.exchange.wire import MAX_INTEGER
 
 
 def check_reference_dtype(dtype: DTypeLike | None, *, relative: bool = True) -> None:
@@ -73,12 +78,13 @@ def mix_weight_deltas(mix: Mix, params: PyTree, reference: PyTree, step: Step) -
     def add_mixed_delta(x: Any, r: Any, before: Any, after: Any) -> Any:
         if r is None or not travels(x):
             return x
-        return _add_change(x, before, after).astype(x.dtype)
+        # Unlike reference + after, this keeps every bit of values that are not sent.
+        return (x.astype(after.dtype) + keep_zeros(mix, difference(after, before), x, r)).astype(x.dtype)
 
     def move_reference(x: Any, r: Any, mean: Any) -> Any:
         if r is None or not travels(x):
             return r
-        moved = _add_change(r, 0, mean)
+        moved = r.astype(mean.dtype) + mean
         if r.dtype == x.dtype:
             return moved.astype(r.dtype)
         return _saturating_cast(moved, r.dtype)
@@ -91,6 +97,47 @@ def mix_weight_deltas(mix: Mix, params: PyTree, reference: PyTree, step: Step) -
     return jax.tree.map(add_mixed_delta, params, reference, deltas, mixed), new_reference
 
 
-def _add_change(x: jax.Array, before: Any, after: jax.Array) -> jax.Array:
-    """Return x + (after − before). Unlike reference + after, that keeps every bit of values that are not sent."""
-    return x.astype(after.dtype) + (after - before)
+def keep_zeros(mix: Mix, change: jax.Array, x: jax.Array, reference: jax.Array) -> jax.Array:
+    """Drop the rounding errors that mixing deltas would add to weights which were pruned after their reference was set.
+
+    All workers send the same delta for such a weight, but each rounds it with its own scale. A larger change means that
+    a peer's weight is not zero, and is kept.
+    """
+    levels = [MAX_INTEGER[wire] for wire in mix.wires if wire in MAX_INTEGER]
+    if not levels or mix.with_mean is not None or not x.size or jnp.iscomplexobj(x):
+        return change
+    return _drop_rounding(change, x, reference, min(levels))
+
+
+@partial(jax.jit, static_argnames="levels", inline=True)  # traced once for each shape
+def _drop_rounding(change: jax.Array, x: jax.Array, reference: jax.Array, levels: int) -> jax.Array:
+    largest = jnp.abs(x.astype(change.dtype) - reference.astype(change.dtype)).max()
+    is_mixing = jnp.abs(change) > 4 / levels * largest  # leaves room for peers whose scales are several times larger
+    return jnp.where((x != 0) | (reference == 0) | is_mixing, change, 0)
+
+
+@partial(jax.jit, inline=True)
+def take_slice(x: jax.Array, step: jax.Array) -> jax.Array:
+    """Return the slice of a leaf that renews its reference at this step, for a mean over the workers.
+
+    Zeros become infinite, so that the mean shows where any worker has one.
+    """
+    if x.ndim:
+        x = lax.dynamic_slice_in_dim(x, *_place_slice(x.shape, step))
+    return jnp.where(x == 0, jnp.inf, x.astype(widened(x.dtype)))
+
+
+@partial(jax.jit, inline=True)
+def put_slice(reference: jax.Array, mean: jax.Array, step: jax.Array) -> jax.Array:
+    """Renew the reference from the mean of `take_slice`. Where a worker has a zero or a NaN, whole weights are sent."""
+    mean = _saturating_cast(jnp.where(jnp.isfinite(mean), mean, 0), reference.dtype)
+    if not reference.ndim:
+        return mean
+    start, _, axis = _place_slice(reference.shape, step)
+    return lax.dynamic_update_slice_in_dim(reference, mean, start, axis)
+
+
+def _place_slice(shape: tuple[int, ...], step: jax.Array) -> tuple[jax.Array, int, int]:
+    """Return the start, the thickness and the axis of this step's slice. The last one overlaps with the one before."""
+    axis, thickness = find_slice(shape)
+    return step % -(-shape[axis] // thickness) * thickness, thickness, axis

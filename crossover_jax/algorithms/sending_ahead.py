@@ -18,6 +18,7 @@ import optax
 
 from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax.algorithms.optimizers import difference
+from crossover_jax.algorithms.references import keep_zeros
 from crossover_jax.backends.cpu_forms import concatenate
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix
@@ -104,16 +105,21 @@ def mix_ahead(
     def predict(x: Any, update: jax.Array | None, r: jax.Array | None = None) -> Any:
         if update is None:
             return x
+        update = jnp.where(x == 0, 0, update)  # a weight that has just been pruned does not move on
         x = jnp.asarray(x) if r is None else difference(x, r)
         wide = widened(x.dtype)
         y = (x.astype(wide) + factor.astype(wide) * update.astype(wide)).astype(x.dtype)
         return jnp.where(jnp.isfinite(y), y, x)  # a prediction that overflows must not reach the peers
 
-    def add_change(x: Any, update: jax.Array | None, change: jax.Array) -> Any:
-        return x if update is None else (jnp.asarray(x, change.dtype) + change).astype(jnp.result_type(x))
+    def add_change(x: Any, update: jax.Array | None, change: jax.Array, r: jax.Array | None = None) -> Any:
+        if update is None:
+            return x
+        change = change if r is None else keep_zeros(mix, change, jnp.asarray(x), r)
+        return (jnp.asarray(x, change.dtype) + change).astype(jnp.result_type(x))
 
-    predicted = jax.tree.map(predict, params, last_update, *([] if reference is None else [reference]))
-    return jax.tree.map(add_change, params, last_update, _change_from_mixing(mix, predicted, step))
+    references = [] if reference is None else [reference]
+    predicted = jax.tree.map(predict, params, last_update, *references)
+    return jax.tree.map(add_change, params, last_update, _change_from_mixing(mix, predicted, step), *references)
 
 
 def _change_from_mixing(mix: Mix, tree: PyTree, step: Step) -> PyTree:

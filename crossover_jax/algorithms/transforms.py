@@ -14,10 +14,9 @@ from crossover_jax._base.axes import axis_or_default, check_axis
 from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, contains_node
 from crossover_jax.algorithms.adam import Scalar, ScalarOrSchedule, gossip_adamw
-from crossover_jax.algorithms.algorithm import Optimizer, as_optax, mix_after, mix_relative
-from crossover_jax.algorithms.low_rank_mean import with_low_rank_mean
+from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, as_optax, mix_after, mix_relative
 from crossover_jax.algorithms.optimizers import as_optimizer, match_class_names
-from crossover_jax.algorithms.presets import crossover_sgd, multi_gossip
+from crossover_jax.algorithms.presets import crossover_sgd, default_exchange, multi_gossip
 from crossover_jax.algorithms.wrappers import keeps_params_nonnegative
 from crossover_jax.costs.plan import GOSSIP_WIRE, default_gossip
 from crossover_jax.exchange.packing import Leaves
@@ -35,7 +34,6 @@ def crossover_adamw(
     *,
     nesterov: bool = False,
     overlap: bool = True,
-    pretrained: bool = False,
     rank: int | None = None,
     wire: str | None = GOSSIP_WIRE,
     all_pairs: bool | None = None,
@@ -59,10 +57,9 @@ def crossover_adamw(
       mask: which leaves decay, as a tree of booleans or a function of the parameters. None: all.
       nesterov: use Nesterov's momentum, as `optax.nadamw` does.
       overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits.
-      pretrained: send deltas from the weights that `init` gets, and keep a copy of those.
-      rank: of the low-rank mean. None chooses it from the shapes and the workers, and takes none with `pretrained`. 0
-        is pure gossip, for links of high latency: no all-reduce, and three peers beyond eight workers.
-      wire: the dtype of messages. Take "float32" for a model that must fit more closely than int8 can round.
+      rank: of the low-rank mean. None chooses it from the shapes and the workers. 0 is pure gossip, for links of
+        high latency: no all-reduce, and three peers beyond eight workers.
+      wire: the dtype of messages. Unless that is "float32", they carry deltas from a copy of the model in bfloat16.
       all_pairs: with `overlap`, True takes the peers that GPUs get, and False those of TPUs, on any device.
       axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
       leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
@@ -89,16 +86,13 @@ def crossover_adamw(
         options |= {"sketch": True, "measured": measured, "axis": axis}
         return gossip_adamw(learning_rate, num_workers, b1, b2, eps, weight_decay, mask, **options)
 
-    return _add_gossip(
-        make_adamw, overlap, pretrained, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs
-    )
+    return _add_gossip(make_adamw, overlap, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs)
 
 
 def with_crossover(
     optimizer: Optimizer,
     *,
     overlap: bool = True,
-    pretrained: bool = False,
     rank: int | None = None,
     wire: str | None = GOSSIP_WIRE,
     all_pairs: bool | None = None,
@@ -108,7 +102,8 @@ def with_crossover(
 ) -> optax.GradientTransformationExtraArgs:
     """Wrap an optax optimizer so that its workers gossip their parameters, by Crossover-SGD with the advised settings.
 
-    Each segment of the model is averaged in int8 with one peer. From eight workers on, `with_low_rank_mean` follows.
+    Each segment of the model is averaged in int8 with one peer, as its delta from a reference that follows the model.
+    From eight workers on, `with_low_rank_mean` follows.
     These settings may improve between releases; `as_optax(crossover_sgd(...))` fixes them.
 
     Its updates contain the exchange, so only projections may follow it, and those must. `init` warns of plain Adam,
@@ -118,10 +113,9 @@ def with_crossover(
       optimizer: any optimizer of optax, with its schedule and clipping.
       overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits. With
         overlap, SGD with momentum but without `nesterov` is stable only up to half of AllReduce's largest rate.
-      pretrained: send deltas from the weights that `init` gets, and keep a copy of those.
-      rank: of the low-rank mean. None chooses it from the shapes and the workers, and takes none with `pretrained`. 0
-        is pure gossip, for links of high latency: no all-reduce, and three peers beyond eight workers.
-      wire: the dtype of messages. Take "float32" for a model that must fit more closely than int8 can round.
+      rank: of the low-rank mean. None chooses it from the shapes and the workers. 0 is pure gossip, for links of
+        high latency: no all-reduce, and three peers beyond eight workers.
+      wire: the dtype of messages. Unless that is "float32", they carry deltas from a copy of the model in bfloat16.
       all_pairs: with `overlap`, True takes the peers that GPUs get, and False those of TPUs, on any device.
       axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
       leaves: chooses what is sent by name, as `lambda name: "lora" in name`. None: all floating-point leaves.
@@ -142,17 +136,15 @@ def with_crossover(
     -1.5
     """
     optimizer = as_optimizer(optimizer)
-    if keeps_params_nonnegative(optimizer):
+    if is_bounded := keeps_params_nonnegative(optimizer):
         if overlap or rank:
             warn_caller(
                 "`optimizer` contains `optax.keep_params_nonnegative`, whose bound the exchange then breaks: put it "
                 "last, as `optax.chain(with_crossover(...), optax.keep_params_nonnegative())`."
             )
         rank = rank or 0  # blocking gossip keeps the bound, and the low-rank mean would not
-    if pretrained:  # without the mean and without Adam's measurement, nothing would make up for the fewer peers
-        rank = rank or 0
     tx = _add_gossip(
-        lambda *_: optimizer, overlap, pretrained, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs
+        lambda *_: optimizer, overlap, rank, all_pairs, is_bounded, wire=wire, axis=axis, leaves=leaves, specs=specs
     )
 
     def init(params: PyTree) -> PyTree:
@@ -173,25 +165,30 @@ def with_crossover(
 def _add_gossip(
     make_optimizer: Callable[[int, bool], Optimizer],
     overlap: bool,
-    pretrained: bool,
     rank: int | None,
     all_pairs: bool | None,
+    is_bounded: bool = False,
     **messages: Any,
 ) -> optax.GradientTransformationExtraArgs:
     """Return a transformation that builds its optimizer and its exchange for the size of the workers' axis."""
     axis = messages["axis"]
 
     def build(n: int) -> optax.GradientTransformationExtraArgs:
-        advice = default_gossip(n, overlap=overlap, rank=rank, pretrained=pretrained)
+        advice = default_gossip(n, overlap=overlap, rank=rank)
         optimizer = make_optimizer(n, advice.measures)
-        if overlap:
-            algorithm = crossover_sgd(
-                optimizer, n, peers=advice.peers, overlap=True, relative=pretrained, all_pairs=all_pairs, **messages
-            )
-        else:
+
+        def make_gossip(relative: bool = False, **reference: Any) -> Algorithm:
+            if overlap:
+                options = {"peers": advice.peers, "all_pairs": all_pairs, **reference, **messages}
+                return crossover_sgd(optimizer, n, overlap=True, relative=relative, **options)
             mix = multi_gossip(n, rounds=advice.rounds, **messages)
-            algorithm = mix_relative(optimizer, mix) if pretrained else mix_after(optimizer, mix)
-        return as_optax(with_low_rank_mean(algorithm, advice.rank, axis=axis, leaves=messages["leaves"]))
+            return mix_relative(optimizer, mix, **reference) if relative else mix_after(optimizer, mix)
+
+        if is_bounded and not (
+            overlap or rank
+        ):  # a rounded weight keeps its sign, but not the sum with a rounded delta
+            return as_optax(make_gossip())
+        return as_optax(default_exchange(make_gossip, advice.rank, may_all_reduce=rank != 0, **messages))
 
     if all_pairs and not overlap:
         raise ValueError(

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from crossover_jax.costs.exact_means import assume_shapes, default_rank, low_rank_bytes
+from crossover_jax.costs.exact_means import assume_shapes, default_rank, low_rank_bytes, renewal_bytes
 from crossover_jax.costs.transfers import ALL_BYTES, BYTES, INT2_BYTES
 from crossover_jax.topology.dense import needs_all_pairs
 
@@ -112,6 +112,8 @@ def sent_in_a_run(params: float, workers: int, advice: Advice, steps: int, evalu
         shapes = assume_shapes(params)
         rank = default_rank(shapes, group_size) if advice.rank is None else advice.rank
         exchange += steps * allreduce_values / params * low_rank_bytes(shapes, rank)
+    if advice.rank != 0 or advice.measures:
+        exchange += steps * allreduce_values / params * renewal_bytes(assume_shapes(params))
     bytes_per_evaluation = allreduce_values * BYTES["float32" if advice.wire == "float32" else "int8"]
     return {
         "exchange": exchange,

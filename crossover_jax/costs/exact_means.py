@@ -14,6 +14,8 @@ BASIS_BYTES, PROJECTION_BYTES = 2, 4  # float16 and float32
 NUM_PROJECTIONS = 32  # of each leaf's gradient, which Adam averages; with fewer, its steps were too short
 SCOPE = "low_rank_mean"  # names the operations of the low-rank mean in compiled programs and profiles
 FEWEST_FOR_MEAN = 8  # fewer workers lose too little to gossip to pay for the low-rank mean
+RENEWAL_STEPS = 64, 4096  # at 8B, the slices then add a ninth to the bytes of the low-rank mean of eight workers
+ZERO_CHECK_BITS = 16  # of the checksum by which the low-rank mean compares where the workers have zeros
 MAX_RANK = 12  # at 8B, the mean then adds 5 % to a step on about the link on which the gossip itself does
 
 
@@ -35,9 +37,11 @@ def default_rank(shapes: Sequence[Shape], num_workers: int) -> int:
 
 
 def exact_means_seconds(shapes: Sequence[Shape], workers: int, link: Link, rank: int | None, measures: bool) -> float:
-    """Predict the seconds for which a step waits for the all-reduces of the low-rank mean and of Adam's measurement."""
+    """Predict the seconds for which a step waits for the all-reduces of the low-rank mean, the reference and Adam."""
     rank = default_rank(shapes, workers) if rank is None else rank
     sizes = 2 * [low_rank_bytes(shapes, rank) / 2] if rank else []
+    if rank or measures:  # the reference's slices ride in the last all-reduce of the mean, or take one alone
+        sizes[-1:] = [sum(sizes[-1:]) + renewal_bytes(shapes)]
     sizes += [measurement_bytes(shapes)] if measures else []
     return sum(allreduce_seconds(size, workers, link) for size in sizes)
 
@@ -84,9 +88,34 @@ def low_rank_bytes(shapes: Sequence[Shape], rank: int) -> int:
     return sum(min(PROJECTION_BYTES * math.prod(shape), _factor_bytes(shape, rank)) for shape in shapes)
 
 
+def zero_check_bytes(shapes: Sequence[Shape], rank: int) -> int:
+    """Count the bytes of the checksums that the low-rank mean all-reduces beside `low_rank_bytes`."""
+    return PROJECTION_BYTES * ZERO_CHECK_BITS * sum(not is_averaged_whole(shape, rank) for shape in shapes if rank)
+
+
 def _factor_bytes(shape: Shape, rank: int) -> int:
     num_matrices, num_rows, num_columns = find_matrix_axes(shape).sizes(shape)
     return (BASIS_BYTES + PROJECTION_BYTES) * rank * num_matrices * (num_rows + num_columns)
+
+
+def find_slice(shape: Shape) -> tuple[int, int]:
+    """Return the axis and the thickness of the slices in which the reference of a leaf is renewed, one at each step.
+
+    A leaf takes about as many steps as a square matrix of its size has rows, within `RENEWAL_STEPS`. So its slice costs
+    about as much as a third of a direction of the low-rank mean.
+
+    >>> [find_slice(shape) for shape in [(256,), (512, 512), (32, 4096, 14336)]]
+    [(0, 4), (0, 1), (2, 3)]
+    """
+    fewest, most = RENEWAL_STEPS
+    steps = min(max(math.isqrt(math.prod(shape)), fewest), most)
+    return shape.index(max(shape)), max(1, max(shape) // steps)
+
+
+def renewal_bytes(shapes: Sequence[Shape]) -> int:
+    """Count the bytes that a step all-reduces so that the reference follows the model."""
+    shapes = [shape or (1,) for shape in shapes if all(shape)]
+    return sum(PROJECTION_BYTES * find_slice(shape)[1] * math.prod(shape) // max(shape) for shape in shapes)
 
 
 def assume_shapes(params: float) -> list[Shape]:

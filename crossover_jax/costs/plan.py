@@ -140,7 +140,7 @@ def default_gossip(
     """Return the gossip to take if the link is unknown. The advice has no step time.
 
     It is that of `crossover_adamw`, of the trainer between processes, and the first that `recommend` considers. The
-    options are those of `crossover_adamw`.
+    options are those of `crossover_adamw`; with `pretrained`, it is the trainer's for fine-tuning.
 
     >>> default_gossip(16).take
     'with_low_rank_mean(crossover_sgd(opt, 16, peers=1, wire="int8", overlap=True))'

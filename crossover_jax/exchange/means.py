@@ -74,10 +74,10 @@ def sum_together(tree: PyTree, axis: str) -> PyTree:
     return treedef.unflatten(y.reshape(x.shape).astype(x.dtype) for x, y in zip(leaves, sums, strict=True))
 
 
-def distances_to_mean(tree: PyTree, axis: str) -> PyTree:
-    """Return the workers' mean of small arrays minus this worker's, by a single all-reduce.
+def distances_to_mean(tree: PyTree, axis: str, others: PyTree) -> tuple[PyTree, PyTree]:
+    """Return the workers' mean of small arrays minus this worker's, and the sums of `others`, by a single all-reduce.
 
-    The result is exactly 0 where all workers are equal, and also where the mean is not finite.
+    A distance is exactly 0 where all workers are equal, and also where the mean is not finite.
     """
     n = lax.axis_size(axis)
 
@@ -89,7 +89,8 @@ def distances_to_mean(tree: PyTree, axis: str) -> PyTree:
         return jnp.where(jnp.isfinite(total), (total - n * own) / n, 0)
 
     tree = jax.tree.map(shorten, tree)
-    return jax.tree.map(subtract, sum_together(tree, axis), tree)
+    totals, others = sum_together((tree, others), axis)
+    return jax.tree.map(subtract, totals, tree), others
 
 
 def _infinities_to_nan(x: Array) -> Array:

@@ -88,7 +88,7 @@ def get_specs(tree: Any) -> Any:
 
 def get_gossip_optimizer(config: Any, schedule: optax.Schedule, model: nnx.Module, mesh: jax.sharding.Mesh) -> Any:
     specs = get_specs(nnx.as_pure(nnx.state(model, nnx.Param)))
-    options = {"axis": AXIS, "specs": specs, "pretrained": bool(config.load_parameters_path)}
+    options = {"axis": AXIS, "specs": specs}
     if config.opt_type != "adamw":
         return cj.with_crossover(get_optimizer(config, schedule, model, mesh), **options)
     adam = config.adam_b1, config.adam_b2, config.adam_eps, config.adam_eps_root, config.mu_dtype

@@ -9,7 +9,7 @@
     adam    `gossip_adamw` with its ratio per leaf, layer and row, on shuffled data at the rate of AllReduce
     order   the quarter with `gossip_adamw` at that rate, after the update and overlapped; paired with `seeds`
     gap     the overlapped quarter at the sites, with another momentum or without streaming; paired with `order`
-    call    `crossover_adamw` at that rate, with and without `pretrained`, and on LoRA; paired with `seeds` and `lora`
+    call    `crossover_adamw` at that rate, with and without deltas, and on LoRA; paired with `seeds` and `lora`
 
 A run that is in runs.csv is not repeated. `python -m experiments.finetuning.report` prints and draws that file.
 """

@@ -64,15 +64,10 @@ def diloco(optimizer: optax.GradientTransformation) -> cj.Algorithm:
     return cj.outer(optimizer, nesterov, cj.average(wire="bfloat16"), OUTER_EVERY, relative=True)
 
 
-def one_call(rate: Scalar, *, pretrained: bool) -> cj.Algorithm:
-    """Run `crossover_adamw` as a user's loop does, with the hyperparameters of `adamw`."""
-    tx = cj.crossover_adamw(rate, b2=0.99, weight_decay=0, pretrained=pretrained)
-
-    def update(grads: PyTree, state: PyTree, params: PyTree, step: jax.Array) -> tuple[PyTree, PyTree]:
-        updates, state = tx.update(grads, state, params, step=step)
-        return optax.apply_updates(params, updates), state
-
-    return cj.Algorithm(tx.init, update)
+def one_call(rate: Scalar, *, relative: bool) -> cj.Algorithm:
+    """Run the gossip of `crossover_adamw` without its exact means, with deltas from the first weights or without."""
+    optimizer = cj.gossip_adamw(rate, WORKERS, weight_decay=0)
+    return cj.crossover_sgd(optimizer, WORKERS, wire="int8", overlap=True, relative=relative)
 
 
 EXCHANGES: dict[str, Callable[[Scalar], cj.Algorithm]] = {
@@ -99,7 +94,7 @@ REMEDIES: dict[str, Callable[[Scalar], cj.Algorithm]] = {
     f"{ALLREDUCE}, b1=0.8": lambda rate: cj.allreduce_sgd(adamw(rate, b1=0.8)),  # is the gain one of gossip alone?
 }
 CALLS: dict[str, Callable[[Scalar], cj.Algorithm]] = {
-    DELTAS: lambda rate: one_call(rate, pretrained=True),
-    WHOLE: lambda rate: one_call(rate, pretrained=False),
+    DELTAS: lambda rate: one_call(rate, relative=True),
+    WHOLE: lambda rate: one_call(rate, relative=False),
 }
 ARMS = EXCHANGES | ADAMS | ORDERS | REMEDIES | CALLS

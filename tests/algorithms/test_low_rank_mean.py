@@ -12,7 +12,7 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax.costs import compiled, plan
-from crossover_jax.costs.exact_means import low_rank_bytes, measurement_bytes
+from crossover_jax.costs.exact_means import low_rank_bytes, measurement_bytes, renewal_bytes, zero_check_bytes
 from crossover_jax.costs.traced import wire_bytes
 
 N, RANK, STEP = 6, 2, 3
@@ -88,7 +88,7 @@ def test_sharded_workers_give_the_simulations_result_and_gather_no_weight(axis_t
     found, expected = jax.device_get(program(*placed)), apply(algorithm, grads, params, 3)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=0.01), found, expected)
     traffic = compiled.traffic(program.as_text(), mesh, "worker")
-    expected_bytes = 4 / 3 * low_rank_bytes(list(shapes.values()), RANK)
+    expected_bytes = 4 / 3 * sum(count(list(shapes.values()), RANK) for count in (low_rank_bytes, zero_check_bytes))
     assert sum(kind.bytes_per_worker for kind in traffic) == pytest.approx(expected_bytes, rel=0.01)
     if axis_type == AxisType.Auto:  # on Explicit axes, JAX 0.10 itself gathers what enters the workers' `shard_map`
         assert sum(kind.bytes_per_chip for kind in traffic) < params["rows"][0].nbytes / 2
@@ -139,7 +139,10 @@ def test_the_default_sends_what_plan_counts_and_at_most_three_models(shapes, num
 
     gossip = count(cj.as_optax(cj.crossover_sgd(optax.sgd(1.0), num_workers, wire="int8", overlap=True)))
     means = 2 * (num_workers - 1) / num_workers * (low_rank_bytes(shapes, rank) + measurement_bytes(shapes))
-    assert count(cj.crossover_adamw(1e-3)) == pytest.approx(gossip + means)
+    riders = renewal_bytes(shapes) + zero_check_bytes(shapes, rank)
+    assert count(cj.crossover_adamw(1e-3)) == pytest.approx(
+        gossip + means + 2 * (num_workers - 1) / num_workers * riders
+    )
     assert means <= 2 * 65 / 64 * sum(map(math.prod, shapes))
 
 

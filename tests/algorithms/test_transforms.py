@@ -57,33 +57,23 @@ def test_one_worker_trains_as_with_optax(options):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), found, expected)
 
 
-@pytest.mark.each_value_once
-@pytest.mark.parametrize("num_workers", [8, 9])
-@pytest.mark.parametrize("overlap", [True, False])
-@pytest.mark.parametrize("pretrained", [True, False])
-def test_it_gives_the_bits_of_the_advice(num_workers, overlap, pretrained):
-    adamw = cj.gossip_adamw(0.1, num_workers, b2=0.999, measured=True)
-    advice = plan.default_gossip(num_workers, overlap=overlap, pretrained=pretrained)
-    advised = cj.advised(adamw, advice, relative=pretrained)
-    expected = train(cj.as_optax(advised), num_workers)
-    assert_same_bits(train(cj.crossover_adamw(0.1, overlap=overlap, pretrained=pretrained), num_workers), expected)
+@pytest.mark.parametrize(("num_workers", "overlap"), [(4, True), (8, False), (9, True)])
+def test_without_rounding_it_gives_the_bits_of_the_advice(num_workers, overlap):
+    sgd, rank = optax.sgd(0.1), plan.default_gossip(num_workers).rank
+    advice = plan.Advice.of(num_workers, "float32", 1.0, "", overlaps=overlap, ahead=overlap, rank=rank)
+    expected = train(cj.as_optax(cj.advised(sgd, advice)), num_workers)
+    assert_same_bits(train(cj.with_crossover(sgd, overlap=overlap, wire=None), num_workers), expected)
 
 
-def test_rank_0_is_the_pure_gossip_of_0_11_whose_state_trains_on_with_the_default():
-    adamw = cj.gossip_adamw(0.01, 16, b2=0.999, sketch=True)
-    released = cj.as_optax(cj.crossover_sgd(adamw, 16, peers=3, wire="int8", overlap=True))
-    stored = jax.device_get(train(released, 16, steps=30))
-    assert_same_bits(train(cj.crossover_adamw(0.01, rank=0), 16, steps=30), stored)
-    ends = [train(tx, 16, steps=10, state=stored) for tx in (cj.crossover_adamw(0.01), released)]
+def test_rank_0_has_no_all_reduce_and_its_state_trains_on_with_the_default():
+    pure = cj.crossover_adamw(0.01, rank=0)
+    step = jax.make_jaxpr(lambda *args: pure.update(*args, step=0), axis_env=[("worker", 16)])
+    assert "psum" not in str(step(PARAMS, pure.init(PARAMS), PARAMS))
+    stored = jax.device_get(train(pure, 16, steps=30))
+    ends = [train(tx, 16, steps=10, state=stored) for tx in (cj.crossover_adamw(0.01), pure)]
     assert jax.tree.map(jax.typeof, ends[0]) == jax.tree.map(jax.typeof, ends[1])
     before, found, expected = (float(np.mean((state[0]["w"].mean(0) - TARGET) ** 2)) for state in (stored, *ends))
     assert before - found == pytest.approx(before - expected, rel=0.1)
-
-
-def test_any_optimizer_gets_the_same_exchange():
-    sgd = optax.sgd(0.1, momentum=0.9, nesterov=True)
-    expected = train(cj.as_optax(cj.advised(sgd, plan.default_gossip(4))), 4)
-    assert_same_bits(train(cj.with_crossover(sgd), 4), expected)
 
 
 def test_a_stored_state_trains_on_with_four_times_the_workers(tmp_path):
@@ -101,15 +91,15 @@ def test_a_stored_state_trains_on_with_four_times_the_workers(tmp_path):
 
 def test_pretrained_weights_with_outliers_keep_the_workers_together():
     """The scale of a block follows its largest weight, beside which int8 cannot show what training changes."""
-    params = {"w": np.where(np.arange(600).reshape(20, 30) % 50, 0, np.float32(-1e4)), "b": PARAMS["b"]}
+    params = {"w": np.where(np.arange(600).reshape(20, 30) % 50, 0, np.float32(-8192)), "b": PARAMS["b"]}
 
     def spread(tx):
         return np.std(np.asarray(train(tx, 16, steps=30, params=params)[0]["w"])[:, params["w"] == 0], axis=0).mean()
 
     sgd = optax.chain(optax.clip(1.0), optax.sgd(0.01))
     exact = spread(cj.as_optax(cj.crossover_sgd(sgd, 16, peers=3, overlap=True)))
-    assert spread(cj.with_crossover(sgd, pretrained=True)) == pytest.approx(exact, rel=0.05)
-    assert spread(cj.with_crossover(sgd)) > 2 * exact
+    assert spread(cj.with_crossover(sgd, rank=0)) == pytest.approx(exact, rel=0.05)
+    assert spread(cj.as_optax(cj.crossover_sgd(sgd, 16, peers=3, overlap=True, wire="int8"))) > 2 * exact
 
 
 @pytest.mark.parametrize("tx", [cj.crossover_adamw(0.1), cj.with_crossover(optax.sgd(0.1))], ids=["adamw", "sgd"])

@@ -25,7 +25,7 @@ COLLECTIVE = re.compile(
 ADVISED = {
     "overlapped": lambda n: cj.crossover_adamw(1e-3),
     "blocking": lambda n: cj.with_crossover(SGD, overlap=False),
-    "all pairs": lambda n: cj.with_crossover(SGD, pretrained=True, all_pairs=True),  # as a run from GPUs resumes
+    "all pairs": lambda n: cj.with_crossover(SGD, all_pairs=True),  # as a run from GPUs resumes
     "int4 in parts": lambda n: cj.as_optax(cj.crossover_sgd(SGD, n, wire="int4", stream=4, overlap=True)),
     "allreduce": lambda n: cj.as_optax(cj.allreduce_sgd(SGD, wire="bfloat16")),
     "allreduce in int8": lambda n: cj.as_optax(cj.allreduce_sgd(SGD, wire="int8")),

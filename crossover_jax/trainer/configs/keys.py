@@ -395,7 +395,7 @@ ALGORITHMS = [
     _exchange(
         "differences",
         bool,
-        "send weight deltas; None: if fine-tuning quantizes messages",
+        "send weight deltas; None: in the default gossip, and if fine-tuning quantizes messages",
         read_by=(RELATIVE, PEERS, DELTAS),
     ),
     _exchange(

@@ -8,6 +8,7 @@ dtype of messages. With `relative`, workers send deltas from shared reference we
 
 import math
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import jax
@@ -19,6 +20,7 @@ import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax._base import marks
 from crossover_jax._base.axes import set_temporarily
+from crossover_jax.algorithms.presets import default_exchange
 from crossover_jax.algorithms.roles import Roles
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 from crossover_jax.trainer import models, user_code
@@ -54,12 +56,14 @@ def make_algorithm(
         options = config.algorithm_options.to_dict()
     if config.algorithm == "diloco" and task is not None:
         options["roles"] = task.roles
-    if sends_differences(config, task):
-        options |= {"relative": True, "reference_dtype": reference_dtype(task)}
+    build = partial(algorithm_definition(config).build, optimizer, config.num_workers, params, specs, **options)
     # Marks protect shared state in users' loops that reset or restore it. The trainer's loop does not tamper with that
     # state, and checks shared weights itself.
     with set_temporarily(marks.ARE_NEEDED, False):
-        algorithm = algorithm_definition(config).build(optimizer, config.num_workers, params, specs, **options)
+        if has_following_reference(config):
+            return default_exchange(build, config.mean_rank or 0, wire=quantized_wire(config), specs=specs)
+        is_relative = sends_differences(config, task)
+        algorithm = build(relative=True, reference_dtype=reference_dtype(task)) if is_relative else build()
     has_mean = config.get("mean_rank") and config.algorithm != "allreduce"
     return cj.with_low_rank_mean(algorithm, config.mean_rank) if has_mean else algorithm
 
@@ -113,13 +117,25 @@ def quantized_wire(config: ml_collections.ConfigDict) -> str | None:
     return None if wire == "float32" else wire
 
 
+def has_following_reference(config: ml_collections.ConfigDict) -> bool:
+    """Whether the run has the default exchange, which sends deltas from a reference that follows the model."""
+    is_default = config.algorithm == "crossover_overlap" or (
+        config.algorithm == "multi_gossip" and config.multi_gossip.rounds == 1
+    )
+    return (
+        is_default and quantized_wire(config) is not None and config.differences is not False and config.mean_rank != 0
+    )
+
+
 def sends_differences(config: ml_collections.ConfigDict, task: Task | None) -> bool:
-    """Whether workers send deltas from their initial weights, as quantized fine-tuning does by default.
+    """Whether workers send weight deltas, as the default exchange does, and any other quantized fine-tuning.
 
     Adapters on frozen weights count too: they begin equal on all workers, and their random half moves little.
     """
     if config.algorithm not in WITH_DIFFERENCES:
         return False
+    if has_following_reference(config):
+        return True
     if config.differences is not None:
         return config.differences
     if task is None or quantized_wire(config) is None or algorithm_keys(config).get("momentum_rounds"):

@@ -1,0 +1,154 @@
+"""The one call on models that int8 cannot resolve, and on pruned ones. The oracle is the plain loop."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from jax.sharding import AxisType, Mesh
+from jax.sharding import PartitionSpec as P
+
+import crossover_jax as cj
+
+RNG = np.random.default_rng(0)
+
+
+def draw(*shape):
+    return RNG.standard_normal(shape, np.float32)
+
+
+def train(tx, grad, first, batches, n, state=None):
+    """Return the state of n workers after all batches, or of a plain loop if n is 0."""
+
+    def step(state, batch):
+        updates, opt_state = tx.update(grad(state[0], batch), state[1], state[0])
+        return (optax.apply_updates(state[0], updates), opt_state), None
+
+    state = state or (cj.copies((first, tx.init(first)), n) if n else (first, tx.init(first)))
+    each = cj.per_worker(step, n, split=["batch"]) if n else step
+    return jax.device_get(jax.lax.scan(lambda state, batch: each(state, batch), state, batches)[0])
+
+
+def scanned(layers, x):
+    return jax.lax.scan(lambda x, w: (x + jnp.tanh(x @ w), None), x, layers)[0]
+
+
+def looked_up(table, x):
+    return jnp.asarray(table)[(jnp.abs(x[:, :8]) * 1e4).astype(int) % len(table)]
+
+
+OFFSETS = np.where(np.arange(16)[None] == 0, np.float32(500), 0)
+# Each has a model, its first weights, the distance to the best ones, and the rate.
+FINE = {
+    "scanned layers": (scanned, draw(3, 16, 16) / 4, 1e-3, 1e-4),
+    "a large vocabulary": (looked_up, draw(1500, 4), 1e-3, 2e-4),
+    "an offset in each row": (lambda w, x: x @ (w - OFFSETS), draw(16, 16) + OFFSETS, 0.3, 3e-2),
+    "scales near one": (lambda w, x: x * w, 1 + draw(1, 16) / 10, 1e-4, 1e-5),
+    "far from the first weights": (lambda w, x: x @ w, draw(16, 16) / 100, 1.0, 2e-1),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "n", "overlap"),
+    [(name, *how) for name, how in zip(FINE, [(8, True), (8, True), (4, True), (4, False), (8, False)], strict=True)],
+)
+def test_it_fits_as_closely_as_the_plain_loop(name, n, overlap):
+    model, first, distance, rate = FINE[name]
+    rng = np.random.default_rng(1)
+    best = first + distance * rng.standard_normal(first.shape, np.float32)
+    batches, schedule = rng.standard_normal((400, 128, 16), np.float32), optax.cosine_decay_schedule(rate, 400)
+
+    @jax.grad
+    def grad(w, x):
+        noise = jnp.sin(1e3 * x[:, 15]) / 2
+        errors = (model(w, x) - model(best, x)) / distance
+        return jnp.mean((errors - noise.reshape(-1, *[1] * (errors.ndim - 1))) ** 2)
+
+    plain = train(optax.adamw(schedule, weight_decay=0), grad, first, batches, 0)[0]
+    found = train(cj.crossover_adamw(schedule, weight_decay=0, overlap=overlap), grad, first, batches, n)[0]
+    assert np.abs(found.mean(0) - best).mean() < 2 * np.abs(plain - best).mean()
+
+
+PRUNED = {
+    "scanned layers": (scanned, draw(3, 16, 16) / 4, RNG.random((3, 16, 16)) < 0.3),
+    "a large vocabulary": (looked_up, draw(1500, 16), RNG.random((1500, 16)) < 0.5),
+    "two of four": (lambda w, x: x @ w, draw(16, 48), (np.arange(16)[:, None] + np.arange(48)) % 4 < 2),
+    "triangular in bfloat16": (lambda w, x: x @ w, draw(16, 48).astype(jnp.bfloat16), np.tri(16, 48, dtype=bool)),
+    "a convolution": (lambda w, x: x @ w.reshape(16, -1), draw(2, 2, 4, 48), RNG.random((2, 2, 4, 48)) < 0.2),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "is_late", "overlap"),
+    [
+        ("scanned layers", False, True),
+        ("a large vocabulary", True, True),
+        ("two of four", True, False),
+        ("triangular in bfloat16", False, False),
+        ("a convolution", True, True),
+    ],
+)
+def test_pruned_weights_stay_zero(name, is_late, overlap):
+    model, first, is_kept = PRUNED[name]
+    batches, tx = draw(12, 32, 16), cj.crossover_adamw(1e-2, overlap=overlap)
+
+    def grad(w, x):
+        return jax.grad(lambda w: jnp.mean((model(w, x) - 1) ** 2))(w) * (w != 0)
+
+    state = None
+    if is_late:  # the reference and the prediction still know the dense model
+        dense, opt_state = train(tx, grad, first, batches, 8)
+        state = dense * is_kept, optax.tree.set(opt_state, mu=np.zeros_like(dense))
+    found = train(tx, grad, first * is_kept, batches, 8, state)[0]
+    assert not found[:, ~is_kept].any()
+    assert np.mean(found[:, is_kept] != first[is_kept]) > 0.9
+
+
+def test_the_mean_is_kept_while_rows_are_zero_on_only_some_workers():
+    rows, values = RNG.integers(300, size=(80, 8)), draw(80, 8, 24)
+    first, expected = np.zeros((300, 24), np.float32), np.zeros((300, 24), np.float32)
+    np.add.at(expected, rows, -values / 8)
+    found, _ = train(
+        cj.with_crossover(optax.sgd(1.0)), lambda w, b: (0 * w).at[b[0]].add(b[1]), first, (rows, values), 8
+    )
+    np.testing.assert_allclose(found.mean(0), expected, atol=1e-5)
+
+
+@pytest.mark.parametrize("n", [3, 8])
+def test_the_reference_follows_replaced_weights_in_spite_of_a_workers_nan(n):
+    first = {
+        "w": draw(70, 40),
+        "scalar": draw(),
+        "complex": 1j * draw(5),
+        "mask": np.float32([0, -np.inf]),
+        "no": draw(3),
+    }
+    tx, noise = cj.with_crossover(optax.sgd(1e-4), leaves=lambda name: name != "no"), draw(70, n)
+    noise[5, 1] = np.nan
+    state = cj.copies((jax.tree.map(lambda x: x + np.float32(3), first), tx.init(first)), n)
+    found, state = train(tx, lambda w, b: jax.tree.map(lambda x: jnp.full_like(x, b[0]), w), first, noise, n, state)
+    for name in ("w", "scalar"):
+        reference = state.algorithm.reference[name]
+        assert reference.dtype == jnp.bfloat16
+        assert (reference == reference[0]).all()
+        np.testing.assert_allclose(reference.astype(np.float32), found[name], rtol=0.005, atol=0.002)
+    assert (found["mask"][:, 1] == -np.inf).all()
+    assert state.algorithm.reference["no"] is None
+
+
+@pytest.mark.parametrize("axis_type", [AxisType.Auto, AxisType.Explicit])
+def test_sharded_workers_renew_the_whole_reference(axis_type):
+    first, specs = {"rows": draw(16, 6), "vector": draw(8)}, {"rows": P("fsdp"), "vector": P()}
+    mesh = Mesh(np.reshape(jax.devices()[:4], (2, 2)), ("worker", "fsdp"), axis_types=(axis_type,) * 2)
+    tx = cj.with_crossover(optax.sgd(1.0), rank=1, specs=specs)
+    state = first, tx.init(jax.tree.map(np.ones_like, first))
+    places = specs, cj.state_specs(state[1], first, specs)
+
+    def step(state):
+        return state[0], tx.update(optax.tree.zeros_like(state[0]), state[1], state[0])[1]
+
+    state, step = cj.copies(state, mesh, specs=places), cj.per_worker(step, mesh, out_specs=places)
+    for _ in range(8):
+        state = jax.block_until_ready(step(state))
+    for name, reference in jax.device_get(state[1].algorithm.reference).items():
+        np.testing.assert_array_equal(reference, np.stack(2 * [first[name].astype(jnp.bfloat16)]))
