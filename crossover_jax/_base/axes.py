@@ -158,7 +158,7 @@ def same_on_all_workers(step: Any) -> Any:
 
 
 def must_begin_equal(tree: Any) -> None:
-    """Mark values in a traced step, so that `per_worker` warns if they differ between workers at the start.
+    """Mark values in a traced step, so that `per_worker` refuses them if they differ between workers at the start.
 
     The marker exists only in the jaxpr, and adds nothing to the compiled program.
     """

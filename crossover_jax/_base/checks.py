@@ -11,14 +11,14 @@ INTERNAL_PACKAGES = ("crossover_jax", "importlib", "_frozen_importlib")  # frame
 def at_least(minimum: int, **arguments: int) -> None:
     """Raise `ValueError` for the first of `arguments` that is not an integer or is below `minimum`.
 
-    True counts as 1, with a warning, because the caller has probably mistaken the argument for a flag.
+    True is refused too, because the caller has mistaken the argument for a flag.
     """
     for name, value in arguments.items():
         kind = "" if isinstance(value, int | np.integer) else "an integer of "
         if kind or value < minimum:
             raise ValueError(f"`{name}` must be {kind}at least {minimum}, got {value}.")
         if value is True:
-            warn_caller(f"`{name}` should be a number, got True, which counts as 1: pass the number that you mean.")
+            raise ValueError(f"`{name}` must be a number, got True: pass the number that you mean.")
 
 
 def warn_caller(message: str) -> None:

@@ -34,12 +34,17 @@ SUCCESSORS = "crossover_jax.successors"
 UPDATE = "crossover_jax.update"
 
 
+def as_steps(count: jax.Array) -> jax.Array:
+    """Return the number of steps in a counter, whose bits `as_optax` inverts while a worker keeps skipping updates."""
+    return jnp.maximum(count, ~count)
+
+
 def max_over_workers(count: jax.Array) -> jax.Array:
-    """Return the maximum of a step counter over all workers, or the counter itself if no worker axis is bound."""
+    """Return the most steps that any worker's counter holds, or this counter's if no worker axis is bound."""
     if (n := np.size(count)) > 1:
         raise ValueError(f"`state` must be of one worker, got {n}: call `copies` once, and the step by `per_worker`.")
     axes = STEP_CONTEXT.get().axes
-    count = _max_marker(count, tuple(filter(is_bound, axes)))
+    count = as_steps(_max_marker(count, tuple(filter(is_bound, axes))))
     for name in jax.sharding.get_abstract_mesh().manual_axes:  # also reduce over the user's own `shard_map` axes
         if name not in (DEVICE_AXIS, *axes) and is_bound(name):
             count = lax.pmax(count, name)
@@ -50,7 +55,7 @@ def max_over_workers(count: jax.Array) -> jax.Array:
 def _max_marker(count: jax.Array, axes: tuple[str, ...]) -> jax.Array:
     """Take the maximum of a counter over `axes`, in a named call that `per_worker` can move out of the step."""
     for name in axes:
-        count = lax.pmax(count, name)
+        count = lax.pmax(as_steps(count), name)
     return count
 
 

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from crossover_jax._base.axes import BEGIN_EQUAL, SAME, describe_varying_step
-from crossover_jax._base.marks import ALWAYS_TRUE
+from crossover_jax._base.marks import ALWAYS_TRUE, SUCCESSORS
 from crossover_jax._jaxpr.evaluation import evaluate
 from crossover_jax._jaxpr.reading import (
     Equation,
@@ -69,18 +69,20 @@ def find_marked_origins(step: Program, labels: Sequence[Differs], axes: Iterable
     A value that depends on the worker's index is labelled with the names in `axes`. The result of a reduction over all
     workers has no labels.
     """
-    marked: set[Any] = set()
+    marked: dict[int, set[Any]] = {}
 
     def rule(equation: Equation, operands: Sequence[Differs], default: Callable[[], list]) -> Sequence[Differs]:
-        if _is_begin_equal_marker(equation):
-            marked.update(*operands)
+        if _is_begin_equal_marker(equation):  # only a loop's first round shows how the workers begin
+            marked.setdefault(id(equation), set().union(*operands))
+        if equation.params.get("name") == SUCCESSORS:
+            return operands[1::2]  # the operands alternate (new, old)
         if equation.params.get("name") == ALWAYS_TRUE:  # this token only makes GPU messages wait for the gradient
             return [SHARED]
         return default()
 
     if any(map(_is_begin_equal_marker, equations(step))):
         propagate_labels(step, labels, axes, rule)
-    return marked
+    return set().union(*marked.values())
 
 
 def _is_begin_equal_marker(equation: Equation) -> bool:

@@ -25,12 +25,14 @@ from crossover_jax.algorithms.optimizers import (
     CountedState,
     apply_if_finite,
     as_optimizer,
+    count_step,
     difference,
     invalidate_cached_loss,
     is_track_finite_state,
     make_checked_init,
     match_class_names,
     match_shapes,
+    watch_updates,
 )
 from crossover_jax.algorithms.references import (
     cast_like_reference,
@@ -39,7 +41,7 @@ from crossover_jax.algorithms.references import (
     mix_weight_deltas,
 )
 from crossover_jax.algorithms.sending_ahead import AheadState, mix_ahead, with_last_update
-from crossover_jax.algorithms.wrappers import check_not_skipped
+from crossover_jax.algorithms.wrappers import SECOND_MOMENT_NAMES, check_not_skipped
 from crossover_jax.backends.cpu_hosts import InTurn
 from crossover_jax.backends.gpus import add_barrier, beside_gradient, pin_layouts
 from crossover_jax.exchange.intervals import Step
@@ -47,8 +49,6 @@ from crossover_jax.exchange.mixing import AnyMix, Mix, as_mix, average, every
 from crossover_jax.exchange.packing import select_sent_leaves
 
 Optimizer = optax.GradientTransformation
-# The fields in which optax's optimizers keep squared gradients. Updates are divided by their square root.
-SECOND_MOMENT_NAMES = ("nu", "exp_avg_sq", "sum_of_squares", "e_g")
 CANNOT_OVERLAP = (
     "`mix` compiles to a conditional, so `{}` hides nothing of it: mix after the step, or use a mix without one "
     "(`by_size`, and a pool whose size divides the number of segments; not `every`)."
@@ -451,7 +451,7 @@ def mix_relative(
 def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
     """Wrap an algorithm as an optax optimizer for an unchanged training loop: updates are `new − old parameters`.
 
-    Its updates contain the exchange: scaling, clipping or averaging them undoes it, and `per_worker` warns of that. Put
+    Its updates contain the exchange: scaling, clipping or averaging them undoes it, and `per_worker` refuses that. Put
     clipping, schedules and weight decay into the optimizer that the algorithm is made of. Only projections may follow.
 
     The loop must run once per worker: wrap its step in `per_worker`, or in your own `shard_map` or `vmap` with a named
@@ -467,6 +467,7 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
 
     Put wrappers that skip updates on a condition (`optax.apply_if_finite`) around the optimizer inside the algorithm. A
     worker that skips `as_optax` sends nothing, and all others would wait forever; `per_worker` refuses such a step.
+    If a worker's updates are not finite for 17 to 32 steps in a row, its parameters become NaN, as in a plain loop.
 
     Args:
       algorithm: an optimizer with its exchange, as `crossover_sgd(optax.adam(1e-3), 8)`.
@@ -502,13 +503,16 @@ def as_optax(algorithm: Algorithm) -> optax.GradientTransformationExtraArgs:
         check_not_skipped()
         uses_own_count = step is None
         step = marks.max_over_workers(state.count) if step is None else step
-        with set_temporarily(marks.ALWAYS_COMPARES, uses_own_count and marks.ARE_NEEDED.get()):
+        always_compares = uses_own_count and marks.ARE_NEEDED.get()
+        with set_temporarily(marks.ALWAYS_COMPARES, always_compares), watch_updates() as are_finite:
             new_params, algorithm_state = algorithm.update(updates, state.algorithm, params, step, **extra)
-        count = jnp.maximum(state.count, jnp.asarray(step, jnp.int32)) + 1
+        steps = jnp.maximum(marks.as_steps(state.count), jnp.asarray(step, jnp.int32))
+        count, is_stuck = count_step(state.count, steps, are_finite)
         if uses_own_count:
             count = marks.mark_successors(count, state.count)
         if contains_node(updates, is_none) and not isinstance(params, optax.LookaheadParams):
             new_params, params = _drop_frozen(new_params, updates), _drop_frozen(params, updates)
+        new_params = jax.tree.map(lambda x: jnp.where(is_stuck, jnp.nan, x) if travels(x) else x, new_params)
         return jax.tree.map(_compute_update, new_params, params), CountedState(algorithm_state, count)
 
     return optax.GradientTransformationExtraArgs(init, update)

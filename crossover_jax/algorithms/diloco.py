@@ -17,7 +17,7 @@ from crossover_jax.algorithms import outer_optimizers
 from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.algorithms.diloco_steps import OuterStep, OuterValues, StreamedOuterStep
 from crossover_jax.algorithms.optimizers import as_optimizer, updates_in_some_calls
-from crossover_jax.algorithms.outer_steps import OuterState, as_inner, init_slow_weights
+from crossover_jax.algorithms.outer_steps import OuterState, as_inner, begin_from, init_slow_weights
 from crossover_jax.exchange.intervals import Step, apply_every
 from crossover_jax.exchange.mixing import check_axis_and_leaves
 from crossover_jax.exchange.packing import Leaves, select_sent_leaves
@@ -45,7 +45,7 @@ def is_diloco_state(node: Any) -> bool:
 
 
 def describe_unstable_feedback(name: str, error_decay: float, wire: str | None) -> str | None:
-    """Return a warning if error feedback would diverge with this decay and wire, else None. It cites `name`."""
+    """Return a message if error feedback would diverge with this decay and wire, else None. It cites `name`."""
     if wire not in SIGN_BITS or error_decay <= LARGEST_DECAY:
         return None
     return (
@@ -86,10 +86,10 @@ def diloco(
     If `inner` updates only in some calls, as `optax.MultiSteps` does, nothing is overwritten: a segment of θ restarts
     from φ when it leaves, and then takes the step that φ takes. `every` and `delay` count calls.
 
-    Put new weights into a running state by `load_weights`. A clamp or a mask inside the step is part of a worker's
-    change. If a loop undoes, resets or restores the state of some workers, `per_worker` averages φ and the outer
-    optimizer's state over all. In your own `shard_map` or `vmap`, `as_optax` does so, unless it is given `step=`.
-    Inside your own `jit`, `per_worker` sees only what happens in the step.
+    Step 0 takes φ from the parameters that it gets. Later, put new weights into the state by `load_weights`. A clamp or
+    a mask inside the step is part of a worker's change. If a loop undoes, resets or restores the state of some workers,
+    `per_worker` averages φ and the outer optimizer's state over all. In your own `shard_map` or `vmap`, `as_optax` does
+    so, unless it is given `step=`. Inside your own `jit`, `per_worker` sees only what happens in the step.
 
     Streaming sends more bytes than the blocking form, because small segments need more quantization scales. Resetting
     an outlier to φ does not repair the state of its inner optimizer.
@@ -106,11 +106,12 @@ def diloco(
       wire: "int1" sends signs, and "int2" also chooses one of two magnitudes, which up to 256 values of a leaf share.
         The other wires are those of `gossip`. None: no quantization.
       error_decay: what quantization leaves out is added to the next change, times this. 0: no error feedback.
-        Above 0.95, "int1" and "int2" diverge, and a warning says so.
-      refuse_outliers: leave a change out of the mean if it is not finite, or far above both the other workers' and
-        the earlier ones; docs/design.md has the bounds, and `count_refusals` counts. With `stream`, a
-        worker that is `every` times above the bound is reset to φ at once, and any other segment by segment. False:
-        nothing is refused, also by `final_model`; no norms are sent, and what is not finite counts as zero.
+        Above 0.95, "int1" and "int2" would diverge, so `update` raises `ValueError`.
+      refuse_outliers: scale a change down if it is far above both the other workers' and the earlier ones. Leave it out
+        of the mean if it is also over four times the weights' norm, or not finite; `count_refusals` counts those, and
+        docs/design.md has the bounds. With `stream`, a worker that is `every` times too large to count is reset to φ
+        at once, and any other segment by segment. False: all changes count whole, also in `final_model`; no norms are
+        sent, and what is not finite counts as zero.
       axis: the axis along which to average; by default all workers, also on two levels.
       leaves: a predicate on names that chooses what is sent. Other leaves take no outer step.
       specs: how parameters are sharded within a worker, as in `gossip`.
@@ -144,8 +145,8 @@ def diloco(
             f"or pass `every={outer_optimizer}` for the inner steps per outer step."
         )
     if stream and not isinstance(stream, bool | np.bool_):
-        warn_caller(
-            f"`stream` should be True or False, got {stream!r}, which counts as True: each step sends one of "
+        raise ValueError(
+            f"`stream` must be True or False, got {stream!r}: with True, each step sends one of "
             f"`every` = {every} segments, so set that for another part of the model."
         )
     if stream and delay >= every:
@@ -155,8 +156,6 @@ def diloco(
         )
     if not 0 <= error_decay <= 1:
         raise ValueError(f"`error_decay` must be from 0 to 1, got {error_decay}.")
-    if problem := describe_unstable_feedback("error_decay", error_decay, wire):
-        warn_caller(problem)
     check_axis_and_leaves(axis, leaves)
     if outer_optimizer is None:
         outer_optimizer = optax.sgd(1.0, momentum=0.5, nesterov=True)
@@ -184,9 +183,14 @@ def diloco(
     def update(grads: PyTree, state: OuterState, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, OuterState]:
         for name in all_axes(axis):
             check_axis(name)
+        if problem := describe_unstable_feedback("error_decay", error_decay, wire):  # only here: such a run still opens
+            raise ValueError(problem)
         if axis is None:  # with an `axis`, separate groups of workers may start from different weights
             must_begin_equal(state.slow)
-        # A worker is reset at once only if it exceeds the outlier bound `every` times. After a reset its
+        if has_marks:  # the trainer's loop replaces no parameters
+            slow = begin_from(select_sent_leaves(params, leaves), state.slow, step)
+            state = state._replace(slow=marks.mark_successors(slow, state.slow))
+        # A worker is reset at once only if it exceeds the bound of rejection `every` times. After a reset its
         # pseudo-gradient covers a single step, so with a lower threshold a lasting fault would pass the outlier test.
         owners = Owners(all_axes(axis), Wire(wire), specs, far_off=every)
         outer_step = OuterStep(owners, optimizer, error_decay, refuse_outliers, has_history=step >= 2 * every)

@@ -36,9 +36,9 @@ from crossover_jax.exchange import changes
 
 
 class OutlierReport(NamedTuple):
-    """The workers whose pseudo-gradients an outer step would reject, or accept although they are unusually large."""
+    """The workers whose pseudo-gradients are outliers, or are accepted although they are unusually large."""
 
-    outliers: tuple[int, ...] = ()  # workers that would be rejected
+    outliers: tuple[int, ...] = ()  # workers that would be scaled down or rejected
     suspects: tuple[int, ...] = ()  # workers that would be accepted, although their norms are far above their peers'
     num_refused: int = 0  # rejections by earlier outer steps, if `count_refusals` counted them
 
@@ -89,6 +89,8 @@ def final_model(params: PyTree, state: PyTree) -> PyTree:
     for node in filter(is_diloco_state, jax.tree.leaves(state, is_leaf=is_diloco_state)):
         with without_set_mesh():
             verdict = find_outliers(*to_auto_axes((params, node._replace(inner=None))))
+        if len(verdict.outliers) == len(jax.tree.leaves(params)[0]):  # no worker is finite, which φ would hide
+            continue
         if warning := verdict.warning("`refuse_outliers=False`"):
             warn_caller(warning)
         if outliers := verdict.outliers:
@@ -99,7 +101,7 @@ def final_model(params: PyTree, state: PyTree) -> PyTree:
 
 
 def find_outliers(params: PyTree, state: OuterState) -> OutlierReport:
-    """Find the workers whose pseudo-gradients `diloco` would reject.
+    """Find the workers whose pseudo-gradients `diloco` would scale down or reject.
 
     Only norms are sent, and all processes get the result.
     """

@@ -9,7 +9,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from crossover_jax._base.axes import STEP_CONTEXT, is_bound
-from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, flatten, travels, wrap_static_leaves
 from crossover_jax.algorithms.algorithm import RelativeState
 from crossover_jax.algorithms.diloco import ErrorFeedbackState, UnfilteredFeedbackState
@@ -45,7 +44,8 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
     Returns:
       The new `(params, state)`, with the same structure, dtypes and shardings.
 
-    Raises `ValueError` for a leaf that `params` lacks or has in another shape, and with push-sum for a missing one.
+    Raises `ValueError` for a leaf that `params` lacks or has in another shape, and with push-sum for a missing one. It
+    also does if `state` has two algorithms for one leaf, or wider copies of the weights outside of its optimizers.
 
     >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> tx, params = cj.as_optax(cj.diloco(optax.sgd(0.1))), {"w": jnp.zeros(2)}
@@ -83,26 +83,26 @@ def load_weights(params: PyTree, state: PyTree, weights: PyTree, *, axis: str | 
         return type(node)(**fields)
 
     result = replace_leaves(params, new.get), jax.tree.map(load_into_state, state, is_leaf=_is_algorithm_state)
-    _warn_of_several_algorithms(state, new)
-    _warn_of_master_weights(state, {name: old[name] for name in new})
+    _check_one_algorithm(state, new)
+    _check_no_master_weights(state, {name: old[name] for name in new})
     return result
 
 
-def _warn_of_several_algorithms(state: PyTree, weights: dict[str, Any]) -> None:
-    """Warn if several algorithms in `state` keep a copy of the same leaf, since all of them get the new weights."""
+def _check_one_algorithm(state: PyTree, weights: dict[str, Any]) -> None:
+    """Raise `ValueError` if several algorithms in `state` keep a copy of the same leaf: they may train other models."""
     nodes = jax.tree.leaves(state, is_leaf=lambda node: type(node) in WEIGHT_COPY_FIELDS)
     copies = [getattr(node, WEIGHT_COPY_FIELDS[type(node)][0]) for node in nodes if type(node) in WEIGHT_COPY_FIELDS]
     counts = Counter(name for copy in copies for name in _float_leaves_by_name(copy) if name in weights)
     for name, count in counts.most_common(1):
         if count > 1:
-            warn_caller(
-                f"`state` should hold one algorithm for leaf {name!r}, got {count}, and all of them get these weights: "
-                "if they train different models, pass only the state that belongs to `params`."
+            raise ValueError(
+                f"`state` must hold one algorithm for leaf {name!r}, got {count}, which would all get these weights: "
+                "pass only the state that belongs to `params`, or each such state in a call of its own."
             )
 
 
-def _warn_of_master_weights(state: PyTree, params: dict[str, Any]) -> None:
-    """Warn if the user's state seems to hold master weights: leaves like the parameters, but in a wider dtype."""
+def _check_no_master_weights(state: PyTree, params: dict[str, Any]) -> None:
+    """Raise `ValueError` if the user's state may hold master weights: leaves like the parameters, in a wider dtype."""
 
     def is_library_state(node: Any) -> bool:
         package = type(node).__module__.partition(".")[0]
@@ -114,11 +114,11 @@ def _warn_of_master_weights(state: PyTree, params: dict[str, Any]) -> None:
         for ending in params.keys() & {"/".join(parts[i:]) for i in range(len(parts) + 1)}:
             is_wider = jnp.result_type(leaf).itemsize > jnp.result_type(params[ending]).itemsize
             if is_wider and np.shape(leaf) == np.shape(params[ending]):
-                warn_caller(
+                raise ValueError(
                     f"leaf {name!r} of `state` may be a master copy of {ending!r}, from which the next step would "
-                    "restore the old weights: pass the master weights as `params`, and round your parameters from them."
+                    "restore the old weights: pass the master weights as `params`, and round your parameters from "
+                    "them. If it is none, pass only the optimizer's state."
                 )
-                return
 
 
 def _is_algorithm_state(node: Any) -> bool:

@@ -87,7 +87,7 @@ def muon(
         if weights and not has_warned and not _has_matrix([role for _, role in weights]):  # the matrices are frozen
             warn_caller(NO_MATRIX_MESSAGE)
         if problem := _detect_worker_axis(weights):
-            warn_caller(problem)
+            raise ValueError(problem)
         return state
 
     def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> tuple[PyTree, optax.OptState]:

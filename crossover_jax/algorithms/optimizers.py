@@ -1,31 +1,41 @@
 """Helpers around optax optimizers: skipping non-finite updates, inspecting states, and refusing unsuitable ones."""
 
-from collections.abc import Callable
+import contextlib
+import contextvars
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from crossover_jax._base.checks import warn_caller
+from crossover_jax._base.axes import set_temporarily
 from crossover_jax._base.leaves import PyTree, contains_node, drop_static_leaves, flatten, is_masked, travels, widened
 from crossover_jax._jaxpr.accumulation import skips_updates
 from crossover_jax._jaxpr.guard import depends_on_arguments
 from crossover_jax._jaxpr.reading import open_jaxpr
+from crossover_jax._jaxpr.tracing import current_trace
 from crossover_jax.backends.cpu_forms import all_finite
+
+SKIP_PERIOD = 16  # `as_optax` shows the NaN once a worker has skipped a whole such period of steps
+# While `watch_updates` is active: its trace, and whether each update in that trace was finite.
+_WATCH: contextvars.ContextVar[tuple[Any, list[jax.Array]] | None] = contextvars.ContextVar("watch", default=None)
 
 
 class CountedState(NamedTuple("Fields", [("algorithm", PyTree), ("count", jax.Array)])):
-    """The state of `as_optax`: the algorithm's own, and the number of steps as an int32 scalar."""
+    """The state of `as_optax`: the algorithm's own, and the number of steps as an int32 scalar.
+
+    While a worker has skipped all updates of the current period, its `count` is negative: −1 − steps.
+    """
 
     __slots__ = ()
 
     def _replace(self, **fields: Any) -> "CountedState":
-        """Replace fields, and warn if `optax.tree.set` has stopped here, so that a new optimizer keeps its count."""
+        """Replace fields, but refuse `optax.tree.set` if it stops here and leaves the optimizer as it was."""
         new = super()._replace(**fields)
         if len(fields) == len(self) and new.algorithm is self.algorithm and new.count is not self.count:
-            warn_caller(
-                "`count` was set only in the outer state of the exchange, and `optax.tree.set` sets nothing below it: "
+            raise ValueError(
+                "`count` must not be set by `optax.tree.set`, which then sets nothing in the optimizer below it: "
                 "to go on from a state of `optax.adamw`, call `load_adamw_state(state, stored)`."
             )
         return new
@@ -50,7 +60,7 @@ def is_track_finite_state(node: Any) -> bool:
 def track_finite() -> optax.GradientTransformation:
     """Create a transformation that counts the non-finite updates an algorithm skips. Chain it into the optimizer.
 
-    Every algorithm skips an update that is not finite, so a run that skips all of them ends without having learned. The
+    Every algorithm skips an update that is not finite, and only `as_optax` shows the NaN if that lasts. The
     fields are named as in `optax.apply_if_finite`: `last_finite` tells whether the last update was applied, and
     `total_notfinite` counts the skipped ones. Each worker has its own.
 
@@ -138,10 +148,51 @@ def apply_if_finite(
     """
     onto = params if onto is None else onto
     # Do not check `onto`: the check would wait for the exchange, which could then not overlap with the gradient.
+    ok = _is_finite_update(params, updates, sent)
+    return _select_state(ok, optax.apply_updates(onto, updates), onto), _select_state(ok, new, old)
+
+
+def apply_or_undo(params: PyTree, updates: PyTree, new: PyTree, old: PyTree) -> tuple[PyTree, PyTree]:
+    """Do as `apply_if_finite`, but let a skipped step advance no counter of the optimizer.
+
+    This is for workers that all skip the same steps. If a loop with loss scaling gives one of them its old state back,
+    that state then still equals the others'.
+    """
+    ok = _is_finite_update(params, updates, ())
+
+    def select(x: Any, y: Any) -> Any:
+        return _select_state(ok, x, y) if is_track_finite_state(x) else jnp.where(ok, x, y)
+
+    state = jax.tree.map(select, new, old, is_leaf=is_track_finite_state)
+    return _select_state(ok, optax.apply_updates(params, updates), params), state
+
+
+@contextlib.contextmanager
+def watch_updates() -> Iterator[list[jax.Array]]:
+    """Collect for each update that an algorithm applies or skips whether it is finite, except in nested traces."""
+    are_finite: list[jax.Array] = []
+    with set_temporarily(_WATCH, (current_trace(), are_finite)):
+        yield are_finite
+
+
+def count_step(count: jax.Array, step: jax.Array, are_finite: list[jax.Array]) -> tuple[jax.Array, jax.Array]:
+    """Return the `count` of `CountedState` after `step`, and whether a whole period of updates has been skipped.
+
+    The count's sign is the only memory of skips, so that stored states need no further leaf.
+    """
+    is_skipped, ends_period = ~jnp.array(are_finite, bool).all(), (step + 1) % SKIP_PERIOD == 0
+    has_lasted = is_skipped & (count < 0)
+    return jnp.where(has_lasted | (is_skipped & ends_period), ~(step + 1), step + 1), has_lasted & ends_period
+
+
+def _is_finite_update(params: PyTree, updates: PyTree, sent: PyTree) -> jax.Array:
+    """Return whether an update may be applied, and tell `watch_updates`."""
     checked = [_values_to_check(x, u) for x, u in zip(jax.tree.leaves(params), jax.tree.leaves(updates), strict=True)]
     checked = [x for x in (*checked, *jax.tree.leaves(sent)) if travels(x)]
     ok = all_finite(checked)  # one decision for all leaves: no optimizer expects only some layers to be updated
-    return _select_state(ok, optax.apply_updates(onto, updates), onto), _select_state(ok, new, old)
+    if (watch := _WATCH.get()) and watch[0] == current_trace():
+        watch[1].append(ok)
+    return ok
 
 
 def _values_to_check(x: Any, update: Any) -> Any:

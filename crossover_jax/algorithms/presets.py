@@ -16,13 +16,14 @@ import jax
 import optax
 from jax.typing import DTypeLike
 
+from crossover_jax._base import marks
 from crossover_jax._base.axes import must_begin_equal
-from crossover_jax._base.checks import at_least, warn_caller
+from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, contains_node, is_key, is_own_gradient
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
 from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.low_rank_mean import with_exact_means, with_low_rank_mean
-from crossover_jax.algorithms.optimizers import apply_if_finite, as_optimizer, is_line_search
+from crossover_jax.algorithms.optimizers import apply_if_finite, apply_or_undo, as_optimizer, is_line_search
 from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.references import check_reference_dtype
@@ -109,11 +110,7 @@ def crossover(
             "step's segments."
         )
     if stream is True:
-        warn_caller(
-            "`stream` should be a number, got True, which counts as 1 and does not stream: `stream=4` sends a quarter "
-            "of the model at each step."
-        )
-        stream = 1
+        raise ValueError("`stream` must be a number, got True: `stream=4` sends a quarter of the model at each step.")
     at_least(1, stream=stream, peers=peers)
     peers = min(peers, max(1, num_workers - 1))  # a run may resume with fewer workers
     has_custom_topology = not (pool is None and cut is None and table is None)
@@ -483,16 +480,16 @@ def allreduce_sgd(
 ) -> Algorithm:
     """Synchronous data parallelism: every worker steps with the gradient averaged over all workers.
 
-    If one gradient is not finite, no worker steps. Only gradients are averaged: if the optimizer reads the loss, pass
-    it the average, `value=jax.lax.pmean(loss, "worker")`. The average begins when the gradient is complete, and does
-    not overlap with the backward pass of scanned layers.
+    If one gradient is not finite, no worker steps, and no schedule advances. Only gradients are averaged: if the
+    optimizer reads the loss, pass it the average, `value=jax.lax.pmean(loss, "worker")`. The average begins when the
+    gradient is complete, and does not overlap with the backward pass of scanned layers.
 
     Args:
       optimizer: any optimizer of optax, with its schedule and clipping.
       axis: the mesh axis over which to average; by default all workers.
       specs: PartitionSpecs of the gradients, if they are sharded inside a worker.
       wire: "bfloat16" halves the bytes, and "int8" quarters them. Gradients and their mean are rounded, the sum is
-        taken in float32, and all workers get the same bits. In int8, 256 neighbouring values share a scale.
+        taken in float32, and all workers get the same bits. int8 holds fourth roots, so small gradients survive.
 
     Returns:
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
@@ -500,8 +497,8 @@ def allreduce_sgd(
 
     `init` raises `ValueError` for optimizers whose steps would differ between workers, because they draw random numbers
     or search along a line: workers would drift apart for ever. It also raises it for `gossip_adamw`, which needs a
-    worker's own gradient, unless `axis` is given (that of a group). `per_worker` warns if workers begin with different
-    parameters, which would stay so.
+    worker's own gradient, unless `axis` is given (that of a group). `per_worker` refuses workers that begin with
+    different parameters, which would stay so.
 
     >>> import crossover_jax as cj, jax.numpy as jnp
     >>> algorithm, x = cj.allreduce_sgd(optax.sgd(1.0)), jnp.zeros(())
@@ -515,6 +512,8 @@ def allreduce_sgd(
     check_wire(wire, GRADIENT_WIRES)
     optimizer = as_optimizer(optimizer)
     mean = average(axis, specs=specs) if wire in (None, "float32") else average_gradients(axis, specs, wire)
+    # Only a user's loop may undo one worker's step. The trainer's schedules count all steps.
+    apply = apply_or_undo if marks.ARE_NEEDED.get() else apply_if_finite
 
     def init(params):
         state = optimizer.init(params)
@@ -534,7 +533,7 @@ def allreduce_sgd(
         if axis is None:  # with an `axis`, separate groups of workers may start from different weights
             must_begin_equal(params)
         updates, new = optimizer.update(mean(grads, step), state, params, **extra)
-        return apply_if_finite(params, updates, new, state)
+        return apply(params, updates, new, state)
 
     return Algorithm(init, update)
 

@@ -11,13 +11,12 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from crossover_jax._base.axes import axis_or_default, check_axis
-from crossover_jax._base.checks import warn_caller
-from crossover_jax._base.leaves import PyTree, contains_node
+from crossover_jax._base.leaves import PyTree
 from crossover_jax.algorithms.adam import Scalar, ScalarOrSchedule, gossip_adamw
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, as_optax, mix_after, mix_relative
-from crossover_jax.algorithms.optimizers import as_optimizer, match_class_names
+from crossover_jax.algorithms.optimizers import as_optimizer
 from crossover_jax.algorithms.presets import crossover_sgd, default_exchange, multi_gossip
-from crossover_jax.algorithms.wrappers import keeps_params_nonnegative
+from crossover_jax.algorithms.wrappers import check_not_adaptive, keeps_params_nonnegative
 from crossover_jax.costs.plan import GOSSIP_WIRE, default_gossip
 from crossover_jax.exchange.packing import Leaves
 
@@ -106,8 +105,8 @@ def with_crossover(
     From eight workers on, `with_low_rank_mean` follows.
     These settings may improve between releases; `as_optax(crossover_sgd(...))` fixes them.
 
-    Its updates contain the exchange, so only projections may follow it, and those must. `init` warns of plain Adam,
-    whose steps are too short under gossip: take `crossover_adamw`, or wrap `gossip_adamw(..., measured=True)`.
+    Its updates contain the exchange, so only projections may follow it, and those must. `init` raises `ValueError`
+    for plain Adam, RMSProp and their like, whose steps are too short under gossip, and names their replacements.
 
     Args:
       optimizer: any optimizer of optax, with its schedule and clipping.
@@ -136,27 +135,16 @@ def with_crossover(
     -1.5
     """
     optimizer = as_optimizer(optimizer)
-    if is_bounded := keeps_params_nonnegative(optimizer):
-        if overlap or rank:
-            warn_caller(
-                "`optimizer` contains `optax.keep_params_nonnegative`, whose bound the exchange then breaks: put it "
-                "last, as `optax.chain(with_crossover(...), optax.keep_params_nonnegative())`."
-            )
-        rank = rank or 0  # blocking gossip keeps the bound, and the low-rank mean would not
-    tx = _add_gossip(
-        lambda *_: optimizer, overlap, rank, all_pairs, is_bounded, wire=wire, axis=axis, leaves=leaves, specs=specs
-    )
+    if keeps_params_nonnegative(optimizer):
+        raise ValueError(
+            "`optimizer` must not contain `optax.keep_params_nonnegative`, whose bound the exchange would break: put "
+            "it last, as `optax.chain(with_crossover(...), optax.keep_params_nonnegative())`."
+        )
+    tx = _add_gossip(lambda *_: optimizer, overlap, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs)
 
     def init(params: PyTree) -> PyTree:
         state = tx.init(params)
-        # Beside a second kind of momentum, as in Muon, Adam trains only some leaves, and cannot be replaced alone.
-        is_mixed = contains_node(state, match_class_names("TraceState", "MuonState"))
-        if contains_node(state, lambda node: isinstance(node, optax.ScaleByAdamState)) and not is_mixed:
-            warn_caller(
-                "`optimizer` has the state of plain Adam, whose steps under gossip are up to √n times too short for n "
-                "workers: replace both calls by `crossover_adamw(learning_rate)`. To keep other transformations "
-                "inside, replace only Adam, by `gossip_adamw(learning_rate, n, measured=True)`."
-            )
+        check_not_adaptive(state)
         return state
 
     return tx._replace(init=init)
@@ -167,7 +155,6 @@ def _add_gossip(
     overlap: bool,
     rank: int | None,
     all_pairs: bool | None,
-    is_bounded: bool = False,
     **messages: Any,
 ) -> optax.GradientTransformationExtraArgs:
     """Return a transformation that builds its optimizer and its exchange for the size of the workers' axis."""
@@ -184,10 +171,6 @@ def _add_gossip(
             mix = multi_gossip(n, rounds=advice.rounds, **messages)
             return mix_relative(optimizer, mix, **reference) if relative else mix_after(optimizer, mix)
 
-        if is_bounded and not (
-            overlap or rank
-        ):  # a rounded weight keeps its sign, but not the sum with a rounded delta
-            return as_optax(make_gossip())
         return as_optax(default_exchange(make_gossip, advice.rank, may_all_reduce=rank != 0, **messages))
 
     if all_pairs and not overlap:

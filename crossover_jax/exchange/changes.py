@@ -30,8 +30,8 @@ from crossover_jax.exchange.wire import SIGN_BITS, Seams, Wire, find_seams
 
 Rows = list[Array]  # one array per bucket: `[rows, length]`, or `[length]` for a single row
 NORM_BYTES = 2  # each message of a change ends with its norm, as a bfloat16
-LEAST_RATIO = 16  # a rejected norm is more than this multiple of the median
-HARMLESS_SHARE = 0.01  # a change below this share of the outer parameters' norm is never rejected
+LEAST_RATIO = 16  # an outlier's norm is more than this multiple of the median
+HARMLESS_SHARE = 0.01  # a change below this share of the outer parameters' norm is never an outlier
 MAX_NORM_GROWTH = 4  # a healthy norm may grow by this factor over earlier ones
 
 
@@ -148,7 +148,7 @@ def average_changes(
     codec: Codec,
     messages: UInt8[Array, "senders bytes"],
     owner: Any,
-    is_accepted: Bool[Array, " senders"] | None = None,
+    scales: Float[Array, " senders"] | None = None,
     own: tuple[Any, Rows] | None = None,
     shares: Float[Array, " senders"] | None = None,
 ) -> Rows:
@@ -158,19 +158,19 @@ def average_changes(
       codec: the codec that the senders used.
       messages: for this owner, from `encode_change`.
       owner: the index of this owner's row.
-      is_accepted: which changes count, as `accept_by_norm` gives it. None: all.
+      scales: the factor of each change, as `scale_by_norm` gives it; 0 rejects it. None: all count whole.
       own: the owner's index among the senders, and its own row, which is not sent and so stays unquantized.
-      shares: the weights of the changes in the mean, in place of `is_accepted`. None: equal ones.
+      shares: the weights of the changes in the mean, in place of `scales`. None: equal ones.
     """
     changes = jax.vmap(codec.decode, in_axes=(0, None))(messages, owner)
     if own is not None:
         changes = replace_row(changes, *own)
     if shares is not None:
         return [add_rows(x * shares[:, None].astype(x.dtype)) for x in changes]
-    if is_accepted is None:
-        is_accepted = jnp.ones(len(messages), bool)
-    means = [add_rows(jnp.where(is_accepted[:, None], x, 0) / len(messages)) for x in changes]
-    return [rescale_to_accepted(mean, is_accepted) for mean in means]
+    if scales is None:
+        scales = jnp.ones(len(messages), jnp.float32)
+    means = [add_rows(apply_scale(scales[:, None], x) / len(messages)) for x in changes]
+    return [rescale_to_accepted(mean, scales > 0) for mean in means]
 
 
 def encode_row(codec: Codec, row: Rows, owner: Any) -> tuple[UInt8[Array, " bytes"], Rows]:
@@ -202,14 +202,39 @@ def accept_by_norm(
     >>> accept_by_norm(jnp.array([1.0, 0.0, 0.0, 9.0, 1000.0, jnp.nan, 2.0]), jnp.ones(())).tolist()
     [True, True, True, True, False, False, True]
     """
-    is_finite = jnp.isfinite(norms)
-    has_changed = is_finite & (norms > 0)
+    return jnp.isfinite(norms) & (norms <= _outlier_bound(norms, weights_norm, momentum_norm))
+
+
+def scale_by_norm(
+    norms: Float[Array, " senders"], weights_norm: Float[Array, ""], momentum_norm: Float[Array, ""] | float = 0.0
+) -> Float[Array, " senders"]:
+    """Return the factor with which each pseudo-gradient enters the mean: 1 unless it is an outlier.
+
+    An outlier may be a spike, or a healthy worker with new data. So it is scaled down to half of the bound: a spike
+    then does little harm, and a change that lasts raises the outer momentum, and with it the bound. Only an outlier
+    of over four times the weights' norm is rejected, as is a change that is not finite.
+
+    >>> scale_by_norm(jnp.array([1.0, 1.0, 1.0, 32.0, 1000.0, jnp.nan]), jnp.array(10.0)).tolist()
+    [1.0, 1.0, 1.0, 0.25, 0.0, 0.0]
+    """
+    bound = _outlier_bound(norms, weights_norm, momentum_norm)
+    scales = jnp.where(norms <= MAX_NORM_GROWTH * weights_norm, bound / 2 / norms, 0)
+    return jnp.where(jnp.isfinite(norms), jnp.where(norms <= bound, 1, scales), 0)
+
+
+def apply_scale(scale: Array, values: Array) -> Array:
+    """Multiply values by a factor of `scale_by_norm`. Those that are rejected become zero, also NaN."""
+    return jnp.where(scale > 0, values * scale.astype(values.dtype), 0)
+
+
+def _outlier_bound(norms: Array, weights_norm: Array, momentum_norm: Array | float) -> Array:
+    """Return the norm above which a pseudo-gradient is an outlier, as `accept_by_norm` describes it."""
+    has_changed = jnp.isfinite(norms) & (norms > 0)
     median = jnp.sort(jnp.where(has_changed, norms, jnp.inf))[jnp.maximum(has_changed.sum() - 1, 0) // 2]
     by_history = jnp.clip(
         MAX_NORM_GROWTH * len(norms) * momentum_norm, HARMLESS_SHARE * weights_norm, MAX_NORM_GROWTH * weights_norm
     )
-    bound = jnp.maximum(max(LEAST_RATIO, len(norms)) * median, by_history)
-    return is_finite & (norms <= bound)
+    return jnp.maximum(max(LEAST_RATIO, len(norms)) * median, by_history)
 
 
 def zero_nonfinite(weights: Array) -> Array:

@@ -48,10 +48,11 @@ def rounded_means(parts: list[Array], axis: str, wire: Wire) -> list[Array]:
 def gradient_means(parts: list[Array], axis: str, wire: str) -> list[Array]:
     """Average arrays over all workers, sending bfloat16 or int8 but adding in float32. NaNs reach all workers.
 
-    An all-reduce of bfloat16 would round after each addition, and CPUs would widen it.
+    An all-reduce of bfloat16 would round after each addition, and CPUs would widen it. int8 holds fourth roots: Adam
+    learns as much from a small gradient as from a large one, and equal steps would round it to zero.
     """
     values = [_infinities_to_nan(x) for x in parts]
-    rounded = rounded_means(values, axis, Wire(wire, keeps_nans=True))[len(parts) :]
+    rounded = rounded_means(values, axis, Wire(wire, keeps_nans=True, takes_roots=True))[len(parts) :]
     return [mean.astype(x.dtype) for mean, x in zip(rounded, parts, strict=True)]
 
 

@@ -34,9 +34,9 @@ from crossover_jax.exchange.wire import Wire
 
 
 class Refusals(NamedTuple):
-    """Which workers' pseudo-gradients a mean includes, and whether this worker is an extreme outlier."""
+    """How much of each worker's pseudo-gradient a mean includes, and whether this worker is an extreme outlier."""
 
-    is_accepted: Array  # [workers]
+    scales: Array  # [workers]: 1 for a usual change, less for an outlier, and 0 for one that is rejected
     is_far_off: Array  # whether this worker's change would be rejected even at `1 / far_off` of its norm
 
 
@@ -119,8 +119,8 @@ class Owners:
             if squares is None:
                 return list(itertools.chain(*function(parts, None, *others)[0]))
             # Without `specs`, a device's row of the squares arrives flat, as every whole leaf does.
-            lists, (is_accepted, is_far_off) = function(parts[:-1], parts[-1].reshape(-1), *others)
-            counts = jnp.stack([jnp.sum(x, dtype=jnp.float32) for x in (~is_accepted, is_far_off)])
+            lists, (scales, is_far_off) = function(parts[:-1], parts[-1].reshape(-1), *others)
+            counts = jnp.stack([jnp.sum(x, dtype=jnp.float32) for x in (scales == 0, is_far_off)])
             # Results must have the shapes of the inputs, so the counts are padded to the shape of `squares`.
             counts = jnp.pad(counts, (0, 1)).reshape(parts[-1].shape)
             return [part for parts in lists for part in (*parts, counts)]
@@ -141,8 +141,8 @@ class Owners:
             mean, error, refusals = self._quantized_mean(quantized, squares)
         else:
             mean, error, refusals = [], [], self._find_outliers(squares, self._squares_by_all_reduce)
-        is_accepted = refusals.is_accepted
-        exact = [_zero_unless(is_accepted[self._worker_index()], part) for part in exact]
+        is_accepted = refusals.scales > 0
+        exact = [changes.apply_scale(refusals.scales[self._worker_index()], part) for part in exact]
         for axis in self.axes:
             exact = means(exact, axis)
         quantized_pairs = zip(mean, error, strict=True)
@@ -227,16 +227,16 @@ class Owners:
         return own.codec.to_leaves(mean), own.codec.to_leaves(error)
 
     def _average_row(self, own: _Outgoing, received: Array, squares: Array | None) -> tuple[Rows, Rows, Rows, Refusals]:
-        """Average this worker's part of all pseudo-gradients, leaving out the outliers.
+        """Average this worker's part of all pseudo-gradients, with outliers scaled down or left out.
 
         Returns (this worker's change, that change as the owners decoded it, the mean of this worker's row, the
-        rejections). If this worker is rejected, the first two are zero, so that error feedback does not resend them.
+        rejections). The first two have this worker's scale, so that error feedback does not resend the rest.
         """
         refusals = self._find_outliers(squares, lambda _: jnp.square(changes.read_norms(received)))
-        is_accepted, me = refusals.is_accepted, own.worker
-        own_mean = changes.average_changes(own.codec, received, me, is_accepted, (me, own.own_row))
+        scales, me = refusals.scales, own.worker
+        own_mean = changes.average_changes(own.codec, received, me, scales, (me, own.own_row))
         sent = changes.replace_row(own.sent, me, own.own_row)
-        change, sent = jax.tree.map(partial(_zero_unless, is_accepted[me]), (own.rows, sent))
+        change, sent = jax.tree.map(partial(changes.apply_scale, scales[me]), (own.rows, sent))
         return change, sent, own_mean, refusals
 
     def _squares_by_all_reduce(self, own: Array) -> Array:
@@ -244,17 +244,17 @@ class Owners:
         return lax.psum(_zero_unless(self._one_hot_worker_index(), own), self.axes)
 
     def _find_outliers(self, squares: Array | None, gather_squares: Callable[[Array], Array]) -> Refusals:
-        """Decide from their norms which workers' pseudo-gradients are rejected.
+        """Decide from their norms which workers' pseudo-gradients are scaled down or rejected.
 
         `squares` are those of this device. Those of the worker's other devices are added here.
         """
         if squares is None:
-            return Refusals(jnp.ones(self.num_workers, bool), jnp.bool_(False))
+            return Refusals(jnp.ones(self.num_workers, jnp.float32), jnp.bool_(False))
         norms = jnp.sqrt(lax.psum(jnp.append(gather_squares(squares[0]), squares[1:]), self._inner_axes))
         change_norms = norms[:-2]
-        accepted = partial(changes.accept_by_norm, weights_norm=norms[-2], momentum_norm=norms[-1])
+        scales = partial(changes.scale_by_norm, weights_norm=norms[-2], momentum_norm=norms[-1])
         reduced = jnp.where(self._one_hot_worker_index(), change_norms / self.far_off, change_norms)
-        return Refusals(accepted(change_norms), ~accepted(reduced)[self._worker_index()])
+        return Refusals(scales(change_norms), scales(reduced)[self._worker_index()] == 0)
 
     def _one_hot_worker_index(self) -> Array:
         return jnp.arange(self.num_workers, dtype=jnp.int32) == self._worker_index()

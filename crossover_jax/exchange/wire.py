@@ -110,6 +110,7 @@ class Wire(NamedTuple):
     toward_zero: bool = False
     seams: Seams | None = None  # the leaf boundaries in one message; they matter only for integers' scales
     keeps_nans: bool = False  # int8 and int4 decode a message with a NaN as all NaN, instead of sending a zero for it
+    takes_roots: bool = False  # integers hold fourth roots: int8 then keeps values down to 1e-9 of a block's largest
 
     def with_seams(self, starts: Iterable[int]) -> "Wire":
         """Return a quantizer that starts a new scale at each of these positions, where leaves begin.
@@ -136,7 +137,7 @@ class Wire(NamedTuple):
 
     def rounded(self, x: Array) -> "Rounded":
         """Quantize `x` for an exchange in memory, without packing its integers and scales into one message."""
-        if not self.has_blocks(x) or self.seams is not None:
+        if not self.has_blocks(x) or self.seams is not None or self.takes_roots:
             return Rounded(self.quantize(x))
         max_int = MAX_INTEGER[str(self.name)]
         return Rounded(*materialize(lambda x: self._quantize_blocks(_finite_blocks(x), max_int), x))
@@ -168,6 +169,8 @@ class Wire(NamedTuple):
     def _encode_blocks(self, x: Array, max_int: int) -> Array:
         """Quantize a vector to int8 or int4 with a scale per block, and pack both into bytes."""
         blocks = _finite_blocks(x)
+        if self.takes_roots:
+            blocks = jnp.copysign(jnp.sqrt(jnp.sqrt(jnp.abs(blocks))), blocks)
         if self.seams is None:
             integers, scale = self._quantize_blocks(blocks, max_int)
         else:
@@ -241,6 +244,11 @@ class Wire(NamedTuple):
             return self._decode_signs(message, x, SIGN_BITS[self.name])
         if self.name not in MAX_INTEGER:
             return lax.bitcast_convert_type(message, jnp.dtype(self.name))
+        values = self._decode_blocks(message, x)
+        return jnp.copysign(jnp.square(jnp.square(values)), values) if self.takes_roots else values
+
+    def _decode_blocks(self, message: Array, x: Array | jax.ShapeDtypeStruct) -> Array:
+        """Multiply the integers of a message in int8 or int4 by their scales."""
         size = -(-x.size // 2) if self.name == "int4" else x.size
         integers = lax.bitcast_convert_type(message[:size], jnp.int8)
         integers = (_unpack_int4(integers)[: x.size] if self.name == "int4" else integers).astype(widened(x.dtype))

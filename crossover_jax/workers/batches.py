@@ -8,19 +8,22 @@ differ only in sharding.
 
 import math
 import re
+import zlib
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 import jax
+import numpy as np
 from jax import lax
 from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.axes import is_simulated
 from crossover_jax._base.checks import warn_caller
-from crossover_jax._base.leaves import PyTree, unwrap_static_leaves, wrap_static_leaves
+from crossover_jax._base.leaves import PyTree, is_key, unwrap_static_leaves, wrap_static_leaves
 from crossover_jax.workers.arguments import Place
+from crossover_jax.workers.consensus import workers_that_differ
 
 Step = Callable[[PyTree, PyTree], PyTree]  # (per-worker arguments by position or name, replicated arguments) -> results
 SHARDING_ERROR_PATTERN = re.compile(r"[Ss]harding|Spec|Auto|Explicit|mesh")  # JAX exports no class for these errors
@@ -40,6 +43,28 @@ def shard_within_worker(batch: PyTree, axis: str, dimension: int) -> PyTree:
         return lax.with_sharding_constraint(x, P(*spec)) if inner else x
 
     return unwrap_static_leaves(jax.tree.map(share, wrap_static_leaves(batch)))
+
+
+def check_same_batches(batches: Mapping[Place, PyTree], mesh: Mesh | None) -> None:
+    """Raise `ValueError` if the processes of a mesh hold different values for a global batch. All must call this."""
+    if mesh is None or not mesh.is_multi_process:
+        return
+
+    def is_local(x: Any) -> bool:
+        is_on_devices = isinstance(x, jax.Array) and not isinstance(x, jax.core.Tracer)
+        return isinstance(x, np.ndarray) or (is_on_devices and x.is_fully_addressable and not is_key(x))
+
+    for name, batch in sorted(batches.items(), key=lambda item: str(item[0])):
+        if not (leaves := list(filter(is_local, jax.tree.leaves(batch)))):
+            continue
+        own = np.array([zlib.crc32(b"".join(np.asarray(x).tobytes() for x in leaves))], np.uint32)
+        sharding = NamedSharding(mesh, P(mesh.axis_names))
+        if workers_that_differ([jax.make_array_from_callback((mesh.size,), sharding, lambda _, own=own: own)])[0]:
+            raise ValueError(
+                f"argument {name!r} of `split` must be the same global batch on all processes, got batches that "
+                "differ, of which each process would train only a part: with one loader per process, pass "
+                "`from_local(batch, workers)`, and leave the argument out of `split`."
+            )
 
 
 def reshard_over_workers(batch: PyTree, mesh: Mesh, axes: tuple[str, ...], dimension: int) -> PyTree:

@@ -7,7 +7,6 @@ from typing import Any
 import jax
 
 from crossover_jax._base.axes import STEP_CONTEXT, StepContext, is_bound, is_simulated, set_temporarily
-from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import (
     PyTree,
     fold_in,
@@ -52,7 +51,7 @@ def run_passes(
     _check_kept(open_jaxpr(program), len(jax.tree.leaves(shapes[0])))
     _check_no_worker_hangs(program, leaves, num_own, axes)
     _check_processes_meet(program, axes)
-    _warn_of_altered_updates(program, axes)
+    _check_updates_unaltered(program, axes)
     warn_of_queued_messages(open_jaxpr(program))
     caller_indices = [None if is_key(x) else index for index, x in zip(caller_indices, leaves, strict=True)]
     plan = SIGNATURE.get().register_plan(find_shared_state(program, caller_indices, num_own, axes))
@@ -99,13 +98,13 @@ def _check_processes_meet(program: Program, axes: tuple[str, ...]) -> None:
         )
 
 
-def _warn_of_altered_updates(program: Program, axes: tuple[str, ...]) -> None:
-    """Warn if a step of several workers scales or holds back updates that contain an exchange."""
+def _check_updates_unaltered(program: Program, axes: tuple[str, ...]) -> None:
+    """Raise `ValueError` if a step of several workers scales or holds back updates that contain an exchange."""
     if any(is_bound(axis) and jax.lax.axis_size(axis) > 1 for axis in axes) and alters_updates(program, axes):
-        warn_caller(
+        raise ValueError(
             "`step` scales or holds back the updates of `crossover_adamw`, `with_crossover` or `as_optax`. They "
-            "contain the exchange, so the workers drift apart: pass a schedule as the learning rate, and put any other "
-            "such transformation into the optimizer inside `with_crossover`. For AdamW, that is `gossip_adamw`."
+            "contain the exchange, so the workers would drift apart: pass a schedule as the learning rate, and put any "
+            "other such transformation into the optimizer inside `with_crossover`. For AdamW, that is `gossip_adamw`."
         )
 
 

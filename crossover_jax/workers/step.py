@@ -22,9 +22,9 @@ from crossover_jax._base.leaves import PyTree, as_spec, flatten, is_key, is_spec
 from crossover_jax.backends.gpus import JitWithOverlap, compiler_options
 from crossover_jax.workers import mapping
 from crossover_jax.workers.arguments import BY_NAME, Arguments, Batches, Place, Role, Roles, parameter_names
-from crossover_jax.workers.batches import reshard_over_workers, shard_within_worker
+from crossover_jax.workers.batches import check_same_batches, reshard_over_workers, shard_within_worker
 from crossover_jax.workers.in_place_steps import InPlace
-from crossover_jax.workers.initial_weights import Weight, warn_if_unequal
+from crossover_jax.workers.initial_weights import Weight, check_equal_weights
 from crossover_jax.workers.mapping import ChunkSize
 from crossover_jax.workers.mesh import SharedDevices, Workers, axis_sizes, get_mesh, stacked_shardings
 from crossover_jax.workers.passes import run_passes
@@ -86,7 +86,8 @@ def per_worker(
 
     Raises `ValueError` for a mesh without `axis`. While tracing, raises it for a leaf without the leading axis of
     workers, for a step that returns nothing or loses what it changed in place, and for a collective that a worker may
-    skip or choose based on its own values, which would hang on real links.
+    skip or choose based on its own values, which would hang on real links. Its first call raises it if processes pass
+    different batches for `split`, or if the workers of AllReduce or `diloco` begin with different weights.
 
     >>> import jax.numpy as jnp
     >>> total = per_worker(lambda x: jax.lax.psum(x, "worker"), 4)
@@ -106,6 +107,7 @@ def per_worker(
     is_sharded = any(any(as_spec(spec) or ()) for spec in jax.tree.leaves(out_specs, is_leaf=is_spec))
 
     weights: list[Weight] = []  # tracing fills in the parameters that must start equal, as with AllReduce
+    batch_names: dict[Place, Place] = {}  # and the arguments that are split, by the way in which they are passed
 
     def all_workers(*args, **kwargs):
         """Run the step on all workers. This is the function that is jitted."""
@@ -117,6 +119,7 @@ def per_worker(
         roles.check(keywords=[*kwargs, *parameter_names(getattr(step, "step", step), BY_NAME)])
         _check_static(given, roles, declared)
         batches = {place: roles.dimension(place) for place in given if roles.of(place) is Role.SPLIT}
+        batch_names.update({place: roles.key(place) for place in batches})
         if isinstance(workers, Mesh):
             given |= {place: reshard_over_workers(given[place], workers, axes, at) for place, at in batches.items()}
         own, shared = _traced_arguments(given, roles, math.prod(sizes))
@@ -151,7 +154,12 @@ def per_worker(
     run = SynchronizedStep(
         JitWithOverlap(jit, options) if options else jit(), declared, dict(zip(axes, sizes, strict=True))
     )
-    return _wrap_compiled_step(run, declared, axes, weights, shares_devices=isinstance(workers, SharedDevices))
+
+    def check_first_call(given: dict[Place, Any]) -> None:
+        check_equal_weights(given, weights)
+        check_same_batches({name: given.get(place) for place, name in batch_names.items()}, get_mesh(workers))
+
+    return _wrap_compiled_step(run, declared, axes, check_first_call, shares_devices=isinstance(workers, SharedDevices))
 
 
 def _check_static(given: dict[Place, Any], roles: Roles, declared: Roles) -> None:
@@ -186,9 +194,9 @@ def _traced_arguments(given: dict[Place, Any], roles: Roles, num_workers: int) -
 
 
 def _wrap_compiled_step(
-    run: Any, roles: Roles, axes: tuple[str, ...], weights: list[Weight], *, shares_devices: bool = False
+    run: Any, roles: Roles, axes: tuple[str, ...], check_first_call: Callable, *, shares_devices: bool = False
 ) -> jax.stages.Wrapped:
-    """Wrap a jitted step so that it accepts Equinox modules, and checks the initial weights at its first call.
+    """Wrap a jitted step so that it accepts Equinox modules, and checks the arguments of its first call.
 
     Plain `jax.jit` would reject the functions in an Equinox module, and turn its flags into arrays.
     """
@@ -209,16 +217,16 @@ def _wrap_compiled_step(
 
     is_checked = False
 
-    def check_weights_once_and_run(*args, **kwargs):
+    def check_once_and_run(*args, **kwargs):
         nonlocal is_checked
         if not is_checked:  # check first, because the call donates the weights
             run.trace(*args, **kwargs)
-            warn_if_unequal({**dict(enumerate(args)), **kwargs}, weights)
+            check_first_call({**dict(enumerate(args)), **kwargs})
             is_checked = True
         return run(*args, **kwargs)
 
     wrapped: Any = accept_equinox_modules(
-        mapping.without_callers_mesh(check_weights_once_and_run) if shares_devices else check_weights_once_and_run
+        mapping.without_callers_mesh(check_once_and_run) if shares_devices else check_once_and_run
     )
     wrapped.axes_of_workers = axes
     for name in ("trace", "lower", "eval_shape", "clear_cache", "_cache_size"):

@@ -24,6 +24,7 @@ import jax.numpy as jnp
 from crossover_jax._base.axes import set_temporarily
 from crossover_jax._base.leafwise import wait_on_cpu
 from crossover_jax._base.leaves import PyTree, travels, widened
+from crossover_jax._base.marks import as_steps
 from crossover_jax._jaxpr.shared_state import SharedLeaf, SyncPlan
 from crossover_jax._jaxpr.tracing import is_tracing
 from crossover_jax.backends.placement import jit_with_sharding_like
@@ -38,6 +39,7 @@ class Signature:
     def __init__(self) -> None:
         self.plan: SyncPlan | None = None
         self.has_single_plan = True  # whether all traces had the same plan
+        self.has_run = False
 
     def register_plan(self, plan: SyncPlan) -> SyncPlan:
         """Record a trace's synchronization plan, and return the plan that this trace may rely on.
@@ -245,15 +247,17 @@ def _synchronize_and_call(
     counts = _select_unverified(plan.counts, leaves)
     if are_values_on_host() and not is_tracing():  # elsewhere a comparison would make the host wait for its devices
         counts = _select_differing(counts, leaves)
-    _equalize(counts, leaves, sizes)
+    _equalize(counts, leaves, sizes, _equalize_count)
     if not is_tracing():  # under the caller's `jit`, the comparison would be compiled into every step
-        _equalize(_select_differing(_select_unverified(plan.shared, leaves), leaves), leaves, sizes)
+        _equalize(_select_differing(_select_unverified(plan.shared, leaves), leaves), leaves, sizes, _equalize_leaf)
     if any(new is not old for new, old in zip(leaves, given, strict=True)):
         arguments = treedef.unflatten(leaves)
     del given, leaves  # drop the references to replaced arrays before the step runs
     result = run(*arguments[0], **arguments[1])
     if signature.has_single_plan and not is_tracing():
-        _record_equal_results(plan, jax.tree.leaves(result))
+        # At step 0, `diloco` takes φ from the parameters, which may differ. So the second call compares it too.
+        _record_equal_results(plan if signature.has_run else plan._replace(shared=()), jax.tree.leaves(result))
+        signature.has_run = True
     return result
 
 
@@ -275,12 +279,18 @@ def _select_differing(shared: list[SharedLeaf], leaves: list[Any]) -> list[Share
     return [x for x, worker in zip(shared, first_differing, strict=True) if worker]
 
 
-def _equalize(shared: list[SharedLeaf], leaves: list[Any], sizes: Mapping[str, int]) -> None:
+def _equalize(shared: list[SharedLeaf], leaves: list[Any], sizes: Mapping[str, int], rule: Callable) -> None:
     """Replace the shared entries of `leaves`, in place, by values that are equal on all workers."""
     for x in shared:
         dimensions = tuple(i for i, name in enumerate(sizes) if name in x.axes)
-        equalize = jit_with_sharding_like(leaves[x.argument], _equalize_leaf, static=(1, 2))
+        equalize = jit_with_sharding_like(leaves[x.argument], rule, static=(1, 2))
         leaves[x.argument] = wait_on_cpu(equalize(leaves[x.argument], tuple(sizes.values()), dimensions))
+
+
+def _equalize_count(count: jax.Array, sizes: tuple[int, ...], dimensions: tuple[int, ...]) -> jax.Array:
+    """Give all workers the highest number of steps. Each keeps its own mark of skipped updates."""
+    steps = _equalize_leaf(as_steps(count), sizes, dimensions)
+    return jnp.where(count < 0, ~steps, steps)
 
 
 def _equalize_leaf(leaf: jax.Array, sizes: tuple[int, ...], dimensions: tuple[int, ...]) -> jax.Array:

@@ -255,8 +255,9 @@ def mixed_only(name, readings, tree):
         return algorithm.update(jax.tree.map(jnp.ones_like, params), state, params, t)
 
     model = jax.jit(jax.vmap(algorithm.model, axis_name="worker"))
-    run = cj.per_worker(step, WORKERS, replicated=(1,))
     both, read = (jax.tree.map(jnp.asarray, tree), state), []
+    # Compiled ahead, because a first call would refuse workers of AllReduce that disagree.
+    run = cj.per_worker(step, WORKERS, replicated=(1,)).lower(both, np.int32(0)).compile()
     for t in range(max(readings)):
         both = run(both, np.int32(t))
         if t + 1 in readings:
@@ -270,7 +271,6 @@ def workers_apart():
 
 
 @every_algorithm
-@pytest.mark.filterwarnings("ignore:AllReduce keeps workers as far apart")  # which this test shows
 def test_mean_or_mass_is_preserved_and_workers_agree_after_a_while_at_learning_rate_zero(name):
     tree = workers_apart()
     (early, _), (after, model) = mixed_only(name, (10, 40), tree)

@@ -217,7 +217,6 @@ def test_a_period_has_no_conditional_and_is_its_single_steps():
 
 
 @pytest.mark.parametrize("wire", [None, "int2"])
-@pytest.mark.filterwarnings("ignore:the parameters were replaced")
 def test_without_norms_a_worker_that_is_not_finite_counts_as_unchanged_and_takes_the_others_step(wire):
     algorithm = cj.diloco(optax.sgd(RATE), every=EVERY, wire=wire, refuse_outliers=False)
     step, target = cj.per_worker(step_of(algorithm), 4, ["t"], donate=False), targets(4)
@@ -278,7 +277,7 @@ def test_workers_that_begin_apart_are_named():
     algorithm = cj.diloco(optax.sgd(RATE), every=EVERY)
     params = jnp.arange(4.0)
     step = cj.per_worker(lambda params, state: algorithm.update(params, state, params, 1), 4)
-    with pytest.warns(UserWarning, match="as does `diloco`, and .* differs between workers 0 and 1"):
+    with pytest.raises(ValueError, match=r"as does `diloco`, and .* differs between workers 0 and 1"):
         step(params, jax.vmap(algorithm.init)(params))
 
 
@@ -287,7 +286,7 @@ def test_mistakes_name_their_argument():
         cj.diloco(optax.sgd(RATE), wire="int3")
     with pytest.raises(ValueError, match="`error_decay` must be from 0 to 1, got 2"):
         cj.diloco(optax.sgd(RATE), error_decay=2)
-    with pytest.warns(UserWarning, match=r"`error_decay` must be at most 0.95 with the wire int2, got 0.99"):
-        cj.diloco(optax.sgd(RATE), error_decay=0.99)
+    with pytest.raises(ValueError, match=r"`error_decay` must be at most 0.95 with the wire int2, got 0.99"):
+        states(cj.diloco(optax.sgd(RATE), error_decay=0.99), 4, targets(4), 1)
     with pytest.raises(ValueError, match="`outer_optimizer` must take the same step on all workers"):
         cj.diloco(optax.sgd(RATE), optax.noisy_sgd(0.1, key=0)).init(jnp.zeros(3))

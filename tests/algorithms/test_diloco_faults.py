@@ -65,6 +65,37 @@ def test_workers_of_several_devices_need_no_specs_for_whole_leaves(stream, wire,
     assert np.all(np.asarray(optax.tree.get(state, "total_refused")) >= 1)
 
 
+@both_forms
+@pytest.mark.parametrize(("num_workers", "noise", "size"), [(4, 0.05, 1.0), (8, 0.0, 2.0)])
+def test_what_one_worker_learns_after_all_have_converged_enters_the_model(stream, num_workers, noise, size):
+    rng = np.random.default_rng(0)
+    weights = np.float32(rng.normal(size=40) * np.repeat([1, size], 20))
+    targets = np.float32(weights + noise * rng.normal(size=(num_workers, 900, 40)))
+    targets[:, :300, 20:] = targets[1:, :, 20:] = np.nan
+    algorithm = cj.diloco(optax.sgd(0.1), COUNTING, stream=stream)
+    train = trainer_of(algorithm, lambda params, data, t: to_target(params, data[t], t), num_workers, 900)
+    _, state = train(jnp.zeros(40), targets)
+    assert np.linalg.norm(state.slow[0] - weights) < 0.02 * np.linalg.norm(weights)
+
+
+@both_forms
+@pytest.mark.parametrize("spike", [1.0, 3.0, 30.0, 1e6])
+def test_a_spike_of_any_size_hardly_moves_the_shared_weights(stream, spike):
+    rng = np.random.default_rng(0)
+    targets = np.float32(1 + 0.003 * rng.normal(size=(4, 300, 40)))
+    targets[2, 215] += 10 * spike  # moves that worker by `spike` times the weights
+    algorithm = cj.diloco(optax.sgd(0.1), stream=stream)
+
+    def train(targets):
+        def step(carry, t):
+            params, state = algorithm.update(carry[0] - targets[t], carry[1], carry[0], t)
+            return (params, state), jnp.linalg.norm(state.slow - 1) / 40**0.5
+
+        return jax.lax.scan(step, (jnp.ones(40), algorithm.init(jnp.ones(40))), jnp.arange(300))[1]
+
+    assert cj.per_worker(train, 4, donate=False)(targets).max() < 0.02
+
+
 def mlp_loss(params, x, y):
     return jnp.square(jnp.tanh(x @ params[0]) @ params[1] - y).mean()
 
@@ -206,8 +237,8 @@ def test_messages_need_no_collective_and_an_owner_takes_any_number_of_them():
 
     @jax.jit
     def mean_of(received, owner):
-        is_accepted = changes.accept_by_norm(changes.read_norms(received), jnp.float32(1))
-        return changes.encode_row(codec, changes.average_changes(codec, received, owner, is_accepted), owner)[0]
+        scales = changes.scale_by_norm(changes.read_norms(received), jnp.float32(1))
+        return changes.encode_row(codec, changes.average_changes(codec, received, owner, scales), owner)[0]
 
     means = jnp.stack([mean_of(jnp.asarray(sent[:, owner]), owner) for owner in range(2)])
     np.testing.assert_allclose(codec.to_leaves(changes.decode_mean(codec, means))[0], values[::2].mean(0), atol=0.03)

@@ -16,8 +16,6 @@ RNG = np.random.default_rng(1)
 WEIGHTS = np.float32(RNG.normal(size=40) / 6)
 INPUTS = np.float32(RNG.normal(size=(8, 410, 16, 40)))  # a blocking run ends between two outer steps
 LABELS = np.float32(INPUTS @ WEIGHTS + 0.03 * RNG.normal(size=INPUTS.shape[:-1]))
-# In a loop inside one call, the guard takes the norms that decide on refusals for a way from the data into φ.
-in_one_call = pytest.mark.filterwarnings("ignore:AllReduce keeps workers as far apart")
 may_leave_out = pytest.mark.filterwarnings("ignore:the final model leaves out")
 
 
@@ -68,7 +66,6 @@ LAYOUTS = {
     ("layout", "bad", "delay"),
     [("simulated", 1e30, 2), ("shared devices", np.nan, 0), ("groups", np.inf, 1), ("sharded", 1e30, 2)],
 )
-@pytest.mark.filterwarnings("ignore:the parameters were replaced")
 def test_a_worker_that_blows_up_is_refused_once_and_does_not_enter_the_final_model(layout, bad, delay):
     workers, axis, specs = LAYOUTS[layout]()
     size = 2 if layout == "groups" else 1
@@ -128,7 +125,6 @@ def test_a_module_of_equinox_keeps_its_functions_and_explicit_axes_are_taken():
 @pytest.mark.parametrize(
     ("stream", "outer_optimizer", "num_workers"), [(True, None, 4), (False, None, 32), (False, optax.sgd(1.0), 4)]
 )
-@in_one_call
 def test_a_worker_that_alone_has_much_to_learn_counts(stream, outer_optimizer, num_workers):
     targets = np.float32(1 + 1e-3 * np.random.default_rng(0).normal(size=(num_workers, 40)))
     targets[0] -= 2
@@ -154,20 +150,20 @@ def test_two_new_classes_of_one_worker_are_learned_by_a_pretrained_model(stream,
     assert np.mean((inputs[0] @ model).argmax(-1) == labels[0]) > 0.98
 
 
-@in_one_call
-def test_a_leap_in_mid_run_is_reported_also_after_an_outer_step_and_one_setting_lets_it_count():
+def test_a_leap_in_mid_run_counts_unless_it_dwarfs_the_weights_and_then_one_setting_lets_it():
     targets = np.float32(1 + 1e-3 * np.random.default_rng(0).normal(size=(4, 40)))
 
-    def gradient(params, target, t):
-        return params - target + 2 * ((jax.lax.axis_index("worker") == 0) & (t >= 400))
+    def train(num_steps, leap, **options):
+        def gradient(params, target, t):
+            return params - target + leap * ((jax.lax.axis_index("worker") == 0) & (t >= 400))
 
-    def train(num_steps, **options):
         algorithm = cj.diloco(optax.sgd(0.02), COUNTING, wire=None, **options)
         return trainer_of(algorithm, gradient, 4, num_steps)(jnp.ones(40), targets)
 
+    np.testing.assert_allclose(cj.final_model(*train(800, 2)), 0.5, atol=0.01)
     with pytest.warns(UserWarning, match=r"leaves out 3 earlier changes, .*`refuse_outliers=False`"):
-        np.testing.assert_allclose(cj.final_model(*train(460)), 1, atol=0.01)
-    np.testing.assert_allclose(cj.final_model(*train(410, refuse_outliers=False)), 1 - (1 - 0.98**10) / 2, atol=0.01)
+        np.testing.assert_allclose(cj.final_model(*train(460, 20)), 1, atol=0.01)
+    np.testing.assert_allclose(cj.final_model(*train(410, 20, refuse_outliers=False)), 5 * 0.98**10 - 4, atol=0.01)
 
 
 def test_a_worker_that_cannot_be_told_from_a_broken_one_counts_and_is_named():

@@ -91,15 +91,15 @@ def test_weights_are_loaded_inside_a_map_with_another_name_for_the_workers():
         np.testing.assert_array_equal(weights["w"], [LOADED] * WORKERS)
 
 
-def test_master_weights_and_a_second_algorithm_are_warned_of():
+def test_master_weights_and_a_second_algorithm_are_refused():
     masters, weights = {"w": jnp.ones(2)}, {"w": np.full(2, 5.0)}
     algorithm = cj.diloco(optax.adam(0.1))
     with_masters = cj.as_optax(cj.Algorithm(lambda x: (x, algorithm.init(x)), algorithm.update))
     params, state = cj.copies(({"w": jnp.ones(2, jnp.bfloat16)}, with_masters.init(masters)), 2)
-    with pytest.warns(UserWarning, match="'algorithm/0/w' of `state` may be a master copy of 'w'"):
+    with pytest.raises(ValueError, match="'algorithm/0/w' of `state` may be a master copy of 'w'"):
         cj.load_weights(params, state, weights)
-    masters, inner = cj.load_weights(*state.algorithm, weights)  # as the warning advises
+    masters, inner = cj.load_weights(*state.algorithm, weights)  # as the error advises
     np.testing.assert_array_equal([masters["w"], inner.slow["w"]], 5)
     cj.load_weights(params, inner, weights)  # Adam's wider moments are no master weights
-    with pytest.warns(UserWarning, match="one algorithm for leaf 'w', got 2"):
+    with pytest.raises(ValueError, match="one algorithm for leaf 'w', got 2"):
         cj.load_weights(masters, {"generator": inner, "critic": inner}, weights)

@@ -206,8 +206,8 @@ def test_no_rate_is_derived_from_another_tree_than_that_of_the_roles(params, rol
         cj.muon_defaults(params, roles, 1000)
 
 
-def test_the_state_of_all_workers_at_once_warns():
-    with pytest.warns(UserWarning, match="with a leading axis of workers"):
+def test_the_state_of_all_workers_at_once_is_refused():
+    with pytest.raises(ValueError, match="with a leading axis of workers"):
         jax.eval_shape(cj.muon(0.1, WIDE_ROLES).init, cj.abstract_copies(WIDE, 8))
 
 

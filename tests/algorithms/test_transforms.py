@@ -108,10 +108,16 @@ def test_outside_a_step_of_workers_the_error_says_what_to_do(tx):
         jax.jit(tx.update)(PARAMS, tx.init(PARAMS), PARAMS)
 
 
-def test_plain_adam_is_warned_of_but_not_the_adam_inside_muon():
-    with pytest.warns(UserWarning, match="plain Adam.*crossover_adamw"):
-        cj.with_crossover(optax.chain(optax.clip(1.0), optax.adamw(0.1))).init(PARAMS)
-    cj.with_crossover(optax.contrib.muon(0.1)).init(PARAMS)  # a warning would be an error
+@pytest.mark.parametrize(
+    "name", ["adamw", "rmsprop", "lamb", "adagrad", "adabelief", "adadelta", "adafactor", "adan", "lion", "yogi"]
+)
+def test_an_adaptive_optimizer_is_refused_also_beside_a_momentum(name):
+    with pytest.raises(ValueError, match=r"too short.*crossover_adamw"):
+        cj.with_crossover(optax.chain(optax.clip(1.0), getattr(optax, name)(0.1), optax.trace(0.9))).init(PARAMS)
+
+
+def test_the_adam_inside_muon_is_accepted():
+    cj.with_crossover(optax.contrib.muon(0.1)).init(PARAMS)
 
 
 @pytest.mark.parametrize("how", ["leaves", "partition"])

@@ -123,8 +123,8 @@ def trace(tx, n=N):
     ],
     ids=["schedule", "scale", "apply_every", "ema", "trace", "clip", "plateau"],
 )
-def test_updates_that_are_scaled_or_held_back_behind_the_call_are_warned_of(wrapper):
-    with pytest.warns(UserWarning, match="scales or holds back.*inside `with_crossover`"):
+def test_updates_that_are_scaled_or_held_back_behind_the_call_are_refused(wrapper):
+    with pytest.raises(ValueError, match=r"scales or holds back.*inside `with_crossover`"):
         trace(behind(wrapper)[0])
 
 
@@ -137,12 +137,30 @@ def test_what_was_right_stays_silent():
     trace(optax.chain(cj.as_optax(cj.allreduce_sgd(optax.adam(RATE))), optax.scale(0.5)))
 
 
-def test_a_bound_inside_the_call_is_warned_of_unless_blocking_gossip_keeps_it():
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_bound_inside_the_call_is_refused(overlap):
     bounded = optax.chain(optax.sgd(RATE), optax.masked(optax.keep_params_nonnegative(), {"w": True}))
-    with pytest.warns(UserWarning, match="keep_params_nonnegative.*put it last"):
-        cj.with_crossover(bounded)
-    found, expected = (train(cj.with_crossover(bounded, overlap=False, rank=rank), 8)[0][0]["w"] for rank in (None, 0))
-    np.testing.assert_array_equal(found, expected)
+    with pytest.raises(ValueError, match=r"keep_params_nonnegative.*put it last"):
+        cj.with_crossover(bounded, overlap=overlap)
+
+
+def lamb(adam):
+    return optax.chain(adam, optax.scale_by_trust_ratio(), optax.scale_by_learning_rate(RATE / 2))
+
+
+REPLACEMENTS = {  # the plain loop's optimizer, and what the refusal of `with_crossover` advises for it
+    "rmsprop": (optax.rmsprop(RATE / 4), cj.crossover_adamw(RATE / 4, b1=0, b2=0.9, weight_decay=0)),
+    "lamb": (lamb(optax.scale_by_adam()), cj.with_crossover(lamb(cj.scale_by_gossip_adam(N, b2=0.999)))),
+    "adagrad": (optax.adagrad(RATE), cj.as_optax(cj.allreduce_sgd(optax.adagrad(RATE)))),
+    "lion": (optax.lion(RATE / 4), cj.as_optax(cj.crossover_sgd(optax.lion(RATE / 3), N))),
+}
+
+
+@pytest.mark.parametrize("name", REPLACEMENTS)
+def test_the_replacement_of_an_adaptive_optimizer_ends_as_the_plain_loop(name):
+    weights = (train(tx, n)[1][-1] for tx, n in zip(REPLACEMENTS[name], (None, N), strict=True))
+    expected, found = (float(loss({"w": w}, X.reshape(-1, 12), Y.reshape(-1, 6))) for w in weights)
+    assert found < 1.03 * expected
 
 
 SCHEDULES = {
@@ -191,7 +209,7 @@ def test_a_bound_is_found_beside_unbound_variables_and_containers_that_hold_them
 
     a_deleted = None
     del a_deleted
-    with pytest.warns(UserWarning, match="keep_params_nonnegative"):
+    with pytest.raises(ValueError, match="keep_params_nonnegative"):
         cj.with_crossover(optax.GradientTransformation(bound.init, update))
 
 
@@ -248,7 +266,7 @@ def test_train_state_and_nnx_optimizer_go_on_from_adamw():
 def test_wrong_ways_to_go_on_from_adamw_name_the_right_one():
     schedule, (params, stored), _ = train_with_adamw()
     state = cj.crossover_adamw(schedule).init(params)
-    with pytest.warns(UserWarning, match="load_adamw_state"):
+    with pytest.raises(ValueError, match="load_adamw_state"):
         optax.tree.set(state, mu=stored[0].mu, nu=stored[0].nu, count=stored[0].count)
     with pytest.raises(ValueError, match="call `copies` afterwards"):
         cj.load_adamw_state(cj.copies(state, 2), stored)

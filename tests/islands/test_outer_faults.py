@@ -326,19 +326,17 @@ def test_a_site_that_joins_a_run_that_has_converged_is_no_outlier(share):
     assert slope(run(scene())) == pytest.approx(2 * share - 1, abs=0.05)
 
 
-@pytest.mark.parametrize(("names", "converged_seconds"), [("ab", 0), ("abcd", 0), ("ab", 12)])
+@pytest.mark.parametrize(("names", "converged_seconds"), [("ab", 0), ("abcd", 0), ("ab", 12), ("abcd", 12)])
 def test_a_site_with_something_new_for_a_pretrained_model_counts(names, converged_seconds):
-    """If its data change in mid-run, it cannot be told from a broken one, and must turn refusals off."""
-
     async def scene():
-        islands = defaults(names, algorithm=Diloco(refuse_outliers=not converged_seconds))
+        islands = defaults(names)
         islands.first = {"w": np.ones(40, np.float32)}
         await islands.gather(names, **{name: {"target": 1.0, "seconds": 0.1, "noise": 1e-3} for name in names})
         for trainer in islands.trainers.values():
             trainer.start()
         await asyncio.sleep(converged_seconds)
         islands["b"].target = -1.0
-        await asyncio.sleep(15)
+        await asyncio.sleep(20 if converged_seconds else 15)  # a sudden change counts after two periods
         return (await islands.finish())[0].params
 
     assert slope(run(scene())) == pytest.approx(1 - 2 / len(names), abs=0.1)

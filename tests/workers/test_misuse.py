@@ -668,8 +668,8 @@ OF_ANOTHER_KIND = {
     "cj.diloco(0.1)": "`inner` must be one of optax, as `optax.adam(1e-3)`, got float.",
     "cj.diloco(adam, 8)": "`outer_optimizer` must be one of optax or None, got 8: leave out the number of workers, or",
     "cj.diloco(adam, cj.crossover(8))": "`outer_optimizer` must be one of optax, as `optax.adam(1e-3)`, got Mix.",
-    "cj.diloco(adam, stream=1)": "`stream` should be True or False, got 1, which counts as True: each step sends one",
-    "cj.diloco(adam, stream=4)": "`stream` should be True or False, got 4, which counts as True",
+    "cj.diloco(adam, stream=1)": "`stream` must be True or False, got 1: with True, each step sends one",
+    "cj.diloco(adam, stream=4)": "`stream` must be True or False, got 4",
     "cj.local_sgd(adam, 0)": "`local_steps` must be at least 1, got 0.",
     "cj.muon(0.1, {'w': np.ones((4, 4))})": "`roles` must be what `weight_roles(loss, params, batch)` gives, got dict.",
     "cj.muon_defaults({'w': cj.Role('head')}, {'w': np.ones(4)}, 9)": "`roles` must be what `weight_roles(loss, params",
@@ -710,17 +710,16 @@ def test_an_argument_of_another_kind_is_named():
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: cj.crossover(8, stream=True), "`stream` should be a number, got True, .* does not stream"),
-        (lambda: cj.crossover_sgd(optax.sgd(1.0), 8, stream=True), "`stream` should be a number, got True"),
-        (lambda: cj.local_sgd(optax.sgd(1.0), True), "`local_steps` should be a number, got True, which counts as 1"),
-        (lambda: cj.diloco(optax.sgd(1.0), delay=True), "`delay` should be a number, got True"),
-        (lambda: cj.topology.stream(4, 4, True), "`every` should be a number, got True"),
+        (lambda: cj.crossover(8, stream=True), "`stream` must be a number, got True: `stream=4`"),
+        (lambda: cj.crossover_sgd(optax.sgd(1.0), 8, stream=True), "`stream` must be a number, got True"),
+        (lambda: cj.local_sgd(optax.sgd(1.0), True), "`local_steps` must be a number, got True"),
+        (lambda: cj.diloco(optax.sgd(1.0), delay=True), "`delay` must be a number, got True"),
+        (lambda: cj.topology.stream(4, 4, True), "`every` must be a number, got True"),
     ],
 )
-def test_true_for_a_number_warns_once(call, message):
-    with pytest.warns(UserWarning, match=message) as caught:
+def test_true_for_a_number_is_refused(call, message):
+    with pytest.raises(ValueError, match=message):
         call()
-    assert len(caught) == 1
 
 
 def test_an_exchange_for_another_number_of_workers_says_which_number_to_pass():

@@ -45,11 +45,10 @@ def test_allreduce_names_different_weights_and_nothing_else_that_differs(step, p
     state = cj.copies(init(jax.random.key(0)), workers) | {"mean": X[:, 0]}
     cj.check_copies(cj.per_worker(step, workers, "key", donate=False)(state, X, jax.random.key(1))["params"])
     state["params"] = {"w": np.float32([[0] * 3, [0] * 3, [1] * 3, [0] * 3])}
-    with pytest.warns(
-        UserWarning, match="leaf 'params/w' of argument 'state' differs between workers 0 and 2"
-    ) as caught:
+    with pytest.raises(ValueError, match="leaf 'params/w' of argument 'state' differs between workers 0 and 2"):
         cj.per_worker(step, workers, "key", donate=False)(state, X, key=jax.random.key(1))
-    assert caught[0].filename == __file__
+    state = cj.copies(cj.mean_over_workers(state), workers)  # as the error advises
+    cj.check_copies(cj.per_worker(step, workers, "key", donate=False)(state, X, jax.random.key(1))["params"])
 
 
 @pytest.mark.parametrize(
@@ -60,8 +59,8 @@ def test_allreduce_names_weights_that_each_worker_draws(key_of):
         return in_a_scan(init(key_of(key)), x, key)["params"]
 
     run = cj.per_worker(train, WORKERS, "key", static="key_of", donate=False)
-    with pytest.warns(UserWarning, match="draws its parameters from a key or an index that differs"):
-        assert cj.consensus_distance(run(X, jax.random.key(0), key_of)) > 0.1
+    with pytest.raises(ValueError, match="draws its parameters from a key or an index that differs"):
+        run(X, jax.random.key(0), key_of)
     cj.check_copies(run(X, jax.random.key(0), lambda key: jax.random.key(0)))
 
 

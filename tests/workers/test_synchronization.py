@@ -225,8 +225,11 @@ def test_a_worker_that_is_reset_while_it_is_not_finite_spoils_nobody(how):
     state = by_steps(tx, first_state(tx))
     state = jnp.where(ONE[:, None], jnp.nan, state[0]), state[1]
     if how == "between steps":
-        with pytest.warns(UserWarning, match="differs between workers 0 and 1"):  # as a new step's first state
-            state = by_steps(tx, jax.vmap(reset)(state))
+        run = cj.per_worker(step_of(tx), WORKERS)
+        run(first_state(tx), TARGETS)  # a step refuses workers that differ at its first call
+        state = jax.vmap(reset)(state)
+        for _ in range(EVERY):
+            state = run(state, TARGETS)
     else:
         run = cj.per_worker(lambda s, x, flag: step_of(tx)(undone(flag, reset(s), s), x), WORKERS)
         for t in range(EVERY):

@@ -16,6 +16,7 @@ from crossover_jax.islands.outer.ledger import round_for_header
 from crossover_jax.islands.protocol.heads import MIN_WEIGHT
 
 HISTORY_PERIODS = 5  # periods; a shorter history would take the small norms of a warm-up as the baseline
+LASTING_PERIODS = 2  # a rise that lasts so long comes from new data, unless it is far above the weights' norm
 
 
 class Report(NamedTuple):
@@ -49,6 +50,7 @@ class Norms:
         self._change_squares = np.zeros(every)  # of each segment's last change
         self._slow_squares = np.zeros(every)
         self._slow_norm = 0.0
+        self._num_raised = 0  # for how many segments in a row the norm has been far above the baseline
         self.usual: float | None = None  # the baseline: the largest norm in the history, without its last period
         self._usual_scale: float | None = None  # the oldest gradient scale in the history
         self._accepted: collections.deque[_Accepted] = collections.deque(maxlen=HISTORY_PERIODS * every)
@@ -60,6 +62,8 @@ class Norms:
         if slow_square is not None:
             self._slow_squares[segment] = slow_square
             self._slow_norm = math.sqrt(self._slow_squares.sum())
+        is_raised = MAX_NORM_GROWTH * (self.usual or 0.0) < self.norm <= MAX_NORM_GROWTH * self._slow_norm
+        self._num_raised = self._num_raised + 1 if is_raised else 0
 
     def accept(self, median: float, scale: float | None) -> None:
         """Add the norm of an accepted pseudo-gradient to the history.
@@ -96,6 +100,8 @@ class Norms:
             bound = MAX_NORM_GROWTH * self.usual
         else:
             bound = LEAST_RATIO * max(self.peak, self.usual)
+        if self._num_raised > LASTING_PERIODS * len(self._change_squares):  # a spike would have ended with its reset
+            bound = max(bound, MAX_NORM_GROWTH * self._slow_norm)
         is_unusual = self._refuses and norm > max(bound, HARMLESS_SHARE * self._slow_norm)
         return Report(round_for_header(weight), round_for_header(min(norm, 1e18)), is_unusual)
 

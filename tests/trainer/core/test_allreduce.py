@@ -29,10 +29,10 @@ def test_in_bfloat16_all_workers_take_the_rounded_mean_or_none_steps(is_simulate
 
 
 def round_to_int8(x):
-    """Round the last axis in blocks of 256 values, which have one scale each."""
-    blocks = x.reshape(*x.shape[:-1], -1, 256)
-    scale = np.abs(blocks).max(-1, keepdims=True) / np.float32(127)
-    return (np.round(blocks / scale) * scale).reshape(x.shape)
+    """Round fourth roots along the last axis in blocks of 256 values, which have one scale each."""
+    blocks = np.sqrt(np.sqrt(np.abs(x))).reshape(*x.shape[:-1], -1, 256)
+    scale = blocks.max(-1, keepdims=True) / np.float32(127)
+    return np.sign(x) * (np.round(blocks / scale) * scale).reshape(x.shape) ** 4
 
 
 @pytest.mark.each_value_once
