@@ -27,7 +27,7 @@ from crossover_jax.algorithms.optimizers import (
 )
 from crossover_jax.algorithms.references import check_reference_dtype, make_reference, mix_weight_deltas
 from crossover_jax.backends.gpus import add_barrier, beside_gradient
-from crossover_jax.exchange.intervals import Step, apply_every
+from crossover_jax.exchange.intervals import Step, apply_every, is_in_period
 from crossover_jax.exchange.mixing import AnyMix, as_mix, chain
 from crossover_jax.exchange.packing import Leaves, select_sent_leaves
 
@@ -87,7 +87,8 @@ def outer(
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
       shapes. `state.slow` is φ, with the shapes of the leaves that are sent.
 
-    Step 0 takes φ from the parameters that it gets. Later, put new weights into the state by `load_weights`.
+    Step 0 takes φ from the parameters that it gets. Later, and with `overlap` inside a `period`, put new weights into
+    the state by `load_weights`.
     If an outer step is not finite, the worker skips it and continues from φ. Raises `ValueError` for `every` below 1
     and if `inner` is push-sum; `init` raises it if `mix` sends no leaf.
     Reference: Douillard et al., DiLoCo, arXiv:2311.08105, Algorithm 1.
@@ -144,7 +145,8 @@ def outer(
         return fast, slow, _keep_unsent_momenta(is_unsent, state, new_state), reference
 
     def update(grads, state, params, step, **extra):
-        if has_marks:  # the trainer's loop replaces no parameters
+        # The trainer's loop replaces no parameters. A `period` sends φ before its loop, which so must not write to it.
+        if has_marks and not (overlap and is_in_period(step)):
             state = state._replace(slow=begin_from(select_sent_leaves(params, mix.leaves), state.slow, step))
         params, stepped = inner_algorithm.update(grads, state.inner, params, step, **extra)
         carried = (

@@ -4,7 +4,7 @@ import contextlib
 import functools
 import math
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import jax
@@ -57,14 +57,27 @@ def put_equal(x: Any, sharding: Any, name: str) -> jax.Array:
         return jax.random.wrap_key_data(put_equal(jax.random.key_data(x), sharding, name), impl=jax.random.key_impl(x))
     with without_set_mesh(), jax.transfer_guard("allow"):  # these transfers are intended
         x = np.asarray(x)
-        if len({device.process_index for device in sharding.device_set}) == jax.process_count():
-            found = multihost_utils.process_allgather(np.uint32(zlib.crc32(np.ravel(x).view(np.uint8).data)))
-            if other := (found != found[0]).argmax():
-                raise ValueError(
-                    f"leaf {name!r} must be equal on all processes, but process {other} has other values than process "
-                    "0: make it from the same seed or file in all of them."
-                )
+        if other := first_process_that_differs([x], sharding.device_set):
+            raise ValueError(
+                f"leaf {name!r} must be equal on all processes, but process {other} has other values than process 0: "
+                "make it from the same seed or file in all of them."
+            )
         return jax.make_array_from_callback(x.shape, sharding, x.__getitem__)
+
+
+def first_process_that_differs(arrays: Iterable[Any], devices: Iterable[jax.Device]) -> int:
+    """Return the first process whose arrays have another checksum than those of process 0, or else 0.
+
+    All processes must call this. So nothing is compared unless each of them has one of the `devices`.
+    """
+    if len({device.process_index for device in devices}) < jax.process_count():
+        return 0
+    with without_set_mesh(), jax.transfer_guard("allow"):
+        checksum = 0
+        for x in arrays:
+            checksum = zlib.crc32(np.ravel(np.asarray(x)).view(np.uint8).data, checksum)
+        found = multihost_utils.process_allgather(np.uint32(checksum))
+    return int((found != found[0]).argmax())
 
 
 def broadcast_like(value: Any, like: Any, name: str = "") -> jax.Array:

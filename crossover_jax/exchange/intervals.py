@@ -32,6 +32,11 @@ def tracing_at(position: PeriodPosition) -> contextlib.AbstractContextManager[No
     return set_temporarily(_POSITION, position)
 
 
+def is_in_period(step: Step) -> bool:
+    """Return whether this is a step that `period` is tracing."""
+    return (position := _POSITION.get()) is not None and step is position.step
+
+
 def is_due(step: Step, every: int) -> bool | None:
     """Return whether `step` is the last of an interval of `every` steps, or None if that is unknown while tracing."""
     if isinstance(step, int | np.integer):

@@ -8,7 +8,6 @@ differ only in sharding.
 
 import math
 import re
-import zlib
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -22,8 +21,8 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax._base.axes import is_simulated
 from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leaves import PyTree, is_key, unwrap_static_leaves, wrap_static_leaves
+from crossover_jax.backends.placement import first_process_that_differs
 from crossover_jax.workers.arguments import Place
-from crossover_jax.workers.consensus import workers_that_differ
 
 Step = Callable[[PyTree, PyTree], PyTree]  # (per-worker arguments by position or name, replicated arguments) -> results
 SHARDING_ERROR_PATTERN = re.compile(r"[Ss]harding|Spec|Auto|Explicit|mesh")  # JAX exports no class for these errors
@@ -55,15 +54,12 @@ def check_same_batches(batches: Mapping[Place, PyTree], mesh: Mesh | None) -> No
         return isinstance(x, np.ndarray) or (is_on_devices and x.is_fully_addressable and not is_key(x))
 
     for name, batch in sorted(batches.items(), key=lambda item: str(item[0])):
-        if not (leaves := list(filter(is_local, jax.tree.leaves(batch)))):
-            continue
-        own = np.array([zlib.crc32(b"".join(np.asarray(x).tobytes() for x in leaves))], np.uint32)
-        sharding = NamedSharding(mesh, P(mesh.axis_names))
-        if workers_that_differ([jax.make_array_from_callback((mesh.size,), sharding, lambda _, own=own: own)])[0]:
+        leaves = list(filter(is_local, jax.tree.leaves(batch)))
+        if leaves and first_process_that_differs(leaves, mesh.devices.flat):
             raise ValueError(
                 f"argument {name!r} of `split` must be the same global batch on all processes, got batches that "
-                "differ, of which each process would train only a part: with one loader per process, pass "
-                "`from_local(batch, workers)`, and leave the argument out of `split`."
+                "differ, of which each process would train only a part: with one loader per process, leave it out of "
+                "`split`, and pass `from_local(batch, workers)` of arrays `[this process's workers, per worker, ...]`."
             )
 
 

@@ -78,7 +78,12 @@ assert all(bool((odd_copy[name] == x).all()) for name, x in odd.items() if name 
 assert_equal(jax.random.key_data(odd_copy["key"]), jax.random.key_data(odd["key"]))
 params["w5"][-1, -1] += process == "2"
 refusals = [refusal(lambda: cj.copies(params, mesh, specs=spec)), refusal(lambda: cj.load_weights(apart, (), params))]
-pathlib.Path(folder, process).write_text(json.dumps({"costs": costs, "refusals": refusals}))
+
+rows, total = np.arange(8.0) + 8 * int(process), lambda rows: jax.lax.psum(rows.sum(), "worker")
+own_batch = refusal(lambda: cj.per_worker(total, mesh, split="rows", donate=False)(rows))
+assert_equal(cj.per_worker(total, mesh, donate=False)(cj.from_local(rows[None], mesh)), [sum(range(32))] * 4)
+assert_equal(cj.per_worker(total, mesh, split="rows", donate=False)(np.arange(32.0)), [sum(range(32))] * 4)
+pathlib.Path(folder, process).write_text(json.dumps({"costs": costs, "refusals": refusals, "own batch": own_batch}))
 """
 # In models: what a worker must send, and what its devices must add to their memory. An all-reduce sends 2 · 3/4.
 NEEDS = {
@@ -125,3 +130,8 @@ def test_a_call_sends_and_holds_what_its_job_needs(reports, call):
 def test_processes_whose_values_differ_in_one_number_are_all_refused(reports):
     for message in [message for report in reports for message in report["refusals"]]:
         assert "'w5' must be equal on all processes, but process 2" in message
+
+
+def test_processes_that_split_batches_of_their_own_are_all_refused(reports):
+    for report in reports:
+        assert "'rows' of `split` must be the same global batch on all processes" in report["own batch"]

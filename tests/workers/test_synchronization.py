@@ -167,6 +167,7 @@ def test_nothing_runs_beside_a_step_that_gets_what_it_returned(monkeypatch):
     state, targets = first_state(tx), jnp.asarray(TARGETS)
     with jax.transfer_guard("disallow"):
         state = step(state, targets)
+    state = step(state, targets)  # this call compares the φ that step 0 has taken from the parameters
     for name in ("synchronization.jit_with_sharding_like", "consensus._first_that_differs"):
         monkeypatch.delattr(f"crossover_jax.workers.{name}")
     state = step(step(state, targets), targets)
