@@ -6,7 +6,7 @@ Their implementations are elsewhere, and are imported only when they run.
 from collections.abc import Sequence
 
 from crossover_jax.commands.declaration import Command, Flag, path, switch
-from crossover_jax.commands.training import TRUST_CODE
+from crossover_jax.commands.training import ALLOW_CONFIG_CHANGE, TRUST_CODE
 
 LAUNCH = Command(
     "launch",
@@ -63,6 +63,7 @@ LAUNCH_FILES = Command(
 BATCH_NORM = ("recalibrate", "average")
 EVALUATE = ("auto", "yes", "no")
 EXPORT_DTYPES = ("float32", "bfloat16", "float16")
+ALLOW_CHANGE = ALLOW_CONFIG_CHANGE._replace(help="accept a changed `task` or `tokenizer`")
 RUN_INPUTS = (
     Flag("--data_dir", "DIR", "where the data are (default: as in the run)", path),
     Flag("--base", "MODEL", "where the model that the run began from is (default: as in the run)", path),
@@ -82,7 +83,7 @@ EVAL = Command(
         Flag("--eval_data", "PATH", "other files, for a run on --data", path),
         Flag("--step", "N|best|last", "which checkpoint of a run", default="last"),
         Flag("--workers", "mean|I", "a run's averaged model, or that of worker I", default="mean"),
-        Flag("--allow_config_change", "data", "score the run's data even if they have changed", choices=("data",)),
+        ALLOW_CHANGE._replace(help="score even if the run's `data`, `task` or `tokenizer` has changed"),
         *RUN_INPUTS,
     ),
     ("runs/first", "runs/first --step=best --split=train", "models/first"),
@@ -113,6 +114,7 @@ EXPORT = Command(
         ),
         Flag("--examples", "N", "training examples for recalibration", int, 8192),
         *RUN_INPUTS,
+        ALLOW_CHANGE._replace(is_rare=True),
         Flag("--roster", "ROSTER", "export the mean of these running islands; WORKDIR is that of one", path),
         Flag("--keys", "DIR", "with --roster: the keys that `crossover-jax islands keys` made", path),
         switch("--plain_text", "with --roster: the islands use no TLS"),
@@ -150,6 +152,7 @@ GENERATE = Command(
         ),
         Flag("--ignore", "NAME,...", "unknown fields of config.json that change nothing", default=""),
         TRUST_CODE,
+        ALLOW_CHANGE._replace(is_rare=True),
     ),
     ('models/first --prompt="What is gossip?"', 'runs/first --prompt="Gossip is" --raw --temperature=0.8 --seed=1'),
 )

@@ -22,7 +22,7 @@ from crossover_jax.trainer.checkpoints.averaging import Model
 from crossover_jax.trainer.checkpoints.model import open_stored_models, read_at_step
 from crossover_jax.trainer.configs.config import as_stored, recording_reads
 from crossover_jax.trainer.data.asked_splits import is_training_split
-from crossover_jax.trainer.export import add_run_data, exit_on_user_error, parse_worker, warn_of_island_model
+from crossover_jax.trainer.export import add_run_data, exit_on_user_error, is_own_model_of_island, parse_worker
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.files.record import Record
@@ -55,7 +55,8 @@ def _score_checkpoint(root: RunPath, args: argparse.Namespace, step: int) -> dic
     """Evaluate the model in a run's checkpoint, and return the lines of the results table."""
     record = checkpoints.load_record(root, step)
     worker = parse_worker(args.workers, record)
-    warn_of_island_model(record)
+    if is_own_model_of_island(record):
+        processes.say("WARNING: this is one island's own model, not the mean of all: it may be older than the run's.")
     config, task = _load_task(record, args, args.base)
     stored = open_stored_models(root, record, config, task)
     scores = _score(config, task, stored.read(worker), stored.shapes.params)
@@ -109,7 +110,7 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
         return stored_run.rebuild_config(changed, base=base, data_dir=args.data_dir, **code)
 
     config = load_config({})
-    task = _rebuild_task(record, config, any_data=args.allow_config_change == "data")
+    task = _rebuild_task(record, config, allow=args.allow_config_change)
     if args.split is None and args.eval_data is None:
         return config, task
     kind = tasks.get_task_kind(config)
@@ -127,12 +128,14 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
     return asked, asked_task
 
 
-def _rebuild_task(record: Record, config: ConfigDict, *, any_data: bool) -> Task:
-    """Rebuild the run's task with its data, which must be those of the run unless the user accepts `any_data`."""
-    if any_data:
+def _rebuild_task(record: Record, config: ConfigDict, *, allow: Collection[str]) -> Task:
+    """Rebuild the run's task with its data, which must be those of the run unless the user accepts any."""
+    if "data" in allow:
         return stored_run.task_with_data(record, config, any_data=True)
     try:
-        return add_run_data(record, config, stored_run.task_without_data(record, config, with_frozen=False))
+        return add_run_data(
+            record, config, stored_run.task_without_data(record, config, with_frozen=False, allow=allow)
+        )
     except stored_run.OtherData as error:
         raise ValueError(
             f"{error} To score the data as they are now, pass --allow_config_change=data; the run may have trained on "

@@ -24,7 +24,7 @@ import math
 import os
 import pathlib
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -92,6 +92,7 @@ class _Request(NamedTuple):
     dtype: str | None
     evaluate: str
     needs_data: bool  # whether the user has asked for an evaluation, or has named the run's data or task
+    allow: Collection[str]
 
 
 @changes.scope()
@@ -114,6 +115,7 @@ def export(
     keys: str | None = None,
     plain_text: bool = False,
     trust_code: bool = False,
+    allow_config_change: Collection[str] = (),
 ) -> Figures:
     """Write one model of a run, as `crossover-jax export` does: completely or not at all.
 
@@ -123,7 +125,7 @@ def export(
       task: the run's task, if it was passed to `train` or its file has moved. Without it, the model is not evaluated
         and `Task.export` is not called. A language model is still written.
       algorithm: the run's algorithm, in the same cases as `task`. Needed only if it defines its own `model`.
-      step: a number, "best", or "last" for the newest undamaged checkpoint.
+      step: a number, "best", or "last". An island's own model, which is not the mean of all, needs a number.
       workers: "mean", or the number of a worker.
       merge: whether to fold a LoRA adapter into its base.
       dtype: of the exported parameters, such as "bfloat16". None: as they were trained.
@@ -136,6 +138,7 @@ def export(
       keys: the folder of these islands' keys.
       plain_text: whether these islands communicate without TLS.
       trust_code: import the Python files that the run names, even if you have not trained with them.
+      allow_config_change: "task" and "tokenizer" accept one that is not the same as in training.
 
     Returns:
       The held-out metrics. `loss` is NaN if neither the run nor the export has evaluated this model.
@@ -158,7 +161,7 @@ def export(
         raise ValueError(f"`--examples` must be at least 1, got {examples}.")
     needs_data = evaluate == "yes" or data_dir is not None or task is not None
     gather = _make_island_gatherer(roster, keys, plain_text)
-    request = _Request(None, gather, batch_norm, examples, merge, dtype, evaluate, needs_data)
+    request = _Request(None, gather, batch_norm, examples, merge, dtype, evaluate, needs_data, allow_config_change)
     require_outside_checkpoints("OUT", target)
     check_vacant(target)
 
@@ -168,11 +171,18 @@ def export(
             record, base=base, data_dir=data_dir, task=task, algorithm=algorithm, trust_code=trust_code
         )
         worker = parse_worker(workers, record)
+        if step == "last" and worker is None and gather is None and is_own_model_of_island(record):
+            raise ValueError(
+                f"`WORKDIR` must be that of an island that has the mean of all, got {root}, which is still training or "
+                "has missed the end of its run: export an island that was there at the end, or running ones by "
+                f"--roster, or pass --step={number} for this island's own model."
+            )
         if merge and config.lora.rank is None:
             raise ValueError(f"`--merge` must be left out for a run without --lora, got {root}: it has no adapter.")
         return _export(root, target, record, config, request._replace(worker=worker))
 
-    return read_at_step(root, str(step), export_step)
+    # If the last checkpoint is damaged, an older model must not take its place unasked.
+    return read_at_step(root, str(max(checkpoints.steps(root), default=step) if step == "last" else step), export_step)
 
 
 def parse_worker(workers: str | int, record: Record) -> int | None:
@@ -216,7 +226,9 @@ def _export(
     `record` is the checkpoint's. The card's metrics come from a new evaluation, or else from the row of
     metrics.jsonl that the run logged at this step.
     """
-    task = stored_run.task_without_data(record, config, with_frozen=request.merge, is_optional=not request.needs_data)
+    task = stored_run.task_without_data(
+        record, config, with_frozen=request.merge, is_optional=not request.needs_data, allow=request.allow
+    )
     stored = open_stored_models(workdir, record, config, task)
     row = row_at(workdir, record.step)
     recalibrates = _should_recalibrate(record, config, task, stored, request)
@@ -329,10 +341,9 @@ def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task |
     return task
 
 
-def warn_of_island_model(record: Record) -> None:
-    """Warn if a checkpoint is that of an island that has not taken part in a final average."""
-    if record.island and not record.mean_of:
-        processes.say("WARNING: this is one island's own model, not the mean of all: it may be older than the run's.")
+def is_own_model_of_island(record: Record) -> bool:
+    """Return whether a checkpoint is that of an island that has not taken part in a final average."""
+    return record.island is not None and not record.mean_of
 
 
 def _read_model(stored: StoredModels, record: Record, request: _Request) -> Model:
@@ -340,7 +351,6 @@ def _read_model(stored: StoredModels, record: Record, request: _Request) -> Mode
     # With --merge the cast comes later, so that the sum of base and adapter is rounded only once.
     dtype = None if request.dtype is None or request.merge else jnp.dtype(request.dtype)
     if request.gather is None:
-        warn_of_island_model(record)
         return stored.read(request.worker, dtype=dtype)
     model = stored.read()
     mean = request.gather(like=jax.tree.map(lambda leaf: jnp.asarray(leaf[None]), model.params))
@@ -450,6 +460,8 @@ def _describe_model(record: Record, request: _Request) -> str:
     """Say whose model is exported, as the beginning of the card's first sentence."""
     if request.gather is not None or _is_mean_of_islands(record):
         return "The average of the models of all islands"
+    if is_own_model_of_island(record):
+        return "The own model of one island"
     if record.num_workers == 1:
         return "The model of one worker"
     workers = f"{record.num_workers} workers"

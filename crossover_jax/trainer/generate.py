@@ -65,6 +65,7 @@ def load(
     base: str | None = None,
     quantize: str | None = None,
     trust_code: bool = False,
+    allow: Collection[str] = (),
 ) -> Loaded:
     """Load a language model from a run, a folder or the Hub, onto as few devices as hold it. Raises `ValueError`.
 
@@ -79,7 +80,7 @@ def load(
         if not _may_be_language_model(root):
             raise wrong_kind_error
         with contextlib.redirect_stdout(sys.stderr):  # a user's task may print, and stdout is for the answer
-            _, task, variables = read_model(name, step or "last", base=base, trust_code=trust_code)
+            _, task, variables = read_model(name, step or "last", base=base, trust_code=trust_code, allow=allow)
         if not isinstance(task, language.LanguageTask):
             raise wrong_kind_error
         model = dataclasses.replace(task.model, dtype=dtype, remat=False, kernel="blockwise")
@@ -233,6 +234,7 @@ def _print_answer(args: argparse.Namespace) -> None:
         args.model,
         step=args.step,
         trust_code=args.trust_code,
+        allow=args.allow_config_change,
         dtype=args.dtype,
         ignore=args.ignore.split(","),
         base=args.base,

@@ -532,7 +532,7 @@ def damage(workdir, step):
         content.tofile(path)
 
 
-def test_damaged_checkpoints_are_refused_by_number_and_stepped_over_as_the_last(mlp, tmp_path, capsys):
+def test_damaged_checkpoints_are_refused_by_number_and_as_the_last(mlp, tmp_path):
     workdir = copy(mlp, tmp_path)
     damage(workdir, 2)
     with pytest.raises(
@@ -540,9 +540,9 @@ def test_damaged_checkpoints_are_refused_by_number_and_stepped_over_as_the_last(
     ):
         export.export(workdir, tmp_path / "out", step="2")
     assert not (tmp_path / "out").exists()
-    figures = export.export(workdir, tmp_path / "out")
-    assert figures.step == 1
-    assert "WARNING: the checkpoint of step 2" in capsys.readouterr().out
+    with pytest.raises(export.Damaged, match=r"step 2 .*; name another --step\."):
+        export.export(workdir, tmp_path / "out")
+    assert export.export(workdir, tmp_path / "out", step=1).step == 1
     assert "after step 1 (64 examples" in (tmp_path / "out" / "README.md").read_text()
     for step in (0, 1):
         (workdir / "checkpoints" / str(step) / "record" / "metadata").write_text("{}")

@@ -221,7 +221,7 @@ def test_an_island_goes_on_with_its_roster(unpack):
 @pytest.mark.parametrize("name", slow_except(RUNS, "0.1-text", "0.2-island"))
 def test_it_exports_the_mean_of_its_workers(name, unpack):
     step = unpack(name)
-    export.main(["run", "again", "--batch_norm=average"])
+    export.main(["run", "again", f"--step={step}", "--batch_norm=average"])
     model = by_plain_orbax(pathlib.Path("again/model"))
     state = by_plain_orbax(RUN / f"checkpoints/{step}/state")
     assert model.keys() == {key for key in state if not key.startswith("algorithm/")}
@@ -240,7 +240,7 @@ def test_it_exports_without_its_data(name, unpack, capsys):
     step = unpack(name)
     pathlib.Path("data").unlink()
     pathlib.Path("text.txt").unlink()
-    export.main(["run", "again"])
+    export.main(["run", "again", f"--step={step}"])
     assert "exported without its data" in capsys.readouterr().out
     state = by_plain_orbax(RUN / f"checkpoints/{step}/state")
     for key, leaf in by_plain_orbax(pathlib.Path("again/model")).items():

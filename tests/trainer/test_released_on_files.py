@@ -71,7 +71,7 @@ def assert_same_run(record):
 
 def train(*flags):
     """Resume by the folder alone, and return the finished process."""
-    command = [sys.executable, "-m", "crossover_jax", "train", "--workdir=run", *flags]
+    command = [sys.executable, "-m", "crossover_jax", "train", "--workdir=run", "--trust_code", *flags]
     return subprocess.run(command, env=make.environment(ROOT), capture_output=True, text=True)
 
 
@@ -116,8 +116,8 @@ def as_documented(stored, record):
     ),
 )
 def test_the_leaves_are_those_that_plain_orbax_reads_or_their_conversion(name, record):
-    config = stored_run.rebuild_config(record)
-    program = build_program(config, stored_run.make_task(record, config), record.num_workers, 1)
+    config = stored_run.rebuild_config(record, trust_code=True)
+    program = build_program(config, stored_run.make_task(config), record.num_workers, 1)
     mesh = cj.make_mesh(record.num_workers, devices=jax.devices()[: record.num_workers])
     like = outer_state.stored_like(record, cj.abstract_copies(program.shapes, mesh))
     if record.single_replica:
@@ -191,8 +191,8 @@ def test_files_that_are_now_read_otherwise_need_a_flag(name, record, capsys):
     assert refused.returncode != 0
     assert re.search("this version reads them otherwise.*--allow_config_change=data", refused.stderr)
     with pytest.raises(SystemExit, match=r"this version reads them otherwise.*--allow_config_change=data"):
-        main(["eval", "run"])
-    assert main(["eval", "run", "--allow_config_change=data"]) == 0
+        main(["eval", "run", "--trust_code"])
+    assert main(["eval", "run", "--trust_code", "--allow_config_change=data"]) == 0
     loss = float(re.search(r"^\W*loss\W+(\d\S*)", capsys.readouterr().out, re.MULTILINE)[1])
     assert stored_files() == files
 
@@ -233,7 +233,7 @@ def test_a_task_whose_writes_were_dropped_goes_on_from_its_export(name, record):
     refused = train("--allow_config_change=data,task")
     assert "export the run and begin a new one from that" in refused.stderr
     assert stored_files() == files
-    export.export("run", "again")
+    export.export("run", "again", trust_code=True)
     pathlib.Path("from_export.py").write_text(FROM_EXPORT)
     main(["train", "--task=from_export.py", "--workdir=new", "--num_workers=2", "--steps=1"])
     assert read_rows(pathlib.Path("new"))[0]["train/loss"] == pytest.approx(loss, rel=0.2)  # of another batch
@@ -292,7 +292,7 @@ def test_weighted_islands_go_on_to_the_optimum_of_their_weighted_data(name, smal
     assert read_rows(RUN)[: len(before)] == before
     assert record.island.clock.keys() < newest_record().island.clock.keys()
     assert newest_record().mean_of == ["a", "b"]
-    export.export("run", "again")
+    export.export("run", "again", trust_code=True)
     slope = arrays_in(pathlib.Path("again"))["params/slope"].sum()
     assert slope == pytest.approx((768 - small_weight) / (768 + small_weight), abs=0.1)  # 0 if the sites were equal
 
@@ -317,7 +317,7 @@ def arrays_in(folder):
     ),
 )
 def test_it_exports_what_that_version_did(name, record):
-    figures = export.export("run", "again")
+    figures = export.export("run", "again", step=record.step, trust_code=True)
     arrays, expected = arrays_in(pathlib.Path("again")), arrays_in(pathlib.Path("exported"))
     assert arrays.keys() == expected.keys()
     # Versions before 0.6 kept recomputed BatchNorm statistics even where the workers' average is better.
@@ -339,9 +339,25 @@ def test_it_exports_what_that_version_did(name, record):
         assert figures.loss == pytest.approx(loss, abs=2e-4)
 
 
+@pytest.mark.parametrize("name", ["0.6-island"])
+def test_an_island_without_the_last_mean_is_exported_only_by_its_step(name, record):
+    with pytest.raises(ValueError, match=f"missed the end of its run.*--step={record.step} "):
+        export.export("run", "again")
+    assert_exports_the_mean(record)
+    assert "The own model of one island" in pathlib.Path("again/README.md").read_text()
+
+
+@pytest.mark.parametrize("name", ["0.5-lora"])
+def test_another_chat_template_is_exported_only_if_that_is_allowed(name, record):
+    (pathlib.Path(record.config["model.name"]) / "chat_template.jinja").write_text("{{ messages[0]['content'] }}")
+    with pytest.raises(ValueError, match="--allow_config_change=tokenizer"):
+        export.export("run", "again", evaluate="no")
+    assert main(["export", "run", "again", "--evaluate=no", "--allow_config_change=tokenizer"]) in (0, None)
+
+
 def assert_exports_the_mean(record):
     """Export the run, and compare its weights with those that its own version exported."""
-    export.export("run", "again")
+    export.export("run", "again", step=record.step, trust_code=True)
     arrays, expected = arrays_in(pathlib.Path("again")), arrays_in(pathlib.Path("exported"))
     names = [name for name in expected if not name.startswith("model_state/")]  # BatchNorm's are not recalibrated
     assert names

@@ -1,7 +1,7 @@
 """Loads the model, or the whole state, from a run's last, best or numbered checkpoint."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -48,7 +48,12 @@ class Restored(NamedTuple):
 
 @changes.scope()
 def read_model(
-    workdir: str | os.PathLike, step: str = "last", *, base: str | None = None, trust_code: bool = False
+    workdir: str | os.PathLike,
+    step: str = "last",
+    *,
+    base: str | None = None,
+    trust_code: bool = False,
+    allow: Collection[str] = (),
 ) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
     """Load a run's config, its task without data, and its averaged model. Raises `ValueError` and `Damaged`."""
     root = run_path("WORKDIR", workdir)
@@ -56,7 +61,7 @@ def read_model(
     def read(number: int) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
         record = checkpoints.load_record(root, number)
         config = rebuild_config(record, base=base, trust_code=trust_code)
-        task = task_without_data(record, config, with_frozen=True)
+        task = task_without_data(record, config, with_frozen=True, allow=allow)
         model = open_stored_models(root, record, config, task).read()
         return config, task, Variables(model.params, model.state, None if task is None else task.frozen)
 

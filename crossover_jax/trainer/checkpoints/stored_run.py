@@ -2,6 +2,7 @@
 
 import dataclasses
 import os
+from collections.abc import Collection
 from functools import partial
 from typing import Any
 
@@ -16,7 +17,7 @@ from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.settings.checks import config_of
 from crossover_jax.trainer.task import Task, get_language_model
-from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint, describe_change
+from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint
 from crossover_jax.trainer.tasks.kinds import without_user_task
 from crossover_jax.trainer.tasks.variables import by_name, first_variables
 from crossover_jax.trainer.user_code import CODE_KEYS
@@ -111,14 +112,20 @@ def task_with_data(record: Record, config: ml_collections.ConfigDict, *, any_dat
 
 
 def task_without_data(
-    record: Record, config: ml_collections.ConfigDict, *, with_frozen: bool, is_optional: bool = False
+    record: Record,
+    config: ml_collections.ConfigDict,
+    *,
+    with_frozen: bool,
+    is_optional: bool = False,
+    allow: Collection[str] = (),
 ) -> Task | None:
     """Rebuild a stored run's task, without loading its data where that is possible.
 
     Returns None if the run got the task as a Python object, and it is no language task. A task that `is_optional` is
     treated likewise if it cannot be built, as when it needs data that are gone.
 
-    A language model's weights are not downloaded, unless they are frozen and the caller needs them.
+    A language model's weights are not downloaded, unless they are frozen and the caller needs them. Raises `ValueError`
+    if the task or the tokenizer is not the run's, unless `allow` has "task" or "tokenizer".
     """
     facts = record.model.language
     if not is_available(config.task):
@@ -132,15 +139,24 @@ def task_without_data(
             if kind.needs_data:
                 require_same_data(record, config, task)
             _require_stored_state(record, task)
+            changed = _list_changed_fields(record, task)
+            if "eval_data" in changed and "task" not in allow:
+                raise OtherData(f"{config.task} must give the held-out data of the run, got some that differ.")
         except INPUT_ERRORS as error:
             if not is_optional:
                 raise
             processes.say(f"WARNING: going on without the run's task, which cannot be rebuilt: {error}")
             return (
-                None if facts is None else task_without_data(record, without_user_task(config), with_frozen=with_frozen)
+                None
+                if facts is None
+                else task_without_data(record, without_user_task(config), with_frozen=with_frozen, allow=allow)
             )
         require_same_frozen(record, config, task)
-        _warn_of_other_task(record, config.task, task)
+        if changed and "task" not in allow:
+            raise ValueError(
+                f"{config.task} must be the task that the run was trained with, got one that differs in "
+                f"`{'` and `'.join(changed)}`: put the original back, or pass --allow_config_change=task to use it."
+            )
         return task
 
     # A language model: build the task from shapes first, and load frozen weights only if they are needed.
@@ -156,8 +172,11 @@ def task_without_data(
     end_of_turn = facts.get("end_of_turn")
     if end_of_turn in tokenizer.eos_ids and tokenizer.end_of_turn_id not in (None, end_of_turn):  # the run replaced it
         language_model = language_model.with_tokenizer(tokenizer.with_end_of_turn(end_of_turn))
-    if language_model.source.tokenizer.meaning != facts["tokenizer"]:
-        processes.say(f"WARNING: {config.model.name} has another tokenizer or chat template than the run trained with.")
+    if language_model.source.tokenizer.meaning != facts["tokenizer"] and "tokenizer" not in allow:
+        raise ValueError(
+            f"{config.model.name} must have the tokenizer and chat template that the run was trained with, got others: "
+            "put the originals back or name them by --base, or pass --allow_config_change=tokenizer to use these."
+        )
     from crossover_jax.trainer.tasks.language import LanguageTask, export_files  # slow to import
 
     assert isinstance(task, LanguageTask)
@@ -212,14 +231,16 @@ def with_comparable_data(record: Record, config: ml_collections.ConfigDict, task
     return record._replace(data=f"{record.data} with unscaled pixels")
 
 
-def _warn_of_other_task(record: Record, name: str, task: Task) -> None:
-    """Warn if the task's loss, classes or evaluation data have changed since the checkpoint."""
+def _list_changed_fields(record: Record, task: Task) -> list[str]:
+    """List which of the task's loss, classes and evaluation data are known to have changed since the checkpoint."""
     before = record.fingerprint
     if before is None or task.language_model is not None:  # a language model's trace varies between machines
-        return
+        return []
     now = compute_fingerprint(task, before["rows"], augments=False)
-    if fields := [field for field in changed_fields(before, now) if field in ("loss", "classes", "eval_data")]:
-        processes.say(f"WARNING: {describe_change(name, fields, before, now)} The export uses the new one.")
+    # Other versions and devices may trace an unchanged loss differently.
+    is_traced_alike = before["tracer"] == now["tracer"] and record.provenance.get("code") == processes.code_version()
+    known = ("classes", "eval_data", "loss") if is_traced_alike else ("classes", "eval_data")
+    return [field for field in changed_fields(before, now) if field in known]
 
 
 def _get_task_kind(config: ml_collections.ConfigDict) -> tasks.Kind:

@@ -165,6 +165,16 @@ def test_an_algorithm_with_a_model_of_its_own_needs_trust(tmp_path, monkeypatch,
     export.export("model", "out", trust_code=True)
 
 
+def test_a_changed_task_is_exported_only_if_that_is_allowed(tmp_path):
+    task = small.task_with()
+    _, rows = small.train(tmp_path / "run", task)
+    doubled = small.task_with(loss=lambda *args, **kwargs: 2 * task.loss(*args, **kwargs))
+    with pytest.raises(ValueError, match=r"differs in `loss`.*--allow_config_change=task"):
+        export.export(tmp_path / "run", tmp_path / "out", task=doubled)
+    figures = export.export(tmp_path / "run", tmp_path / "out", task=doubled, allow_config_change=["task"])
+    assert figures.loss == pytest.approx(2 * rows[-1]["eval/mean/loss"], rel=1e-5)
+
+
 def test_a_picture_fails_no_run_and_a_hint_is_quoted(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(curves, "draw_curves", lambda *_: 1 / 0)
     monkeypatch.chdir(tmp_path)

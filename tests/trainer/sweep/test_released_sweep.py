@@ -55,7 +55,7 @@ def notes(capsys, beginning):
 @pytest.mark.parametrize("name", make.SWEEPS)
 def test_its_stored_plan_trains_nothing_and_gives_the_same_table(name, capsys):
     table = csv_rows.read(pathlib.Path("sweep/report.csv"))
-    assert missing_folders(capsys, ["sweep", "--workdir=sweep"]) == []
+    assert missing_folders(capsys, ["sweep", "--workdir=sweep", "--trust_code"]) == []
     assert notes(capsys, "Stale") == []
     assert [{key: row[key] for key in table[0]} for row in csv_rows.read(pathlib.Path("table.csv"))] == table
 
@@ -112,7 +112,7 @@ def test_cells_of_a_setting_that_no_longer_exists_are_named_and_stand_for_no_oth
 
 def test_a_table_that_mixes_versions_names_the_cells_of_the_other(capsys):
     assert notes(capsys, OTHER_VERSION) == ["allreduce; crossover."]
-    first, _ = missing_folders(capsys, ["sweep", "--workdir=sweep", "--seeds=3"])
+    first, _ = missing_folders(capsys, ["sweep", "--workdir=sweep", "--trust_code", "--seeds=3"])
     plan = json.loads(pathlib.Path("sweep/sweep.json").read_text())
     assert not main(["train", *plan["arms"][0]["flags"], "--config.seed=2", f"--workdir={first}"])
     assert notes(capsys, OTHER_VERSION) == ["allreduce, seed 0; allreduce, seed 1; crossover."]
@@ -127,7 +127,7 @@ def test_its_cells_are_kept_and_named_as_possibly_stale(capsys):
 
 
 def test_more_seeds_join_its_cells_and_a_key_at_its_default_does_not(capsys):
-    assert missing_folders(capsys, ["sweep", "--workdir=sweep", "--seeds=3"]) == [
+    assert missing_folders(capsys, ["sweep", "--workdir=sweep", "--trust_code", "--seeds=3"]) == [
         "sweep/allreduce-d8d062b43b23/seed2",
         "sweep/crossover-ba4a5501ee85/seed2",
     ]
