@@ -22,7 +22,7 @@ from tests.released import pickles
 RELEASED = pathlib.Path(__file__).parent / "released"
 VERSIONS = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12"]
 LAST = VERSIONS[-1]
-REMOVED_PARAMETERS = {"in_groups", "keep_zeros", "signed"}  # the changelog says what to write instead
+REMOVED_PARAMETERS = {"in_groups", "keep_zeros", "no_user_code", "signed"}  # the changelog says what to write instead
 
 
 def takes_every_call(today, old):
