@@ -21,6 +21,7 @@ from crossover_jax.trainer.checkpoints import stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model
 from crossover_jax.trainer.checkpoints.model import open_stored_models, read_at_step
 from crossover_jax.trainer.configs.config import as_stored, recording_reads
+from crossover_jax.trainer.data import acceptance
 from crossover_jax.trainer.data.asked_splits import is_training_split
 from crossover_jax.trainer.export import add_run_data, exit_on_user_error, is_own_model_of_island, parse_worker
 from crossover_jax.trainer.files import cache
@@ -148,6 +149,7 @@ def _keys_of_flags(args: argparse.Namespace) -> dict[str, Any]:
     keys = {
         "dataset.eval_split": args.split or "test",
         "dataset.prefer_test": args.split == "test",  # takes the test split, and refuses data that lack it
+        "dataset.accept": acceptance.COPIES,  # the model has been trained on them, so they leave the evaluation
     }
     if args.eval_data is not None:  # a relative path would be looked for where the run was started
         keys["dataset.eval_data"] = args.eval_data if "://" in args.eval_data else os.path.abspath(args.eval_data)

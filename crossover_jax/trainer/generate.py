@@ -93,7 +93,7 @@ def load(
         if step is not None:
             raise ValueError(f"`--step` must be left out for {name}, which is no run, got {step}.")
         with contextlib.redirect_stdout(sys.stderr):
-            source = pretrained.open_model(name, ignore=ignore, base=base)
+            source = pretrained.open_model(name, ignore=ignore, base=base, accepts_other_base=base is not None)
         if source.stored is None:
             raise ValueError(f"`MODEL` must have weights, got the file {name}: name the model's folder.")
         lora = source.adapter.lora if source.adapter else None

@@ -78,7 +78,8 @@ def photo_runs(args: argparse.Namespace) -> Iterator[Run]:
 def worker_runs(args: argparse.Namespace) -> Iterator[Run]:
     chats, score = _instructions(args, 360)
     command = ["train", f"--model={LANGUAGE_MODEL}", f"--data={chats}", "--config.num_workers=4"]
-    command.append("--config.dataset.sequence=64")  # half the tokens for as many steps; the longest chats are left out
+    # Half the tokens for as many steps; the longest chats are left out.
+    command += ["--config.dataset.sequence=64", "--config.dataset.accept=skipped"]
     # With gossip a step takes 18 GiB, and a save beside it would take 9 more. So only the last step is saved.
     command += ["--config.eval_every=1", "--config.checkpoint.minutes=600"]
     for flag in ("--link=100mbit", "--algorithm=allreduce", "--algorithm=alone"):

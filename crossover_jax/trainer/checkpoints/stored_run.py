@@ -12,6 +12,7 @@ import ml_collections
 from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.checkpoints import project
 from crossover_jax.trainer.configs.config import basis, set_basis
+from crossover_jax.trainer.data import acceptance
 from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.models.language import target
@@ -52,6 +53,7 @@ def rebuild_config(
     config = config_of({key: value for key, value in record.config.items() if key not in DEVICE_SPECIFIC_KEYS})
     if "bn_groups" in config.model.options:
         config.model.options.bn_groups = 1
+    config.dataset.accept = acceptance.extend(config.dataset.accept, acceptance.ALL)  # the training is over
     folders = _resolve_paths(config, record)
     named = {key: value for key, value in {"task": task, "algorithm": algorithm}.items() if value is not None}
     home = folders.get("task") or record.project.directory

@@ -200,6 +200,7 @@ DATA = [
     Key("dataset.held_out", 0.05, "the fraction of --data to evaluate on, if no other", PART, (FILES, NO_EVAL_DATA)),
     _of_site("dataset.columns", str, "the roles of columns in --data; None: by their names", read_by=(COLUMNS,)),
     _of_site("dataset.encoding", str, "of text files in --data, such as cp1252; None: detected", read_by=(FILES,)),
+    _of_site("dataset.accept", str, "flaws of the data to train with, as a refusal names them: skipped,unread"),
     Key("dataset.classes", str, "in order: cat,dog or a JSON list; None: those of the data", read_by=(FILES, IMAGES)),
     Key("dataset.pixel_range", str, "BLACK,WHITE of images with over 8 bits; None: fitted", read_by=(FILES, IMAGES)),
     _of_site(

@@ -1,7 +1,7 @@
 """The data report, which counts every part of a run's text or images that was skipped or changed.
 
-Readers add notes and warnings to an `Account`, which prints one line for each reason. A `place` is a location in the
-input, such as a file and line.
+Readers add entries to an `Account`, which prints one line for each reason. A `place` is a location in the input, such
+as a file and line. A note is harmless. A doubt would change what the model learns, and `acceptance` refuses it.
 """
 
 import dataclasses
@@ -23,18 +23,20 @@ class Entry:
     count: int
     first: Any  # the location of the first occurrence, or None
     advice: str
-    is_warning: bool  # whether it probably changes what the model should learn
+    # What accepts a doubt: a word for `config.dataset.accept`, or COLUMN=ROLE for `config.dataset.columns`.
+    accepted_by: str = ""
+    doubted: int = 0  # how many of `count` are in doubt
 
 
 class Account:
-    """Collects the notes and warnings about input that a reader has skipped or changed.
+    """Collects the notes and doubts about input that a reader has skipped or changed.
 
     >>> account = Account()
     >>> account.note("file", "not read", "photos/notes.doc")
-    >>> account.warn("row", "with the unused column `hint`", "a.csv, line 2", count=3, advice="give it a role")
+    >>> account.doubt("skipped", "row", "without a label", "a.csv, line 2", count=3, advice="fill it in")
     >>> print(*account.lines({"row": 10}), sep="\\n")
     1 file not read: photos/notes.doc
-    warning: 3 of 10 rows with the unused column `hint`, first a.csv, line 2: give it a role
+    warning: 3 of 10 rows without a label, first a.csv, line 2: fill it in
     """
 
     def __init__(self) -> None:
@@ -44,25 +46,27 @@ class Account:
         return iter(self._entries.values())
 
     def note(self, unit: str, fate: str, place: Any, *, count: int = 1, advice: str = "") -> None:
-        """Record skipped or changed input that is probably harmless. Only the first `place`, or None, is kept."""
-        self.add(Entry(unit, fate, count, place, advice, is_warning=False))
+        """Record skipped or changed input that is harmless. Only the first `place`, or None, is kept."""
+        self.add(Entry(unit, fate, count, place, advice))
 
-    def warn(self, unit: str, fate: str, place: Any, *, count: int = 1, advice: str = "") -> None:
-        """Record skipped or changed input that probably affects training. `advice` says what to do."""
-        self.add(Entry(unit, fate, count, place, advice, is_warning=True))
+    def doubt(self, accepted_by: str, unit: str, fate: str, place: Any, *, count: int = 1, advice: str = "") -> None:
+        """Record skipped or changed input that the user must mend, as `advice` says, or accept."""
+        self.add(Entry(unit, fate, count, place, advice, accepted_by, count))
 
     def add(self, entry: Entry) -> None:
         """Add an entry to the report, or its count to an earlier entry with the same reason."""
         if (entry.unit, entry.fate) not in self._entries and len(self._entries) >= MAX_ENTRIES:
-            entry = dataclasses.replace(entry, unit="place", fate=FURTHER, advice="")
+            accepted_by = "unread" if entry.doubted else ""
+            entry = dataclasses.replace(entry, unit="place", fate=FURTHER, advice="", accepted_by=accepted_by)
         earlier = self._entries.get((entry.unit, entry.fate))
         if earlier is None:
             self._entries[entry.unit, entry.fate] = dataclasses.replace(entry)
             return
         earlier.count += entry.count
-        if entry.is_warning and not earlier.is_warning:
-            earlier.is_warning = True
+        if entry.doubted and not earlier.doubted:
+            earlier.accepted_by = entry.accepted_by
             earlier.advice = entry.advice
+        earlier.doubted += entry.doubted
 
     def merge(self, later: "Account") -> None:
         """Add all entries of another data report to this one."""
@@ -70,12 +74,14 @@ class Account:
             self.add(entry)
 
     def lines(self, totals: Mapping[str, int] | None = None, describe: Callable[[Any], str] = str) -> list[str]:
-        """Format one line per entry, with the warnings last.
+        """Format one line per entry, with the doubts last.
 
         `totals` maps a unit to its total count, for "3 of 10 rows". `describe` formats an entry's location.
         """
-        entries = sorted(self, key=lambda entry: entry.is_warning)
-        return [one_line(_format_entry(entry, (totals or {}).get(entry.unit), describe)) for entry in entries]
+        return [
+            "warning: " * bool(entry.doubted) + format_entry(entry, (totals or {}).get(entry.unit), describe)
+            for entry in sorted(self, key=lambda entry: bool(entry.doubted))
+        ]
 
     def to_json(self) -> list[dict[str, Any]]:
         """Serialize the report for a cache, so that every start prints the same one."""
@@ -89,7 +95,8 @@ class Account:
         return account
 
 
-def _format_entry(entry: Entry, total: int | None, describe: Callable[[Any], str]) -> str:
+def format_entry(entry: Entry, total: int | None, describe: Callable[[Any], str] = str) -> str:
+    """Format an entry as one line, such as "3 of 10 rows left out as empty, first a.csv, line 2"."""
     is_single = total is None and entry.count == 1
     amount = f"{entry.count:,}" if total is None else f"{entry.count:,} of {total:,}"
     line = f"{amount} {entry.unit}{'' if is_single else 's'} {entry.fate}"
@@ -97,4 +104,4 @@ def _format_entry(entry: Entry, total: int | None, describe: Callable[[Any], str
         line += f"{':' if is_single else ', first'} {describe(entry.first)}"
     if entry.advice:
         line += f": {entry.advice}"
-    return f"warning: {line}" if entry.is_warning else line
+    return one_line(line)

@@ -142,9 +142,8 @@ def require_own_folder(name: str, data_dir: str | pathlib.Path) -> None:
         )
 
 
-@functools.cache  # once for all splits
-def warn_of_own_images(name: str, data_dir: str | pathlib.Path) -> None:
-    """Warn if `data_dir` also has class folders of images, which the user may have wanted instead of `name`."""
+def require_no_own_images(name: str, data_dir: str | pathlib.Path) -> None:
+    """Raise `ValueError` if `data_dir` also has class folders of images, which the user may mean instead of `name`."""
     classes = []
     with contextlib.suppress(OSError):  # a bucket, or a folder that cannot be listed
         for entry in sorted(pathlib.Path(data_dir).expanduser().iterdir()):
@@ -152,9 +151,10 @@ def warn_of_own_images(name: str, data_dir: str | pathlib.Path) -> None:
             if has_images and not _belongs_in_data_dir(entry):
                 classes.append(entry.name)
     if len(classes) > 1:
-        processes.say(
-            f"WARNING: this run trains on {name}, not on the images in {data_dir}, such as those of {classes[0]}: to "
-            f"train on them, pass --data={for_shell(data_dir)} in place of `--data_dir`."
+        raise ValueError(
+            f"`--data_dir` must hold only prepared data sets, got {data_dir}, which also has images, such as those of "
+            f"{classes[0]}: to train on them, pass --data={for_shell(data_dir)} in its place. To train on {name}, pass "
+            "--config.dataset.accept=unread"
         )
 
 
@@ -274,7 +274,8 @@ def _lock_preparation(data_dir: pathlib.Path, name: str) -> Iterator[bool]:
     failures = data_dir / f".{name}.failures"
     failures.touch()
     earlier = failures.read_text()
-    with filelock.FileLock(data_dir / f".{name}.lock"):  # released when the process ends, even if it is killed
+    # A soft lock would outlive a killed process.
+    with filelock.FileLock(data_dir / f".{name}.lock", fallback_to_soft=False):
         try:
             yield failures.read_text() != earlier
         except Exception:

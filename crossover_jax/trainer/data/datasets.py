@@ -239,7 +239,6 @@ def _open_image_split(name: str, split: str, data_dir: str | pathlib.Path) -> tu
         builder = builders.prepare(name, data_dir=data_dir)
     if builder is None:
         raise missing(name, data_dir, [])
-    builders.warn_of_own_images(name, data_dir)
     version_dir = builders.folder_on_disk(builder)
     on_disk = tfds.builder_from_directory(version_dir)
     if not is_small:

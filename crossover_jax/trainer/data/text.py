@@ -20,14 +20,13 @@ from jaxtyping import Int, Int32, UInt8
 from crossover_jax.trainer.data import cache, links
 from crossover_jax.trainer.data.sources import DataMissing
 from crossover_jax.trainer.files.paths import is_bucket, run_path
-from crossover_jax.trainer.processes import say
 
 Windows = tuple[UInt8[np.ndarray, "examples sequence"], Int32[np.ndarray, "examples sequence"]]
 MAX_IN_MEMORY_BYTES = 8 * 2**20  # bytes; a longer text stays on disk, because its windows take five times its size
 BLOCK = 2**20  # bytes that are read at a time when all are needed
 MAX_TEXT_BYTES = 2**50  # bytes; more than any text has
 STRUCTURED_SUFFIXES = (".json", ".jsonl", ".ndjson", ".csv", ".tsv")
-STRUCTURED_BEGINNING = re.compile(rb'\xef\xbb\xbf|\s*(\[\s*)?{\s*"')  # a byte order mark, or JSON
+STRUCTURED_BEGINNING = re.compile(rb'(\xef\xbb\xbf)?\s*(\[\s*)?{\s*"')  # JSON
 
 
 class Files:
@@ -138,12 +137,17 @@ def _check_and_open_files(paths: tuple[pathlib.Path, ...], _versions: tuple) -> 
     """Check that the files are plain text, and concatenate them. `_versions` serves only as a cache key."""
     for path in paths:
         _require_text(path)
-    if structured := next(filter(_looks_structured, paths), None):
-        say(
-            f"warning: {structured} looks like JSON, a table or text with a byte order mark, and the data set 'text' "
-            "trains on its bytes as they are, with braces, headers and escapes: --data reads the text in it."
-        )
     return Files(paths)
+
+
+def require_unstructured(data_dir: str | pathlib.Path) -> None:
+    """Raise `ValueError` for JSON or a table, whose bytes the user hardly means to train on."""
+    if structured := next(filter(_looks_structured, files(data_dir)), None):
+        raise ValueError(
+            f"`--data_dir` must hold plain text, got {structured}, which looks like JSON or a table: pass --data in "
+            "its place, which reads the text in it. To train on its bytes, with braces, headers and escapes, pass "
+            "--config.dataset.accept=bytes"
+        )
 
 
 def require_enough(data_dir: str | pathlib.Path, sequence: int, splits: Sequence[str]) -> None:
@@ -171,7 +175,7 @@ def _select_window_offsets(num_bytes: int, sequence: int, split: str) -> list[ra
 
 
 def _looks_structured(path: pathlib.Path) -> bool:
-    """Return whether a file seems to be JSON or a table, or begins with a byte order mark."""
+    """Return whether a file seems to be JSON or a table."""
     with open(path, "rb") as file:
         return path.suffix.lower() in STRUCTURED_SUFFIXES or STRUCTURED_BEGINNING.match(file.read(256)) is not None
 

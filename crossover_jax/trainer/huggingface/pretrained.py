@@ -83,12 +83,14 @@ def open_model(
     with_weights: bool = True,
     base: str | None = None,
     base_revision: str | None = None,
+    accepts_other_base: bool = False,
 ) -> Pretrained:
     """Open a model or peft adapter from a folder or the Hub. Raises `ValueError` for what is not implemented.
 
     `ignore` lists fields of config.json to drop. The model starts from random weights if `from_scratch` is set, or if
     `name` is a JSON file. With `with_weights=False`, no weights are downloaded, and `stored` is empty unless they are
-    already on disk. `base` and `base_revision` override the base model in an adapter's config.
+    already on disk. `base` and `base_revision` override the base model in an adapter's config. Unless
+    `accepts_other_base`, it must have the weights that the adapter was trained on.
     """
     hub.require_extra()
     if hub.is_local(name) and pathlib.Path(name).expanduser().is_file():
@@ -107,10 +109,13 @@ def open_model(
             hub.at_revision(base, base_revision), ignore, from_scratch=False, with_weights=with_weights
         )
     if with_weights and model.stored and record.digest not in (None, tensors.sample_digest(model.stored)):
-        processes.say(
-            f"WARNING: the adapter {name} was trained on other weights than {model.name} has now. Name the original by "
-            "--config.model.base=MODEL, or for `generate` by --base=MODEL."
-        )
+        cause = f"the adapter {name} was trained on other weights than {model.name} has now"
+        if not accepts_other_base:
+            raise ValueError(
+                f"An adapter needs its own base, but {cause}: name the original, or this one to accept it, by "
+                "--config.model.base=MODEL, or for `generate` by --base=MODEL."
+            )
+        processes.say(f"WARNING: {cause}.")
     adapter = Adapter(settings, lora.fill_missing_layers(stored, model.architecture.num_hidden_layers), name, record)
     adapter_fields: dict[str, Any] = {"adapter": adapter}
     if (folder / "tokenizer.json").is_file():

@@ -16,7 +16,7 @@ from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.configs.config import basis, choose, is_open, setting, undo, with_values
 from crossover_jax.trainer.configs.keys import RUN_RECIPE, keys_with
 from crossover_jax.trainer.core.program import count_steps
-from crossover_jax.trainer.data import documents
+from crossover_jax.trainer.data import acceptance, documents
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.planning.footprint import data_devices, is_simulated, workers_per_device
 from crossover_jax.trainer.processes.log import silence
@@ -214,7 +214,8 @@ def _choose_sequence_length(config: ConfigDict, task: Task, cluster: Cluster) ->
 def _measure_text(config: ConfigDict, task: Task, sequence: int) -> TextSize | None:
     """Count the packed sequences and the longest document's tokens; return None if this length is unusable."""
     source = task.language_model.source
-    dataset = with_values(config, {"dataset.sequence": sequence}).dataset
+    accept = acceptance.extend(config.dataset.accept, acceptance.ALL)  # chats are too long at some of these lengths
+    dataset = with_values(config, {"dataset.sequence": sequence, "dataset.accept": accept}).dataset
     with contextlib.suppress(ValueError):
         train, held_out = documents.load_dataset(dataset, source.tokenizer, vocab_size=source.architecture.vocab_size)
         return TextSize(len(train), max(train.longest_document(), held_out.longest_document()))

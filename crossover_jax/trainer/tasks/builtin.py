@@ -13,11 +13,12 @@ import optax
 from etils import epy
 
 from crossover_jax.trainer import data, models
-from crossover_jax.trainer.data import text
+from crossover_jax.trainer.configs.config import is_given
+from crossover_jax.trainer.data import acceptance, text
 from crossover_jax.trainer.task import Loss, Task, Variables
 
 with epy.lazy_imports():  # they import TFDS, which is slow
-    from crossover_jax.trainer.data import named, overlap
+    from crossover_jax.trainer.data import builders, named, overlap
 
 PyTree = Any
 
@@ -65,8 +66,15 @@ def load_data(config: ml_collections.ConfigDict) -> tuple[data.Dataset, data.Dat
         return named.load(dataset)
     if dataset.name == "text":
         text.require_enough(dataset.data_dir, dataset.sequence, [dataset.train_split, dataset.eval_split])
+        if not acceptance.accepts(dataset.accept, "bytes"):
+            text.require_unstructured(dataset.data_dir)
     load = partial(data.load, dataset.name, data_dir=dataset.data_dir, sequence=dataset.sequence)
-    return load(dataset.train_split), load(dataset.eval_split)
+    splits = load(dataset.train_split), load(dataset.eval_split)
+    # A user who names a folder, but no data set, may mean the images in it.
+    is_unnamed = dataset.name != "text" and is_given(dataset, "data_dir") and not is_given(dataset, "name")
+    if is_unnamed and not acceptance.accepts(dataset.accept, "unread"):
+        builders.require_no_own_images(dataset.name, dataset.data_dir)
+    return splits
 
 
 def task_on(config: ml_collections.ConfigDict, train_set: data.Dataset, eval_set: data.Dataset) -> Task:

@@ -179,7 +179,7 @@ def _load_text(
     if checks_end_of_turn and train.has_chats:
         untrained_tokens.report_end_of_turn(source.tokenizer, tokenizer, head)
         model = model.with_tokenizer(tokenizer)
-    untrained_tokens.warn_of_untrained_targets(tokenizer, head, train)
+    untrained_tokens.check_targets(tokenizer, head, train, dataset.accept, checks_end_of_turn=checks_end_of_turn)
     return model, train, held_out
 
 

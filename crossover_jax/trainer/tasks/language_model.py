@@ -16,6 +16,7 @@ import ml_collections
 import numpy as np
 from flax import nnx
 
+from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.huggingface import hub, lora, pretrained, quantized, weights
 from crossover_jax.trainer.huggingface.lora import Lora
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
@@ -177,6 +178,7 @@ def model_of(config: ml_collections.ConfigDict) -> LanguageModel:
         source = pretrained.open_model(
             hub.at_revision(name, config.model.revision),
             base=config.model.base,
+            accepts_other_base=config.model.base is not None or bool(basis(config).stored),
             base_revision=config.model.base_revision,
             ignore=_parse_name_list(options.get("ignore", ())),
             from_scratch=_read_bool_option(options, "from_scratch", False),

@@ -8,6 +8,7 @@ template's turns.
 import numpy as np
 
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.data import acceptance
 from crossover_jax.trainer.data.split import Split
 from crossover_jax.trainer.huggingface import weights
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
@@ -66,12 +67,27 @@ def report_end_of_turn(original: Tokenizer, tokenizer: Tokenizer, head: FrozenHe
     )
 
 
-def warn_of_untrained_targets(tokenizer: Tokenizer, head: FrozenHead, train_data: Split) -> None:
-    """Warn of special tokens among the targets, such as <tool_call>, that the frozen head cannot learn."""
+def check_targets(
+    tokenizer: Tokenizer, head: FrozenHead, train_data: Split, accept: str | None, *, checks_end_of_turn: bool
+) -> None:
+    """Raise `ValueError` for special tokens among the targets, such as <tool_call>, that the frozen head cannot learn.
+
+    Those that the user accepts get a warning.
+    """
     batch = train_data.read(np.unique(np.linspace(0, len(train_data) - 1, SAMPLE_SIZE).astype(np.int64)), None)
     targets = np.intersect1d(batch["tokens"][batch["trained"]], tokenizer.added_ids).tolist()
-    if untrained := [tokenizer.decode([token]) for token in targets if head.is_untrained(token)]:
-        processes.say(
-            f"WARNING: the base has never learned {', '.join(untrained)}, and LoRA does not train the head, so the "
-            "model will not learn to produce that: take its instruction-tuned version, or leave out --lora."
+    untrained = [token for token in targets if head.is_untrained(token)]
+    if not untrained:
+        return
+    cause = (
+        f"the base has never learned {', '.join(tokenizer.decode([token]) for token in untrained)}, and LoRA does not "
+        "train the head, so the model will not learn to produce that: take its instruction-tuned version, or "
+        "leave out --lora."
+    )
+    is_unchecked_end = not checks_end_of_turn and untrained == [tokenizer.end_of_turn_id]
+    if not is_unchecked_end and not acceptance.accepts(accept, "tokens"):
+        raise ValueError(
+            f"`--lora` needs a model that knows the data's tokens, but {cause} To train anyway, pass "
+            f"{acceptance.as_flag(accept, 'tokens')}"
         )
+    processes.say(f"WARNING: {cause}")

@@ -56,6 +56,7 @@ def test_labels_and_columns_act_on_neither_the_terminal_nor_the_card(tmp_path, c
     said = "".join(capsys.readouterr())
     assert r"\x1b[2Jred" in said
     assert not re.search("\x1b|\n# A heading", said)
+    config.dataset.accept = "unread"
     classifier, _ = classifier_and_data(config)
     assert tags(card.text(" ".join(NAMES), classifier, NAMES, "")) == tags(card.text("mlp", classifier, ["a"], ""))
 

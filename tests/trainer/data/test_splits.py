@@ -13,7 +13,7 @@ from crossover_jax.trainer.data.images import doubts
 from crossover_jax.trainer.settings.revisions import pin_revisions
 from tests.trainer.data.hub_layouts import write
 from tests.trainer.documents import stored
-from tests.trainer.documents.reading import jsonl, load, load_whole_file, texts, write_data_file
+from tests.trainer.documents.reading import accepting, jsonl, load, load_whole_file, texts, write_data_file
 from tests.trainer.hub_server import hub  # noqa: F401  # pytest finds fixtures by name
 from tests.trainer.images import photos
 
@@ -87,10 +87,13 @@ def test_a_column_of_yes_and_no_splits_the_rows(columns, tmp_path):
 
 
 @pytest.mark.parametrize("columns", [("use", "train", "test"), ("valid", "0", "1")], ids=lambda columns: columns[0])
-def test_an_unused_column_that_may_split_the_rows_is_a_warning_whose_advice_works(columns, tmp_path, capsys):
+def test_an_unused_column_that_may_split_the_rows_is_refused_with_advice_that_works(columns, tmp_path):
     root = write_flagged_table(tmp_path, *columns)
-    assert len(images.load(root, held_out=0.5).train) == 6
-    assert f"warning: 12 rows with the unused column `{columns[0]}`" in capsys.readouterr().out
+    with pytest.raises(
+        ValueError, match=f"12 rows with the unused column `{columns[0]}`.*{columns[0]}=split"
+    ) as refusal:
+        images.load(root, held_out=0.5)
+    assert len(images.load(root, held_out=0.5, **accepting(refusal.value)).train) == 6
     assert len(images.load(root, held_out=0.5, columns=f"{columns[0]}=split").train) == 8
 
 
@@ -102,16 +105,17 @@ def test_a_label_that_stands_for_a_missing_value_or_an_error_is_a_warning():
         assert any("in a class called" in line for line in account.lines()) == (name in placeholders), name
 
 
-def test_what_may_be_held_out_under_another_name_is_a_warning(tmp_path, capsys):
+def test_what_may_be_held_out_under_another_name_is_named(tmp_path, capsys):
     load(write(tmp_path / "a", ["train.jsonl", "unseen.jsonl"]))
-    assert "warning: 1 file of no split trained on" in capsys.readouterr().out
-    load(write(tmp_path / "d", ["chats.jsonl", "blood_test.jsonl"]))
-    assert "warning: 1 file trained on despite the name" in capsys.readouterr().out
+    assert "1 file of no split trained on" in capsys.readouterr().out
+    with pytest.raises(ValueError, match=r"(?s)trained on despite the name.*accept=splits"):
+        load(write(tmp_path / "d", ["chats.jsonl", "blood_test.jsonl"]))
     images.load(tables(tmp_path / "b", ["train", "unseen"]), held_out=0.1)
-    assert "warning: 1 table of no split" in capsys.readouterr().out
+    assert "1 table of no split" in capsys.readouterr().out
     for row in ({"text": "a"}, {"question": "q", "answer": "a"}):
-        load_whole_file(write_data_file(tmp_path / "c.jsonl", jsonl(row | {"use": use} for use in ("train", "Test"))))
-        assert "warning: 2 of 2 rows with the column `use`" in capsys.readouterr().out
+        path = write_data_file(tmp_path / "c.jsonl", jsonl(row | {"use": use} for use in ("train", "Test")))
+        with pytest.raises(ValueError, match=r"2 of 2 rows with the column `use`.*the role split"):
+            load_whole_file(path)
 
 
 def test_a_link_does_not_bring_held_out_text_into_training(tmp_path):

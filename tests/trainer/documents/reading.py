@@ -4,6 +4,7 @@ import csv
 import io
 import itertools
 import json
+import shlex
 
 import numpy as np
 
@@ -34,6 +35,12 @@ def write_data_file(path, content):
 
 def load(data, eval_data=None, *, using=BYTES, sequence=256, held_out=0.1, **options):
     return documents.load(data, eval_data, using, sequence=sequence, held_out=held_out, **options)
+
+
+def accepting(refusal):
+    """Return the flags with which a refusal ends, as arguments of a loader."""
+    flags = shlex.split(str(refusal).rpartition(" pass ")[2])
+    return dict(flag.removeprefix("--config.dataset.").split("=", 1) for flag in flags)
 
 
 def load_whole_file(path, **options):

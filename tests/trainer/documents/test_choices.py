@@ -18,7 +18,7 @@ ROW = {"question": "Q", "choices": ["stone", "apple"], "answer": 1}
         (["stone", "apple"], "apple", "stone\napple", False),
         (["A) stone", "B) apple"], "B", "A) stone\nB) apple", False),
         (["0.5", "1.5"], 1, "0. 0.5\n1. 1.5", False),
-        (["stone", "apple"], "Option 2", "stone\napple", True),
+        (["stone", "apple"], "Option 2", "stone\napple", False),
         (["7", "9"], 9, "7\n9", False),
         (["1", "2"], 1, "0. 1\n1. 2", True),
         (["1", "2"], "1", "1\n2", True),

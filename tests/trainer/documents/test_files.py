@@ -35,7 +35,7 @@ def test_a_table_that_excel_saved_in_western_europe_is_read_with_a_word_to_check
     assert texts(
         load_whole_file(write_data_file(tmp_path / "a.csv", "\r\n".join(["text", *rows]).encode("cp1252")))
     ) == sorted(rows)
-    assert re.search("warning: 1 file .* cp1252: .*line 3: if 'Größe' is not", capsys.readouterr().out)
+    assert re.search("1 file .* cp1252: .*line 3: if 'Größe' is not", capsys.readouterr().out)
 
 
 @pytest.mark.parametrize("text", ["£5", "20°C", "½ ± ¼", "© 2020"])
@@ -75,7 +75,14 @@ def test_a_workbook_gives_the_rows_of_its_sheets_and_names_the_rest(tmp_path, ca
     )
     assert texts(load_whole_file(write_data_file(tmp_path / "a.xlsx", book))) == ["0.3", "1984", "2020-01-31", "a\nb"]
     said = capsys.readouterr().out
-    for part in ("1 line above the header", "`#3`", "`notes`", "`hidden`", "`Test`", "2 of 4 rows with a date"):
+    for part in (
+        "1 line above the header",
+        "`#3`",
+        "`notes`",
+        "`hidden`",
+        "of the split `test`",
+        "2 of 5 rows with a date",
+    ):
         assert part in said
 
 
@@ -97,7 +104,7 @@ def test_a_folder_of_save_to_disk_is_read_by_its_splits(tmp_path):
         ("b.pq", stored.parquet(stored.to_struct_table([{"text": "a", "vector": [0.5]}])), "with the column `vector`"),
         ("b.pdf", "%PDF-", r"warning: 1 file not read \(suffix .pdf\): .*b.pdf"),
         ("train.xlsx", "", r"1 file not read \(also in another format\)"),
-        ("my test.txt", "a", "warning: 1 file trained on despite the name"),
+        ("my test.txt", "a", "1 file trained on despite the name"),
         ("b.jsonl", jsonl({"text": "a", f"x{number}": 1} for number in range(300)), "101 places with further parts"),
     ],
     ids=lambda value: value if len(value) < 12 else "",
@@ -105,7 +112,7 @@ def test_a_folder_of_save_to_disk_is_read_by_its_splits(tmp_path):
 def test_what_belongs_to_no_document_is_named(name, content, line, tmp_path, capsys):
     write_data_file(tmp_path / "train.csv", "text\na")
     write_data_file(tmp_path / name, content)
-    load_whole_file(tmp_path)
+    load_whole_file(tmp_path, accept="unread")
     assert re.search(line, capsys.readouterr().out)
 
 
@@ -141,12 +148,13 @@ def test_a_token_that_the_model_lacks_is_named_with_its_row(row, tiny, tmp_path)
         load_whole_file(path, using=tiny["qwen"], vocab_size=267)
 
 
-@pytest.mark.parametrize(("name", "warns"), [("sentencepiece", True), ("qwen", False)])
-def test_a_template_whose_end_of_turn_is_no_token_is_a_warning(name, warns, tmp_path, capsys):
-    folder = tokenizer_cases.write(name, tmp_path / "model")
-    write_data_file(folder / "chat_template.jinja", tokenizer_cases.CHATML)
-    load(write_data_file(tmp_path / "a.jsonl", jsonl(CHATS)), using=tokenizer.load(folder))
-    assert bool(re.search("warning: 40 of 40 rows .* no stop token.* eos_token", capsys.readouterr().out)) == warns
+def test_a_template_whose_end_of_turn_is_no_token_is_refused(tmp_path):
+    path = write_data_file(tmp_path / "a.jsonl", jsonl(CHATS))
+    for name in ("sentencepiece", "qwen"):
+        write_data_file(tokenizer_cases.write(name, tmp_path / name) / "chat_template.jinja", tokenizer_cases.CHATML)
+    load(path, using=tokenizer.load(tmp_path / "qwen"))
+    with pytest.raises(ValueError, match=r"40 of 40 rows .* no stop token.* eos_token"):
+        load(path, using=tokenizer.load(tmp_path / "sentencepiece"))
 
 
 def test_a_template_prints_the_day_of_the_run(tmp_path):

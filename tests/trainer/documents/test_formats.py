@@ -110,7 +110,7 @@ def test_a_cell_may_be_larger_than_the_limit_of_the_csv_module(tmp_path):
 @pytest.mark.parametrize(
     ("name", "content"),
     [
-        ("a.jsonl", jsonl([{"Messages": [{"Role": "User", "Content": "Hi"}, ANSWER], "text": "ignored"}])),
+        ("a.jsonl", jsonl([{"Messages": [{"Role": "User", "Content": "Hi"}, ANSWER], "text": "User: Hi, Bot: Yo"}])),
         ("a.jsonl", jsonl([[USER, ANSWER]])),
         ("a.json", json.dumps({"messages": [USER, ANSWER]}, indent=2)),
         ("a.json", json.dumps({"conversations": [{"messages": [USER, ANSWER]}]})),

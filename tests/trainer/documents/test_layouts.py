@@ -225,7 +225,7 @@ def test_a_chat_is_spelled_so_that_the_template_shows_it():
         ("escaping", assistant('a "b"'), "escapes `content` of a trained turn"),
         ("full", assistant("", tool_calls=[{"name": "f", "arguments": '{"x": '}]), "escapes `arguments`"),
         ("no calls", assistant("A", tool_calls=[FUNCTION]), "drops `tool_calls.function.arguments`"),
-        ("full", assistant("A", rating=1), "the field `rating` of a message, which is not used"),
+        ("full", assistant("A", hint=1), "the field `hint` of a message, which is not used"),
         ("full", assistant("A", weight=0.5), "a weight other than 0 or 1"),
     ],
 )
@@ -240,7 +240,7 @@ def test_what_is_lost_of_a_trained_turn_is_a_warning(template, answer, warning):
         ("url", "https://example.org/a/long/path", False),
         ("prompt", "Q", False),
         ("gold_answer", "7", True),
-        ("score", 1, True),
+        ("score_chosen", 1, False),
         ("notiz", "The quay is to the north of here.", True),
     ],
 )

@@ -27,11 +27,13 @@ def chat(num_answers, *, with_tools):
 @pytest.mark.parametrize("name", cases.FOLDERS)
 def test_masks_are_those_of_the_whole_chat(name, tiny, tmp_path, monkeypatch):
     path = write_data_file(tmp_path / "a.jsonl", chat(30, with_tools=name == "qwen"))
-    (ours,) = mark_trained_text(load_whole_file(path, using=tiny[name], sequence=4096), tiny[name])
+    (ours,) = mark_trained_text(load_whole_file(path, using=tiny[name], sequence=4096, accept="template"), tiny[name])
     monkeypatch.setattr(tokenizer, "FEW_OFFSETS", 999)
     monkeypatch.setattr(template, "EXCERPT_TURNS", 999)
     monkeypatch.setenv(cache.VARIABLE, str(tmp_path / "cache"))  # or the first tokens would be read again
-    assert [ours] == mark_trained_text(load_whole_file(path, using=tiny[name], sequence=4096), tiny[name])
+    assert [ours] == mark_trained_text(
+        load_whole_file(path, using=tiny[name], sequence=4096, accept="template"), tiny[name]
+    )
     assert ours.count("«") == 26
 
 
@@ -52,6 +54,7 @@ def test_ten_times_the_turns_take_ten_times_the_rendering_and_tokenizing(name, t
             write_data_file(tmp_path / "a.jsonl", chat(count, with_tools=name == "qwen")),
             using=tiny[name],
             sequence=2**15,
+            accept="template",
         )
     assert characters[1] < 15 * characters[0]
 

@@ -11,12 +11,14 @@ import tracemalloc
 import numpy as np
 import pytest
 
+from crossover_jax import trainer
 from crossover_jax.trainer import data
 from crossover_jax.trainer.data import text
 from crossover_jax.trainer.data.documents import formats, json_rows, packing, pieces, sources, store, tokenizing
 from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.split import Split
 from crossover_jax.trainer.huggingface import tokenizer
+from crossover_jax.trainer.tasks import builtin
 from tests.trainer.documents import reading, tokenizer_cases
 from tests.trainer.documents.reading import jsonl, load, load_whole_file, texts, write_data_file
 
@@ -127,18 +129,19 @@ def test_too_few_bytes_for_the_data_set_text_are_named_with_a_size_that_is_enoug
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "warns"),
-    [
-        ("a.txt", '{"text": "a"}\n', True),
-        ("a.CSV", "id,a\n", True),
-        ("a.txt", "\ufeffa", True),
-        ("a.txt", "{a}", False),
-    ],
+    ("name", "content", "is_refused"),
+    [("a.txt", '\ufeff{"text": "a"}\n', True), ("a.CSV", "id,a\n", True), ("a.txt", "\ufeff{a}", False)],
 )
-def test_the_data_set_text_reads_bytes_and_warns_if_they_look_structured(name, content, warns, tmp_path, capsys):
-    dataset = data.load("text", "train", data_dir=write_data_file(tmp_path / name, content * 99), sequence=8)
-    assert dataset.source.image.tobytes() == (content * 99).encode()[: 8 * len(dataset)]
-    assert (f"{name} looks like JSON, a table" in capsys.readouterr().out) == warns
+def test_the_data_set_text_reads_bytes_that_look_structured_only_if_asked(name, content, is_refused, tmp_path):
+    config = trainer.load_config("lm")
+    path = write_data_file(tmp_path / name, content * 2000)
+    config.update_from_flattened_dict({"dataset.data_dir": str(path), "dataset.sequence": 8})
+    if is_refused:
+        with pytest.raises(ValueError, match=r"looks like JSON or a table.*accept=bytes"):
+            builtin.load_data(config)
+        config.dataset.accept = "bytes"
+    dataset, _ = builtin.load_data(config)
+    assert dataset.source.image.tobytes() == (content * 2000).encode()[: 8 * len(dataset)]
 
 
 # The held-out part
@@ -205,7 +208,7 @@ def test_rows_that_are_left_out_and_one_example_are_shown_at_every_start(tmp_pat
     rows += [{"prompt": "a" * 70, "completion": "b"}, {"prompt": "a" * 90, "completion": "b"}, {"text": " "}]
     rows += [{"prompt": "a", "completion": None}, {"messages": [{"role": "user", "content": "a"}]}]
     path = write_data_file(tmp_path / "a.jsonl", jsonl(rows))
-    train, _ = load(path, sequence=64)
+    train, _ = load(path, sequence=64, accept="skipped")
     cold = capsys.readouterr()
     assert train.mean_weight == train.read(np.arange(len(train)), None)["trained"].sum() / len(train)
     assert re.search(rf"2 of 15 rows .* 64 tokens \(--config.dataset.sequence=92 .* first {path}, line 11", cold.out)
@@ -213,7 +216,7 @@ def test_rows_that_are_left_out_and_one_example_are_shown_at_every_start(tmp_pat
     assert f"1 of 15 rows left out as empty, first {path}, line 13" in cold.out
     assert "  masked   '0+1='\n  trained  '1<|endoftext|>'\n" in cold.out
     assert "100%" in cold.err
-    load(path, sequence=64)
+    load(path, sequence=64, accept="skipped")
     assert capsys.readouterr() == (cold.out, "")
 
 

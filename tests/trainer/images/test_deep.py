@@ -51,13 +51,13 @@ FORMATS = {
 }
 
 
-def read(folder, dark, bright, given=None, of_model=None):
+def read(folder, dark, bright, given=None, of_model=None, accept=None):
     """The range that is chosen for two files, and their pixels."""
     for name, content in (("a", dark), ("b", bright)):
         (folder / name).mkdir(exist_ok=True)
         (folder / name / "1.tif").write_bytes(content)
-    data = images.load(folder, folder, held_out=0.5)
-    chosen = loading.choose_pixel_range(data, given, of_model)
+    data = images.load(folder, folder, held_out=0.5, accept=accept)
+    chosen = loading.choose_pixel_range(data, given, of_model, accept)
     split = images.Images(
         data.train, data.classes, Preprocessing(height=12, width=16, shorter_side=None, pixel_range=chosen)
     )
@@ -112,7 +112,8 @@ def test_files_that_fill_their_usual_range_have_the_pixels_that_they_have_alone(
 def test_a_range_that_does_not_suit_is_pointed_out_and_can_be_given(tmp_path, capsys):
     hot = GREY.copy()
     hot[0, 0] = 65535
-    read(tmp_path, tiff(GREY), tiff(hot))
+    with pytest.raises(ValueError, match=r"(?s)pixel_range=BLACK,WHITE.*accept=pixels"):
+        read(tmp_path, tiff(GREY), tiff(hot))
     assert "warning: 4 images left with fewer than 16 grey levels" in capsys.readouterr().out
     _, pixels = read(tmp_path, tiff(GREY), tiff(hot), given=pixel_range.parse("0,1023"))
     np.testing.assert_allclose(pixels[1], expected(hot.clip(0, 1023), 0, 1023), atol=0.51)
@@ -145,5 +146,5 @@ def test_a_file_that_is_cut_short_is_skipped(encode, values, tmp_path, capsys):
     whole = encode(values)
     (tmp_path / "a").mkdir()
     (tmp_path / "a/0.png").write_bytes(whole[: len(whole) // 2])
-    read(tmp_path, whole, whole)
-    assert "1 of 3 images are skipped" in capsys.readouterr().out
+    read(tmp_path, whole, whole, accept="all")
+    assert "1 of 3 images skipped" in capsys.readouterr().out

@@ -7,11 +7,13 @@ import shutil
 import numpy as np
 import pytest
 
+from crossover_jax import trainer
 from crossover_jax.trainer import data
 from crossover_jax.trainer.data import cache, images
 from crossover_jax.trainer.data.images import examples
 from crossover_jax.trainer.data.split import Draw
 from crossover_jax.trainer.models.preprocessing import Preprocessing
+from crossover_jax.trainer.tasks import builtin
 from tests.trainer.images import photos
 
 SMALL = Preprocessing(height=8, width=8, shorter_side=8)
@@ -97,11 +99,13 @@ def test_unreadable_images_are_counted_named_and_skipped(folder, capsys):
     (folder / "cat" / "c.HEIC").write_bytes(b"\0\0\0\x18ftypheic")
     (folder / "cat" / "d.jpg").write_text("<html>404</html>")
     (folder / "cat" / "e.jpg").symlink_to("nowhere")
-    assert digests(load(folder)) == before
+    with pytest.raises(ValueError, match=r"(?s)5 of 17 images skipped.*accept=skipped$"):
+        load(folder)
+    assert digests(load(folder, accept="skipped")) == before
     said = capsys.readouterr().out.replace(f"{folder}/cat/", "")
-    assert "5 of 17 images are skipped: a.JPG is empty; b.png is damaged (" in said
+    assert "5 of 17 images skipped: a.JPG is empty; b.png is damaged (" in said
     assert "c.HEIC is HEIC, which Pillow cannot read: convert it" in said
-    assert "d.jpg is not an image that Pillow can read; e.jpg is a link to nothing." in said
+    assert "d.jpg is not an image that Pillow can read; e.jpg is a link to nothing" in said
 
 
 def test_a_class_without_a_readable_image_is_refused(folder):
@@ -161,10 +165,12 @@ def test_eval_data_replace_the_own_folder_and_are_never_trained_on(place, tmp_pa
 
 def test_copies_across_classes_and_splits_are_pointed_out(folder, capsys):
     shutil.copy(folder / "cat" / "3.png", folder / "dog" / "x.png")
-    load(folder, folder)
+    with pytest.raises(ValueError, match="accept=labels"):
+        load(folder)
+    load(folder, folder, accept="labels")
     said = capsys.readouterr().out.replace(f"{folder}/", "")
-    assert "1 images are also in another class, such as cat/3.png and dog/x.png." in said
-    assert "13 of the 13 images for evaluation are also trained on" in said
+    assert "1 of 13 images also in another class, such as cat/3.png and dog/x.png" in said
+    assert "the images for evaluation are also trained on" in said
 
 
 @pytest.mark.parametrize(
@@ -205,12 +211,16 @@ def test_a_folder_of_photos_as_data_dir_is_not_written_to_and_names_the_flag(fol
     assert sorted(os.listdir(folder)) == ["cat", "dog"]
 
 
-def test_photos_beside_a_data_set_that_0_2_wrote_among_them_are_not_mistaken_for_it(folder, data_dir, capsys):
+def test_photos_beside_a_data_set_that_0_2_wrote_among_them_are_not_mistaken_for_it(folder, data_dir):
     before = digests(load(folder))
     shutil.copytree(data_dir / "fashion_mnist", folder / "fashion_mnist")
     assert digests(load(folder)) == before
-    data.load("fashion_mnist", "test", data_dir=folder)
-    assert f"to train on them, pass --data={folder} in place" in capsys.readouterr().out
+    config = trainer.load_config()
+    config.dataset.data_dir = str(folder)
+    with pytest.raises(ValueError, match=f"to train on them, pass --data={folder} in its place.*accept=unread"):
+        builtin.load_data(config)
+    config.dataset.accept = "unread"
+    assert builtin.load_data(config)[0].name == "fashion_mnist"
 
 
 def test_only_new_and_changed_files_are_decoded_again(folder, cache_folder, monkeypatch):
@@ -221,13 +231,13 @@ def test_only_new_and_changed_files_are_decoded_again(folder, cache_folder, monk
     assert digests(load(folder)) == before
     assert len(decoded) == 12
     (folder / "cat" / "0.png").write_bytes(b"")
-    assert sum(map(len, load(folder)[:2])) == 11
+    assert sum(map(len, load(folder, accept="skipped")[:2])) == 11
     assert decoded[12:] == [str(folder / "cat" / "0.png")]
     (notes,) = cache_folder.glob("images/*.json")
     notes.write_text('{"cut')
-    assert sum(map(len, load(folder)[:2])) == 11
+    assert sum(map(len, load(folder, accept="skipped")[:2])) == 11
     monkeypatch.setenv(cache.VARIABLE, str(notes / "cannot be made"))
-    assert sum(map(len, load(folder)[:2])) == 11
+    assert sum(map(len, load(folder, accept="skipped")[:2])) == 11
 
 
 def test_augmentation_follows_from_seed_step_and_row_alone(folder):

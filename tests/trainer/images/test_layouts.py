@@ -12,6 +12,7 @@ from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images.detection import looks_like_images
 from crossover_jax.trainer.data.images.locations import open_location
 from crossover_jax.trainer.data.images.packed import ArrowFile, PackedImages
+from tests.trainer.documents.reading import accepting
 from tests.trainer.images.labelled import (
     DECLARED,
     PETS,
@@ -167,7 +168,7 @@ def test_what_is_no_classification_is_refused_with_the_cause(cause, tmp_path):
         images.load(write(tmp_path, REFUSED[cause]), held_out=0.25)
 
 
-WARNED = {
+DOUBTED = {
     "2 folders taken for classes, although they have the same .*folder2=label": two("Lernen/{c}", "Probe/{c}"),
     "3 images in a class called `unlabeled`": two("{c}", "unlabeled"),
     "3 images in a class called `test`": two("{c}", "test"),
@@ -179,7 +180,6 @@ WARNED = {
     "3 images neither trained nor evaluated on": FLAT | pictures("x{n}.png", OTHERS) | {"a.csv": LABELS},
     "8 rows with the unused column `species`": FLAT | table("file,label,species\n", "{n}.png,{c},x"),
     "8 images of the unused split `extra`": {f"{s}-00000-of-00001.parquet": pack_images(s) for s in ("train", "extra")},
-    "1 table not used, so that the folders": SORTED | table("file,age,sex\n", "{n}.png,3,f"),
     "3 images named as for evaluation": pictures("{c}/train_{n}.png") | pictures("{c}/test_{n}.png", OTHERS),
     "1 table not used, .*columns=author=label": SORTED | table("file,author\n", "{n}.png,me", "metadata.csv"),
     "1 image alone in a class: 'cta'": FLAT | {"a.csv": LABELS.replace("0.png,cat", "0.png,cta")},
@@ -187,10 +187,12 @@ WARNED = {
 }
 
 
-@pytest.mark.parametrize("warning", WARNED)
-def test_what_probably_changes_the_model_gets_a_warning(warning, tmp_path, capsys):
-    images.load(write(tmp_path, WARNED[warning]), held_out=0.25)
-    assert re.search(f"^warning: {warning}", capsys.readouterr().out, re.MULTILINE)
+@pytest.mark.parametrize("cause", DOUBTED)
+def test_what_changes_the_model_is_refused_with_a_flag_that_accepts_it(cause, tmp_path, capsys):
+    with pytest.raises(ValueError, match="would not learn the data") as refusal:
+        images.load(write(tmp_path, DOUBTED[cause]), held_out=0.25)
+    assert re.search(f"^warning: {cause}", capsys.readouterr().out, re.MULTILINE)
+    images.load(tmp_path, held_out=0.25, **accepting(refusal.value))
 
 
 @settings(max_examples=60, suppress_health_check=list(HealthCheck))
@@ -202,7 +204,7 @@ def test_any_further_file_is_used_or_named(tmp_path_factory, capsys, data):
     name = data.draw(st.sampled_from(["0-marker.png", ".marker.png", "0-marker.doc", "0-marker.csv"]))
     content = png(0, "eel") if name.endswith(".png") else "a,b\nx,y\n"
     folder = write(tmp_path_factory.mktemp("data"), files | {"/".join([*parents, name]): content})
-    loaded = images.load(folder, held_out=0.25)
+    loaded = images.load(folder, held_out=0.25, accept="all")
     is_named = "marker" in capsys.readouterr().out
     assert len(loaded.train) + len(loaded.evaluation) == sum(sizes) + (not is_named)
 

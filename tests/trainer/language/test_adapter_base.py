@@ -67,3 +67,13 @@ def test_other_weights_of_the_base_are_named_and_another_dtype_is_not(factor, fo
     safetensors.numpy.save_file({name: factor * x.astype(np.float32) for name, x in weights.items()}, path)
     generate.load(str(folder / "adapter"), base=str(path.parent))
     assert ("was trained on other weights" in capsys.readouterr().err) == (factor != 1)
+
+
+def test_a_base_that_has_changed_under_its_adapter_is_refused(folder, tmp_path):
+    base, adapter = (shutil.copytree(folder / name, tmp_path / name) for name in ("base", "adapter"))
+    weights = safetensors.numpy.load_file(base / "model.safetensors")
+    safetensors.numpy.save_file({name: 2 * x for name, x in weights.items()}, base / "model.safetensors")
+    settings = json.loads((adapter / "adapter_config.json").read_text()) | {"base_model_name_or_path": str(base)}
+    (adapter / "adapter_config.json").write_text(json.dumps(settings))
+    with pytest.raises(ValueError, match=r"trained on other weights.*--base=MODEL"):
+        generate.load(str(adapter))

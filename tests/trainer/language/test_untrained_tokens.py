@@ -65,7 +65,7 @@ def test_the_run_and_its_export_answer_and_stop(config_for, tmp_path, capsys):
         ({"tied": True}, EOS, []),
         ({"first_untrained": TOOL}, END, []),
         ({"lora": None}, END, []),
-        ({"answer": "<tool>"}, EOS, ["<tool>"]),
+        ({"answer": "<tool>", "dataset.accept": "tokens"}, EOS, ["<tool>"]),
         ({"lora.check_end_of_turn": False}, END, ["<|end|>"]),
     ],
 )
@@ -73,6 +73,11 @@ def test_only_an_untrained_end_is_replaced_and_other_targets_are_named(keys, end
     batch = trainer.language_task(config_for(**keys)).train_data.read(np.arange(1), None)
     assert batch["tokens"][batch["trained"]][-1] == end
     assert [text.partition("never learned ")[2].partition(",")[0] for text in warnings_in(capsys)] == named
+
+
+def test_a_target_that_the_frozen_head_cannot_learn_is_refused(config_for):
+    with pytest.raises(ValueError, match=r"never learned <tool>.*accept=tokens"):
+        trainer.language_task(config_for(answer="<tool>"))
 
 
 def test_a_base_without_any_trained_stop_token_is_refused(config_for):

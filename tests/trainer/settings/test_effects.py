@@ -48,7 +48,7 @@ TEXT = {"model": "decoder", "data": "book.txt"}
 def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
     for split in ("train", "val"):
-        photos.write(tmp_path / "pets" / split, {"cat": 3, "dog": 3})
+        photos.write(tmp_path / "pets" / split, {"cat": 3, "dog": 3}, seed=len(split))
     (tmp_path / "book.txt").write_text(" ".join(map(str, range(2000))))
     config = resolve_for_hosts(load_config(**keys, **unread), is_island=is_island)
     config, task, _ = apply_task_rules(config, survey(jax.devices()), jax.devices())

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from crossover_jax.trainer.data.column_roles import as_flag
+from crossover_jax.trainer.data.column_roles import IGNORE
 from crossover_jax.trainer.data.documents import cells, layouts
 from crossover_jax.trainer.data.documents.kinds import Chat, Message, Remark
 from crossover_jax.trainer.huggingface.template import REASONING, Span, Template
@@ -18,6 +18,7 @@ NO_STOP = Remark(
     "with answers that end in no stop token, so that the model would not learn to stop",
     "end the assistant's turn with {{ eos_token }} in the model's chat_template.jinja, or take a tokenizer in which "
     "the template's end of turn is a special token",
+    "template",
 )
 
 
@@ -55,11 +56,11 @@ def check(chat: Chat, text: str, spans: Mapping[int, Span], template: Template) 
         yield NO_STOP
     for name, value in chat.options.items():
         if value is not None and not template.reads(name):
-            yield Remark(f"with `{name}`, which the chat template does not read", OTHER_TEMPLATE)
+            yield Remark(f"with `{name}`, which the chat template does not read", OTHER_TEMPLATE, "template")
         elif isinstance(value, list | dict):
             for path in _find_missing(name, value, text):
-                advice = OTHER_TEMPLATE if path.endswith(".name") else ""
-                yield Remark(f"with `{path}`, which the chat template does not show", advice)
+                fate = f"with `{path}`, which the chat template does not show"
+                yield Remark(fate, OTHER_TEMPLATE, "template") if path.endswith(".name") else Remark(fate)
 
 
 def _check_message(message: Message, rendered: str, template: Template, *, is_trained: bool) -> Iterator[Remark]:
@@ -74,14 +75,13 @@ def _check_message(message: Message, rendered: str, template: Template, *, is_tr
                 matters = is_trained or (verb == "drops" and field == "content")
                 fate = f"in which the chat template {verb} `{field}` of {turn_name}"
                 advice = THOUGHTS if field in REASONING or "thoughts" in verb else OTHER_TEMPLATE
-                yield Remark(fate, advice if matters else "")
+                yield Remark(fate, advice, "template") if matters else Remark(fate)
         elif field == "tool_calls":
             yield from _check_calls(value, rendered, turn_name)
         elif not template.reads(field) or any(_find_missing(field, value, rendered)):
-            name = cells.shorten(field, 60)
-            matters = cells.is_prose(value) or layouts.may_affect_training(field)
-            advice = f"put it into the content, or pass {as_flag({name: 'ignore'})}" if matters else ""
-            yield Remark(f"with the field `{name}` of a message, which is not used", advice)
+            fate = f"with the field `{cells.shorten(field, 60)}` of a message, which is not used"
+            matters = layouts.may_affect_training(field, is_prose=cells.is_prose(value))
+            yield Remark(fate, "put it into the content", f"{field}={IGNORE}") if matters else Remark(fate)
 
 
 def _check_calls(tool_calls: list[dict[str, Any]], rendered: str, turn_name: str) -> Iterator[Remark]:
@@ -89,12 +89,16 @@ def _check_calls(tool_calls: list[dict[str, Any]], rendered: str, turn_name: str
     for call in tool_calls:
         arguments = call["function"].get("arguments")
         if isinstance(arguments, str) and _describe_change(arguments, rendered) == "escapes":
-            yield Remark(f"in which the chat template escapes `arguments` of {turn_name}", "make them valid JSON")
+            yield Remark(
+                f"in which the chat template escapes `arguments` of {turn_name}", "make them valid JSON", "template"
+            )
         if isinstance(arguments, dict) and None in arguments.values():
-            yield Remark("with `arguments` that are null", "if a table added them, name its Parquet file instead")
+            yield Remark(
+                "with `arguments` that are null", "if a table added them, name its Parquet file instead", "labels"
+            )
         for path in _find_missing("tool_calls", call, rendered):
-            advice = OTHER_TEMPLATE if path.startswith("tool_calls.function") else ""
-            yield Remark(f"in which the chat template drops `{path}` of {turn_name}", advice)
+            fate = f"in which the chat template drops `{path}` of {turn_name}"
+            yield Remark(fate, OTHER_TEMPLATE, "template") if path.startswith("tool_calls.function") else Remark(fate)
 
 
 def _describe_change(value: str, rendered: str) -> str:

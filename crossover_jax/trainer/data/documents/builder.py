@@ -14,7 +14,7 @@ from crossover_jax.trainer.data.documents import calls, cells, choices, layouts,
 from crossover_jax.trainer.data.documents.kinds import Chat, Completion, Document, Message, Remark
 from crossover_jax.trainer.data.documents.layouts import Layout, canonical_name
 
-NO_QUESTION = Remark("with an empty question", "fill it in, also where a spreadsheet has merged cells")
+NO_QUESTION = Remark("with an empty question", "fill it in, also where a spreadsheet has merged cells", "labels")
 KINDS = {str: "plain text", Completion: "prompts with completions, without a template", Chat: "chats"}
 
 

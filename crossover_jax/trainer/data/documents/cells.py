@@ -1,7 +1,6 @@
 """Converts the cells of a table to text, JSON or numbers, whichever file format held them."""
 
 import ast
-import itertools
 import json
 import math
 import operator
@@ -121,11 +120,6 @@ def is_prose(value: Any) -> bool:
     if isinstance(value, str):
         return len(value) >= 20 and (value.count(" ", 0, 400) >= 5 or not value.isascii())
     return isinstance(value, dict | list) and any(map(is_prose, strings(value)))
-
-
-def has_prose(column: Sequence[Any]) -> bool:
-    """Return whether a column's first cells hold sentences. A sample suffices, as this only decides on a warning."""
-    return any(map(is_prose, itertools.islice(filter(None, column), 16)))
 
 
 def shown(value: Any) -> str:

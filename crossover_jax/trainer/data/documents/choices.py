@@ -33,7 +33,7 @@ def add_labels(column: str, cell: Any, answer: Any, remarks: list[Remark]) -> li
             map(HAS_LABEL.match, texts)
         )
         if not names_a_choice and not cells.is_empty(answer):
-            remarks.append(Remark(f"whose answer is neither one of the `{column}` nor a label", UNAMBIGUOUS))
+            remarks.append(Remark(f"whose answer is neither one of the `{column}` nor a label"))
         return None
     key = key_match["key"]
     own_labels = [label[1].lower() for label in map(HAS_LABEL.match, texts) if label]
@@ -48,7 +48,9 @@ def add_labels(column: str, cell: Any, answer: Any, remarks: list[Remark]) -> li
         is_text = answer in choices or key not in labels  # the number 1 is not the string "1"
         if key in labels and texts[labels.index(key)] != key_match[0]:
             fate = f"whose answer is a choice and also the label of one, read as the {'choice' if is_text else 'label'}"
-            remarks.append(Remark(fate, f"if that is wrong, begin the choices with A., B., ... and {UNAMBIGUOUS}"))
+            remarks.append(
+                Remark(fate, f"if that is wrong, begin the choices with A., B., ... and {UNAMBIGUOUS}", "labels")
+            )
         if is_text:
             return None
     if key not in labels or len(labels) < len(texts):

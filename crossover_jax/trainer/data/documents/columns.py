@@ -13,11 +13,10 @@ from typing import Any
 from crossover_jax.trainer.data.column_roles import IGNORE, OTHERS, as_flag, normalize_name
 from crossover_jax.trainer.data.documents import cells, layouts, messages
 from crossover_jax.trainer.data.documents.builder import Builder, describe_reading, is_repeated
-from crossover_jax.trainer.data.documents.kinds import EMPTY, MAPPING, Document, Remark, Tally
+from crossover_jax.trainer.data.documents.kinds import EMPTY, MAPPING, Chat, Document, Remark, Tally
 from crossover_jax.trainer.data.documents.layouts import Layout, canonical_name
 from crossover_jax.trainer.data.documents.sources import BadInput
-from crossover_jax.trainer.data.split_names import HELD_OUT, SPLITS
-from crossover_jax.trainer.quoting import for_shell
+from crossover_jax.trainer.data.split_names import HELD_OUT, SPLITS, other_words, split_of
 
 
 class Reader:
@@ -33,10 +32,13 @@ class Reader:
       seen: the columns of `mapping` that occurred in at least one row.
       graded: the label columns that were assumed to be binary, but had a value such as 2 or "maybe".
       dropping: the label columns whose value 0 or "no" excluded a row from training.
+      splits: the splits that rows have named. A row of another one than `split` is left out.
     """
 
-    def __init__(self, mapping: Mapping[str, str], *, has_template: bool):
+    def __init__(self, mapping: Mapping[str, str], *, has_template: bool, split: str | None = None):
         self._mapping = mapping
+        self._split = split
+        self._split_columns = functools.lru_cache(maxsize=256)(self._find_split_columns)
         self._has_template = has_template
         # The columns with nested fields in the mapping, such as `translation` for `translation.en`.
         self._parents = {column[: dot.start()] for column in mapping for dot in re.finditer(r"\.", column)}
@@ -45,6 +47,7 @@ class Reader:
         self.seen: set[str] = set()
         self.graded: set[str] = set()
         self.dropping: set[str] = set()
+        self.splits: set[str] = set()
 
     def document(self, row: Any, remarks: list[Remark]) -> Document | None:
         """Convert a row to a document, or None if it is left out. Appends to `remarks`. Raises `BadInput`."""
@@ -57,6 +60,10 @@ class Reader:
             filled = tuple(column for column in filled if column not in flags)
             layout = self._layout(tuple(column for column in row if column not in flags), filled) or {}
         builder = Builder(row, layout, self._mapping, self._has_template, remarks)
+        split_columns, split = self._read_split(row, filled)
+        if self._split not in (None, split):
+            remarks.append(Remark(f"left out here, as they are of the split `{split}`"))
+            return None
         if self._is_marked_bad(row, layout.get("label", ()) + flags, builder.used, remarks):
             return None
         document = builder.document() if layout else ""
@@ -64,7 +71,7 @@ class Reader:
             remarks[:] = [EMPTY]
             document = None
         for column in filled:
-            if column not in builder.used:
+            if column not in builder.used and column not in split_columns:
                 remarks.append(self._report_unused_cell(column, row[column], document))
         return document
 
@@ -76,6 +83,8 @@ class Reader:
         if set(map(type, rows)) != {dict} or len(set(map(tuple, rows))) != 1 or self._parents or "input" in rows[0]:
             return None
         columns = tuple(rows[0])
+        if self._split_columns(columns) or self._split in HELD_OUT:
+            return None
         layout = self._layout(columns, columns)
         if not layout or list(layout) != ["text"] or len(layout["text"]) != 1:
             return None
@@ -93,8 +102,15 @@ class Reader:
             (EMPTY, list(map(operator.not_, is_filled))),
         ]
         for other, values in table.items():
-            matters = cells.has_prose(values) or _names_held_out(values)
-            remark_masks.append((self._unused(other, matters), cells.are_filled(values)))
+            remarks = [
+                self._report_unused_cell(other, cell, text if has_text else None) if has_cell else None
+                for cell, has_cell, text, has_text in zip(
+                    values, cells.are_filled(values), texts, is_filled, strict=True
+                )
+            ]
+            remark_masks += [
+                (remark, [each == remark for each in remarks]) for remark in dict.fromkeys(remarks) if remark
+            ]
         tallies = [Tally(remark, sum(flags), flags.index(True)) for remark, flags in remark_masks if any(flags)]
         return [text if flag else "" for text, flag in zip(texts, is_filled, strict=True)], tallies
 
@@ -152,6 +168,31 @@ class Reader:
                     )
         return layout
 
+    def _find_split_columns(self, columns: tuple[str, ...]) -> tuple[str, ...]:
+        """Return the columns that name a row's split, as the user says or by their names."""
+        roles = {column: self._mapping.get(normalize_name(column)) for column in columns}
+        return tuple(
+            column
+            for column, role in roles.items()
+            if role == "split" or (role is None and canonical_name(column) in layouts.SPLIT_NAMES)
+        )
+
+    def _read_split(self, row: Mapping[str, Any], filled: tuple[str, ...]) -> tuple[list[str], str]:
+        """Return the columns that name a split in this row, and that split. A row without one is for training."""
+        named = {}
+        for column in self._split_columns(filled):
+            cell = row[column]
+            if (flagged := split_of(column)) and (number := cells.to_number(cell)) in (0, 1):  # as `is_test` does
+                named[column] = flagged if number else "validation" if flagged == "train" else "train"
+            elif isinstance(cell, str) and (split := split_of(cell)):
+                # "test_sft" is a split, but "blood test" may be the name of a `set`.
+                is_sure = "split" in column.lower() or normalize_name(column) in self._mapping
+                if is_sure or not other_words(cell):
+                    named[column] = split
+        split = next((name for name in HELD_OUT if name in named.values()), "train")
+        self.splits.add(split)
+        return list(named), split
+
     def _find_flag_columns(self, row: Mapping[str, Any], layout: Layout) -> tuple[str, ...]:
         """Find a lone `chosen` or `rejected` column that holds true or false instead of an answer."""
         columns = layout.get("chosen", ()) + layout.get("rejected", ())
@@ -175,10 +216,13 @@ class Reader:
             is_negated = canonical_name(column) in ("rejected", *layouts.NEGATED_MARKS)
             # The row is bad if a column like `is_bad` is positive, or a column like `desirable` is not.
             if value is not None and (value > 0) == is_negated:
+                remark = Remark(f"left out, since `{column}` marks them as not to be learnt")
                 if str(row[column]).strip().lower() in ("0", "0.0", "no"):
                     self.dropping.add(normalize_name(column))
-                advice = "" if is_user_label else f"if it means something else, pass {as_flag({column: IGNORE})}"
-                remarks.append(Remark(f"left out, since `{column}` marks them as not to be learnt", advice))
+                    if canonical_name(column) == "label" and not is_user_label:  # 0 may be a class, unlike false
+                        advice = f"if it means something else, give it the role {IGNORE}"
+                        remark = Remark(remark.fate, advice, f"{normalize_name(column)}=label")
+                remarks.append(remark)
                 return True
             if value in (0, 1) or is_user_label:
                 used[column] = "label"
@@ -188,36 +232,49 @@ class Reader:
 
     def _report_unused_cell(self, column: str, cell: Any, document: Document | None) -> Remark:
         """Make the remark for a non-empty cell that was not used. Raises `BadInput` for a chat's images or audio."""
-        remark = self._unused(column, cells.is_prose(cell) or _names_held_out([cell]))
-        if not remark.advice or document is None or isinstance(document, str):
+        # Beside a document, a title is metadata. Beside a question, the answer may depend on it.
+        is_prose = cells.is_prose(cell) and not (isinstance(document, str) and canonical_name(column) == "title")
+        remark = self._unused(column, is_prose, _names_held_out(cell))
+        if not remark.accepted_by:
             return remark
-        if messages.is_media(canonical_name(column)) and cell != "[]":
+        if document is None:  # the row is left out, which has its own remark
+            return remark if is_prose else Remark(remark.fate)
+        if messages.is_media(canonical_name(column)) and cell != "[]" and not isinstance(document, str):
             raise BadInput(
                 f"a row must hold only text, got `{column}`, which the model would not see: remove such rows, or pass "
                 f"{as_flag({column: IGNORE})}"
             )
-        if is_repeated(cell, document) and (
-            cells.is_prose(cell) or canonical_name(column) in layouts.NAMES["question"]
-        ):
+        may_repeat = is_prose or canonical_name(column) in ("text", *layouts.NAMES["question"])
+        if may_repeat and (is_repeated(cell, document) or _is_formatted_copy(column, cell, document)):
             return Remark(f"with the column `{column}`, which repeats what is used")
         return remark
 
-    def _unused_remark(self, column: str, matters: bool) -> Remark:
-        """Make the remark for an unused column: a warning if it may matter and the user has not ignored it."""
+    def _unused_remark(self, column: str, is_prose: bool, names_held_out: bool) -> Remark:
+        """Make the remark for an unused column: a doubt if it may matter and the user has not ignored it."""
         name = cells.shorten(column, 60)
         role = self._mapping.get(normalize_name(column))
         if role == IGNORE or (role is None and OTHERS in self._mapping):
             return Remark(f"with the column `{name}`, which is ignored as asked")
-        advice = ""
-        if role is not None or matters or layouts.may_affect_training(column):
-            advice = f"give it a role with {MAPPING}, or pass {for_shell(name)}=ignore there"
-        return Remark(f"with the column `{name}`, which is not used", advice)
+        fate = f"with the column `{name}`, which is not used"
+        remedy = f"{normalize_name(column)}={IGNORE}"
+        if names_held_out:
+            return Remark(fate, f"if it splits the rows, give it the role split with {MAPPING}", remedy)
+        if role not in (None, layouts.NO_ROLE) or layouts.may_affect_training(column, is_prose=is_prose):
+            return Remark(fate, f"give it a role with {MAPPING}", remedy)
+        return Remark(fate)
 
 
-def _names_held_out(values: Sequence[Any]) -> bool:
-    """Return whether any cell names an evaluation split, such as "test", which suggests a column of splits."""
-    words = {value for value in values if type(value) is str and len(value) < 16}
-    return any(SPLITS.get(word.strip().lower()) in HELD_OUT for word in words)
+def _names_held_out(cell: Any) -> bool:
+    """Return whether a cell names an evaluation split, such as "test", which suggests a column of splits."""
+    return type(cell) is str and len(cell) < 16 and SPLITS.get(cell.strip().lower()) in HELD_OUT
+
+
+def _is_formatted_copy(column: str, cell: Any, document: Document) -> bool:
+    """Return whether a cell is the whole document in another template, as Alpaca's `text` is."""
+    if canonical_name(column) != "text" or not isinstance(cell, str) or isinstance(document, str):
+        return False
+    parts = [message.get("content") or "" for message in document.messages] if isinstance(document, Chat) else document
+    return all(line.strip() in cell for part in parts for line in part.splitlines())
 
 
 def _describe_columns(row: Mapping[str, Any]) -> Iterable[str]:

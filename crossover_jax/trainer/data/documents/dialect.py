@@ -16,7 +16,11 @@ ANSWER = {"role": "assistant", "content": "b"}
 CALL_ID = "a1b2c3d4e"  # Mistral's templates require ids of exactly nine characters
 FUNCTION = {"name": "f", "description": "d", "parameters": {"type": "object", "properties": {}}}
 TOOLS = [calls.wrap_as_tool(FUNCTION)]
-DROPPED_CALL = Remark("with a turn of only `tool_calls`, which is not trained as the template would leave it empty")
+DROPPED_CALL = Remark(
+    "with a turn of only `tool_calls`, which is not trained as the template would leave it empty",
+    "take a model that is made for tools",
+    "template",
+)
 FOLDED_SYSTEM = Remark("with a system message, which goes before the first question as the template takes none")
 
 

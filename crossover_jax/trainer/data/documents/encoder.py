@@ -25,10 +25,11 @@ from crossover_jax.trainer.limits import OverBudget
 
 TOKEN = np.dtype("<u4")
 UNTRAINED = np.uint32(2**31)  # set in a stored token that the loss ignores
-TOO_LONG = Remark("left out for more tokens than a row holds")
+TOO_LONG = Remark("left out for more tokens than a row holds", accepted_by="skipped")
 NO_TOOLS = Remark(
     "with tools or their calls (`tools`, `tool_calls`), which the model's chat template does not show",
     "take a model that is made for tools",
+    "template",
 )
 
 Place = tuple[int, int]  # (index of the file, line or row number in that file)
@@ -57,7 +58,7 @@ Documents = Sequence[str | Masked | None]  # one for each row; None or "" if it 
 
 @dataclasses.dataclass
 class Counts:
-    """Statistics of the rows that were read. `columns.Reader` explains the three sets."""
+    """Statistics of the rows that were read. `columns.Reader` explains the sets."""
 
     rows: int = 0
     chats: int = 0
@@ -66,6 +67,7 @@ class Counts:
     seen: set[str] = dataclasses.field(default_factory=set)
     graded: set[str] = dataclasses.field(default_factory=set)
     dropping: set[str] = dataclasses.field(default_factory=set)
+    splits: set[str] = dataclasses.field(default_factory=set)
 
     def add(self, later: "Counts") -> None:
         self.rows += later.rows
@@ -75,6 +77,7 @@ class Counts:
         self.seen |= later.seen
         self.graded |= later.graded
         self.dropping |= later.dropping
+        self.splits |= later.splits
 
     def to_json(self) -> dict[str, Any]:
         fields = {name: sorted(value) if isinstance(value, set) else value for name, value in vars(self).items()}
@@ -82,7 +85,7 @@ class Counts:
 
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> "Counts":
-        sets: dict[str, Any] = {name: set(fields[name]) for name in ("seen", "graded", "dropping")}
+        sets: dict[str, Any] = {name: set(fields[name]) for name in ("seen", "graded", "dropping", "splits")}
         return cls(**fields | sets | {"account": Account.from_json(fields["account"])})
 
 
@@ -113,10 +116,13 @@ class Encoder:
     def __call__(self, batch: Batch) -> Encoded:
         """Convert a batch of rows to plain texts and loss-masked tokens. Raises `BadRow`."""
         reader = self._reader
-        counts = Counts(rows=len(batch.rows), seen=reader.seen, graded=reader.graded, dropping=reader.dropping)
+        counts = Counts(
+            len(batch.rows), seen=reader.seen, graded=reader.graded, dropping=reader.dropping, splits=reader.splits
+        )
         documents, tallies = self._plain_texts(batch) or self._encode_row_by_row(batch, counts)
-        for (fate, advice), num_rows, first in tallies:
-            counts.account.add(Entry("row", fate, num_rows, batch.places[first], advice, is_warning=bool(advice)))
+        for (fate, advice, accepted_by), num_rows, first in tallies:
+            doubted = num_rows if accepted_by else 0
+            counts.account.add(Entry("row", fate, num_rows, batch.places[first], advice, accepted_by, doubted))
         return Encoded(list(itertools.compress(batch.places, documents)), list(filter(None, documents)), counts)
 
     def _plain_texts(self, batch: Batch) -> tuple[Documents, list[Tally]] | None:
@@ -230,8 +236,8 @@ def _count_remarks(remarks: Sequence[list[Remark]]) -> list[Tally]:
         rows_by_remarks.setdefault(tuple(row_remarks), []).append(number)
     tallies = []
     for row_remarks, numbers in rows_by_remarks.items():
-        # Count a row once per reason. If it has both a note and a warning for that reason, the warning wins.
-        by_fate = {remark.fate: remark for remark in sorted(row_remarks, key=lambda remark: bool(remark.advice))}
+        # Count a row once per reason. If it has both a note and a doubt for that reason, the doubt wins.
+        by_fate = {remark.fate: remark for remark in sorted(row_remarks, key=lambda remark: bool(remark.accepted_by))}
         tallies.extend(Tally(remark, len(numbers), numbers[0]) for remark in by_fate.values())
     return tallies
 

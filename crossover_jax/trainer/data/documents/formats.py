@@ -167,11 +167,7 @@ def _detect_text_format(source: Source, beginning: str, schema: Schema) -> str:
     first_line = beginning.lstrip().partition("\n")[0]
     if LOOKS_LIKE_JSON.match(beginning) and (declared is None or _is_json_row(first_line, schema)):
         return "json"
-    for delimiter in tables.DELIMITERS:
-        names = tuple(name.strip('"') for name in first_line.split(delimiter))
-        if len(names) > 1 and all(re.fullmatch(r"\w*", name) for name in names) and schema.is_header(names):
-            return "csv"  # Excel saves tab-separated tables as .txt
-    return "plain"
+    return "csv" if tables.looks_like_table(beginning, schema) else "plain"  # Excel saves tables as .txt too
 
 
 def _is_json_row(line: str, schema: Schema) -> bool:

@@ -221,8 +221,10 @@ def _read_object(cursor: _Cursor, schema: Schema, account: Account) -> Rows:
     for key, value in members.items():
         if not cells.is_empty(value):
             fate = f"with `{cells.shorten(key, 60)}` beside the rows in `{rows_key}`, which is not used"
-            if schema.is_known(key) or cells.is_prose(value):
-                account.warn("object", fate, line, advice="if it belongs to the rows, put it into each of them")
+            if schema.is_known(key):
+                account.doubt(
+                    "unread", "object", fate, line, advice="if it belongs to the rows, put it into each of them"
+                )
             else:
                 account.note("object", fate, line)
 

@@ -25,11 +25,12 @@ Document = str | Completion | Chat
 
 
 class Remark(NamedTuple):
-    """A note in the data report on what happened to a row. With advice, it is a warning."""
+    """A note in the data report on what happened to a row. With `accepted_by`, it is a doubt."""
 
     # What happened, worded to follow a count, as in "3 rows left out as empty".
     fate: str
     advice: str = ""
+    accepted_by: str = ""  # as in `account.Entry`
 
 
 class Tally(NamedTuple):

@@ -66,17 +66,28 @@ SYNONYMS = {  # further roles that a user may give
     **dict.fromkeys(("completion", "output", "response", "assistant"), "answer"),
     "input": "context",
 }
-ROLES = (*NAMES, *SYNONYMS, "role", "content", "tool")  # the last three are for the keys and speakers of messages
+ROLES = (
+    *NAMES,
+    *SYNONYMS,
+    "split",
+    "role",
+    "content",
+    "tool",
+)  # the last three are for the keys and speakers of messages
 COMPANIONS = ("system", "history", "reasoning", "rejected", "tools", "documents", "chat_template_kwargs")
+SHEET = "sheet_for"  # the column in which a row of a sheet for evaluation has its split
+SPLIT_NAMES = ("split", "data_split", "dataset_split", "set", "partition", "is_test", SHEET)
 NO_ROLE = "none"  # the role of a column that is unused, although the user has not asked to ignore it
 
 REVISIONS = ("corrected", "critiques")  # if a row has one of these columns, its answer may be only a draft
-# A column with one of these words in its name probably matters for training, so leaving it unused gives a warning.
+# A column with one of these words in its name probably matters for training, so leaving it unused is a doubt.
 IMPORTANT_NAME = re.compile(
-    r"(^|_)(answer|response|output|completion|solution|target|summary|explanation|rationale|translation|hint|label|"
-    r"score|rating|reward|rank|feedback|split|role|speaker|mask|skip|bad|chosen|rejected|prompt|instruction|question)s?(_\w|\d)?$"
+    r"(^|_)(answer|response|output|completion|solution|target|summary|explanation|rationale|translation|hint|"
+    r"split|role|speaker|mask|skip|bad|chosen|rejected|prompt|instruction|question)s?(_\w|\d)?$"
     r"|^(op|(option|choice|ending)_?)[a-e\d]$|^[a-e]$|^is_(val|valid|test|train)$"
 )
+MEASURE = re.compile(r"(^|_)(label|score|rating|reward|rank|num|length|model)s?(_|$)")  # of a text, as `score_chosen`
+METADATA = re.compile(r"(^|_)(u?u?id|url|path|date|time|timestamp|meta|metadata|licen[cs]e|authors?)$")
 BOOKKEEPING = re.compile(r"(^|_)(u?u?id|idx|index|nr|no|url|date|time|timestamp|lang|language)$|^(#|unnamed|$)")
 UNREADABLE = {
     "input_ids": "token ids, which only their own tokenizer can read: give the text",
@@ -163,13 +174,17 @@ def schema(mapping: Mapping[str, str]) -> Schema:
         is_part_of_a_row = name in ("answers", *NAMES["history"]) or (name == "segments" and "label" in first)
         return not is_part_of_a_row and {"role", "from"}.isdisjoint(map(normalize_name, first))
 
-    return Schema(is_header, is_known, holds_rows, unknown_columns)
+    return Schema(is_header, is_known, holds_rows, unknown_columns, SHEET)
 
 
-def may_affect_training(column: str) -> bool:
-    """Return whether a column's name suggests that it matters for training, as "score" does."""
+def may_affect_training(column: str, *, is_prose: bool) -> bool:
+    """Return whether an unused cell was probably meant to be learnt, by its column's name and whether it is prose."""
     name = canonical_name(column)
-    return name in WITH_ROLE or messages.is_media(name) or IMPORTANT_NAME.search(name) is not None
+    if is_prose:
+        return not METADATA.search(name)
+    return not MEASURE.search(name) and (
+        name in WITH_ROLE or messages.is_media(name) or bool(IMPORTANT_NAME.search(name))
+    )
 
 
 def unknown_columns(columns: Iterable[str], number: int | None = None) -> BadInput:

@@ -1,10 +1,11 @@
 """Lists the files that a path, folder or pattern names, and divides them between training and evaluation."""
 
+import functools
 import glob
 import os
 import pathlib
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from crossover_jax.trainer.data import cache, hub_datasets, text
@@ -12,7 +13,7 @@ from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents.formats import FORMATS
 from crossover_jax.trainer.data.documents.sources import Source
 from crossover_jax.trainer.data.documents.splits import Splits, assign_hub_splits, assign_local_splits, path_names
-from crossover_jax.trainer.data.split_names import HELD_OUT, split_of, splits_in
+from crossover_jax.trainer.data.split_names import HELD_OUT, other_words, split_of, splits_in
 from crossover_jax.trainer.files.paths import is_bucket
 from crossover_jax.trainer.quoting import one_line
 
@@ -22,6 +23,7 @@ ABOUT_THE_DATA = re.compile(
 )
 PROGRAM_FILES = ("config.json", "requirements.txt")
 MAY_HOLD_TEXT = (".pdf", ".doc", ".docx", ".odt", ".rtf", ".epub", ".html", ".htm", ".xml", ".tex", ".zip", ".tar")
+UNIONS = (("all",), ("full",), ("combined",))  # the words in the name of a file that has the rows of all splits
 LINKED_REASON = "a second path to the same folder"
 MAX_NAMED_FILES = 10  # the most file names that the data report lists for each reason
 
@@ -59,7 +61,8 @@ def files(data: str, eval_data: str | None, revision: str | None = None, eval_sp
     if not train:
         train = readable
         held_out = []
-    if eval_split is not None and eval_data is None:
+    # Without files for evaluation, the rows may name the split.
+    if eval_split is not None and eval_data is None and (held_out or find_split(eval_split) not in HELD_OUT):
         held_out = _get_named_split({**(splits if held_out else {}), "train": train}, eval_split, data)
     if eval_data is not None:
         locations.append(_list_location("--eval_data", eval_data, hub_datasets.revision_for(eval_data, data, revision)))
@@ -72,7 +75,7 @@ def files(data: str, eval_data: str | None, revision: str | None = None, eval_sp
         train = [source for source in train if _canonical_path(source) not in eval_paths] or train
     account = _report_unread_files(locations, train, held_out)
     if len(locations[0].readable) > 1 or pathlib.PurePath(data).name != train[0].path.name:
-        _warn_of_names(locations[0].readable, set(train), account)
+        _check_names(locations[0].readable, set(train), account)
     used = {source.path for source in [*train, *held_out]}
     for selection in filter(None, (location.selection for location in locations)):
         snapshot = selection.source
@@ -81,15 +84,26 @@ def files(data: str, eval_data: str | None, revision: str | None = None, eval_sp
     return Listing(train, held_out, account)
 
 
+def find_split(setting: str) -> str | None:
+    """Return the whole split that `config.dataset.eval_split` names, or None."""
+    return split_of(setting) if setting.isalpha() else None
+
+
+def missing_split(split: str, location: str, found: Iterable[str | None]) -> ValueError:
+    """Make the error for a `config.dataset.eval_split` that the data lack."""
+    names = ", ".join(filter(None, found)) or "none"
+    return ValueError(
+        f"`config.dataset.eval_split` must be one of the splits of {location}, {names}, got "
+        f"{split!r}: name a whole one, or other files by --eval_data."
+    )
+
+
 def _get_named_split(splits: Splits, split: str, location: str) -> list[Source]:
     """Return the files of the split that the user names. Raises `ValueError`."""
     named = {name: sources for name, sources in splits.items() if name and sources}
-    name = split_of(split) if split.isalpha() else None
+    name = find_split(split)
     if name not in named:
-        raise ValueError(
-            f"`config.dataset.eval_split` must be one of the splits of {location}, {', '.join(named) or 'none'}, got "
-            f"{split!r}: name a whole one, or other files by --eval_data."
-        )
+        raise missing_split(split, location, named)
     return named[name]
 
 
@@ -152,17 +166,21 @@ def _report_unread_files(
     account = Account()
     for reason, sources in unread.items():
         fate = f"not read ({reason}): {join_names(sources, MAX_NAMED_FILES)}"
-        if reason == "no split":
-            account.warn("file", fate, None, count=len(sources), advice="to train on them, put them in a folder train")
-        elif reason.removeprefix("suffix ") in MAY_HOLD_TEXT:
-            account.warn("file", fate, None, count=len(sources), advice="to train on them, save their text as .txt")
+        # On the Hub, the data set's card and names say which files are its data.
+        is_local = not all(hub_datasets.is_hub(source.name) for source in sources)
+        if is_local and reason == "no split" and any(other_words(each.path.stem) not in UNIONS for each in sources):
+            advice = "to train on them, put them in a folder train"
+            account.doubt("unread", "file", fate, None, count=len(sources), advice=advice)
+        elif is_local and reason.removeprefix("suffix ") in MAY_HOLD_TEXT:
+            advice = "to train on them, save their text as .txt"
+            account.doubt("unread", "file", fate, None, count=len(sources), advice=advice)
         else:
             account.note("file", fate, None, count=len(sources))
     return account
 
 
-def _warn_of_names(readable: Sequence[Source], train: set[Source], account: Account) -> None:
-    """Warn of training files whose names suggest evaluation data."""
+def _check_names(readable: Sequence[Source], train: set[Source], account: Account) -> None:
+    """Report training files whose names suggest evaluation data."""
     named = {
         source: {split for name in names for split in splits_in(name)}
         for source, names in zip(readable, path_names(readable), strict=True)
@@ -172,9 +190,12 @@ def _warn_of_names(readable: Sequence[Source], train: set[Source], account: Acco
     advice = "to hold it out, pass --eval_data"
     for source, splits in named.items():
         if not splits.isdisjoint(HELD_OUT):
-            account.warn("file", "trained on despite the name", source.name, advice=advice)
+            is_title = " " in source.path.name and FORMATS.get(source.suffix, "plain") == "plain"  # "driving test.txt"
+            is_meant = is_title or "train" in splits or len(readable) == 1
+            report = account.note if is_meant else functools.partial(account.doubt, "splits")
+            report("file", "trained on despite the name", source.name, advice=advice)
         elif has_train and not splits:
-            account.warn("file", "of no split trained on, beside files named train", source.name, advice=advice)
+            account.note("file", "of no split trained on, beside files named train", source.name, advice=advice)
 
 
 def _find_linked_copies(sources: Sequence[Source]) -> list[Source]:

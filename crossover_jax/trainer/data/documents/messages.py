@@ -39,7 +39,9 @@ HAS_ROLE = re.compile(
 BEGINS_AS_MESSAGES = re.compile(r"""\s*\[\s*{\s*["'](role|content|from|value)["']""")
 
 MASKED_TURN = Remark("with an answer that is marked as not to be learnt, and is only context")
-WEIGHTED_TURN = Remark("with a weight other than 0 or 1, which counts as 1", "repeat rows to give them more weight")
+WEIGHTED_TURN = Remark(
+    "with a weight other than 0 or 1, which counts as 1", "repeat rows to give them more weight", "labels"
+)
 TRAINED_QUESTION = Remark("with a mark to train a turn that is not the assistant's, which is not followed")
 
 

@@ -15,6 +15,7 @@ class Reading(NamedTuple):
     encoding: str | None = None
     vocab_size: int | None = None
     date: datetime.date | None = None
+    split: str | None = None  # where rows name their splits, the one to read; None: all
 
     def schema(self) -> Schema:
         """Build the predicates by which file readers recognize headers and rows."""
@@ -22,4 +23,4 @@ class Reading(NamedTuple):
 
     def reader(self, *, has_template: bool) -> columns.Reader:
         """Make the reader that converts rows to documents."""
-        return columns.Reader(dict(self.mapping), has_template=has_template)
+        return columns.Reader(dict(self.mapping), has_template=has_template, split=self.split)

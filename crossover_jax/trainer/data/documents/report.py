@@ -20,20 +20,21 @@ SHOWN_RUNS = 8  # an example shows at most this many runs of consecutive trained
 SHOWN_CHARACTERS = 240  # the most characters shown of each run
 
 
+def account_of(entry: Entry, sequence: int) -> Account:
+    """Return the data report of the rows, with their places spelled out."""
+    account = Account()
+    for item in entry.counts.account:
+        if item.fate == TOO_LONG.fate:
+            remedy = f"--config.dataset.sequence={entry.counts.longest} would keep all"
+            item = dataclasses.replace(item, fate=f"left out for more than {sequence:,} tokens ({remedy})")
+        file_number, number = item.first
+        account.add(dataclasses.replace(item, first=formats.describe_position(entry.sources[file_number], number)))
+    return account
+
+
 def notes(entry: Entry, sequence: int) -> list[str]:
     """Return the lines of the data report that say how rows were read or why they were left out."""
-    counts = entry.counts
-    account = Account()
-    for item in counts.account:
-        if item.fate == TOO_LONG.fate:
-            remedy = f"--config.dataset.sequence={counts.longest} would keep all"
-            fate = f"left out for more than {sequence:,} tokens ({remedy})"
-            item = dataclasses.replace(item, fate=fate, is_warning=item.count > counts.rows / 10)
-        account.add(item)
-    # A place is (index of the file, line or row number).
-    return account.lines(
-        {"row": counts.rows}, lambda place: formats.describe_position(entry.sources[place[0]], place[1])
-    )
+    return account_of(entry, sequence).lines({"row": entry.counts.rows})
 
 
 def lengths(rows: Packed) -> Iterator[str]:
@@ -84,7 +85,9 @@ def nothing_to_train(entry: Entry, sequence: int, *, holds_out: bool) -> ValueEr
     """Make the error for data that leave no training sequence."""
     causes = "; ".join(notes(entry, sequence)) or "it has no rows"
     needed = "at least one row with text"
-    if holds_out:
+    if "train" not in entry.counts.splits and entry.counts.splits:
+        needed = "rows of the split `train`, or that column ignored, as by --config.dataset.columns=split=ignore"
+    elif holds_out:
         needed = _describe_minimum_data(sequence)
     return ValueError(f"{_describe_files(entry.sources)} has nothing to train on ({causes}): it needs {needed}.")
 

@@ -71,6 +71,8 @@ class Schema(NamedTuple):
     holds_rows: Callable[[str, Any], bool]  # whether a JSON list holds rows, given its key and first element
     # Makes the error for unknown columns, given their names and the line number.
     unknown: Callable[[Iterable[str], int | None], BadInput]
+    # The column that the rows of a sheet for evaluation get, with its split. None: such a sheet is not read.
+    split_column: str | None = None
 
 
 def too_large(number: int | None = None) -> BadInput:
@@ -115,7 +117,7 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
     """Decode blocks of bytes to text, with normalized line breaks and no byte order mark. Raises `BadInput`.
 
     Unicode encodings are detected. Other text is decoded with `encoding` or, without one, as Windows-1252 if the result
-    is plausible. That guess adds a warning to the data report `account`.
+    is plausible. That guess adds a note to the data report `account`.
     """
     block = next(blocks, b"")
     name = json.detect_encoding(block)  # uses the byte order mark, or the zero bytes of the first characters
@@ -135,7 +137,7 @@ def read_text(blocks: Iterator[bytes], encoding: str | None = None, account: Acc
                 is_guess = encoding is None
                 decoder = codecs.getincrementaldecoder(name)()
                 if is_guess and account is not None:
-                    _warn_of_guessed_encoding(block.decode(name, "replace"), line, account)
+                    _note_guessed_encoding(block.decode(name, "replace"), line, account)
         try:
             text = newlines.decode(decoder.decode(block, final=not block), final=not block)
         except UnicodeDecodeError as error:
@@ -163,12 +165,12 @@ def _is_code_page(encoding: str) -> bool:
     return sample.decode(encoding, "replace") == sample.decode()
 
 
-def _warn_of_guessed_encoding(text: str, line: int, account: Account) -> None:
+def _note_guessed_encoding(text: str, line: int, account: Account) -> None:
     word = re.search(r"\w{0,20}[^\x00-\x7f]\w{0,20}", text)
     assert word is not None
     advice = f"if {word[0]!r} is not what it says, name another with --config.dataset.encoding"
     line += text.count("\n", 0, word.start())
-    account.warn("file", f"not in UTF-8, and read in the encoding {code_pages.WESTERN}", line, advice=advice)
+    account.note("file", f"not in UTF-8, and read in the encoding {code_pages.WESTERN}", line, advice=advice)
 
 
 def _make_encoding_error(evidence: str, line: int) -> BadInput:

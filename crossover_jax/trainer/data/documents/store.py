@@ -20,9 +20,9 @@ import numpy as np
 
 from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.documents import packing, tokenizing
-from crossover_jax.trainer.data.documents.encoder import Counts
+from crossover_jax.trainer.data.documents.encoder import TOKEN, Counts
 from crossover_jax.trainer.data.documents.listing import join_names
-from crossover_jax.trainer.data.documents.pieces import Writer
+from crossover_jax.trainer.data.documents.pieces import PIECE, Writer
 from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import Source
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
@@ -67,17 +67,20 @@ class Entry(NamedTuple):
     by_piece: bool  # whether pieces of documents are held out, not whole ones
     counts: Counts
     example: tuple[int, int] | None  # start and length of the first piece that has a prompt
+    copies: int  # the pieces that were left out because the other split has them too
 
 
-def entry(sources: Sequence[Source], tokenizer: Tokenizer, reading: Reading, *, held_out: float) -> Entry:
+def entry(
+    sources: Sequence[Source], tokenizer: Tokenizer, reading: Reading, *, held_out: float, without: Entry | None = None
+) -> Entry:
     """Return the cached tokens of these files, tokenizing them first if needed.
 
-    Raises `ValueError` for bad input and a full disk.
+    Documents that `without` has too are left out. Raises `ValueError` for bad input and a full disk.
     """
     root = cache.folder() / "tokens"
     stamps = [_read_file_stamp(source) for source in sources]
     contents = [(source.suffix, _content_digest(source, root)) for source in sources]
-    settings = repr((contents, tokenizer.digest, reading, held_out)).encode()
+    settings = repr((contents, tokenizer.digest, reading, held_out, without and without.folder.name)).encode()
     code = [path.read_bytes() for pattern in CODE for path in sorted(TRAINER.glob(pattern))]
     folder = root / digest(settings, *code)
     if cached := _read_entry(folder, sources):
@@ -87,7 +90,7 @@ def entry(sources: Sequence[Source], tokenizer: Tokenizer, reading: Reading, *, 
         with cache.file_lock(folder.with_suffix(".lock"), f"tokenizes {join_names(sources)}"):
             if _read_entry(folder, sources) is None:
                 with _write_atomically(folder, unfinished):
-                    _write_entry(unfinished, sources, tokenizer, reading, held_out)
+                    _write_entry(unfinished, sources, tokenizer, reading, held_out, without)
                     _require_unchanged(sources, stamps)
     except OSError as error:
         raise ValueError(
@@ -109,7 +112,14 @@ def _read_entry(folder: pathlib.Path, sources: Sequence[Source]) -> Entry | None
         return None
     train, held_out = (Part(*part) for part in summary["parts"])
     return Entry(
-        folder, sources, train, held_out, summary["by_piece"], Counts.from_json(summary["counts"]), summary["example"]
+        folder,
+        sources,
+        train,
+        held_out,
+        summary["by_piece"],
+        Counts.from_json(summary["counts"]),
+        summary["example"],
+        summary["copies"],
     )
 
 
@@ -130,7 +140,12 @@ def _write_atomically(folder: pathlib.Path, unfinished: pathlib.Path) -> Iterato
 
 
 def _write_entry(
-    folder: pathlib.Path, sources: Sequence[Source], tokenizer: Tokenizer, reading: Reading, fraction: float
+    folder: pathlib.Path,
+    sources: Sequence[Source],
+    tokenizer: Tokenizer,
+    reading: Reading,
+    fraction: float,
+    without: Entry | None,
 ) -> None:
     """Tokenize the files, hold out `fraction`, and write both packed splits into `folder`."""
     index = folder / "index"
@@ -142,6 +157,7 @@ def _write_entry(
     ):
         writer = Writer(tokenizer, reading, tokens, pieces)
         tokenizing.write(sources, tokenizer, reading, writer=writer, scratch=folder, advance=advance)
+    copies = 0 if without is None else _remove_copies(index, folder, without)
     held_out = packing.hold_out(index, fraction)
     parts = []
     for name in PARTS:
@@ -153,10 +169,38 @@ def _write_entry(
         "parts": parts,
         "by_piece": held_out.by_piece,
         "counts": writer.counts.to_json(),
-        "example": writer.example,
+        "example": None if copies else writer.example,
+        "copies": copies,
         "sizes": {path.name: path.stat().st_size for path in folder.iterdir()},
     }
     (folder / "summary.json").write_text(json.dumps(summary))
+
+
+def _remove_copies(index: pathlib.Path, folder: pathlib.Path, other: Entry) -> int:
+    """Remove from the index the pieces that `other` has too, and count them. Keys may be equal by chance."""
+
+    def hash_tokens(file: BinaryIO, piece: np.void) -> bytes:
+        file.seek(int(piece["start"]) * TOKEN.itemsize)
+        return hashlib.sha256(file.read(int(piece["length"]) * TOKEN.itemsize)).digest()
+
+    theirs = np.fromfile(other.folder / "train.pieces", PIECE)
+    kept = index.with_suffix(".kept")
+    copies = 0
+    with (
+        open(folder / "tokens", "rb") as tokens,
+        open(other.folder / "tokens", "rb") as their_tokens,
+        open(kept, "wb") as file,
+    ):
+        for pieces in packing.read_windows(index):
+            is_copy = np.isin(pieces["key"], theirs["key"])
+            known = {
+                hash_tokens(their_tokens, piece) for piece in theirs[np.isin(theirs["key"], pieces["key"][is_copy])]
+            }
+            is_copy[is_copy] = [hash_tokens(tokens, piece) in known for piece in pieces[is_copy]]
+            file.write(pieces[~is_copy].tobytes())
+            copies += int(is_copy.sum())
+    kept.replace(index)
+    return copies
 
 
 def _pack(

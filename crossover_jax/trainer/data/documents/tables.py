@@ -16,6 +16,7 @@ DELIMITERS = ",;\t|"
 NO_DELIMITER = "\x1f"  # a dummy delimiter for a single column, whose cells may have unquoted commas
 TITLE_LINES = 20  # the most lines that may precede the header
 SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # Excel's way to declare the delimiter
+COLUMN_NAME = re.compile(r"[^\s]{0,40}( [^\s]{1,40}){0,3}")  # up to four words, unlike a part of a sentence
 
 
 class Header(NamedTuple):
@@ -54,6 +55,33 @@ def read_csv(blocks: Iterator[str], schema: Schema, account: Account) -> Rows:
             raise too_large(line) from None
         cause = f"the row's quotes do not match ({error}): put the cell in quotes, and double those inside it"
         raise BadInput(cause, line) from None
+
+
+def looks_like_table(beginning: str, schema: Schema) -> bool:
+    """Return whether the beginning of a text file is a table with columns that we know, and not prose.
+
+    Single words in the first line suffice. Names of several words, or below titles, need a row of as many cells.
+    """
+    top = beginning.lstrip("\n").split("\n", TITLE_LINES + 2)[: TITLE_LINES + 2]
+    if SEPARATOR_LINE.fullmatch(top[0]):
+        return True
+    for number, line in enumerate(top[: TITLE_LINES + 1]):
+        for delimiter in DELIMITERS:
+            names = tuple(_parse_column_names(line, delimiter))
+            if len(names) < 2 or not schema.is_header(names):
+                continue
+            if number == 0 and all(re.fullmatch(r"\w*", name) for name in names):
+                return True
+            # A spreadsheet pads its titles with delimiters, or has few of them. Prose may quote a table further down.
+            above = [other for other in top[:number] if other.strip() and delimiter not in other]
+            below = next(
+                csv.reader((f"{row[: 2**16]}\n" for row in top[number + 1 :] if row.strip()), delimiter=delimiter), []
+            )
+            is_header = all(COLUMN_NAME.fullmatch(name.strip()) for name in names) and len(below) == len(names)
+            is_prose = any(name.startswith(" ") for name in names)  # as in a sentence, or a table of Markdown
+            if is_header and not is_prose and len(above) <= (2 if delimiter == "\t" else 0):
+                return True
+    return False
 
 
 def choose_header(candidates: list[Header], schema: Schema, account: Account) -> Header:
@@ -119,9 +147,10 @@ def _list_header_candidates(top: list[str]) -> list[Header]:
 def _is_below_a_header(header: Header, candidates: list[Header], schema: Schema) -> bool:
     """Return whether a supposed header is a data row, such as `7,text,Hello` below `id,type,body`.
 
-    An earlier line that fills all columns is the real header, since a title would not fill them.
+    An earlier line that fills all columns is the real header, since a title would not fill them. But a
+    row of data hardly has two cells such as "Question" and "Answer", so above these it is metadata.
     """
-    if all(map(schema.is_known, header.names)):
+    if sum(map(schema.is_known, header.names)) >= min(2, len(header.names)):
         return False
     above = [other.names for other in candidates if other.line < header.line and other.delimiter == header.delimiter]
     # pandas leaves the name of its first column empty.

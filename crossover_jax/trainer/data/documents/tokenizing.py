@@ -12,6 +12,7 @@ from crossover_jax.trainer.data.documents.encoder import BadRow, Batch, Encoder,
 from crossover_jax.trainer.data.documents.pieces import Writer
 from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import BadInput, Source
+from crossover_jax.trainer.data.split_names import HELD_OUT
 from crossover_jax.trainer.huggingface.tokenizer import Tokenizer
 
 BATCH = 2**19  # the approximate number of characters in a batch
@@ -38,6 +39,8 @@ def write(
         size = 0
         for place, row in _read_rows(sources, reading, file_account, advance):
             is_plain = isinstance(row, formats.Plain)
+            if is_plain and reading.split in HELD_OUT:  # it names no split, and so is for training
+                continue
             if size and (is_plain or size >= BATCH):
                 pool.submit(batch)
                 batch = Batch([], [])

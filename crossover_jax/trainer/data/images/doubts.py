@@ -1,9 +1,10 @@
-"""Checks that the detected image classes are plausible. Clear mistakes raise errors, and likely ones warn."""
+"""Checks that the detected image classes are plausible. Clear mistakes raise errors, and likely ones are doubts."""
 
 import collections
+import functools
 import re
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images.examples import join_few
@@ -25,10 +26,10 @@ NO_CLASS = re.compile(
 
 
 def check_class_folders(parent: Folder, account: Account) -> None:
-    """Raise `ValueError`, or warn, if the sub-folders of `parent` are probably not classes.
+    """Raise `ValueError`, or record a doubt, if the sub-folders of `parent` are probably not classes.
 
     It refuses images/ beside masks/, a copy of the classes such as backup/cat beside cat/, and batch1/cat beside
-    batch2/cat. It warns of red/cat beside black/cat, and only notes cat/siamese beside dog/poodle.
+    batch2/cat. It doubts red/cat beside black/cat, and only notes cat/siamese beside dog/poodle.
     """
     names = sorted(map(printable, parent.folders))
     depth = len(parent.parts) + 1
@@ -65,41 +66,55 @@ def check_class_folders(parent: Folder, account: Account) -> None:
     if are_shared and (are_portions or are_splits):
         raise refusal("which have the same sub-folders", advice)
     is_suspect = are_portions or (are_shared and not all(map(is_portion, counts)))
-    report = account.warn if is_suspect else account.note
+    report = functools.partial(account.doubt, "labels") if is_suspect else account.note
     fate = f"taken for classes, although they have {'the same ' if are_shared else ''}sub-folders"
     report("folder", fate, join_few(names), count=len(nested), advice=f"{advice}; {confirmation} confirms this reading")
 
 
 def check_file_names(parent: Folder, account: Account) -> None:
-    """Warn if the images for training have names such as train_1.jpg and test_1.jpg, as `datasets` allows."""
+    """Record a doubt if the images for training have names such as train_1.jpg and test_1.jpg, as `datasets` allows."""
     counts = collections.Counter(
         SPLITS.get(get_prefix(file).lower()) for folder in parent.walk() for file in folder.files
     )
     num_held_out = sum(counts[name] for name in HELD_OUT)
     if num_held_out and counts["train"]:
         advice = f"to hold them out, pass --config.dataset.columns=folder{len(parent.parts) + 1}=label,prefix=split"
-        account.warn(
-            "image", "named as for evaluation, among those for training", None, count=num_held_out, advice=advice
+        account.doubt(
+            "splits",
+            "image",
+            "named as for evaluation, among those for training",
+            None,
+            count=num_held_out,
+            advice=advice,
         )
 
 
-def check_class_names(counts: Mapping[str, int], account: Account) -> None:
-    """Warn of class names that look like placeholders, typos or several labels. `counts` are their sizes."""
+def check_class_names(counts: Mapping[str, int], account: Account, folders: Collection[str] = ()) -> None:
+    """Doubt class names that look like placeholders, typos or several labels. `counts` are their sizes.
+
+    A class with a folder of its own, among `folders`, is no typo for being small.
+    """
     spellings: dict[str, str] = {}
     largest = max(counts.values())
     for name, count in counts.items():
         first = spellings.setdefault(re.sub(r"[\s_]+|\.$", "", unicodedata.normalize("NFKC", name).casefold()), name)
         parts = re.split(r"\s*[,;| ]\s*", name)
         if NO_CLASS.fullmatch(name) or SPLITS.get(name.lower()) in HELD_OUT:
-            account.warn("image", f"in a class called `{name}`", None, count=count, advice="if it is none, remove them")
+            account.doubt(
+                "labels", "image", f"in a class called `{name}`", None, count=count, advice="if it is none, remove them"
+            )
         elif first != name and len(name) > 1:  # single letters such as "a" and "A" may be different classes
             fate = f"in the class `{name}`, beside `{first}`"
-            account.warn("image", fate, None, count=count, advice="if these are one, spell them alike")
+            account.doubt("labels", "image", fate, None, count=count, advice="if these are one, spell them alike")
         elif len(parts) > 1 and all(part in counts for part in parts):
             fate = "in a class whose name lists other classes"
-            account.warn("image", fate, f"`{name}`", count=count, advice="several labels need a task of your own")
-        elif count == 1 and largest > 3:
-            account.warn("image", "alone in a class", repr(name), advice="if the label is misspelt, correct it")
+            account.doubt(
+                "labels", "image", fate, f"`{name}`", count=count, advice="several labels need a task of your own"
+            )
+        elif count == 1 and largest > 3 and name not in folders:
+            account.doubt(
+                "labels", "image", "alone in a class", repr(name), advice="if the label is misspelt, correct it"
+            )
 
 
 def _inner_folders(folder: Folder) -> dict[str, Folder]:

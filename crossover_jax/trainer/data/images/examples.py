@@ -19,6 +19,7 @@ import tqdm
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.data import cache
+from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images.decoding import Unreadable, decode, deep_extent
 from crossover_jax.trainer.data.images.pixel_range import Extent
 from crossover_jax.trainer.quoting import one_line
@@ -68,8 +69,8 @@ class Examples:
         return Examples(self.source, self.indices[which], self.classes[which], self.hashes[which], self.extents)
 
 
-def find_readable(source: Source, num_threads: int) -> Examples:
-    """Return the images of `source` that can be decoded. The others are counted and named.
+def find_readable(source: Source, num_threads: int, account: Account) -> Examples:
+    """Return the images of `source` that can be decoded. The others go into the data report.
 
     Raises `ValueError` if none remains. A readable image is recorded in the cache folder, and is not decoded again
     while its stamp stays the same.
@@ -79,7 +80,7 @@ def find_readable(source: Source, num_threads: int) -> Examples:
         problems = _check_new(source, stamps, checked, num_threads)
         for outdated in checked.keys() - set(stamps):
             del checked[outdated]
-    _report_unreadable(source, problems)
+    _report_unreadable(source, problems, account)
     # Each cached result is [class name, content hash, value range or None].
     readable = sorted((*checked[stamp][:2], index) for index, stamp in enumerate(stamps) if index not in problems)
     classes, hashes, indices = zip(*readable, strict=True)
@@ -156,12 +157,13 @@ def _check_new(source: Source, stamps: list[str], notes: dict[str, list], num_th
     return problems
 
 
-def _report_unreadable(source: Source, problems: dict[int, str]) -> None:
+def _report_unreadable(source: Source, problems: dict[int, str], account: Account) -> None:
     sentences = [f"{source.name_of(index)} {problem}" for index, problem in sorted(problems.items())]
     if len(problems) == len(source):
         raise ValueError(f"{source.name} must hold an image that can be read, got none: {join_few(sentences, '; ')}.")
     if problems:
-        processes.say(f"WARNING: {len(problems)} of {len(source)} images are skipped: {join_few(sentences, '; ')}.")
+        fate = f"skipped: {join_few(sentences, '; ')}"
+        account.doubt("skipped", "image", fate, None, count=len(problems))
         for sentence in sentences[MAX_NAMES:]:
             processes.say(f"skipped: {sentence}", shown=False)
 

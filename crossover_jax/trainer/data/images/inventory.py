@@ -13,7 +13,7 @@ from crossover_jax.trainer.data.images.references import File
 
 ARCHIVES = (".zip", ".tar", ".tgz", ".tar.gz", ".tar.xz", ".tar.bz2", ".7z", ".rar")
 ARRAYS = ("-ubyte", "-ubyte.gz", "data_batch_1", ".npy", ".npz", ".mat", ".h5", ".pt", ".pkl", ".lance")
-MAX_UNUSED_RATIO = 0.1  # warn above this ratio of unused to used images; a cover and a few samples are normal
+NUM_SAMPLES = 3  # a folder may hold this many images of no class: a cover, and samples
 
 
 class Inventory:
@@ -56,12 +56,14 @@ class Inventory:
         _report_skipped(
             "images in no class of training or evaluation", [folder.name_of(file) for folder, file in images]
         )
+        unpacked = {folder.path.name for folder in self.root.walk()}
         for name in others:
-            if name.lower().endswith(ARCHIVES):
-                account.warn("archive", "not read", name, advice="unpack what should be trained on")
-        missed = [folder.name_of(file) for folder, file in images if folder.split in (None, "train")]
-        if len(missed) > MAX_UNUSED_RATIO * len(entries) and self.root.table is None:
-            account.warn("image", "neither trained nor evaluated on", missed[0], count=len(missed))
+            if name.lower().endswith(ARCHIVES) and pathlib.PurePath(name).name.partition(".")[0] not in unpacked:
+                account.doubt("unread", "archive", "not read", name, advice="unpack what should be trained on")
+        containers = {entry.container for entry in entries}
+        for folder, file in images if self.root.table is None else ():
+            if folder.split in (None, "train") and (folder in containers or len(folder.files) > NUM_SAMPLES):
+                account.doubt("skipped", "image", "neither trained nor evaluated on", folder.name_of(file))
 
 
 def advice_for(names: Sequence[str]) -> str:

@@ -73,8 +73,10 @@ def read(inventory: Inventory, reading: Reading, account: Account) -> Layout:
         raise errors[0]
     _require_columns(reading, [], root)
     account.merge(folder_account)
-    for error in tabulated.faults + tabulated.remarks:
-        account.warn("table", FOLDERS_PREVAIL, str(error))
+    for error in tabulated.faults:
+        account.doubt("unread", "table", FOLDERS_PREVAIL, str(error))
+    for error in tabulated.remarks:
+        account.note("table", f"without labels {FOLDERS_PREVAIL}", str(error))
     return layout
 
 
@@ -129,7 +131,7 @@ def _label_by_tables(root: Folder, tabulated: Tabulated, reading: Reading, accou
     _require_columns(reading, sorted(tabulated.columns), root)
     account.merge(tabulated.account)
     for error in tabulated.remarks:
-        account.warn("table", "not used", str(error))
+        account.doubt("unread", "table", "not used", str(error))
     names = join_few([folder.name_of(file) for folder, file in tabulated.used])
     account.note("table", f"with the classes in `{tabulated.label_column}`", names, count=len(tabulated.used))
     return Layout(_make_sources(root, splits), tables=tabulated.used, classes=tabulated.classes)
@@ -164,7 +166,7 @@ def _should_prefer_tables(tabulated: Tabulated, folder_layout: Layout, account: 
         return True
     if not is_plain_label:
         advice = f"for the classes of this table, pass {as_flag({tabulated.label_column: 'label'})}"
-        account.warn("table", FOLDERS_PREVAIL, folder.name_of(file), advice=advice)
+        account.doubt("unread", "table", FOLDERS_PREVAIL, folder.name_of(file), advice=advice)
         return False
     name, label = min(pair for pair in pairs if pair[0] != pair[1])
     raise ValueError(

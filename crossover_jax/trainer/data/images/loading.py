@@ -4,13 +4,13 @@ import collections
 import dataclasses
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.data import column_roles, hub_datasets
+from crossover_jax.trainer.data import acceptance, column_roles, hub_datasets
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.host import available_cores
 from crossover_jax.trainer.data.images import decoding, doubts, selection, tables
@@ -19,7 +19,7 @@ from crossover_jax.trainer.data.images.examples import Examples, find_readable, 
 from crossover_jax.trainer.data.images.layouts import Reading
 from crossover_jax.trainer.data.images.listing import printable
 from crossover_jax.trainer.data.images.locations import open_location
-from crossover_jax.trainer.data.images.pixel_range import PixelRange, fit, warn_of_lost_detail
+from crossover_jax.trainer.data.images.pixel_range import PixelRange, check_detail, fit
 
 
 class Labelled(NamedTuple):
@@ -42,6 +42,7 @@ def load(
     eval_split: str | None = None,
     num_threads: int | None = None,
     columns: str | None = None,
+    accept: str | None = None,
     classes: Sequence[str] = (),
     encoding: str | None = None,
     revision: str | None = None,
@@ -49,7 +50,7 @@ def load(
     """Return the readable images of a data set, with their classes.
 
     Prints a summary and the data report, and writes only to the caches. Raises `ValueError` if the images are not
-    enough to train on.
+    enough to train on, and for doubts that are not accepted.
 
     Args:
       data: class folders, images with a table of labels, Parquet or Arrow with images, or a prepared set of TFDS.
@@ -60,6 +61,7 @@ def load(
       eval_split: the same, for evaluation. Data that lack it are refused.
       num_threads: the number of threads that check the images. None: one for each core.
       columns: the roles of columns, as "breed=label".
+      accept: the kinds of doubt in the data report that the user accepts, as "skipped,unread".
       classes: all classes in their order, of which the data may lack some. By default those of the data.
       encoding: the text encoding of tables that are not Unicode.
       revision: the commit of a Hub data set.
@@ -77,13 +79,15 @@ def load(
     selected = selection.select_splits(
         root, reading, account, train_split=train_split, eval_split=eval_split, eval_data=eval_path
     )
+    are_classes_given = bool(classes)
     classes = list(classes or selected.classes)
     eval_source = selected.evaluation
     if eval_root is not None:
         reading = dataclasses.replace(reading, flag="--eval_data", classes=classes)
         eval_source = selection.select_eval_data(eval_root, reading, account, eval_split=eval_split)
-    if isinstance(selected.train, Files):
-        doubts.check_class_names(collections.Counter(entry.label for entry in selected.train.entries), account)
+    if isinstance(selected.train, Files) and not are_classes_given:
+        counts = collections.Counter(entry.label for entry in selected.train.entries)
+        doubts.check_class_names(counts, account, {printable(folder.path.name) for folder in root.walk()})
     _print_report(account)
     if is_held_out_given and eval_source is not None and eval_root is None:
         processes.say(
@@ -91,22 +95,41 @@ def load(
         )
 
     num_threads = num_threads or available_cores()
-    train = find_readable(selected.train, num_threads)
+    of_train, of_eval = Account(), Account()
+    train = find_readable(selected.train, num_threads, of_train)
     if isinstance(selected.train, Files):
         _require_each_class(train, selected.train.classes)
     _require_classes_of_run(selected.train.name, train.classes.tolist(), classes)
+    _check_conflicts(train, of_train)
     if eval_source is None:
         train, evaluation = hold_out(train, held_out)
     else:
-        evaluation = find_readable(eval_source, num_threads)
+        evaluation = find_readable(eval_source, num_threads, of_eval)
         _require_known_classes(evaluation, classes)
+    sizes = len(selected.train), 0 if eval_source is None else len(eval_source)
+    _print_report(of_train, {"image": sizes[0]})
+    _print_report(of_eval, {"image": sizes[1]})
+    acceptance.require(
+        (account, dict.fromkeys(("image", "row"), sum(sizes) + _count_left_out(account))),
+        (of_train, {"image": sizes[0]}),
+        (of_eval, {"image": sizes[1]}),
+        accept=accept,
+        roles=reading.roles,
+    )
+    is_same = evaluation.source.location == train.source.location or (
+        eval_root is not None and eval_root.path == root.path
+    )
+    is_same = is_same and bool(np.isin(train.hashes, evaluation.hashes).all())
+    train, evaluation = _separate(train, evaluation, accept, is_same=is_same)
     _print_summary(train, evaluation, classes)
     origin = f"a held-out part of {train.source.name}" if eval_source is None else eval_source.name
     return Labelled(train, evaluation, classes, selected.shape, origin)
 
 
-def choose_pixel_range(data: Labelled, given: PixelRange | None, of_model: PixelRange | None) -> PixelRange | None:
-    """Return the `given` black and white levels, or fit them to the images. Warns of images that they do not suit."""
+def choose_pixel_range(
+    data: Labelled, given: PixelRange | None, of_model: PixelRange | None, accept: str | None = None
+) -> PixelRange | None:
+    """Return the `given` black and white levels, or fit them. Raises `ValueError` if fitted ones lose detail."""
     pixel_range = given or fit(data.train.extents.values(), of_model)
     if not data.train.extents and pixel_range is None:
         pixel_range = fit(data.evaluation.extents.values())
@@ -115,8 +138,10 @@ def choose_pixel_range(data: Labelled, given: PixelRange | None, of_model: Pixel
     account = Account()
     for examples in (data.train, data.evaluation):
         for index in sorted(examples.extents.keys() & set(examples.indices.tolist())):
-            warn_of_lost_detail(examples.source.name_of(index), examples.extents[index], pixel_range, account)
+            check_detail(examples.source.name_of(index), examples.extents[index], pixel_range, account)
     _print_report(account)
+    if given is None:
+        acceptance.require((account, {"image": len(data.train) + len(data.evaluation)}), accept=accept)
     return pixel_range
 
 
@@ -148,9 +173,13 @@ def _parse_column_roles(columns: str | None) -> dict[str, str]:
     return roles
 
 
-def _print_report(account: Account) -> None:
-    for line in account.lines():
+def _print_report(account: Account, totals: Mapping[str, int] | None = None) -> None:
+    for line in account.lines(totals):
         processes.say(line)
+
+
+def _count_left_out(account: Account) -> int:
+    return sum(entry.count for entry in account if entry.accepted_by == "skipped")
 
 
 def _require_classes_of_run(name: str, labels: Sequence[str], classes: list[str]) -> None:
@@ -193,10 +222,10 @@ def _print_summary(train: Examples, evaluation: Examples, classes: list[str]) ->
     )
     if absent := [name for name in classes if not counts[name]]:
         processes.say(f"classes without an image for training ({len(absent)}): {join_few(absent)}")
-    _warn_of_duplicate_images(train, evaluation)
 
 
-def _warn_of_duplicate_images(train: Examples, evaluation: Examples) -> None:
+def _check_conflicts(train: Examples, account: Account) -> None:
+    """Record a doubt for the images that are in two classes."""
     first_index: dict[int, int] = {}
     conflicts = []
     for index, digest in enumerate(train.hashes.tolist()):
@@ -204,10 +233,36 @@ def _warn_of_duplicate_images(train: Examples, evaluation: Examples) -> None:
             conflicts.append((first_index[digest], index))
     if conflicts:
         one, other = (train.source.name_of(int(train.indices[index])) for index in conflicts[0])
-        processes.say(f"WARNING: {len(conflicts)} images are also in another class, such as {one} and {other}.")
-    leaked = evaluation.select(np.isin(evaluation.hashes, train.hashes))
-    if len(leaked):
+        fate = f"also in another class, such as {one} and {other}"
+        account.doubt("labels", "image", fate, None, count=len(conflicts), advice="keep each in one class")
+
+
+def _separate(train: Examples, evaluation: Examples, accept: str | None, *, is_same: bool) -> tuple[Examples, Examples]:
+    """Leave the images that both sides have out of training or, if the user keeps them there, out of evaluation.
+
+    `is_same` says that the user has asked for scores on the training data themselves.
+    """
+    is_trained = np.isin(evaluation.hashes, train.hashes)
+    if not is_trained.any():
+        return train, evaluation
+    example = evaluation.source.name_of(int(evaluation.indices[is_trained][0]))
+    if is_same or acceptance.COPIES in acceptance.parse(accept):
+        if is_same or is_trained.all():
+            processes.say(
+                "WARNING: the images for evaluation are also trained on: the accuracy will not be that on new ones."
+            )
+            return train, evaluation
         processes.say(
-            f"WARNING: {len(leaked)} of the {len(evaluation)} images for evaluation are also trained on, such as "
-            f"{leaked.source.name_of(int(leaked.indices[0]))}: the accuracy will not be that on new images."
+            f"{is_trained.sum()} images are left out of evaluation, as they are also trained on, such as {example}"
         )
+        return train, evaluation.select(~is_trained)
+    rest = train.select(~np.isin(train.hashes, evaluation.hashes))
+    if lost := sorted(set(train.classes) - set(rest.classes)):
+        raise ValueError(
+            f"each class of {train.source.name} must have an image that is not also held out, as {example} is, got "
+            f"none for {join_few(lost)}: hold out other images, or pass {acceptance.as_flag(accept, acceptance.COPIES)}"
+        )
+    processes.say(
+        f"{len(train) - len(rest)} images are left out of training, as they are also held out, such as {example}"
+    )
+    return rest, evaluation

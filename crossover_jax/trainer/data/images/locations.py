@@ -1,5 +1,6 @@
 """Opens the location in --data or --eval_data: a folder or one table, on this host, in a bucket or on the Hub."""
 
+import functools
 import os
 import pathlib
 
@@ -64,7 +65,7 @@ def _download_from_hub(flag: str, url: str, revision: str | None, account: Accou
     if archives and not any(path.name.lower().endswith(decoding.ENDINGS + packed.ENDINGS) for path in snapshot.files):
         raise ValueError(f"`{flag}` must have image files or Parquet, got {url} with {join_few(archives)}: {advice}.")
     if snapshot.skipped:
-        report = account.warn if archives else account.note
+        report = functools.partial(account.doubt, "unread") if archives else account.note
         report("file", f"of {url} not downloaded", join_few(snapshot.skipped), count=len(snapshot.skipped))
     root = Folder(url.rstrip("/"), snapshot.folder, is_remote=True)
     if snapshot.folder.is_file():

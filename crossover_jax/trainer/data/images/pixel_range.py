@@ -17,7 +17,7 @@ PixelRange = tuple[float, float]
 FULL_RANGE = (0, 65535)
 # The default range of each dtype in `decode`.
 DEFAULT_RANGES = {"uint16": FULL_RANGE, "int32": (0, 255), "float32": (0, 1)}
-FEW_LEVELS = 16  # warn if an image keeps fewer than this number of the 256 grey levels
+FEW_LEVELS = 16  # an image is in doubt if it keeps fewer than this number of the 256 grey levels
 SAMPLE_SIZE = 2**14  # values of an image from which its contrast is estimated
 ADVICE = "choose the range with --config.dataset.pixel_range=BLACK,WHITE"
 
@@ -78,14 +78,14 @@ def fit(extents: Collection[Extent], of_model: PixelRange | None = None) -> Pixe
     return _round_enclosing_range(extents)
 
 
-def warn_of_lost_detail(name: str, extent: Extent, pixel_range: PixelRange, account: Account) -> None:
-    """Warn if `pixel_range` clips the image `name`, or leaves it few grey levels."""
+def check_detail(name: str, extent: Extent, pixel_range: PixelRange, account: Account) -> None:
+    """Record a doubt if `pixel_range` clips the image `name`, or leaves it few grey levels."""
     black, white = pixel_range
     if not _is_within_range(extent, pixel_range):
-        account.warn("image", f"clipped to values from {black:g} to {white:g}", name, advice=ADVICE)
+        account.doubt("pixels", "image", f"clipped to values from {black:g} to {white:g}", name, advice=ADVICE)
     elif 0 < 255 * extent.contrast / (white - black) < FEW_LEVELS:
         fate = f"left with fewer than {FEW_LEVELS} grey levels by the range from {black:g} to {white:g}"
-        account.warn("image", fate, name, advice=ADVICE)
+        account.doubt("pixels", "image", fate, name, advice=ADVICE)
 
 
 def _is_within_range(extent: Extent, pixel_range: PixelRange) -> bool:

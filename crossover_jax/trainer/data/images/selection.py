@@ -1,5 +1,6 @@
 """Selects the splits of an image data set for training and for evaluation."""
 
+import functools
 import pathlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
@@ -55,7 +56,7 @@ def select_splits(
         train_files = layout.splits["train"]
     elif len(layout.splits) == 1:
         ((name, train_files),) = layout.splits.items()
-        account.warn("image", f"of the split `{name}` trained on, as it is the only one", None, count=len(train_files))
+        account.note("image", f"of the split `{name}` trained on, as it is the only one", None, count=len(train_files))
     else:
         train_files = _get_named_split(layout, "train_split", "train", root)
     eval_files = None
@@ -127,7 +128,7 @@ def _get_named_split(layout: Layout, key: str, split: str, root: Folder) -> File
 def _report_unused_files(inventory: Inventory, layout: Layout, used: list[Files], account: Account) -> None:
     for name, files in layout.splits.items():
         if not any(files is chosen for chosen in used):
-            report = account.note if split_of(name) else account.warn
+            report = account.note if split_of(name) else functools.partial(account.doubt, "unread")
             report("image", f"of the unused split `{name}`", files.name_of(0), count=len(files))
     labelled = [entry for files in layout.splits.values() for entry in files.entries]
     inventory.note_unused(labelled, layout.tables, account)

@@ -15,7 +15,6 @@ from crossover_jax.trainer.data.images import decoding, packed
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import FileIndex
 from crossover_jax.trainer.data.split_names import HELD_OUT, other_words, split_of
-from crossover_jax.trainer.quoting import for_shell
 
 NumberedRows = list[tuple[int, dict[str, Any]]]
 ENDINGS = (".csv", ".tsv", ".csv.gz", ".txt", ".json", ".jsonl", ".xlsx", ".xls", ".ods", *packed.ENDINGS)
@@ -148,8 +147,10 @@ def image_column(table: Table, roles: Mapping[str, str], index: FileIndex) -> st
     return max(evidence, key=evidence.__getitem__, default=None)
 
 
-def note_unused(table: Table, used: Collection[str | None], roles: Mapping[str, str], account: Account) -> None:
-    """Report a table's unused columns, and warn of those that could have been the labels or the images."""
+def note_unused(
+    table: Table, used: Collection[str | None], label_column: str, roles: Mapping[str, str], account: Account
+) -> None:
+    """Report a table's unused columns, and doubt those that could have been the labels or the images."""
     encoded = table.arrow.image_columns() if table.arrow else []
     alternatives = [
         *find_by_name("label", table.columns),
@@ -160,19 +161,26 @@ def note_unused(table: Table, used: Collection[str | None], roles: Mapping[str, 
         count = len(table.rows) if column in encoded else sum(map(bool, table.cells(column)))
         if column in used or not count:
             continue
+        fate = f"with the unused column `{column}`"
+        role = "image" if column in encoded else "label"
+        remedy = f"{normalize_name(column)}={IGNORE}"
+        is_alternative = column in alternatives and not find_assigned(role, table.columns, roles)
         if IGNORE in (roles.get(normalize_name(column)), roles.get(OTHERS)):
             account.note("row", f"with the ignored column `{column}`", table.name, count=count)
-        elif column in alternatives and not find_assigned(
-            "image" if column in encoded else "label", table.columns, roles
-        ):
-            role = "image" if column in encoded else "label"
-            advice = f"pass {as_flag({column: role})} or {for_shell(column)}={IGNORE}"
-            account.warn("row", f"with the unused column `{column}`", table.name, count=count, advice=advice)
+        elif is_alternative and (column in encoded or not _renames(table, column, label_column)):
+            advice = f"if it is the {role}, pass {as_flag({column: role})}"
+            account.doubt(remedy, "row", fate, table.name, count=count, advice=advice)
         elif column not in encoded and _suggests_splits(table, column):
-            advice = f"if it splits the rows, pass {as_flag({column: 'split'})}, or else {for_shell(column)}={IGNORE}"
-            account.warn("row", f"with the unused column `{column}`", table.name, count=count, advice=advice)
+            advice = f"if it splits the rows, pass {as_flag({column: 'split'})}"
+            account.doubt(remedy, "row", fate, table.name, count=count, advice=advice)
         else:
-            account.note("row", f"with the unused column `{column}`", table.name, count=count)
+            account.note("row", fate, table.name, count=count)
+
+
+def _renames(table: Table, column: str, other: str) -> bool:
+    """Return whether two columns divide the rows alike, as the names and the numbers of classes do."""
+    cells, others = table.cells(column), table.cells(other)
+    return len(set(zip(cells, others, strict=True))) == len(set(cells)) == len(set(others))
 
 
 def _suggests_splits(table: Table, column: str) -> bool:

@@ -1,6 +1,7 @@
 """Collects the labelled images from all tables of a data set."""
 
 import collections
+import functools
 import os
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -56,7 +57,7 @@ class Tabulated:
         if {"train", None} <= {split for _, split in self._rows.values()}:
             for name in self._of_no_split:
                 advice = "to hold it out, pass --eval_data"
-                self.account.warn("table", "of no split used, beside one for training", name, advice=advice)
+                self.account.note("table", "of no split used, beside one for training", name, advice=advice)
 
     def splits(self) -> dict[str, list[Entry]]:
         """Group the labelled images by split. Those without a split are for training."""
@@ -107,7 +108,9 @@ class Tabulated:
         self.columns.update(table.columns)
         self.label_column = label_columns[0]
         self.classes = list(dict.fromkeys([*self.classes, *classes]))
-        tables.note_unused(table, [image_column, *split_columns, *label_columns], self._roles, self.account)
+        tables.note_unused(
+            table, [image_column, *split_columns, *label_columns], self.label_column, self._roles, self.account
+        )
 
         images = None
         paths = dict(zip(table.rows, table.cells(image_column), strict=True))
@@ -116,7 +119,7 @@ class Tabulated:
             paths = images.paths
         for number, label, split in zip(table.rows, cells, splits, strict=True):
             if not label:
-                report = self.account.note if split == "test" else self.account.warn
+                report = self.account.note if split == "test" else functools.partial(self.account.doubt, "skipped")
                 report("row", "left out for want of a label", table.place(number))
             elif images is not None and number not in paths:
                 self._rows[images, number] = (label, split)
@@ -130,7 +133,7 @@ class Tabulated:
         if len(files) > 1:
             files = [(folder, file) for folder, file in files if label in folder.parts] or files
         if not files:
-            self.account.warn("row", "left out for want of the image", f"{place} ({path})")
+            self.account.doubt("skipped", "row", "left out for want of the image", f"{place} ({path})")
             return
         if len(files) > 1:
             names = join_few([folder.name_of(file) for folder, file in files])

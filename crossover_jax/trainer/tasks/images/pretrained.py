@@ -63,5 +63,5 @@ def _open_hub_resnet(name: str, config: Mapping[str, Any]) -> Classifier:
 def _read_preprocessing(name: str, path: pathlib.Path, channels: int) -> Preprocessing:
     if path.is_file():
         return resnet_processor.read(path, channels)
-    processes.say(f"WARNING: {name} has no {path.name}: images are prepared as is usual for ImageNet.")
+    processes.say(f"note: {name} has no {path.name}: images are prepared as is usual for ImageNet.")
     return OF_IMAGENET.in_grey() if channels == 1 else OF_IMAGENET

@@ -45,6 +45,7 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
         is_held_out_given=is_given(config, "dataset.held_out"),
         num_threads=config.dataset.num_threads,
         columns=config.dataset.columns,
+        accept=config.dataset.accept,
         classes=() if config.dataset.classes is None else loading.parse_classes(config.dataset.classes),
         encoding=config.dataset.encoding,
         revision=config.dataset.revision,
@@ -54,7 +55,9 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
     if name in NAMES:
         # Now that the images' shape is known, fit the built-in model's input to it.
         classifier = make_untrained(name, options, dataset.shape)
-    chosen_range = loading.choose_pixel_range(dataset, given_range, classifier.preprocessing.pixel_range)
+    chosen_range = loading.choose_pixel_range(
+        dataset, given_range, classifier.preprocessing.pixel_range, config.dataset.accept
+    )
     preprocessing = dataclasses.replace(classifier.preprocessing, pixel_range=chosen_range)
     return dataclasses.replace(classifier, preprocessing=preprocessing), dataset
 
