@@ -104,6 +104,14 @@ def without_dead_code(program: Program) -> tuple[Program, list[bool]]:
     return core.ClosedJaxpr(jaxpr, list(itertools.compress(program.consts, is_constant_used))), list(is_used)
 
 
+def with_results(program: Program, results: list[Any]) -> Program:
+    """Return a jaxpr that has these of its variables as its results."""
+    jaxpr = open_jaxpr(program)
+    return core.ClosedJaxpr(
+        jaxpr.replace(outvars=results, debug_info=jaxpr.debug_info._replace(result_paths=None)), program.consts
+    )
+
+
 def rewrite_function(function: Callable, rewrite: Callable[[Program], Program]) -> Callable:
     """Wrap a function of pytrees of arrays so that `rewrite` is applied to its jaxpr before it runs."""
 

@@ -506,12 +506,15 @@ class Island:
         known, held = by_island(self.known_counts), by_island(self.counts)
         missing = sorted({name for name in known if known[name]}.difference(agreed.islands, agreed.late))
         self._has_only_taken_mean = self.name not in agreed.islands
+        lost = {}
         if not self._has_only_taken_mean:  # the other contributors bring their own samples
-            self._warn_of_lost_samples({name: known[name] - held[name] for name in (self.name, *missing, *agreed.late)})
+            lost = {name: known[name] - held[name] for name in (self.name, *missing, *agreed.late)}
+            self._warn_of_lost_samples(lost)
         # A stale island that has found nobody must not pass for the run's end when the run is made longer.
         if agreed.islands != [self.name] or not self._node.life.is_behind:
             self._node.held.replace(self.known_counts)
-        return Ending(params, model_state, tuple(agreed.islands), tuple(missing), tuple(agreed.late))
+        lost_fraction = sum(lost.values()) / max(self.clock, 1)
+        return Ending(params, model_state, tuple(agreed.islands), tuple(missing), tuple(agreed.late), lost_fraction)
 
     def _warn_of_lost_samples(self, lost: Mapping[str, float]) -> None:
         """Warn if the final model lacks many of the samples that the clock has counted. `lost` has them by island."""

@@ -35,7 +35,7 @@ from crossover_jax.trainer.hardware.cluster import Cluster, survey
 from crossover_jax.trainer.hardware.environment import prepare_gpus
 from crossover_jax.trainer.hooks import CheckpointHook, MetricsHook, StepHook
 from crossover_jax.trainer.islands import joining as island_joining
-from crossover_jax.trainer.islands.ended import has_nothing_left, mark_ended, warn_if_missed_the_mean
+from crossover_jax.trainer.islands.ended import has_nothing_left, mark_ended, require_final_model
 from crossover_jax.trainer.islands.job import IslandJob
 from crossover_jax.trainer.islands.joining import say_above_bar
 from crossover_jax.trainer.islands.program import (
@@ -57,7 +57,7 @@ from crossover_jax.trainer.processes import (
 )
 from crossover_jax.trainer.reporting.baseline import with_baseline
 from crossover_jax.trainer.reporting.closing import held_out_lines, say_verdict
-from crossover_jax.trainer.run import Options, Run
+from crossover_jax.trainer.run import Options, Run, Unfinished
 from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.layout import fill_default_sizes
 from crossover_jax.trainer.settings.loading import with_arguments
@@ -129,11 +129,12 @@ def train_island(
 
     Returns:
       The last state, whose leaves have a leading axis of one worker, and the rows of `metrics.jsonl`. If the roster's
-      folder says that the run has ended, they are the state that this island has, and no rows.
+      folder says that the run has ended, they are the state with which this island has ended it, and no rows.
 
     Raises:
       islands.Mismatch: if this island differs from the run in its model, version, or data format (such as classes).
       islands.NoState: if there is no state to start from, or the roster is unreachable.
+      RuntimeError: after the last save, if the model lacks a site, much of the work, or the final average.
       islands.Superseded: if a newer process has taken the name. Other errors are those of `trainer.train`.
     """
     settings = settings_from(
@@ -192,7 +193,8 @@ def run_island(
                 known = islands.through(*settings.roster.addresses, *(stored.members if stored else ()))
                 settings = settings._replace(roster=known)
             start, reference = starting_point(run, island_program, resume)
-            start = continuation.with_fingerprint(start, island_program.config, island_program.program.task)
+            task, kind = island_program.program.task, tasks.get_task_kind(island_program.config)
+            start = continuation.with_fingerprint(start, island_program.config, task, run.storage.root, resume.allow)
             if must_offload(island_program.compile, island_program.config, island_program.program.task, cluster):
                 processes.say("the outer state rests in the hosts' memory (config.diloco.offload): steps are slower")
                 island_program = island_program._replace(
@@ -211,8 +213,8 @@ def run_island(
                 say=say_above_bar,
             )
             if has_nothing_left(run.storage.root, int(sites.turn.total), settings, start):
-                warn_if_missed_the_mean(stored, settings.name)
-                continuation.warn_of_unused_changes(start, run.storage.root, tasks.get_task_kind(island_program.config))
+                continuation.require_no_unused_changes(start, run.storage.root, kind, options.resume.allow)
+                require_final_model(stored, settings.name)
                 return start.state, []
             # Compile before joining: from then on, the peers count on this island.
             check_step(island_program.compile(), island_program.config, island_program.program.task, cluster)
@@ -223,15 +225,17 @@ def run_island(
         processes.say(f"{island.life} begins from {island.status()['origin']}, at {island.clock:.0f} examples")
         job = IslandJob(island_program, settings, island, sites, stored)
         if record and stored and record.examples >= sites.turn.total:
-            job.mean_of = stored.mean_of
+            job.mean_of, job.shortfall = stored.mean_of, stored.shortfall
         if job.mean_of is None:
             continuation.warn_of_new_site_data(start)
             sites.begin()
         else:  # the final averaging is already done, so do not wait for the peers again
-            continuation.warn_of_unused_changes(start, run.storage.root, tasks.get_task_kind(island_program.config))
-            warn_if_missed_the_mean(stored, settings.name)
+            continuation.require_no_unused_changes(start, run.storage.root, kind, options.resume.allow)
         state = train_from(run, job, start)
         mark_ended(settings.roster, int(sites.turn.total))
+        with processes.agreement():
+            if job.shortfall and processes.is_first():  # only that host hears of the peers in time
+                raise Unfinished(job.shortfall)
         return state, job.rows
 
 

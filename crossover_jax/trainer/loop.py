@@ -129,7 +129,9 @@ class Loop:
         self._traffic = traffic
         self._slow_steps = slow_steps
         self._refusals = RefusalWatch()
-        self._instability = InstabilityWatch((self.history.before or {}).get("loss"))
+        self._instability = InstabilityWatch(
+            (self.history.before or {}).get("loss"), self.history.best.train_loss if self.history.best else math.inf
+        )
         self._checked_step: int | None = None  # the last step at which `_repair_state` ran
         self._repaired_state: TrainState | None = None  # its result, if it changed anything
         self._sent_bytes = collections.Counter((start.window or {}).get("sent_bytes", {}))
@@ -296,6 +298,8 @@ class Loop:
             self.log.write(row)
             if self._run.options.on_metrics is not None:
                 self._run.options.on_metrics(copy.deepcopy(row))
+            if position.is_last:  # before the save, so that the run does not count as complete
+                self._instability.require_recovery()
 
     def _warn_of_non_finite_metrics(self, row: Row) -> None:
         for key, value in row.items():

@@ -132,7 +132,7 @@ def train(
     Raises:
       ValueError: for settings that do not fit together, or differ from the checkpoints'.
       data.DataMissing: if the data cannot be found.
-      Diverged: if the loss is not finite.
+      Diverged: if the loss is not finite, or the workers still oscillate at the end.
       Preempted: after a signal to end or `should_stop`, once the state is saved.
       NotSaved, report.Unwritten, BucketError: if the results would be lost.
     """
@@ -174,9 +174,11 @@ def train(
         if is_complete:
             work = f"is already complete at step {start.step}"
         processes.say(f"{cluster_text}set up in {run.setup_seconds:.0f} s after the imports; training {work}")
-        if is_complete and continuation.warn_of_unused_changes(
-            start, run.storage.root, tasks.get_task_kind(run.config)
-        ):
+        if is_complete:
+            kind = tasks.get_task_kind(run.config)
+            continuation.require_no_unused_changes(start, run.storage.root, kind, options.resume.allow)
+        if is_complete and (unused := [key for key in start.changed if key not in continuation.LENGTH_KEYS]):
+            processes.say(f"note: no step is left for the new {', '.join(unused)}, so the metrics are the old ones")
             return start.state, read_rows(run.storage.local, start.step) if processes.is_first() else []
         if job.partition is not None:
             write_partition(run.storage.local, job.partition, task)
@@ -491,7 +493,8 @@ def starting_point(run: Run, job: MeshJob, resume: Resume) -> Start:
     config = run.config
     start = first_or_restored(run.storage.root, config, job.program, job.workers, job.provenance, resume)
     require_steps_ahead(config, start.step, job.num_steps)
-    start = continuation.with_fingerprint(start, config, job.task)
+    start = continuation.with_same_update(start, config, job.provenance, resume.allow)
+    start = continuation.with_fingerprint(start, config, job.task, run.storage.root, resume.allow)
     return with_baseline(start, job.evaluator, job.task)
 
 

@@ -44,6 +44,7 @@ class Ending(NamedTuple):
     islands: tuple[str, ...]  # the contributors to the mean; only this island if it has met no other
     missing: tuple[str, ...]  # islands that have trained in this run, but were absent at its end
     late: tuple[str, ...] = ()  # islands that take the mean, but whose own parameters were too old to be part of it
+    lost: float = 0.0  # the fraction of the counted samples that the model lacks, since they were never passed on
 
 
 class FinalMean(NamedTuple):

@@ -65,6 +65,7 @@ class Start(NamedTuple):
     fingerprint: Mapping[str, Any] | None = None  # of a user's task
     history: Mapping[str, Any] | None = None  # the evaluations that the verdict compares
     outer_state: OuterState | None = None  # of an island that takes outer steps
+    record: Record | None = None  # of the checkpoint
     shadowed_task: str | None = None  # the file of the run's task, if this start has imported another of that name
 
 
@@ -115,6 +116,7 @@ def first_or_restored(
         changed=_changed_keys(_settings_of(record), now),
         fingerprint=record.fingerprint,
         history=record.history if _has_same_eval_data(record, provenance["data"]) else None,
+        record=record,
         shadowed_task=None if "task" in resume.allow else find_shadowed_task(record.project, config.task),
     )
 
@@ -164,6 +166,7 @@ def restore_island(workdir: RunPath, described: dict[str, Any], first: TrainStat
         is_evaluation_due=is_evaluation_due,
         clock=record.island.clock if record.island else None,
         outer_state=saved_outer_state,
+        record=record,
         changed=_changed_keys(_settings_of(record), now),
         fingerprint=record.fingerprint,
         history=record.history if _has_same_eval_data(record, described["data"]) else None,

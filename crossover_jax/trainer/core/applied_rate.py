@@ -16,9 +16,13 @@ from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax._jaxpr.scalings import find_scalings
+from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import processes, user_code
+from crossover_jax.trainer.configs.config import given_values
+from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, learning_rate_schedule, optimizer_definition
+from crossover_jax.trainer.tasks.fingerprint import hash_function
 
 PyTree = Any
 TRIAL_RATE = 0.0123457  # unlikely to equal any constant inside an optimizer
@@ -29,7 +33,7 @@ TRIAL_SIZE = 8  # a trial shrinks each dimension of a parameter to at most this 
 def applied_schedule(config: ConfigDict, params: PyTree, num_steps: int) -> optax.Schedule | None:
     """Return the config's learning-rate schedule, or warn and return None if a user's code does not follow it.
 
-    `params` are shapes.
+    `params` are shapes. Raises `ValueError` if the user has set a schedule that their optimizer ignores altogether.
     """
     if config.optimizer == NO_OPTIMIZER:
         return None
@@ -47,6 +51,14 @@ def applied_schedule(config: ConfigDict, params: PyTree, num_steps: int) -> opta
             processes.say(f"note: the metrics have the learning rate that {what} is given; it could not be tried")
             continue
         if not follows:
+            given = [key for key in given_values(config) if key.startswith("schedule.")]
+            if given and user_code.is_user_code(config.optimizer) and _ignores_learning_rate(config, params):
+                refuse_new_run(
+                    config,
+                    ["optimizer", *given],
+                    f"{format_flag(given[0])} must be left out for the optimizer {config.optimizer}, which ignores the "
+                    "learning rate that it is given: or build the optimizer with that argument.",
+                )
             processes.say(
                 f"WARNING: {what} does not step by the learning rate that it is given: it ignores, scales or delays "
                 "it. So the metrics have no learning_rate, and `config.schedule` does not say what the run did."
@@ -59,6 +71,21 @@ def trial_optimizer(config: ConfigDict) -> optax.GradientTransformation:
     """Build optax's or the user's optimizer at a recognizable trial learning rate, without the trainer's clipping."""
     options = config.optimizer_options.to_dict()
     return optimizer_definition(config).build(_trial_rate(config), config.num_workers, **options)
+
+
+def _ignores_learning_rate(config: ConfigDict, params: PyTree) -> bool:
+    """Whether the user's optimizer has the same traced update for two learning rates."""
+
+    def traced(scale: float) -> str:
+        rate, options = _trial_rate(config), config.optimizer_options.to_dict()
+        scaled = (lambda count: scale * rate(count)) if callable(rate) else scale * rate
+        optimizer = optimizer_definition(config).build(scaled, config.num_workers, **options)
+        update = jax.vmap(
+            lambda params, _: optimizer.update(params, optimizer.init(params), params), (None, 0), axis_name="worker"
+        )
+        return hash_function(update, params, np.zeros(config.num_workers, np.float32))
+
+    return traced(2.0) == traced(3.0)
 
 
 def _trial_rate(config: ConfigDict) -> float | Callable:

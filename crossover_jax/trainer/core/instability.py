@@ -1,4 +1,4 @@
-"""Warns when the workers of overlapped gossip oscillate or drift apart."""
+"""Warns when the workers of overlapped gossip oscillate or drift apart, and fails a run that ends oscillating."""
 
 import math
 
@@ -7,6 +7,7 @@ import jax
 from crossover_jax._base.leaves import PyTree
 from crossover_jax.algorithms.sending_ahead import is_ahead_state, update_correlation
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.workdir import Row
 
 # On a quadratic, diverging workers have a correlation below −0.35; momentum 0.9 alone gives 0.9.
@@ -22,12 +23,14 @@ REMEDY = (
 class InstabilityWatch:
     """Watches the logged metrics of overlapped gossip, and warns once. All processes must use it alike.
 
-    `initial_loss` is the held-out loss before training, if that is known.
+    `initial_loss` is the held-out loss before training, if that is known. `lowest_loss` is a training loss that a
+    resumed run has had.
     """
 
-    def __init__(self, initial_loss: float | None):
+    def __init__(self, initial_loss: float | None, lowest_loss: float = math.inf):
         self._initial_loss = initial_loss
-        self._lowest_loss = math.inf
+        self._lowest_loss = lowest_loss
+        self._oscillation: str | None = None  # in the latest row
         self._has_warned = False
 
     def check(self, row: Row, algorithm_state: PyTree) -> Row:
@@ -36,12 +39,18 @@ class InstabilityWatch:
         if sum(map(is_ahead_state, jax.tree.leaves(algorithm_state, is_leaf=is_ahead_state))) != 1:
             return {}
         correlation = float(processes.fetch(update_correlation(algorithm_state)).mean())
-        symptom = self._describe_oscillation(row["train/loss"], correlation) or self._describe_drift(row)
+        self._oscillation = self._describe_oscillation(row["train/loss"], correlation)
+        symptom = self._oscillation or self._describe_drift(row)
         self._lowest_loss = min(self._lowest_loss, row["train/loss"])
         if symptom and not self._has_warned:
             self._has_warned = True
             processes.say(f"WARNING: at step {row['step']}, {symptom}. {REMEDY}")
         return {"update_correlation": correlation}
+
+    def require_recovery(self) -> None:
+        """Raise `Diverged` if the workers oscillate in the latest row. A decaying rate may end an earlier phase."""
+        if self._oscillation:
+            raise Diverged(f"at the end of the run, {self._oscillation}. {REMEDY}")
 
     def _describe_oscillation(self, loss: float, correlation: float) -> str | None:
         """Return a message if successive updates alternate in sign while the loss has risen."""

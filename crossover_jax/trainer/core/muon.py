@@ -48,7 +48,7 @@ def describe(params: PyTree, *, roles: Roles, include: str | None, exclude: str 
     num_weights = sum(leaf.size for name, leaf in leaves.items() if kinds[name] == "matrix")
     others = [name for name in leaves if kinds[name] not in ("matrix", "elementwise")]
     return (
-        f"{'note' if num_weights else 'WARNING'}: muon updates {num_weights:,} of "
+        f"note: muon updates {num_weights:,} of "
         f"{sum(leaf.size for leaf in leaves.values()):,} parameters, and AdamW with Nesterov momentum the rest: "
         f"{some_of(others) + ', ' if others else ''}all elementwise weights. --config.roles changes that."
     )

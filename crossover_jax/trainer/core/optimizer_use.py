@@ -12,7 +12,7 @@ from crossover_jax._base.leaves import contains_node
 from crossover_jax.algorithms.algorithm import identity_model
 from crossover_jax.algorithms.optimizers import find_parameter_copies, match_class_names
 from crossover_jax.trainer import processes, user_code
-from crossover_jax.trainer.configs.config import basis, is_given
+from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, make_algorithm
 from crossover_jax.trainer.core.applied_rate import trial_optimizer
 from crossover_jax.trainer.core.definitions import optax_optimizers
@@ -22,11 +22,12 @@ from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import first_variables
 
 PyTree = Any
-RATE_KEY = "schedule.learning_rate"
 # Extra arguments of `update`, in three groups: for line searches, Polyak's step and plateau detection; for Sophia; and
 # for SAM. The groups are tried separately, because some optimizers reject arguments that they do not know.
 FURTHER_ARGUMENTS = (("value", "grad", "value_fn"), ("obj_fn",), ("grad_fn",))
-finds_step_size = match_class_names("ProdigyState", "DAdaptAdamWState", "DoGState", "DoWGState", "COCOBState")
+has_step_size = match_class_names(
+    "ProdigyState", "DAdaptAdamWState", "DoGState", "DoWGState", "COCOBState", "MechanicState", "ScaleByAdaDeltaState"
+)
 
 
 def check_named_optimizer(config: ConfigDict) -> None:
@@ -40,6 +41,14 @@ def check_named_optimizer(config: ConfigDict) -> None:
     _check_optimizer(config, optimizer, {"kernel": jax.ShapeDtypeStruct((4, 4), jnp.float32)})
 
 
+def finds_step_size(config: ConfigDict, task: Task) -> bool:
+    """Return whether the optimizer finds its own step size, and multiplies it by the learning rate."""
+    if config.optimizer in (*OPTIMIZERS, NO_OPTIMIZER):
+        return False
+    params = jax.eval_shape(partial(first_variables, task, config.seed)).params
+    return contains_node(jax.eval_shape(trial_optimizer(config).init, params), has_step_size)
+
+
 def check_optimizer_use(config: ConfigDict, task: Task) -> bool:
     """Check the optimizer on the task's parameters, and return whether the algorithm calls it.
 
@@ -50,12 +59,7 @@ def check_optimizer_use(config: ConfigDict, task: Task) -> bool:
     params = jax.eval_shape(partial(first_variables, task, config.seed)).params
     if config.optimizer not in (*OPTIMIZERS, NO_OPTIMIZER):
         optimizer = trial_optimizer(config)
-        state = _check_optimizer(config, optimizer, params)
-        if contains_node(state, finds_step_size) and config[RATE_KEY] != 1 and not is_given(config, RATE_KEY):
-            processes.say(
-                f"WARNING: {config.optimizer} finds its own step size, and multiplies it by the learning rate, which "
-                f"is {config[RATE_KEY]:g} in this config: pass --lr=1."
-            )
+        _check_optimizer(config, optimizer, params)
         if user_code.is_user_code(config.optimizer) and (kept := find_parameter_copies(optimizer, params)):
             processes.say(
                 f"note: {config.optimizer} keeps parameters of its own, such as {kept[0]}; the run evaluates and "
@@ -64,15 +68,14 @@ def check_optimizer_use(config: ConfigDict, task: Task) -> bool:
     return config.algorithm in ALGORITHMS or _calls_optimizer(config, task, params)
 
 
-def _check_optimizer(config: ConfigDict, optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
-    """Raise `ValueError` if the trainer cannot run the optimizer, and return the shapes of its state."""
+def _check_optimizer(config: ConfigDict, optimizer: optax.GradientTransformation, params: PyTree) -> None:
+    """Raise `ValueError` if the trainer cannot run the optimizer."""
     state = jax.eval_shape(optimizer.init, params)
     _check_eval_params(config, f"the optimizer {config.optimizer}", state)
     if contains_node(state, match_class_names("DifferentiallyPrivateAggregateState")):
         raise ValueError(_format_refusal(config, "the gradient of each example"))
     if _needs_loss(optimizer, state, params):
         raise ValueError(_format_refusal(config, "the loss, or further gradients"))
-    return state
 
 
 def _format_refusal(config: ConfigDict, what: str) -> str:

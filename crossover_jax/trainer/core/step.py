@@ -305,7 +305,7 @@ def get_platform(workers: Workers) -> str:
 
 
 class Diverged(Exception):
-    """The loss, gradient or state of some worker is not finite."""
+    """The loss, gradient or state of some worker is not finite, or the workers oscillate at the end of a run."""
 
 
 def fetch(

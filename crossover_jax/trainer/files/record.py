@@ -35,6 +35,7 @@ class IslandRecord(NamedTuple):
     clock: dict[str, float]  # the examples of each island
     members: Sequence[str] = ()
     mean_of: list[str] | None = None  # the islands that have ended with the same model
+    shortfall: str | None = None  # what the last model lacks of the training that was asked for
     sent_bytes: Mapping[str, float] = {}
     is_pooled_length: bool = False
     local_batch_size: int | None = None

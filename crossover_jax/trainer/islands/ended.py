@@ -13,6 +13,7 @@ from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.files.record import IslandRecord
 from crossover_jax.trainer.islands.settings import Settings
 from crossover_jax.trainer.processes.log import log_traceback
+from crossover_jax.trainer.run import Unfinished
 
 ENDED = "ended"  # this file holds the number of examples at which the run ended
 
@@ -33,13 +34,17 @@ def has_nothing_left(workdir: os.PathLike, total: int, settings: Settings, start
     return False
 
 
-def warn_if_missed_the_mean(record: IslandRecord | None, name: str) -> None:
-    """Warn if this island's last checkpoint did not take part in the run's final averaging."""
-    if record and not record.mean_of:
-        processes.say(
-            f"WARNING: island {name} has missed the end of the run. Its model may be older than the run's: export an "
-            "island that was there at the end."
+def require_final_model(record: IslandRecord | None, name: str) -> None:
+    """Raise `Unfinished` unless this island's last checkpoint has the model of a whole run."""
+    if record is None:
+        raise Unfinished(f"island {name} has trained nothing, since the run of its --roster has ended.")
+    if record.mean_of is None:
+        raise Unfinished(
+            f"island {name} has missed the end of the run, so its model is older than the run's: export an island "
+            "that was there at the end."
         )
+    if record.shortfall:
+        raise Unfinished(record.shortfall)
 
 
 def has_ended(roster: islands.Roster, total: int) -> bool:

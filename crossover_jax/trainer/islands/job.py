@@ -60,6 +60,7 @@ class IslandJob:
         self.leaves = island_program.program.leaves
         self.evaluator = island_program.evaluate
         self.mean_of: list[str] | None = None  # the islands that have ended with the same model as this one
+        self.shortfall: str | None = None  # what that model lacks of the training that was asked for
         self._criteria = make_criteria(
             island_program.config, self.task, island_program.program.shapes.model_state, is_island=True
         )
@@ -122,15 +123,13 @@ class IslandJob:
         name = self.island.name
         if ending.missing and ending.islands == (name,) and not ending.late:
             self.mean_of = []
-            say_above_bar(
-                f"WARNING: island {name} has not met {', '.join(ending.missing)} at the end. It keeps its own model, "
-                "which is older than theirs if they have ended before it."
-            )
+            say_above_bar(f"island {name} has not met {', '.join(ending.missing)} at the end, and keeps its own model")
         else:
             self.mean_of = sorted({*ending.islands, *ending.late})
             without = f", without {', '.join(ending.missing)}" if ending.missing else ""
             late = f"; {', '.join(ending.late)} had fallen behind, and only took it" if ending.late else ""
             say_above_bar(f"the run ends with the mean of {', '.join(ending.islands)}{without}{late}")
+        self.shortfall = self.sites.find_shortfall(ending)
         if summary := self.sites.summary():
             say_above_bar(summary)
         gap = statistics_gap(state.model_state, ending.model_state)
@@ -227,6 +226,7 @@ class IslandJob:
             "clock": self.island.counts,
             "members": sorted(self.island.status()["addresses"].values()),
             "mean_of": self.mean_of,
+            "shortfall": self.shortfall,
             "sent_bytes": self._sent_bytes(),
             "is_pooled_length": self.island_program.fixed_steps == self.island_program.config.steps,
             "local_batch_size": self.settings.local_batch_size,

@@ -14,7 +14,7 @@ from crossover_jax.trainer.islands.objective import Member
 Held = Mapping[str, float]  # by island: how many of its examples have reached the global parameters
 STRETCHES = 9  # per run
 SHORTEST_STRETCH = 4  # in periods, since a site's updates arrive only once per period
-LASTING_GAP = 0.5  # a site below this fraction of its planned share causes a warning at once
+LASTING_GAP = 0.5  # a site below this fraction of its planned share causes a warning at once, and over the run an error
 FINAL_GAP = 0.85  # a site below this fraction causes a warning at the end of the run
 LATE_FRACTION = 2 / 3  # after this fraction of the run, too few steps may be left to make up for an absence
 
@@ -105,7 +105,11 @@ class ShareWatch:
 
 
 def _warning(share: Share, when: str, members: Mapping[str, Member]) -> str:
-    """Format the warning that a site has contributed less than planned, with the likely cause."""
+    return f"WARNING: {describe_shortfall(share, when, members)}"
+
+
+def describe_shortfall(share: Share, when: str, members: Mapping[str, Member]) -> str:
+    """Say that a site has contributed less than planned, with the likely cause."""
     if all(members[name].resets and members[name].goodput < FINAL_GAP for name in share.names):
         cause = "Its changes were refused as outliers: if it is healthy, pass --config.diloco.refuse_outliers=False"
     elif all(members[name].goodput < LASTING_GAP for name in share.names):
@@ -115,6 +119,6 @@ def _warning(share: Share, when: str, members: Mapping[str, Member]) -> str:
     else:
         cause = "It has paused or been away: let it evaluate and save less often, and keep it running"
     return (
-        f"WARNING: site {share.site} has fallen short {when}, with {share.actual:.1%} of the model's work where "
+        f"site {share.site} has fallen short {when}, with {share.actual:.1%} of the model's work where "
         f"{share.planned:.1%} are planned, so the model favours the other sites. {cause}."
     )

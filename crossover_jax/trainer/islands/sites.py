@@ -20,16 +20,18 @@ import jax
 import numpy as np
 
 from crossover_jax import islands
+from crossover_jax.islands.island import MAX_LOST
+from crossover_jax.islands.lifecycle.ending import Ending
 from crossover_jax.islands.lifecycle.joining import CHECKPOINT
 from crossover_jax.islands.protocol.heads import MAX_WEIGHT, MIN_WEIGHT
-from crossover_jax.trainer import processes
+from crossover_jax.trainer import processes, tasks
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.islands import objective
 from crossover_jax.trainer.islands.normalization import Normalization
 from crossover_jax.trainer.islands.objective import Member, Pace
 from crossover_jax.trainer.islands.pauses import Pauses
 from crossover_jax.trainer.islands.program import IslandProgram, Rows, site_label, sort_island_names, warmup_fraction
-from crossover_jax.trainer.islands.shares import ShareWatch, compute_shares
+from crossover_jax.trainer.islands.shares import LASTING_GAP, ShareWatch, compute_shares, describe_shortfall
 from crossover_jax.trainer.reporting.window import Metrics
 from crossover_jax.trainer.settings.length import warn_of_few_examples
 from crossover_jax.trainer.settings.sites import fitted_keys
@@ -122,6 +124,7 @@ class Sites:
         )
         self._gathers_until = -math.inf  # the deadline for peers to arrive before the first step
         self._is_from_checkpoint = False
+        self._given_up: Collection[str] = ()  # the dropped islands whose data the run has not fully trained
         self._stepped_at: float | None = None
         self._untimed_since: dict[str, float] = {}  # by peer: since when it has been present without a step time
         self._stepped_clock = 0.0
@@ -274,6 +277,39 @@ class Sites:
             parts.append(f"{'+'.join(names)} read {read:.2f}, counted as {counted:.2f}")
         lines.append(f"epochs of each site's data: {'; '.join(parts)}")
         return "\n".join(lines + self._share_watch.summary(self.turn.total, members, status.get("work", {})))
+
+    def find_shortfall(self, ending: Ending) -> str | None:
+        """Say what the model of this ending lacks of the training that was asked for, or return None."""
+        config, members = self._island_program.config, self._members()
+        if ending.lost > MAX_LOST:
+            return (
+                f"the model lacks {ending.lost:.0%} of the run's examples, which islands had not passed on before they "
+                "stopped: make the run longer by as much, with --allow_config_change=epochs,steps."
+            )
+        if config.weighting == "speed":  # the user has let each site count by what it delivers
+            return None
+        sites = {members[name].site for name in (*ending.islands, *ending.late) if name in members}
+        absent = ", ".join(name for name, member in members.items() if member.site not in sites)
+        if self._given_up:
+            return (
+                f"the run has ended without the rest of the data of {', '.join(self._given_up)}, so the model favours "
+                "the other sites: repeat the commands on all sites to complete it. With --wait=inf, islands wait."
+            )
+        if absent and ending.islands == (self._island.name,):
+            return (
+                f"island {self._island.name} has not met {absent} at the end, so it has only its own site's model: "
+                "export an island that has the mean, or make the run longer with --allow_config_change=epochs,steps."
+            )
+        # With a data set that all islands name alike, those that are here have trained on all of it.
+        has_own_data = config.task is not None or config.dataset.name == tasks.FILES
+        if has_own_data and self._wait and len(members) < config.num_workers:
+            return (
+                f"only {len(members)} of the {config.num_workers} islands have joined, so the model lacks the others' "
+                f"data: begin a new run with a longer --wait, or with --num_workers={len(members)}."
+            )
+        shares = compute_shares(members, self._island.status().get("work", {}), config.weighting)
+        short = [share for share in shares if share.actual < LASTING_GAP * share.planned]
+        return describe_shortfall(short[0], "in this run", members) if short else None
 
     def pace(self, member: Member, present: Collection[Member]) -> Pace:
         """Compute an island's averaging weight and pause per step under the config's weighting."""
@@ -444,7 +480,8 @@ class Sites:
                 f"schedule.warmup={warmup_fraction(config, num_steps):g}: {self.turn.epoch:,.0f} examples make "
                 f"{num_steps:,} steps of {self.turn.batch_size:,.0f}",
             )
-        if dropped and self.turn.total < self._total_examples(members, ()):
+        self._given_up = dropped if dropped and self.turn.total < self._total_examples(members, ()) else ()
+        if self._given_up:
             self._say_once(
                 "dropped",
                 f"WARNING: going on without the rest of the data of {', '.join(dropped)}, so the model will favour the "

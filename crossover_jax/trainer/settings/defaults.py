@@ -15,13 +15,15 @@ from ml_collections import ConfigDict
 from crossover_jax.costs.plan import default_peers
 from crossover_jax.trainer import models, processes, tasks
 from crossover_jax.trainer.configs import finetune
-from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, settings
+from crossover_jax.trainer.configs.config import basis, choose, given_values, is_given, is_open, setting, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import ADAMS, BY_TIME, DEFAULTS, KEYS
+from crossover_jax.trainer.core.optimizer_use import finds_step_size
 from crossover_jax.trainer.data import DATASETS, DataMissing, search
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.settings.checks import flat_settings, list_model_options
 from crossover_jax.trainer.settings.stored import StoredSettings, has_same_dependencies
+from crossover_jax.trainer.task import Task
 
 PRESET_RECIPES = {"cifar10_resnet": "cifar10", "imagenet": "imagenet2012"}
 PEER_KEYS = {"crossover_overlap": "crossover_overlap.peers", "multi_gossip": "multi_gossip.rounds"}
@@ -128,6 +130,14 @@ def choose_lora_learning_rate(config: ConfigDict) -> None:
     key = "schedule.learning_rate"
     if basis(config).preset == "finetune" and config.lora.rank is not None and is_open(config, key):
         choose(config, key, finetune.LORA_RATE)
+
+
+def choose_rate_of_own_step_size(config: ConfigDict, task: Task) -> None:
+    """Choose a learning rate of 1 for an optimizer that finds its own step size, unless the user has set one."""
+    key, stored = "schedule.learning_rate", basis(config).stored
+    if key not in given_values(config) and finds_step_size(config, task):
+        choose(config, key, stored[key] if stored.get("optimizer") == config.optimizer else 1.0)
+        processes.say(f"recipe: {key}={config[key]:g}, a factor on the step size that {config.optimizer} finds")
 
 
 def choose_checkpoint_interval(config: ConfigDict) -> None:

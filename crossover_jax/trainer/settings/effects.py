@@ -1,4 +1,4 @@
-"""Prints a run's start-up notes and warnings about settings that have no effect or were changed automatically.
+"""Refuses or reports settings that have no effect, and reports those that were changed automatically.
 
 `report_settings` is the entry point. Each key declares the conditions ("readers") under which it has an effect. These
 depend on other keys, or on the properties of the run ("facts") from `collect_run_facts`.
@@ -19,14 +19,18 @@ from crossover_jax.trainer.configs.keys import (
     ALGORITHMS,
     BY_TIME,
     DEFAULTS,
+    DIRICHLET,
     KEYS,
+    MATRICES,
     OPTIMIZERS,
     OPTION_GROUPS,
     key_in_effect,
     optimizer_family,
 )
+from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys
 from crossover_jax.trainer.core.graph_gossip import describe_graph
+from crossover_jax.trainer.core.muon import roles_for_muon
 from crossover_jax.trainer.core.optimizers import decayed_leaves, optimizer_definition
 from crossover_jax.trainer.data import DATASETS
 from crossover_jax.trainer.hardware.cluster import Cluster
@@ -68,6 +72,8 @@ def warn_of_unknown_changes(config: ConfigDict, keys: Collection[str]) -> None:
 def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps: int | None, is_island: bool) -> None:
     """Print notes and warnings on settings that were changed automatically or have no effect.
 
+    Raises `ValueError` where the run would train otherwise than such a setting asks.
+
     Args:
       config: the final config, after all automatic choices.
       task: the task that was built from the config.
@@ -79,7 +85,9 @@ def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps
         report_task(config, task, params)
     for line in _describe_choices(config):
         processes.say(line)
-    warn_without_effect(config, collect_run_facts(config, task, params, is_island=is_island))
+    facts = collect_run_facts(config, task, params, is_island=is_island)
+    _refuse_unmet_requests(config, task, facts, num_steps)
+    warn_without_effect(config, facts)
     for line in _describe_partial_effects(config, task, params, num_steps):
         processes.say(line)
     if not is_island:
@@ -104,6 +112,39 @@ def collect_run_facts(config: ConfigDict, task: Task, params: PyTree, *, is_isla
         "can_send_differences": not is_island or algorithm_keys(config).get("wire") not in (None, "float32"),
         "has_matrices": any(jax.tree.leaves(decayed_leaves(task.roles)(params))),
     }
+
+
+def _refuse_unmet_requests(config: ConfigDict, task: Task, facts: Mapping[str, bool], num_steps: int | None) -> None:
+    """Refuse a run that would lack the exchange, optimizer, weight decay or partition that the user has asked for."""
+    cycle = algorithm_definition(config).cycle
+    if cycle and num_steps and config.num_workers > 1 and (every := cycle(algorithm_keys(config))[0]) > num_steps:
+        refuse_new_run(
+            config,
+            ["algorithm", "steps", "epochs", *(f"{config.algorithm}.{key}" for key in algorithm_keys(config))],
+            f"{config.algorithm} exchanges every {every} steps, so never in this run of {num_steps}: pass a "
+            f"--local_steps of at most {num_steps}, or train for longer.",
+        )
+    # --link chooses Muon for any model, and the file of a dry run repeats that choice as the user's.
+    is_by_flag = is_given(config, "optimizer") and setting(config, "optimizer").depth == 0
+    if config.optimizer == "muon" and is_by_flag and task.roles is not None:
+        roles = roles_for_muon(task.roles, config.muon.include, config.muon.exclude)
+        if all(role.kind != "matrix" for role in roles.values()):
+            refuse_new_run(
+                config,
+                ["optimizer"],
+                "--optimizer=muon needs a hidden matrix, but the model has none, so AdamW would train all of it: pass "
+                "--optimizer=adamw, or name a matrix as in --config.roles='NAME=matrix'.",
+            )
+    run = flat_settings(config) | dict(facts)
+    for key in find_ignored_settings(config, facts).keys() & KEYS.keys():
+        read_key = key_in_effect(key, config.optimizer)
+        readers, start = KEYS[read_key].unmet_readers(run), f"{format_flag(key)} must be left out, since"
+        if readers == [MATRICES] and key.endswith(".weight_decay"):
+            remedy = "add a penalty on the other weights to the loss"
+            refuse_new_run(config, [read_key], f"{start} the model has no matrix or filter to decay: {remedy}.")
+        if readers == [DIRICHLET] and not is_given(config, DIRICHLET.cause):
+            remedy = f"add --config.{DIRICHLET.cause}=dirichlet"
+            refuse_new_run(config, [key], f"{start} the workers' data are {config.dataset.partition}: or {remedy}.")
 
 
 def warn_without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> None:
@@ -135,7 +176,7 @@ def find_ignored_settings(config: ConfigDict, facts: Mapping[str, bool]) -> dict
 
 
 def check_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -> None:
-    """Warn of settings of model and data that the user's task never read. Refuse a new run's choice of splits."""
+    """Refuse settings of model and data that the user's task never read."""
     if isinstance(getattr(config.task, "target", None), Task) and task.language_model is not None:
         return  # the task object was built from the config earlier, so its reads were not recorded
     has_files = config.dataset.name == tasks.FILES  # launch files set `data_dir` for any task
@@ -144,7 +185,11 @@ def check_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -> 
         if is_left_to_task(config, key) and key not in read_keys and not is_implied:
             if key in tasks.SPLIT_KEYS and not basis(config).stored:
                 raise tasks.make_unread_error(f"{format_flag(key)}={value}", config.task, key)
-            processes.say(f"WARNING: {format_flag(key)}={value} has no effect: the task {config.task} has not read it.")
+            problem = f"{format_flag(key)}={value} has no effect: the task {config.task} has not read it"
+            if key.startswith(("dataset.", "model.", "lora.", "label_smoothing")) and value is not None:
+                refuse_new_run(config, [key], f"{problem}. Leave it out, or read `config.{key}` in that function.")
+            else:  # a config file may have keys for its own use
+                processes.say(f"WARNING: {problem}.")
 
 
 def _describe_choices(config: ConfigDict) -> Iterator[str]:
@@ -227,9 +272,6 @@ def _describe_partial_effects(config: ConfigDict, task: Task, params: PyTree, nu
     for key in ("log_every", "checkpoint.every"):
         if is_given(config, key) and 0 < (config[key] or 0) < config.period:
             yield f"note: {key} is {config[key]}, but acts only after each period of {config.period} steps"
-    cycle = algorithm_definition(config).cycle
-    if cycle is not None and num_steps is not None and (every := cycle(algorithm_keys(config))[0]) > num_steps:
-        yield f"WARNING: {config.algorithm} exchanges every {every} steps, so never in this run of {num_steps}."
 
 
 def _describe_averaging(config: ConfigDict, num_steps: int | None) -> Iterator[str]:

@@ -12,8 +12,18 @@ from collections.abc import Callable
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import basis, choose, is_given, is_open, setting, undo, with_values
+from crossover_jax.trainer.configs.config import (
+    basis,
+    choose,
+    given_values,
+    is_given,
+    is_open,
+    setting,
+    undo,
+    with_values,
+)
 from crossover_jax.trainer.configs.keys import ADAMS, DEFAULTS, FAMILIES, OPTIMIZERS, key_in_effect, optimizer_family
+from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definition, algorithm_keys
 from crossover_jax.trainer.core.optimizer_use import check_optimizer_use
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, optimizer_definition, optimizer_for_allreduce
@@ -131,10 +141,13 @@ def drop_unused_optimizer(config: ConfigDict, task: Task) -> ConfigDict:
     """Return the config without an optimizer if the user's algorithm never calls the one that it is given."""
     if check_optimizer_use(config, task) or config.optimizer == NO_OPTIMIZER:
         return config
-    processes.say(
-        f"WARNING: the algorithm {config.algorithm} does not use the optimizer that it is given, so "
-        f"{config.optimizer}, `config.schedule` and `config.clip_norm` have no effect: pass yours as --optimizer."
-    )
+    groups = ("optimizer", "schedule.", "clip_norm", *(f"{name}." for name in optimizer_family(config.optimizer)))
+    cause = f"the algorithm {config.algorithm} does not use the optimizer that it is given"
+    if unused := [key for key in given_values(config) if key.startswith(groups)]:
+        remedy = "build it on that argument, or pass --optimizer=none if it should bring its own"
+        refuse_new_run(config, ["algorithm"], f"{cause}, so {', '.join(unused)} would have no effect: {remedy}.")
+    else:
+        processes.say(f"note: {cause}")
     if basis(config).stored.get("optimizer", NO_OPTIMIZER) != NO_OPTIMIZER:  # a resumed run keeps its setting
         return config
     defaults = {key.name: key.default_value for key in OPTIMIZERS if key.name in DEFAULTS}

@@ -151,6 +151,7 @@ def apply_task_rules(
             config = fitting.fit_to_examples(config, len(task.train_data), cluster, read_keys)
         config = muon.with_muon_defaults(config, task, is_island=cluster.is_island, target=cluster.target)
         config = layout.choose_sharding(config, task, cluster)
+        defaults.choose_rate_of_own_step_size(config, task)
         config = optimizer.drop_unused_optimizer(config, task)
         if devices is not None:
             fields |= tasks.device_choices(task)

@@ -7,6 +7,7 @@ from jax.sharding import AbstractMesh
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.core.program import variable_specs
 from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks.nnx import ModuleTask
@@ -29,9 +30,11 @@ def report_task(config: ConfigDict, task: Task, params: PyTree) -> None:
     processes.say("batch: " + ", ".join(f"{name} {x.dtype}{list(x.shape)}".strip() for name, x in batch.items()))
 
     if isinstance(task, ModuleTask) and task.trains_lora_base:
-        processes.say(
-            "WARNING: the model has LoRA adapters, but its base weights are trained, sent and saved too. Pass "
-            "`wrt=nnx.LoRAParam` to `nnx_task` to train only the adapters, or `wrt=nnx.Param` to train everything."
+        refuse_new_run(
+            config,
+            ["task"],
+            "`wrt` of `nnx_task` must be given for a model with LoRA adapters, got None, which trains its base too: "
+            "pass `wrt=nnx.LoRAParam` to train only the adapters, or `wrt=nnx.Param` to train everything.",
         )
     if axis_sizes and (names := unknown_axes(task)):
         processes.say(

@@ -7,7 +7,7 @@ import contextlib
 import dataclasses
 import functools
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,8 +17,8 @@ import numpy as np
 
 from crossover_jax._jaxpr.batch_coupling import Coupling, detect_coupling
 from crossover_jax._jaxpr.evaluation import as_function
-from crossover_jax._jaxpr.reading import Program, equations
-from crossover_jax._jaxpr.rewriting import without_dead_code
+from crossover_jax._jaxpr.reading import Equation, Program, bodies, equations, open_jaxpr
+from crossover_jax._jaxpr.rewriting import with_results, without_dead_code
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.data.batches import split_off_last_batch
 from crossover_jax.trainer.data.examples import as_split
@@ -32,10 +32,14 @@ PyTree = Any
 SAMPLE_SIZE = 1024  # examples from which the mean weight is estimated
 
 
-def complete_task(task: Task, rows: int, seed: int = 0) -> Task:
+def _raise(message: str) -> None:
+    raise ValueError(message)
+
+
+def complete_task(task: Task, rows: int, seed: int = 0, refuse: Callable[[str], None] = _raise) -> Task:
     """Validate a task, convert its data to `Split`s, and fill in its mean loss weight and frozen digest.
 
-    Raises `ValueError` for a mistake.
+    Raises `ValueError` for a mistake, and calls `refuse` for one with which the task could still run.
 
     `rows` is the number of examples in a call of its loss. Without data, only the variables are checked. `seed` is
     the config's.
@@ -53,7 +57,12 @@ def complete_task(task: Task, rows: int, seed: int = 0) -> Task:
 
     variables = variables._replace(frozen=jax.tree.map(to_shape_dtype, task.frozen))
     trace, terms = _trace_loss(task, variables, train_data.shapes(rows), train=True)
-    _warn_of_fixed_noise(trace)
+    if _has_fixed_noise(trace):
+        refuse(
+            "the task's loss must draw random numbers from its argument `key`, got a fixed seed such as `nnx.Rngs(0)`, "
+            "with which dropout repeats one mask at every step: use `key`, or with `nnx_task` write "
+            "`loss(model, batch, rngs)`. Draw numbers that should stay the same outside of the loss."
+        )
     new = terms.state if isinstance(terms.state, Variables) else Variables(None, terms.state)
     _check_state(variables, new)
     if task.mean_weight is None:
@@ -75,7 +84,7 @@ def complete_task(task: Task, rows: int, seed: int = 0) -> Task:
     return with_writes(task, written_names(trace, variables, new))
 
 
-def with_coupling(task: Task, batch_size: int, *, num_workers: int) -> Task:
+def with_coupling(task: Task, batch_size: int, *, num_workers: int, refuse: Callable[[str], None]) -> Task:
     """Set `couples_examples` if the traced evaluation loss of an example may depend on others in its batch."""
     if task.couples_examples is not None:
         return task
@@ -106,9 +115,10 @@ def with_coupling(task: Task, batch_size: int, *, num_workers: int) -> Task:
         try:
             traced(size)
         except ValueError as error:
-            processes.say(
-                f"WARNING: evaluation splits its batches and pads them with copies of an example, which changes a loss "
-                f"that couples examples, because for a whole batch of {size} {error}"
+            refuse(
+                f"the task's loss must accept a batch of {size} held-out examples, since padding would change a loss "
+                f"that couples them, but {error} Choose a --config.eval_batch_size that it accepts and that divides "
+                f"{len(task.eval_data)}, or give the task `couples_examples=False` if its examples are independent."
             )
             return task
     return dataclasses.replace(task, couples_examples=True)
@@ -133,21 +143,23 @@ def _trace_loss(task: Task, variables: Variables, batch: PyTree, *, train: bool)
     return jax.make_jaxpr(terms, axis_env=[("worker", 1)], return_shape=True)(variables, batch, key)
 
 
-def _warn_of_fixed_noise(jaxpr: Program) -> None:
-    """Warn if the loss draws random numbers without using its key, the last input of `jaxpr`."""
+def _has_fixed_noise(jaxpr: Program) -> bool:
+    """Return whether the loss draws random numbers from a seed that depends on none of its arguments."""
 
-    def draws(program: Program) -> bool:
-        return any(equation.primitive.name == "random_bits" for equation in equations(program))
+    def draws(equation: Equation) -> bool:
+        inner = (each for body in bodies(equation) for each in equations(body))
+        return any(each.primitive.name == "random_bits" for each in (equation, *inner))
 
-    if not draws(jaxpr):
-        return
-    needed, is_input_used = without_dead_code(jaxpr)
-    if draws(needed) and not is_input_used[-1]:
-        processes.say(
-            "WARNING: the task's loss draws random numbers from a seed of its own, such as `nnx.Rngs(0)`. With a fixed "
-            "seed, dropout repeats one mask at every step. Use the loss's argument `key`, or with `nnx_task` write "
-            "`loss(model, batch, rngs)`."
-        )
+    def may_be_seed(value: Any) -> bool:
+        dtype = getattr(value, "dtype", np.dtype(bool))
+        is_key = jax.dtypes.issubdtype(dtype, jax.dtypes.prng_key) or dtype == np.uint32
+        return is_key or (jnp.issubdtype(dtype, jnp.integer) and value.ndim == 0)
+
+    if not any(map(draws, open_jaxpr(jaxpr).eqns)):
+        return False
+    needed, _ = without_dead_code(jaxpr)
+    seeds = ([x for x in draw.invars if may_be_seed(x.aval)] for draw in filter(draws, open_jaxpr(needed).eqns))
+    return any(not any(without_dead_code(with_results(needed, each))[1]) for each in seeds)
 
 
 def _check_variables(variables: Variables) -> None:

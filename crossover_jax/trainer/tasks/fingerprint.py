@@ -3,12 +3,14 @@
 The hashes cover jaxprs rather than source code, so a change is detected wherever it is: in a helper, a closure or a
 notebook's cell.
 
-A mismatch only warns, because another version of JAX may trace the same code differently. Edits to `Task.scores` and
-`Task.export` are not detected.
+Other versions or devices may trace the same code differently, so a fingerprint also names its tracer, and hashes the
+user's files. Edits to `Task.scores` and `Task.export` are not detected.
 """
 
 import importlib.metadata
+import pathlib
 import re
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
@@ -18,15 +20,17 @@ import numpy as np
 
 from crossover_jax.trainer.data.examples import Examples
 from crossover_jax.trainer.data.split import Draw, stack_columns
-from crossover_jax.trainer.processes.identity import digest
+from crossover_jax.trainer.processes.identity import code_version, digest
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.loss import loss_terms
 from crossover_jax.trainer.tasks.variables import first_variables, to_shape_dtype
+from crossover_jax.trainer.user_code import LIBRARIES
 
 PyTree = Any
 Fingerprint = Mapping[str, Any]
 NUM_AUGMENTED = 8  # augmented examples to hash, in order to detect changes in `preprocess`
 MOST_BYTES = 2**26  # most bytes to hash per array; a larger array is sampled at evenly spaced rows
+COMPUTED = ("init", "loss", "pretrained", "preprocess")  # the fields whose hashes may depend on the tracer
 
 
 def compute_fingerprint(task: Task, rows: int, *, augments: bool) -> Fingerprint:
@@ -53,8 +57,27 @@ def compute_fingerprint(task: Task, rows: int, *, augments: bool) -> Fingerprint
     if augments and isinstance(train_data, Examples) and train_data.has_preprocess and not train_data.is_random:
         draw = Draw(seed=0, step=0, rows=np.arange(NUM_AUGMENTED), batch_size=NUM_AUGMENTED)
         fields["preprocess"] = _hash_arrays(stack_columns(train_data.read(np.zeros(NUM_AUGMENTED, np.int64), draw)))
-    tracer = f"JAX {jax.__version__} and flax {importlib.metadata.version('flax')} on a {jax.default_backend()}"
-    return {"rows": rows, "tracer": tracer, "fields": fields}
+    tracer = (
+        f"JAX {jax.__version__}, flax {importlib.metadata.version('flax')} and crossover_jax {code_version()} on "
+        f"{jax.device_count()} of {jax.devices()[0].device_kind}"
+    )
+    return {"rows": rows, "tracer": tracer, "fields": fields, "modules": _hash_user_modules()}
+
+
+def _hash_user_modules() -> dict[str, str]:
+    """Hash the source of each imported module that is not part of an installed package, by its name."""
+    digests = {}
+    for name, module in list(sys.modules.items()):
+        file = str(getattr(module, "__dict__", {}).get("__file__"))  # a lazy module would act on `getattr`
+        is_installed = file.startswith(LIBRARIES) or "-packages" in file
+        if file.endswith(".py") and not is_installed and (path := pathlib.Path(file)).is_file():
+            digests[name] = digest(path.read_bytes())
+    return digests
+
+
+def has_edited_modules(before: Fingerprint, now: Fingerprint) -> bool:
+    """Return whether a module of the user that both starts have imported has another source."""
+    return any(now["modules"].get(name, source) != source for name, source in before.get("modules", {}).items())
 
 
 def changed_fields(before: Fingerprint, now: Fingerprint) -> list[str]:

@@ -8,12 +8,14 @@ The modules of images and of language models are imported only when needed: they
 import contextlib
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from ml_collections import ConfigDict
 
 from crossover_jax.trainer import data, models, processes
 from crossover_jax.trainer.configs.config import recording_reads
+from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.task import Task
@@ -97,7 +99,7 @@ def _complete_for_config(task: Task, config: ConfigDict) -> Task:
     with recording_reads():  # so that these reads of the config do not count as the task's
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
         seed = config.seed
-    return complete_task(task, rows=rows, seed=seed)
+    return complete_task(task, rows=rows, seed=seed, refuse=partial(refuse_new_run, config, ["task"]))
 
 
 def _make_builtin_task(config: ConfigDict, *, with_data: bool) -> Task:
@@ -116,7 +118,8 @@ def _make_user_task(config: ConfigDict, *, with_data: bool) -> Task:
     del with_data  # the user's function decides what it reads
     task = _complete_for_config(own.make_task(config), config)
     with recording_reads():
-        task = with_coupling(task, config.eval_batch_size, num_workers=config.num_workers)
+        refuse = partial(refuse_new_run, config, ["task"])
+        task = with_coupling(task, config.eval_batch_size, num_workers=config.num_workers, refuse=refuse)
     widened = with_master_weights(task) if config.master_weights else task
     if widened is not task:
         processes.say("note: the task's 16-bit parameters have float32 master weights, which are trained and sent")

@@ -68,8 +68,9 @@ def nnx_task(
       loss: `loss(model, batch)`, with the module in its `train()` or `eval()` mode; a layer that was built in the
         latter stays so. It may also require `rngs`, an `nnx.Rngs`, and `train`, a bool. `rngs` and the module's own
         streams differ on each worker and at each step. What it writes to variables in training is kept.
-      wrt: a filter for what is trained, as in `nnx.Optimizer`. None: every `nnx.Param`. The other parameters are
-        frozen: never sent or saved. They must be the same in every run, so a function is then given `nnx.Rngs(0)`.
+      wrt: a filter for what is trained, as in `nnx.Optimizer`. None: every `nnx.Param`; a module with LoRA adapters
+        needs a filter. The other parameters are frozen: never sent or saved. They must be the same in every run, so a
+        function is then given `nnx.Rngs(0)`.
       axes: for axis names in the module's collectives, its sharding annotations or `specs`, the trainer's: "worker",
         "fsdp", "tensor" or None. For sharding, "data" and "dp" are "fsdp" by default, and "model" and "tp" "tensor".
       **fields: the other fields of `Task`, such as `train_data` and `eval_data`.

@@ -103,6 +103,8 @@ def test_a_run_resumed_is_the_run_that_was_never_stopped(name, config, tmp_path)
         config = changed(config, algorithm=name, crossover__local_steps=1)
     if name == "des_loc":
         config = changed(config, optimizer="adamw")
+    if name == "noloco":
+        config = changed(config, noloco__every=3)
     if name == "diloco":  # the checkpoint lies inside the second period, and has errors and momentum
         config = changed(config, diloco__every=3)
     config = changed(config, simulate="no", local_sgd__local_steps=3 if name == "local_sgd" else 1)

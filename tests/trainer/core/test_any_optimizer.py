@@ -18,6 +18,8 @@ from crossover_jax.trainer.core.definitions import optax_optimizers
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS, make_optimizer
 from crossover_jax.trainer.islands.program import check_island_settings
 from crossover_jax.trainer.settings.checks import check_settings
+from crossover_jax.trainer.settings.defaults import choose_rate_of_own_step_size
+from crossover_jax.trainer.settings.optimizer import drop_unused_optimizer
 from tests.trainer.helpers import sigterm_at
 
 TARGET = np.linspace(-1, 1, 6, dtype=np.float32)
@@ -137,10 +139,13 @@ def with_lion(optimizer):
 
 
 def test_a_run_records_no_optimizer_that_its_algorithm_has_dropped(capsys):
-    config = config_with(algorithm=with_lion, adamw={"b1": 0.5})
+    with pytest.raises(ValueError, match=r"adamw\.b1.* would have no effect.*--optimizer=none"):
+        trainer.train(config_with(algorithm=with_lion, adamw={"b1": 0.5}, schedule={}), "run")
+    drop_unused_optimizer(config_with(algorithm=with_lion, optimizer="none"), make_task())
+    config = config_with(algorithm=with_lion, schedule={})
     with pytest.raises(trainer.Preempted):
         trainer.train(config, "run", on_step=sigterm_at(2))
-    assert "does not use the optimizer that it is given, so adamw" in capsys.readouterr().out
+    assert "does not use the optimizer that it is given" in capsys.readouterr().out
     state, rows = trainer.train(config, "run")
     np.testing.assert_allclose(state.params["x"][0], plain_loop(optax.lion(0.01)), atol=1e-6)
     assert json.loads(pathlib.Path("run/config.json").read_text())["optimizer"] == "none"
@@ -176,7 +181,7 @@ SHAPES = {"x": jax.ShapeDtypeStruct((6,), jnp.float32), "kernel": jax.ShapeDtype
 
 
 def test_a_run_records_no_rate_that_its_optimizer_has_ignored(capsys):
-    state, rows = trainer.train(config_with(optimizer=lambda learning_rate: optax.sgd(1e-3)), "run")
+    state, rows = trainer.train(config_with(optimizer=lambda learning_rate: optax.sgd(1e-3), schedule={}), "run")
     np.testing.assert_allclose(state.params["x"][0], plain_loop(optax.sgd(1e-3)), atol=1e-6)
     assert "does not step by the learning rate that it is given" in capsys.readouterr().out
     assert "learning_rate" not in rows[-1]
@@ -185,8 +190,13 @@ def test_a_run_records_no_rate_that_its_optimizer_has_ignored(capsys):
 @pytest.mark.parametrize("name", OTHER_RATES)
 def test_another_rate_than_the_schedule_s_is_found(name, capsys):
     keys, schedule = OTHER_RATES[name]
-    assert applied_schedule(config_with(**keys, schedule=schedule), SHAPES, num_steps=6) is None
-    assert "WARNING" in capsys.readouterr().out
+    find = partial(applied_schedule, config_with(**keys, schedule=schedule), SHAPES, num_steps=6)
+    if name in ("its own rate", "the config's rate, by chance"):
+        with pytest.raises(ValueError, match="which ignores the learning rate"):
+            find()
+    else:
+        assert find() is None
+        assert "WARNING" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("schedule", [CONSTANT, CONSTANT | WARMING], ids=["constant", "warming"])
@@ -249,7 +259,16 @@ def test_a_stored_schedule_free_run_resumes_with_a_warning(monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("optimizer", ["prodigy", "dadapt_adamw", "dog", "dowg", "cocob", "optax.contrib:prodigy"])
-def test_an_optimizer_that_finds_its_step_size_warns_of_the_config_s_rate(optimizer, capsys):
-    for schedule, count in [({"decay": "constant", "warmup": 0.0}, 1), (CONSTANT, 0)]:
-        optimizer_use.check_optimizer_use(config_with(optimizer=optimizer, schedule=schedule), make_task())
-        assert capsys.readouterr().out.count("pass --lr=1") == count
+def test_an_optimizer_that_finds_its_step_size_has_a_rate_of_1_unless_one_is_given(optimizer):
+    for schedule, rate in [({"decay": "constant", "warmup": 0.0}, 1), (CONSTANT, 0.1)]:
+        config = config_with(optimizer=optimizer, schedule=schedule)
+        choose_rate_of_own_step_size(config, make_task())
+        assert config.schedule.learning_rate == rate
+
+
+def test_a_resumed_run_of_adadelta_equals_the_plain_loop():
+    config = config_with(optimizer="adadelta", algorithm="allreduce", schedule={"decay": "constant", "warmup": 0.0})
+    with pytest.raises(trainer.Preempted):
+        trainer.train(config, "run", on_step=sigterm_at(2))
+    state, _ = trainer.train(config, "run")
+    np.testing.assert_allclose(state.params["x"][0], plain_loop(optax.adadelta(1.0)), atol=1e-6)

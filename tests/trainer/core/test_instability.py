@@ -1,4 +1,4 @@
-"""On a quadratic, the trainer's overlapped gossip ends at the optimum or warns."""
+"""On a quadratic, the trainer's overlapped gossip ends at the optimum or fails."""
 
 import jax.numpy as jnp
 import numpy as np
@@ -7,6 +7,7 @@ import pytest
 from crossover_jax import trainer
 from crossover_jax.algorithms.sending_ahead import AheadState
 from crossover_jax.trainer.core.instability import InstabilityWatch
+from crossover_jax.trainer.files.workdir import read_rows
 
 POINTS = 1 + np.random.default_rng(0).normal(size=(512, 56)).astype(np.float32)
 
@@ -45,15 +46,20 @@ def test_alternating_updates_that_converge_give_no_warning(tmp_path, capsys):
     assert "WARNING" not in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(
-    ("learning_rate", "symptom"),
-    [(3.2, "at step 40, the workers oscillate"), pytest.param(2.6, "the workers", marks=pytest.mark.slow)],
-)
-def test_a_rate_that_only_allreduce_takes_is_warned_of_once(learning_rate, symptom, tmp_path, capsys):
-    _, rows = train(tmp_path, learning_rate, momentum=0.9)  # AllReduce's limit is 3.8
-    assert rows[-1]["train/loss"] > POINTS.var(0).sum()  # twice the optimum's
-    (warning,) = (line for line in capsys.readouterr().out.splitlines() if "--algorithm=multi_gossip" in line)
-    assert symptom in warning
+def test_a_rate_that_only_allreduce_takes_is_warned_of_once_and_fails_the_run(tmp_path, capsys):
+    with pytest.raises(trainer.Diverged, match="at the end of the run, the workers oscillate"):
+        train(tmp_path, 3.2, momentum=0.9)  # AllReduce's limit is 3.8
+    assert read_rows(tmp_path, 80)[-1]["train/loss"] > POINTS.var(0).sum()  # twice the optimum's
+    assert capsys.readouterr().out.count("the workers oscillate") == 1
+
+
+def test_workers_that_have_calmed_down_fail_no_run():
+    watch = InstabilityWatch(5.0, lowest_loss=1.0)
+    watch.check({"step": 20, "train/loss": 3.0}, AheadState((), (), jnp.full(8, -0.9)))
+    with pytest.raises(trainer.Diverged):
+        watch.require_recovery()
+    watch.check({"step": 40, "train/loss": 1.0}, AheadState((), (), jnp.full(8, -0.9)))
+    watch.require_recovery()
 
 
 @pytest.mark.parametrize(("own", "averaged", "warns"), [(2.1, 2.0, False), (3.0, 2.0, True), (0.003, 0.001, False)])

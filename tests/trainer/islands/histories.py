@@ -213,7 +213,7 @@ class Play:
 
     def __init__(self, history, algorithm="diloco"):
         self.history, self.algorithm = history, algorithm
-        self.results, self.logged = {}, []
+        self.results, self.shortfalls, self.logged = {}, {}, []
         self._islands, self._views, self._checkpoints, self._tasks = {}, {}, {}, {}
         self._lives, self._stopping, self._paused = itertools.count(1), set(), set()
         self.healed_at = max(site.breaks[0] if site.breaks else 0.0 for site in history.sites.values())
@@ -367,7 +367,8 @@ class Play:
                     with island.working():
                         await asyncio.sleep(seconds)
         if island.clock >= view.turn.total:
-            params = (await island.finished(state.params, within=island.patience)).params
+            ending = await island.finished(state.params, within=island.patience)
+            params, self.shortfalls[name] = ending.params, view.find_shortfall(ending)
             gain = made.exchange["algorithm"].learning_rate * 2 if self.algorithm == "diloco" else 1.0
             tables = {each: float(np.mean(params[each])) / UNIT / gain for each in history.sites}
             lines = [*self._lines[name], view.summary()]
@@ -413,5 +414,6 @@ def failures(play):
     if history.is_calm:
         said = [line for result in results.values() for line in result.lines if "WARNING" in line]
         said += [line for line in play.logged if not history.cut or "exchange with" not in line]
+        said += filter(None, play.shortfalls.values())
         found += [f"warning: {line}" for line in said]
     return found

@@ -56,6 +56,8 @@ def test_a_site_with_few_rows_is_no_outlier_under_plain_gradient_steps():
 
 def test_a_site_whose_data_the_run_ends_without_is_named():
     sites = {"a": Site(4000, 1.0), "b": Site(4000, -1.0)}
-    lines = Play(History(sites, (Fault("kill", "b", 0.3, 500.0),))).results["a"].lines
+    play = Play(History(sites, (Fault("kill", "b", 0.3, 500.0),)))
+    assert "without the rest of the data of b" in play.shortfalls["a"]
+    lines = play.results["a"].lines
     assert any(line.startswith("WARNING: site b has fallen short lately") and "absent" in line for line in lines)
     assert "WARNING: site b has fallen short in this run" in lines[-1]

@@ -25,6 +25,7 @@ from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.islands.ended import ENDED
 from crossover_jax.trainer.islands.program import make_island_program
 from crossover_jax.trainer.reporting import report_page
+from crossover_jax.trainer.run import Unfinished
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.loading import load_config
 from experiments.islands import virtual
@@ -160,7 +161,8 @@ def test_who_comes_after_the_end_has_nothing_to_train(config, tmp_path, capsys):
         assert read_scalars(tmp_path / "a")[name, 4] == pytest.approx(
             row[name]
         )  # TensorBoard has the numbers of its row
-    train(config, tmp_path / "b", settings(tmp_path, "b"))
+    with pytest.raises(Unfinished, match="island b has trained nothing"):
+        train(config, tmp_path / "b", settings(tmp_path, "b"))
     assert rows(tmp_path / "b") == []
     assert "the run has ended, at 32 examples: nothing is left for island b. A new run" in capsys.readouterr().out
     with pytest.raises(
@@ -175,8 +177,8 @@ def test_an_island_that_is_started_again_after_the_end_says_if_it_has_missed_the
     with pytest.raises(processes.Preempted):
         train(config, tmp_path / "a", settings(tmp_path, "a"), on_step=sigterm_at(1))
     island.mark_ended(islands.directory(tmp_path / "roster"), 32)
-    train(config, tmp_path / "a", settings(tmp_path, "a"))
-    assert "WARNING: island a has missed the end of the run" in capsys.readouterr().out
+    with pytest.raises(Unfinished, match="island a has missed the end of the run"):
+        train(config, tmp_path / "a", settings(tmp_path, "a"))
     (tmp_path / "roster" / ENDED).unlink()
     for _ in range(2):
         train(config, tmp_path / "a", settings(tmp_path, "a"))

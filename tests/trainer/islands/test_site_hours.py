@@ -22,9 +22,11 @@ from crossover_jax.islands.network import keys
 from crossover_jax.islands.network.validity import check_keys
 from crossover_jax.trainer import checkpoints, island
 from crossover_jax.trainer.checkpoints.model import read_model
+from crossover_jax.trainer.files.workdir import read_rows
 from crossover_jax.trainer.islands.terms import connection_terms
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.processes import Preemption
+from crossover_jax.trainer.run import Unfinished
 from crossover_jax.trainer.tasks import language
 from tests.trainer import slopes
 from tests.trainer.language import tiny
@@ -62,7 +64,7 @@ def test_a_second_ctrl_c_ends_at_once():
             signal.raise_signal(signal.SIGINT)
 
 
-def test_a_founder_that_stays_alone_warns_and_reads_all_of_its_data(tmp_path, monkeypatch, capsys):
+def test_a_founder_that_stays_alone_reads_all_of_its_data_and_fails_at_each_start(tmp_path, monkeypatch, capsys):
     seen, step = [], island.IslandJob.step
 
     def watched(self, state, batch, steps_before):
@@ -71,8 +73,11 @@ def test_a_founder_that_stays_alone_warns_and_reads_all_of_its_data(tmp_path, mo
 
     monkeypatch.setattr(island.IslandJob, "step", watched)
     task = slopes.make_slope_task(384, 1)
-    config = trainer.load_config(task=task, epochs=1.0, **{"checkpoint.every": None})
-    _, rows = alone(config, tmp_path / "a", devices=jax.devices()[:1], local_batch_size=48)
+    config = trainer.load_config(task=task, epochs=1.0)
+    for _ in range(2):
+        with pytest.raises(Unfinished, match="only 1 of the 2 islands have joined"):
+            alone(config, tmp_path / "a", devices=jax.devices()[:1], local_batch_size=48)
+    rows = read_rows(tmp_path / "a", 8)
     np.testing.assert_array_equal(np.sort(seen, None), np.sort(task.train_data["x"]))
     assert (rows[-1]["step"], rows[-1]["own_epochs"], rows[-1]["share"]) == (8, 1, 1)
     assert "WARNING: going on without 1 of the 2 islands" in capsys.readouterr().out

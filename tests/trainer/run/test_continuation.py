@@ -1,6 +1,8 @@
 """A run notices that its task or its data have changed, and says what follows from that."""
 
+import pathlib
 import re
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -9,6 +11,7 @@ import pytest
 
 from crossover_jax import trainer
 from crossover_jax.trainer.cli.train import main
+from crossover_jax.trainer.tasks import fingerprint
 from crossover_jax.trainer.tasks.checks import complete_task
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint
 from tests.trainer import line
@@ -58,17 +61,71 @@ def test_each_change_of_a_task_is_found(change, fields):
     assert changed_fields(before, now) == fields
 
 
-def test_a_changed_loss_is_named_by_a_resume_and_by_an_export(tmp_path, capsys):
+def line_to(target):
+    """The optimum of every weight is `target`, which only the loss knows."""
+    return task_with(
+        loss=lambda variables, batch, **_: jnp.square(variables.params["slope"] - target).sum()[None] + 0 * batch["y"]
+    )
+
+
+def stop_after_a_step(*args, **keys):
+    with pytest.raises(trainer.Preempted):
+        train(*args, on_step=sigterm_at(1), **keys)
+
+
+def test_an_edited_loss_needs_a_flag_and_steps_to_train_it(tmp_path, capsys):
     run = tmp_path / "run"
-    train(run, task_of())
-    train(run, task_of())
-    assert not [warning for warning in warnings_in(capsys) if "differs" in warning]
-    train(run, task_of(jnp.tanh))
-    changed, complete = warnings_in(capsys)
-    assert "the task <Task> differs in `loss`" in changed
-    assert "nothing is trained or evaluated with the new task" in complete
-    trainer.export(run, tmp_path / "model", task=task_of(jnp.tanh))
+    stop_after_a_step(run, line_to(1.0), epochs=10.0)
+    with pytest.raises(ValueError, match=r"differs in `loss`.*--allow_config_change=task"):
+        train(run, line_to(-1.0), epochs=12.0, allow=["epochs"])
+    state, _ = train(run, line_to(-1.0), epochs=10.0, allow=["task"])
+    np.testing.assert_allclose(state.params["slope"], -1, atol=0.05)
+    train(run, line_to(-1.0), epochs=10.0)
+    with pytest.raises(ValueError, match=r"already complete.*the new task"):
+        train(run, line_to(1.0), epochs=10.0, allow=["task"])
+    capsys.readouterr()
+    trainer.export(run, tmp_path / "model", task=line_to(1.0))
     assert "differs in `loss`" in warnings_in(capsys)[0]
+
+
+TASK = """
+import dataclasses, jax
+from tests.trainer import line
+import scale_of_loss
+
+def make_task():
+    task = line.make_task()
+    return dataclasses.replace(task, loss=lambda *args, **keys: scale_of_loss.SCALE * 1.0 * task.loss(*args, **keys))
+"""
+
+
+@pytest.mark.parametrize("edited", [None, "mine.py", "scale_of_loss.py"])
+def test_after_an_upgrade_only_edited_files_count(edited, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    pathlib.Path("mine.py").write_text(TASK)
+    pathlib.Path("scale_of_loss.py").write_text("SCALE = 1.0")
+    stop_after_a_step("run", "mine.py")
+    del sys.modules["scale_of_loss"]
+    monkeypatch.setattr(fingerprint, "code_version", lambda: "newer")
+    monkeypatch.setattr(fingerprint, "hash_function", lambda *_: "another trace")
+    if edited is None:
+        assert train("run", "mine.py")[1][-1]["step"] == 8
+    else:
+        pathlib.Path(edited).write_text(pathlib.Path(edited).read_text().replace("1.0", "10.0"))
+        with pytest.raises(ValueError, match="--allow_config_change=task"):
+            train("run", "mine.py")
+    del sys.modules["scale_of_loss"]
+
+
+def test_an_edited_optimizer_needs_a_flag(tmp_path):
+    file = tmp_path / "mine.py"
+    file.write_text("import optax\ndef make_optimizer(rate): return optax.sgd(rate, 0.9)")
+    stop_after_a_step(tmp_path / "run", optimizer=str(file))
+    file.write_text(file.read_text().replace("0.9", "0.5"))
+    with pytest.raises(ValueError, match=r"another update.*--allow_config_change=optimizer"):
+        train(tmp_path / "run", optimizer=str(file))
+    assert train(tmp_path / "run", optimizer=str(file), allow=["optimizer"])[1][-1]["step"] == 8
 
 
 def counting_task(num_examples, value=0):
@@ -106,11 +163,9 @@ def test_a_complete_run_does_not_pass_its_results_off_as_new_ones(value, rate, k
     old_loss = f"{rows[-1]['eval/mean/loss']:.4f}"
     assert old_loss in capsys.readouterr().out
     config = (tmp_path / "config.json").read_text()
-    train(tmp_path, counting_task(96, value), rate=rate, allow=[key])
-    output = capsys.readouterr().out
-    assert f"already complete, so nothing is trained or evaluated with the new {key}" in output
-    assert f"crossover-jax export {tmp_path} MODEL" in output
-    assert old_loss not in output
+    with pytest.raises(ValueError, match=f"already complete, .* the new {key}: .*export {tmp_path} MODEL"):
+        train(tmp_path, counting_task(96, value), rate=rate, allow=[key])
+    assert old_loss not in capsys.readouterr().out
     assert (tmp_path / "config.json").read_text() == config
 
 

@@ -105,8 +105,8 @@ def test_an_average_between_two_valleys_is_named(tmp_path, capsys):
         return batch * jnp.mean(((variables.params + noise) ** 2 - 1) ** 2)
 
     task = trainer.Task(init=lambda _: jnp.zeros(64), loss=loss, train_data=np.ones(1280), eval_data=np.ones(8))
-    train(tmp_path, task, num_workers=4, crossover__local_steps=1000)
-    assert re.search("much worse than the workers' own .*--local_steps", warnings_in(capsys)[-1])
+    train(tmp_path, task, num_workers=4, algorithm="alone")
+    assert re.search("much worse than the workers' own .*Exchange more often", warnings_in(capsys)[-1])
 
 
 @pytest.mark.parametrize("missing", [math.nan, math.inf])

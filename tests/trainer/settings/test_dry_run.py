@@ -75,7 +75,7 @@ def test_the_file_gives_the_same_settings_and_no_new_warning(command, tmp_path, 
     "command",
     [
         "--task=line.py",
-        "--task=line.py --optimizer=muon",
+        "--config=lm --optimizer=muon",
         "--task=line.py --link=2mbit",
         "--task=line.py --algorithm=diloco",
         "--task=line.py --algorithm=crossover_overlap",

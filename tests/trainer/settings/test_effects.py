@@ -11,11 +11,11 @@ from crossover_jax.commands import training
 from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import load_config, tasks
 from crossover_jax.trainer.cli.parsing import read_command_line
-from crossover_jax.trainer.configs.config import given_values
+from crossover_jax.trainer.configs.config import given_values, set_basis
 from crossover_jax.trainer.hardware.cluster import Cluster, survey
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.effects import _describe_choices, announce_run, report_settings
+from crossover_jax.trainer.settings.effects import _describe_choices, announce_run, check_unread, report_settings
 from crossover_jax.trainer.settings.resolve import apply_task_rules
 from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.tasks.variables import first_variables
@@ -38,8 +38,8 @@ TEXT = {"model": "decoder", "data": "book.txt"}
     ("keys", "unread", "is_island"),
     [
         (TASK | {"weighting": "equal", "adamw.b1": 0.5}, {"eval_workers": False, "differences": True}, True),
-        (TASK | {"steps": 5}, {"epochs": 2, "weighting": "equal", "sgd.momentum": 0.9, "adamw.weight_decay": 1}, False),
-        (TASK, {"label_smoothing": 0.1, "lora.rank": 2, "model.options.depth": 3, "dataset.augment": True}, False),
+        (TASK | {"steps": 5}, {"epochs": 2, "weighting": "equal", "sgd.momentum": 0.9}, False),
+        (TASK, {"dataset.augment": True}, False),
         (TASK | {"num_workers": 1}, {"crossover.wire": "int8", "algorithm": "crossover"}, False),
         (IMAGES | {"gossip_adamw.b2": 0.5}, {"adamw.b2": 0.9, "dataset.held_out": 0.3, "model.base": "b"}, False),
         (TEXT, {"dataset.classes": "a,b", "model.revision": "v2"}, False),
@@ -60,19 +60,46 @@ def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, 
     )
 
 
+def report(config, num_steps=5):
+    config, task, _ = apply_task_rules(resolve_for_hosts(config), survey(jax.devices()), jax.devices())
+    report_settings(config, task, task.init(None), num_steps=num_steps, is_island=False)
+    return config
+
+
 @pytest.mark.parametrize(
-    ("keys", "message"),
+    ("keys", "message", "remedy"),
     [
-        ({"optimizer": "muon"}, "WARNING: muon updates 0 of 24 parameters"),
-        ({"optimizer": "sgd"}, "not used of the config task: adamw.b2=0.999, adamw.weight_decay=0.01"),
-        ({"algorithm": "outer"}, "WARNING: outer exchanges every 16 steps, so never in this run of 5"),
+        ({"optimizer": "muon"}, "AdamW would train all of it", {"optimizer": "adamw"}),
+        ({"algorithm": "outer"}, "every 16 steps, so never in this run of 5", {"outer.every": 5}),
+        ({"adamw.weight_decay": 0.5}, "no matrix or filter", None),
+        ({"dataset.alpha": 0.01}, "data are iid", {"dataset.partition": "dirichlet"}),
+        ({"label_smoothing": 0.1}, "has not read it", None),
+        ({"lora.rank": 2}, "has not read it", None),
+        ({"model.options.widht": 3}, "has not read it", None),
     ],
+    ids=range(7),
 )
-def test_a_setting_that_acts_only_in_part_is_named(keys, message, capsys):
-    config = resolve_for_hosts(load_config(task=line.make_task(), **keys))
-    task = tasks.make_task(config)
-    report_settings(config, task, task.init(None), num_steps=5, is_island=False)
-    assert message in capsys.readouterr().out
+def test_a_run_that_would_not_do_what_a_setting_asks_is_refused(keys, message, remedy):
+    with pytest.raises(ValueError, match=message):
+        report(load_config(**TASK | keys))
+    if remedy:
+        report(load_config(**TASK | keys | remedy))
+
+
+def test_a_stored_or_repeated_run_is_refused_only_for_a_new_mistake(capsys):
+    config = load_config(**TASK, label_smoothing=0.1)
+    for earlier in ("stored", "repeated"):
+        set_basis(config, **{"stored": {}, "repeated": None, earlier: {"label_smoothing": 0.1}})
+        check_unread(config, None, {"model.options.width"})
+        assert "goes on as it began" in capsys.readouterr().out
+    config.label_smoothing = 0.2
+    with pytest.raises(ValueError, match="has not read it"):
+        check_unread(config, None, {"model.options.width"})
+
+
+def test_the_preset_s_unused_keys_are_named(capsys):
+    report(load_config(**TASK, optimizer="sgd"))
+    assert "not used of the config task: adamw.b2=0.999, adamw.weight_decay=0.01" in capsys.readouterr().out
 
 
 def test_a_flag_of_another_command_is_named(capsys):

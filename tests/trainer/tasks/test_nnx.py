@@ -19,6 +19,7 @@ from crossover_jax.trainer.core.program import variable_specs
 from crossover_jax.trainer.data.batches import shuffle_indices
 from crossover_jax.trainer.settings.loading import with_arguments
 from crossover_jax.trainer.settings.task_summary import report_task
+from crossover_jax.trainer.tasks.checks import complete_task
 from crossover_jax.trainer.tasks.variables import by_name
 from tests.cases import slow_except
 from tests.trainer.helpers import override_config, sigterm_at
@@ -121,7 +122,7 @@ def test_other_layouts_give_the_same_losses(name, num_devices, changes, tmp_path
         assert shard.shape == (1, 8 // config.inner.fsdp, 16 // config.inner.tensor)
 
 
-def test_the_loss_s_rngs_follow_the_key_and_a_fixed_seed_is_named(capsys):
+def test_the_loss_s_rngs_follow_the_key_and_a_fixed_seed_is_refused(capsys):
     model = partial(modules.Normalized, rate=0.5)
     task = task_of(model)
     variables = jax.jit(task.init)(jax.random.key(0))
@@ -129,8 +130,33 @@ def test_the_loss_s_rngs_follow_the_key_and_a_fixed_seed_is_named(capsys):
     assert not np.array_equal(call(0), call(1))
     set_up(task)
     assert "WARNING" not in capsys.readouterr().out
-    set_up(task_of(model, lambda model, batch: loss(model, batch, nnx.Rngs(0))))
-    assert "repeats one mask" in capsys.readouterr().out
+    with pytest.raises(ValueError, match="repeats one mask"):
+        set_up(task_of(model, lambda model, batch: loss(model, batch, nnx.Rngs(0))))
+
+
+FIXED = jax.random.key(1)
+NOISES = {
+    "fixed beside the key": lambda state, batch, key: jax.random.normal(key) + jax.random.normal(FIXED),
+    "fixed and raw": lambda state, batch, key: jax.random.normal(jax.random.PRNGKey(0)),
+    "fixed in a jit": lambda state, batch, key: jax.jit(lambda x: x * jax.random.normal(jax.random.key(0)))(batch),
+    "by the key in a jit": lambda state, batch, key: jax.jit(jax.random.normal)(key),
+    "by a counter": lambda state, batch, key: jax.jit(lambda n: jax.random.normal(jax.random.fold_in(FIXED, n)))(state),
+    "by the examples": lambda state, batch, key: jax.vmap(jax.random.normal)(jax.vmap(jax.random.key)(batch)),
+}
+
+
+@pytest.mark.parametrize("name", NOISES)
+def test_only_noise_that_no_argument_of_the_loss_changes_is_refused(name):
+    def noisy(variables, batch, *, key, train):
+        value = variables.params * batch * NOISES[name](variables.state, batch, key)
+        return trainer.Loss(value, state=variables.state + 1)
+
+    variables, data = trainer.Variables(np.float32(1), np.int32(0)), np.arange(32, dtype=np.int32)
+    task = trainer.Task(init=lambda key: variables, loss=noisy, train_data=data, eval_data=data)
+    refusals = []
+    with jax.numpy_dtype_promotion("standard"):
+        complete_task(task, 4, refuse=refusals.append)
+    assert len(refusals) == name.startswith("fixed")
 
 
 def test_the_loss_is_given_only_what_it_requires():
@@ -146,13 +172,17 @@ def test_the_loss_is_given_only_what_it_requires():
 
 @pytest.mark.parametrize(
     ("wrt", "counts"),
-    [(None, "408 trained, 0 frozen"), (nnx.Param, "408 trained, 0 frozen"), (nnx.LoRAParam, "88 trained, 320 frozen")],
+    [(nnx.Param, "408 trained, 0 frozen"), (nnx.LoRAParam, "88 trained, 320 frozen")],
 )
-def test_set_up_counts_parameters_and_warns_of_a_trained_base(wrt, counts, capsys):
+def test_set_up_counts_parameters(wrt, counts, capsys):
     set_up(task_of(modules.with_lora, wrt=wrt))
     output = capsys.readouterr().out
     assert f"parameters: {counts}, 0 sharded\nbatch: label int32[16], token int32[16, 4]" in output
-    assert ("wrt=nnx.LoRAParam" in output) == (wrt is None)
+
+
+def test_a_model_with_adapters_must_say_what_is_trained():
+    with pytest.raises(ValueError, match=r"wrt=nnx\.LoRAParam"):
+        set_up(task_of(modules.with_lora))
 
 
 def test_annotations_and_specs_keep_their_own_axis_names(capsys):

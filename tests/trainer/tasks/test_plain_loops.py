@@ -315,8 +315,9 @@ def test_independent_examples_are_still_shared_by_the_workers():
         assert not set_up(MODELS[name].task()).couples_examples, name
 
 
-def test_a_loss_for_one_batch_size_is_evaluated_as_far_as_it_can_be(capsys):
+def test_a_loss_for_one_batch_size_is_never_padded_unless_the_task_allows_it():
     task = Module(table.linear, lambda model, batch: model(batch["x"].reshape(8, 4))).task()
-    assert not set_up(task, num_workers=2).couples_examples
-    assert "whole batch of 5 the task's `loss` fails" in warnings_in(capsys)[0]
+    with pytest.raises(ValueError, match=r"a batch of 5 held-out .* the task's `loss` fails"):
+        set_up(task, num_workers=2)
+    set_up(dataclasses.replace(task, couples_examples=False), num_workers=2)
     assert set_up(dataclasses.replace(task, eval_data=TRAIN), num_workers=2).couples_examples
