@@ -67,7 +67,7 @@ class Dataset:
     source: Any = None
     features: tuple[str, str] = FEATURES  # the keys of the image and the label in encoded records
     classes: tuple[str, ...] = ()  # the class names; empty for a built-in data set
-    # The range of examples in each unsliced split, for `warn_of_overlap`.
+    # The range of examples in each unsliced split, for `overlap.check`.
     whole_splits: Mapping[str, range] = dataclasses.field(default_factory=dict)
 
     def __len__(self) -> int:

@@ -1,14 +1,15 @@
-"""Warns if the training and evaluation splits of a --dataset overlap."""
+"""Refuses training and evaluation splits of a --dataset that overlap."""
 
 from collections.abc import Mapping
 
 import tensorflow_datasets as tfds
 
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.data import acceptance
 
 
-def warn_of_overlap(train_split: str, eval_split: str, splits: Mapping[str, range]) -> None:
-    """Warn if the evaluation split shares examples with the training split.
+def check(train_split: str, eval_split: str, splits: Mapping[str, range], accept: str | None) -> None:
+    """Raise `ValueError`, or warn if the user accepts it, if the two splits share examples.
 
     `splits` has the range of example indices of each unsliced split.
     """
@@ -21,12 +22,15 @@ def warn_of_overlap(train_split: str, eval_split: str, splits: Mapping[str, rang
         for trained in sorted(training, key=lambda trained: trained.start):
             num_shared += len(range(max(start, trained.start), min(part.stop, trained.stop), part.step))
             start = max(start, trained.stop)
-    if num_shared:
-        processes.say(
-            f"WARNING: {num_shared} of the {sum(map(len, evaluation))} examples for evaluation are also trained on, so "
-            "the scores will not be those on new examples: let `config.dataset.eval_split` name a part outside "
-            f"{train_split}."
+    if not num_shared:
+        return
+    cause = f"{num_shared} of the {sum(map(len, evaluation))} examples for evaluation are also trained on"
+    if not acceptance.accepts(accept, "splits"):
+        raise ValueError(
+            f"`config.dataset.eval_split` must name a part outside {train_split}, got {eval_split}: {cause}. Change "
+            f"either split or, for scores on training data, pass {acceptance.as_flag(accept, 'splits')}"
         )
+    processes.say(f"WARNING: {cause}, so the scores will not be those on new examples.")
 
 
 def select(split: str, splits: Mapping[str, range]) -> list[range]:

@@ -50,7 +50,7 @@ def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> T
     if with_data:
         train_set, eval_set = load_data(config)
         if train_set.whole_splits:
-            overlap.warn_of_overlap(train_set.split, eval_set.split, train_set.whole_splits)
+            overlap.check(train_set.split, eval_set.split, train_set.whole_splits, config.dataset.accept)
         return task_on(config, train_set, eval_set)
     if config.dataset.name in data.DATASETS:
         described = data.describe(config.dataset.name, sequence=config.dataset.sequence)

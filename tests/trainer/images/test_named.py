@@ -12,9 +12,6 @@ from crossover_jax import trainer
 from crossover_jax.trainer import data, tasks
 from crossover_jax.trainer.data import augment, search
 from crossover_jax.trainer.data.split import Draw
-from crossover_jax.trainer.settings.checks import flat_settings
-from crossover_jax.trainer.settings.resolve import with_config_rules
-from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.tasks.builtin import load_data
 from crossover_jax.trainer.tasks.images import training
 from tests.trainer.images.test_prepared import CLASSES, prepare
@@ -114,18 +111,22 @@ def test_what_cannot_be_read_is_refused(pets, tmp_path, keys, message):
         ("text", "trainval", "test", None),
     ],
 )
-def test_evaluation_on_training_examples_is_warned_of(pets, data_dir, capsys, name, train_split, eval_split, shared):
+def test_evaluation_on_training_examples_is_refused(pets, data_dir, capsys, name, train_split, eval_split, shared):
     folder = {"fashion_mnist": data_dir, "pets": pets.parents[1], "text": __file__}[name]
     keys = dict(name=name, data_dir=str(folder), train_split=train_split, eval_split=eval_split)
-    tasks.make_task(config_of("lm" if name == "text" else "fashion_mnist", pets, **keys))
+    preset = "lm" if name == "text" else "fashion_mnist"
+    if shared:
+        with pytest.raises(ValueError, match=f"{shared} examples for evaluation.*accept=splits"):
+            tasks.make_task(config_of(preset, pets, **keys))
+        keys["accept"] = "splits"
+    tasks.make_task(config_of(preset, pets, **keys))
     warnings = [line for line in capsys.readouterr().out.splitlines() if "also trained on" in line]
     assert [line.partition(" examples")[0] for line in warnings] == ([f"WARNING: {shared}"] if shared else [])
 
 
-def test_with_data_a_given_test_split_is_taken_but_a_stored_run_keeps_its_own(pets):
+def test_with_data_a_given_test_split_is_taken(pets):
     keys = {"model": "mlp", "data": str(pets), "dataset.columns": "age=label"}
     default = trainer.load_config(**keys)
     given = trainer.load_config(**keys, **{"dataset.eval_split": "test"})
-    resumed = with_config_rules(given, StoredSettings(flat_settings(default)))
-    splits = [training.classifier_and_data(config)[1].evaluation.source.split for config in (default, given, resumed)]
-    assert splits == ["validation", "test", "validation"]
+    splits = [training.classifier_and_data(config)[1].evaluation.source.split for config in (default, given)]
+    assert splits == ["validation", "test"]

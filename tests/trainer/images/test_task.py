@@ -109,6 +109,12 @@ def test_the_lines_of_the_card_run(mlp, tmp_path):
     assert [names["model"].classes[label] for label in names["predictions"].tolist()] == ["dog"]
 
 
+def test_eval_leaves_out_the_photos_that_the_run_has_trained_on(mlp, tmp_path, capsys):
+    other = shutil.copytree(mlp.data / "train", tmp_path / "other")
+    photos.write(other, {"dog/new": 3}, seed=999)
+    assert run_eval(capsys, mlp.out, f"--eval_data={other}")["data"] == f"3 images of {other}"
+
+
 def test_eval_scores_other_photos_of_fewer_classes(mlp, tmp_path, capsys):
     other = photos.write(tmp_path / "other", {"val/dog": 3, "val/eel": 2})
     table = run_eval(capsys, mlp.out, f"--eval_data={other / 'val'}")

@@ -16,6 +16,7 @@ from crossover_jax.trainer.models.language.attention import Visible, attend
 from crossover_jax.trainer.models.language.cross_entropy import cross_entropy
 from crossover_jax.trainer.task import Variables
 from crossover_jax.trainer.tasks import language
+from crossover_jax.trainer.tasks.language_model import as_dtype
 from tests.trainer.language import tiny
 
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -31,9 +32,7 @@ def config_of(model, rank=None, **options):
 
 
 def variables_of(task):
-    return jax.tree.map(
-        np.asarray, Variables(language.as_dtype(task.pretrained.params, np.float32), frozen=task.frozen)
-    )
+    return jax.tree.map(np.asarray, Variables(as_dtype(task.pretrained.params, np.float32), frozen=task.frozen))
 
 
 def mean_loss(task, variables, batch, key=KEY, train=False):
