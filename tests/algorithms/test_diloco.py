@@ -277,7 +277,7 @@ def test_workers_that_begin_apart_are_named():
     algorithm = cj.diloco(optax.sgd(RATE), every=EVERY)
     params = jnp.arange(4.0)
     step = cj.per_worker(lambda params, state: algorithm.update(params, state, params, 1), 4)
-    with pytest.raises(ValueError, match=r"as does `diloco`, and .* differs between workers 0 and 1"):
+    with pytest.raises(ValueError, match=r"as does `diloco`, but .* differs between workers 0 and 1"):
         step(params, jax.vmap(algorithm.init)(params))
 
 
