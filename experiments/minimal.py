@@ -146,7 +146,8 @@ def train(args: argparse.Namespace) -> None:
     if glob.has_magic(folder) or folder.partition("://")[0] not in (folder, "gs"):
         raise ValueError(f"--workdir must be a path without [ * ?, or such a gs:// URL, for orbax; got {folder}.")
     recipe = {name: getattr(args, name) for name in RECIPE}
-    with ocp.CheckpointManager(folder, options=ocp.CheckpointManagerOptions(max_to_keep=2)) as checkpoints:
+    options = ocp.CheckpointManagerOptions(max_to_keep=2)
+    with ocp.CheckpointManager(folder, options=options, item_handlers=ocp.StandardCheckpointHandler()) as checkpoints:
         if first_epoch := checkpoints.latest_step() or 0:
             stored = checkpoints.metadata(first_epoch).custom_metadata or recipe
             if changed := " ".join(f"--{name}={stored[name]}" for name in RECIPE if stored[name] != recipe[name]):

@@ -540,7 +540,7 @@ def test_damaged_checkpoints_are_refused_by_number_and_as_the_last(mlp, tmp_path
     ):
         export.export(workdir, tmp_path / "out", step="2")
     assert not (tmp_path / "out").exists()
-    with pytest.raises(export.Damaged, match=r"step 2 .*; name another --step\."):
+    with pytest.raises(ValueError, match="of step 2, is damaged: --step=1 "):
         export.export(workdir, tmp_path / "out")
     assert export.export(workdir, tmp_path / "out", step=1).step == 1
     assert "after step 1 (64 examples" in (tmp_path / "out" / "README.md").read_text()

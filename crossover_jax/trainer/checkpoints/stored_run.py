@@ -83,7 +83,7 @@ def _is_task_of_run(task: Any, record: Record, config: ml_collections.ConfigDict
     path = project.list_paths({"task": os.fspath(task)}).get("task")
     if task == record.config.get("task") and path and not project.list_matches(os.curdir, path):
         return True
-    return task == config.task and user_code.split(task)[0].endswith(".py")
+    return task == config.task and user_code.split(config.task)[0].endswith(".py")
 
 
 def _admit_code(config: ml_collections.ConfigDict, key: str, folder: str | None, *, trust_code: bool) -> None:

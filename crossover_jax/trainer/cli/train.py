@@ -65,7 +65,7 @@ def main(words: Sequence[str], *, on_step: StepHook | None = None) -> None:
         join_processes(args, before_start=partial(prepare_simulation, config))
         if workdir is not None:
             require_visible_run(config, workdir)
-        if workdir is not None and (home := basis(config).directory) not in (None, os.getcwd()):
+        if workdir is not None and (home := basis(config).directory or os.getcwd()) != os.getcwd():
             workdir = workdir if is_bucket(workdir) else os.path.abspath(workdir)
             paths = project.list_paths({key: config[key] for key in user_code.CODE_KEYS}).values()
             stack.enter_context(project.working_in(home, imports=any(project.list_matches(home, p) for p in paths)))

@@ -150,7 +150,7 @@ def _find_file(source: str, folder: str) -> str | None:
         spec = PathFinder.find_spec(top, [folder]) or importlib.util.find_spec(top)
         for part in parts:
             spec = spec and PathFinder.find_spec(part, list(spec.submodule_search_locations or ()))
-        return spec and spec.origin
+        return spec.origin if spec else None
     return None
 
 

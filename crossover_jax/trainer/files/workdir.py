@@ -33,16 +33,14 @@ def require_outside_checkpoints(name: str, folder: RunPath) -> None:
         return buckets.call_with_retries(path, path.exists) if is_bucket(path) else os.path.exists(path)
 
     for path in (real, *real.parents):
-        if path.name == CHECKPOINTS and exists(path.parent / METRICS):
-            advice = f"that run goes on by --workdir={path.parent}, and anything new needs another folder"
-        elif path.name.isdigit() and not is_bucket(path) and exists(path / "record" / "metadata"):
-            advice = f"to go on from {path}, name the run that has it as {CHECKPOINTS}/{path.name}"
-            if path.parent.name == CHECKPOINTS:
-                advice += f", {path.parent.parent}"
-        else:
-            continue
-        if not exists(real / CHECKPOINTS):  # a run that is there already can still be resumed
-            raise ValueError(f"`{name}` must not be inside the checkpoints of a run, got {folder}: {advice}.")
+        is_checkpoint = path.name.isdigit() and exists(path / "record" / "metadata")
+        is_inside = is_checkpoint or (path.name == CHECKPOINTS and exists(path.parent / METRICS))
+        if is_inside and not exists(real / CHECKPOINTS):  # a run that is there already can still be resumed
+            run = next((each.parent for each in (path, path.parent) if each.name == CHECKPOINTS), "its folder")
+            raise ValueError(
+                f"`{name}` must not be inside the checkpoints of a run, got {folder}: to resume that run, name {run}, "
+                "and for anything new another folder."
+            )
 
 
 @contextlib.contextmanager

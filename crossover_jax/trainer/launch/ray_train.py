@@ -11,6 +11,7 @@ import ml_collections
 
 from crossover_jax.trainer import checkpoints, processes
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume
+from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.files.paths import RunPath, run_path
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.hardware.environment import prepare_gpus
@@ -18,8 +19,9 @@ from crossover_jax.trainer.hardware.grant import require_granted_accelerators
 from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.launch.ray_reports import Reporter
 from crossover_jax.trainer.reporting.figures import row_at
+from crossover_jax.trainer.settings.checks import with_all_keys
 from crossover_jax.trainer.train import train
-from crossover_jax.trainer.user_code import ObjectName, with_objects
+from crossover_jax.trainer.user_code import CODE_KEYS, ObjectName, with_objects
 
 if TYPE_CHECKING:
     from ray.train import RunConfig, ScalingConfig
@@ -66,9 +68,10 @@ def ray_trainer(
         raise ValueError(f"`ray_trainer` needs the extra `ray` ({error}): pip install 'crossover_jax[ray]'.") from error
     run_config = run_config or RunConfig()
     workdir = _find_workdir(run_config)
+    trust.require_trusted_code(complete := with_all_keys(config))
+    trust.vouch_for_code(complete)  # the workers have other homes, and the run is exported here
     # A pickled config keeps only the names of the user's objects, so the objects are pickled separately.
-    keys = ("task", "algorithm", "optimizer")
-    objects = {key: config[key].target for key in keys if isinstance(config.get(key), ObjectName)}
+    objects = {key: config[key].target for key in CODE_KEYS if isinstance(config.get(key), ObjectName)}
     directory = os.getcwd()
     options = {"resume": resume, "profile": profile, "wandb": wandb, "on_step": on_step, "should_stop": should_stop}
     # Unpickling the user's objects may start JAX, which must first be told its devices and peers.

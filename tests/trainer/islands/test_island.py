@@ -109,7 +109,7 @@ def test_two_islands_train_until_the_clock_is_at_its_end_and_the_mean_is_exporte
     assert behind[-1]["step"] > found["a"][-1]["step"]
     assert behind[-1]["clock"] >= 640
 
-    figures = export.export(tmp_path / "a", tmp_path / "model")
+    figures = export.export(tmp_path / "a", tmp_path / "model", step=behind[-1]["step"])  # its own model
     assert figures.loss == pytest.approx(behind[-1]["eval/mean/loss"], rel=1e-4)
 
 
