@@ -26,6 +26,7 @@ from crossover_jax.trainer.user_code import CODE_KEYS
 OTHER_DATA = "the files have changed, or this version reads them otherwise than the one that began the run"
 INPUT_ERRORS = (ValueError, OSError, data.DataMissing)  # of code or data that are gone, changed or refused
 DEVICE_SPECIFIC_KEYS = ("model.options.attention",)  # this machine may lack the kernel
+TRAINING_KEYS = (*DEVICE_SPECIFIC_KEYS, "model.options.bn_groups", "inner.fsdp", "inner.tensor")
 
 
 class OtherData(ValueError):
@@ -239,8 +240,9 @@ def _list_changed_fields(record: Record, task: Task) -> list[str]:
     if before is None or task.language_model is not None:  # a language model's trace varies between machines
         return []
     now = compute_fingerprint(task, before["rows"], augments=False)
-    # Other versions and devices may trace an unchanged loss differently.
+    # An unchanged loss may be traced differently by other versions and devices, or without the keys of training.
     is_traced_alike = before["tracer"] == now["tracer"] and record.provenance.get("code") == processes.code_version()
+    is_traced_alike &= all(record.config.get(key) in (None, 1) for key in TRAINING_KEYS)
     known = ("classes", "eval_data", "loss") if is_traced_alike else ("classes", "eval_data")
     return [field for field in changed_fields(before, now) if field in known]
 

@@ -73,7 +73,7 @@ def stop_after_a_step(*args, **keys):
         train(*args, on_step=sigterm_at(1), **keys)
 
 
-def test_an_edited_loss_needs_a_flag_and_steps_to_train_it(tmp_path, capsys):
+def test_an_edited_loss_needs_a_flag_and_steps_to_train_it(tmp_path):
     run = tmp_path / "run"
     stop_after_a_step(run, line_to(1.0), epochs=10.0)
     with pytest.raises(ValueError, match=r"differs in `loss`.*--allow_config_change=task"):
@@ -83,9 +83,6 @@ def test_an_edited_loss_needs_a_flag_and_steps_to_train_it(tmp_path, capsys):
     train(run, line_to(-1.0), epochs=10.0)
     with pytest.raises(ValueError, match=r"already complete.*the new task"):
         train(run, line_to(1.0), epochs=10.0, allow=["task"])
-    capsys.readouterr()
-    trainer.export(run, tmp_path / "model", task=line_to(1.0))
-    assert "differs in `loss`" in warnings_in(capsys)[0]
 
 
 TASK = """
