@@ -25,6 +25,7 @@ from crossover_jax.algorithms.algorithm import (
     mix_relative,
     mix_with_momentum,
 )
+from crossover_jax.algorithms.clipping import clip_by_global_norm
 from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.final_model import final_model
 from crossover_jax.algorithms.from_adamw import load_adamw_state

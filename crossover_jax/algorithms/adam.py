@@ -1,6 +1,7 @@
-"""Adam for workers that gossip: the second moment of the average gradient, from one worker's own gradients."""
+"""Adam for workers that gossip: the second moment of the average gradient, without averaging the gradients."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -8,18 +9,22 @@ import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
-from crossover_jax._base.axes import axis_or_default, check_axis, check_num_workers
+from crossover_jax._base.axes import Axis, check_num_workers
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import OwnGradient, PyTree, is_none
 from crossover_jax._base.promotion import with_standard_promotion
+from crossover_jax.algorithms.shared_moment import share_moment, sum_moment
+from crossover_jax.algorithms.sharing import count_workers, find_shared_axes, mean_together
 from crossover_jax.algorithms.sketches import (
     History,
     estimate_signal_share,
     init_history,
     inner_product,
-    measure_histories,
+    make_message,
+    read_mean,
     update_history,
 )
+from crossover_jax.exchange.shards import with_auto_axes
 
 Scalar = float | jax.Array  # an array inside `optax.inject_hyperparams`
 ScalarOrSchedule = Scalar | optax.Schedule
@@ -30,7 +35,7 @@ class ScaleByGossipAdamState(NamedTuple):
     mu: PyTree
     nu: PyTree
     signal: PyTree  # Σ EMA(q) of each leaf, shape=(), dtype=float32
-    last: OwnGradient  # the previous gradient, or a tuple with a `History` of sketches for each leaf
+    last: OwnGradient  # a tuple with a `History` of sketches for each leaf
 
 
 def gossip_adamw(
@@ -45,8 +50,6 @@ def gossip_adamw(
     eps_root: Scalar = 0.0,
     mu_dtype: DTypeLike | None = None,
     nesterov: bool = False,
-    sketch: bool = False,
-    measured: bool = False,
     axis: str | None = None,
 ) -> optax.GradientTransformation:
     """Create an AdamW for gossip that corrects for the noise in one worker's gradient (`scale_by_gossip_adam`).
@@ -66,23 +69,18 @@ def gossip_adamw(
       eps_root: is added to the second moment, under the root.
       mu_dtype: the dtype in which the first moment is kept; by default that of the parameters.
       nesterov: use Nesterov's momentum, as `optax.nadamw` does.
-      sketch: keep small sketches of earlier gradients instead of a copy of the last one. Take it for new runs, as the
-        trainer does. It is off by default only so that stored states keep their shapes.
-      measured: measure the noise between the workers, as `crossover_adamw` does, by an all-reduce of at most 34 numbers
-        per leaf at every step. That is more accurate than one worker's estimate. The state is that of `sketch`.
-      axis: with `measured`, the named axis of the workers; by default that of `per_worker`, or else "worker".
+      axis: the named axis of the workers; by default that of the algorithm or of `per_worker`, or else "worker".
 
     Returns:
-      An optax optimizer, whose updates have the shapes of one worker's parameters. It sends nothing unless `measured`.
-      Its state holds both moments and, without `sketch` or `measured`, the previous gradient.
+      An optax optimizer, whose updates have the shapes of one worker's parameters. It takes one small all-reduce in
+      each step, except on islands, between outer steps or local steps, and with `rank=0`.
 
     >>> from crossover_jax import crossover_sgd
-    >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8, sketch=True), num_workers=8)
+    >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8), num_workers=8)
     >>> state = algorithm.init({"w": jnp.zeros((100, 100))})
     """
-    options: dict[str, Any] = {"sketch": sketch, "measured": measured, "axis": axis}
     adam = scale_by_gossip_adam(
-        num_workers, b1, b2, eps, eps_root=eps_root, mu_dtype=mu_dtype, nesterov=nesterov, **options
+        num_workers, b1, b2, eps, eps_root=eps_root, mu_dtype=mu_dtype, nesterov=nesterov, axis=axis
     )
     chained = optax.chain(
         adam, optax.add_decayed_weights(weight_decay, mask), optax.scale_by_learning_rate(learning_rate)
@@ -99,35 +97,26 @@ def scale_by_gossip_adam(
     eps_root: Scalar = 0.0,
     mu_dtype: DTypeLike | None = None,
     nesterov: bool = False,
-    sketch: bool = False,
-    measured: bool = False,
     axis: str | None = None,
 ) -> optax.GradientTransformation:
     """Adam with the second moment of the average of `num_workers` gradients, without averaging them.
 
     A worker's gradient is g = μ + ε: μ is common to all workers, ε is the noise of its own batch. Noise averages out
     over n workers, so E[ḡ²] = v / n + (1 − 1/n) μ², v = E[g²]. Plain Adam under gossip divides by √v instead: where v
-    is mostly noise, its steps are up to √n times too short, unevenly over the layers. For each leaf
+    is mostly noise, its steps are up to √n times too short, unevenly over the layers. So for each leaf
 
-        q_t = min(2 |g_t · g_(t−1)|, |g_t|²),   r = clip(EMA(q) / Σ EMA(g²), 0, 1),   v' = EMA(g²) (1/n + (1 − 1/n) r).
+        r = clip(EMA(q) / Σ EMA(g²), 0, 1),   v' = v (1/n + (1 − 1/n) r),
 
-    Two batches have only μ in common, so their product estimates |μ|². The magnitude and the factor make a μ that
-    oscillates count as signal too, at the price of steps up to √2 times too short where it is steady. Sums are over the
-    whole leaf, because the magnitude of a noisy number is biased upwards. EMA(q) has the b2 of EMA(g²) and starts one
-    step later; at the first step v' = v. The state keeps the previous gradient: a third model besides the two of Adam.
+    where q estimates |μ|². One all-reduce in each step measures q from a few projections of the workers' previous
+    gradients (`sketches.read_mean`). It also averages the sums of the rows and columns of their second moments, from
+    which all take nearly the same v (`shared_moment.py`). With one worker, the steps are Adam's.
 
-    With `sketch`, random projections of each leaf onto at most 4,096 values replace that gradient in the state, and q_t
-    comes from the products with two earlier gradients (`sketches.estimate_signal_share`). It counts a steady μ once,
-    and an oscillation of any period up to twice.
+    Where no all-reduce is possible, v is the worker's own EMA(g²), and q comes from the products of its gradient with
+    two earlier ones (`sketches.estimate_signal_share`). That is wrong if the workers' gradients differ by more than
+    batch noise. The state is the same in both cases.
 
-    These estimates are wrong if the workers' gradients differ by more than batch noise (private data). With `measured`,
-    q_t comes instead from the mean of a few projections over the workers on `axis`, a step late
-    (`sketches.measure_histories`). If each worker clips its gradients, the moment is that of an average of clipped
-    gradients. With one worker, the steps are Adam's.
-
-    One r serves a whole leaf, and its largest gradients decide it. Parts with more noise than these, such as the rare
-    rows of an embedding or one of several stacked layers, take shorter steps than with Adam on the average gradient,
-    though never shorter than with plain Adam. Parts with less noise take longer ones, up to √n times.
+    One r serves a whole leaf, and its largest gradients decide it. Parts with more noise than these, such as one of
+    several stacked layers, take shorter steps than with Adam on the average gradient. Parts with less take longer ones.
 
     Updates are NaN if the square of a gradient overflows. Every `Algorithm` leaves such a step out.
     Raises `ValueError` for `num_workers` below 1, and in a step of several workers with another number.
@@ -146,44 +135,41 @@ def scale_by_gossip_adam(
             'pass `static_args="num_workers"` to `optax.inject_hyperparams`.'
         )
     at_least(1, num_workers=num_workers)
-    sketch, measured = sketch or measured, measured and num_workers > 1
 
     def init(params: PyTree) -> ScaleByGossipAdamState:
         mu, nu = optax.tree.zeros_like(params, dtype=mu_dtype), optax.tree.zeros_like(params)
         leaves = jax.tree.leaves(params, is_leaf=is_none)
-        last = tuple(jax.tree.map(init_history, leaves)) if sketch else optax.tree.zeros_like(params)
+        last = tuple(jax.tree.map(init_history, leaves))
         # flax would shard a scalar in a parameter's place like the parameter, so the scalars have a tuple of their own.
         signal = tuple(jnp.zeros((), jnp.float32) for _ in leaves)
         return ScaleByGossipAdamState(jnp.zeros((), jnp.int32), mu, nu, signal, OwnGradient(last))
 
-    def update(updates: PyTree, state: Any, params: PyTree = None) -> tuple[PyTree, ScaleByGossipAdamState]:
-        del params
+    def update(
+        updates: PyTree, state: Any, params: PyTree = None, *, worker_axes: Axis | None = None, **extra: Any
+    ) -> tuple[PyTree, ScaleByGossipAdamState]:
+        del params, extra
         check_num_workers(num_workers)
         previous_count, count = state.count, jnp.asarray(optax.safe_increment(state.count))
-
-        def update_signal(grad: Any, last: Any, signal: jax.Array) -> jax.Array:
-            if grad is None:
-                return signal
-            if measured:
-                q = last
-            elif sketch:
-                q = estimate_signal_share(last, num_workers) * inner_product(grad, grad)
-            else:
-                q = jnp.minimum(2 * jnp.abs(inner_product(grad, last)), inner_product(grad, grad))
-            return b2 * signal + (1 - b2) * q
-
+        axes = find_shared_axes(axis if worker_axes is None else worker_axes)
+        shares = count_workers(axes) == num_workers > 1
         grads, treedef = jax.tree.flatten(updates, is_leaf=is_none)
-        if measured:
-            check_axis(name := axis_or_default(axis), num_workers)
-            last, measurements = measure_histories(state.last.tree, grads, name)
-            earlier = map(_start_signal, state.signal, state.last.tree, treedef.flatten_up_to(state.nu))
-            signal = tuple(map(update_signal, grads, measurements, earlier))
-        elif sketch:
-            last = tuple(map(update_history, state.last.tree, grads))
-            signal = tuple(map(update_signal, grads, last, state.signal))
+        trained = {i: grad for i, grad in enumerate(grads) if grad is not None}
+        histories, signals, earlier_nu = list(state.last.tree), list(state.signal), treedef.flatten_up_to(state.nu)
+        sums: list[Any] = [None] * len(grads)
+        if shares:
+            # These need no gradient of this step. If they did, XLA:GPU would start overlapped gossip only after both.
+            own = {i: make_message(histories[i]) for i in trained}
+            own_sums = with_auto_axes(partial(jax.tree.map, sum_moment), {i: earlier_nu[i] for i in trained})
+            means, mean_sums = mean_together((own, own_sums), axes)
+            for i, grad in trained.items():
+                signals[i], sums[i] = _start_signal(signals[i], histories[i], earlier_nu[i]), mean_sums[i]
+                histories[i], q = read_mean(histories[i], grad, own[i], means[i], num_workers)
+                signals[i] = b2 * signals[i] + (1 - b2) * q
         else:
-            signal = tuple(map(update_signal, grads, treedef.flatten_up_to(state.last.tree), state.signal))
-            last = updates
+            for i, grad in trained.items():
+                histories[i] = update_history(histories[i], grad)
+                q = estimate_signal_share(histories[i], num_workers) * inner_product(grad, grad)
+                signals[i] = b2 * signals[i] + (1 - b2) * q
         mu = optax.tree.update_moment(updates, state.mu, b1, 1)
         nu = optax.tree.update_moment_per_elem_norm(updates, state.nu, b2, 2)
         m_hat, v_hat = optax.tree.bias_correction(mu, b1, count), optax.tree.bias_correction(nu, b2, count)
@@ -191,12 +177,15 @@ def scale_by_gossip_adam(
             ahead = optax.tree.bias_correction(mu, b1, jnp.asarray(optax.safe_increment(count)))
             m_hat = optax.tree.update_moment(optax.tree.bias_correction(updates, b1, count), ahead, b1, 1)
 
-        def scale_leaf(m: Any, v: Any, s: jax.Array, earlier_nu: Any) -> jax.Array | None:
+        def scale_leaf(m: Any, v: Any, s: jax.Array, earlier_nu: Any, sums: Any) -> jax.Array | None:
             if m is None:
                 return None
-            total = jnp.sum(jnp.real(v), dtype=jnp.float32)
-            if measured:  # s is of the gradients before this one
-                r = jnp.clip(s / jnp.maximum(jnp.sum(jnp.real(earlier_nu), dtype=jnp.float32), 1e-30), 0, 1)
+            total = _sum(v)
+            if shares:  # s and the sums are of the gradients before this one
+                earlier_total = _sum(earlier_nu)
+                r = jnp.clip(s / jnp.maximum(earlier_total, 1e-30), 0, 1)
+                growth = jnp.where(earlier_total > 1e-30, total / earlier_total, 0)
+                v = share_moment(v, sums, growth, num_workers)
             else:
                 q = s / (1 - b2 ** jnp.maximum(previous_count, 1))  # there is one q less than there are gradients
                 r = jnp.clip(q / jnp.maximum(total, 1e-30), 0, 1)
@@ -205,15 +194,20 @@ def scale_by_gossip_adam(
             r = jnp.where(jnp.isfinite(total), r, jnp.nan)
             return m / (jnp.sqrt(v * (1 / num_workers + (1 - 1 / num_workers) * r).astype(v.dtype) + eps_root) + eps)
 
-        new_state = ScaleByGossipAdamState(count, optax.tree.cast(mu, mu_dtype), nu, signal, OwnGradient(last))
-        return jax.tree.map(scale_leaf, m_hat, v_hat, treedef.unflatten(signal), state.nu, is_leaf=is_none), new_state
+        steps = map(scale_leaf, *map(treedef.flatten_up_to, (m_hat, v_hat)), signals, earlier_nu, sums)
+        mu = optax.tree.cast(mu, mu_dtype)
+        return treedef.unflatten(steps), ScaleByGossipAdamState(
+            count, mu, nu, tuple(signals), OwnGradient(tuple(histories))
+        )
 
-    return with_standard_promotion(optax.GradientTransformation(init, update))
+    return with_standard_promotion(optax.GradientTransformationExtraArgs(init, update))
 
 
-def _start_signal(signal: jax.Array, history: History, nu: jax.Array | None) -> jax.Array:
+def _sum(moment: jax.Array) -> jax.Array:
+    return jnp.sum(jnp.real(moment), dtype=jnp.float32)
+
+
+def _start_signal(signal: jax.Array, history: History, nu: jax.Array) -> jax.Array:
     """Count a second moment without any history as all signal: it was copied from Adam on an averaged gradient."""
-    if nu is None:
-        return signal
     is_copied = (signal == 0) & (history.products[0] == 0)
-    return jnp.where(is_copied, jnp.sum(jnp.real(nu), dtype=jnp.float32), signal)
+    return jnp.where(is_copied, _sum(nu), signal)

@@ -24,7 +24,6 @@ from crossover_jax._base.leaves import PyTree, contains_node, drop_static_leaves
 from crossover_jax.algorithms.optimizers import (
     CountedState,
     apply_if_finite,
-    as_optimizer,
     count_step,
     difference,
     invalidate_cached_loss,
@@ -41,6 +40,7 @@ from crossover_jax.algorithms.references import (
     mix_weight_deltas,
 )
 from crossover_jax.algorithms.sending_ahead import AheadState, mix_ahead, with_last_update
+from crossover_jax.algorithms.sharing import sharing_beside
 from crossover_jax.algorithms.wrappers import SECOND_MOMENT_NAMES, check_not_skipped
 from crossover_jax.backends.cpu_hosts import InTurn
 from crossover_jax.backends.gpus import add_barrier, beside_gradient, pin_layouts
@@ -182,7 +182,8 @@ def mix_after(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
     >>> x.tolist()
     [-1.5, -1.5, -1.5, -1.5]
     """
-    optimizer, mix = as_optimizer(optimizer), as_mix(mix)
+    mix = as_mix(mix)
+    optimizer = sharing_beside(optimizer, mix)
 
     def update(grads, state, params, step, **extra):
         updates, new_state = optimizer.update(grads, state, params, **extra)
@@ -222,7 +223,8 @@ def mix_during(optimizer: Optimizer, mix: AnyMix, *, ahead: bool = False) -> Alg
     >>> x.tolist()
     [0.0, -1.0, -2.0, -3.0]
     """
-    optimizer, mix = as_optimizer(optimizer), as_mix(mix)
+    mix = as_mix(mix)
+    optimizer = sharing_beside(optimizer, mix)
     if not mix.can_overlap:
         warn_caller(CANNOT_OVERLAP.format("mix_during"))
     if ahead:
@@ -295,7 +297,8 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
     >>> x.tolist(), state[0].trace.tolist()
     ([-1.5, -1.5, -1.5, -1.5], [1.5, 1.5, 1.5, 1.5])
     """
-    optimizer, mix = as_optimizer(optimizer), as_mix(mix)
+    mix = as_mix(mix)
+    optimizer = sharing_beside(optimizer, mix)
     momentum_mix = mix if momentum_mix is None else as_mix(momentum_mix)
 
     def init(params):
@@ -399,7 +402,8 @@ def mix_relative(
     if renew_every is not None:
         at_least(1, renew_every=renew_every)
     check_reference_dtype(reference_dtype)
-    optimizer, mix = as_optimizer(optimizer), as_mix(mix)
+    mix = as_mix(mix)
+    optimizer = sharing_beside(optimizer, mix)
     if overlap and not mix.can_overlap:
         warn_caller(CANNOT_OVERLAP.format("overlap"))
     if ahead and (not overlap or mix.with_mean is not None):

@@ -26,6 +26,7 @@ from crossover_jax.algorithms.optimizers import (
     match_shapes,
 )
 from crossover_jax.algorithms.references import check_reference_dtype, make_reference, mix_weight_deltas
+from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.backends.gpus import add_barrier, beside_gradient
 from crossover_jax.exchange.intervals import Step, apply_every, is_in_period
 from crossover_jax.exchange.mixing import AnyMix, as_mix, chain
@@ -167,7 +168,9 @@ def outer(
 
 def as_inner(inner: Algorithm | optax.GradientTransformation) -> Algorithm:
     """Return the inner optimizer as an `Algorithm`. Raises `ValueError` for push-sum."""
-    algorithm = inner if isinstance(inner, Algorithm) else mix_after(as_optimizer(inner, "inner"), chain())
+    algorithm = (
+        inner if isinstance(inner, Algorithm) else mix_after(sharing_over(as_optimizer(inner, "inner"), ()), chain())
+    )
     if algorithm.model is not identity_model:
         raise ValueError("`inner` must train its parameters as they are, but push-sum trains x / w: use `mix_after`.")
     return algorithm

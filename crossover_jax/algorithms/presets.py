@@ -27,6 +27,7 @@ from crossover_jax.algorithms.optimizers import apply_if_finite, apply_or_undo, 
 from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.references import check_reference_dtype
+from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.backends import tpus
 from crossover_jax.costs.plan import Advice
 from crossover_jax.exchange.cuts import Cut, check_cut, whole
@@ -327,13 +328,13 @@ def advised(
     """Build the algorithm that `plan.recommend` advises.
 
     Pass `relative=True` to fine-tune: quantized messages then carry deltas from the initial weights. Outer steps by
-    gossip take SGD with a rate of 0.7 and Nesterov's momentum of 0.5. `advice.measures` is for the optimizer.
+    gossip take SGD with a rate of 0.7 and Nesterov's momentum of 0.5.
 
     >>> from crossover_jax.costs import plan
     >>> advice = plan.recommend(25.6e6, 8, compute=0.2, link=plan.Link(100e6 / 8, 1e-4))
     >>> algorithm = advised(optax.adam(1e-4), advice, relative=True)
     """
-    algorithm = _build_advised(optimizer, advice, relative, axis, specs)
+    algorithm = _build_advised(sharing_over(optimizer, None if advice.measures else ()), advice, relative, axis, specs)
     return with_low_rank_mean(algorithm, advice.rank, axis=axis)
 
 
@@ -510,7 +511,7 @@ def allreduce_sgd(
     [-1.5, -1.5, -1.5, -1.5]
     """
     check_wire(wire, GRADIENT_WIRES)
-    optimizer = as_optimizer(optimizer)
+    optimizer = sharing_over(optimizer, ())  # it gets the mean gradient
     mean = average(axis, specs=specs) if wire in (None, "float32") else average_gradients(axis, specs, wire)
     # Only a user's loop may undo one worker's step. The trainer's schedules count all steps.
     apply = apply_or_undo if marks.ARE_NEEDED.get() else apply_if_finite

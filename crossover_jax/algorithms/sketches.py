@@ -1,6 +1,6 @@
 """Tells the signal in a gradient from its noise by sketches, which are small random projections.
 
-`measure_histories` compares a worker's sketches with those of the others. `update_history` sends nothing, and compares
+`read_mean` compares a worker's sketches with those of the others. `update_history` sends nothing, and compares
 them with the worker's earlier ones. Either can go on from a `History` that the other has written.
 """
 
@@ -14,8 +14,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec as P
 
+from crossover_jax.backends.cpu_forms import concatenate
 from crossover_jax.costs.exact_means import NUM_PROJECTIONS
-from crossover_jax.exchange.means import sum_together
+from crossover_jax.exchange.shards import with_auto_axes
 
 SKETCH_SIZE = 4096  # the most values in the sketch of a leaf
 MAX_LENGTH = 64  # the longest axis of a sketch, which bounds the FLOPs per element of the leaf
@@ -36,10 +37,8 @@ def init_history(leaf: jax.Array) -> History:
     return History(jnp.zeros((NUM_LAGS, sketch.size), sketch.dtype), jnp.zeros(1 + NUM_LAGS, jnp.float32))
 
 
-def update_history(history: History, grad: jax.Array | None) -> History:
+def update_history(history: History, grad: jax.Array) -> History:
     """Add a gradient to the history of its leaf."""
-    if grad is None:
-        return history
     sketch = sketch_leaf(grad).reshape(1, -1)
     sketches = jnp.concatenate([sketch, history.sketches])
     products = jnp.real(jnp.conj(sketch) * sketches).sum(1)
@@ -73,34 +72,8 @@ def estimate_signal_share(history: History, num_workers: int) -> jax.Array:
     return (2 * signal - steady - weak) / jnp.maximum(c0, 1e-30)
 
 
-def measure_histories(
-    histories: Sequence[History], grads: Sequence[jax.Array | None], axis: str
-) -> tuple[tuple[History, ...], list[jax.Array]]:
-    """Measure how much of each leaf's previous squared gradient all workers have in common, by one small all-reduce.
-
-    Returns the histories with the new gradients, and those amounts. With projections p of the previous gradient g, and
-    means ⟨·⟩ over n workers, the amount is |g|² times
-
-        (n |⟨p⟩|² / ⟨|p|²⟩ − 1) / (n − 1) + `DAMPING` · min(EMA(e), 0)²,   e = ⟨p · d⟩ / ⟨|p|²⟩,
-
-    where d is p − ⟨p⟩ of the step before. The first term is negative at times, so that its average has no bias. The
-    second sees workers that oscillate around their mean, which longer steps would feed.
-
-    The all-reduce does not wait for this step's gradient, because XLA:GPU would then start overlapped gossip only after
-    both. A history keeps p and d at the start of its sketches, and |g|² · (1, the first term, EMA(e)) as its products.
-    """
-    n = jax.lax.axis_size(axis)
-    messages = [None if grad is None else _make_message(h) for h, grad in zip(histories, grads, strict=True)]
-    means = sum_together(jax.tree.map(lambda x: x / n, messages), axis)
-    results = [
-        (history, jnp.float32(0)) if grad is None else _read_mean(history, grad, own, mean, n)
-        for history, grad, own, mean in zip(histories, grads, messages, means, strict=True)
-    ]
-    return tuple(history for history, _ in results), [signal for _, signal in results]
-
-
 @partial(jax.jit, inline=True)  # traced once for each shape
-def _make_message(history: History) -> jax.Array:
+def make_message(history: History) -> jax.Array:
     """Return p, followed by |p|² and p · d; or zeros if one of them is not finite."""
     p, d = history.sketches[:, :NUM_PROJECTIONS].real
     message = jnp.concatenate([p, jnp.stack([(p * p).sum(), (p * d).sum()])])
@@ -108,8 +81,18 @@ def _make_message(history: History) -> jax.Array:
 
 
 @partial(jax.jit, static_argnames="n", inline=True)
-def _read_mean(history: History, grad: jax.Array, own: jax.Array, mean: jax.Array, n: int) -> tuple[History, jax.Array]:
-    """Return a leaf's new history and the signal of its previous gradient, from its message and their mean."""
+def read_mean(history: History, grad: jax.Array, own: jax.Array, mean: jax.Array, n: int) -> tuple[History, jax.Array]:
+    """Return a leaf's new history, and how much of its previous squared gradient all workers have in common.
+
+    `own` is this worker's message and `mean` that of all. With projections p of the previous gradient g, and means ⟨·⟩
+    over n workers, the amount is |g|² times
+
+        (n |⟨p⟩|² / ⟨|p|²⟩ − 1) / (n − 1) + `DAMPING` · min(EMA(e), 0)²,   e = ⟨p · d⟩ / ⟨|p|²⟩,
+
+    where d is p − ⟨p⟩ of the step before. The first term is negative at times, so that its average has no bias. The
+    second sees workers that oscillate around their mean, which longer steps would feed. A history keeps p and d at the
+    start of its sketches, and |g|² · (1, the first term, EMA(e)) as its products.
+    """
     (earlier_square, _, earlier_echo), mean_square = history.products, jnp.maximum(mean[-2], 1e-30)
     shared = (n * (mean[:-2] ** 2).sum() / mean_square - 1) / (n - 1)
     # Only ratios are averaged over time, so one worker's huge gradient is forgotten as soon as any other.
@@ -156,6 +139,15 @@ def sketch_leaf(leaf: jax.Array) -> jax.Array:
     for axis in np.argsort(sketch.shape, kind="stable")[::-1].tolist():  # longest first: it shrinks the most
         sketch = _fold_axis(sketch, axis, shape[axis])
     return sketch
+
+
+def project_tree(leaves: Sequence[jax.Array], size: int) -> jax.Array:
+    """Project all leaves together onto at most `size` real numbers, which preserves inner products in expectation."""
+    sketches = with_auto_axes(lambda leaves: [sketch_leaf(x).reshape(-1) for x in leaves], list(leaves))
+    vector = concatenate([part for x in sketches for part in ([x.real, x.imag] if jnp.iscomplexobj(x) else [x])])
+    size = max(1, min(size, len(vector)))
+    signs = np.random.default_rng(0).choice(np.int8([-1, 1]), len(vector))
+    return jnp.pad(vector * signs, (0, -len(vector) % size)).reshape(-1, size).sum(0)
 
 
 def _fold_axis(x: jax.Array, axis: int, num_buckets: int) -> jax.Array:

@@ -16,6 +16,7 @@ from crossover_jax.algorithms.adam import Scalar, ScalarOrSchedule, gossip_adamw
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, as_optax, mix_after, mix_relative
 from crossover_jax.algorithms.optimizers import as_optimizer
 from crossover_jax.algorithms.presets import crossover_sgd, default_exchange, multi_gossip
+from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.algorithms.wrappers import check_not_adaptive, keeps_params_nonnegative
 from crossover_jax.costs.plan import GOSSIP_WIRE, default_gossip
 from crossover_jax.exchange.packing import Leaves
@@ -80,9 +81,8 @@ def crossover_adamw(
     1.0
     """
 
-    def make_adamw(num_workers: int, measured: bool) -> Optimizer:
+    def make_adamw(num_workers: int) -> Optimizer:
         options: dict[str, Any] = {"eps_root": eps_root, "mu_dtype": mu_dtype, "nesterov": nesterov}
-        options |= {"sketch": True, "measured": measured, "axis": axis}
         return gossip_adamw(learning_rate, num_workers, b1, b2, eps, weight_decay, mask, **options)
 
     return _add_gossip(make_adamw, overlap, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs)
@@ -140,7 +140,7 @@ def with_crossover(
             "`optimizer` must not contain `optax.keep_params_nonnegative`, whose bound the exchange would break: put "
             "it last, as `optax.chain(with_crossover(...), optax.keep_params_nonnegative())`."
         )
-    tx = _add_gossip(lambda *_: optimizer, overlap, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs)
+    tx = _add_gossip(lambda _: optimizer, overlap, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs)
 
     def init(params: PyTree) -> PyTree:
         state = tx.init(params)
@@ -151,7 +151,7 @@ def with_crossover(
 
 
 def _add_gossip(
-    make_optimizer: Callable[[int, bool], Optimizer],
+    make_optimizer: Callable[[int], Optimizer],
     overlap: bool,
     rank: int | None,
     all_pairs: bool | None,
@@ -162,7 +162,7 @@ def _add_gossip(
 
     def build(n: int) -> optax.GradientTransformationExtraArgs:
         advice = default_gossip(n, overlap=overlap, rank=rank)
-        optimizer = make_optimizer(n, advice.measures)
+        optimizer = sharing_over(make_optimizer(n), None if advice.measures else ())
 
         def make_gossip(relative: bool = False, **reference: Any) -> Algorithm:
             if overlap:

@@ -33,7 +33,7 @@ class Advice(_AdviceFields):
     peers: int  # the number of workers that get each segment at once
     ahead: bool  # whether messages carry a prediction of the update
     rank: int | None  # of the low-rank mean after the gossip; 0: there is none; None: `plan.default_rank`
-    measures: bool  # whether the link allows `gossip_adamw(measured=True)`
+    measures: bool  # whether the link allows the all-reduce of `gossip_adamw`
 
     @classmethod
     def of(

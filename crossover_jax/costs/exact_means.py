@@ -1,4 +1,4 @@
-"""Sizes the small exact means that accompany gossip: the low-rank mean of the weights, and Adam's measurement.
+"""Sizes the small exact means that accompany gossip: the low-rank mean of the weights, and Adam's statistics.
 
 Only shapes are read here. `algorithms/low_rank_mean.py` and `algorithms/sketches.py` send what is counted.
 """
@@ -12,6 +12,7 @@ from crossover_jax.costs.transfers import BYTES, Link, allreduce_seconds
 Shape = tuple[int, ...]
 BASIS_BYTES, PROJECTION_BYTES = 2, 4  # float16 and float32
 NUM_PROJECTIONS = 32  # of each leaf's gradient, which Adam averages; with fewer, its steps were too short
+NORM_PROJECTIONS = 512  # of the whole gradient, for clipping; they give its norm to about 3 %
 SCOPE = "low_rank_mean"  # names the operations of the low-rank mean in compiled programs and profiles
 FEWEST_FOR_MEAN = 8  # fewer workers lose too little to gossip to pay for the low-rank mean
 RENEWAL_STEPS = 64, 4096  # at 8B, the slices then add a ninth to the bytes of the low-rank mean of eight workers
@@ -22,7 +23,7 @@ MAX_RANK = 12  # at 8B, the mean then adds 5 % to a step on about the link on wh
 def default_rank(shapes: Sequence[Shape], num_workers: int) -> int:
     """Return the rank of the low-rank mean for leaves of these shapes; 0 means none.
 
-    It is half the number of workers, and at most 12. It is lowered until the mean and Adam's measurement together send
+    It is half the number of workers, and at most 12. It is lowered until the mean and Adam's projections together send
     no more than two further peers would. Fewer than eight workers get none.
 
     >>> [default_rank([(4096, 4096)], n) for n in (4, 8, 64)], default_rank([(64, 64)], 64)
@@ -31,7 +32,7 @@ def default_rank(shapes: Sequence[Shape], num_workers: int) -> int:
     if num_workers < FEWEST_FOR_MEAN:
         return 0
     allowed = 2 * BYTES["int8"] * sum(map(math.prod, shapes))
-    room = allowed / (2 * (num_workers - 1) / num_workers) - measurement_bytes(shapes)
+    room = allowed / (2 * (num_workers - 1) / num_workers) - _projection_bytes(shapes)
     ranks = range(min(num_workers // 2, MAX_RANK), 0, -1)
     return next((rank for rank in ranks if low_rank_bytes(shapes, rank) <= room), 0)
 
@@ -72,6 +73,17 @@ def find_matrix_axes(shape: Shape) -> MatrixAxes:
     while stack and math.prod(shape[axis] for axis in (*columns, stack[-1])) <= shape[rows[0]]:
         columns.append(stack.pop())
     return MatrixAxes(tuple(stack), tuple(rows), tuple(sorted(columns)))
+
+
+def find_summed_axes(shape: Shape) -> list[tuple[int, ...]]:
+    """Return the axes that each of the sums of Adam's second moment removes. A vector is sent whole.
+
+    >>> find_summed_axes((32, 1024, 4096)), find_summed_axes((1, 64))
+    ([(1,), (2,)], [()])
+    """
+    axes = find_matrix_axes(shape)
+    _, num_rows, num_columns = axes.sizes(shape)
+    return [axes.columns, axes.rows] if num_rows + num_columns < num_rows * num_columns else [()]
 
 
 def is_averaged_whole(shape: Shape, rank: int) -> bool:
@@ -129,5 +141,17 @@ def assume_shapes(params: float) -> list[Shape]:
 
 
 def measurement_bytes(shapes: Sequence[Shape]) -> int:
-    """Count the bytes that Adam's measurement all-reduces in a step: each leaf's projections, and two products."""
+    """Count the bytes that Adam all-reduces in a step: projections of gradients, and sums of second moments.
+
+    >>> measurement_bytes([(100, 300), (10,)])
+    1824
+    """
+    sums = (
+        math.prod(shape) // math.prod(shape[i] for i in axes) for shape in shapes for axes in find_summed_axes(shape)
+    )
+    return _projection_bytes(shapes) + PROJECTION_BYTES * sum(sums)
+
+
+def _projection_bytes(shapes: Sequence[Shape]) -> int:
+    """Count the bytes of each leaf's projections, and of two products."""
     return sum(PROJECTION_BYTES * (min(math.prod(shape), NUM_PROJECTIONS) + 2) for shape in shapes)

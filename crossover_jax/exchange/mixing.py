@@ -52,6 +52,7 @@ class Mix:
     wires: tuple[str | None, ...] = ()  # dtypes of messages; None: that of the leaves
     # An alternative to `function` that also returns a mean of the tree, bitwise equal on all workers.
     with_mean: Callable[[PyTree, Step], tuple[PyTree, PyTree]] | None = None
+    has_pauses: bool = False  # whether some steps send nothing, so that the optimizer should not communicate either
 
     def __post_init__(self) -> None:
         check_axis_and_leaves(self.axis, self.leaves)
@@ -274,7 +275,9 @@ def every(k: int, mix: AnyMix) -> Mix:
         """Return a mask of the elements that are not sent at this step: all of them between exchanges."""
         return jax.tree.map(lambda x: x | (step % k != k - 1), _unsent_mask(mix, tree, step // k))
 
-    periodic_mix = dataclasses.replace(mix, function=mix_sometimes, can_overlap=False, stays=stays, with_mean=None)
+    periodic_mix = dataclasses.replace(
+        mix, function=mix_sometimes, can_overlap=False, stays=stays, with_mean=None, has_pauses=True
+    )
     return mix if k == 1 else periodic_mix
 
 
@@ -354,7 +357,8 @@ def chain(*mixes: AnyMix) -> Mix:
     axis = None if None in axes else tuple(sorted({name for axis in axes for name in all_axes(axis)}))
     some_stay = all(stage.stays or stage.leaves for stage in stages)
     can_overlap = all(stage.can_overlap for stage in stages)
-    return Mix(mix, axis, chosen, stages[0].specs, can_overlap, stays if some_stay else None, wires)
+    has_pauses = any(stage.has_pauses for stage in stages)
+    return Mix(mix, axis, chosen, stages[0].specs, can_overlap, stays if some_stay else None, wires, None, has_pauses)
 
 
 def make_table(table: TableOrFunction, pool: Pool, cut: Cut) -> Table:

@@ -8,7 +8,7 @@ Values = Mapping[str, Any]
 # These selected the behaviour of an earlier release. A stored run goes on by today's rules.
 REMOVED = (
     *("task_version", "roles_by_use", "narrow_reference", "gossip_adamw.sketch", "diloco.keep_zeros"),
-    *("dataset.reader_version", "dataset.requires_test"),
+    *("dataset.reader_version", "dataset.requires_test", "gossip_adamw.measured"),
 )
 # What runs did before a key existed, if that is not its default.
 UNRECORDED = {
@@ -26,6 +26,16 @@ NOW_TRUE: Mapping[str, Values] = {
     "crossover_overlap.all_pairs": {"algorithm": "crossover_overlap"},
     "diloco.refuse_outliers": {"algorithm": "diloco"},
 }
+GOSSIP = (
+    "crossover",
+    "crossover_overlap",
+    "crossover_paper",
+    "crossover_phases",
+    "multi_gossip",
+    "gossip",
+    "d_psgd",
+    "sgp",
+)
 
 
 def migrate_config(values: Values) -> dict[str, Any]:
@@ -37,6 +47,10 @@ def migrate_config(values: Values) -> dict[str, Any]:
     config = {key: value for key, value in values.items() if key not in REMOVED}
     if config.get("muon.version") == 1:
         config["muon.version"] = 2
+    # Up to version 0.12, AdamW under gossip could be plain, with a learning rate that was chosen for that.
+    is_whole = {"adamw.b1", "optimizer", "algorithm", "num_workers"} <= config.keys()
+    if is_whole and config["optimizer"] == "adamw" and config["algorithm"] in GOSSIP and config["num_workers"] != 1:
+        config.setdefault("adamw.plain", True)
     for key, settings in NOW_TRUE.items():
         if key in config and any(config.get(name, value) != value for name, value in settings.items()):
             config[key] = True  # a run must leave the keys that it does not read at their defaults

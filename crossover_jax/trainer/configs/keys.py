@@ -295,7 +295,7 @@ SCHEDULE = [
 ]
 
 ADAMS = ("adamw", "gossip_adamw", "oracle_adamw")
-ADAM_KEYS = ("b1", "b2", "weight_decay")
+ADAM_KEYS = ("b1", "b2", "nesterov", "weight_decay")
 # Maps an optimizer's variants, the plain one first, to the keys that they share: setting one sets it for all variants.
 FAMILIES: dict[tuple[str, ...], tuple[str, ...]] = {
     ADAMS: ADAM_KEYS,
@@ -308,19 +308,18 @@ _LARS = (_MOMENTUM, _NESTEROV, _WEIGHT_DECAY, Key("coefficient", 0.0025, "the tr
 _B1 = Key("b1", 0.9, "decay of Adam's first moment", BELOW_1)
 _B2 = Key("b2", 0.95, "decay of Adam's second moment", BELOW_1)
 _SHARED_B2 = Key("b2", 0.99, "the same; unless you set it, a new run takes `adamw.b2`", BELOW_1)
-_MEASURED = Key(
-    "measured",
+_PLAIN = Key(
+    "plain",
     False,
-    "measure the gradient's noise by a small all-reduce; a new run takes True if it gossips at every step",
-    read_by=(MESH, PEERS),
-    follows=("algorithm",),
+    "do not correct AdamW under gossip, as a baseline; it needs up to √n times AllReduce's learning rate",
+    read_by=(PEERS,),
     is_open=True,
 )
 
 OPTIMIZERS = [
     Key("optimizer", "sgd", "--optimizer: a group below, another of optax such as lion, FILE:FUNCTION", scope="terms"),
     Key("optimizer_options", {}, "keyword arguments of optax's or your own: --config.optimizer_options.b1=0.95"),
-    Key("clip_norm", float, "maximum gradient norm of a worker (allreduce: of the average); None: off", POSITIVE),
+    Key("clip_norm", float, "maximum norm of the mean gradient, or else of a worker's own; None: off", POSITIVE),
     Key(
         "roles",
         str,
@@ -348,9 +347,9 @@ OPTIMIZERS = [
         Key("average_norms", False, "trust ratios from norms averaged over workers", read_by=(PEERS,)),
     ),
     *group("optimizer", "gossip_lars", *_LARS),
-    *group("optimizer", "adamw", _B1, _B2, _NESTEROV, _WEIGHT_DECAY),
-    *group("optimizer", "gossip_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY, _MEASURED),
-    *group("optimizer", "oracle_adamw", _B1, _SHARED_B2, _WEIGHT_DECAY),
+    *group("optimizer", "adamw", _B1, _B2, _NESTEROV, _WEIGHT_DECAY, _PLAIN),
+    *group("optimizer", "gossip_adamw", _B1, _SHARED_B2, _NESTEROV, _WEIGHT_DECAY),
+    *group("optimizer", "oracle_adamw", _B1, _SHARED_B2, _NESTEROV, _WEIGHT_DECAY),
     *group(
         "optimizer",
         "muon",

@@ -22,6 +22,7 @@ from crossover_jax._base import marks
 from crossover_jax._base.axes import set_temporarily
 from crossover_jax.algorithms.presets import default_exchange
 from crossover_jax.algorithms.roles import Roles
+from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
@@ -56,6 +57,8 @@ def make_algorithm(
         options = config.algorithm_options.to_dict()
     if config.algorithm == "diloco" and task is not None:
         options["roles"] = task.roles
+    if not shares_moment(config):
+        optimizer = sharing_over(optimizer, ())
     build = partial(algorithm_definition(config).build, optimizer, config.num_workers, params, specs, **options)
     # Marks protect shared state in users' loops that reset or restore it. The trainer's loop does not tamper with that
     # state, and checks shared weights itself.
@@ -66,6 +69,13 @@ def make_algorithm(
         algorithm = build(relative=True, reference_dtype=reference_dtype(task)) if is_relative else build()
     has_mean = config.get("mean_rank") and config.algorithm != "allreduce"
     return cj.with_low_rank_mean(algorithm, config.mean_rank) if has_mean else algorithm
+
+
+def shares_moment(config: ml_collections.ConfigDict) -> bool:
+    """Return whether the optimizer may all-reduce Adam's statistics, and with them the norm for clipping."""
+    if config.mean_rank == 0 or config.algorithm == "gossip":  # a graph says which workers can reach each other
+        return False
+    return user_code.is_user_code(config.algorithm) or algorithm_definition(config).gossips(algorithm_keys(config))
 
 
 def make_overlapped_allreduce(

@@ -35,9 +35,9 @@ def make_optimizer(
     Built-in optimizers apply weight decay only to matrices, output heads and embedding tables. The task's `roles`
     identify these parameters; without roles, all leaves of two axes or more decay. Muon needs them.
 
-    First, a gradient whose norm over all leaves exceeds `config.clip_norm` is scaled down to it. This applies to each
-    worker's own gradient, but to the average if the algorithm averages gradients ("allreduce"). At the same limit,
-    allreduce therefore clips less, because an average is shorter than the gradients in it.
+    First, a gradient whose norm over all leaves exceeds `config.clip_norm` is scaled down to it. That is the norm of the
+    workers' mean gradient if they average gradients or share Adam's moment. Otherwise it is each worker's own, which is
+    longer.
 
     The peak learning rate is `config.schedule.learning_rate`, or `learning_rate`, which may be traced.
     """
@@ -125,7 +125,8 @@ def _build_optimizer(
     roles: Roles | None,
 ) -> optax.GradientTransformation:
     """Chain gradient clipping, the config's optimizer and the counter of non-finite updates."""
-    clip = [] if config.clip_norm is None else [optax.clip_by_global_norm(config.clip_norm)]
+    clip_by_norm = cj.clip_by_global_norm if config.optimizer == "gossip_adamw" else optax.clip_by_global_norm
+    clip = [] if config.clip_norm is None else [clip_by_norm(config.clip_norm)]
     definition = optimizer_definition(config)
     keys = dict(config[config.optimizer]) if config.optimizer in OPTIMIZERS else config.optimizer_options.to_dict()
     if definition.needs_schedule:
@@ -153,12 +154,12 @@ def _with_relative_steps(optimizer: optax.GradientTransformation, factor: float)
     """
     scale = optax.masked(optax.scale_by_param_block_rms(), outside_head)
 
-    def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
-        steps, state = optimizer.update(updates, state, params)
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> tuple[PyTree, PyTree]:
+        steps, state = optax.with_extra_args_support(optimizer).update(updates, state, params, **extra)
         steps, _ = scale.update(steps, scale.init(params), params)
         return steps if factor == 1 else optax.tree.scale(factor, steps), state
 
-    return optax.GradientTransformation(optimizer.init, update)
+    return optax.GradientTransformationExtraArgs(optimizer.init, update)
 
 
 def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float) -> optax.Schedule:
@@ -215,16 +216,10 @@ def _make_gossip_lars(
     return cj.gossip_lars(rate, num_workers, weight_decay=scheduled(weight_decay), mask=mask, **keys)
 
 
-def _make_gossip_adamw(
-    rate: ScalarOrSchedule, num_workers: int, *, mask: Callable, **keys: Any
-) -> optax.GradientTransformation:
-    return cj.gossip_adamw(rate, num_workers, mask=mask, sketch=True, **keys)
-
-
-def _make_oracle_adamw(rate, *, mask, b1, b2, weight_decay):
+def _make_oracle_adamw(rate, *, mask, b1, b2, nesterov, weight_decay):
     """Build an AdamW that takes its second moment from the all-reduced gradient."""
     return optax.chain(
-        scale_by_oracle_adam(b1, b2),
+        scale_by_oracle_adam(b1, b2, nesterov=nesterov),
         optax.add_decayed_weights(weight_decay, mask=mask),
         optax.scale_by_learning_rate(rate),
     )
@@ -239,7 +234,9 @@ def outside_head(params: PyTree) -> PyTree:
     return jax.tree.map_with_path(lambda path, _: jax.tree_util.keystr(path[:1], simple=True) != HEAD, params)
 
 
-def scale_by_oracle_adam(b1: float, b2: float, eps: float = 1e-8, axis: str = "worker") -> optax.GradientTransformation:
+def scale_by_oracle_adam(
+    b1: float, b2: float, eps: float = 1e-8, axis: str = "worker", *, nesterov: bool = False
+) -> optax.GradientTransformation:
     """Adam with the second moment of the average gradient, by an all-reduce over `axis`, which must be bound.
 
     m <- β1 m + (1 − β1) g, v <- β2 v + (1 − β2) ḡ². `crossover_jax.scale_by_gossip_adam` estimates this; here it costs
@@ -260,6 +257,9 @@ def scale_by_oracle_adam(b1: float, b2: float, eps: float = 1e-8, axis: str = "w
         new: Any = adam.update(mean, own)[1]
         count, mu = new.count, optax.tree.update_moment(updates, own.mu, b1, 1)
         m_hat, v_hat = optax.tree.bias_correction(mu, b1, count), optax.tree.bias_correction(new.nu, b2, count)
+        if nesterov:
+            ahead = optax.tree.bias_correction(mu, b1, count + 1)
+            m_hat = optax.tree.update_moment(optax.tree.bias_correction(updates, b1, count), ahead, b1, 1)
         steps = jax.tree.map(lambda m, v: m / (jnp.sqrt(v) + eps), m_hat, v_hat)
         return steps, new._replace(mu=mu)
 
@@ -271,7 +271,7 @@ OPTIMIZERS: dict[str, OptimizerDefinition] = {
     "lars": OptimizerDefinition(_make_lars, needs_schedule=True),
     "gossip_lars": OptimizerDefinition(_make_gossip_lars, needs_schedule=True, with_allreduce="lars"),
     "adamw": OptimizerDefinition(optax.adamw, divisor="second moment", with_gossip="gossip_adamw"),
-    "gossip_adamw": OptimizerDefinition(_make_gossip_adamw, divisor="second moment", with_allreduce="adamw"),
+    "gossip_adamw": OptimizerDefinition(cj.gossip_adamw, divisor="second moment", with_allreduce="adamw"),
     "oracle_adamw": OptimizerDefinition(_make_oracle_adamw),  # it needs the gradients of all workers
     "muon": OptimizerDefinition(muon.make_muon, divisor="norm", describe=muon.describe),
 }

@@ -28,7 +28,7 @@ from crossover_jax.trainer.configs.keys import (
     optimizer_family,
 )
 from crossover_jax.trainer.configs.refusals import refuse_new_run
-from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys
+from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, shares_moment
 from crossover_jax.trainer.core.graph_gossip import describe_graph
 from crossover_jax.trainer.core.muon import roles_for_muon
 from crossover_jax.trainer.core.optimizers import decayed_leaves, optimizer_definition
@@ -169,6 +169,8 @@ def find_ignored_settings(config: ConfigDict, facts: Mapping[str, bool]) -> dict
             continue
         elif (readers := KEYS[read_key].unmet_readers(run)) and not is_left_to_task(config, key):
             reasons[key] = f"only {readers[0].description} would read it"
+        elif (key, value, run[key]) == ("optimizer", "adamw", "gossip_adamw"):  # its form under gossip
+            continue
         elif run[read_key] != value and not KEYS[key].follows:  # pinning a branch to a commit is no override
             cause = "began with" if present[read_key].origin == "stored" else "takes"
             reasons[key] = f"this run {cause} {read_key}={run[read_key]}"
@@ -301,5 +303,5 @@ def _gossips_once(config: ConfigDict) -> bool:
     """Return whether each step sends the whole model once, to one peer, and --link has not chosen that."""
     keys = algorithm_keys(config)
     is_plain = keys.get("rounds", 1) == keys.get("stream", 1) == 1 and not keys.get("momentum_rounds")
-    is_plain &= not config.mean_rank and not config.gossip_adamw.measured
+    is_plain &= not config.mean_rank and not (config.optimizer == "gossip_adamw" and shares_moment(config))
     return is_plain and keys.get("peers", 1) == 1 and config.link is None and algorithm_definition(config).gossips(keys)

@@ -69,10 +69,6 @@ def confirm_gossip(config: ConfigDict, task: Task, cluster: Cluster) -> ConfigDi
     flags = format_flags(_get_default(config, config.num_workers, overlap=not reason))
     form = f"not overlapped, since {reason}" if reason else "overlapped with compute"
     processes.say(f"exchange: taking {flags}, gossip in int8, {form}; --link=auto measures the network and chooses")
-    if config.optimizer == "adamw":
-        processes.say(
-            "note: a worker's own noisy gradient shortens AdamW's steps; --optimizer=gossip_adamw corrects that"
-        )
     return config
 
 

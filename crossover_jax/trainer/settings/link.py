@@ -32,7 +32,7 @@ from crossover_jax.trainer.settings.checks import check_settings, drop_unread
 from crossover_jax.trainer.settings.defaults import takes_exact_means
 from crossover_jax.trainer.settings.diloco import can_stream
 from crossover_jax.trainer.settings.muon import with_muon_defaults
-from crossover_jax.trainer.settings.optimizer import MEASURED, choose_measurement, gossips_at_every_step, with_optimizer
+from crossover_jax.trainer.settings.optimizer import gossips_at_every_step, with_optimizer
 from crossover_jax.trainer.settings.stored import StoredSettings, has_same_link
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.variables import list_parameter_shapes
@@ -223,7 +223,7 @@ def _has_fixed_gossip_optimizer(config: ConfigDict) -> bool:
 
 def measure(config: ConfigDict, task: Task, workers: Workers) -> tuple[int, float]:
     """Return the number of trained parameters, and the measured seconds of a step without communication."""
-    silent = {"algorithm": "alone", "differences": None, "period": 1, "mean_rank": None, MEASURED: False}
+    silent = {"algorithm": "alone", "differences": None, "period": 1, "mean_rank": None}
     alone = with_keys(config, silent)
     with processes.agreement():
         program = build_program(alone, task, workers, 1 + TIMED_STEPS)
@@ -317,7 +317,6 @@ def _with_exchange(config: ConfigDict, keys: Mapping[str, Any], recorded: Stored
     If plain AdamW must stay under gossip, an automatic learning rate is raised instead.
     """
     config = with_optimizer(with_keys(config, keys), config.num_workers, recorded)
-    choose_measurement(config)
     is_too_slow = optimizer_definition(config).with_gossip and gossips_at_every_step(config, config.num_workers)
     rate = setting(config, "schedule.learning_rate")
     if is_too_slow and (rate.is_open or rate.origin == "chosen"):

@@ -28,7 +28,6 @@ from crossover_jax.trainer.core.algorithms import ALGORITHMS, algorithm_definiti
 from crossover_jax.trainer.core.optimizer_use import check_optimizer_use
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, optimizer_definition, optimizer_for_allreduce
 from crossover_jax.trainer.settings.checks import drop_unread
-from crossover_jax.trainer.settings.defaults import takes_exact_means
 from crossover_jax.trainer.settings.stored import (
     StoredSettings,
     has_muon_from_link,
@@ -37,7 +36,6 @@ from crossover_jax.trainer.settings.stored import (
 )
 from crossover_jax.trainer.task import Task
 
-MEASURED = "gossip_adamw.measured"
 SHARED_KEYS = [f"{name}.{key}" for forms, keys in FAMILIES.items() for name in forms for key in keys]
 
 
@@ -68,9 +66,6 @@ def with_optimizer(config: ConfigDict, num_workers: int, recorded: StoredSetting
     # What was chosen for another algorithm, as before --link has chosen one, no longer holds.
     undo(config, ["optimizer", *SHARED_KEYS])
     _choose_variant(config, num_workers, recorded)
-    was_measured = recorded.has(MEASURED) and recorded.values[MEASURED] and not has_other_algorithm(config, recorded)
-    if was_measured and not is_given(config, MEASURED):  # it was dropped while the optimizer was still the preset's
-        choose(config, MEASURED, True, "stored")
     share_hyperparameters(config, recorded)
     drop_unread(config)
     return config
@@ -78,34 +73,20 @@ def with_optimizer(config: ConfigDict, num_workers: int, recorded: StoredSetting
 
 def _choose_variant(config: ConfigDict, num_workers: int, recorded: StoredSettings) -> None:
     """Choose the stored run's optimizer, or else `gossip_adamw` for gossip and a plain variant for AllReduce."""
-    may_choose = is_open(config, "optimizer") or _is_preset_adam_unsuited(config)
+    is_unset = is_open(config, "optimizer")
+    may_choose = is_unset or config.optimizer == "adamw"
+    is_stored_form = is_unset or recorded.values.get("optimizer") in ("adamw", "gossip_adamw")
     needs_new_form = has_other_algorithm(config, recorded) and recorded.values["optimizer"] in ADAMS
-    if (may_choose and recorded.has("optimizer") and not needs_new_form) or has_muon_from_link(config, recorded):
+    keeps_stored = may_choose and is_stored_form and recorded.has("optimizer") and not needs_new_form
+    if keeps_stored or has_muon_from_link(config, recorded):
         choose(config, "optimizer", recorded.values["optimizer"], "stored")
     elif may_choose and config.optimizer in ADAMS:
-        is_gossip = gossips_at_every_step(config, num_workers) and not config.adamw.nesterov
+        is_gossip = gossips_at_every_step(config, num_workers) and not config.adamw.plain
         choose(config, "optimizer", (is_gossip and optimizer_definition(config).with_gossip) or config["optimizer"])
     # AllReduce cannot use a gossip variant. Replace it if the algorithm was set with higher precedence.
     is_outranked = setting(config, "optimizer").rank < setting(config, "algorithm").rank
     if config.algorithm == "allreduce" and is_outranked and optimizer_definition(config).with_allreduce:
         choose(config, "optimizer", optimizer_for_allreduce(config["optimizer"]))
-
-
-def choose_measurement(config: ConfigDict) -> None:
-    """Let `gossip_adamw` measure its noise between the workers of a new run that gossips at every step."""
-    if is_open(config, MEASURED) or setting(config, MEASURED).origin == "chosen":
-        may_all_reduce = gossips_at_every_step(config, config.num_workers) and takes_exact_means(config)
-        may_all_reduce &= config.algorithm != "gossip"  # its graph says which workers can reach each other
-        choose(config, MEASURED, config.optimizer == "gossip_adamw" and may_all_reduce)
-
-
-def _is_preset_adam_unsuited(config: ConfigDict) -> bool:
-    """Return whether the preset's AdamW may be replaced, because it was not tuned for this run's kind of gossip."""
-    if setting(config, "optimizer").origin != "preset" or config.optimizer not in ADAMS:
-        return False
-    if config.algorithm == "crossover":
-        return config.crossover.ahead or config.link is not None
-    return config.algorithm in ("crossover_overlap", "multi_gossip")
 
 
 def share_hyperparameters(config: ConfigDict, recorded: StoredSettings) -> None:

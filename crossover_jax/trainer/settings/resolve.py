@@ -122,8 +122,6 @@ def apply_device_rules(
         else gossip.choose_gossip_and_sizes(config, choose_sizes, cluster, recorded)
     )
     defaults.choose_peers(config, recorded)
-    if cluster is not None and not cluster.is_island:
-        optimizer.choose_measurement(config)
     if cluster is not None:
         defaults.avoid_all_pairs_on_tpus(config, cluster.target.platform)
     checks.check_settings(config)

@@ -1,0 +1,61 @@
+"""Clips every worker's gradient by the norm of the workers' mean gradient, without averaging the gradients."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from crossover_jax._base.axes import Axis
+from crossover_jax._base.leaves import PyTree
+from crossover_jax._base.promotion import with_standard_promotion
+from crossover_jax.algorithms.sharing import SharedClipState, find_shared_axes, mean_together
+from crossover_jax.algorithms.sketches import inner_product, project_tree
+from crossover_jax.costs.exact_means import NORM_PROJECTIONS
+
+
+def clip_by_global_norm(
+    max_norm: float | jax.Array, *, axis: str | None = None
+) -> optax.GradientTransformationExtraArgs:
+    """Clip each worker's gradient as a plain loop clips their mean. It replaces `optax.clip_by_global_norm`.
+
+    A worker's own gradient is longer than the mean, so optax's would shorten it at every step, and Adam's steps with
+    it. With random projections p of the gradient g, and means ⟨·⟩ over the workers, all take the factor
+
+        min(1, `max_norm` / N),   N² = ⟨|g|²⟩ · |⟨p⟩|² / ⟨|p|²⟩.
+
+    N is the norm of the mean gradient to within a few percent, and exact if the workers' gradients are equal. It costs
+    one blocking all-reduce of at most 514 numbers. A gradient that is not finite counts as zero for the other workers.
+    With one worker, and inside an algorithm that does not communicate at every step, this is optax's clipping.
+
+    Args:
+      max_norm: the largest norm of the mean gradient, over all leaves.
+      axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
+
+    Returns:
+      An optax transformation without state. Put it before `crossover_adamw`, or inside `with_crossover`.
+
+    >>> import crossover_jax as cj
+    >>> clip = cj.clip_by_global_norm(1.0)
+    >>> step = cj.per_worker(lambda grads: clip.update(grads, clip.init(grads))[0], 2)
+    >>> step(jnp.array([6.0, -2.0])).tolist()  # their mean has a norm of 2
+    [3.0, -1.0]
+    """
+
+    def update(
+        updates: PyTree, state: PyTree, params: PyTree = None, *, worker_axes: Axis | None = None, **extra: Any
+    ) -> tuple[PyTree, PyTree]:
+        del params, extra
+        axes, grads = find_shared_axes(axis if worker_axes is None else worker_axes), jax.tree.leaves(updates)
+        if not (axes and grads):
+            return optax.clip_by_global_norm(max_norm).update(updates, optax.EmptyState())[0], state
+        p = project_tree(grads, NORM_PROJECTIONS)
+        message = jnp.concatenate([p, jnp.stack([p @ p, sum(inner_product(g, g) for g in grads)])])
+        is_finite = jnp.isfinite(message).all()
+        mean = mean_together(jnp.where(is_finite, message, 0), axes)
+        share = jnp.where(mean[-2] > 0, mean[:-2] @ mean[:-2] / mean[-2], 1)
+        factor = max_norm / jnp.maximum(jnp.sqrt(mean[-1] * share), max_norm)
+        factor = jnp.where(is_finite, factor, jnp.nan)  # so that a gradient whose square overflows is skipped too
+        return jax.tree.map(lambda g: (g * factor).astype(g.dtype), updates), state
+
+    return with_standard_promotion(optax.GradientTransformationExtraArgs(lambda _: SharedClipState(), update))

@@ -1,0 +1,39 @@
+"""Lets workers share Adam's second moment, by each matrix's sums of rows and of columns.
+
+A worker that divides by its own moment biases the workers' mean wherever their moments differ: for rare rows, small
+batches, or unlike data. The product F of the mean sums is Adafactor's estimate of the workers' mean moment. Vectors are
+averaged whole.
+"""
+
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+
+from crossover_jax.costs.exact_means import find_summed_axes
+
+# F misses elements that have scales of their own. So it may exceed a worker's own moment by at most this factor.
+MAX_EXCESS = 4
+
+
+@partial(jax.jit, inline=True)  # traced once for each shape
+def sum_moment(moment: jax.Array) -> list[jax.Array]:
+    """Return the sums that a worker sends of one leaf's second moment, with their axes kept."""
+    moment = jnp.real(moment).astype(jnp.float32)
+    sums = [moment.sum(axes, keepdims=True) for axes in find_summed_axes(moment.shape)]
+    return [jnp.where(jnp.isfinite(x), x, 0) for x in sums]
+
+
+def share_moment(own: jax.Array, sums: list[jax.Array], growth: jax.Array, num_workers: int) -> jax.Array:
+    """Estimate the workers' mean moment from the mean of their `sums`, which are a step old.
+
+    `growth` is the factor by which the total of this worker's `own` moment has changed since, and 0 if that is not
+    known. The mean is at least the own moment over the number of workers.
+    """
+    shared, *columns = sums
+    for column_sums in columns:
+        totals = column_sums.sum(find_summed_axes(own.shape)[0], keepdims=True)
+        shared = shared * (column_sums / jnp.maximum(totals, 1e-30))
+    real = jnp.real(own)
+    near = jnp.clip(growth * shared, real / num_workers, min(num_workers, MAX_EXCESS) * real)
+    return jnp.where(growth > 0, near, real).astype(own.dtype)
