@@ -200,7 +200,7 @@ def test_the_readmes_program_gives_the_bits_of_the_long_form(num_workers, is_sim
     (program,) = blocks(ROOT / "README.md", "python")
     workers = num_workers if is_simulated else f"cj.make_mesh({num_workers}, devices=jax.devices()[:{num_workers}])"
     program = program.replace("workers = 8", f"workers = {workers}").replace("range(300)", "range(20)")
-    adamw = f"cj.gossip_adamw(1e-2, {num_workers}, b2=0.999, measured=True)"
+    adamw = f"cj.gossip_adamw(1e-2, {num_workers}, b2=0.999)"
     long_form = (
         f"cj.as_optax(cj.with_low_rank_mean(cj.crossover_sgd({adamw}, {num_workers}, wire='int8', overlap=True)))"
     )

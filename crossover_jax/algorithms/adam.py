@@ -126,7 +126,7 @@ def scale_by_gossip_adam(
     >>> state, _ = jax.lax.scan(
     ...     lambda s, key: (tx.update({"w": jax.random.normal(key, (1000,))}, s)[1], None), tx.init(params), keys
     ... )
-    >>> float(state.signal[0]) < 60  # little signal in noise: of 1000 numbers of variance 1
+    >>> float(state.signal[0]) < 120  # little signal in noise: of 1000 numbers of variance 1
     True
     """
     if isinstance(num_workers, jax.Array):

@@ -1,4 +1,4 @@
-"""`gossip_adamw` with `sketch` or `measured`: its equation, oscillating gradients, and sharded leaves."""
+"""`gossip_adamw` alone and among workers: its equation, oscillating gradients, and sharded leaves."""
 
 import jax
 import jax.numpy as jnp
@@ -9,6 +9,7 @@ from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
+from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.costs.compiled import collectives
 from tests.algorithms.test_adam import run, second_moment
 
@@ -19,7 +20,7 @@ def test_a_leaf_that_fits_into_its_sketch_follows_the_equation(n, counted_once):
     gradients = np.random.default_rng(0).normal(size=(10, 30, 4)) + 0.3
     gradients[6::2] += 1
     gradients[7::2] -= 1
-    _, updates = run(cj.scale_by_gossip_adam(n, b1, b2, eps=0.0, sketch=True), gradients)
+    _, updates = run(cj.scale_by_gossip_adam(n, b1, b2, eps=0.0), gradients)
     m = v = signal = 0.0
     products = np.zeros(3)
     for t, g in enumerate(gradients):
@@ -41,7 +42,7 @@ def test_an_oscillation_gets_the_steps_of_plain_adam_and_noise_those_of_the_mean
     gradients = rng.normal(size=(60, 150, 70))
     if period is not None:
         gradients = np.sqrt(2) * np.cos(2 * np.pi * (np.arange(60)[:, None, None] / period + rng.random((150, 70))))
-    moment = np.nanmean(second_moment(cj.scale_by_gossip_adam(8, sketch=True), gradients))
+    moment = np.nanmean(second_moment(cj.scale_by_gossip_adam(8), gradients))
     assert moment == pytest.approx(share, abs=0.06)
 
 
@@ -50,14 +51,14 @@ def test_a_steady_signal_gets_the_second_moment_of_the_average_gradient(shape, s
     """Too large a moment shortens the steps, which costs loss wherever the learning rate is low."""
     rng = np.random.default_rng(0)
     gradients = rng.normal(size=(200, *shape)) + steady * rng.choice([-1, 1], shape)
-    moment = second_moment(cj.scale_by_gossip_adam(8, sketch=True), gradients).mean()
+    moment = second_moment(cj.scale_by_gossip_adam(8), gradients).mean()
     assert moment == pytest.approx(steady**2 + 1 / 8, abs=0.05)
 
 
 def test_a_leaf_that_is_unfrozen_late_is_not_taken_for_noise():
     gradients = np.zeros((110, 16, 16))
     gradients[100:] = np.random.default_rng(0).normal(size=(16, 16))
-    _, updates = run(cj.scale_by_gossip_adam(8, sketch=True), gradients)
+    _, updates = run(cj.scale_by_gossip_adam(8), gradients)
     _, plain = run(optax.scale_by_adam(b2=0.99), gradients)
     assert (np.abs(updates) <= 1.2 * np.abs(plain)).all()
 
@@ -68,7 +69,7 @@ def test_sharded_leaves_are_not_gathered_and_get_the_same_updates(axis_type):
     rng = np.random.default_rng(0)
     grads = {"layers": rng.random((3, 300, 200), np.float32), "bias": rng.random(6, np.float32), "scale": jnp.ones(())}
     specs = {"layers": P(None, "fsdp", "tensor"), "bias": P("fsdp"), "scale": P()}
-    tx = cj.scale_by_gossip_adam(2, sketch=True)
+    tx = sharing_over(cj.scale_by_gossip_adam(2), ())
     state = tx.init(grads)
     assert sum(leaf.size for leaf in jax.tree.leaves(state)) < 2.05 * grads["layers"].size
 
@@ -90,7 +91,7 @@ def test_sharded_leaves_are_not_gathered_and_get_the_same_updates(axis_type):
 
 def run_measured(gradients, b1=0.0, b2=0.95):
     """Return the updates of all workers for gradients `[steps, workers, ...]`."""
-    tx = cj.scale_by_gossip_adam(gradients.shape[1], b1, b2, eps=0.0, measured=True)
+    tx = cj.scale_by_gossip_adam(gradients.shape[1], b1, b2, eps=0.0)
 
     def train(gradients):
         return jax.lax.scan(lambda state, g: tx.update(g, state)[::-1], tx.init(gradients[0]), gradients)[1]
@@ -105,9 +106,14 @@ def test_the_measurement_of_a_small_leaf_follows_the_equation():
     updates, squares = run_measured(gradients, b2=b2), np.square(gradients).sum((2, 3))
     v, signal, echo, apart, r = 0.0, 0.0, 0.0, 0.0, np.ones(n)
     for t, g in enumerate(gradients):
-        v = b2 * v + (1 - b2) * g**2
+        earlier, v = v, b2 * v + (1 - b2) * g**2
+        near = v
+        if t:  # Adafactor's product of the mean sums, grown like the worker's own moment, and kept near that
+            mean = earlier.mean(0)
+            growth = v.sum((1, 2), keepdims=True) / earlier.sum((1, 2), keepdims=True)
+            near = np.clip(growth * np.outer(mean.sum(1), mean.sum(0)) / mean.sum(), v / n, 4 * v)
         scale = (1 / n + (1 - 1 / n) * r)[:, None, None]
-        np.testing.assert_allclose(updates[t], g / np.sqrt(scale * v / (1 - b2 ** (t + 1))), rtol=1e-4)
+        np.testing.assert_allclose(updates[t], g / np.sqrt(scale * near / (1 - b2 ** (t + 1))), rtol=1e-4)
         shared = (n * np.square(g.mean(0)).sum() / squares[t].mean() - 1) / (n - 1)
         echo, apart = 0.9 * echo + 0.1 * np.sum(g * apart) / squares[t].sum(), g - g.mean(0)
         signal = b2 * signal + (1 - b2) * (shared + 2 * min(echo, 0) ** 2) * squares[t]

@@ -101,7 +101,7 @@ def test_narrow_parameters_take_the_steps_of_float32(dtype):
     for optimizer in (
         cj.lars(1.0, weight_decay=0.5, coefficient=0.1),
         cj.gossip_adamw(0.1, WORKERS),
-        cj.gossip_adamw(0.1, WORKERS, sketch=True),
+        cj.gossip_adamw(0.1, WORKERS),
         optax.inject_hyperparams(cj.lars, static_args="mask")(1.0, weight_decay=0.5),
         optax.inject_hyperparams(cj.gossip_adamw, static_args="num_workers")(0.1, WORKERS),
     ):

@@ -63,7 +63,7 @@ def around(wrap):
 
 
 def inside(wrap):
-    return cj.with_crossover(wrap(cj.gossip_adamw(RATE, N, b2=0.999, measured=True))), wrap(optax.adamw(RATE))
+    return cj.with_crossover(wrap(cj.gossip_adamw(RATE, N, b2=0.999))), wrap(optax.adamw(RATE))
 
 
 def followed_by(wrapper):

@@ -31,7 +31,7 @@ ALGORITHMS = {
     "diloco_stream": lambda: cj.diloco(SGD, every=4, stream=True),  # from version 0.7 on, as is the next
     "muon": lambda: cj.crossover_sgd(cj.muon(0.1, roles(), weight_decay=0.1), WORKERS),
     "overlap": lambda: cj.crossover_sgd(SGD, WORKERS, peers=3, overlap=True),  # from version 0.9 on
-    "sketch": lambda: cj.crossover_sgd(cj.gossip_adamw(0.1, WORKERS, sketch=True), WORKERS),  # from version 0.10 on
+    "sketch": lambda: cj.crossover_sgd(cj.gossip_adamw(0.1, WORKERS), WORKERS),  # from version 0.10 on
     "crossover_adamw": lambda: from_optax(cj.crossover_adamw(0.1)),  # from version 0.11 on, as is the next
     "with_crossover": lambda: from_optax(cj.with_crossover(optax.sgd(0.1, 0.9, nesterov=True), pretrained=True)),
 }

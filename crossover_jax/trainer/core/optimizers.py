@@ -35,9 +35,9 @@ def make_optimizer(
     Built-in optimizers apply weight decay only to matrices, output heads and embedding tables. The task's `roles`
     identify these parameters; without roles, all leaves of two axes or more decay. Muon needs them.
 
-    First, a gradient whose norm over all leaves exceeds `config.clip_norm` is scaled down to it. That is the norm of the
-    workers' mean gradient if they average gradients or share Adam's moment. Otherwise it is each worker's own, which is
-    longer.
+    First, a gradient whose norm over all leaves exceeds `config.clip_norm` is scaled down to it. That is the norm of
+    the workers' mean gradient if they average gradients or share Adam's moment. Otherwise it is each worker's own,
+    which is longer.
 
     The peak learning rate is `config.schedule.learning_rate`, or `learning_rate`, which may be traced.
     """

@@ -142,7 +142,7 @@ def test_processes_take_the_advice_and_keep_it_after_a_kill_and_in_one_process(n
     flags = ["--config=lm", f"--num_workers={num_workers}"]  # on the text of Python's library
     launch(how, "whole", keys, *flags)
     whole = checkpoints.read_metadata(tmp_path / "whole", 60)
-    assert [whole["config"][key] for key in ("mean_rank", "gossip_adamw.measured")] == [rank, True]
+    assert [whole["config"][key] for key in ("mean_rank", "optimizer")] == [rank, "gossip_adamw"]
     last = read_rows(tmp_path / "whole")[-1]
     assert last["bits_per_byte"] < 5  # guessing takes 8
     assert last["sent_bytes/exchange"] / 60 < models * 4 * 151_872

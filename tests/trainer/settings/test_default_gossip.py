@@ -15,7 +15,6 @@ from tests.trainer.settings.resolving import ROOT, parse_command
 OVERLAPPED = {"algorithm": "crossover_overlap", "crossover_overlap.wire": "int8", "crossover_overlap.all_pairs": True}
 BLOCKING = {"algorithm": "multi_gossip", "multi_gossip.wire": "int8"}
 CORRECTED = {"optimizer": "gossip_adamw"}
-MEASURED = "gossip_adamw.measured"
 
 
 def settled(flags, hosts=4, recorded=NEW_RUN, platform="cpu", devices=2):
@@ -30,18 +29,18 @@ def stored(config):
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--config=lm", OVERLAPPED | CORRECTED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": 4}),
-        ("--config=lm --num_workers=16", OVERLAPPED | {"crossover_overlap.peers": 1, MEASURED: True, "mean_rank": 8}),
+        ("--config=lm", OVERLAPPED | CORRECTED | {"crossover_overlap.peers": 1, "mean_rank": 4}),
+        ("--config=lm --num_workers=16", OVERLAPPED | {"crossover_overlap.peers": 1, "mean_rank": 8}),
         (
             "--config=lm --num_workers=16 --config.mean_rank=0",
-            {"crossover_overlap.peers": 3, MEASURED: False} | OVERLAPPED,
+            {"crossover_overlap.peers": 3} | OVERLAPPED,
         ),
         ("--config=lm --optimizer=adamw", OVERLAPPED | {"optimizer": "adamw"}),
         ("--model=mlp --config.sgd.nesterov=True", OVERLAPPED),
         ("--model=mlp --momentum=0", OVERLAPPED),
         (
             "--model=mlp --optimizer=gossip_adamw --num_workers=16 --config.dataset.partition=by_label",
-            OVERLAPPED | {"crossover_overlap.peers": 3, MEASURED: False, "mean_rank": 0},
+            OVERLAPPED | {"crossover_overlap.peers": 3, "mean_rank": 0},
         ),
         ("--model=mlp --optimizer=lion", OVERLAPPED),
         ("--model=mlp", BLOCKING | {"multi_gossip.rounds": 1}),
@@ -82,7 +81,7 @@ def test_a_stored_run_of_one_process_keeps_its_algorithm_in_several():
 
 def test_a_stored_run_of_0_11_keeps_its_three_peers_and_takes_no_exact_mean():
     flags = "--config=lm --num_workers=16"
-    old = as_json(settled(flags)) | {"crossover_overlap.peers": 3, MEASURED: False, "mean_rank": None}
+    old = as_json(settled(flags)) | {"crossover_overlap.peers": 3, "mean_rank": None}
     assert as_json(settled(flags, recorded=StoredSettings(old, {"num_workers": 16}))) == old
 
 
