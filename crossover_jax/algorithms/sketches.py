@@ -15,7 +15,7 @@ import numpy as np
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax.backends.cpu_forms import concatenate
-from crossover_jax.costs.exact_means import NUM_PROJECTIONS
+from crossover_jax.costs.exact_means import NUM_PROJECTIONS, SCOPE
 from crossover_jax.exchange.shards import with_auto_axes
 
 SKETCH_SIZE = 4096  # the most values in the sketch of a leaf
@@ -126,6 +126,7 @@ def sketch_shape(shape: tuple[int, ...]) -> tuple[int, ...]:
     return tuple(min(length, limit) for length in shape)
 
 
+@jax.named_scope(SCOPE)
 def sketch_leaf(leaf: jax.Array) -> jax.Array:
     """Compress an array by a fixed random projection that preserves inner products in expectation.
 

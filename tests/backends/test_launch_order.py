@@ -85,7 +85,7 @@ def test_an_unchanged_optax_loop_has_one_message_in_flight(case, tmp_path):
         "layers": jax.ShapeDtypeStruct((4, 510, 510), "float32"),
         "head": jax.ShapeDtypeStruct((510, 30), "bfloat16" if case == "two dtypes" else "float32"),
     }
-    tx = optax.chain(optax.clip_by_global_norm(1.0), cj.crossover_adamw(1e-3, specs=specs))
+    tx = optax.chain(cj.clip_by_global_norm(1.0), cj.crossover_adamw(1e-3, specs=specs))
     state = params, jax.eval_shape(tx.init, params)
     state_specs = specs, cj.state_specs(state[1], params, specs)
     loss = toy.loss
@@ -105,7 +105,8 @@ def test_an_unchanged_optax_loop_has_one_message_in_flight(case, tmp_path):
     lowered = step.lower(cj.abstract_copies(state, mesh, specs=state_specs), batch)
     compiled, launches = compile_and_read_launches(lowered, tmp_path, {"xla_gpu_enable_triton_gemm": False})
     assert re.fullmatch("c*s[cm]*e[cm]*", launches), launches
-    reported = overlap(compiled.as_text(), mesh)  # beside gossip: Adam's measurement, the bases and the projections
-    assert (reported.share, reported.messages) == (1.0, 4)
-    # The gradient always waits for Adam's 34 numbers. That counts as queued if XLA places their end after it.
+    reported = overlap(compiled.as_text(), mesh)
+    # Beside gossip: the norm, Adam's statistics, and the bases and projections of the low-rank mean.
+    assert (reported.share, reported.messages) == (1.0, 5)
+    # The gradient always waits for Adam's statistics. That counts as queued if XLA places their end after it.
     assert reported.queued <= (case == "explicit")

@@ -129,6 +129,8 @@ def _build_optimizer(
     clip = [] if config.clip_norm is None else [clip_by_norm(config.clip_norm)]
     definition = optimizer_definition(config)
     keys = dict(config[config.optimizer]) if config.optimizer in OPTIMIZERS else config.optimizer_options.to_dict()
+    if config.optimizer == "adamw":
+        del keys["plain"]  # it only tells the rules not to take `gossip_adamw`
     if definition.needs_schedule:
         keys["scheduled"] = scheduled
     parameters = inspect.signature(definition.build).parameters
