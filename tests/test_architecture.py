@@ -18,7 +18,7 @@ ALLOWED = {  # which other folders each folder of the library may import
     "costs": {"_base", "_jaxpr", "topology"},
     "exchange": {"_base", "_jaxpr", "backends", "topology"},
     "workers": {"_base", "_jaxpr", "backends", "topology", "exchange"},
-    "algorithms": {"_base", "_jaxpr", "backends", "topology", "exchange", "costs"},
+    "algorithms": {"_base", "_jaxpr", "backends", "topology", "exchange", "costs", "migrations"},
     "migrations": set(),
     "islands": {"_base", "topology", "exchange", "algorithms", "migrations"},
     "commands": {

@@ -1,4 +1,4 @@
-"""Converts the state of `optax.adamw` into that of `crossover_adamw`, so that a run can go on with gossip."""
+"""Fills a new state of the one call from that of `optax.adamw`, or from one that an earlier release has saved."""
 
 from typing import Any
 
@@ -6,17 +6,27 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from crossover_jax._base.leaves import PyTree, contains_node, flatten, is_none
+from crossover_jax._base.leaves import PyTree, contains_node, flatten, is_none, travels
 from crossover_jax.algorithms.adam import ScaleByGossipAdamState
 from crossover_jax.algorithms.algorithm import RelativeState
 from crossover_jax.algorithms.optimizers import CountedState
 from crossover_jax.algorithms.sending_ahead import AheadState
+from crossover_jax.migrations.calls import list_lost_leaves, match_stored_leaves
+
+ORDER = (
+    "pass the new state of `crossover_adamw` first, and then that of `optax.adamw`, restored with its own `init` as the "
+    "target, or that of the same call."
+)
 
 
 def load_adamw_state(state: PyTree, stored: PyTree) -> PyTree:
     """Fill a new state of `crossover_adamw` from one of `optax.adamw`, whose moments and schedule then go on.
 
     Call it before `copies`. Make `state` from the stored weights, which become the reference of weight deltas.
+
+    It also converts a state that an earlier release of `crossover_adamw`, `with_crossover` or `gossip_adamw` has saved.
+    That has all workers, so pass `state` after `copies`. `stored` may be the nested dicts that orbax restores without a
+    target.
 
     Args:
       state: the result of `tx.init`, or a `TrainState` or `nnx.Optimizer` around it.
@@ -32,12 +42,12 @@ def load_adamw_state(state: PyTree, stored: PyTree) -> PyTree:
     >>> state.count.item(), bool((optax.tree.get(state, "nu")["w"] == stored[0].nu["w"]).all())
     (1, True)
     """
-    for name, tree, kind in ("state", state, ScaleByGossipAdamState), ("stored", stored, optax.ScaleByAdamState):
-        if not contains_node(tree, lambda node, kind=kind: isinstance(node, kind)):
-            raise ValueError(
-                f"`{name}` must hold a `{kind.__name__}`, got none: pass the new state of `crossover_adamw` first, and "
-                "then that of `optax.adamw`, restored with its own `init` as the target."
-            )
+    is_gossip = contains_node(stored, lambda node: isinstance(node, CountedState | ScaleByGossipAdamState))
+    is_untyped = not contains_node(stored, lambda node: isinstance(node, optax.ScaleByAdamState))
+    if is_gossip or is_untyped:
+        return _load_own_state(state, stored)
+    if not contains_node(state, lambda node: isinstance(node, ScaleByGossipAdamState)):
+        raise ValueError(f"`state` must hold a `ScaleByGossipAdamState`, got none: {ORDER}")
     leaves, treedef = jax.tree.flatten(state)
     names, indices, _ = flatten(_as_plain(treedef.unflatten(range(len(leaves)))))
     values = jax.tree.leaves(stored)
@@ -54,6 +64,28 @@ def load_adamw_state(state: PyTree, stored: PyTree) -> PyTree:
             )
         leaves[i] = jnp.asarray(value, leaves[i].dtype) if hasattr(leaves[i], "dtype") else value
     return jax.tree.map(_continue_call, treedef.unflatten(leaves), is_leaf=lambda x: isinstance(x, CountedState))
+
+
+def _load_own_state(state: PyTree, stored: PyTree) -> PyTree:
+    """Fill a state from one that the same optimizer has saved, by the names of its leaves."""
+    names, leaves, treedef = flatten(state)
+    values = dict(zip(*flatten(stored)[:2], strict=True))
+    sources = match_stored_leaves(values, names)
+    if wrong := [name for name in names if name not in sources] + list_lost_leaves(values, sources):
+        raise ValueError(f"`stored` must have the leaves of `state`, but only one of them has {wrong[0]!r}: {ORDER}")
+
+    def load(name: str, leaf: Any) -> Any:
+        if (source := sources[name]) is None:
+            return leaf
+        value = values[source]
+        if jnp.shape(value) != jnp.shape(leaf):
+            raise ValueError(
+                f"`stored` must have the shape {jnp.shape(leaf)} for {name!r}, got {jnp.shape(value)}: make `state` by "
+                "`copies`, for as many workers as were saved."
+            )
+        return jax.device_put(value.astype(leaf.dtype) if travels(leaf) else value, getattr(leaf, "sharding", None))
+
+    return treedef.unflatten(map(load, names, leaves))
 
 
 def _as_plain(tree: PyTree) -> PyTree:

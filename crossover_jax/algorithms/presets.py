@@ -23,7 +23,7 @@ from crossover_jax._base.leaves import PyTree, contains_node, is_key, is_own_gra
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
 from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.low_rank_mean import with_exact_means, with_low_rank_mean
-from crossover_jax.algorithms.optimizers import apply_if_finite, apply_or_undo, as_optimizer, is_line_search
+from crossover_jax.algorithms.optimizers import apply_if_finite, apply_or_undo, is_line_search
 from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.references import check_reference_dtype

@@ -1,6 +1,7 @@
 """States that a user's own orbax code saved under released versions. The oracle is how those versions went on."""
 
 import numpy as np
+import optax
 import orbax.checkpoint as ocp
 import pytest
 
@@ -9,17 +10,33 @@ from tests.released import make
 from tests.released import own_states as program
 from tests.released.archives import unpack_archive
 
-# Today's Adam estimates the mean gradient's norm otherwise than these did, so its steps are not quite as long.
-OTHER_ESTIMATOR = {("0.9-own-states", "gossip_adamw"), ("0.11-own-states", "crossover_adamw")}
-
 
 @pytest.mark.parametrize(("archive", "name"), [(key, name) for key, names in make.OWN_STATES.items() for name in names])
-def test_it_restores_as_the_guide_says_and_goes_on_as_that_version_did(archive, name, tmp_path):
+def test_it_converts_as_the_changelog_says_and_goes_on_without_a_jump(archive, name, tmp_path):
     unpack_archive(make.HERE / f"{archive}.tar.xz", tmp_path)
     tx = program.OPTIMIZERS[name]()
-    shapes = cj.abstract_copies((program.PARAMS, tx.init(program.PARAMS)), program.WORKERS)
     with ocp.StandardCheckpointer() as checkpointer:
-        state = checkpointer.restore(tmp_path / name / "state", shapes)
+        stored = checkpointer.restore(tmp_path / name / "state")
+    params = cj.mean_over_workers(stored[0])
+    state = cj.load_adamw_state(cj.copies((params, tx.init(params)), program.WORKERS), stored)
+
+    moment = "trace" if name == "with_crossover" else "nu"
+    (expected,) = (leaf for key, leaf in make.by_name(stored).items() if key.endswith(f"/{moment}/w"))
+    np.testing.assert_array_equal(optax.tree.get(state[1], moment)["w"], expected)
     _, losses = program.train(tx, state, range(program.SAVED_STEP, program.STEPS))
-    tolerance = 0.03 if (archive, name) in OTHER_ESTIMATOR else 1e-3
-    np.testing.assert_allclose(losses, np.load(tmp_path / name / "losses.npy"), rtol=tolerance)
+    earlier = np.load(tmp_path / name / "losses.npy")
+    assert losses[0] == pytest.approx(earlier[0], rel=1e-5)
+    np.testing.assert_allclose(losses, earlier, rtol=0.03)  # today's rules take slightly other steps
+
+
+def test_another_optimizer_or_number_of_workers_is_refused(tmp_path):
+    unpack_archive(make.HERE / "0.12-own-states.tar.xz", tmp_path)
+    with ocp.StandardCheckpointer() as checkpointer:
+        stored = checkpointer.restore(tmp_path / "crossover_adamw/state")
+    for name, workers, message in (
+        ("with_crossover", 8, "only one of them has"),
+        ("crossover_adamw", 4, "as many workers"),
+    ):
+        state = cj.copies((program.PARAMS, program.OPTIMIZERS[name]().init(program.PARAMS)), workers)
+        with pytest.raises(ValueError, match=message):
+            cj.load_adamw_state(state, stored)

@@ -68,7 +68,9 @@ def scales(shape, varies):
         scale = scale.astype(np.float32)
 
         def loss(x, batch):  # held-out errors count alike
-            return jnp.square(x - truth).mean() if batch is None else (scale * jnp.square(x[None] - batch).mean(0)).sum()
+            return (
+                jnp.square(x - truth).mean() if batch is None else (scale * jnp.square(x[None] - batch).mean(0)).sum()
+            )
 
         return loss, jnp.zeros(shape), truth + 3 * rng.standard_normal((STEPS, 8, *shape), np.float32), None
 
