@@ -28,7 +28,8 @@ def train_step(state, x, label):
 
 schedule = optax.cosine_decay_schedule(1e-2, steps)
 adamw = cj.crossover_adamw(schedule)  # was: adamw = optax.adamw(schedule)
-tx = optax.chain(optax.clip_by_global_norm(1.0), adamw)  # gossip comes last: its updates contain the exchange
+clip = cj.clip_by_global_norm(1.0)  # was: clip = optax.clip_by_global_norm(1.0)
+tx = optax.chain(clip, adamw)  # gossip comes last: its updates contain the exchange
 state = TrainState.create(apply_fn=net.apply, params=net.init(jax.random.key(0), patterns), tx=tx)
 state = cj.copies(state, workers)  # new
 step = cj.per_worker(train_step, workers, split=["x", "label"])  # was: step = jax.jit(train_step, donate_argnums=0)

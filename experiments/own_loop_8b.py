@@ -72,7 +72,7 @@ def main() -> None:
 
     shapes = jax.eval_shape(init_params)
     specs = cj.fsdp_specs(shapes, mesh)
-    tx = optax.chain(optax.clip_by_global_norm(1.0), cj.crossover_adamw(3e-4, specs=specs))
+    tx = optax.chain(cj.clip_by_global_norm(1.0), cj.crossover_adamw(3e-4, specs=specs))
 
     def init() -> Any:
         params = init_params()

@@ -14,8 +14,8 @@ from crossover_jax.algorithms.sending_ahead import AheadState
 from crossover_jax.migrations.calls import list_lost_leaves, match_stored_leaves
 
 ORDER = (
-    "pass the new state of `crossover_adamw` first, and then that of `optax.adamw`, restored with its own `init` as the "
-    "target, or that of the same call."
+    "pass the new state of `crossover_adamw` first, and then that of `optax.adamw`, restored with its own `init` as "
+    "the target, or that of the same call."
 )
 
 
@@ -42,12 +42,10 @@ def load_adamw_state(state: PyTree, stored: PyTree) -> PyTree:
     >>> state.count.item(), bool((optax.tree.get(state, "nu")["w"] == stored[0].nu["w"]).all())
     (1, True)
     """
-    is_gossip = contains_node(stored, lambda node: isinstance(node, CountedState | ScaleByGossipAdamState))
-    is_untyped = not contains_node(stored, lambda node: isinstance(node, optax.ScaleByAdamState))
-    if is_gossip or is_untyped:
+    if not contains_node(state, _is_gossip):
+        raise ValueError(f"`state` must hold a `ScaleByGossipAdamState` or a `CountedState`, got none: {ORDER}")
+    if contains_node(stored, _is_gossip) or not contains_node(stored, lambda x: isinstance(x, optax.ScaleByAdamState)):
         return _load_own_state(state, stored)
-    if not contains_node(state, lambda node: isinstance(node, ScaleByGossipAdamState)):
-        raise ValueError(f"`state` must hold a `ScaleByGossipAdamState`, got none: {ORDER}")
     leaves, treedef = jax.tree.flatten(state)
     names, indices, _ = flatten(_as_plain(treedef.unflatten(range(len(leaves)))))
     values = jax.tree.leaves(stored)
@@ -64,6 +62,10 @@ def load_adamw_state(state: PyTree, stored: PyTree) -> PyTree:
             )
         leaves[i] = jnp.asarray(value, leaves[i].dtype) if hasattr(leaves[i], "dtype") else value
     return jax.tree.map(_continue_call, treedef.unflatten(leaves), is_leaf=lambda x: isinstance(x, CountedState))
+
+
+def _is_gossip(node: Any) -> bool:
+    return isinstance(node, CountedState | ScaleByGossipAdamState)
 
 
 def _load_own_state(state: PyTree, stored: PyTree) -> PyTree:

@@ -88,8 +88,8 @@ def compute_loss(params: dict[str, jax.Array], tokens: jax.Array) -> jax.Array:
 
 
 def make_optimizer(arm: str, schedule: optax.Schedule) -> optax.GradientTransformation:
-    adamw = cj.crossover_adamw if arm == GOSSIP else optax.adamw
-    tx = optax.chain(optax.clip_by_global_norm(1.0), adamw(schedule, b2=0.99, weight_decay=0.1))
+    library, adamw = (cj, cj.crossover_adamw) if arm == GOSSIP else (optax, optax.adamw)
+    tx = optax.chain(library.clip_by_global_norm(1.0), adamw(schedule, b2=0.99, weight_decay=0.1))
     return cj.as_optax(cj.allreduce_sgd(tx, wire="int8")) if arm == INT8 else tx
 
 

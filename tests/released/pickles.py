@@ -33,7 +33,8 @@ ALGORITHMS = {
     "overlap": lambda: cj.crossover_sgd(SGD, WORKERS, peers=3, overlap=True),  # from version 0.9 on
     "sketch": lambda: cj.crossover_sgd(cj.gossip_adamw(0.1, WORKERS), WORKERS),  # from version 0.10 on
     "crossover_adamw": lambda: from_optax(cj.crossover_adamw(0.1)),  # from version 0.11 on, as is the next
-    "with_crossover": lambda: from_optax(cj.with_crossover(optax.sgd(0.1, 0.9, nesterov=True), pretrained=True)),
+    # Versions 0.11 and 0.12 took pretrained=True.
+    "with_crossover": lambda: from_optax(cj.with_crossover(optax.sgd(0.1, 0.9, nesterov=True))),
 }
 
 
