@@ -184,8 +184,7 @@ def scale_by_gossip_adam(
             if shares:  # s and the sums are of the gradients before this one
                 earlier_total = _sum(earlier_nu)
                 r = jnp.clip(s / jnp.maximum(earlier_total, 1e-30), 0, 1)
-                growth = jnp.where(earlier_total > 1e-30, total / earlier_total, 0)
-                v = share_moment(v, sums, growth, num_workers)
+                v = share_moment(v, total, sums, earlier_total, num_workers)
             else:
                 q = s / (1 - b2 ** jnp.maximum(previous_count, 1))  # there is one q less than there are gradients
                 r = jnp.clip(q / jnp.maximum(total, 1e-30), 0, 1)

@@ -14,6 +14,7 @@ from crossover_jax.costs.exact_means import find_summed_axes
 
 # F misses elements that have scales of their own. So it may exceed a worker's own moment by at most this factor.
 MAX_EXCESS = 4
+MAX_TOTAL = 100  # shared sums that exceed a worker's own by this factor hold another's spike, and are ignored
 
 
 @partial(jax.jit, inline=True)  # traced once for each shape
@@ -24,16 +25,20 @@ def sum_moment(moment: jax.Array) -> list[jax.Array]:
     return [jnp.where(jnp.isfinite(x), x, 0) for x in sums]
 
 
-def share_moment(own: jax.Array, sums: list[jax.Array], growth: jax.Array, num_workers: int) -> jax.Array:
+def share_moment(
+    own: jax.Array, total: jax.Array, sums: list[jax.Array], earlier_total: jax.Array, num_workers: int
+) -> jax.Array:
     """Estimate the workers' mean moment from the mean of their `sums`, which are a step old.
 
-    `growth` is the factor by which the total of this worker's `own` moment has changed since, and 0 if that is not
-    known. The mean is at least the own moment over the number of workers.
+    They grow as the sum of this worker's `own` moment has since, from `earlier_total` to `total`. The mean is at least
+    the own moment over the number of workers.
     """
+    is_usable = earlier_total > jnp.maximum(sums[0].sum() / MAX_TOTAL, 1e-30)
     shared, *columns = sums
     for column_sums in columns:
         totals = column_sums.sum(find_summed_axes(own.shape)[0], keepdims=True)
         shared = shared * (column_sums / jnp.maximum(totals, 1e-30))
     real = jnp.real(own)
+    growth = total / jnp.where(is_usable, earlier_total, 1)
     near = jnp.clip(growth * shared, real / num_workers, min(num_workers, MAX_EXCESS) * real)
-    return jnp.where(growth > 0, near, real).astype(own.dtype)
+    return jnp.where(is_usable, near, real).astype(own.dtype)
