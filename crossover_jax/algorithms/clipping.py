@@ -58,4 +58,4 @@ def clip_by_global_norm(
         factor = jnp.where(is_finite, factor, jnp.nan)  # so that a gradient whose square overflows is skipped too
         return jax.tree.map(lambda g: (g * factor).astype(g.dtype), updates), state
 
-    return with_standard_promotion(optax.GradientTransformationExtraArgs(lambda _: SharedClipState(), update))
+    return with_standard_promotion(optax.GradientTransformationExtraArgs(lambda params: SharedClipState(), update))

@@ -147,7 +147,7 @@ def project_tree(leaves: Sequence[jax.Array], size: int) -> jax.Array:
     sketches = with_auto_axes(lambda leaves: [sketch_leaf(x).reshape(-1) for x in leaves], list(leaves))
     vector = concatenate([part for x in sketches for part in ([x.real, x.imag] if jnp.iscomplexobj(x) else [x])])
     size = max(1, min(size, len(vector)))
-    signs = np.random.default_rng(0).choice(np.int8([-1, 1]), len(vector))
+    signs = np.random.default_rng(0).choice(np.array([-1, 1], np.int8), len(vector))
     return jnp.pad(vector * signs, (0, -len(vector) % size)).reshape(-1, size).sum(0)
 
 

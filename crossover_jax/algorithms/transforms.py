@@ -166,7 +166,7 @@ def _add_gossip(
 
         def make_gossip(relative: bool = False, **reference: Any) -> Algorithm:
             if overlap:
-                options = {"peers": advice.peers, "all_pairs": all_pairs, **reference, **messages}
+                options: dict[str, Any] = {"peers": advice.peers, "all_pairs": all_pairs, **reference, **messages}
                 return crossover_sgd(optimizer, n, overlap=True, relative=relative, **options)
             mix = multi_gossip(n, rounds=advice.rounds, **messages)
             return mix_relative(optimizer, mix, **reference) if relative else mix_after(optimizer, mix)

@@ -26,7 +26,8 @@ def test_it_converts_as_the_changelog_says_and_goes_on_without_a_jump(archive, n
     _, losses = program.train(tx, state, range(program.SAVED_STEP, program.STEPS))
     earlier = np.load(tmp_path / name / "losses.npy")
     assert losses[0] == pytest.approx(earlier[0], rel=1e-5)
-    np.testing.assert_allclose(losses, earlier, rtol=0.03)  # today's rules take slightly other steps
+    # The shared moment lengthens the steps of the weights that are furthest off, so the loss falls a little faster.
+    assert np.all((0.85 * earlier < losses) & (losses < 1.03 * earlier))
 
 
 def test_another_optimizer_or_number_of_workers_is_refused(tmp_path):
