@@ -30,7 +30,7 @@ def test_an_export_has_the_statistics_of_the_data_unless_it_lacks_the_task(tmp_p
     assert figures.loss < 0.01 * rows[-1]["eval/mean/loss"]
     capsys.readouterr()
     assert trainer.export(tmp_path / "run", tmp_path / "bare").loss == rows[-1]["eval/mean/loss"]
-    assert "needs `task=`" in warnings_in(capsys)[0]
+    assert "needs the task" in warnings_in(capsys)[0]
 
 
 @pytest.mark.parametrize("evaluate", [True, False])
