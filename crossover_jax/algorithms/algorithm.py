@@ -303,7 +303,7 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
 
     def init(params):
         state = optimizer.init(params)
-        if not _find_momenta(state, params):
+        if not find_momenta(state, params):
             raise ValueError(
                 "`optimizer` must keep momentum in the shape of the parameters that it trains, this one keeps none: "
                 "use `mix_after`."
@@ -319,7 +319,7 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
 
     def update(grads, state, params, step, **extra):
         updates, new_state = optimizer.update(grads, state, params, **extra)
-        params, state = apply_if_finite(params, updates, new_state, state, sent=_find_momenta(new_state, params))
+        params, state = apply_if_finite(params, updates, new_state, state, sent=find_momenta(new_state, params))
         in_turn = InTurn(not (mix.can_overlap and momentum_mix.can_overlap))
         state = _map_momenta(lambda x: in_turn(momentum_mix, x, step), state, params)
         return in_turn(mix, params, step), state
@@ -327,7 +327,7 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
     return Algorithm(init, update)
 
 
-def _find_momenta(state: PyTree, params: PyTree) -> list[PyTree]:
+def find_momenta(state: PyTree, params: PyTree) -> list[PyTree]:
     """Return the subtrees of an optimizer's state that have the shapes of the parameters."""
     momenta = []
     _map_momenta(momenta.append, state, params)

@@ -86,8 +86,8 @@ def with_last_update(
         last_update = jax.tree.map(
             lambda u, last: None if last is None else _to_bfloat16(u), updates, state.last_update
         )
-        cosine = _cosine(last_update, state.last_update)
-        correlation = CORRELATION_DECAY * state.correlation + (1 - CORRELATION_DECAY) * cosine
+        similarity = cosine(last_update, state.last_update)
+        correlation = CORRELATION_DECAY * state.correlation + (1 - CORRELATION_DECAY) * similarity
         return updates, AheadState(optimizer_state, last_update, correlation)
 
     return optax.GradientTransformationExtraArgs(init, update)
@@ -133,7 +133,7 @@ def _to_bfloat16(x: jax.Array) -> jax.Array:
     return x if jnp.iscomplexobj(x) else x.astype(jnp.bfloat16)
 
 
-def _cosine(first: PyTree, second: PyTree) -> jax.Array:
+def cosine(first: PyTree, second: PyTree) -> jax.Array:
     """Return the cosine similarity of two trees, or 0 if one is zero or so large that its square overflows."""
     products = jax.tree.leaves(jax.tree.map(_inner_products, first, second)) or [jnp.zeros(3, jnp.float32)]
     product, first_square, second_square = concatenate(products).reshape(-1, 3).sum(0)

@@ -4,6 +4,7 @@ It is built while the step is traced, when the number of workers is known. Its s
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import optax
@@ -14,6 +15,7 @@ from crossover_jax._base.axes import axis_or_default, check_axis
 from crossover_jax._base.leaves import PyTree
 from crossover_jax.algorithms.adam import Scalar, ScalarOrSchedule, gossip_adamw
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, as_optax, mix_after, mix_relative
+from crossover_jax.algorithms.damping import with_damping
 from crossover_jax.algorithms.optimizers import as_optimizer
 from crossover_jax.algorithms.presets import crossover_sgd, default_exchange, multi_gossip
 from crossover_jax.algorithms.sharing import sharing_over
@@ -110,8 +112,7 @@ def with_crossover(
 
     Args:
       optimizer: any optimizer of optax, with its schedule and clipping.
-      overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits. With
-        overlap, SGD with momentum but without `nesterov` is stable only up to half of AllReduce's largest rate.
+      overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits.
       rank: of the low-rank mean. None chooses it from the shapes and the workers. 0 is pure gossip, for links of
         high latency: no all-reduce, and three peers beyond eight workers.
       wire: the dtype of messages. Unless that is "float32", they carry deltas from a copy of the model in bfloat16.
@@ -140,7 +141,9 @@ def with_crossover(
             "`optimizer` must not contain `optax.keep_params_nonnegative`, whose bound the exchange would break: put "
             "it last, as `optax.chain(with_crossover(...), optax.keep_params_nonnegative())`."
         )
-    tx = _add_gossip(lambda _: optimizer, overlap, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs)
+    tx = _add_gossip(
+        lambda _: optimizer, overlap, rank, all_pairs, is_damped=True, wire=wire, axis=axis, leaves=leaves, specs=specs
+    )
 
     def init(params: PyTree) -> PyTree:
         state = tx.init(params)
@@ -155,6 +158,7 @@ def _add_gossip(
     overlap: bool,
     rank: int | None,
     all_pairs: bool | None,
+    is_damped: bool = False,
     **messages: Any,
 ) -> optax.GradientTransformationExtraArgs:
     """Return a transformation that builds its optimizer and its exchange for the size of the workers' axis."""
@@ -164,14 +168,20 @@ def _add_gossip(
         advice = default_gossip(n, overlap=overlap, rank=rank)
         optimizer = sharing_over(make_optimizer(n), None if advice.measures else ())
 
-        def make_gossip(relative: bool = False, **reference: Any) -> Algorithm:
+        def make_gossip(optimizer: Optimizer, relative: bool, **reference: Any) -> Algorithm:
             if overlap:
                 options: dict[str, Any] = {"peers": advice.peers, "all_pairs": all_pairs, **reference, **messages}
                 return crossover_sgd(optimizer, n, overlap=True, relative=relative, **options)
             mix = multi_gossip(n, rounds=advice.rounds, **messages)
             return mix_relative(optimizer, mix, **reference) if relative else mix_after(optimizer, mix)
 
-        return as_optax(default_exchange(make_gossip, advice.rank, may_all_reduce=rank != 0, **messages))
+        def make_algorithm(optimizer: Optimizer) -> Algorithm:
+            return default_exchange(partial(make_gossip, optimizer), advice.rank, may_all_reduce=rank != 0, **messages)
+
+        if not is_damped or n == 1:
+            return as_optax(make_algorithm(optimizer))
+        mixes_less = overlap and advice.rank == 0 and rank != 0
+        return as_optax(with_damping(make_algorithm, optimizer, mixes_less=mixes_less, axis=axis))
 
     if all_pairs and not overlap:
         raise ValueError(
