@@ -14,6 +14,7 @@ from jax.typing import DTypeLike
 
 from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax.algorithms.optimizers import difference
+from crossover_jax.backends.gpus import add_barrier
 from crossover_jax.costs.exact_means import find_slice
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix
@@ -106,7 +107,8 @@ def keep_zeros(mix: Mix, change: jax.Array, x: jax.Array, reference: jax.Array) 
     levels = [MAX_INTEGER[wire] for wire in mix.wires if wire in MAX_INTEGER]
     if not levels or mix.with_mean is not None or not x.size or jnp.iscomplexobj(x):
         return change
-    return _drop_rounding(change, x, reference, min(levels))
+    # Fused with the packing, the search for the largest delta would keep arrays of the leaf's size in memory.
+    return _drop_rounding(change, *add_barrier((x, reference)), min(levels))
 
 
 @partial(jax.jit, static_argnames="levels", inline=True)  # traced once for each shape
@@ -123,7 +125,7 @@ def take_slice(x: jax.Array, step: jax.Array) -> jax.Array:
     Zeros become infinite, so that the mean shows where any worker has one.
     """
     if x.ndim:
-        x = lax.dynamic_slice_in_dim(x, *_place_slice(x.shape, step))
+        x = _in_row_order(lax.dynamic_slice_in_dim(x, *_place_slice(x.shape, step)))
     return jnp.where(x == 0, jnp.inf, x.astype(widened(x.dtype)))
 
 
@@ -134,7 +136,12 @@ def put_slice(reference: jax.Array, mean: jax.Array, step: jax.Array) -> jax.Arr
     if not reference.ndim:
         return mean
     start, _, axis = _place_slice(reference.shape, step)
-    return lax.dynamic_update_slice_in_dim(reference, mean, start, axis)
+    return lax.dynamic_update_slice_in_dim(reference, _in_row_order(mean), start, axis)
+
+
+def _in_row_order(x: jax.Array) -> jax.Array:
+    """Keep XLA from spreading the layout in which a slice is gathered to its whole leaf, which it would then copy."""
+    return lax.optimization_barrier(x.reshape(-1)).reshape(x.shape)
 
 
 def _place_slice(shape: tuple[int, ...], step: jax.Array) -> tuple[jax.Array, int, int]:
