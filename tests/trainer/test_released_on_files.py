@@ -131,6 +131,11 @@ def test_the_leaves_are_those_that_plain_orbax_reads_or_their_conversion(name, r
 
     found = {key.removesuffix("/value"): leaf for key, leaf in make.by_name(state).items()}
     expected = as_documented(make.by_plain_orbax(RUN / f"checkpoints/{record.step}/state"), record)
+    if not any("/reference/" in key for key in expected) and any("/reference/" in key for key in found):
+        expected = {key.replace("algorithm/", "algorithm/optimizer/", 1): leaf for key, leaf in expected.items()}
+        for key in [key for key in found if "/reference/" in key]:  # it is the first worker's weights
+            weights = expected[key.replace("algorithm/reference/", "params/")]
+            expected[key] = np.broadcast_to(weights[0].astype(jax.numpy.bfloat16), weights.shape)
     for key in found.keys() - expected.keys():
         assert "/last/tree/" in key
         assert not found.pop(key).any()
