@@ -90,4 +90,4 @@ def test_8b_from_scratch_sends_about_one_byte_per_parameter_in_little_more_memor
     assert hides_its_only_message(launches, has_mean=True), launches
     assert (reported.share, reported.messages, reported.queued) == (pytest.approx(1, abs=0.01), 4, 0)
     assert sum(replay.sizes.values()) < 1.1 * int(eight_hosts["parameters"])
-    assert gibibytes < 30.5  # pure gossip of one peer takes 28.5 GiB, and 29.6 with JAX 0.10
+    assert gibibytes < 32.2  # pure gossip of one peer takes 29.6 GiB with JAX 0.10, and the reference 1.9
