@@ -26,7 +26,7 @@ from crossover_jax._base.checksum import checksum_of_words
 from crossover_jax._base.leaves import PyTree, broadcast_specs, widened
 from crossover_jax.algorithms.algorithm import Algorithm, identity_model
 from crossover_jax.algorithms.references import put_slice, take_slice
-from crossover_jax.backends.gpus import add_barrier, after_exchange
+from crossover_jax.backends.gpus import add_barrier, after_exchange, own_zero
 from crossover_jax.costs.exact_means import (
     SCOPE,
     ZERO_CHECK_BITS,
@@ -173,14 +173,14 @@ def _agree(
 @partial(jax.jit, inline=True)
 def _hash_zeros(old: Array, new: Array) -> Array:
     """Return the bits of a checksum of where a leaf has stayed zero. A large leaf also has new zeros by chance."""
-    checksum = checksum_of_words(((old == 0) & (new == 0)).astype(jnp.uint32))
+    checksum = checksum_of_words(((old == own_zero(old)) & (new == own_zero(new))).astype(jnp.uint32))
     return ((checksum >> (31 - jnp.arange(ZERO_CHECK_BITS, dtype=jnp.uint32))) & 1).astype(jnp.float32)
 
 
 @partial(jax.jit, static_argnames="n", inline=True)
 def _spare_zeros(change: Array, x: Array, bit_counts: Array, n: int) -> Array:
     """Leave zeros as they are. That keeps the mean only if all workers have the same ones; otherwise nothing moves."""
-    return jnp.where((bit_counts % n == 0).all() & (x != 0), change, 0)
+    return jnp.where((bit_counts % n == 0).all() & (x != own_zero(x)), change, own_zero(change))
 
 
 @partial(jax.jit, inline=True)  # traced once for each shape

@@ -16,6 +16,7 @@ from crossover_jax._jaxpr.guard import depends_on_arguments
 from crossover_jax._jaxpr.reading import open_jaxpr
 from crossover_jax._jaxpr.tracing import current_trace
 from crossover_jax.backends.cpu_forms import all_finite
+from crossover_jax.backends.gpus import own_zero
 
 SKIP_PERIOD = 16  # `as_optax` shows the NaN once a worker has skipped a whole such period of steps
 # While `watch_updates` is active: its trace, and whether each update in that trace was finite.
@@ -239,7 +240,8 @@ def difference(new: jax.Array, old: jax.Array) -> jax.Array:
     wide = widened(new.dtype)
     with jax.numpy_dtype_promotion("standard"):  # a reference may be narrower
         is_equal = new == old
-    return jnp.where(is_equal, 0, new.astype(wide) - old.astype(wide))
+    change = new.astype(wide) - old.astype(wide)
+    return jnp.where(is_equal, own_zero(change), change)
 
 
 def as_optimizer(optimizer: Any, argument: str = "optimizer") -> optax.GradientTransformationExtraArgs:

@@ -14,7 +14,7 @@ from jax.typing import DTypeLike
 
 from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax.algorithms.optimizers import difference
-from crossover_jax.backends.gpus import add_barrier
+from crossover_jax.backends.gpus import add_barrier, own_zero
 from crossover_jax.costs.exact_means import find_slice
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix
@@ -115,7 +115,7 @@ def keep_zeros(mix: Mix, change: jax.Array, x: jax.Array, reference: jax.Array) 
 def _drop_rounding(change: jax.Array, x: jax.Array, reference: jax.Array, levels: int) -> jax.Array:
     largest = jnp.abs(x.astype(change.dtype) - reference.astype(change.dtype)).max()
     is_mixing = jnp.abs(change) > 4 / levels * largest  # leaves room for peers whose scales are several times larger
-    return jnp.where((x != 0) | (reference == 0) | is_mixing, change, 0)
+    return jnp.where((x != own_zero(x)) | (reference == own_zero(reference)) | is_mixing, change, own_zero(change))
 
 
 @partial(jax.jit, inline=True)

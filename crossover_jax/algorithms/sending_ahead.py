@@ -20,6 +20,7 @@ from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.algorithms.references import keep_zeros
 from crossover_jax.backends.cpu_forms import concatenate
+from crossover_jax.backends.gpus import own_zero
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix
 from crossover_jax.exchange.packing import Leaves, select_sent_leaves
@@ -105,8 +106,9 @@ def mix_ahead(
     def predict(x: Any, update: jax.Array | None, r: jax.Array | None = None) -> Any:
         if update is None:
             return x
-        update = jnp.where(x == 0, 0, update)  # a weight that has just been pruned does not move on
-        x = jnp.asarray(x) if r is None else difference(x, r)
+        x = jnp.asarray(x)
+        update = jnp.where(x == own_zero(x), own_zero(update), update)  # a weight that was just pruned stays
+        x = x if r is None else difference(x, r)
         wide = widened(x.dtype)
         y = (x.astype(wide) + factor.astype(wide) * update.astype(wide)).astype(x.dtype)
         return jnp.where(jnp.isfinite(y), y, x)  # a prediction that overflows must not reach the peers

@@ -189,6 +189,14 @@ def add_barrier(tree: PyTree) -> PyTree:
     return treedef.unflatten(arrays.get(i, leaf) for i, leaf in enumerate(leaves))
 
 
+def own_zero(like: jax.Array) -> jax.Array:
+    """Return a scalar zero of an array's dtype, which on GPUs is no constant.
+
+    XLA would replace a constant by the array of zeros from which a scan's gradient starts, and keep that in memory.
+    """
+    return add_barrier(jnp.zeros((), like.dtype))
+
+
 def pin_layouts(grads: PyTree) -> PyTree:
     """Keep the gradients in row-major order, if workers have several GPUs.
 
