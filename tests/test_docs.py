@@ -202,9 +202,7 @@ def test_the_readmes_program_gives_the_bits_of_the_long_form(num_workers, is_sim
     program = program.replace("workers = 8", f"workers = {workers}").replace("range(300)", "range(20)")
     adamw = f"cj.gossip_adamw(1e-2, {num_workers}, b2=0.999)"
     program = re.sub(r"(tx = \S+)\)", r"\1,wire=None)", program)  # only the call has a reference that follows
-    long_form = (
-        f"cj.as_optax(cj.with_low_rank_mean(cj.crossover_sgd({adamw}, {num_workers}, overlap=True)))"
-    )
+    long_form = f"cj.as_optax(cj.with_low_rank_mean(cj.crossover_sgd({adamw}, {num_workers}, overlap=True)))"
     exec(program, found := {})
     exec(re.sub(r"tx = \S+", f"tx = {long_form}", program), expected := {})
     assert found["loss"].shape == (num_workers,)

@@ -1,4 +1,4 @@
-"""The one call on models that int8 cannot resolve, and on pruned ones. The oracle is the plain loop."""
+"""The one call on fine fits, on pruned models and near instability. The oracle is the plain loop."""
 
 import jax
 import jax.numpy as jnp
