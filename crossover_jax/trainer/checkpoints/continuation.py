@@ -16,7 +16,7 @@ from crossover_jax.trainer.core.program import order_seed
 from crossover_jax.trainer.data.batches import count_unread, end_of_whole_epoch
 from crossover_jax.trainer.files.paths import RunPath
 from crossover_jax.trainer.quoting import for_shell
-from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.checks import as_json, device_counts
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.fingerprint import (
     COMPUTED,
@@ -73,8 +73,12 @@ def with_fingerprint(start: Start, config: ConfigDict, task: Task, workdir: RunP
 def _may_trace_otherwise(start: Start, now: Fingerprint, config: ConfigDict, task: Task) -> bool:
     """Whether versions, devices or the allowed changes of the config can give unchanged code another trace."""
     assert start.fingerprint is not None
+    assert start.record is not None
+    devices = start.record.provenance.get("devices of each process")
+    if start.fingerprint["tracer"] != now["tracer"] or devices != device_counts():
+        return True
     changed = set(start.changed) - {"task", "data"}
-    if start.fingerprint["tracer"] != now["tracer"] or changed & {*RESIZE_KEYS, "master_weights", "dataset.augment"}:
+    if changed & {*RESIZE_KEYS, "master_weights", "dataset.augment"}:
         return True
     target = getattr(config.task, "target", None)  # None if the task is in a file
     takes_config = target is None or (callable(target) and bool(inspect.signature(target).parameters))

@@ -57,6 +57,7 @@ class Basis(NamedTuple):
     directory: str | None = None  # to which its paths are relative, if a stored run has completed the command
     stored_code: frozenset[str] = frozenset()  # the names of code that come from a run's files, not from the caller
     trusts_code: bool = False  # whether the caller has passed --trust_code
+    is_sweep_cell: bool = False  # then it has the flags of all arms, also those that only others use
 
 
 class Group(ConfigDict):

@@ -32,16 +32,21 @@ WRITING = os.O_WRONLY | os.O_CREAT
 SYSTEM_PREFIXES = ("~/.", "~/Library/", "/dev/", "/etc/", "/proc/", "/sys/")
 
 
+def is_cell(workdir: str | os.PathLike) -> bool:
+    """Return whether this is the folder of one run of a sweep."""
+    return (pathlib.Path(workdir).absolute().parent / INPUTS).is_file()
+
+
 @contextlib.contextmanager
 def watching_inputs(workdir: str | os.PathLike, config: ConfigDict) -> Iterator[None]:
     """Record the files that the block reads, if it trains a run of a sweep.
 
     Raises `ValueError` for an input that has changed: at once, or when the block opens it.
     """
-    arm_folder = pathlib.Path(workdir).absolute().parent
-    if not (arm_folder / INPUTS).is_file():
+    if not is_cell(workdir):
         yield
         return
+    arm_folder = pathlib.Path(workdir).absolute().parent
     watcher = _Watcher(InputRecord(arm_folder), config, pathlib.Path(workdir).absolute().name)
     watchers = _watchers()
     watchers.append(watcher)

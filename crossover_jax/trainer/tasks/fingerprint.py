@@ -59,7 +59,7 @@ def compute_fingerprint(task: Task, rows: int, *, augments: bool) -> Fingerprint
         fields["preprocess"] = _hash_arrays(stack_columns(train_data.read(np.zeros(NUM_AUGMENTED, np.int64), draw)))
     tracer = (
         f"JAX {jax.__version__}, flax {importlib.metadata.version('flax')} and crossover_jax {code_version()} on "
-        f"{jax.device_count()} of {jax.devices()[0].device_kind}"
+        f"a {jax.devices()[0].device_kind}"
     )
     return {"rows": rows, "tracer": tracer, "fields": fields, "modules": _hash_user_modules()}
 

@@ -97,6 +97,13 @@ def test_a_stored_or_repeated_run_is_refused_only_for_a_new_mistake(capsys):
         check_unread(config, None, {"model.options.width"})
 
 
+def test_a_sweep_s_cell_may_have_the_options_of_other_arms(capsys):
+    config = load_config(**TASK | {"model.options.depth": 3})
+    set_basis(config, is_sweep_cell=True)
+    report(config)
+    assert "outside of a sweep" in capsys.readouterr().out
+
+
 def test_the_preset_s_unused_keys_are_named(capsys):
     report(load_config(**TASK, optimizer="sgd"))
     assert "not used of the config task: adamw.b2=0.999, adamw.weight_decay=0.01" in capsys.readouterr().out
