@@ -190,7 +190,7 @@ def init_slow_weights(inner: Algorithm | optax.GradientTransformation, params: P
 
 def begin_from(params: PyTree, slow: PyTree, step: Step) -> PyTree:
     """Return the slow weights, or at step 0 the parameters, which a loop may have replaced since `init`."""
-    return jax.tree.map(lambda x, y: jnp.where(step == 0, jnp.asarray(x, y.dtype), y), params, slow)
+    return jax.tree.map(lambda x, y: jnp.where((step == 0) & ~jnp.isnan(x), jnp.asarray(x, y.dtype), y), params, slow)
 
 
 def _keep_unsent(stays: PyTree, old: PyTree, new: PyTree) -> PyTree:

@@ -245,6 +245,7 @@ def _synchronize_and_call(
     given, treedef = jax.tree.flatten(arguments)
     leaves = list(given)
     counts = _select_unverified(plan.counts, leaves)
+    may_be_first = bool(counts) or not signature.has_run
     if are_values_on_host() and not is_tracing():  # elsewhere a comparison would make the host wait for its devices
         counts = _select_differing(counts, leaves)
     _equalize(counts, leaves, sizes, _equalize_count)
@@ -255,8 +256,8 @@ def _synchronize_and_call(
     del given, leaves  # drop the references to replaced arrays before the step runs
     result = run(*arguments[0], **arguments[1])
     if signature.has_single_plan and not is_tracing():
-        # At step 0, `diloco` takes φ from the parameters, which may differ. So the second call compares it too.
-        _record_equal_results(plan if signature.has_run else plan._replace(shared=()), jax.tree.leaves(result))
+        # At step 0, `diloco` takes φ from the parameters, which may differ. So the next call compares it too.
+        _record_equal_results(plan._replace(shared=()) if may_be_first else plan, jax.tree.leaves(result))
         signature.has_run = True
     return result
 

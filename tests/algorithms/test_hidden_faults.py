@@ -81,10 +81,11 @@ def test_parameters_that_are_replaced_before_the_first_step_train_as_those_of_in
 def test_parameters_that_are_replaced_by_unequal_ones_do_not_keep_dilocos_workers_apart():
     tx = OPTIMIZERS["diloco"]()
     step = cj.per_worker(lambda state: (lambda u, s: (state[0] + u, s))(*tx.update(state[0], state[1], state[0])), N)
-    state = np.float32(np.arange(N)[:, None] + FIRST), cj.copies(tx.init(FIRST), N)
-    for _ in range(10):
-        state = step(state)
-    cj.check_copies(state[1].algorithm.slow)
+    for _ in range(2):  # also if the loop begins again with the same step
+        state = np.float32(np.arange(N)[:, None] + FIRST), cj.copies(tx.init(FIRST), N)
+        for _ in range(10):
+            state = step(state)
+        cj.check_copies(state[1].algorithm.slow)
 
 
 @pytest.mark.parametrize("wire", [None, "int8"])
@@ -111,7 +112,7 @@ def test_allreduce_stays_equal_if_loss_scaling_gives_one_worker_its_old_state_ba
 GRADIENT_SCALES = {  # of each element of a leaf, in which small and large gradients are neighbours
     "an output with a weight of 1e-5": np.tile([1, 1e-5], (64, 1)),
     "a vocabulary with rare rows": np.tile(1 / (1 + np.random.default_rng(0).permutation(20000))[:, None], (1, 4)),
-    "scanned layers": np.logspace(0, -5, 6)[:, None, None] * np.ones((6, 5, 8)),
+    "scanned layers": np.array([1, 1e-4, 0.1, 1e-5, 1, 1e-3])[:, None, None] * np.ones((6, 5, 8)),
     "features of unlike scales": np.logspace(-2, 3, 48)[None] * np.ones((16, 1)),
     "one huge element": np.where(np.arange(300) == 7, 1e4, 0.1),
 }
