@@ -20,7 +20,7 @@ from jax import lax
 from jaxtyping import Array
 
 from crossover_jax._base import marks
-from crossover_jax._base.axes import axis_or_default, check_axis
+from crossover_jax._base.axes import axis_or_default, check_axis, set_temporarily
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.checksum import checksum_of_words
 from crossover_jax._base.leaves import PyTree, broadcast_specs, widened
@@ -117,7 +117,9 @@ def with_exact_means(
         if averaged:
             spans = with_auto_axes(partial(_find_spans, rank=used_rank), spans, step)
             grads, spans = add_barrier((grads, spans))  # or the gradient would stay in memory during the exchange
-        params, state = algorithm.update(grads, state, params, step, **extra)
+        # Renewals make unequal references agree, so no step needs a further all-reduce to compare them.
+        with set_temporarily(marks.ALWAYS_COMPARES, marks.ALWAYS_COMPARES.get() and not follows):
+            params, state = algorithm.update(grads, state, params, step, **extra)
         weights, treedef = jax.tree.flatten(params)
 
         def map_chosen(function: Callable[..., Array], *trees: Any) -> dict[int, Array]:

@@ -242,7 +242,7 @@ def test_the_command_says_what_to_take_and_why(capsys):
     given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--dcn-gbps"]
     assert main([*given, "5"]) == 0
     take, flags, reason, *_ = capsys.readouterr().out.splitlines()
-    assert take == 'Take  crossover_sgd(opt, 64, peers=1, wire="int8", overlap=True): 200.3 ms a step.'
+    assert take == 'Take  crossover_sgd(opt, 64, peers=1, wire="int8", overlap=True): 201.9 ms a step.'
     assert flags == "Flags --algorithm=crossover_overlap --num_workers=64"
     assert "An overlapped all-reduce in bfloat16 would make a step 1.19 times" in reason  # 171 ms, of which 133 hide
     assert main([*given, "200"]) == 0
@@ -358,7 +358,7 @@ def test_the_exact_means_are_counted_by_hand():
     link, shapes = plan.Link(1e7, 1e-4), [(1000, 2000), (2000,)]
     advice = plan.recommend(2.002e6, 32, 4.0, link, from_scratch=True, shapes=shapes)
     assert advice.take == 'with_low_rank_mean(crossover_sgd(opt, 32, peers=1, wire="int8", overlap=True))'
-    all_reduced = 12 * 3000 * (2 + 4) + 2000 * 4 + 2 * 34 * 4
+    all_reduced = 12 * 3000 * (2 + 4) + 2000 * 4 + 2 * 34 * 4 + (1000 + 31) * 4  # the last are the reference's slices
     assert advice.step == pytest.approx(4.0 + 3 * 5 * 1e-4 + 2 * 31 / 32 * all_reduced / 1e7)
 
 
