@@ -14,6 +14,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax.__main__ import main
 from crossover_jax.costs import plan
+from crossover_jax.costs.exact_means import assume_shapes, measurement_bytes, renewal_bytes
 from crossover_jax.costs.traced import wire_bytes
 
 LINK = plan.Link(rate=100e6, latency=1e-3)  # a million float32 take 40 ms
@@ -170,7 +171,8 @@ def by_trying_all(params, workers, compute, link, inside):
         "int8",
         work + latencies + 2 * (workers - 1) / workers * 65 / 64 * params / link.rate,
     )
-    measurement = latencies + 2 * (workers - 1) / workers * 4 * 34 / link.rate
+    exact = measurement_bytes(assume_shapes(params)) + renewal_bytes(assume_shapes(params))
+    measurement = 2 * latencies + 2 * (workers - 1) / workers * exact / link.rate
     peers, seconds = 3 if workers > 8 else 1, bits["int8"] / 8 * params / link.rate
     choices[1, 0] = ("1 rounds", workers, "int8", work + link.latency + seconds + measurement)
     choices[1, 1] = ("1 peers", workers, "int8", max(work, link.latency + seconds) + measurement)
@@ -358,7 +360,7 @@ def test_the_exact_means_are_counted_by_hand():
     link, shapes = plan.Link(1e7, 1e-4), [(1000, 2000), (2000,)]
     advice = plan.recommend(2.002e6, 32, 4.0, link, from_scratch=True, shapes=shapes)
     assert advice.take == 'with_low_rank_mean(crossover_sgd(opt, 32, peers=1, wire="int8", overlap=True))'
-    all_reduced = 12 * 3000 * (2 + 4) + 2000 * 4 + 2 * 34 * 4 + (1000 + 31) * 4  # the last are the reference's slices
+    all_reduced = 12 * 3000 * (2 + 4) + 2000 * 4 + measurement_bytes(shapes) + (1000 + 31) * 4  # and the slices
     assert advice.step == pytest.approx(4.0 + 3 * 5 * 1e-4 + 2 * 31 / 32 * all_reduced / 1e7)
 
 
