@@ -40,9 +40,9 @@ def with_damping(
     def update(grads: PyTree, state: PyTree, params: PyTree, step: Step, **extra: Any) -> tuple[PyTree, PyTree]:
         parts = []  # of the update, before and after the exchange
 
-        def hold_back(grads: PyTree, old: PyTree, params: PyTree, **extra: Any) -> tuple[PyTree, PyTree]:
-            updates, new = optimizer.update(grads, old, params, **extra)
-            if cosines := list(map(cosine, find_momenta(old, params), find_momenta(new, params))):
+        def hold_back(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> tuple[PyTree, PyTree]:
+            updates, new = optimizer.update(updates, state, params, **extra)
+            if cosines := list(map(cosine, find_momenta(state, params), find_momenta(new, params))):
                 least = jnp.stack([jnp.where(each == 0, 1, each) for each in cosines]).min()  # 0 is undefined
                 held = _scale(_interpolate(least, HELD_SHARES), updates)
                 updates = jax.tree.map(lambda u, h: u - h if travels(u) else u, updates, held)
@@ -54,7 +54,7 @@ def with_damping(
         if not parts:
             return mixed, state
         if mixes_less:
-            name, smallest = axis_or_default(axis), min(jax.tree.leaves(mixed), key=jnp.size)
+            name, smallest = axis_or_default(axis), jnp.asarray(min(jax.tree.leaves(mixed), key=jnp.size))
             correlation = vary(lax.pmean(after_exchange(update_correlation(state), smallest), name), name)
             unmixed, _ = apply_if_finite(params, parts[0], (), ())
             back = jax.tree.map(lambda x, y: difference(x, y) if travels(x) else x, unmixed, mixed)
