@@ -149,6 +149,8 @@ def test_every_algorithm_trains_a_task_alike_on_a_mesh_and_simulated(name, confi
         config = override_config(config, **{f"{name}.wire": "float32"})
     if name == "diloco":
         config = override_config(config, diloco__wire="float32", diloco__every=2)
+    if name in ("outer", "noloco"):
+        config = override_config(config, **{f"{name}.every": 2})
     simulated, rows = train.train(config, tmp_path / "simulated")
     on_mesh, _ = train.train(override_config(config, simulate="no"), tmp_path / "mesh", devices=jax.devices()[:4])
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5), simulated.params, on_mesh.params)
