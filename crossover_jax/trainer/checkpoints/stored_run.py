@@ -156,7 +156,7 @@ def task_without_data(
 
 
 def _require_stored_state(record: Record, task: Task) -> None:
-    """Raise `ValueError` if the task has a model state that the checkpoint lacks, such as weights that it writes."""
+    """Raise `ValueError` if the task has a model state that the checkpoint lacks, as weights that it writes."""
     state = by_name({"model_state": jax.eval_shape(partial(first_variables, task, 0)).state})
     if record.leaves and (missing := state.keys() - record.leaves.keys()):
         raise ValueError(f"the task must have the model state of the checkpoint, got {min(missing)} besides.")
