@@ -24,6 +24,7 @@ from crossover_jax.algorithms.sketches import (
     read_mean,
     update_history,
 )
+from crossover_jax.backends.gpus import after_gradient
 from crossover_jax.exchange.shards import with_auto_axes
 
 Scalar = float | jax.Array  # an array inside `optax.inject_hyperparams`
@@ -157,10 +158,10 @@ def scale_by_gossip_adam(
         histories, signals, earlier_nu = list(state.last.tree), list(state.signal), treedef.flatten_up_to(state.nu)
         sums: list[Any] = [None] * len(grads)
         if shares:
-            # These need no gradient of this step. If they did, XLA:GPU would start overlapped gossip only after both.
-            own = {i: make_message(histories[i]) for i in trained}
-            own_sums = with_auto_axes(partial(jax.tree.map, sum_moment), {i: earlier_nu[i] for i in trained})
-            means, mean_sums = mean_together((own, own_sums), axes)
+            # Both are of the step before, so that CPUs and TPUs can average them beside the gradient.
+            own, moments = {i: make_message(histories[i]) for i in trained}, {i: earlier_nu[i] for i in trained}
+            sum_moments = partial(with_auto_axes, partial(jax.tree.map, sum_moment), moments)
+            means, mean_sums = after_gradient(lambda: mean_together((own, sum_moments()), axes), trained)
             for i, grad in trained.items():
                 signals[i], sums[i] = _start_signal(signals[i], histories[i], earlier_nu[i]), mean_sums[i]
                 histories[i], q = read_mean(histories[i], grad, own[i], means[i], num_workers)

@@ -11,6 +11,7 @@ from crossover_jax._base.leaves import PyTree
 from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.algorithms.sharing import SharedClipState, find_shared_axes, mean_together
 from crossover_jax.algorithms.sketches import inner_product, project_tree
+from crossover_jax.backends.gpus import after_gradient
 from crossover_jax.costs.exact_means import NORM_PROJECTIONS
 
 
@@ -49,13 +50,18 @@ def clip_by_global_norm(
         axes, grads = find_shared_axes(axis if worker_axes is None else worker_axes), jax.tree.leaves(updates)
         if not (axes and grads):
             return optax.clip_by_global_norm(max_norm).update(updates, optax.EmptyState())[0], state
-        p = project_tree(grads, NORM_PROJECTIONS)
-        message = jnp.concatenate([p, jnp.stack([p @ p, sum(inner_product(g, g) for g in grads)])])
-        is_finite = jnp.isfinite(message).all()
-        mean = mean_together(jnp.where(is_finite, message, 0), axes)
+        mean, is_finite = after_gradient(lambda: _average_projections(grads, axes), grads)
         share = jnp.where(mean[-2] > 0, mean[:-2] @ mean[:-2] / mean[-2], 1)
         factor = max_norm / jnp.maximum(jnp.sqrt(mean[-1] * share), max_norm)
         factor = jnp.where(is_finite, factor, jnp.nan)  # so that a gradient whose square overflows is skipped too
         return jax.tree.map(lambda g: (g * factor).astype(g.dtype), updates), state
 
     return with_standard_promotion(optax.GradientTransformationExtraArgs(lambda params: SharedClipState(), update))
+
+
+def _average_projections(grads: list[jax.Array], axes: tuple[str, ...]) -> tuple[jax.Array, jax.Array]:
+    """Return the workers' mean of p, |p|² and |g|² as one vector, and whether this worker's own are finite."""
+    p = project_tree(grads, NORM_PROJECTIONS)
+    message = jnp.concatenate([p, jnp.stack([p @ p, sum(inner_product(g, g) for g in grads)])])
+    is_finite = jnp.isfinite(message).all()
+    return mean_together(jnp.where(is_finite, message, 0), axes), is_finite

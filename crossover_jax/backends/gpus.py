@@ -45,6 +45,7 @@ if jax.__version_info__ >= (0, 11, 1):
     # -1 turns off a pass that makes collectives wait for the readers of large buffers, such as the optimizer's update.
     OPTIONS["xla_gpu_experimental_scheduler_memory_fencing_threshold_bytes"] = -1
 STREAM_ATTRIBUTE = "_xla_stream_annotation"
+KEEP_LOOP_ATTRIBUTE = "skip-simplify-while-loops_trip-count-one"
 STREAM = "1"  # stream 0 has the gathers of FSDP, which must not queue behind a slow link
 SINGLE_COLLECTIVE_ADVICE = (
     "Use one `crossover` or `crossover_sgd` with `all_pairs=True`. In the trainer, take --algorithm=crossover_overlap "
@@ -266,6 +267,24 @@ def after_exchange(tree: PyTree, mixed: jax.Array) -> PyTree:
     if not _is_tracing_for_gpus():
         return tree
     return jax.tree.map(functools.partial(wait_for, always_true(all_finite([mixed]))), tree)
+
+
+def after_gradient(function: Callable[[], PyTree], grads: PyTree) -> PyTree:
+    """Return `function()`, whose all-reduce the update needs, so that it cannot wait for the exchange's result.
+
+    On GPUs it runs after `grads`, in a loop of one iteration. XLA neither keeps a loop apart from the overlapped
+    exchange, nor combines its collectives with those that the exchange waits for.
+    """
+    if not _is_tracing_for_gpus():
+        return function()
+
+    def iterate(token: jax.Array, _: None) -> tuple[jax.Array, PyTree]:
+        return token, jax.tree.map(functools.partial(wait_for, token), function())
+
+    token = always_true(all_finite(jax.tree.leaves(grads)))
+    with set_xla_metadata(**{KEEP_LOOP_ATTRIBUTE: "true"}):
+        _, stacked = lax.scan(iterate, token, length=1)
+    return jax.tree.map(lambda x: x[0], stacked)
 
 
 def _warn_of_environment() -> None:
