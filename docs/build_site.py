@@ -52,7 +52,7 @@ PARTS = {
 }
 COMMON_NAMES = {
     "crossover_adamw": "replace `optax.adamw`, and gossip with the advised settings",
-    "with_crossover": "add that gossip to any other optimizer",
+    "with_crossover": "add that gossip to SGD, Muon and their like",
     "crossover_sgd": "Crossover-SGD with every part open, for research",
     "allreduce_sgd": "average gradients exactly, on fast links",
     "diloco": "exchange only every few steps, on slow links",

@@ -209,16 +209,18 @@ def test_the_readmes_program_gives_the_bits_of_the_long_form(num_workers, is_sim
     jax.tree.map(np.testing.assert_array_equal, found["state"].params, expected["state"].params)
 
 
-@pytest.mark.parametrize("row", [0, 1])
+@pytest.mark.parametrize("row", [0, 1, 2])
 def test_the_first_program_ends_where_the_start_page_says(row):
-    """With gossip, and with isolated workers: the second is what a broken exchange would give."""
+    """In the plain loop, with gossip, and with isolated workers, which is what a broken exchange would give."""
     start = (ROOT / "docs" / "start.md").read_text()
-    rows = re.findall(r"^\| `(\w+\.\w+\(.*\))`.* \| ([\d.]+) \| ([\d.]+) \|$", start, re.MULTILINE)
-    optimizer, loss, distance = rows[row]
+    rows = re.findall(r"^\| `(\w+\.\w+\(.*\))`.* \| (\d+) \| ([\d.]+) \| ([\d.]+) \|$", start, re.MULTILINE)
+    optimizer, workers, loss, distance = rows[row]
     program = "".join(list(blocks(ROOT / "docs" / "start.md", "python"))[:2])
-    first = {}
-    exec(re.sub(r"tx = \S+", f"tx = {optimizer}", program, count=1), first)
-    assert first["loss"].mean() == pytest.approx(float(loss), rel=0.05)
+    program = program.replace("workers = 8", f"workers = {workers}")
+    exec(re.sub(r"tx = \S+", f"tx = {optimizer}", program, count=1), first := {})
+    model = first["cj"].final_model(*first["state"])
+    held_out = np.mean([first["loss_fn"](model, *first["make_batch"](1000 + i)) for i in range(20)])
+    assert held_out == pytest.approx(float(loss), rel=0.05)
     assert first["cj"].consensus_distance(first["state"][0]) == pytest.approx(float(distance), rel=0.05)
 
 

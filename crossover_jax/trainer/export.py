@@ -91,7 +91,8 @@ class _Request(NamedTuple):
     merge: bool
     dtype: str | None
     evaluate: str
-    needs_data: bool  # whether the user has asked for an evaluation, or has named the run's data or task
+    needs_data: bool  # whether the user has asked for an evaluation, or has named the run's task
+    has_data_dir: bool
     allow: Collection[str]
 
 
@@ -159,9 +160,11 @@ def export(
         _require_choice("dtype", dtype, EXPORT_DTYPES)
     if examples < 1:
         raise ValueError(f"`--examples` must be at least 1, got {examples}.")
-    needs_data = evaluate == "yes" or data_dir is not None or task is not None
+    needs_data = evaluate == "yes" or task is not None
     gather = _make_island_gatherer(roster, keys, plain_text)
-    request = _Request(None, gather, batch_norm, examples, merge, dtype, evaluate, needs_data, allow_config_change)
+    request = _Request(
+        None, gather, batch_norm, examples, merge, dtype, evaluate, needs_data, bool(data_dir), allow_config_change
+    )
     require_outside_checkpoints("OUT", target)
     check_vacant(target)
 
@@ -246,7 +249,7 @@ def _export(
         try:
             task = add_run_data(record, config, task)
         except stored_run.INPUT_ERRORS as error:
-            if request.needs_data:
+            if request.needs_data or (recalibrates and request.has_data_dir):
                 raise
             processes.say(f"WARNING: the model is exported without its data: {error}")
             evaluates = recalibrates = False
