@@ -56,7 +56,7 @@ def test_8b_has_one_message_in_flight_and_fits(line, micro_batches, tmp_path, mo
     launches, reported, gibibytes = compile_8b(algorithm, keys, micro_batches, tmp_path, monkeypatch)
     assert hides_its_only_message(launches, has_mean=LINES[line].rank != 0), launches
     assert (reported.share, reported.queued) == (pytest.approx(1, abs=0.01), 0)
-    assert reported.messages <= 4  # gossip, Adam's measurement, and the bases and projections of the low-rank mean
+    assert reported.messages <= 5  # gossip, the norm, Adam's statistics, and the two of the low-rank mean
     assert reported.byte_share > (0.99 if LINES[line].rank == 0 else 0.97)
     assert gibibytes < 64
 
@@ -88,6 +88,6 @@ def test_8b_from_scratch_sends_about_one_byte_per_parameter_in_little_more_memor
     gibibytes, eight_hosts = total_bytes(compiled.memory_analysis()) / GIB, links.read_rows()["crossover_overlap"]
     print(f"{gibibytes:.1f} GiB per GPU, {replay.compute_seconds:.3f} s of compute, bytes: {replay.sizes}")
     assert hides_its_only_message(launches, has_mean=True), launches
-    assert (reported.share, reported.messages, reported.queued) == (pytest.approx(1, abs=0.01), 4, 0)
+    assert (reported.share, reported.messages, reported.queued) == (pytest.approx(1, abs=0.01), 5, 0)
     assert sum(replay.sizes.values()) < 1.1 * int(eight_hosts["parameters"])
     assert gibibytes < 32.2  # pure gossip of one peer takes 29.6 GiB with JAX 0.10, and the reference 1.9
