@@ -130,24 +130,22 @@ def _choose_gossip(workers: int, rank: int | None, *, overlap: bool, from_scratc
     """Choose one peer with exact means beside it, or for a `rank` of 0 pure gossip."""
     if rank == 0:
         return _Gossip(overlap, default_peers(workers))
-    needs_none = rank is None and (workers < FEWEST_FOR_MEAN or not from_scratch)  # fine-tuning gained nothing from it
+    needs_none = rank is None and (workers < FEWEST_FOR_MEAN or not from_scratch)  # fine-tuning gains little from it
     return _Gossip(overlap, rank=0 if needs_none else rank, measures=True)
 
 
-def default_gossip(
-    num_workers: int, *, overlap: bool = True, rank: int | None = None, pretrained: bool = False
-) -> Advice:
+def default_gossip(num_workers: int, *, overlap: bool = True, rank: int | None = None) -> Advice:
     """Return the gossip to take if the link is unknown. The advice has no step time.
 
     It is that of `crossover_adamw`, of the trainer between processes, and the first that `recommend` considers. The
-    options are those of `crossover_adamw`; with `pretrained`, it is the trainer's for fine-tuning.
+    options are those of `crossover_adamw`.
 
     >>> default_gossip(16).take
     'with_low_rank_mean(crossover_sgd(opt, 16, peers=1, wire="int8", overlap=True))'
     >>> default_gossip(16, overlap=False, rank=0).take
     'mix_after(opt, multi_gossip(16, rounds=3, wire="int8"))'
     """
-    choice = _choose_gossip(num_workers, rank, overlap=overlap, from_scratch=not pretrained)
+    choice = _choose_gossip(num_workers, rank, overlap=overlap)
     return choice.as_advice(num_workers, math.nan, "The link is unknown.")
 
 

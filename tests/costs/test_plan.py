@@ -395,7 +395,7 @@ def test_the_guide_s_tables_are_the_advice_on_every_link(from_scratch, overlap, 
 
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("from_scratch", [False, True])
-def test_an_advice_is_six_fields_and_one_made_of_them_has_the_same_settings(from_scratch, overlap):
+def test_an_advice_is_six_fields_and_a_pickled_one_has_the_same_settings(from_scratch, overlap):
     def settings(advice):
         names = ("rounds", "stream", "every", "overlaps", "is_diloco", "peers", "ahead", "rank")
         return [getattr(advice, name) for name in names]
@@ -404,9 +404,6 @@ def test_an_advice_is_six_fields_and_one_made_of_them_has_the_same_settings(from
         advice = plan.recommend(
             1e6, 32, 1.0, plan.Link(rate, 0.0), overlap=overlap, from_scratch=from_scratch, micro_batches=1
         )
-        take, gossiping, members, wire, step, reason = advice
-        assert settings(advice) == list(vars(advice).values())[:-1]  # stored, and not read from `take`
-        by_hand = plan.Advice(take, gossiping, members, wire, step, reason)
-        for copy in (by_hand, advice._replace(reason=""), pickle.loads(pickle.dumps(advice))):
-            assert settings(copy) == settings(advice)
+        assert advice._fields == ("take", "gossiping", "members", "wire", "step", "reason")
+        assert settings(pickle.loads(pickle.dumps(advice))) == settings(advice)
     assert not hasattr(advice, "streams")

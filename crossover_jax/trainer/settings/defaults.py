@@ -17,7 +17,7 @@ from crossover_jax.trainer import models, processes, tasks
 from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.configs.config import basis, choose, given_values, is_given, is_open, setting, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import ADAMS, BY_TIME, DEFAULTS, KEYS
+from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS
 from crossover_jax.trainer.core.optimizer_use import finds_step_size
 from crossover_jax.trainer.data import DATASETS, DataMissing, search
 from crossover_jax.trainer.files.buckets import BucketError
@@ -150,13 +150,6 @@ def choose_checkpoint_interval(config: ConfigDict) -> None:
         choose(config, "checkpoint.every", BY_TIME)
 
 
-def takes_exact_means(config: ConfigDict) -> bool:
-    """Return whether the advised gossip has exact means. With SGD or non-IID data, three peers did as well."""
-    if config.mean_rank is not None:
-        return config.mean_rank > 0
-    return config.optimizer in (*ADAMS, "muon") and config.dataset.partition == "iid"
-
-
 def choose_peers(config: ConfigDict, recorded: StoredSettings) -> None:
     """Choose to how many peers the advised gossip sends. Pure gossip that grows takes more, unless somebody chose."""
     key = PEER_KEYS.get(config.algorithm)
@@ -169,7 +162,7 @@ def choose_peers(config: ConfigDict, recorded: StoredSettings) -> None:
         and not config.link
     )
     if is_open(config, key):
-        choose(config, key, 1 if takes_exact_means(config) else default_peers(config.num_workers))
+        choose(config, key, default_peers(config.num_workers) if config.mean_rank == 0 else 1)
     elif is_automatic and not config.mean_rank and config[key] == was < default_peers(config.num_workers):
         choose(config, key, default_peers(config.num_workers))
 

@@ -22,13 +22,12 @@ from crossover_jax.trainer.core.optimizers import OPTIMIZERS
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.planning.admission import has_room
 from crossover_jax.trainer.planning.footprint import is_simulated, workers_per_device
-from crossover_jax.trainer.settings.defaults import PEER_KEYS, takes_exact_means
+from crossover_jax.trainer.settings.defaults import PEER_KEYS
 from crossover_jax.trainer.settings.layout import planned_language_task
 from crossover_jax.trainer.settings.link import (
     advice_to_keys,
     allowed_rank,
     is_pretraining,
-    may_have_random_weights,
     with_keys,
 )
 from crossover_jax.trainer.settings.stored import StoredSettings, is_algorithm_open
@@ -76,11 +75,9 @@ def choose_mean_rank(config: ConfigDict, task: Task) -> ConfigDict:
     """Give a new run of the advised gossip its low-rank mean. The rank is stored, so that the rule may change."""
     is_unset = config.mean_rank is None and setting(config, "mean_rank").origin != "stored"
     has_one_peer = config.algorithm in PEER_KEYS and config[PEER_KEYS[config.algorithm]] == 1
-    # Pure gossip would have three peers here, so whoever asks for one, as `doctor` does, is better off with the mean.
-    if not (is_unset and has_one_peer and (takes_exact_means(config) or plan.default_peers(config.num_workers) > 1)):
+    if not (is_unset and has_one_peer):
         return config
-    is_fine_tuning = not (is_pretraining(config, task) or may_have_random_weights(config, task))
-    if plan.default_gossip(config.num_workers, pretrained=is_fine_tuning).rank == 0:
+    if config.link is not None and not is_pretraining(config, task):  # its advice has not counted the mean's time
         return config
     rank = plan.default_rank(list_parameter_shapes(task), config.num_workers)
     if rank:

@@ -29,7 +29,6 @@ from crossover_jax.trainer.core.program import build_program, count_steps, first
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.models.language import target
 from crossover_jax.trainer.settings.checks import check_settings, drop_unread
-from crossover_jax.trainer.settings.defaults import takes_exact_means
 from crossover_jax.trainer.settings.diloco import can_stream
 from crossover_jax.trainer.settings.muon import with_muon_defaults
 from crossover_jax.trainer.settings.optimizer import gossips_at_every_step, with_optimizer
@@ -199,7 +198,7 @@ def allowed_rank(config: ConfigDict) -> int | None:
     if is_given(config, "mean_rank") and config.mean_rank is not None:
         return config.mean_rank
     is_pure = is_given(config, "algorithm") or any(key.startswith("crossover.") for key in given_values(config))
-    return 0 if is_pure or not takes_exact_means(config) else None
+    return 0 if is_pure or config.mean_rank == 0 else None
 
 
 def _choose_algorithm(advice: plan.Advice, config: ConfigDict) -> str:

@@ -16,6 +16,7 @@ import pytest
 from flax import nnx
 from orbax.checkpoint._src.path import atomicity  # where it makes folders has no public name
 
+from crossover_jax.migrations.configs import migrate_whole_config
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.checkpoints import costs, errors, pieces, resume, saving
 from crossover_jax.trainer.checkpoints.averaging import StoredModels
@@ -24,7 +25,7 @@ from crossover_jax.trainer.files import buckets, lease, outputs, storage
 from tests.trainer.helpers import assert_same_bits
 
 N = 3
-DESCRIBED = {"given": {}, "data": ""}
+DESCRIBED = {"given": migrate_whole_config({}, is_island=True), "data": ""}
 ISLAND = {"config": DESCRIBED, "clock": {}, "best": None}
 
 

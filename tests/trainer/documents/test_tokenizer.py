@@ -33,7 +33,9 @@ def assert_same_ids(ours, theirs, folder):
     if theirs["tools"]:
         rows.append({"messages": cases.CALLS, "tools": cases.TOOLS})
         expected.append(theirs["tools"])
-    split = load_whole_file(write_data_file(folder / "a.jsonl", jsonl(rows)), using=ours, sequence=512)
+    split = load_whole_file(
+        write_data_file(folder / "a.jsonl", jsonl(rows)), using=ours, sequence=512, accept="template"
+    )
     assert sorted(ids for ids, _ in iterate_documents(split)) == sorted(expected)
 
 
@@ -133,7 +135,9 @@ def test_only_answers_are_trained_with_their_end_of_turn(name, expected, tiny, t
 
 def test_calls_of_tools_and_thoughts_are_trained_and_results_are_not(tiny, tmp_path):
     path = write_data_file(tmp_path / "a.jsonl", jsonl([{"messages": cases.CALLS, "tools": json.dumps(cases.TOOLS)}]))
-    (text,) = mark_trained_text(load_whole_file(path, using=tiny["qwen"], sequence=512), tiny["qwen"])
+    (text,) = mark_trained_text(
+        load_whole_file(path, using=tiny["qwen"], sequence=512, accept="template"), tiny["qwen"]
+    )
     assert [part.partition("»")[0] for part in text.split("«")[1:]] == [
         '<call>{"name": "add"}</call><|im_end|>',
         "two<|im_end|>",
@@ -143,7 +147,7 @@ def test_calls_of_tools_and_thoughts_are_trained_and_results_are_not(tiny, tmp_p
 
 def test_tools_that_the_template_drops_are_reported_and_teach_no_empty_answer(tiny, tmp_path, capsys):
     path = write_data_file(tmp_path / "a.jsonl", jsonl([{"messages": cases.CALLS}]))
-    (text,) = mark_trained_text(load_whole_file(path, using=tiny["smol"]), tiny["smol"])
+    (text,) = mark_trained_text(load_whole_file(path, using=tiny["smol"], accept="template"), tiny["smol"])
     assert [part.partition("»")[0] for part in text.split("«")[1:]] == ["two<|im_end|>", "yes<|im_end|>"]
     assert "1 of 1 rows with tools or their calls" in capsys.readouterr().out
 

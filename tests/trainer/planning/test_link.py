@@ -27,6 +27,7 @@ from crossover_jax.trainer.settings.muon import with_muon_defaults
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.task import Variables
+from crossover_jax.trainer.tasks.roles import with_roles
 from tests.trainer import line
 from tests.trainer.core.test_differences import SIZE, configured
 from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
@@ -71,18 +72,33 @@ def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_p
     assert traced(cj.advised(opt, advice)) == expected
     if "stream" in words or "every" in words:
         expected = traced(cj.advised(opt, advice, relative=True))
+    # The trainer's default gossip adds a reference that follows the model, which the printed code does not have.
+    whole = {"differences": False} if advice.measures else {}
     config = load_config(num_workers=4)
-    config.update_from_flattened_dict(link.advice_to_keys(advice, config))
+    config.update_from_flattened_dict(link.advice_to_keys(advice, config) | whole)
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
     config = parse_command("--config=lm", "--config.num_workers=4", *format_flags(advice).split())
+    config.update_from_flattened_dict(whole)
     assert traced(make_algorithm(resolve_for_hosts(config), opt, PARAMS)) == expected
 
 
 def test_the_one_calls_exchange_is_the_trainers():
     config = resolve_for_hosts(load_config(num_workers=4, algorithm="crossover_overlap"))
     optimizer = optax.sgd(0.1)
-    expected = cj.advised(optimizer, plan.default_gossip(4))
-    assert traced(make_algorithm(config, optimizer, PARAMS)) == traced(expected)
+    gradients = jax.tree.map(lambda x: np.random.default_rng(0).normal(size=(4, *x.shape)).astype(x.dtype), PARAMS)
+
+    def train(tx):
+        def step(state, grads):
+            updates, opt_state = tx.update(grads, state[1], state[0])
+            return optax.apply_updates(state[0], updates), opt_state
+
+        state, step_of_all = cj.copies((PARAMS, tx.init(PARAMS)), 4), cj.per_worker(step, 4)
+        for _ in range(3):
+            state = step_of_all(state, gradients)
+        return state[0]
+
+    trainers = cj.as_optax(make_algorithm(config, optimizer, PARAMS))
+    jax.tree.map(np.testing.assert_array_equal, train(trainers), train(cj.with_crossover(optimizer)))
 
 
 def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover():
@@ -114,7 +130,7 @@ def chosen_for(keys, recorded=None, task=FINE_TUNING):
     config.update_from_flattened_dict({"num_workers": 4, "link": "2mbit", "steps": 10_000} | keys)
     recorded = StoredSettings(recorded or {})
     config = resolve(config, choose_sizes=lambda config: config, recorded=recorded)
-    return as_json(link.choose_exchange(config, task, config.num_workers, recorded)[0])
+    return as_json(link.choose_exchange(config, with_roles(task, config), config.num_workers, recorded)[0])
 
 
 RATE = "schedule.learning_rate"
@@ -131,9 +147,10 @@ STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True,
         ({"link": "10kbit", "steps": 320}, {"algorithm": "outer", "outer.every": 16}),
         ({"algorithm": "sgp"}, {"algorithm": "sgp", "optimizer": "gossip_adamw"}),
         ({"adamw.b1": 0.5}, {"gossip_adamw.b1": 0.5, "gossip_adamw.b2": 0.999}),
-        ({"adamw.nesterov": True}, {"optimizer": "adamw", RATE: 8e-3}),
-        ({"optimizer": "adamw"}, {"optimizer": "adamw", RATE: 8e-3}),
-        ({"optimizer": "adamw", RATE: 1e-3}, {"optimizer": "adamw", RATE: 1e-3}),
+        ({"adamw.nesterov": True}, {"optimizer": "gossip_adamw", "gossip_adamw.nesterov": True, RATE: 4e-3}),
+        ({"optimizer": "adamw"}, {"optimizer": "gossip_adamw", RATE: 4e-3}),
+        ({"adamw.plain": True}, {"optimizer": "adamw", RATE: 8e-3}),
+        ({"adamw.plain": True, RATE: 1e-3}, {"optimizer": "adamw", RATE: 1e-3}),
         ({"link": "10gbit", "adamw.b1": 0.5}, {"algorithm": "allreduce", "optimizer": "adamw", "adamw.b1": 0.5}),
         ({"link": "100kbit"}, {"algorithm": "outer", "differences": True, "optimizer": "adamw", RATE: 4e-3}),
         ({"link": "20mbit", "crossover.during": True}, STUDIED | {"crossover.during": True}),  # a CPU hides nothing
@@ -243,7 +260,8 @@ def test_the_decoder_gets_the_gossip_and_the_optimizer_that_were_studied(keys, r
 
 
 def test_a_stored_run_of_the_decoder_keeps_its_three_rounds_and_plain_adamw():
-    stored = as_json(resolve(load_config("lm"), choose_sizes=lambda config: config)) | {"link": "900mbit"}
+    plain = load_config("lm", **{"adamw.plain": True})
+    stored = as_json(resolve(plain, choose_sizes=lambda config: config)) | {"link": "900mbit"}
     assert (stored["crossover.rounds"], stored["optimizer"]) == (3, "adamw")
     assert chosen_for_lm({"link": "900mbit"}, stored) == stored
 
