@@ -19,13 +19,14 @@ CORRECTED: dict[str, object] = {
     "adamw.b2": 0.95,  # as in `default.py`, because groups not chosen must keep their defaults
     "adamw.weight_decay": 5e-4,
 }
+PLAIN: dict[str, object] = {"adamw.plain": True}
 INT4: dict[str, object] = {"crossover.rounds": 6, "crossover.wire": "int4", "crossover.renew_every": 20}
 CROSSOVER: dict[str, object] = {"crossover.rounds": 1, "crossover.wire": None}
 ARMS: dict[str, dict[str, object]] = {
     "allreduce": {"algorithm": "allreduce", **CROSSOVER},  # 1.75
-    "three rounds in int8": {},  # 0.76
+    "three rounds in int8": PLAIN,  # 0.76
     "three rounds in int8 corrected": CORRECTED,
-    "crossover": CROSSOVER,  # 1
+    "crossover": {**CROSSOVER, **PLAIN},  # 1
     "crossover corrected": {**CROSSOVER, **CORRECTED},
     "six rounds in int4 corrected": {**INT4, **CORRECTED},  # 0.77, and 0.09 for the reference
 }

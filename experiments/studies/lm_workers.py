@@ -7,7 +7,7 @@ workers. The oracle gets the second moment of the average gradient by an all-red
 arm of the same name.
 """
 
-from experiments.studies.lm_frontier import CORRECTED, CROSSOVER, INT4, outer
+from experiments.studies.lm_frontier import CORRECTED, CROSSOVER, INT4, PLAIN, outer
 from experiments.studies.lm_frontier import get_study as frontier
 from experiments.studies.study import Arm, Study
 
@@ -15,7 +15,7 @@ WORKERS = 32
 ORACLE = {name.replace("gossip_adamw", "oracle_adamw"): value for name, value in CORRECTED.items()}
 ORACLE["optimizer"] = "oracle_adamw"
 ARMS: dict[str, dict[str, object]] = {
-    "three rounds in int8": {},
+    "three rounds in int8": PLAIN,
     "three rounds in int8 corrected": CORRECTED,
     "three rounds in int8 oracle": ORACLE,
     "six rounds in int4 corrected": {**INT4, **CORRECTED},
