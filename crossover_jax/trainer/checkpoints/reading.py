@@ -137,7 +137,7 @@ def require_leaves(record: Record, like: PyTree, parts: tuple[str, ...] = ("",))
         migrated = jax.eval_shape(lambda leaves: _migrate_leaves(record, leaves, like), _stored_shapes(record))
         saved = {name: array for name, array in _describe(migrated).items() if name.startswith(parts)}
     if wrong := [name for name in {**saved, **wanted} if saved.get(name) != wanted.get(name)]:
-        name = wrong[0]
+        name = min(wrong, key=lambda name: not name.startswith("params"))  # users know their weights best
         raise ValueError(
             f"the checkpoint of step {record.step} must have the leaves of this config's state, but {len(wrong)} "
             f"differ: {name} is {_array_type(saved.get(name))} there and {_array_type(wanted.get(name))} here. If "

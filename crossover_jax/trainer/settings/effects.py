@@ -118,12 +118,16 @@ def _refuse_unmet_requests(config: ConfigDict, task: Task, facts: Mapping[str, b
     """Refuse a run that would lack the exchange, optimizer, weight decay or partition that the user has asked for."""
     cycle = algorithm_definition(config).cycle
     if cycle and num_steps and config.num_workers > 1 and (every := cycle(algorithm_keys(config))[0]) > num_steps:
-        refuse_new_run(
-            config,
-            ["algorithm", "steps", "epochs", *(f"{config.algorithm}.{key}" for key in algorithm_keys(config))],
+        keys = [f"{config.algorithm}.{key}" for key in algorithm_keys(config)]
+        message = (
             f"{config.algorithm} exchanges every {every} steps, so never in this run of {num_steps}: pass a "
-            f"--local_steps of at most {num_steps}, or train for longer.",
+            f"--local_steps of at most {num_steps}, or train for longer."
         )
+        periods = [key for key in keys if key.endswith((".every", ".local_steps"))]
+        if is_given(config, "steps") and any(is_given(config, key) for key in periods):  # as for a run to be extended
+            processes.say(f"WARNING: {message}")
+        else:
+            refuse_new_run(config, ["algorithm", "steps", "epochs", *keys], message)
     # --link chooses Muon for any model, and the file of a dry run repeats that choice as the user's.
     is_by_flag = is_given(config, "optimizer") and setting(config, "optimizer").depth == 0
     if config.optimizer == "muon" and is_by_flag and task.roles is not None:

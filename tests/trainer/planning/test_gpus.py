@@ -120,8 +120,8 @@ def test_a_users_algorithm_is_compiled():
 def test_the_table_has_the_overlap_and_all_that_a_run_sends():
     config = load_config(task=linear_task, steps=10, batch_size=8, crossover={"during": True})
     findings = preflight.preflight(config, gpu_devices("h100:2x1"))
-    assert findings["sent"]["sent_bytes/exchange"] == 10 * 4 * (MIB + 34)  # with Adam's measurement
-    assert findings["step"]["overlap"]["dependent"] == 0
+    assert findings["sent"]["sent_bytes/exchange"] == 10 * 4 * (MIB + 34 + 2 * 1024)  # with Adam's statistics
+    assert findings["step"]["overlap"]["dependent"] == 1  # those statistics, which follow the gradient on GPUs
     table = preflight.as_table(findings)
     assert "100% of the bytes between workers" in table
     assert "collective-permute over worker, between hosts" in table
