@@ -126,7 +126,7 @@ def crossover(
     table = tables.stream(cut.num_segments, pool.num_rounds, stream, seed=seed) if table is None else table
     mix = gossip(pool, cut, table, axis, leaves=leaves, specs=specs, wire=wire, in_flight=in_flight)
     rounds = dataclasses.replace(cast(Rounds, mix.function), all_pairs=all_pairs, collective=collective)
-    return dataclasses.replace(mix, function=rounds)
+    return dataclasses.replace(mix, function=rounds, has_pauses=stream > 1)
 
 
 def _complete_pool(pool: Pool | None, num_workers: int, peers: int, cut: Cut | None, seed: int) -> Pool:

@@ -75,7 +75,10 @@ def shares_moment(config: ml_collections.ConfigDict) -> bool:
     """Return whether the optimizer may all-reduce Adam's statistics, and with them the norm for clipping."""
     if config.mean_rank == 0 or config.algorithm == "gossip":  # a graph says which workers can reach each other
         return False
-    return user_code.is_user_code(config.algorithm) or algorithm_definition(config).gossips(algorithm_keys(config))
+    if user_code.is_user_code(config.algorithm):
+        return True
+    keys = algorithm_keys(config)
+    return algorithm_definition(config).gossips(keys) and keys.get("stream", 1) == 1
 
 
 def make_overlapped_allreduce(

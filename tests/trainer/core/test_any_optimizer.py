@@ -113,7 +113,7 @@ def test_each_optimizer_of_optax_is_built_as_optax_builds_it():
         ({"optimizer": "loin"}, "got 'loin', did you mean 'lion'"),
         ({"optimizer": "lion", "optimizer_options": {"beta": 0.5}}, "'beta'.*its options are b1, b2, "),
         ({"optimizer": "lion", "optimizer_options": {"learning_rate": 1}}, "is --lr"),
-        ({"optimizer": "adamw", "optimizer_options": {"eps": 0.1}}, "must be empty for adamw, got eps"),
+        ({"optimizer": "adamw", "optimizer_options": {"eps": 0.1}}, "must be empty for gossip_adamw, got eps"),
         ({"optimizer": optax.lion(0.1)}, "must be a function of the learning rate"),
         ({"optimizer": "sm3", "schedule": {}}, r"--config\.schedule\.decay=constant"),
         ({"optimizer": "none"}, "must name one for crossover"),

@@ -171,13 +171,13 @@ def test_the_oracle_divides_by_the_second_moment_of_the_average_gradient(place):
 # ---- Muon ----
 
 
-def first_muon_step(params, grads):
+def first_muon_step(params, grads, roles):
     config = override_config(
         lm.get_config(), optimizer="muon", clip_norm=None, adamw__b2=0.95, adamw__weight_decay=5e-4
     )
     config.update_from_flattened_dict({"schedule.warmup": 0.0, "schedule.learning_rate": 0.5, "muon.weight_decay": 0.1})
     check_settings(config)
-    tx = make_optimizer(config, 10)
+    tx = make_optimizer(config, 10, roles=roles)
     return tx.update(grads, tx.init(params), params)[0]
 
 
@@ -200,7 +200,10 @@ def test_muon_orthogonalises_each_matrix_of_the_layers_and_adam_has_the_rest(hea
         lambda s: rng.normal(size=s).astype(np.float32), shapes, is_leaf=lambda s: type(s) is tuple
     )
     params, grads = draw(), draw()
-    update = first_muon_step(params, grads)
+    matrix = cj.Role("matrix", (1, 2), (3,)) if heads_first else cj.Role("matrix", (1,), (2, 3))
+    roles = {"embedding": cj.Role("table", (0,), (1,)), f"layers/{name}": matrix}
+    roles |= dict.fromkeys(["layers/norm", "norm"], cj.Role("elementwise"))
+    update = first_muon_step(params, grads, roles)
     rows, columns = (32, 24) if heads_first else (24, 32)
     for layer in range(2):
         g, x, u = (tree["layers"][name][layer].reshape(rows, columns) for tree in (grads, params, update))

@@ -27,7 +27,7 @@ from crossover_jax.workers import consensus
 INPUTS = np.random.default_rng(0).normal(size=(3328, 8))
 LABELS = (INPUTS[:, 0] * INPUTS[:, 1] > 0).astype(int)
 RUN = {"batch_size": 32, "epochs": 1.0, "eval_every": 0.25, "optimizer": "adamw"}  # 100 steps
-QUARTER = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True}
+QUARTER = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True, "adamw.plain": True}
 DILOCO = {"algorithm": "diloco", "epochs": 4.0, "eval_every": 1.0}  # 20 outer steps
 SMALL_BYTES = 4 * (9 * 512 + 513 * 2)
 

@@ -22,7 +22,7 @@ from tests.trainer import line
 from tests.trainer.helpers import assert_same_bits
 
 KEYS = {"task": line.__file__, "num_workers": 4, "steps": 6, "log_every": 1, "checkpoint.every": 2}
-KEYS["optimizer"] = "adamw"  # our own gossip would get `gossip_adamw`
+KEYS["optimizer"] = "gossip_adamw"  # which only our own gossip would choose by itself
 COMPARED = ("loss", "wire_bytes_per_step", "eval/mean/loss", "consensus_distance")
 
 

@@ -695,9 +695,9 @@ def test_who_has_waited_for_another_tries_only_if_that_one_has_not_failed(ended_
     def try_too(*_):
         raise data.DataMissing("own try")
 
-    def watched(path):
+    def watched(path, **options):
         waits.set()
-        return make_lock(path)
+        return make_lock(path, **options)
 
     monkeypatch.setattr(sources, "raw_files", try_too)
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
