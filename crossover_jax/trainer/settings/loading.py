@@ -27,6 +27,7 @@ from crossover_jax.trainer.configs.config import (
     basis,
     begin_layer,
     given_values,
+    is_open,
     put,
     set_basis,
     setting,
@@ -173,6 +174,8 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> ConfigDict:
     _apply_overrides(config, overrides)
     if is_run_config:
         _guess_origins(config)
+        if config.relative_steps and is_open(config, "step_factor"):  # the run had the default, not the recipe's
+            config.step_factor = 1.0
     return mark_stored_code(config) if is_stored else config
 
 
