@@ -27,6 +27,7 @@ from maxtext.utils import max_utils, maxtext_utils, model_creation_utils, train_
 from orbax.checkpoint import v1 as ocp
 
 import crossover_jax as cj
+from crossover_jax.migrations.calls import list_lost_leaves, match_stored_leaves
 
 AXIS = "diloco"
 TOTALS = ("learning/total_weights", "evaluation/total_weights", "evaluation/total_loss")  # other metrics are means
@@ -38,6 +39,7 @@ REFUSED = """enable_streaming_diloco shard_optimizer_over_data optimizer_memory_
     enable_emergency_checkpoint enable_multi_tier_checkpointing"""  # the last two assume that slices are equal
 initialize, get_optimizer, setup_train_loop = train.initialize, optimizers.get_optimizer, train_utils.setup_train_loop
 load_state, cudnn_attention = checkpointing.load_state_if_possible, AttentionOp.cudnn_jax_flash_attention
+clip_by_own_norm = maxtext_utils.apply_gradient_clipping
 
 
 class State(struct.PyTreeNode):
@@ -60,6 +62,11 @@ def check_config(config: Any) -> None:
     for name in REFUSED.split():
         if value := operator.attrgetter(name)(config):
             raise ValueError(f"`{name}` must be off with gossip, got {value!r}: remove that setting.")
+    if config.opt_type == "adam_pax":
+        raise ValueError(
+            "`opt_type=adam_pax` takes too short steps with gossip: set `opt_type=adamw`, with the learning rate of "
+            "data parallelism. To go on from a checkpoint, take a new `run_name` and `load_parameters_path`."
+        )
     if config.enable_single_replica_ckpt_restoring and config.colocated_python_checkpointing:
         raise ValueError("`enable_single_replica_ckpt_restoring` would restore one worker's state for all: remove it.")
     if config.attention == "cudnn_flash_te":
@@ -79,7 +86,13 @@ def initialize_workers(argv: list[str]) -> tuple[Any, Any]:
     """Turn DiLoCo on after MaxText's own checks, which would refuse the kernels that DiLoCo's `vmap` cannot run."""
     config, recorder = initialize(argv)
     check_config(config)
+    maxtext_utils.apply_gradient_clipping = clip_by_mean_norm if config.opt_type == "adamw" else clip_by_own_norm
     return config.replace(enable_diloco=True), recorder
+
+
+def clip_by_mean_norm(grads: nnx.State, state: None, threshold: float) -> nnx.State:
+    """Clip as data parallelism would. MaxText passes only the gradients of `nnx.Param`, so no statistics of fp8."""
+    return cj.clip_by_global_norm(threshold, axis=AXIS).update(grads, state)[0]
 
 
 def get_specs(tree: Any) -> Any:
@@ -95,13 +108,23 @@ def get_gossip_optimizer(config: Any, schedule: optax.Schedule, model: nnx.Modul
     return cj.crossover_adamw(schedule, *adam, config.adam_weight_decay, optimizers.get_adamw_mask(config), **options)
 
 
+def set_reference(state: nnx.State, params: dict) -> None:
+    """Make these weights the reference of the weight deltas, which must be equal on all workers."""
+    reference = state.optimizer.opt_state.algorithm.reference
+    narrowed = jax.tree.map(lambda x, old: x.astype(old.dtype), params, nnx.to_pure_dict(reference))
+    nnx.replace_by_pure_dict(reference, narrowed)
+
+
 def copy_state(state: Any, config: Any, mesh: jax.sharding.Mesh, state_mesh_shardings: Any, restored: Any) -> Any:
     """Copy a new state for all workers. Unlike MaxText's replicas, they get different keys for dropout."""
     if restored:
+        if any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(state.inner_state.optimizer)):
+            average = cj.copies(state.params, mesh, specs=get_specs(state.params), axis=AXIS)
+            set_reference(state.inner_state, average)  # the only part that a checkpoint may lack
         return state
     params = nnx.filter_state(state.model, nnx.Param)
     if config.load_parameters_path:  # the optimizer was initialized before MaxText loaded the weights
-        nnx.replace_by_pure_dict(state.optimizer.opt_state.algorithm.reference, nnx.to_pure_dict(params))
+        set_reference(state, nnx.to_pure_dict(params))
     workers = cj.copies(state, mesh, specs=get_specs(state_mesh_shardings), axis=AXIS)
     return diloco.DiLoCoTrainState(workers, params, (), state.optimizer.step.get_value())
 
@@ -185,31 +208,50 @@ def to_checkpoint(state: State | nnx.State, config: Any) -> dict:
     return to_checkpoint_dict(average) | as_diloco
 
 
-def check_checkpoint(folder: Any, target: dict) -> None:
-    """Raise `ValueError` unless the checkpoint holds the workers of this run. MaxText would restore only what fits."""
+def name_leaves(tree: Any) -> dict[str, Any]:
+    return {jax.tree_util.keystr(at, simple=True, separator="/"): leaf for at, leaf in jax.tree.leaves_with_path(tree)}
 
-    def find_shapes(tree: dict) -> dict[str, tuple]:
-        leaves = jax.tree.leaves_with_path(tree.get("inner_state"))
-        return {jax.tree_util.keystr(path, simple=True, separator="/"): leaf.shape for path, leaf in leaves}
 
-    stored, wanted = find_shapes(ocp.metadata(folder, checkpointable_name="items").metadata), find_shapes(target)
+def fill(tree: Any, find: Callable[[str], Any]) -> Any:
+    """Replace each leaf by what `find` returns for its name."""
+    return jax.tree.structure(tree).unflatten(map(find, name_leaves(tree)))
+
+
+def match_checkpoint(folder: Any, stored: dict, wanted: dict) -> dict[str, str | None]:
+    """Return each leaf's stored name. Raise `ValueError` for another run's workers, as MaxText restores what fits."""
     advice = f"take a new `run_name` and `load_parameters_path={folder}/items`, which keeps only the weights"
     if not stored:
         raise ValueError(f"this run's checkpoint was written without gossip: {advice}.")
-    if stored["step"] != wanted["step"]:
-        (before,), (now,) = stored["step"], wanted["step"]
+    if stored["step"].shape != wanted["step"].shape:
+        (before,), (now,) = stored["step"].shape, wanted["step"].shape
         raise ValueError(f"this run's checkpoint has {before} workers, got {now}: resume with {before}, or {advice}.")
-    unused = {name for name in stored.keys() - wanted.keys() if name.startswith("opt_state/")}
-    if different := unused | (wanted.keys() - stored.keys()):
+    sources = match_stored_leaves(stored, wanted)
+    unused = {name for name in list_lost_leaves(stored, sources) if name.startswith("opt_state/")}
+    if different := unused | (wanted.keys() - sources.keys()):
         raise ValueError(
             f"this run's checkpoint has another optimizer or model, as {min(different)!r} shows: resume with the first "
-            f"settings, including `load_parameters_path` and `opt_type`. If MaxText's DiLoCo wrote it, {advice}."
+            f"settings, including `opt_type`. If MaxText's DiLoCo wrote it, {advice}."
         )
+    return sources
+
+
+def load_workers(load: Callable, stored: dict, sources: dict, step: int, targets: dict) -> dict:
+    """Restore the workers by the names that the checkpoint has for their leaves. What it lacks stays a shape."""
+    wanted = name_leaves(target := targets["items"]["inner_state"])
+    shapes = {source: wanted[name] for name, source in sources.items()}
+    as_stored = target | {"opt_state": fill(stored["opt_state"], lambda name: shapes[f"opt_state/{name}"])}
+    restored = load(step, targets | {"items": targets["items"] | {"inner_state": as_stored}})
+    values = name_leaves(restored["items"]["inner_state"])
+    restored["items"]["inner_state"] = fill(target, lambda name: values.get(sources[name], wanted[name]))
+    return restored
 
 
 def load_checked_state(manager: Any, *args: Any, **options: Any) -> tuple:
     if manager is not None and manager.latest is not None:
-        check_checkpoint(manager.latest.path, to_checkpoint(args[4], options["maxtext_config"]))
+        stored = ocp.metadata(manager.latest.path, checkpointable_name="items").metadata.get("inner_state")
+        wanted = to_checkpoint(args[4], options["maxtext_config"])["inner_state"]
+        sources = match_checkpoint(manager.latest.path, name_leaves(stored), name_leaves(wanted))
+        manager.load_checkpointables = functools.partial(load_workers, manager.load_checkpointables, stored, sources)
     return load_state(manager, *args, **options)
 
 

@@ -3,6 +3,7 @@
 import json
 import os
 import pathlib
+import pickle
 import shutil
 import subprocess
 import time
@@ -10,28 +11,48 @@ import time
 import numpy as np
 import pytest
 
+from crossover_jax.costs.exact_means import NORM_PROJECTIONS, measurement_bytes, renewal_bytes
 from crossover_jax.trainer.launch.job import free_port
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from tests.needs import find_trainer_python, in_pid_namespace
+from tests.released.sources import unpacked
 
 pytestmark = pytest.mark.tools
 
 ROOT = pathlib.Path(__file__).parents[2]
 SCRIPT = ROOT / "examples" / "trainers" / "maxtext_text.py"
 SHORT = ["steps=200", "checkpoint_period=80", "dropout_rate=0.05"]
-CHECKSUMS = """
-import sys, zlib, jax, numpy as np, orbax.checkpoint as ocp
+FROZEN = ["steps=2", "learning_rate=0", "gradient_clipping_threshold=0.125"]
+ARRAYS = """
+import pickle, sys, jax, numpy as np, orbax.checkpoint as ocp
 
 reader = ocp.PyTreeCheckpointer()
 shapes = reader.metadata(sys.argv[1]).item_metadata.tree
 as_numpy = jax.tree.map(lambda _: ocp.RestoreArgs(restore_type=np.ndarray), shapes)
-for path, leaf in jax.tree.leaves_with_path(reader.restore(sys.argv[1], restore_args=as_numpy)):
-    print(jax.tree_util.keystr(path, simple=True, separator="/"), zlib.crc32(leaf.tobytes()))
+leaves = jax.tree.leaves_with_path(reader.restore(sys.argv[1], restore_args=as_numpy))
+print(pickle.dumps({jax.tree_util.keystr(path, simple=True, separator="/"): x for path, x in leaves}).hex())
+"""
+# Resumes, and saves the state that it has restored as the checkpoint 0 of FOLDER/restored.
+RESUMED = """
+import sys
+import maxtext_text, maxtext_crossover, orbax.checkpoint as ocp
+
+compile_step = maxtext_text.train.aot_compile_step
+
+def save_and_compile(step, args, *options, prefix):
+    if prefix == "train":
+        state = maxtext_crossover.to_checkpoint(args[0], None)
+        ocp.PyTreeCheckpointer().save(f"{sys.argv[1]}/restored/text/checkpoints/0/items", state)
+    return compile_step(step, args, *options, prefix=prefix)
+
+maxtext_text.train.aot_compile_step = save_and_compile
+maxtext_text.main()
 """
 # Runs MaxText up to where it compiles the step, and shows that step to `look`.
 STEP = """
 import inspect, json, os, re, textwrap
 import maxtext_text, jax
+from flax import nnx
 from maxtext.layers import attention_op
 
 from crossover_jax._jaxpr.cudnn import assuming_cudnn
@@ -42,7 +63,10 @@ from crossover_jax.costs.compiled import traffic
 def compiled(step, args):
     found = traffic(step.lower(*args).compile().as_text(), jax.tree.leaves(args)[0].sharding.mesh, "diloco")
     program = [x for x in equations(step.trace(*args).jaxpr) if "diloco" in named_axes(x)]
+    weights = jax.tree.leaves(nnx.filter_state(args[0].inner_state.model, nnx.Param))
     return {
+        "shapes": [x.shape[1:] for x in weights],
+        "shards": [x.sharding.shard_shape(x.shape)[1:] for x in weights],
         "sent": {x.operation: x.bytes_per_worker for x in found if x.bytes_per_worker},
         "primitives": sorted({x.primitive.name for x in program} - {"axis_index"}),
         "parameters": sum(x.size for x in jax.tree.leaves(args[0].params)),
@@ -125,27 +149,47 @@ REFUSED_SETTINGS = {
         "enable_single_replica_ckpt_restoring=true colocated_python_checkpointing=true enable_single_controller=true",
         "would restore one worker's state for all",
     ),
+    "plain_adam": ("opt_type=adam_pax", "set `opt_type=adamw`"),
     "transformer_engine": ("attention=cudnn_flash_te", "take `cudnn_flash_jax`"),
     "flash_on_gpus": ("attention=flash", "needs the package jax-triton on GPUs"),
     "default_on_gpus": ("attention=autoselected max_target_length=128", "needs the package jax-triton on GPUs"),
 }
+OTHER_OPTIMIZERS = {
+    "sgd": "opt_type=sgd",
+    "optax_muon": "opt_type=muon muon_type=optax_muon decoder_block=llama2",
+    "maxtext_muon": "opt_type=muon muon_type=maxtext_muon decoder_block=llama2",
+}
 REFUSED_CHECKPOINTS = {  # the fixture that wrote it, the settings of the restart, and the message
     "ordinary_run": ("ordinary", "", "written without gossip: take a new `run_name` and `load_parameters_path="),
     "more_workers": ("whole", "--workers=4", "has 2 workers, got 4: resume with 2"),
-    "no_initial_weights": ("finetuned", "", "including `load_parameters_path`"),
     "other_optimizer": ("whole", "opt_type=sgd", "has another optimizer or model"),
 }
 
 
-def command(*arguments, devices=4):
+def command(*arguments, devices=4, root=ROOT):
     """Return the arguments of `Popen` for MaxText's Python."""
     environment = os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(devices), "NO_GCE_CHECK": "true"}
-    environment["PYTHONPATH"] = os.pathsep.join([str(ROOT), str(SCRIPT.parent)])
+    environment["PYTHONPATH"] = os.pathsep.join([str(root), str(root / SCRIPT.parent.relative_to(ROOT))])
     return {"args": in_pid_namespace([find_trainer_python("maxtext"), *map(str, arguments)]), "env": environment}
 
 
-def run(*arguments, devices=4):
-    return subprocess.run(**command(*arguments, devices=devices), check=True, stdout=subprocess.PIPE, text=True).stdout
+def run(*arguments, **options):
+    return subprocess.run(**command(*arguments, **options), check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def read_checkpoint(folder, step):
+    return pickle.loads(bytes.fromhex(run("-c", ARRAYS, folder / f"text/checkpoints/{step}/items")))
+
+
+def select(arrays, part):
+    """Return the arrays whose names contain `part`, by what follows it."""
+    found = {name.partition(part)[2].removeprefix("params/"): x for name, x in arrays.items() if part in name}
+    assert found
+    return found
+
+
+def as_bytes(arrays):
+    return {name: x.tobytes() for name, x in arrays.items()}
 
 
 def train_in_two_processes(folder, kill_at=None):
@@ -162,9 +206,12 @@ def train_in_two_processes(folder, kill_at=None):
         assert not group.first_failures
 
 
+def read_metrics(folder):
+    return map(json.loads, (folder / "process-0" / "metrics.jsonl").read_text().splitlines())
+
+
 def held_out_loss(folder):
-    rows = map(json.loads, (folder / "process-0" / "metrics.jsonl").read_text().splitlines())
-    return [row["eval/avg_loss"] for row in rows if "eval/total_loss" in row][-1]
+    return [row["eval/avg_loss"] for row in read_metrics(folder) if "eval/total_loss" in row][-1]
 
 
 def load(folder):
@@ -190,22 +237,23 @@ def whole(tmp_path_factory):
 def ordinary(whole, tmp_path_factory):
     """The folder of a run of MaxText alone, which loaded the weights of `whole` and kept them."""
     folder = tmp_path_factory.mktemp("ordinary")
-    run(SCRIPT, folder, "--exchange=allreduce", load(whole), "steps=2", "learning_rate=0", "eval_start_step=0")
+    run(SCRIPT, folder, "--exchange=allreduce", load(whole), *FROZEN, "eval_start_step=0")
     return folder
 
 
 @pytest.fixture(scope="module")
 def finetuned(whole, tmp_path_factory):
     """The folder of a run with gossip, which loaded the weights of `whole` and kept them."""
-    run(SCRIPT, folder := tmp_path_factory.mktemp("finetuned"), load(whole), "steps=2", "learning_rate=0")
+    run(SCRIPT, folder := tmp_path_factory.mktemp("finetuned"), load(whole), *FROZEN)
     return folder
 
 
 @pytest.fixture(scope="module")
 def refusals(whole, ordinary, finetuned, tmp_path_factory):
     folders, root = {"whole": whole, "ordinary": ordinary, "finetuned": finetuned}, tmp_path_factory.mktemp("refused")
-    starts = {name: settings for name, (settings, _) in REFUSED_SETTINGS.items()}
-    for name, (fixture, settings, _) in (REFUSED_CHECKPOINTS | {"same": ("finetuned", load(whole), "")}).items():
+    starts = {name: settings for name, (settings, _) in REFUSED_SETTINGS.items()} | OTHER_OPTIMIZERS
+    resumed = {"same": ("finetuned", load(whole), ""), "no_initial_weights": ("finetuned", "", "")}
+    for name, (fixture, settings, _) in (REFUSED_CHECKPOINTS | resumed).items():
         shutil.copytree(folders[fixture], root / name)
         starts[name] = settings
     return find(REFUSALS, json.dumps({name: [str(root / name), *x.split()] for name, x in starts.items()}), devices=4)
@@ -222,8 +270,8 @@ def test_a_killed_run_resumes_bitwise(whole, tmp_path):
     train_in_two_processes(tmp_path, kill_at=80)
     assert not (tmp_path / "text/checkpoints/199").exists()
     train_in_two_processes(tmp_path)
-    expected, resumed = (run("-c", CHECKSUMS, x / "text/checkpoints/199/items") for x in (whole, tmp_path))
-    assert "inner_state/opt_state" in expected
+    expected, resumed = (as_bytes(read_checkpoint(x, 199)) for x in (whole, tmp_path))
+    assert select(expected, "inner_state/opt_state")
     assert resumed == expected
     assert held_out_loss(tmp_path) == held_out_loss(whole)
 
@@ -233,9 +281,37 @@ def test_maxtext_alone_loads_the_model_that_was_evaluated(whole, ordinary):
 
 
 def test_workers_that_begin_with_loaded_weights_send_their_changes_from_those(finetuned):
-    checksums = dict(line.split() for line in run("-c", CHECKSUMS, finetuned / "text/checkpoints/1/items").splitlines())
-    weights = [value for name, value in checksums.items() if name.startswith("inner_state/params/")]
-    assert [value for name, value in checksums.items() if "/reference/" in name] == weights != []
+    arrays = read_checkpoint(finetuned, 1)
+    weights = {name: x.astype("bfloat16") for name, x in select(arrays, "inner_state/params/").items()}
+    assert as_bytes(select(arrays, "/reference/")) == as_bytes(weights)
+
+
+def test_the_workers_mean_gradient_is_clipped_as_with_data_parallelism(ordinary, finetuned):
+    alone, workers = (select(read_checkpoint(folder, 1), "/mu/").values() for folder in (ordinary, finetuned))
+    expected, found = np.concatenate([x.ravel() for x in alone]), np.concatenate([x.mean(0).ravel() for x in workers])
+    print(error := np.linalg.norm(found - expected) / np.linalg.norm(expected))
+    assert error < 0.06  # twice that of the estimated norm
+
+
+@pytest.mark.parametrize("has_initial_weights", [False, True])
+def test_a_run_of_an_earlier_release_goes_on(has_initial_weights, whole, tmp_path, tmp_path_factory):
+    root, old, new = unpacked("0.12", tmp_path_factory, ["crossover_jax", "examples"]), tmp_path / "a", tmp_path / "b"
+    settings = ["steps=60", "checkpoint_period=40", *[load(whole)] * has_initial_weights]
+    run(root / SCRIPT.relative_to(ROOT), old, *settings, root=root)
+    shutil.copytree(old, new, ignore=shutil.ignore_patterns("59", "metrics.jsonl"))
+    run("-c", RESUMED, new, *settings)
+
+    stored, restored = read_checkpoint(old, 40), read_checkpoint(new / "restored", 0)
+    assert any("/reference/" in name for name in stored) == has_initial_weights
+    for part in ("inner_state/params/", "inner_state/step", "/0/", "/2/count"):  # the last two are AdamW's
+        assert as_bytes(select(restored, part)) == as_bytes(select(stored, part))
+    expected = select(stored, "/reference/") if has_initial_weights else select(stored, "inner_state/params/")
+    for name, reference in select(restored, "/reference/").items():
+        assert (reference == expected[name].mean(0).astype("bfloat16")).all()
+
+    before, after = ({row["step"]: row["learning/loss"] for row in read_metrics(x)} for x in (old, new))
+    assert after[41] == pytest.approx(before[41], rel=1e-6)
+    assert after == pytest.approx({step: before[step] for step in range(41, 60)}, rel=0.01)
 
 
 def test_the_loss_is_near_that_of_data_parallelism_and_far_from_that_without_an_exchange(whole, tmp_path):
@@ -252,7 +328,9 @@ def test_only_messages_and_metrics_cross_workers_and_no_copy_is_unused(tmp_path)
     print(found)
     assert found["sent"].keys() == {"collective-permute", "all-reduce"}
     assert 1 < found["sent"]["collective-permute"] / found["parameters"] < 1.1  # int8, and its scales
-    assert found["sent"]["all-reduce"] - 1.5 * 4 * 34 * 12 < 200  # the metrics, beside Adam's 34 floats for 12 leaves
+    shapes, shards = ([tuple(shape) for shape in found[name]] for name in ("shapes", "shards"))
+    means = measurement_bytes(shapes) + 4 * (NORM_PROJECTIONS + 2) + 2 * renewal_bytes(shards)  # of two devices
+    assert 0 < found["sent"]["all-reduce"] - 1.5 * means < 200  # the metrics
     assert found["primitives"] == ["ppermute", "psum"]  # workers do not agree on the step by a `pmax`
     assert found["outside_workers"] == 1  # the step
 
@@ -295,8 +373,13 @@ def test_a_start_that_gossip_cannot_serve_is_refused(name, refusals):
     assert (REFUSED_SETTINGS | REFUSED_CHECKPOINTS)[name][-1] in refusals[name]
 
 
-def test_a_run_from_loaded_weights_resumes_with_its_first_settings(refusals):
-    assert refusals["same"] == ""
+def test_a_run_from_loaded_weights_resumes_with_or_without_their_path(refusals):
+    assert refusals["same"] == refusals["no_initial_weights"] == ""
+
+
+@pytest.mark.parametrize("name", OTHER_OPTIMIZERS)
+def test_sgd_and_muon_start(name, refusals):
+    assert refusals[name] == ""
 
 
 def test_the_adapter_sets_the_environment_of_nccl(refusals):
