@@ -68,7 +68,8 @@ def _choose_sgd(config: ConfigDict) -> None:
     name = config.model.name
     is_small_resnet = getattr(models.MODELS.get(name), "func", None) is small_resnet  # `SGD_RATE` suits only these
     is_tuned = any(key.startswith(ADAMS) for key in given_values(config))
-    is_free = setting(config, "optimizer").origin == "chosen" and is_open(config, "schedule.learning_rate")
+    is_chosen = setting(config, "optimizer").origin == "chosen" and "optimizer" not in given_values(config)
+    is_free = is_chosen and is_open(config, "schedule.learning_rate")
     if is_small_resnet and is_free and not is_tuned:
         choose(config, "optimizer", "sgd")
         choose(config, "schedule.learning_rate", SGD_RATE)

@@ -32,6 +32,14 @@ from experiments.islands import virtual
 from tests.trainer import slopes
 from tests.trainer.helpers import Service, override_config, read_scalars, sigterm_at
 
+# What the trainer makes of the preset's AdamW under gossip.
+CORRECTED = {
+    "optimizer": "gossip_adamw",
+    "gossip_adamw.weight_decay": 0.1,
+    "adamw.b2": 0.95,
+    "adamw.weight_decay": 5e-4,
+}
+
 
 @pytest.fixture
 def config(tmp_path):
@@ -220,7 +228,7 @@ def test_an_island_evaluates_logs_and_resumes_as_a_mesh_does(config, tmp_path, b
     found = rows(bucket)
     assert [row["clock"] for row in found if "bits_per_byte" in row] == [40, 80, 96]
     assert [row["train/loss"] for row in service.rows] == [row["train/loss"] for row in found]
-    assert json.loads((bucket / "config.json").read_text()) == as_json(config)
+    assert json.loads((bucket / "config.json").read_text()) == as_json(config) | CORRECTED
     assert "begins from" in (bucket / "logs/process-0.log").read_text()
 
 
@@ -340,7 +348,7 @@ def test_the_mean_of_all_islands_is_exported_as_a_runs(config, tmp_path):
     readme = (tmp_path / "model" / "README.md").read_text()
     assert "all islands" in readme
     assert readme.startswith("# decoder on text, trained by crossover\n")
-    assert json.loads((tmp_path / "model" / "config.json").read_text()) == as_json(config)
+    assert json.loads((tmp_path / "model" / "config.json").read_text()) == as_json(config) | CORRECTED
 
 
 def test_another_algorithm_than_crossover_is_refused(config):

@@ -25,7 +25,7 @@ from tests.trainer.planning.test_fitting import resolved
         ({"model": "resnet50"}, ("group", "gossip_adamw", 1e-3)),
         ({"schedule.learning_rate": 0.002}, ("group", "gossip_adamw", 0.002)),
         ({"adamw.b1": 0.8}, ("group", "gossip_adamw", 1e-3)),
-        ({"optimizer": "adamw"}, ("group", "adamw", 1e-3)),
+        ({"optimizer": "adamw"}, ("group", "gossip_adamw", 1e-3)),
         ({"model.options.norm": "batch"}, ("batch", "gossip_adamw", 1e-3)),
         ({"model.options.bn_groups": 2}, (None, "gossip_adamw", 1e-3)),
         ({"model": "mlp"}, (None, "gossip_adamw", 1e-3)),
@@ -46,7 +46,7 @@ def test_a_pretrained_resnet_keeps_its_statistics_through_a_resume_and_an_export
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
     base = resnets.write_one_block(tmp_path / "base")
     config = trainer.load_config(model=base, data=photos.write(tmp_path / "photos", {"cat": 9, "dog": 9}), steps=3)
-    options = {"devices": jax.devices()[:1], "patience": 1.0}
+    options = {"devices": jax.devices()[:1], "patience": 1.0, "wait": 0}
     with pytest.raises(trainer.Preempted):
         alone(config, tmp_path / "a", on_step=sigterm_at(2), **options)
     _, rows = alone(trainer.load_config(tmp_path / "a/config.json"), tmp_path / "a", **options)
