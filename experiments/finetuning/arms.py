@@ -8,6 +8,7 @@ import optax
 
 import crossover_jax as cj
 from crossover_jax.algorithms.adam import Scalar, scale_by_gossip_adam
+from crossover_jax.algorithms.sharing import sharing_over
 
 PyTree = Any
 WORKERS = 4
@@ -32,6 +33,7 @@ def adamw(rate: Scalar, b1: float = 0.9) -> optax.GradientTransformation:
 def gossip_adam_by_parts(rate: Scalar, axes: int) -> optax.GradientTransformation:
     """`gossip_adamw` with a ratio of signal to noise for each index of a leaf's first `axes`, but never of its last."""
     inner = scale_by_gossip_adam(WORKERS)
+    alone = sharing_over(inner, ()).update  # as beside streamed gossip
 
     def mapped(function: Callable, leaf: jax.Array) -> Callable:
         for _ in range(min(axes, leaf.ndim - 1)):
@@ -43,7 +45,7 @@ def gossip_adam_by_parts(rate: Scalar, axes: int) -> optax.GradientTransformatio
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
         leaves, tree = jax.tree.flatten(updates)
-        results = [mapped(inner.update, leaf)(leaf, own) for leaf, own in zip(leaves, state, strict=True)]
+        results = [mapped(alone, leaf)(leaf, own) for leaf, own in zip(leaves, state, strict=True)]
         return tree.unflatten(step for step, _ in results), [own for _, own in results]
 
     return optax.chain(optax.GradientTransformation(init, update), optax.scale_by_learning_rate(rate))

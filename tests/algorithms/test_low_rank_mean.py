@@ -143,7 +143,9 @@ def test_the_default_sends_what_plan_counts_and_at_most_three_models(shapes, num
     assert count(cj.crossover_adamw(1e-3)) == pytest.approx(
         gossip + means + 2 * (num_workers - 1) / num_workers * riders
     )
-    assert means <= 2 * 65 / 64 * sum(map(math.prod, shapes))
+    # The rank leaves room for Adam's projections. The sums of its moments are sent in any case.
+    sums = 2 * (num_workers - 1) / num_workers * 4 * sum(map(sum, shapes))
+    assert means - sums <= 2 * 65 / 64 * sum(map(math.prod, shapes))
 
 
 def test_push_sum_and_a_negative_rank_are_refused():

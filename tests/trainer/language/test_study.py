@@ -46,7 +46,7 @@ def test_a_ratio_per_part_is_that_of_a_leaf_for_each_part(axes, parts):
         return np.ravel(update)
 
     per_leaf = cj.gossip_adamw(0.1, 4, weight_decay=0)
-    expected = last_update(per_leaf, [list(g.reshape(parts, -1)) for g in grads])
+    expected = last_update(per_leaf, [list(g.reshape(parts, *g.shape[axes:])) for g in grads])
     np.testing.assert_allclose(last_update(arms.gossip_adam_by_parts(0.1, axes), grads), expected, atol=1e-6)
 
 
