@@ -25,7 +25,8 @@ def of_trainer(name, decay="cosine"):
     config = default.get_config()
     config.update(optimizer=name, num_workers=WORKERS, clip_norm=1.0)
     config.schedule.decay = decay
-    roles = {key: cj.Role("matrix", (0,), (1,)) if x.ndim == 2 else cj.Role("elementwise") for key, x in PARAMS.items()}
+    roles = {"layers/kernel": cj.Role("matrix", (1,), (2,)), "head": cj.Role("head", (0,), (1,))}
+    roles["bias"] = cj.Role("elementwise")
     return optimizers.make_optimizer(config, 100, roles=roles)
 
 
