@@ -257,7 +257,7 @@ def test_train_state_and_nnx_optimizer_go_on_from_adamw():
     for fresh, earlier in (state, stored), (optimizer, stored_optimizer):
         loaded = cj.load_adamw_state(fresh, earlier)
         call, (adam, _, schedule) = loaded.opt_state[1], earlier.opt_state[1]
-        own_adam, _, own_schedule = call.algorithm.optimizer
+        own_adam, _, own_schedule = call.algorithm.optimizer.optimizer
         found, expected = (loaded.step, call.count, *own_adam[:3], own_schedule), (1, 1, *adam, schedule)
         for a, b in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
             np.testing.assert_array_equal(a, b)
@@ -284,7 +284,7 @@ def test_an_injected_rate_is_set_for_all_workers_beside_a_rank():
     np.testing.assert_array_equal(params["w"][0], PARAMS["w"])
 
 
-def test_float32_messages_fit_a_table_of_very_unequal_columns_as_the_plain_loop_does():
+def test_both_wires_fit_a_table_of_very_unequal_columns_as_the_plain_loop_does():
     target = (RNG.standard_normal((64, 4)) + np.array([[300, 300, 1, 1]])).astype(np.float32)
     start, rows = target + np.float32(1), RNG.integers(64, size=(400, 256))
 
@@ -299,4 +299,4 @@ def test_float32_messages_fit_a_table_of_very_unequal_columns_as_the_plain_loop_
         return np.mean((table.mean(0) - target) ** 2)
 
     exact, rounded = (fit(cj.crossover_adamw(0.03, weight_decay=0, wire=wire), 8) for wire in ("float32", "int8"))
-    assert max(exact, fit(optax.adamw(0.03, weight_decay=0), 1)) < 1e-7 < 1e-5 < rounded
+    assert max(exact, rounded, fit(optax.adamw(0.03, weight_decay=0), 1)) < 1e-7

@@ -39,7 +39,7 @@ def with_muon_defaults(
             choose(config, key, stored[key], "stored")
         if not is_island and _has_other_algorithm(config):
             _adapt_to_algorithm(config, task)
-    elif keys:
+    elif keys and task.roles is not None:
         # Islands have different amounts of data, so they agree on the run's length only if `config.steps` is set.
         has_length = config.steps is not None or not (is_island or task.train_data is None)
         num_steps = count_steps(config, task.train_data) if has_length else None

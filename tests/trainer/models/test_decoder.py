@@ -259,7 +259,10 @@ def test_adamw_decays_matrices_but_not_the_scales_of_scanned_norms():
     config.adamw.weight_decay = 0.5
     _, params, _ = tiny()
     params = jax.tree.map(lambda p: p + 1, params)
-    roles = {name: cj.Role("elementwise" if name.endswith("norm") else "matrix") for name in named(params)}
+    roles = {
+        name: cj.Role("elementwise") if name.endswith("norm") else cj.Role("matrix", (-2,), (-1,))
+        for name in named(params)
+    }
     optimizer = make_optimizer(config, 10, roles=roles)
     zero = jax.tree.map(np.zeros_like, params)
     updates, _ = jax.jit(lambda p: optimizer.update(zero, optimizer.init(p), p))(params)

@@ -46,7 +46,7 @@ def diloco_config(**keys):
 
 
 def train_island(config, folder, num_devices=1):
-    keys = {"name": "a", "roster": folder / "roster", "found": True, "plain_text": True, "patience": 1.0}
+    keys = {"name": "a", "roster": folder / "roster", "found": True, "plain_text": True, "patience": 1.0, "wait": 0}
     return trainer.train_island(config, folder / "a", devices=jax.devices()[:num_devices], **keys)
 
 
@@ -154,7 +154,7 @@ def test_an_island_that_only_may_outgrow_its_host_is_warned(monkeypatch, tmp_pat
     """It holds three models, and saves as many."""
     monkeypatch.setattr("crossover_jax.trainer.island.make_island_program", mock.Mock(side_effect=Admitted))
     config = linear_config()
-    config.optimizer = "adamw"
+    config.optimizer, config.adamw.plain = "adamw", True
     monkeypatch.setattr(host, "memory_limit", lambda: 23 * MIB)
     with pytest.raises(DoesNotFit, match="the save needs 24 MiB"):
         train_island(config, tmp_path)

@@ -27,7 +27,6 @@ from crossover_jax.trainer.settings.muon import with_muon_defaults
 from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.task import Variables
-from crossover_jax.trainer.tasks.roles import with_roles
 from tests.trainer import line
 from tests.trainer.core.test_differences import SIZE, configured
 from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
@@ -130,7 +129,7 @@ def chosen_for(keys, recorded=None, task=FINE_TUNING):
     config.update_from_flattened_dict({"num_workers": 4, "link": "2mbit", "steps": 10_000} | keys)
     recorded = StoredSettings(recorded or {})
     config = resolve(config, choose_sizes=lambda config: config, recorded=recorded)
-    return as_json(link.choose_exchange(config, with_roles(task, config), config.num_workers, recorded)[0])
+    return as_json(link.choose_exchange(config, task, config.num_workers, recorded)[0])
 
 
 RATE = "schedule.learning_rate"
