@@ -173,9 +173,12 @@ def jit_steps(config: Any, graphdef: Any, mesh: jax.sharding.Mesh, state: State,
 
     def train_worker(state: nnx.State, batch: dict, step: jax.Array) -> tuple[nnx.State, dict]:
         at_step = tx._replace(update=functools.partial(tx.update, step=step))
-        shapes = nnx.eval_shape(lambda model: TrainStateNNX(model, nnx.Optimizer(model, at_step, wrt=nnx.Param)), model)
+        # Only the graph is returned, since flax cannot return the shapes of Muon's masked state.
+        graph = nnx.eval_shape(
+            lambda model: nnx.graphdef(TrainStateNNX(model, nnx.Optimizer(model, at_step, wrt=nnx.Param))), model
+        )
         state = jax.tree.map(lambda x: x, state)  # a copy, because MaxText changes the routers' biases in place
-        return finish_step(*train.train_step(nnx.graphdef(shapes), config, inner, params, state, batch))
+        return finish_step(*train.train_step(graph, config, inner, params, state, batch))
 
     def train_step(state: State, batch: dict, _: jax.Array) -> tuple[State, dict]:
         new, metrics = run(train_worker, state.inner_state, batch, state.step, replicated=[2], out_specs=(specs, None))
