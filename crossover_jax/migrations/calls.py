@@ -8,7 +8,8 @@ def match_stored_leaves(stored: Collection[str], wanted: Collection[str]) -> dic
     """Map each of today's leaves to its stored name, or to None if it begins anew. Leaves without a match are left out.
 
     Up to version 0.12, the calls had a reference of weight deltas only on request, which nests their state one level
-    deeper. `gossip_adamw` could keep the previous gradient in place of its sketches.
+    deeper. `gossip_adamw` could keep the previous gradient in place of its sketches. `with_crossover` took plain
+    Adam, which has no estimate of the signal.
 
     >>> match_stored_leaves(["algorithm/0/count"], ["algorithm/optimizer/0/count", "algorithm/reference/w"])
     {'algorithm/optimizer/0/count': 'algorithm/0/count', 'algorithm/reference/w': None}
@@ -17,7 +18,8 @@ def match_stored_leaves(stored: Collection[str], wanted: Collection[str]) -> dic
     has_sketches = any(name.endswith("/sketches") for name in sources)
     matches: dict[str, str | None] = {}
     for name in wanted:
-        if "last/tree/" in name and not has_sketches:
+        is_new_signal = "/signal/" in name and _unwrap(name) not in sources
+        if ("last/tree/" in name or is_new_signal) and not has_sketches:
             matches[name] = None
         elif _unwrap(name) in sources or re.search(r"(^|/)algorithm/reference(/|$)", name):
             matches[name] = sources.get(_unwrap(name))

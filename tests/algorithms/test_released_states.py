@@ -41,3 +41,14 @@ def test_another_optimizer_or_number_of_workers_is_refused(tmp_path):
         state = cj.copies((program.PARAMS, program.OPTIMIZERS[name]().init(program.PARAMS)), workers)
         with pytest.raises(ValueError, match=message):
             cj.load_adamw_state(state, stored)
+
+
+def test_the_state_of_plain_adamw_under_gossip_keeps_its_moments():
+    """Version 0.12 only warned of `with_crossover(optax.adamw(...))`, whose state this is."""
+    plain = cj.as_optax(cj.crossover_sgd(optax.adamw(program.SCHEDULE), program.WORKERS, wire="int8", overlap=True))
+    first = cj.copies((program.PARAMS, plain.init(program.PARAMS)), program.WORKERS)
+    stored, earlier = program.train(plain, first, range(program.SAVED_STEP))
+    tx, params = cj.crossover_adamw(program.SCHEDULE), cj.mean_over_workers(stored[0])
+    state = cj.load_adamw_state(cj.copies((params, tx.init(params)), program.WORKERS), stored)
+    np.testing.assert_array_equal(optax.tree.get(state[1], "nu")["w"], optax.tree.get(stored[1], "nu")["w"])
+    assert max(program.train(tx, state, range(program.SAVED_STEP, program.STEPS))[1]) < max(earlier[-5:])
