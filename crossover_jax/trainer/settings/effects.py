@@ -246,7 +246,7 @@ def _describe_choices(config: ConfigDict) -> Iterator[str]:
             f"{config.step_factor * config.schedule.learning_rate:g}, other layers by that part of their size{frozen}"
         )
     rate = "schedule.learning_rate"
-    if is_given(config, "optimizer") and setting(config, rate).origin in ("default", "preset"):
+    if "optimizer" in given_values(config) and setting(config, rate).origin in ("default", "preset"):
         tuned = (
             importlib.import_module(f"{configs.__name__}.{basis(config).preset or 'default'}").get_config().optimizer
         )

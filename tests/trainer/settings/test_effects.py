@@ -156,7 +156,8 @@ def test_a_task_that_came_too_late_to_choose_the_config_is_named():
     ids=str,
 )
 def test_many_workers_with_one_exchange_are_told_the_remedy(keys, is_noted, capsys):
-    config = resolve_for_hosts(load_config(task=line.make_task, **{"num_workers": 32, "simulate": "yes"} | keys))
+    keys = {"num_workers": 32, "simulate": "yes", "optimizer": "sgd"} | keys
+    config = resolve_for_hosts(load_config(task=line.make_task, **keys))
     task = tasks.make_task(config)
     report_settings(config, task, first_variables(task, 0).params, num_steps=10, is_island=False)
     assert ("--algorithm=multi_gossip makes three" in capsys.readouterr().out) == is_noted

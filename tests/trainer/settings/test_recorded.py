@@ -24,7 +24,7 @@ DEFAULTS = json.loads((make.HERE / "trainer_0.9.json").read_text())["config"]
 RECORDED = dict(map(json.loads, (make.HERE / "resolved_0.9.jsonl").read_text().splitlines()))
 
 
-def resolve_case(case):
+def resolve_case(case, *flags):
     """Return the values of "NAME new", "NAME resumed" or "HOSTS FLAGS" under the keys that 0.9 had."""
     name, *words = case.split()
     record = None
@@ -37,7 +37,7 @@ def resolve_case(case):
             record = checkpoints.load_record(run, checkpoints.steps(run)[-1])._replace(provenance={})
         words = re.findall(r"--(?:config|model|data|lora|link|task|algorithm|optimizer)\S+", COMMANDS[name])
     cluster = Cluster(Target("cpu"), "cpu", int(name) if name.isdigit() else 1, 4, None, name.endswith("island"))
-    values = as_json(settle(parse_command(*words), cluster, None, read_stored_settings(record)).config)
+    values = as_json(settle(parse_command(*words, *flags), cluster, None, read_stored_settings(record)).config)
     values["dataset.data_dir"] = values["dataset.data_dir"].replace(sysconfig.get_path("stdlib"), "STDLIB")
     if record is None or record.config.get("dataset.date") is None:
         values["dataset.date"] = None
@@ -57,4 +57,5 @@ def test_a_command_resolves_as_in_version_0_9(case, tmp_path, monkeypatch):
         expected |= {"diloco.refuse_outliers": True}
     if re.fullmatch(r"(3|16) --config=\w+", case):  # between hosts, the old default now needs its name
         case += " --algorithm=crossover"
-    assert resolve_case(case) == expected
+    is_plain = expected.pop("adamw.plain", False) and not case.endswith("resumed")
+    assert resolve_case(case, *["--config.adamw.plain=True"] * is_plain) == expected

@@ -49,7 +49,7 @@ def test_the_length_of_a_step_is_proportional_to_the_learning_rate(command):
 def test_all_forms_of_adamw_have_the_same_hyperparameters(command):
     def hyperparameters(optimizer, **keys):
         values = get_stable_values(load_config(**command | keys | {"optimizer": optimizer}))
-        return [values[f"{optimizer}.{key}"] for key in ADAM_KEYS]
+        return [values[f"{values['optimizer']}.{key}"] for key in ADAM_KEYS]
 
     assert hyperparameters("adamw") == hyperparameters("gossip_adamw") == hyperparameters("oracle_adamw")
     defaults = {f"adamw.{key}": DEFAULTS[f"adamw.{key}"] for key in ADAM_KEYS}
@@ -64,7 +64,8 @@ def test_an_assigned_dict_leaves_the_other_keys_of_its_group():
     config.schedule = {"polynomial": {"power": 2.2}}
     config.model = {"name": "decoder"}
     config = resolve_for_hosts(config)
-    assert (config.adamw.b1, config.adamw.b2, config.adamw.weight_decay) == (0.8, 0.99, 0.1)
+    adamw = config.gossip_adamw
+    assert (adamw.b1, adamw.b2, adamw.weight_decay) == (0.8, 0.99, 0.1)
     assert (config.crossover.wire, config.crossover.rounds) == ("int4", 3)
     assert (config.schedule.learning_rate, config.schedule.cosine.end, config.model.options.width) == (0.016, 0.1, 64)
 

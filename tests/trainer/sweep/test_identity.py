@@ -60,8 +60,8 @@ FILES = {
     "graph.txt": lambda version: write("graph.txt", GRAPHS[version]),
     "config.yaml": lambda version: write("config.yaml", f"seed: 0\nadamw.b1: 0.{8 + version}\n"),
 }
-# All but the first are the values that the keys have anyway, and setting them turns a rule off.
-KEYS = ["--config.clip_norm=1", "--optimizer=adamw", "--config.batch_size=128", "--config.epochs=10"]
+# The last two are the values that the keys have anyway, and setting them turns a rule off.
+KEYS = ["--config.clip_norm=1", "--config.adamw.plain=True", "--config.batch_size=128", "--config.epochs=10"]
 SHARED = "--task=task.py --data=texts --model=mlp --config=config.yaml --config.num_workers=4 --algorithm=gossip"
 SWEEP = ["sweep", *SHARED.split(), "--grid=gossip.topology=graph.txt", "--workdir=sweep"]
 
