@@ -517,10 +517,16 @@ def test_one_who_asks_for_a_state_and_goes_leaves_nothing_behind():
 @pytest.mark.parametrize(
     ("messages", "sentence"),
     [
-        ([({"ready": True, "first": 0}, b""), ({}, bytes(63))], "state of 64 bytes was asked for, and 63 have come"),
-        ([({"ready": True, "first": 0}, b""), ({}, bytes(65))], r"a message of .* \+ 65 bytes where 64 were expected"),
         (
-            [({"ready": True, "first": 0}, b""), ({"from": "b", "incarnation": 1 << 60}, bytes(64))],
+            [({"ready": True, "first": 0}, b""), ({"piece": 0}, bytes(63))],
+            "state of 64 bytes was asked for, and 63 have come",
+        ),
+        (
+            [({"ready": True, "first": 0}, b""), ({"piece": 0}, bytes(65))],
+            r"a message of .* \+ 65 bytes where 64 were expected",
+        ),
+        (
+            [({"ready": True, "first": 0}, b""), ({"from": "b", "incarnation": 1 << 60, "piece": 0}, bytes(64))],
             "'c' was asked, and b has answered",
         ),
         ([({"wait": True}, b"")] * 1000, "state was asked for, and not handed over within 0.2 s"),

@@ -607,7 +607,7 @@ def test_other_data_are_refused(mlp, tmp_path, monkeypatch):
     with pytest.raises(
         ValueError, match=r"^`--data_dir` must hold the data of the run, fashion_mnist.*, got .*train\[:5"
     ):
-        export.export(mlp.workdir, tmp_path / "out", data_dir=None)
+        export.export(mlp.workdir, tmp_path / "out", evaluate=True)
 
 
 @pytest.mark.parametrize(
