@@ -146,7 +146,7 @@ def test_the_errors_that_troubleshooting_quotes_are_the_librarys():
     source = re.sub(r'"\s*f?"', "", source)  # join strings that continue on the next line
     page = (ROOT / "docs" / "troubleshooting.md").read_text()
     sentences = re.findall(r'^\|[^|"]*"([^"]+)"', page, re.MULTILINE)
-    assert len(sentences) > 3
+    assert sentences
     assert [sentence for sentence in sentences if sentence not in source] == []
 
 

@@ -32,7 +32,7 @@ ON_A_MESH = [name for name in RUNS if not name.endswith("island")]
 MISREAD = ["0.3-lora-by-path", "0.3-deep", "0.4-misread", "0.11-misread"]  # today's reader reads their files otherwise
 REFUSED = ["0.3-refused", "0.5-writes"]
 RESUMABLE = [name for name in ON_A_MESH if name not in MISREAD + REFUSED]
-# These go on by other rules: Adam's estimate of the signal, Muon's correction of its bias, or the roles of weights.
+# These go on by other rules: Adam's shared moment and signal, Muon's correction of its bias, or the roles of weights.
 BY_OTHER_RULES = ["0.4-gossip", "0.4-photos", "0.5-simulated", "0.5-muon", "0.5-lora", "0.6-diloco", "0.6-muon"]
 BY_OTHER_RULES += ["0.6-adamw", "0.6-isotropic", "0.7-stream", "0.7-roles", "0.9-overlap"]
 # These sent whole weights, and now round deltas.
@@ -174,8 +174,7 @@ def test_the_workdir_alone_goes_on_without_a_jump(name, record):
     with np.load("last.npz") as last:
         last = {key: last[key].view(after[key].dtype) for key in last}  # numpy does not store the name of bfloat16
     moved, missed = (sum(np.abs(last[key] - tree[key]).sum() for key in last) for tree in (before, after))
-    bound = 0.3 if name in BY_OTHER_RULES else 0.02
-    assert missed < (0.5 if name == "0.6-isotropic" else bound) * moved  # its matrices have other axes today
+    assert missed < (0.5 if name in BY_OTHER_RULES else 0.02) * moved
     if name == "0.7-roles":  # today's trace finds a table and a head, but the state has Muon's momentum for them
         roles = newest_record().model.roles
         assert [roles[name][0] for name in ("depthwise", "hidden", "last")] == ["matrix"] * 3
