@@ -24,6 +24,7 @@ from crossover_jax._base.leaves import PyTree, contains_node, drop_static_leaves
 from crossover_jax.algorithms.optimizers import (
     CountedState,
     apply_if_finite,
+    as_optimizer,
     count_step,
     difference,
     invalidate_cached_loss,
@@ -182,7 +183,7 @@ def mix_after(optimizer: Optimizer, mix: AnyMix) -> Algorithm:
     >>> x.tolist()
     [-1.5, -1.5, -1.5, -1.5]
     """
-    mix = as_mix(mix)
+    optimizer, mix = as_optimizer(optimizer), as_mix(mix)
     optimizer = sharing_beside(optimizer, mix)
 
     def update(grads, state, params, step, **extra):
@@ -223,7 +224,7 @@ def mix_during(optimizer: Optimizer, mix: AnyMix, *, ahead: bool = False) -> Alg
     >>> x.tolist()
     [0.0, -1.0, -2.0, -3.0]
     """
-    mix = as_mix(mix)
+    optimizer, mix = as_optimizer(optimizer), as_mix(mix)
     optimizer = sharing_beside(optimizer, mix)
     if not mix.can_overlap:
         warn_caller(CANNOT_OVERLAP.format("mix_during"))
@@ -297,7 +298,7 @@ def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | 
     >>> x.tolist(), state[0].trace.tolist()
     ([-1.5, -1.5, -1.5, -1.5], [1.5, 1.5, 1.5, 1.5])
     """
-    mix = as_mix(mix)
+    optimizer, mix = as_optimizer(optimizer), as_mix(mix)
     optimizer = sharing_beside(optimizer, mix)
     momentum_mix = mix if momentum_mix is None else as_mix(momentum_mix)
 
@@ -402,7 +403,7 @@ def mix_relative(
     if renew_every is not None:
         at_least(1, renew_every=renew_every)
     check_reference_dtype(reference_dtype)
-    mix = as_mix(mix)
+    optimizer, mix = as_optimizer(optimizer), as_mix(mix)
     optimizer = sharing_beside(optimizer, mix)
     if overlap and not mix.can_overlap:
         warn_caller(CANNOT_OVERLAP.format("overlap"))

@@ -34,11 +34,11 @@ def share_moment(
     the own moment over the number of workers.
     """
     is_usable = earlier_total > jnp.maximum(sums[0].sum() / MAX_TOTAL, 1e-30)
-    shared, *columns = sums
+    real, (rows, *columns) = jnp.real(own), sums
+    growth = total / jnp.where(is_usable, earlier_total, 1)
+    shared = jnp.ones_like(real, jnp.float32) * (growth * rows)  # sharded like the moment, also on Explicit axes
     for column_sums in columns:
         totals = column_sums.sum(find_summed_axes(own.shape)[0], keepdims=True)
         shared = shared * (column_sums / jnp.maximum(totals, 1e-30))
-    real = jnp.real(own)
-    growth = total / jnp.where(is_usable, earlier_total, 1)
-    near = jnp.clip(growth * shared, real / num_workers, min(num_workers, MAX_EXCESS) * real)
+    near = jnp.clip(shared, real / num_workers, min(num_workers, MAX_EXCESS) * real)
     return jnp.where(is_usable, near, real).astype(own.dtype)

@@ -155,6 +155,8 @@ def _fold_axis(x: jax.Array, axis: int, num_buckets: int) -> jax.Array:
     """Shorten an axis by summing its entries into `num_buckets` buckets with fixed random signs."""
     length = x.shape[axis]
     is_positive = np.random.default_rng([axis, length]).random((length, 1)) < 0.5
+    if length == num_buckets:
+        return jnp.where(is_positive.reshape([length if i == axis else 1 for i in range(x.ndim)]), x, -x)
     buckets = jax.nn.one_hot(jnp.arange(length) % num_buckets, num_buckets, dtype=x.dtype)
     folding = jnp.where(is_positive, buckets, -buckets)
     spec, result_spec = jax.typeof(x).sharding.spec, None

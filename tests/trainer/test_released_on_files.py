@@ -35,8 +35,8 @@ RESUMABLE = [name for name in ON_A_MESH if name not in MISREAD + REFUSED]
 # These go on by other rules: Adam's shared moment and signal, Muon's correction of its bias, or the roles of weights.
 BY_OTHER_RULES = ["0.4-gossip", "0.4-photos", "0.5-simulated", "0.5-muon", "0.5-lora", "0.6-diloco", "0.6-muon"]
 BY_OTHER_RULES += ["0.6-adamw", "0.6-isotropic", "0.7-stream", "0.7-roles", "0.9-overlap"]
-# These sent whole weights, and now round deltas.
-WITH_OTHER_BITS = [*BY_OTHER_RULES, "0.10-overlap", "0.10-single-replica", "0.11-overlap", "0.12-overlap"]
+# These sent whole weights, and now round deltas and share Adam's moment.
+BY_OTHER_RULES += ["0.10-overlap", "0.10-single-replica", "0.11-overlap", "0.12-overlap"]
 RUN = pathlib.Path("run")
 
 
@@ -259,7 +259,7 @@ def test_the_workdir_alone_finds_its_files_from_another_folder(name, record, tmp
 @pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
 @pytest.mark.parametrize(
-    "name", [name for name in RESUMABLE if name.startswith(tuple(sources.COMMITS)) and name not in WITH_OTHER_BITS]
+    "name", [name for name in RESUMABLE if name.startswith(tuple(sources.COMMITS)) and name not in BY_OTHER_RULES]
 )
 def test_it_goes_on_to_the_bits_that_its_version_reaches_on_this_processor(name, record, tmp_path_factory):
     twin = shutil.copytree(".", tmp_path_factory.mktemp("twin"), symlinks=True, dirs_exist_ok=True)

@@ -147,7 +147,7 @@ WIRE_BYTES = {
     "crossover_paper": lambda: MODEL_BYTES,
     "outer": lambda: 4 * 7 * math.ceil(sum(SEGMENTS) / 7) / 16,  # after each 16 steps
     # Twice 7 segments in two bits, each with two bfloat16 for every 256 values and for three further leaves.
-    # Each segment has one more for the norm of the change.
+    # The first 7 end with the norm of the change, in bfloat16.
     "diloco": lambda: 2 * 7 * (math.ceil(sum(SEGMENTS) / 32) + 4 * (math.ceil(sum(SEGMENTS) / 8 / 256) + 3) + 1) / 20,
     "noloco": lambda: 2 * MODEL_BYTES / 16,  # φ and φ − θ after each 16 steps
     "des_loc": lambda: 4 * 7 * math.ceil(sum(SEGMENTS) / 7) * (1 + 1 / 3 + 1 / 6),  # and both moments of AdamW
