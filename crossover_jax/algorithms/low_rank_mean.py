@@ -69,10 +69,10 @@ def with_low_rank_mean(
 
     >>> import crossover_jax as cj
     >>> alone = cj.mix_after(optax.sgd(1.0), cj.chain())
-    >>> algorithm, x = cj.with_low_rank_mean(alone, rank=1), jnp.ones((8, 8))
+    >>> algorithm, x = cj.with_low_rank_mean(alone, rank=1), jnp.full((8, 8), 0.5)
     >>> update = cj.per_worker(lambda grads: algorithm.update(grads, algorithm.init(x), x, 0)[0], 4)
     >>> grads = jnp.arange(4.0).reshape(4, 1, 1) * jnp.ones((4, 8, 8))  # all along one direction
-    >>> bool(jnp.allclose(update(grads), -0.5, atol=1e-3))
+    >>> bool(jnp.allclose(update(grads), -1.0, atol=1e-3))
     True
     """
     if rank is not None:

@@ -155,11 +155,12 @@ def _fold_axis(x: jax.Array, axis: int, num_buckets: int) -> jax.Array:
     """Shorten an axis by summing its entries into `num_buckets` buckets with fixed random signs."""
     length = x.shape[axis]
     is_positive = np.random.default_rng([axis, length]).random((length, 1)) < 0.5
+    spec, result_spec = jax.typeof(x).sharding.spec, None
     if length == num_buckets:
-        return jnp.where(is_positive.reshape([length if i == axis else 1 for i in range(x.ndim)]), x, -x)
+        x = jnp.where(is_positive.reshape([length if i == axis else 1 for i in range(x.ndim)]), x, -x)
+        return jax.sharding.reshard(x, P(*spec[:axis], None, *spec[axis + 1 :])) if any(spec) else x
     buckets = jax.nn.one_hot(jnp.arange(length) % num_buckets, num_buckets, dtype=x.dtype)
     folding = jnp.where(is_positive, buckets, -buckets)
-    spec, result_spec = jax.typeof(x).sharding.spec, None
     if any(spec):  # with Explicit axes, `x` would be gathered unless both factors are sharded alike
         folding = jax.sharding.reshard(folding, P(spec[axis]))
         result_spec = P(*spec[:axis], *spec[axis + 1 :], None)
