@@ -101,7 +101,7 @@ def read_mean(history: History, grad: jax.Array, own: jax.Array, mean: jax.Array
     signal = earlier_square * (shared + DAMPING * jnp.minimum(echo, 0) ** 2)
 
     sketch, size = sketch_leaf(grad).reshape(-1), len(mean) - 2
-    p = _fold_axis(sketch.real + sketch.imag, 0, size) if size else sketch.real
+    p = _fold_sketch(sketch.real + sketch.imag, size) if size else sketch.real
     sketches = history.sketches.at[:, :size].set(jnp.stack([p, (own - mean)[:-2]]).astype(sketch.dtype))
     # With this, the update waits for the sketch. Otherwise XLA may keep the gradient in memory for it until the end.
     signal = jnp.where(jnp.isfinite(p).all(), signal, jnp.nan)
@@ -146,19 +146,24 @@ def project_tree(leaves: Sequence[jax.Array], size: int) -> jax.Array:
     """Project all leaves together onto at most `size` real numbers, which preserves inner products in expectation."""
     sketches = with_auto_axes(lambda leaves: [sketch_leaf(x).reshape(-1) for x in leaves], list(leaves))
     vector = concatenate([part for x in sketches for part in ([x.real, x.imag] if jnp.iscomplexobj(x) else [x])])
-    size = max(1, min(size, len(vector)))
-    signs = np.random.default_rng(0).choice(np.array([-1, 1], np.int8), len(vector))
-    return jnp.pad(vector * signs, (0, -len(vector) % size)).reshape(-1, size).sum(0)
+    return _fold_sketch(vector, max(1, min(size, len(vector))))
+
+
+def _fold_sketch(vector: jax.Array, num_buckets: int) -> jax.Array:
+    """Do what `_fold_axis` does, without a matmul, for a vector that is small enough for every device."""
+    signed = jnp.where(_draw_signs(0, len(vector)), vector, -vector)
+    return jnp.pad(signed, (0, -len(vector) % num_buckets)).reshape(-1, num_buckets).sum(0)
+
+
+def _draw_signs(axis: int, length: int) -> np.ndarray:
+    return np.random.default_rng([axis, length]).random(length) < 0.5
 
 
 def _fold_axis(x: jax.Array, axis: int, num_buckets: int) -> jax.Array:
     """Shorten an axis by summing its entries into `num_buckets` buckets with fixed random signs."""
     length = x.shape[axis]
-    is_positive = np.random.default_rng([axis, length]).random((length, 1)) < 0.5
+    is_positive = _draw_signs(axis, length)[:, None]
     spec, result_spec = jax.typeof(x).sharding.spec, None
-    if length == num_buckets:
-        x = jnp.where(is_positive.reshape([length if i == axis else 1 for i in range(x.ndim)]), x, -x)
-        return jax.sharding.reshard(x, P(*spec[:axis], None, *spec[axis + 1 :])) if any(spec) else x
     buckets = jax.nn.one_hot(jnp.arange(length) % num_buckets, num_buckets, dtype=x.dtype)
     folding = jnp.where(is_positive, buckets, -buckets)
     if any(spec):  # with Explicit axes, `x` would be gathered unless both factors are sharded alike
