@@ -134,7 +134,7 @@ def test_a_killed_island_returns_and_both_end_with_the_optimum(algorithm, tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("num_workers", "rank", "models"), [(4, None, 0.3), (32, 9, 0.77)])
+@pytest.mark.parametrize(("num_workers", "rank", "models"), [(4, None, 0.31), (32, 9, 0.83)])
 def test_processes_take_the_advice_and_keep_it_after_a_kill_and_in_one_process(num_workers, rank, models, tmp_path):
     keys = {"steps": 60, "checkpoint.every": 20, "checkpoint.keep": 3, "batch_size": max(16, num_workers)}
     keys |= {"algorithm": "crossover_overlap"} if rank else {}
