@@ -10,9 +10,10 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax import trainer
+from crossover_jax.algorithms.lars import lars, scale_by_trust_ratio
 from crossover_jax.costs.compiled import collectives
 from crossover_jax.costs.traced import wire_bytes
-from crossover_jax.trainer.core.optimizers import lars, learning_rate_schedule, make_optimizer, scale_by_trust_ratio
+from crossover_jax.trainer.core.optimizers import learning_rate_schedule, make_optimizer
 
 WORKERS, STEPS = 4, 5
 ETA, BETA, EPS = 0.0025, 0.96, 1e-9

@@ -69,7 +69,8 @@ def test_a_preset_of_the_library_is_such_a_function(ours, tmp_path):
 
 
 def test_options_and_specs_reach_it_on_a_mesh(tmp_path):
-    on_mesh = functools.partial(train, num_devices=8, inner={"fsdp": 2})
+    # The trainer cannot see that a user's algorithm has local steps, between which ours shares no moment.
+    on_mesh = functools.partial(train, num_devices=8, inner={"fsdp": 2}, mean_rank=0)
     expected, expected_rows = on_mesh(tmp_path / "ours", crossover={"local_steps": 3})
     params, rows = on_mesh(tmp_path / "own", algorithm=line.make_algorithm, algorithm_options={"local_steps": 3})
     assert_same_bits(params, expected)
