@@ -24,7 +24,7 @@ from crossover_jax.algorithms.sketches import (
     read_mean,
     update_history,
 )
-from crossover_jax.backends.gpus import after_gradient
+from crossover_jax.backends.gpus import after_gradient, pin_layouts
 from crossover_jax.exchange.shards import with_auto_axes
 
 Scalar = float | jax.Array  # an array inside `optax.inject_hyperparams`
@@ -160,7 +160,7 @@ def scale_by_gossip_adam(
         if shares:
             # Both are of the step before, so that CPUs and TPUs can average them beside the gradient.
             own, moments = {i: make_message(histories[i]) for i in trained}, {i: earlier_nu[i] for i in trained}
-            sum_moments = partial(with_auto_axes, partial(jax.tree.map, sum_moment), moments)
+            sum_moments = partial(with_auto_axes, partial(jax.tree.map, sum_moment), pin_layouts(moments))
             means, mean_sums = after_gradient(lambda: mean_together((own, sum_moments()), axes), trained)
             for i, grad in trained.items():
                 signals[i], sums[i] = _start_signal(signals[i], histories[i], earlier_nu[i]), mean_sums[i]

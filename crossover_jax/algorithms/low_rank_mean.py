@@ -132,7 +132,7 @@ def with_exact_means(
             partial(_agree, axis=name),
             ({i: weights[i] for i in averaged}, slices),
             spans,
-            {i: old[i] for i in spans},
+            add_barrier({i: old[i] for i in spans}),  # or XLA keeps the weights in two layouts: 2.3 GiB per GPU at 8B
             keeps_sharding=True,
         )
         if follows:

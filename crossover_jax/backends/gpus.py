@@ -198,11 +198,11 @@ def own_zero(like: jax.Array) -> jax.Array:
     return add_barrier(jnp.zeros((), like.dtype))
 
 
-def pin_layouts(grads: PyTree) -> PyTree:
-    """Keep the gradients in row-major order, if workers have several GPUs.
+def pin_layouts(tree: PyTree) -> PyTree:
+    """Keep the matrices of a tree in row-major order, if workers have several GPUs.
 
-    FSDP's collectives want some of them transposed. XLA would spread that layout to the optimizer's state, and hold
-    transposed copies of it beside the messages: 3.5 GiB per GPU at 8B.
+    FSDP's collectives and sums along an axis want some of them transposed. XLA would spread that layout to the
+    optimizer's state, and hold transposed copies of it beside the messages: 3.5 GiB per GPU at 8B.
     """
 
     def pin(leaf: Any) -> Any:
@@ -210,7 +210,7 @@ def pin_layouts(grads: PyTree) -> PyTree:
         return with_layout_constraint(leaf, Layout(tuple(range(leaf.ndim)))) if is_matrix else leaf
 
     can_pin = jax.__version_info__ >= (0, 12, 1)  # an older partitioner may gather an array to constrain it
-    return jax.tree.map(pin, grads) if can_pin and needs_single_collective() else grads
+    return jax.tree.map(pin, tree) if can_pin and needs_single_collective() else tree
 
 
 def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: PyTree) -> PyTree:
