@@ -30,7 +30,7 @@ from crossover_jax.exchange.shards import map_shards
 
 # The prediction factor is `LEAD` times the correlation between successive updates, so it vanishes without momentum.
 # `LEAD` exceeds 1 because a worker keeps a share of what it sends, and momentum keeps moving it in the same direction.
-LEAD = 1.2
+LEAD = 1.6
 CORRELATION_DECAY = 0.9
 # Below this correlation, updates alternate in sign, and the prediction factor turns negative, down to −½. On a
 # quadratic loss, that doubles the largest stable learning rate of plain SGD, to that of AllReduce.

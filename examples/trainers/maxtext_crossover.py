@@ -14,6 +14,7 @@ from typing import Any
 import jax
 import optax
 from absl import app
+from etils import epath
 from flax import nnx, struct
 from maxtext.common import checkpointing
 from maxtext.common.train_state_nnx import TrainStateNNX, to_checkpoint_dict
@@ -62,10 +63,10 @@ def check_config(config: Any) -> None:
     for name in REFUSED.split():
         if value := operator.attrgetter(name)(config):
             raise ValueError(f"`{name}` must be off with gossip, got {value!r}: remove that setting.")
-    if config.opt_type == "adam_pax":
+    if config.opt_type == "adam_pax" and not any(epath.Path(config.checkpoint_dir).glob("*/items")):
         raise ValueError(
             "`opt_type=adam_pax` takes too short steps with gossip: set `opt_type=adamw`, with the learning rate of "
-            "data parallelism. To go on from a checkpoint, take a new `run_name` and `load_parameters_path`."
+            "data parallelism."
         )
     if config.enable_single_replica_ckpt_restoring and config.colocated_python_checkpointing:
         raise ValueError("`enable_single_replica_ckpt_restoring` would restore one worker's state for all: remove it.")
@@ -102,6 +103,11 @@ def get_specs(tree: Any) -> Any:
 def get_gossip_optimizer(config: Any, schedule: optax.Schedule, model: nnx.Module, mesh: jax.sharding.Mesh) -> Any:
     specs = get_specs(nnx.as_pure(nnx.state(model, nnx.Param)))
     options = {"axis": AXIS, "specs": specs}
+    if config.opt_type == "adam_pax":  # only in a stored run, whose learning rate was chosen for uncorrected Adam
+        options |= {"overlap": True, "relative": True, "reference_dtype": "bfloat16"}
+        plain = get_optimizer(config, schedule, model, mesh)
+        init = cj.as_optax(cj.crossover_sgd(plain, config.num_diloco_replicas, **options)).init
+        return cj.with_crossover(plain, axis=AXIS, specs=specs)._replace(init=init)  # its own `init` refuses Adam
     if config.opt_type != "adamw":
         return cj.with_crossover(get_optimizer(config, schedule, model, mesh), **options)
     adam = config.adam_b1, config.adam_b2, config.adam_eps, config.adam_eps_root, config.mu_dtype

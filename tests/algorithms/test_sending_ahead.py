@@ -42,7 +42,7 @@ def by_numpy(first, all_grads, reference, sources):
     x = np.tile(first, (8, 1))
     momentum, last, correlation, moved = 0 * x, 0 * x, np.zeros((8, 1)), 0.0
     for t, grads in enumerate(all_grads):
-        y = (x - reference + 1.2 * np.maximum(correlation, 0) * last).reshape(8, len(sources), -1)
+        y = (x - reference + 1.6 * np.maximum(correlation, 0) * last).reshape(8, len(sources), -1)
         scale = np.abs(y).max(-1, keepdims=True) / 127 * (1 - 2**-22) + 1e-300
         y = np.trunc(y / scale) * scale
         x += np.hstack([(y[peers, s] - y[:, s]).sum(0) / 4 for s, peers in enumerate(np.roll(sources, -t, 0))])

@@ -293,17 +293,18 @@ def test_the_workers_mean_gradient_is_clipped_as_with_data_parallelism(ordinary,
     assert error < 0.06  # twice that of the estimated norm
 
 
-@pytest.mark.parametrize("has_initial_weights", [False, True])
-def test_a_run_of_an_earlier_release_goes_on(has_initial_weights, whole, tmp_path, tmp_path_factory):
+@pytest.mark.parametrize(("has_initial_weights", "optimizer"), [(False, "adamw"), (True, "adamw"), (False, "adam_pax")])
+def test_a_run_of_an_earlier_release_goes_on(has_initial_weights, optimizer, whole, tmp_path, tmp_path_factory):
     root, old, new = unpacked("0.12", tmp_path_factory, ["crossover_jax", "examples"]), tmp_path / "a", tmp_path / "b"
-    settings = ["steps=60", "checkpoint_period=40", *[load(whole)] * has_initial_weights]
+    settings = ["steps=60", "checkpoint_period=40", f"opt_type={optimizer}", *[load(whole)] * has_initial_weights]
     run(root / SCRIPT.relative_to(ROOT), old, *settings, root=root)
     shutil.copytree(old, new, ignore=shutil.ignore_patterns("59", "metrics.jsonl"))
     run("-c", RESUMED, new, *settings)
 
     stored, restored = read_checkpoint(old, 40), read_checkpoint(new / "restored", 0)
     assert any("/reference/" in name for name in stored) == has_initial_weights
-    for part in ("inner_state/params/", "inner_state/step", "/0/", "/2/count"):  # the last two are AdamW's
+    of_optimizer = ("/0/", "/2/count") if optimizer == "adamw" else ("/mu/", "/nu/")
+    for part in ("inner_state/params/", "inner_state/step", *of_optimizer):
         assert as_bytes(select(restored, part)) == as_bytes(select(stored, part))
     expected = select(stored, "/reference/") if has_initial_weights else select(stored, "inner_state/params/")
     for name, reference in select(restored, "/reference/").items():

@@ -37,6 +37,7 @@ BY_OTHER_RULES = ["0.4-gossip", "0.4-photos", "0.5-simulated", "0.5-muon", "0.5-
 BY_OTHER_RULES += ["0.6-adamw", "0.6-isotropic", "0.7-stream", "0.7-roles", "0.9-overlap"]
 # These sent whole weights, and now round deltas and share Adam's moment.
 BY_OTHER_RULES += ["0.10-overlap", "0.10-single-replica", "0.11-overlap", "0.12-overlap"]
+BY_OTHER_RULES += ["0.12-text", "0.12-half"]  # these only share the moment, and the norm for clipping
 RUN = pathlib.Path("run")
 
 
@@ -59,9 +60,9 @@ def newest_record():
     return checkpoints.load_record(RUN, checkpoints.steps(RUN)[-1])
 
 
-def resume(name, record):
+def resume(name, record, exit_code=0):
     with make.started(name, ".", ROOT) as processes:
-        assert {process.wait(900) for process in processes} == {0}
+        assert {process.wait(900) for process in processes} == {exit_code}
     assert_same_run(record)
 
 
@@ -275,10 +276,11 @@ def test_it_goes_on_to_the_bits_that_its_version_reaches_on_this_processor(name,
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("compiled_alike")
-@pytest.mark.parametrize("name", ["0.3-island", "0.6-island"])
-def test_an_island_goes_on_to_its_end(name, record):
+@pytest.mark.parametrize(("name", "lacks_an_island"), [("0.3-island", False), ("0.6-island", True)])
+def test_an_island_goes_on_to_its_end(name, lacks_an_island, record, capfd):
     before = read_rows(RUN)
-    resume(name, record)
+    resume(name, record, exit_code=int(lacks_an_island))
+    assert ("only 1 of the 2 islands have joined" in capfd.readouterr().err) == lacks_an_island
     assert read_rows(RUN)[: len(before)] == before
     assert newest_record().examples == 10 * record.run_config["batch_size"]
     assert record.island.clock.items() <= newest_record().island.clock.items()  # its earlier life still counts
