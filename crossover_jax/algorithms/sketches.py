@@ -22,7 +22,7 @@ SKETCH_SIZE = 4096  # the most values in the sketch of a leaf
 MAX_LENGTH = 64  # the longest axis of a sketch, which bounds the FLOPs per element of the leaf
 NUM_LAGS = 2  # how many earlier gradients are kept; one alone misses an oscillation with a period of four steps
 PRODUCT_DECAY = 0.9
-DAMPING = 8.0  # how much a worker's oscillation around the others counts as signal, and so shortens its steps
+DAMPING = 2.0  # how much a worker's oscillation around the others counts as signal, and so shortens its steps
 
 
 class History(NamedTuple):
