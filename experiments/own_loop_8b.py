@@ -62,7 +62,6 @@ class Llama(nn.Module):
 
 
 def main() -> None:
-    jax.config.update("jax_platforms", "cpu")
     devices = gpu_devices(TOPOLOGY)
     mesh = cj.make_mesh(8, {"fsdp": 8}, devices=devices)
     model = Llama(cj.inner_mesh(mesh).abstract_mesh)
@@ -103,5 +102,6 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    jax.config.update("jax_platforms", "cpu")  # before JAX starts, or the CUDA plugin would look for cuDNN
     with assuming_cudnn():
         main()
