@@ -25,6 +25,7 @@ from crossover_jax.algorithms.algorithm import (
     mix_relative,
     mix_with_momentum,
 )
+from crossover_jax.algorithms.building import advised
 from crossover_jax.algorithms.clipping import clip_by_global_norm
 from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.final_model import final_model
@@ -38,7 +39,6 @@ from crossover_jax.algorithms.optimizers import TrackFiniteState, apply_if_finit
 from crossover_jax.algorithms.outer_optimizers import count_refusals
 from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.presets import (
-    advised,
     allreduce_sgd,
     crossover,
     crossover_sgd,

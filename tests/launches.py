@@ -51,10 +51,10 @@ def count_overlapped_messages(launches):
 
 
 def advice_with_overlap(num_workers):
-    """Every line of `plan`'s advice that claims to overlap, by its code."""
+    """Every exchange of `plan`'s advice that claims to overlap, by its workers and its call."""
     lines = {}
     for from_scratch, rate in itertools.product((True, False), np.geomspace(1e12, 1e7, 200)):
         advice = plan.recommend(8e9, num_workers, 4.0, plan.Link(rate, 0.0), from_scratch=from_scratch)
-        if advice.overlaps:
-            lines.setdefault(re.sub(r"every=\d+", f"{num_workers}", advice.take), advice)
+        if advice.exchange.overlap:
+            lines.setdefault(f"{num_workers}: {re.sub(r'every=[0-9]+', 'every', advice.take)}", advice.exchange)
     return lines

@@ -58,7 +58,8 @@ def is_kept(entry):
     if not bracket:
         return True
     old = inspect.signature(eval(f"lambda {parameters[:-1]}: None"))
-    old = old.replace(parameters=[p for p in old.parameters.values() if p.name not in REMOVED_PARAMETERS])
+    removed = REMOVED_PARAMETERS | ({"relative"} if path == "crossover_jax:advised" else set())
+    old = old.replace(parameters=[p for p in old.parameters.values() if p.name not in removed])
     return takes_every_call(inspect.signature(found), old)
 
 

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from typing import Any, cast
 
 import jax
-import optax
 from jax.typing import DTypeLike
 
 from crossover_jax._base import marks
@@ -21,15 +20,11 @@ from crossover_jax._base.axes import must_begin_equal
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, contains_node, is_key, is_own_gradient
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
-from crossover_jax.algorithms.diloco import diloco
-from crossover_jax.algorithms.low_rank_mean import with_exact_means, with_low_rank_mean
 from crossover_jax.algorithms.optimizers import apply_if_finite, apply_or_undo, is_line_search
-from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.references import check_reference_dtype
 from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.backends import tpus
-from crossover_jax.costs.plan import Advice
 from crossover_jax.exchange.cuts import Cut, check_cut, whole
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix, TableOrFunction, average, average_gradients, every, gossip, repeat
@@ -296,69 +291,6 @@ def multi_gossip(
     return repeat(
         rounds, crossover(num_workers, pool=pool, table=rotate, wire=wire, axis=axis, leaves=leaves, specs=specs)
     )
-
-
-def default_exchange(
-    make_gossip: Callable[..., Algorithm],
-    rank: int | None,
-    *,
-    may_all_reduce: bool = True,
-    wire: str | None,
-    **selection: Any,
-) -> Algorithm:
-    """Complete the gossip of `crossover_adamw`, of `with_crossover` and of the trainer's default.
-
-    Quantized messages carry deltas from a reference in bfloat16, which follows the model if workers may all-reduce.
-
-    Args:
-      make_gossip: builds the gossip from `relative` and `reference_dtype`, as `crossover_sgd` takes them.
-      rank: of the low-rank mean.
-      may_all_reduce: whether the reference is renewed.
-      wire: the dtype of the gossip's messages.
-      **selection: the gossip's `axis`, `leaves` and `specs`.
-    """
-    relative = wire not in (None, "float32")
-    algorithm = make_gossip(relative=relative, reference_dtype="bfloat16" if relative else None)
-    return with_exact_means(algorithm, rank, follows=relative and may_all_reduce, **selection)
-
-
-def advised(
-    optimizer: Optimizer, advice: Advice, *, relative: bool = False, axis: str | None = None, specs: PyTree = None
-) -> Algorithm:
-    """Build the algorithm that `plan.recommend` advises.
-
-    Pass `relative=True` to fine-tune: quantized messages then carry deltas from the initial weights. Outer steps by
-    gossip take SGD with a rate of 0.7 and Nesterov's momentum of 0.5.
-
-    >>> from crossover_jax.costs import plan
-    >>> advice = plan.recommend(25.6e6, 8, compute=0.2, link=plan.Link(100e6 / 8, 1e-4))
-    >>> algorithm = advised(optax.adam(1e-4), advice, relative=True)
-    """
-    algorithm = _build_advised(sharing_over(optimizer, None if advice.measures else ()), advice, relative, axis, specs)
-    return with_low_rank_mean(algorithm, advice.rank, axis=axis)
-
-
-def _build_advised(optimizer: Optimizer, advice: Advice, relative: bool, axis: str | None, specs: PyTree) -> Algorithm:
-    """Build the advised algorithm, without its low-rank mean."""
-    wire = None if advice.wire == "float32" else advice.wire
-    if advice.gossiping == 1:
-        return allreduce_sgd(optimizer, axis, specs=specs, wire=wire)
-    if advice.is_diloco and advice.every is not None:
-        return diloco(optimizer, every=advice.every, stream=advice.stream > 1, axis=axis, specs=specs)
-    relative = relative and wire is not None
-    if advice.ahead:
-        messages: dict[str, Any] = {"peers": advice.peers, "wire": wire, "stream": advice.stream, "relative": relative}
-        return crossover_sgd(optimizer, advice.gossiping, overlap=True, axis=axis, specs=specs, **messages)
-    if advice.rounds > 1 or not (advice.overlaps or advice.stream > 1 or advice.every):
-        mix = multi_gossip(advice.gossiping, rounds=advice.rounds, wire=wire, axis=axis, specs=specs)
-    else:
-        all_pairs = advice.overlaps and dense.needs_all_pairs(advice.gossiping)
-        mix = crossover(advice.gossiping, wire=wire, stream=advice.stream, all_pairs=all_pairs, axis=axis, specs=specs)
-    if advice.every is not None:
-        return outer(optimizer, optax.sgd(0.7, momentum=0.5, nesterov=True), mix, advice.every, relative=relative)
-    if relative:
-        return mix_relative(optimizer, mix, overlap=advice.overlaps)
-    return (mix_during if advice.overlaps else mix_after)(optimizer, mix)
 
 
 def crossover_sgd_paper(

@@ -14,13 +14,12 @@ from jax.typing import DTypeLike
 from crossover_jax._base.axes import axis_or_default, check_axis
 from crossover_jax._base.leaves import PyTree
 from crossover_jax.algorithms.adam import Scalar, ScalarOrSchedule, gossip_adamw
-from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, as_optax, mix_after, mix_relative
+from crossover_jax.algorithms.algorithm import Optimizer, as_optax
+from crossover_jax.algorithms.building import build_exchange
 from crossover_jax.algorithms.damping import with_damping
 from crossover_jax.algorithms.optimizers import as_optimizer
-from crossover_jax.algorithms.presets import crossover_sgd, default_exchange, multi_gossip
-from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.algorithms.wrappers import check_not_adaptive, keeps_params_nonnegative
-from crossover_jax.costs.plan import GOSSIP_WIRE, default_gossip
+from crossover_jax.costs.description import GOSSIP_WIRE, default_gossip
 from crossover_jax.exchange.packing import Leaves
 
 
@@ -158,30 +157,20 @@ def _add_gossip(
     overlap: bool,
     rank: int | None,
     all_pairs: bool | None,
+    wire: str | None,
     is_damped: bool = False,
-    **messages: Any,
+    **selection: Any,
 ) -> optax.GradientTransformationExtraArgs:
     """Return a transformation that builds its optimizer and its exchange for the size of the workers' axis."""
-    axis = messages["axis"]
+    axis = selection["axis"]
 
     def build(n: int) -> optax.GradientTransformationExtraArgs:
-        advice = default_gossip(n, overlap=overlap, rank=rank)
-        optimizer = sharing_over(make_optimizer(n), None if advice.measures else ())
-
-        def make_gossip(optimizer: Optimizer, relative: bool, **reference: Any) -> Algorithm:
-            if overlap:
-                options: dict[str, Any] = {"peers": advice.peers, "all_pairs": all_pairs, **reference, **messages}
-                return crossover_sgd(optimizer, n, overlap=True, relative=relative, **options)
-            mix = multi_gossip(n, rounds=advice.rounds, **messages)
-            return mix_relative(optimizer, mix, **reference) if relative else mix_after(optimizer, mix)
-
-        def make_algorithm(optimizer: Optimizer) -> Algorithm:
-            return default_exchange(partial(make_gossip, optimizer), advice.rank, may_all_reduce=rank != 0, **messages)
-
+        exchange = default_gossip(n, overlap=overlap, rank=rank, wire=wire)
+        join = partial(build_exchange, exchange=exchange, reference_dtype="bfloat16", all_pairs=all_pairs, **selection)
         if not is_damped or n == 1:
-            return as_optax(make_algorithm(optimizer))
-        mixes_less = overlap and advice.rank == 0 and rank != 0
-        return as_optax(with_damping(make_algorithm, optimizer, mixes_less=mixes_less, axis=axis))
+            return as_optax(join(make_optimizer(n)))
+        mixes_less = overlap and exchange.rank == 0 and exchange.shares_moment
+        return as_optax(with_damping(join, make_optimizer(n), mixes_less=mixes_less, axis=axis))
 
     if all_pairs and not overlap:
         raise ValueError(

@@ -10,7 +10,7 @@ _TABLE = (
     Flag(
         "--algorithm",
         "NAME",
-        "crossover_overlap (default between hosts), multi_gossip (blocking), crossover (default in one process), "
+        "crossover_overlap (default between hosts), crossover (default in one process), "
         "allreduce (fast links), diloco (slow links), or your own as FILE:FUNCTION. Also sgp, gossip (any graph), ...",
         keys=("algorithm",),
     ),

@@ -8,7 +8,7 @@ from crossover_jax._base.units import format_bytes, format_seconds
 from crossover_jax.commands.declaration import Command, Flag, switch
 from crossover_jax.commands.parser import require
 from crossover_jax.costs import plan
-from crossover_jax.costs.advice_keys import format_flags, name_algorithm, translate_advice
+from crossover_jax.costs.advice_keys import format_flags
 
 COMMAND = Command(
     "plan",
@@ -19,11 +19,20 @@ COMMAND = Command(
         Flag("--workers", "N", "how many copies of the model gossip", int, required=True),
         Flag("--compute-ms", "MS", "time of a step without communication", float, required=True),
         Flag("--dcn-gbps", "GBPS", "bandwidth of a worker's link to the others", float, required=True),
-        Flag("--dcn-us", "US", "latency of that link", float, 50.0),
+        Flag("--dcn-us", "US", "latency of that link", float, 1e6 * plan.LATENCY),
+        switch("--fine-tune", "advise for pretrained weights, and not for training from scratch"),
+        Flag(
+            "--optimizer",
+            "NAME",
+            "sgd stands for all others (default: adamw; with DiLoCo, muon)",
+            choices=plan.OPTIMIZERS,
+        ),
         Flag("--micro-batches", "N", "micro-batches of a step; AllReduce overlaps only with the last", int, 1),
         Flag("--every", "N", "show outer steps too, every N steps", int, (), nargs="+"),
         Flag("--tokens", "N", "tokens per worker and step, to show bytes per token too", float),
-        switch("--after", "advise an exchange after the step, and not one that overlaps with compute"),
+        switch(
+            "--after", "advise an exchange that does not overlap with compute, as momentum without Nesterov's needs"
+        ),
         Flag("--steps", "N", "steps of a run, to show all that a worker sends in it", int),
         Flag("--evaluations", "N", "evaluations in that run", int, 4),
         Flag("--chips", "N", "chips of a worker, which average gradients (default: 1)", int),
@@ -50,12 +59,7 @@ def run(args: argparse.Namespace) -> str:
     workload = _make_workload(args)
     sections = []
     if args.compute_ms:  # the advice compares communication with compute, so it needs a compute time
-        sections.append(_format_advice(workload, args, from_scratch=False))
-        from_scratch = _recommend(workload, args, from_scratch=True)
-        if from_scratch.take != _recommend(workload, args, from_scratch=False).take:  # `take` is the advised code
-            optimizer = "Muon" if from_scratch.is_diloco else "AdamW or Muon"
-            text = _format_advice(workload, args, from_scratch=True)
-            sections.append(f"To train from scratch, with {optimizer} as `opt`:\n{text}")
+        sections.append(_format_advice(workload, args))
     sections.append(_format_step_times(workload, args))
     if args.every:
         sections.append(_format_outer_steps(workload, args))
@@ -84,35 +88,28 @@ def _make_workload(args: argparse.Namespace) -> _Workload:
     return _Workload(args.params, args.workers, 1e-3 * args.compute_ms, link, inside)
 
 
-def _recommend(workload: _Workload, args: argparse.Namespace, *, from_scratch: bool) -> plan.Advice:
-    """Recommend an algorithm for a run of the trainer."""
-    return plan.recommend(
-        *workload, overlap=not args.after, from_scratch=from_scratch, micro_batches=args.micro_batches
-    )
-
-
-def _format_advice(workload: _Workload, args: argparse.Namespace, *, from_scratch: bool) -> str:
-    """Format the recommended algorithm as code and as flags, with the reason and its caveats."""
-    advice = _recommend(workload, args, from_scratch=from_scratch)
+def _format_advice(workload: _Workload, args: argparse.Namespace) -> str:
+    """Format the recommended exchange as code and as flags, with the reason and its caveats."""
+    options = {"overlap": not args.after, "from_scratch": not args.fine_tune, "optimizer": args.optimizer or "adamw"}
+    advice = plan.recommend(*workload, micro_batches=args.micro_batches, **options)
+    exchange = advice.exchange
+    optimizer = args.optimizer or ("muon" if exchange.kind == "diloco" else "adamw")
+    flags = f"{format_flags(exchange)} --num_workers={args.workers}"
     lines = [
-        f"Take  {advice.take}: {format_seconds(advice.step)} a step.",
-        f"Flags {format_flags(advice)} --num_workers={args.workers}",
+        f"To {'fine-tune' if args.fine_tune else 'train from scratch'} with {optimizer}:",
+        f"Take  {advice.take}: {format_seconds(advice.step)} and {format_bytes(advice.sent)} a step.",
+        f"Flags {flags}" + " --optimizer=muon" * (optimizer == "muon"),
         advice.reason,
     ]
-    keys = translate_advice(advice, name_algorithm(advice))
-    if advice.take == plan.default_gossip(args.workers, overlap=advice.overlaps).take:
-        option = "" if advice.overlaps else ", overlap=False"
-        lines.append(f"In your own loop, that is `crossover_adamw(lr{option})` or `with_crossover(opt{option})`.")
-    if keys.get("differences"):
-        lines.append("The flags send weight deltas, as `advised(opt, advice, relative=True)` does in your own loop.")
-    if keys.get("allreduce.overlap"):
-        own_loop = plan.recommend(*workload, from_scratch=from_scratch)
+    if exchange.kind != "allreduce":
+        lines.append("It ends at a higher loss than AllReduce, the more so the more workers: see docs/algorithms.md.")
+    elif exchange.overlap:
         lines.append(f"That holds for --micro-batches {args.micro_batches}: only the last one hides messages.")
-        lines.append(f"In your own loop, AllReduce blocks: take {own_loop.take} there.")
-    if advice.overlaps and not args.after:
+        lines.append(f"In your own loop, AllReduce blocks: take {plan.recommend(*workload, **options).take} there.")
+    if exchange.overlap:
         lines.append("This counts on full overlap with compute. CPUs reach only a part: --after gives their bound.")
     if args.steps is not None:
-        sent = plan.sent_in_a_run(args.params, args.workers, advice, args.steps, args.evaluations)
+        sent = plan.sent_in_a_run(args.params, advice, args.steps, args.evaluations)
         parts = ", ".join(f"{purpose} {size / 1e6:,.1f}" for purpose, size in sent.items())
         lines.append(f"In {args.steps} steps a worker sends {sum(sent.values()) / 1e6:,.1f} MB: {parts}.")
         lines.append(f"It writes {4 * args.params / 1e6:,.1f} MB to a checkpoint for each float32 copy in its state.")

@@ -7,12 +7,15 @@ format is the number format of messages.
 It is also `cj.plan`, and exports the predictions of `transfers` and `step_times`, on which the advice rests.
 """
 
+import dataclasses
+import itertools
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from crossover_jax.costs.advice import Advice, sent_in_a_run
-from crossover_jax.costs.exact_means import FEWEST_FOR_MEAN, Shape, assume_shapes, default_rank, exact_means_seconds
+from crossover_jax.costs.advice import Advice, format_call, sent_in_a_run
+from crossover_jax.costs.description import Exchange, count_sent_bytes, default_gossip, default_peers, list_exact_means
+from crossover_jax.costs.exact_means import Shape, assume_shapes, default_rank
 from crossover_jax.costs.step_times import (
     ALLREDUCE_BUCKETS,
     BACKWARD,
@@ -54,13 +57,13 @@ __all__ = [
     "IDEAL_ALLREDUCE",
     "INT2_BYTES",
     "MANY",
-    "MULTI_GOSSIP_ROUNDS",
     "OVERLAPPED_ALLREDUCE",
     "OVERLAP_PEERS",
     "RATES",
     "STREAMS",
     "TIE",
     "Advice",
+    "Exchange",
     "Groups",
     "Link",
     "Way",
@@ -89,64 +92,26 @@ DOUBLED = 2.0  # the accepted slowdown of a step where sending less would cost a
 WITH_MEAN = 1.15  # the accepted slowdown with the low-rank mean, without which the same loss takes as many more steps
 TIE = 1.01  # the accepted slowdown of streamed `diloco` against blocking, since streaming needs less memory
 MANY = 32  # with this many workers or more, one exchange per step costs accuracy: experiments/paper/README.md
-MULTI_GOSSIP_ROUNDS = 3
 # Pairs (wire, k) that send 1/k of the model per step. No study has tested a smaller part: docs/results.md.
 STREAMS = (("int4", 4),)
-GOSSIP_WIRE = "int8"
+LATENCY = 5e-5  # seconds, as inside a data centre, for a link of which only the bandwidth is known
+OPTIMIZERS = ("adamw", "muon", "sgd")
 
 
-def default_peers(num_workers: int) -> int:
-    """Return to how many peers pure gossip sends each segment in a step: at once with overlap, and otherwise in turn.
+class _Workload(NamedTuple):
+    """All that the costs of an exchange depend on."""
 
-    Pure gossip has no exact mean beside it. With eight workers one peer reaches the loss of three. With 32 it costs 0.6
-    to 1 % of the loss.
+    params: float
+    compute: float
+    link: Link
+    inside: float = 0.0
+    micro_batches: int = 1
+    shapes: Sequence[Shape] | None = None
+    has_adam: bool = False
 
-    >>> default_peers(8), default_peers(9)
-    (1, 3)
-    """
-    return 1 if num_workers <= 8 else OVERLAP_PEERS
-
-
-class _Gossip(NamedTuple):
-    """The settings of a candidate algorithm that gossips at every step."""
-
-    overlaps: bool
-    peers: int = 1
-    wire: str = GOSSIP_WIRE
-    stream: int = 1
-    max_slowdown: float = HIDDEN  # if step time / compute time exceeds this, the next candidate is tried
-    rank: int | None = 0  # of the low-rank mean; None: `default_rank`
-    measures: bool = False  # whether Adam measures its noise between the workers
-
-    def as_advice(self, workers: int, step: float, reason: str) -> Advice:
-        # Only the first of several rounds would overlap, so overlapped gossip sends to all its peers at once.
-        peers, rounds = (self.peers, 1) if self.overlaps else (1, self.peers)
-        form: dict[str, Any] = {"overlaps": self.overlaps, "ahead": self.overlaps, "stream": self.stream}
-        form |= {"rank": self.rank, "measures": self.measures}
-        return Advice.of(workers, self.wire, step, reason, peers=peers, rounds=rounds, **form)
-
-
-def _choose_gossip(workers: int, rank: int | None, *, overlap: bool, from_scratch: bool = True) -> _Gossip:
-    """Choose one peer with exact means beside it, or for a `rank` of 0 pure gossip."""
-    if rank == 0:
-        return _Gossip(overlap, default_peers(workers))
-    needs_none = rank is None and (workers < FEWEST_FOR_MEAN or not from_scratch)  # fine-tuning gains little from it
-    return _Gossip(overlap, rank=0 if needs_none else rank, measures=True)
-
-
-def default_gossip(num_workers: int, *, overlap: bool = True, rank: int | None = None) -> Advice:
-    """Return the gossip to take if the link is unknown. The advice has no step time.
-
-    It is that of `crossover_adamw`, of the trainer between processes, and the first that `recommend` considers. The
-    options are those of `crossover_adamw`.
-
-    >>> default_gossip(16).take
-    'with_low_rank_mean(crossover_sgd(opt, 16, peers=1, wire="int8", overlap=True))'
-    >>> default_gossip(16, overlap=False, rank=0).take
-    'mix_after(opt, multi_gossip(16, rounds=3, wire="int8"))'
-    """
-    choice = _choose_gossip(num_workers, rank, overlap=overlap)
-    return choice.as_advice(num_workers, math.nan, "The link is unknown.")
+    @property
+    def work(self) -> float:
+        return self.compute + self.inside
 
 
 def can_hide_gossip(num_workers: int) -> bool:
@@ -154,21 +119,29 @@ def can_hide_gossip(num_workers: int) -> bool:
     return num_workers <= MAX_ALL_PAIRS_WORKERS
 
 
-def _list_gossip_choices(workers: int, rank: int | None, *, overlap: bool, from_scratch: bool) -> list[_Gossip]:
-    """List the gossip settings to consider where AllReduce is too slow, the most accurate first.
+def _list_gossip_choices(
+    workers: int, rank: int | None, *, overlap: bool, from_scratch: bool, has_diloco: bool
+) -> list[tuple[Exchange, float]]:
+    """List the gossip to consider where AllReduce is too slow, the most accurate first, with the slowdown it is worth.
 
     Blocking gossip leads, because overlap delays the mixing of each update, which causes most of its loss. Pure gossip
     comes last, for links on which the exact means would block for too long.
     """
-    # The next choice from scratch is `diloco`, whose loss is worth a slower step to avoid.
-    max_slowdown = DOUBLED if from_scratch and not overlap else HIDDEN
-    default = _choose_gossip(workers, rank, overlap=False, from_scratch=from_scratch)
-    with_mean = max_slowdown if default.rank == 0 else max(max_slowdown, WITH_MEAN)
-    choices = [default, default._replace(overlaps=overlap, max_slowdown=with_mean)]
-    choices += [_Gossip(overlap, peers, max_slowdown=max_slowdown) for peers in (default_peers(workers), 1)]
-    if from_scratch:
-        return choices
-    return choices + [_Gossip(overlap, 1, wire, stream, DOUBLED) for wire, stream in STREAMS]
+    max_slowdown = DOUBLED if has_diloco and not overlap else HIDDEN  # the loss of `diloco` is worth a slower step
+    default = default_gossip(workers, overlap=overlap, rank=rank)
+    pure = default_gossip(workers, overlap=overlap, rank=0)
+    if from_scratch:  # deltas from random weights soon are as large as the weights
+        pure = dataclasses.replace(pure, reference=None)
+    default = pure if rank == 0 else default
+    choices = [
+        (dataclasses.replace(default, overlap=False), HIDDEN),
+        (default, max_slowdown if default.rank == 0 else max(max_slowdown, WITH_MEAN)),
+        (pure, max_slowdown),
+        (dataclasses.replace(pure, peers=1), max_slowdown),
+    ]
+    # int4 is too coarse for whole weights, and exact averages for evaluation would dominate so small an exchange.
+    streams = [Exchange("gossip", workers, wire, overlap, stream=k, reference="initial") for wire, k in STREAMS]
+    return choices if has_diloco else choices + [(exchange, DOUBLED) for exchange in streams]
 
 
 def recommend(
@@ -180,6 +153,7 @@ def recommend(
     *,
     overlap: bool = True,
     from_scratch: bool = False,
+    optimizer: str = "adamw",
     micro_batches: int | None = None,
     shapes: Sequence[Shape] | None = None,
     rank: int | None = None,
@@ -203,70 +177,97 @@ def recommend(
     Pass `micro_batches` for a run of the trainer, which can overlap AllReduce with the last of them. That form then
     comes between blocking AllReduce and gossip. `advised` makes the algorithm of any other advice.
 
-    With `from_scratch`, for AdamW or Muon and random weights, one peer is followed by `diloco`, where its messages
-    would take longer than compute. With `overlap=False` every exchange follows its step and adds to its time.
+    `optimizer` is "adamw", "muon", or "sgd" for any other. With `from_scratch`, for random weights, and AdamW or Muon,
+    one peer is followed by `diloco`, where its messages would take longer than compute. With `overlap=False` every
+    exchange follows its step and adds to its time.
     Gossip of more than 128 workers never counts as overlapped, since its messages queue.
     Memory is ignored. Raises `ValueError` as `ways` does, and without compute.
 
     >>> recommend(8e9, 8, compute=4.0, link=Link(rate=50e9 / 8, latency=5e-5), from_scratch=True).take
-    'with_low_rank_mean(crossover_sgd(opt, 8, peers=1, wire="int8", overlap=True))'
+    'crossover_adamw(lr)'
     """
     if compute <= 0:
         raise ValueError(f"`compute` must be positive to hide an exchange behind, got {compute:g}.")
-    work = compute + inside
-    allreduces = _list_allreduces(params, workers, compute, link, inside, micro_batches if overlap else None)
-    allreduces = [way for way in allreduces if int8_allreduce or way.wire != "int8"]
-    for way in allreduces:
-        if way.step <= HIDDEN * work:
-            return _advise_allreduce(way, workers, f"{_describe_allreduce(way)} adds 5 % or less.")
-    fastest = min(allreduces, key=lambda way: (way.step, way.sent))
-    reason = f"{_describe_allreduce(fastest)} would make a step {fastest.step / work:.3g} times as long as its compute"
+    if optimizer not in OPTIMIZERS:
+        raise ValueError(
+            f"`optimizer` must be one of {', '.join(OPTIMIZERS)}, got {optimizer!r}: sgd stands for others."
+        )
+    has_adam, has_diloco = optimizer == "adamw", from_scratch and optimizer != "sgd"
+    workload = _Workload(params, compute, link, inside, 1 if micro_batches is None else micro_batches, shapes, has_adam)
+    work = workload.work
+    overlaps = (False, True) if overlap and micro_batches is not None else (False,)
+    forms = [(wire, each) for each in overlaps for wire in ("float32", "bfloat16")] + [("int8", False)] * int8_allreduce
+    allreduces = [_advise(Exchange("allreduce", workers, *form), workload) for form in forms]
+    for each in allreduces:
+        if each.step <= HIDDEN * work:
+            return each._replace(reason=f"{_describe_allreduce(each.exchange)} adds 5 % or less.")
+    fastest = min(allreduces, key=lambda each: (each.step, each.sent))
+    slowdown = fastest.step / work
+    reason = f"{_describe_allreduce(fastest.exchange)} would make a step {slowdown:.3g} times as long as its compute"
 
-    gossip_overlaps = overlap and can_hide_gossip(workers)
-    choices = _list_gossip_choices(workers, rank, overlap=gossip_overlaps, from_scratch=from_scratch)
-    gossips = [_advise_gossip(choice, params, workers, work, link, reason, shapes) for choice in choices]
-    fitting = [each for choice, each in zip(choices, gossips, strict=True) if each.step <= choice.max_slowdown * work]
+    hides = overlap and can_hide_gossip(workers)
+    choices = _list_gossip_choices(workers, rank, overlap=hides, from_scratch=from_scratch, has_diloco=has_diloco)
+    gossips = [_advise_gossip(exchange, workload, reason) for exchange, _ in choices]
+    fitting = [each for each, (_, limit) in zip(gossips, choices, strict=True) if each.step <= limit * work]
     if fitting:
         advice = fitting[0]
-    elif from_scratch:
+    elif has_diloco:
         advice = for_diloco(params, workers, compute, link, inside, overlap=overlap)
     else:
-        seconds = gossip_seconds(BYTES["int8"] * params, link)
-        every = math.ceil(seconds / work)
+        every = math.ceil(gossip_seconds(BYTES["int8"] * params, link) / work)
         reason += (
             f", and any exchange at each step more than twice: one after every {every} steps takes as long as they do. "
             "It costs accuracy, see docs/algorithms.md."
         )
-        advice = Advice.of(workers, "int8", work + seconds / every, reason, every=every)
+        advice = _advise(Exchange("outer", workers, "int8", every=every, reference="initial"), workload, reason)
 
     if int8_allreduce and allreduces[-1].step <= advice.step:
-        advice = _advise_allreduce(
-            allreduces[-1], workers, "An all-reduce in int8 is as fast as gossip, and costs no loss."
-        )
+        advice = allreduces[-1]._replace(reason="An all-reduce in int8 is as fast as gossip, and costs no loss.")
 
     reason = "Latency dominates: sending less than this all-reduce would save 5 % of a step or less."
-    allreduce_advice = [_advise_allreduce(way, workers, reason) for way in allreduces]
-    return _prefer_accuracy(advice, [*allreduce_advice, *gossips], work, link, gossip_overlaps)
+    candidates = [*(each._replace(reason=reason) for each in allreduces), *gossips]
+    return _prefer_accuracy(advice, candidates, work, link, hides)
 
 
-def _list_allreduces(
-    params: float, workers: int, compute: float, link: Link, inside: float, micro_batches: int | None
-) -> list[Way]:
-    """List the forms of AllReduce in the order of preference; without `micro_batches`, only the blocking ones."""
-    names = ["allreduce"] if micro_batches is None else ["allreduce", OVERLAPPED_ALLREDUCE]
-    all_ways = ways(params, workers, compute, link, inside, micro_batches=1 if micro_batches is None else micro_batches)
-    by_form = {(way.name, way.wire): way for way in all_ways}
-    return [*(by_form[name, wire] for name in names for wire in ("float32", "bfloat16")), by_form["allreduce", "int8"]]
+def _advise(exchange: Exchange, workload: _Workload, reason: str = "") -> Advice:
+    """Derive the call, the step time and the bytes of an exchange."""
+    shapes, has_adam = workload.shapes or assume_shapes(workload.params), workload.has_adam
+    step = _predict_step(exchange, workload)
+    for num_bytes in list_exact_means(exchange, shapes, has_adam=has_adam):
+        step += allreduce_seconds(num_bytes, exchange.num_workers, workload.link)
+    sent = count_sent_bytes(exchange, workload.params, shapes, has_adam=has_adam)
+    return Advice(exchange, format_call(exchange, has_adam=has_adam), step, sent, reason)
 
 
-def _advise_allreduce(way: Way, workers: int, reason: str) -> Advice:
-    """Turn the prediction for a form of AllReduce into an `Advice`."""
-    return Advice.of(1, way.wire, way.step, reason, members=workers, overlaps=way.name == OVERLAPPED_ALLREDUCE)
+def _predict_step(exchange: Exchange, workload: _Workload) -> float:
+    """Predict the seconds of an average step, without the exact means."""
+    params, compute, link, inside, micro_batches, *_ = workload
+    n, work = exchange.num_workers, workload.work
+    if exchange.kind == "allreduce":
+        form = OVERLAPPED_ALLREDUCE if exchange.overlap else "allreduce", exchange.wire
+        all_ways = ways(params, n, compute, link, inside, micro_batches=micro_batches)
+        return next(way.step for way in all_ways if (way.name, way.wire) == form)
+    if exchange.kind == "diloco":
+        return diloco_step(params, n, work, link, exchange.every, exchange.stream > 1, exchange.overlap)
+    num_bytes = ALL_BYTES[exchange.wire or "float32"] * params / exchange.stream
+    if exchange.overlap:
+        return max(work, gossip_seconds(exchange.peers * num_bytes, link))
+    return work + gossip_seconds(num_bytes, link, exchange.peers) / exchange.every
 
 
-def _describe_allreduce(way: Way) -> str:
+def _advise_gossip(exchange: Exchange, workload: _Workload, reason: str) -> Advice:
+    """Advise gossip at every step, and end the `reason` with its slowdown."""
+    advice, peers, stream = _advise(exchange, workload), exchange.peers, exchange.stream
+    amount = f"{peers} models" if peers > 1 else f"1/{stream} of the model" if stream > 1 else "the model"
+    form = f"{'overlapped' if exchange.overlap else 'blocking'} gossip of {amount} in {exchange.wire}"
+    mean = "" if exchange.rank == 0 else ", with a low-rank mean,"
+    slowdown = advice.step / workload.work
+    return advice._replace(reason=f"{reason}; {form}{mean} makes a step {slowdown:.3g} times as long.")
+
+
+def _describe_allreduce(exchange: Exchange) -> str:
     """Name a form of AllReduce, for the start of a sentence."""
-    return f"An {'overlapped ' if way.name == OVERLAPPED_ALLREDUCE else ''}all-reduce in {way.wire}"
+    return f"An {'overlapped ' * exchange.overlap}all-reduce in {exchange.wire}"
 
 
 def _prefer_accuracy(advice: Advice, candidates: Sequence[Advice], work: float, link: Link, overlap: bool) -> Advice:
@@ -275,7 +276,8 @@ def _prefer_accuracy(advice: Advice, candidates: Sequence[Advice], work: float, 
     with_empty_message = max(work, latency) if overlap else work + latency
     # The advice may itself add 5 % to a step. Comparing only with it would let a candidate's bytes add 10 %.
     max_step = HIDDEN * min(advice.step, with_empty_message)
-    return next((each for each in candidates if each == advice or each.step <= max_step), advice)
+    earlier = itertools.takewhile(lambda each: each.exchange != advice.exchange, candidates)
+    return next((each for each in earlier if each.step <= max_step), advice)
 
 
 def for_least_gossip(params: float, workers: int, compute: float, link: Link, *, overlap: bool = False) -> Advice:
@@ -285,13 +287,14 @@ def for_least_gossip(params: float, workers: int, compute: float, link: Link, *,
 
     Where latency dominates, it is the most accurate one that is within 5 % of a step with an empty message.
 
-    >>> for_least_gossip(25.6e6, 8, compute=0.2, link=Link(rate=1.25e6, latency=0.05)).take
-    'mix_after(opt, crossover(8, wire="int4", stream=4))'
+    >>> exchange = for_least_gossip(25.6e6, 8, compute=0.2, link=Link(rate=1.25e6, latency=0.05)).exchange
+    >>> exchange.wire, exchange.stream
+    ('int4', 4)
     """
     reason = "No exchange at each step is much faster"
     overlap = overlap and can_hide_gossip(workers)
-    choices = _list_gossip_choices(workers, 0, overlap=overlap, from_scratch=False)
-    *others, least = (_advise_gossip(choice, params, workers, compute, link, reason) for choice in choices)
+    choices = _list_gossip_choices(workers, 0, overlap=overlap, from_scratch=False, has_diloco=False)
+    *others, least = (_advise_gossip(exchange, _Workload(params, compute, link), reason) for exchange, _ in choices)
     return _prefer_accuracy(least, others, compute, link, overlap)
 
 
@@ -331,29 +334,5 @@ def for_diloco(
         f"and makes a step {step / work:.3g} times as long as its compute ({'blocking' if stream else 'streamed'}: "
         f"{other / work:.3g})."
     )
-    parts = every if stream else 1
-    return Advice.of(workers, "int2", step, reason, stream=parts, every=every, overlaps=stream, is_diloco=True)
-
-
-def _advise_gossip(
-    choice: _Gossip,
-    params: float,
-    workers: int,
-    work: float,
-    link: Link,
-    reason: str,
-    shapes: Sequence[Shape] | None = None,
-) -> Advice:
-    """Predict the step time of one gossip setting, and return it as an `Advice`."""
-    overlaps, peers, wire, stream, _, rank, measures = choice
-    num_bytes = ALL_BYTES[wire] * params / stream
-    if overlaps:
-        step = max(work, gossip_seconds(peers * num_bytes, link))
-    else:
-        step = work + gossip_seconds(num_bytes, link, peers)
-    step += exact_means_seconds(shapes or assume_shapes(params), workers, link, rank, measures)
-    amount = f"{peers} models" if peers > 1 else f"1/{stream} of the model" if stream > 1 else "the model"
-    form = "overlapped" if overlaps else "blocking"
-    mean = "" if rank == 0 else ", with a low-rank mean,"
-    reason += f"; {form} gossip of {amount} in {wire}{mean} makes a step {step / work:.3g} times as long."
-    return choice.as_advice(workers, step, reason)
+    exchange = Exchange("diloco", workers, "int2", overlap and stream, stream=every if stream else 1, every=every)
+    return _advise(exchange, _Workload(params, compute, link, inside), reason)

@@ -9,7 +9,6 @@ import optax
 import pytest
 
 import crossover_jax as cj
-from crossover_jax.costs import plan
 
 TARGET = np.linspace(-1, 1, 600, dtype=np.float32).reshape(20, 30)
 PARAMS = {"w": np.zeros_like(TARGET), "b": np.ones(3, np.float32)}
@@ -58,10 +57,10 @@ def test_one_worker_trains_as_with_optax(options):
 
 
 @pytest.mark.parametrize(("num_workers", "overlap"), [(4, True), (8, False), (9, True)])
-def test_without_rounding_it_gives_the_bits_of_the_advice(num_workers, overlap):
-    sgd, rank = optax.sgd(0.1), plan.default_gossip(num_workers).rank
-    advice = plan.Advice.of(num_workers, "float32", 1.0, "", overlaps=overlap, ahead=overlap, rank=rank)
-    expected = train(cj.as_optax(cj.advised(sgd, advice)), num_workers)
+def test_without_rounding_it_gives_the_bits_of_its_parts(num_workers, overlap):
+    sgd, blocking = optax.sgd(0.1), cj.multi_gossip(num_workers, rounds=1, wire=None)
+    gossip = cj.crossover_sgd(sgd, num_workers, overlap=True) if overlap else cj.mix_after(sgd, blocking)
+    expected = train(cj.as_optax(cj.with_low_rank_mean(gossip)), num_workers)
     assert_same_bits(train(cj.with_crossover(sgd, overlap=overlap, wire=None), num_workers), expected)
 
 

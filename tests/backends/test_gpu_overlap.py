@@ -1,5 +1,6 @@
 """Compiled for GPUs, an overlapped exchange is in flight while the gradient is computed, and changes no value."""
 
+import dataclasses
 import itertools
 import re
 import types
@@ -144,21 +145,23 @@ def lines_of_advice():
     for from_scratch, can_overlap in itertools.product((False, True), repeat=2):
         for rate in np.geomspace(100, 0.01, 100) * 4 * NUM_PARAMS:
             link = plan.Link(rate, 0.0)
-            advice = plan.recommend(NUM_PARAMS, 4, 1.0, link, overlap=can_overlap, from_scratch=from_scratch)
-            is_hidden_in_part = advice.overlaps and advice.step > 1  # by a lack of compute, not by the schedule
+            options = {
+                "overlap": can_overlap,
+                "from_scratch": from_scratch,
+                "optimizer": "muon",
+            }  # `ADAM` sends nothing
+            advice = plan.recommend(NUM_PARAMS, 4, 1.0, link, **options)
+            may_hide = advice.exchange.overlap or (advice.exchange.kind == "diloco" and advice.exchange.stream > 1)
+            is_hidden_in_part = may_hide and advice.step > 1  # by a lack of compute, not by the schedule
             if not is_hidden_in_part:
                 lines[re.sub(r"every=\d+", "every", advice.take)] = advice, rate
     # Only pure gossip of many workers gets several rounds, whose time does not depend on their number.
     rate = 4 * NUM_PARAMS
     pure = {"rank": 0, "int8_allreduce": False, "overlap": False, "from_scratch": True}
     for_many = plan.recommend(NUM_PARAMS, plan.MANY, 1.0, plan.Link(rate, 0.0), **pure)
-    advice = plan.Advice.of(4, for_many.wire, for_many.step, for_many.reason, rounds=for_many.rounds)
-    lines[advice.take] = advice, rate
+    lines["three rounds"] = for_many._replace(exchange=dataclasses.replace(for_many.exchange, num_workers=4)), rate
     for name, line in lines.items():
-        is_in_ci = (
-            name.endswith(('"int8", overlap=True)', 'rounds=3, wire="int8"))'))
-            or name == 'allreduce_sgd(opt, wire="bfloat16")'
-        )
+        is_in_ci = name in ("with_crossover(opt)", "three rounds", 'allreduce_sgd(opt, wire="bfloat16")')
         yield pytest.param(*line, id=name, marks=() if is_in_ci else pytest.mark.slow)
 
 
@@ -168,9 +171,9 @@ def lines_of_advice():
 def test_the_plan_hides_the_bytes_that_the_schedule_hides(advice, rate, monkeypatch):
     monkeypatch.setitem(ALGORITHMS, "advised", lambda n: cj.advised(ADAM, advice, specs=SPECS))
     text, mesh = compiled_for("advised", "h100", 4)
-    period = 1 if advice.overlaps else advice.every or 1
+    period = 1 if advice.exchange.overlap else advice.exchange.every
     sent = sum(kind.bytes_per_worker for kind in traffic(text, mesh)) / period
-    planned = plan.sent_in_a_run(NUM_PARAMS, 4, advice, period, 1)["exchange"] / period
+    planned = plan.sent_in_a_run(NUM_PARAMS, advice, period, 1)["exchange"] / period
     planned_hidden = planned - (advice.step - 1) * rate
     assert planned == pytest.approx(sent, rel=0.1)
     assert planned_hidden == pytest.approx(overlap(text, mesh).byte_share * sent, abs=0.1 * sent)

@@ -19,10 +19,7 @@ from tests.gpus import gpu_devices
 from tests.launches import advice_with_overlap, compile_and_read_launches, hides_its_only_message
 
 pytestmark = [pytest.mark.gpus, pytest.mark.full_compilation]
-IN_CI = (
-    'crossover_sgd(opt, 6, peers=1, wire="int8", overlap=True)',
-    'crossover_sgd(opt, 2, peers=1, wire="int8", overlap=True)',
-)
+IN_CI = ("6: crossover_adamw(lr)", "2: crossover_adamw(lr)")
 
 
 @pytest.fixture
@@ -47,7 +44,7 @@ def compile_step(tmp_path, monkeypatch):
     ],
 )
 def test_each_line_of_advice_has_one_message_in_flight(advice, compile_step):
-    launches, reported = compile_step(cj.advised(toy.ADAM, advice, specs=toy.SPECS), advice.gossiping)
+    launches, reported = compile_step(cj.advised(toy.ADAM, advice, specs=toy.SPECS), advice.num_workers)
     assert hides_its_only_message(launches, has_mean=advice.rank != 0), launches
     if advice.rank == 0:
         assert reported == Overlap(share=1.0, messages=1, dependent=0, least_share=1.0, byte_share=1.0)

@@ -14,7 +14,7 @@ from crossover_jax.commands import doctor
 from crossover_jax.commands.checks import overlapped_step, sharded_model, step_times, summary, verdict
 from crossover_jax.costs.plan import Link, recommend
 
-OVERLAP, BLOCK = "--algorithm=crossover_overlap", "--algorithm=multi_gossip --config.multi_gossip.rounds=1"
+OVERLAP, BLOCK = "--algorithm=crossover_overlap", "--algorithm=crossover_overlap --config.overlap=False"
 
 
 def make_mesh(num_workers, num_shards=2):
@@ -155,7 +155,8 @@ def test_the_verdict_names_the_compute_from_which_plan_prefers_the_overlapped_al
     report = {"hosts": ["a", "b"], "workers": [[]] * 8, "link": link._asdict()}
     text = summary._format_verdict(report | step_times.summarize(make_times(4, 12, 8, 5), 8, has_link=True))
     seconds = float(re.search(r"over (\S+) s per billion.*allreduce.overlap=True", text)[1])
-    assert [recommend(1e9, 8, factor * seconds, link, micro_batches=1).gossiping for factor in (0.99, 1.01)] == [8, 1]
+    exchanges = [recommend(1e9, 8, factor * seconds, link, micro_batches=1).exchange for factor in (0.99, 1.01)]
+    assert [exchange.kind for exchange in exchanges] == ["gossip", "allreduce"]
 
 
 # Sizes

@@ -3,7 +3,6 @@
 import itertools
 import math
 import pathlib
-import pickle
 import re
 
 import jax
@@ -14,7 +13,7 @@ import pytest
 import crossover_jax as cj
 from crossover_jax.__main__ import main
 from crossover_jax.costs import plan
-from crossover_jax.costs.exact_means import assume_shapes, measurement_bytes, renewal_bytes
+from crossover_jax.costs.exact_means import assume_shapes, low_rank_bytes, measurement_bytes, renewal_bytes
 from crossover_jax.costs.traced import wire_bytes
 
 LINK = plan.Link(rate=100e6, latency=1e-3)  # a million float32 take 40 ms
@@ -172,7 +171,9 @@ def by_trying_all(params, workers, compute, link, inside):
         work + latencies + 2 * (workers - 1) / workers * 65 / 64 * params / link.rate,
     )
     exact = measurement_bytes(assume_shapes(params)) + renewal_bytes(assume_shapes(params))
-    measurement = 2 * latencies + 2 * (workers - 1) / workers * exact / link.rate
+    mean_rank = plan.default_rank(assume_shapes(params), workers)
+    exact += low_rank_bytes(assume_shapes(params), mean_rank)
+    measurement = (3 if mean_rank else 2) * latencies + 2 * (workers - 1) / workers * exact / link.rate
     peers, seconds = 3 if workers > 8 else 1, bits["int8"] / 8 * params / link.rate
     choices[1, 0] = ("1 rounds", workers, "int8", work + link.latency + seconds + measurement)
     choices[1, 1] = ("1 peers", workers, "int8", max(work, link.latency + seconds) + measurement)
@@ -183,7 +184,7 @@ def by_trying_all(params, workers, compute, link, inside):
     for every in range(1, 3000):
         step = work + (link.latency + bits["int8"] / 8 * params / link.rate) / every
         choices[3, every] = (f"every {every}", workers, "int8", step)
-    longest = lambda key: 2 if key >= (2, 5) else 1.05
+    longest = lambda key: 2 if key >= (2, 5) else 1.15 if key == (1, 1) and mean_rank else 1.05
     first = min(key for key, (*_, step) in choices.items() if step <= longest(key) * work * (1 + 1e-12))
     first = (0, 2) if first > (0, 2) and choices[0, 2][-1] <= choices[first][-1] else first
     unavoidable = min(choices[first][-1], max(work, link.latency))
@@ -197,17 +198,15 @@ def by_trying_all(params, workers, compute, link, inside):
         (2, 0.0098, {"overlap": False}, "allreduce_sgd(opt)"),  # 213 ms; only that quarter stays below 210
         (2, 0.015, {"overlap": False, "from_scratch": True}, "allreduce_sgd(opt)"),
         # AllReduce waits three times.
-        (8, 0.015, {"overlap": False}, 'mix_after(opt, multi_gossip(8, rounds=1, wire="int8"))'),
-        (8, 0.3, {}, 'crossover_sgd(opt, 8, peers=1, wire="int8", overlap=True)'),
+        (8, 0.015, {"overlap": False}, "crossover_adamw(lr, overlap=False, rank=0)"),
+        (8, 0.3, {}, "crossover_adamw(lr, rank=0)"),
         (8, 0.3, {"from_scratch": True}, "diloco(opt, every=20)"),  # 260 ms; any gossip takes 300
     ],
 )
 def test_no_accuracy_is_given_up_for_bytes_where_latency_dominates(workers, latency, options, take):
     link = plan.Link(10e9 / 8, latency)
     assert plan.recommend(1e6, workers, 0.2, link, **options).take == take
-    assert (
-        plan.for_least_gossip(1e6, workers, 0.2, link).take == plan.default_gossip(workers, overlap=False, rank=0).take
-    )
+    assert plan.for_least_gossip(1e6, workers, 0.2, link).take == "with_crossover(opt, overlap=False, rank=0)"
 
 
 def test_what_is_recommended_is_found_by_trying_all():
@@ -218,12 +217,17 @@ def test_what_is_recommended_is_found_by_trying_all():
         inside = float(rng.choice([0.0, 0.3, 0.9])) * compute
         advice = plan.recommend(1e7, workers, compute, link, inside)
         name, gossiping, wire, step = by_trying_all(1e7, workers, compute, link, inside)
-        assert (advice.gossiping, advice.wire) == (gossiping, wire)
+        exchange = advice.exchange
+        assert (exchange.kind == "allreduce", exchange.wire) == (gossiping == 1, wire)
         assert advice.step == pytest.approx(step)
-        assert advice.gossiping * advice.members == workers
-        seldom = re.search(r"(every|stream)=(\d+)", advice.take)
-        shown = seldom or re.search(r"(peers|rounds)=(\d+)", advice.take)
-        assert shown.expand(r"\1 \2" if seldom else r"\2 \1") == name if shown else name == "allreduce"
+        assert exchange.num_workers == workers
+        seldom = (
+            f"stream {exchange.stream}"
+            if exchange.stream > 1
+            else f"every {exchange.every}" * (exchange.kind == "outer")
+        )
+        often = f"{exchange.peers} {'peers' if exchange.overlap else 'rounds'}"
+        assert name == ("allreduce" if gossiping == 1 else seldom or often)
         seen.add((name.split()[0] if seldom else name, wire))
     whole = {(f"{count} {kind}", "int8") for count, kind in [(1, "rounds"), (1, "peers"), (3, "peers")]}
     allreduces = {("allreduce", wire) for wire in ("float32", "bfloat16", "int8")}
@@ -233,24 +237,27 @@ def test_what_is_recommended_is_found_by_trying_all():
 @pytest.mark.parametrize("rate", [1e10, 1.25e9, 2.5e8, 1e8, 5e7, 2e7, 1e5])
 @pytest.mark.parametrize("workers", [2, 8, 64])
 def test_what_is_recommended_can_be_written_so(workers, rate):
-    import crossover_jax as cj
-
     advice = plan.recommend(25.6e6, workers, 0.2, plan.Link(rate, 5e-5))
-    made = eval(advice.take, vars(cj) | {"opt": optax.sgd(0.1), "outer_opt": optax.sgd(0.7)})
-    assert isinstance(made, cj.Algorithm)
+    made = eval(advice.take, vars(cj) | {"opt": optax.sgd(0.1), "lr": 0.1})
+    assert isinstance(made, cj.Algorithm | optax.GradientTransformation)
 
 
 def test_the_command_says_what_to_take_and_why(capsys):
     given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--dcn-gbps"]
     assert main([*given, "5"]) == 0
-    take, flags, reason, *_ = capsys.readouterr().out.splitlines()
-    assert take == 'Take  crossover_sgd(opt, 64, peers=1, wire="int8", overlap=True): 201.9 ms a step.'
+    title, take, flags, reason, *_ = capsys.readouterr().out.splitlines()
+    assert title == "To train from scratch with adamw:"
+    assert take == "Take  crossover_adamw(lr): 217.9 ms and 36.64 MB a step."
     assert flags == "Flags --algorithm=crossover_overlap --num_workers=64"
     assert "An overlapped all-reduce in bfloat16 would make a step 1.19 times" in reason  # 171 ms, of which 133 hide
     assert main([*given, "200"]) == 0
-    assert "Take  allreduce_sgd(opt): 208.4 ms a step." in capsys.readouterr().out
+    assert "Take  allreduce_sgd(opt): 208.4 ms and 201.6 MB a step." in capsys.readouterr().out
     with pytest.raises(ValueError, match="`compute` must be positive to hide an exchange behind, got 0"):
         plan.recommend(1e6, 4, 0.0, LINK)
+    with pytest.raises(ValueError, match="`optimizer` must be one of adamw, muon, sgd, got 'lion'"):
+        plan.recommend(1e6, 4, 1.0, LINK, optimizer="lion")
+    with pytest.raises(ValueError, match="`reference` must be one of None, 'initial', 'following', got True"):
+        plan.Exchange("gossip", 4, reference=True)
 
 
 @pytest.mark.parametrize(
@@ -283,30 +290,30 @@ BFLOAT16 = "--algorithm=allreduce --config.allreduce.wire=bfloat16"
 def test_the_flags_for_8b_from_scratch(given, flags, capsys):
     assert main(["plan", "--params", "8e9", "--compute-ms", "4000", *given.split()]) == 0
     shown = capsys.readouterr().out
-    assert re.findall(r"Flags (.*) --num_workers", shown)[-1] == flags
+    assert re.findall(r"Flags (.*) --num_workers", shown) == [flags]
     assert ("In your own loop, AllReduce blocks" in shown) == ("allreduce.overlap" in flags)
 
 
 @pytest.mark.parametrize("gbps", [50, 5])
 def test_overlapped_advice_is_the_preset_that_sends_ahead(gbps, capsys):
-    assert main(["plan", *f"--params 8e9 --workers 32 --compute-ms 3600 --dcn-gbps {gbps}".split()]) == 0
-    take, flags, *_ = lines = capsys.readouterr().out.splitlines()
-    assert re.match(r"Take  crossover_sgd\(.*overlap=True\)", take)
+    assert main(["plan", *f"--params 8e9 --workers 32 --compute-ms 3600 --dcn-gbps {gbps} --fine-tune".split()]) == 0
+    _, take, flags, *_ = lines = capsys.readouterr().out.splitlines()
+    assert re.match(r"Take  (crossover_adamw\(lr\)|advised.*overlap=True)", take)
     assert flags.startswith("Flags --algorithm=crossover_overlap")
     assert [line for line in lines if "e+0" in line] == []
 
 
 @pytest.mark.parametrize("options", [{}, {"micro_batches": 1, "overlap": False}])
 def test_no_overlapped_allreduce_is_advised_for_own_loops_or_cpus(options):
-    assert plan.recommend(8e9, 8, 4.0, plan.Link(400e9 / 8, 5e-5), **options).gossiping == 8
+    assert plan.recommend(8e9, 8, 4.0, plan.Link(400e9 / 8, 5e-5), **options).exchange.kind == "gossip"
 
 
 def test_the_command_gives_the_bytes_of_a_run_without_overlap(capsys):
     """The run whose bytes the kernel counts in tests/trainer/core/test_sent_bytes.py."""
-    flags = "--params 1060866 --workers 4 --compute-ms 100 --dcn-gbps 0.02 --after --steps 100"
+    flags = "--params 1060866 --workers 4 --compute-ms 100 --dcn-gbps 0.02 --fine-tune --after --steps 100"
     assert main(["plan", *flags.split()]) == 0
     shown = capsys.readouterr().out
-    assert 'Take  mix_after(opt, crossover(4, wire="int4", stream=4)): 154.8 ms a step.' in shown
+    assert '("gossip", 4, wire="int4", stream=4, reference="initial")): 154.8 ms and 0.1368 MB a step.' in shown
     assert "sends 24.9 MB: exchange 13.7, evaluations 4.8, last mean 6.4." in shown
 
 
@@ -318,11 +325,11 @@ def test_the_time_of_diloco_is_that_of_its_traced_bytes(rate, stream):
     algorithm = cj.advised(optax.sgd(0.1), advice)
     state = jax.eval_shape(algorithm.init, params)
     sent = wire_bytes(algorithm.update, params, state, params, np.int32(0), num_workers=8)
-    per_period = sent * advice.every if stream else sent
-    assert advice.step == pytest.approx(0.2 + per_period / rate / advice.every, rel=1e-3)
+    per_period = sent * advice.exchange.every if stream else sent
+    assert advice.step == pytest.approx(0.2 + per_period / rate / advice.exchange.every, rel=1e-3)
     assert advice.step <= 0.4
-    assert advice.every == plan.DILOCO_EVERY or per_period / rate / (advice.every - 1) > 0.2
-    in_a_run = plan.sent_in_a_run(12.8e6, 8, advice, 3 * advice.every, evaluations=4)
+    assert advice.exchange.every == plan.DILOCO_EVERY or per_period / rate / (advice.exchange.every - 1) > 0.2
+    in_a_run = plan.sent_in_a_run(12.8e6, advice, 3 * advice.exchange.every, evaluations=4)
     assert in_a_run["exchange"] == pytest.approx(3 * per_period, rel=2e-3)
     assert (in_a_run["evaluations"], in_a_run["last mean"]) == (0, stream * 1.75 * params.nbytes)
 
@@ -339,7 +346,7 @@ def test_the_time_of_diloco_is_that_of_its_traced_bytes(rate, stream):
 def test_diloco_streams_unless_its_latencies_make_that_slower(overlap, latency, stream, step):
     link = plan.Link(rate=1.75 * 17 / 64 * 1e6 / 0.5, latency=latency)  # a mean's bytes take 0.5 s; it waits 4 times
     advice = plan.for_diloco(1e6, 8, 1.0, link, overlap=overlap)
-    assert (advice.every, advice.stream, advice.step) == (20, stream, pytest.approx(step))
+    assert (advice.exchange.every, advice.exchange.stream, advice.step) == (20, stream, pytest.approx(step))
     assert advice.take == ("diloco(opt, every=20, stream=True)" if stream > 1 else "diloco(opt, every=20)")
 
 
@@ -359,13 +366,13 @@ def test_the_guide_s_slowest_links_for_diloco_are_those_counted_by_hand(capsys):
 def test_the_exact_means_are_counted_by_hand():
     link, shapes = plan.Link(1e7, 1e-4), [(1000, 2000), (2000,)]
     advice = plan.recommend(2.002e6, 32, 4.0, link, from_scratch=True, shapes=shapes)
-    assert advice.take == 'with_low_rank_mean(crossover_sgd(opt, 32, peers=1, wire="int8", overlap=True))'
+    assert advice.take == "crossover_adamw(lr)"
     all_reduced = 12 * 3000 * (2 + 4) + 2000 * 4 + measurement_bytes(shapes) + (1000 + 31) * 4  # and the slices
     assert advice.step == pytest.approx(4.0 + 3 * 5 * 1e-4 + 2 * 31 / 32 * all_reduced / 1e7)
 
 
 def test_many_workers_take_their_mean_more_often():
-    assert [plan.for_diloco(1e6, workers, 1.0, LINK).every for workers in (16, 32)] == [20, 10]
+    assert [plan.for_diloco(1e6, workers, 1.0, LINK).exchange.every for workers in (16, 32)] == [20, 10]
 
 
 def tables_of_the_guide():
@@ -387,23 +394,7 @@ def test_the_guide_s_tables_are_the_advice_on_every_link(from_scratch, overlap, 
         code = next(code for least, code in lines if models_per_step >= least)
         link = plan.Link(4e6 * models_per_step, 0.0)
         advice = plan.recommend(1e6, 8, 1.0, link, overlap=overlap, from_scratch=from_scratch)
-        take = re.sub(r"^with_low_rank_mean\((.*)\)$", r"\1", advice.take)
-        assert take.startswith(code) or take.endswith(f"(opt, {code})"), models_per_step
+        is_pure = advice.exchange.kind == "gossip" and advice.exchange.rank == 0 and advice.exchange.stream == 1
+        assert is_pure if code == "rank=0" else code in advice.take, models_per_step
         seen.add(code)
     assert len(seen) == len(lines) >= 4
-
-
-@pytest.mark.parametrize("overlap", [False, True])
-@pytest.mark.parametrize("from_scratch", [False, True])
-def test_an_advice_is_six_fields_and_a_pickled_one_has_the_same_settings(from_scratch, overlap):
-    def settings(advice):
-        names = ("rounds", "stream", "every", "overlaps", "is_diloco", "peers", "ahead", "rank")
-        return [getattr(advice, name) for name in names]
-
-    for rate in np.geomspace(1e3, 1e9, 40):
-        advice = plan.recommend(
-            1e6, 32, 1.0, plan.Link(rate, 0.0), overlap=overlap, from_scratch=from_scratch, micro_batches=1
-        )
-        assert advice._fields == ("take", "gossiping", "members", "wire", "step", "reason")
-        assert settings(pickle.loads(pickle.dumps(advice))) == settings(advice)
-    assert not hasattr(advice, "streams")

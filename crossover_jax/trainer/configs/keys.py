@@ -55,6 +55,7 @@ TIMED = Reader("a run with --config.checkpoint.every=-1", "checkpoint.every", la
 ROLLBACKS = _strict("a run with --config.on_nan=rollback", "on_nan", lambda action: action == "rollback")
 WITH_DIFFERENCES = ("crossover", "crossover_overlap", "multi_gossip", "outer")  # these read the key `differences`
 RELATIVE = _strict(f"the algorithm {' or '.join(WITH_DIFFERENCES)}", "algorithm", lambda name: name in WITH_DIFFERENCES)
+DEFAULT_GOSSIP = Reader("the algorithm crossover_overlap", "algorithm", lambda name: name == "crossover_overlap")
 MESH = _strict("a run of `train`, not an island,", "is_island", lambda is_island: not is_island)
 ISLANDS = Reader("an island", "is_island")
 PEERS = Reader("a run of several workers", "has_peers")
@@ -404,6 +405,14 @@ ALGORITHMS = [
         "directions of each matrix that all workers average exactly; None: chosen; 0: gossip without any all-reduce",
         NOT_NEGATIVE,
         (MESH, PEERS, Reader("an algorithm other than allreduce", "algorithm", lambda name: name != "allreduce")),
+        follows=("algorithm",),
+        is_open=True,
+    ),
+    _exchange(
+        "overlap",
+        True,
+        "False: the default gossip, or what --link chooses, follows the update and hides nothing behind compute",
+        read_by=(MESH, PEERS, DEFAULT_GOSSIP),
         follows=("algorithm",),
         is_open=True,
     ),

@@ -20,9 +20,10 @@ import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax._base import marks
 from crossover_jax._base.axes import set_temporarily
-from crossover_jax.algorithms.presets import default_exchange
+from crossover_jax.algorithms.building import build_exchange
 from crossover_jax.algorithms.roles import Roles
 from crossover_jax.algorithms.sharing import sharing_over
+from crossover_jax.costs.description import Exchange
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 from crossover_jax.trainer import models, user_code
 from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
@@ -37,6 +38,8 @@ from crossover_jax.trainer.tasks.variables import count_parameters
 PyTree = Any
 CUTS = {"size": cj.by_size, "rows": cj.by_rows}
 POOLS = {"latin": topology.latin, "balanced": topology.balanced, "derangements": topology.derangements}
+# The algorithms that are an `Exchange` of the library, with the key of their peers.
+GOSSIP_PRESETS = {"crossover_overlap": "crossover_overlap.peers", "multi_gossip": "multi_gossip.rounds"}
 NUM_ROW_SEGMENTS = 8  # default segments of `by_rows`: 8 divides most layers, and the remaining leaves are packed
 
 
@@ -63,12 +66,29 @@ def make_algorithm(
     # Marks protect shared state in users' loops that reset or restore it. The trainer's loop does not tamper with that
     # state, and checks shared weights itself.
     with set_temporarily(marks.ARE_NEEDED, False):
-        if has_following_reference(config):
-            return default_exchange(build, config.mean_rank or 0, wire=quantized_wire(config), specs=specs)
+        if config.algorithm in GOSSIP_PRESETS:
+            return build(exchange=describe_gossip(config, task), reference_dtype=reference_dtype(task))
         is_relative = sends_differences(config, task)
         algorithm = build(relative=True, reference_dtype=reference_dtype(task)) if is_relative else build()
     has_mean = config.get("mean_rank") and config.algorithm != "allreduce"
     return cj.with_low_rank_mean(algorithm, config.mean_rank) if has_mean else algorithm
+
+
+def describe_gossip(config: ml_collections.ConfigDict, task: Task | None) -> Exchange:
+    """Return the exchange that the keys of one of the `GOSSIP_PRESETS` describe."""
+    keys = algorithm_keys(config)
+    fixed_reference = "initial" if sends_differences(config, task) else None
+    return Exchange(
+        "gossip",
+        config.num_workers,
+        keys["wire"],
+        overlap=config.algorithm == "crossover_overlap" and config.overlap,
+        peers=config[GOSSIP_PRESETS[config.algorithm]],
+        stream=keys.get("stream", 1),
+        reference="following" if has_following_reference(config) else fixed_reference,
+        rank=config.mean_rank or 0,
+        shares_moment=shares_moment(config),
+    )
 
 
 def shares_moment(config: ml_collections.ConfigDict) -> bool:
@@ -284,19 +304,22 @@ def _choose_exchange(
     return arguments | {"pool": permutations}
 
 
-def _crossover_overlap(
+def _gossip_preset(
     optimizer: optax.GradientTransformation,
     num_workers: int,
     params: PyTree,
     specs: PyTree,
     *,
-    all_pairs: bool = False,
+    exchange: Exchange,
+    reference_dtype: Any,
     **keys: Any,
 ) -> cj.Algorithm:
-    """Build the preset of Crossover-SGD whose exchange overlaps with the gradient computation."""
-    del params
-    all_pairs = all_pairs and num_workers <= MAX_ALL_PAIRS_WORKERS
-    return cj.crossover_sgd(optimizer, num_workers, overlap=True, all_pairs=all_pairs, specs=specs, **keys)
+    """Build the exchange that `describe_gossip` has made of the keys."""
+    if not exchange.overlap:
+        _require_enough_parameters(params, "num_workers", topology.exponential(num_workers).num_rounds)
+    all_pairs = keys.get("all_pairs", False) and num_workers <= MAX_ALL_PAIRS_WORKERS
+    options: dict[str, Any] = {"all_pairs": all_pairs, "collective": keys.get("collective"), "specs": specs}
+    return build_exchange(optimizer, exchange, reference_dtype=reference_dtype, **options)
 
 
 def _crossover_phases(
@@ -306,24 +329,6 @@ def _crossover_phases(
     _require_enough_parameters(params, "num_workers", topology.exponential(num_workers).num_rounds)
     mix = cj.multi_gossip(num_workers, rounds=1, wire=None, specs=specs)
     return (cj.mix_during if during else cj.mix_after)(optimizer, mix)
-
-
-def _multi_gossip(
-    optimizer: optax.GradientTransformation,
-    num_workers: int,
-    params: PyTree,
-    specs: PyTree,
-    *,
-    relative: bool = False,
-    reference_dtype: Any = None,
-    **messages: Any,
-) -> cj.Algorithm:
-    """Build the algorithm that runs several rounds of gossip after each optimizer step."""
-    _require_enough_parameters(params, "num_workers", topology.exponential(num_workers).num_rounds)
-    mix = cj.multi_gossip(num_workers, specs=specs, **messages)
-    if relative:
-        return cj.mix_relative(optimizer, mix, reference_dtype=reference_dtype)
-    return cj.mix_after(optimizer, mix)
 
 
 def _crossover_paper(
@@ -500,9 +505,9 @@ ALGORITHMS: dict[str, AlgorithmDefinition] = {
         sends_momentum=lambda keys: keys["momentum_rounds"] is not None,
         cycle=_crossover_cycle,
     ),
-    "crossover_overlap": AlgorithmDefinition(_crossover_overlap, gossips=_always),
+    "crossover_overlap": AlgorithmDefinition(_gossip_preset, gossips=_always),
     "crossover_phases": AlgorithmDefinition(_crossover_phases, gossips=_always),
-    "multi_gossip": AlgorithmDefinition(_multi_gossip, gossips=_always),
+    "multi_gossip": AlgorithmDefinition(_gossip_preset, gossips=_always),
     "crossover_paper": AlgorithmDefinition(_crossover_paper, gossips=_always),
     "outer": AlgorithmDefinition(_outer, acts_alone=True, cycle=_outer_cycle),
     "diloco": AlgorithmDefinition(

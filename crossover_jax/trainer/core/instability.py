@@ -16,7 +16,7 @@ MIN_RELATIVE_RISE = 0.25  # a rise in loss counts only if it exceeds this fracti
 NEGLIGIBLE_SHARE = 0.02  # and this fraction of the improvement since step 0: a loss near zero may double harmlessly
 REMEDY = (
     "Overlapped gossip may not take AllReduce's highest learning rates. Halve the learning rate (--lr), or take the "
-    "blocking form, --algorithm=multi_gossip; this run resumes in it with --allow_config_change=algorithm."
+    "blocking form, --config.overlap=False; this run resumes in it with --allow_config_change=overlap."
 )
 
 

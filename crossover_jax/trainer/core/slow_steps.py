@@ -90,7 +90,7 @@ class SlowStepWatch:
         if self._overlaps and self._config.algorithm == "allreduce":
             changes.append("--config.allreduce.overlap=False")
         elif self._overlaps and self._config.algorithm != "diloco":
-            changes.append("--config.crossover.during=False, with which --link counts on no overlap")
+            changes.append("--config.overlap=False, with which --link counts on no overlap")
         processes.say(
             f"WARNING: a step takes {measured:.3g} s, but --link={self._config.link} predicted {predicted:.3g} s from "
             f"{self._compute:.3g} s of compute and a link of {self._link}. {cause} To find out, run `crossover-jax "
@@ -107,6 +107,7 @@ def _count_latencies(config: ConfigDict) -> int:
     return num_exact_means * in_allreduce + {
         "allreduce": in_allreduce * (plan.ALLREDUCE_BUCKETS if config.allreduce.overlap else 1),
         "crossover": config.crossover.rounds + (config.crossover.momentum_rounds or 0),
+        "crossover_overlap": 1 if config.overlap else config.crossover_overlap.peers,
         "multi_gossip": config.multi_gossip.rounds,
         "outer": config.outer.rounds if config.outer.mix == "crossover" else in_allreduce,
         "diloco": 1 + in_allreduce,

@@ -190,6 +190,8 @@ def _models_in_flight(config: ConfigDict, cluster: Cluster) -> float:
 
     Messages that are sent ahead stay quantized, both outgoing and incoming.
     """
+    if config.algorithm == "crossover_overlap" and not config.overlap:
+        return 0
     keys = algorithm_keys(config)
     peers, num_workers = keys.get("peers", 1), config.num_workers
     messages = 1 + peers

@@ -18,6 +18,7 @@ from crossover_jax.trainer.configs import finetune
 from crossover_jax.trainer.configs.config import basis, choose, given_values, is_given, is_open, setting, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import BY_TIME, DEFAULTS, KEYS
+from crossover_jax.trainer.core.algorithms import GOSSIP_PRESETS
 from crossover_jax.trainer.core.optimizer_use import finds_step_size
 from crossover_jax.trainer.data import DATASETS, DataMissing, search
 from crossover_jax.trainer.files.buckets import BucketError
@@ -26,7 +27,6 @@ from crossover_jax.trainer.settings.stored import StoredSettings, has_same_depen
 from crossover_jax.trainer.task import Task
 
 PRESET_RECIPES = {"cifar10_resnet": "cifar10", "imagenet": "imagenet2012"}
-PEER_KEYS = {"crossover_overlap": "crossover_overlap.peers", "multi_gossip": "multi_gossip.rounds"}
 
 
 def keep_pins_of_repeated_run(config: ConfigDict) -> None:
@@ -152,7 +152,7 @@ def choose_checkpoint_interval(config: ConfigDict) -> None:
 
 def choose_peers(config: ConfigDict, recorded: StoredSettings) -> None:
     """Choose to how many peers the advised gossip sends. Pure gossip that grows takes more, unless somebody chose."""
-    key = PEER_KEYS.get(config.algorithm)
+    key = GOSSIP_PRESETS.get(config.algorithm)
     if key is None:
         return
     was = default_peers(recorded.values.get("num_workers", config.num_workers))

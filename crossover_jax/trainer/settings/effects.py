@@ -171,7 +171,7 @@ def find_ignored_settings(config: ConfigDict, facts: Mapping[str, bool]) -> dict
                 reasons[key] = "the trainer has no such key"
         elif value is None or (key.endswith(".weight_decay") and value == run[read_key] == 0):
             continue
-        elif (readers := KEYS[read_key].unmet_readers(run)) and not is_left_to_task(config, key):
+        elif (readers := KEYS[read_key].unmet_readers(run)) and not _is_read_elsewhere(config, key):
             reasons[key] = f"only {readers[0].description} would read it"
         elif (key, value, run[key]) == ("optimizer", "adamw", "gossip_adamw"):  # its form under gossip
             continue
@@ -179,6 +179,11 @@ def find_ignored_settings(config: ConfigDict, facts: Mapping[str, bool]) -> dict
             cause = "began with" if present[read_key].origin == "stored" else "takes"
             reasons[key] = f"this run {cause} {read_key}={run[read_key]}"
     return reasons
+
+
+def _is_read_elsewhere(config: ConfigDict, key: str) -> bool:
+    """Return whether the user's task or --link reads a key, whichever algorithm the run has."""
+    return is_left_to_task(config, key) or (key == "overlap" and config.link is not None)
 
 
 def check_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -> None:

@@ -16,18 +16,17 @@ from crossover_jax._base.leaves import contains_node
 from crossover_jax.costs import plan
 from crossover_jax.costs.advice_keys import format_flags
 from crossover_jax.trainer import processes, user_code
-from crossover_jax.trainer.configs.config import setting, with_values
+from crossover_jax.trainer.configs.config import given_values, setting, with_values
+from crossover_jax.trainer.core.algorithms import GOSSIP_PRESETS
 from crossover_jax.trainer.core.applied_rate import trial_optimizer
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.planning.admission import has_room
 from crossover_jax.trainer.planning.footprint import is_simulated, workers_per_device
-from crossover_jax.trainer.settings.defaults import PEER_KEYS
 from crossover_jax.trainer.settings.layout import planned_language_task
 from crossover_jax.trainer.settings.link import (
-    advice_to_keys,
     allowed_rank,
-    is_pretraining,
+    exchange_to_keys,
     with_keys,
 )
 from crossover_jax.trainer.settings.stored import StoredSettings, is_algorithm_open
@@ -60,10 +59,11 @@ def confirm_gossip(config: ConfigDict, task: Task, cluster: Cluster) -> ConfigDi
     """Fall back to blocking gossip if the task rules out the chosen overlap, and say what the run takes."""
     if setting(config, "algorithm").origin != "chosen" or not is_algorithm_open(config) or cluster.is_island:
         return config
-    reason = find_obstacle(config, task, cluster)
-    if config.algorithm != "crossover_overlap":
-        reason = reason or NO_ROOM
-    elif reason:
+    if "overlap" in given_values(config):
+        reason = None if config.overlap else "you have turned that off"
+    elif not config.overlap:
+        reason = find_obstacle(config, task, cluster) or NO_ROOM
+    elif reason := find_obstacle(config, task, cluster):
         config = _with_gossip(config, config.num_workers, overlap=False)
     flags = format_flags(_get_default(config, config.num_workers, overlap=not reason))
     form = f"not overlapped, since {reason}" if reason else "overlapped with compute"
@@ -74,10 +74,8 @@ def confirm_gossip(config: ConfigDict, task: Task, cluster: Cluster) -> ConfigDi
 def choose_mean_rank(config: ConfigDict, task: Task) -> ConfigDict:
     """Give a new run of the advised gossip its low-rank mean. The rank is stored, so that the rule may change."""
     is_unset = config.mean_rank is None and setting(config, "mean_rank").origin != "stored"
-    has_one_peer = config.algorithm in PEER_KEYS and config[PEER_KEYS[config.algorithm]] == 1
+    has_one_peer = config.algorithm in GOSSIP_PRESETS and config[GOSSIP_PRESETS[config.algorithm]] == 1
     if not (is_unset and has_one_peer):
-        return config
-    if config.link is not None and not is_pretraining(config, task):  # its advice has not counted the mean's time
         return config
     rank = plan.default_rank(list_parameter_shapes(task), config.num_workers)
     if rank:
@@ -116,8 +114,8 @@ def _has_heavy_ball(config: ConfigDict, task: Task | None) -> bool:
 
 
 def _with_gossip(config: ConfigDict, num_workers: int, *, overlap: bool) -> ConfigDict:
-    return with_keys(config, advice_to_keys(_get_default(config, num_workers, overlap=overlap), config))
+    return with_keys(config, exchange_to_keys(_get_default(config, num_workers, overlap=overlap), config))
 
 
-def _get_default(config: ConfigDict, num_workers: int, *, overlap: bool) -> plan.Advice:
+def _get_default(config: ConfigDict, num_workers: int, *, overlap: bool) -> plan.Exchange:
     return plan.default_gossip(num_workers, overlap=overlap, rank=allowed_rank(config))

@@ -18,7 +18,7 @@ from ml_collections import ConfigDict
 
 from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.costs import plan
-from crossover_jax.costs.advice_keys import name_algorithm, translate_advice
+from crossover_jax.costs.advice_keys import name_algorithm, translate_exchange
 from crossover_jax.costs.exact_means import Shape
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.config import choose, given_values, is_given, setting, with_values
@@ -39,7 +39,6 @@ from crossover_jax.workers.mesh import Workers
 
 Workload = tuple[int, int, float, plan.Link]  # parameters, workers, seconds of compute per step, and the link
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
-LATENCY = 1e-4  # seconds, as inside a data centre
 TIMED_STEPS = 5
 MIN_EXCHANGES = 20  # outer steps in a run: the outer momentum and the gossip both need several to take effect
 DILOCO_FLAGS = "--algorithm=diloco --optimizer=muon"
@@ -60,7 +59,7 @@ def parse_link(text: str) -> plan.Link | None:
             f"`--link` must be a positive rate in kbit, mbit or gbit per second, got {text!r}: write --link=100mbit, "
             "or --link=auto to measure it."
         )
-    return plan.Link(float(match[1]) * UNITS[match[2]] / 8, LATENCY)
+    return plan.Link(float(match[1]) * UNITS[match[2]] / 8, plan.LATENCY)
 
 
 def choose_exchange(
@@ -102,13 +101,14 @@ def choose_exchange(
     # Between CPU hosts, overlap hides a part of gossip's time. In one CPU process there is nothing to wait for.
     overlap = (platform != "cpu" or jax.process_count() > 1) and _allows_overlap(config)
     advice = _get_advice(config, workload, shapes, workers, overlap=overlap, from_scratch=from_scratch)
-    if advice.ahead and not is_given(config, "crossover.during"):
-        overlapped = _with_exchange(config, advice_to_keys(advice, config) | {"link": None}, recorded)
+    is_forced = given_values(config).keys() & {"overlap", "crossover.during"}
+    if advice.exchange.kind == "gossip" and advice.exchange.overlap and not is_forced:
+        overlapped = _with_exchange(config, exchange_to_keys(advice.exchange, config) | {"link": None}, recorded)
         if obstacle := find_obstacle(overlapped):
-            processes.say(f"note: gossip does not overlap, since {obstacle}; --config.crossover.during=True tries it")
+            processes.say(f"note: gossip does not overlap, since {obstacle}; --config.overlap=True tries it")
             overlap = False
             advice = _get_advice(config, workload, shapes, workers, overlap=False, from_scratch=from_scratch)
-    keys = advice_to_keys(advice, config)
+    keys = exchange_to_keys(advice.exchange, config)
     reason, shortened = advice.reason, ""
     every_key = f"{keys.get('algorithm', config.algorithm)}.every"
     # In a short run, shorten the interval between outer steps so that `MIN_EXCHANGES` of them take place.
@@ -118,12 +118,13 @@ def choose_exchange(
         if keys[every_key] > (longest := max(1 + must_stream * config.diloco.delay, num_steps // MIN_EXCHANGES)):
             keys[every_key] = longest
             shortened = f" A run of {num_steps} steps needs an exchange every {longest}, and may wait for the link."
-    if advice.is_diloco:
+    is_diloco = advice.exchange.kind == "diloco"
+    if is_diloco:
         advice = _plan_diloco(config, workload, platform, keys.get(every_key, config.diloco.every))
-        keys, reason = advice_to_keys(advice, config), advice.reason
+        keys, reason = exchange_to_keys(advice.exchange, config), advice.reason
     chosen = _with_exchange(config, keys, recorded)
     _require_flags_kept(chosen, config)
-    if advice.is_diloco and from_scratch and not recorded.values:
+    if is_diloco and from_scratch and not recorded.values:
         _prefer_muon(chosen)
     if from_scratch and not recorded.values:  # Muon's rate follows the algorithm
         chosen = with_muon_defaults(chosen, task, target=target.current())
@@ -137,14 +138,12 @@ def choose_exchange(
     if (
         may_have_random_weights(config, task)
         and _allows_diloco(config)
-        and plan.recommend(*workload, overlap=overlap, from_scratch=True).is_diloco
+        and plan.recommend(*workload, overlap=overlap, from_scratch=True).exchange.kind == "diloco"
     ):
         processes.say(f"note: this is for fine-tuning. If the task's given weights are random, take {DILOCO_FLAGS}")
     if not isinstance(workers, Mesh):  # simulated workers have no link
         return chosen, None
-    if advice.is_diloco:
-        overlap = _can_overlap_diloco(config, platform)
-    overlaps = overlap and advice.overlaps and chosen.algorithm != "outer" and platform != "cpu"
+    overlaps = advice.exchange.overlap and chosen.algorithm != "outer" and platform != "cpu"
     return chosen, SlowStepWatch(chosen, seconds, link, overlaps=overlaps)
 
 
@@ -175,19 +174,19 @@ def is_pretraining(config: ConfigDict, task: Task) -> bool:
     return config.optimizer in (*ADAMS, "muon") and task.pretrained is None and task.frozen is None
 
 
-def advice_to_keys(advice: plan.Advice, config: ConfigDict) -> dict[str, Any]:
-    """Translate the planner's advice into config values, leaving out the keys that the user has set."""
-    algorithm = _choose_algorithm(advice, config)
+def exchange_to_keys(exchange: plan.Exchange, config: ConfigDict) -> dict[str, Any]:
+    """Translate an exchange into config values, leaving out the keys that the user has set."""
+    algorithm = _choose_algorithm(exchange, config)
     keys = {key: DEFAULTS[key] for key in keys_with(is_exchange=True)}
-    keys |= {"algorithm": algorithm} | translate_advice(advice, algorithm)
+    keys |= {"algorithm": algorithm} | translate_exchange(exchange, algorithm)
     if algorithm == "outer" and config.outer.mix != "crossover":
         keys["outer.wire"] = None
     if algorithm == "crossover_overlap":
-        keys["crossover_overlap.peers"] = advice.peers
+        keys["crossover_overlap.peers"] = exchange.peers
     if algorithm == "crossover":
-        pool_size = config.crossover.pool_size or config.crossover.segments or advice.peers
-        keys["crossover.peers"] = min(advice.peers, pool_size)
-        keys["crossover.stream"] = math.gcd(advice.stream, config.crossover.segments or advice.stream)
+        peers = keys.get("crossover.peers", 1)
+        keys["crossover.peers"] = min(peers, config.crossover.pool_size or config.crossover.segments or peers)
+        keys["crossover.stream"] = math.gcd(exchange.stream, config.crossover.segments or exchange.stream)
         if config.crossover.momentum_rounds is not None:
             keys["differences"] = None
     return {key: value for key, value in keys.items() if not is_given(config, key)}
@@ -201,17 +200,13 @@ def allowed_rank(config: ConfigDict) -> int | None:
     return 0 if is_pure or config.mean_rank == 0 else None
 
 
-def _choose_algorithm(advice: plan.Advice, config: ConfigDict) -> str:
+def _choose_algorithm(exchange: plan.Exchange, config: ConfigDict) -> str:
     """Return the user's algorithm, else the advised one, or `crossover` if only that suits the other keys."""
     if is_given(config, "algorithm"):
         return config["algorithm"]
-    algorithm = name_algorithm(advice)
+    algorithm = name_algorithm(exchange)
     has_crossover_keys = any(key.startswith("crossover.") for key in given_values(config))
-    needs_crossover = {
-        "allreduce": _has_fixed_gossip_optimizer(config),
-        "crossover_overlap": has_crossover_keys,
-        "multi_gossip": has_crossover_keys,
-    }
+    needs_crossover = {"allreduce": _has_fixed_gossip_optimizer(config), "crossover_overlap": has_crossover_keys}
     return "crossover" if needs_crossover.get(algorithm) else algorithm
 
 
@@ -252,14 +247,19 @@ def _get_advice(
     may_overlap_allreduce = allows_allreduce and has_accelerators and given_overlap is not False
     micro_batches = config.micro_batches if may_overlap_allreduce else None
     options: dict[str, Any] = {"overlap": overlap, "micro_batches": micro_batches}
-    options |= {"shapes": shapes, "rank": allowed_rank(config)}
+    options |= {"shapes": shapes, "rank": allowed_rank(config), "optimizer": _classify_optimizer(config)}
     options["int8_allreduce"] = allows_allreduce and not given_overlap  # it always blocks
     advice = plan.recommend(*workload, from_scratch=from_scratch, **options)
-    if advice.is_diloco and not _allows_diloco(config):
+    if advice.exchange.kind == "diloco" and not _allows_diloco(config):
         advice = plan.recommend(*workload, **options)
-    if is_given(config, "algorithm") and config.algorithm == "crossover" and advice.every is not None:
+    if is_given(config, "algorithm") and config.algorithm == "crossover" and advice.exchange.kind == "outer":
         return plan.for_least_gossip(*workload, overlap=overlap)
     return advice
+
+
+def _classify_optimizer(config: ConfigDict) -> str:
+    """Return the optimizer among `plan.OPTIMIZERS` that sends what the config's does."""
+    return "adamw" if config.optimizer in ADAMS else "muon" if config.optimizer == "muon" else "sgd"
 
 
 def _find_platform(workers: Workers) -> str:
@@ -268,7 +268,7 @@ def _find_platform(workers: Workers) -> str:
 
 def _allows_overlap(config: ConfigDict) -> bool:
     """Return whether the user's keys let communication overlap with computing the gradient."""
-    if is_given(config, "crossover.during") and not config.crossover.during:
+    if not all(given_values(config).get(key, True) for key in ("overlap", "crossover.during")):
         return False
     keys = [f"crossover.{key}" for key in ("rounds", "local_steps", "momentum_rounds", "in_flight")]
     return not any(is_given(config, key) and config[key] != DEFAULTS[key] for key in keys)
@@ -290,7 +290,7 @@ def _plan_diloco(config: ConfigDict, workload: Workload, platform: str, every: i
 
 def _can_overlap_diloco(config: ConfigDict, platform: str) -> bool:
     """Return whether DiLoCo's messages can overlap with compute on this platform."""
-    return platform != "cpu" and config.diloco.delay >= plan.DILOCO_DELAY
+    return platform != "cpu" and config.diloco.delay >= plan.DILOCO_DELAY and given_values(config).get("overlap", True)
 
 
 def may_have_random_weights(config: ConfigDict, task: Task) -> bool:

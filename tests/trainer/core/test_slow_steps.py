@@ -43,7 +43,7 @@ def test_only_steps_that_stay_slow_are_reported(options, sent, seconds, expected
     assert len(warnings) == (expected is not None)
     for warning in warnings:
         assert all(words in warning for words in (expected, "doctor --workers=8", "--link=auto"))
-        assert ("during=False" in warning) == options["overlaps"]
+        assert ("--config.overlap=False" in warning) == options["overlaps"]
 
 
 def test_the_wait_for_the_devices_counts_and_that_for_data_or_peers_does_not(monkeypatch, capsys):

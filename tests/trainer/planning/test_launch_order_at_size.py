@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks import which_gpu
-from crossover_jax.costs.advice_keys import name_algorithm, translate_advice
+from crossover_jax.costs.advice_keys import name_algorithm, translate_exchange
 from crossover_jax.costs.overlap import overlap
 from crossover_jax.trainer import preflight
 from crossover_jax.trainer.hardware.gpus import GIB
@@ -52,7 +52,7 @@ def compile_8b(algorithm, keys, micro_batches, tmp_path, monkeypatch):
 @pytest.mark.parametrize("line", LINES)
 def test_8b_has_one_message_in_flight_and_fits(line, micro_batches, tmp_path, monkeypatch):
     algorithm = name_algorithm(LINES[line])
-    keys = translate_advice(LINES[line], algorithm)
+    keys = translate_exchange(LINES[line], algorithm)
     launches, reported, gibibytes = compile_8b(algorithm, keys, micro_batches, tmp_path, monkeypatch)
     assert hides_its_only_message(launches, has_mean=LINES[line].rank != 0), launches
     assert (reported.share, reported.queued) == (pytest.approx(1, abs=0.01), 0)

@@ -13,8 +13,9 @@ import pytest
 import crossover_jax as cj
 from crossover_jax._base import marks
 from crossover_jax._base.axes import set_temporarily
-from crossover_jax.commands.plan import format_flags
+from crossover_jax.algorithms.low_rank_mean import with_exact_means
 from crossover_jax.costs import plan
+from crossover_jax.costs.advice_keys import format_flags
 from crossover_jax.costs.traced import trace_worker
 from crossover_jax.trainer import load_config, tasks, train
 from crossover_jax.trainer.checkpoints.resume import Resume
@@ -46,38 +47,47 @@ def traced(algorithm, num_workers=4):
     return str(trace_worker(algorithm.update, PARAMS, state, PARAMS, np.int32(0), axes={"worker": num_workers}))
 
 
+OUTER = optax.sgd(0.7, momentum=0.5, nesterov=True)
+QUARTER = {"wire": "int4", "stream": 4, "relative": True}
+
+
+def following(algorithm):
+    return with_exact_means(algorithm, 0, follows=True)
+
+
+def blocking(opt):
+    return following(cj.mix_relative(opt, cj.multi_gossip(4, rounds=1), reference_dtype="bfloat16"))
+
+
+def overlapped(opt):
+    return following(cj.crossover_sgd(opt, 4, wire="int8", overlap=True, relative=True, reference_dtype="bfloat16"))
+
+
 @pytest.mark.parametrize(
-    ("models_per_step", "overlap", "words"),
+    ("models_per_step", "overlap", "by_hand"),
     [
-        (16, True, 'allreduce_sgd(opt, wire="bfloat16")'),
-        (9, True, 'allreduce_sgd(opt, wire="int8")'),
-        (6, True, 'multi_gossip(4, rounds=1, wire="int8")'),
-        (1.1, True, 'peers=1, wire="int8", overlap=True'),
-        (0.3, True, 'peers=1, wire="int8", overlap=True'),
-        (0.07, True, "stream=4, overlap=True"),
-        (0.01, True, "every=26"),
-        (31, False, "allreduce"),
-        (7, False, 'multi_gossip(4, rounds=1, wire="int8")'),
-        (1.3, False, 'mix_after(opt, crossover(4, wire="int4", stream=4))'),
-        (0.03, False, "every=9"),
+        (16, True, lambda opt: cj.allreduce_sgd(opt, wire="bfloat16")),
+        (9, True, lambda opt: cj.allreduce_sgd(opt, wire="int8")),
+        (6, True, blocking),
+        (1.1, True, overlapped),
+        (0.6, True, overlapped),
+        (0.07, True, lambda opt: cj.crossover_sgd(opt, 4, overlap=True, **QUARTER)),
+        (0.01, True, lambda opt: cj.outer(opt, OUTER, cj.crossover(4, wire="int8"), 26, relative=True)),
+        (31, False, cj.allreduce_sgd),
+        (7, False, blocking),
+        (1.3, False, lambda opt: cj.crossover_sgd(opt, 4, **QUARTER)),
+        (0.03, False, lambda opt: cj.outer(opt, OUTER, cj.crossover(4, wire="int8"), 9, relative=True)),
     ],
 )
-def test_the_library_and_the_trainer_make_the_code_that_the_plan_prints(models_per_step, overlap, words):
+def test_the_library_and_the_trainer_build_the_advice(models_per_step, overlap, by_hand):
     advice = plan.recommend(1e6, 4, 1.0, plan.Link(4e6 * models_per_step, 0.0), overlap=overlap)
-    assert words in advice.take
     opt = optax.sgd(0.1)
-    names = vars(cj) | {"opt": opt, "outer_opt": optax.sgd(0.7, momentum=0.5, nesterov=True)}
-    expected = traced(eval(advice.take, names))
+    expected = traced(by_hand(opt))
     assert traced(cj.advised(opt, advice)) == expected
-    if "stream" in words or "every" in words:
-        expected = traced(cj.advised(opt, advice, relative=True))
-    # The trainer's default gossip adds a reference that follows the model, which the printed code does not have.
-    whole = {"differences": False} if advice.measures else {}
     config = load_config(num_workers=4)
-    config.update_from_flattened_dict(link.advice_to_keys(advice, config) | whole)
+    config.update_from_flattened_dict(link.exchange_to_keys(advice.exchange, config))
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
-    config = parse_command("--config=lm", "--config.num_workers=4", *format_flags(advice).split())
-    config.update_from_flattened_dict(whole)
+    config = parse_command("--config=lm", "--config.num_workers=4", *format_flags(advice.exchange).split())
     assert traced(make_algorithm(resolve_for_hosts(config), opt, PARAMS)) == expected
 
 
@@ -100,18 +110,18 @@ def test_the_one_calls_exchange_is_the_trainers():
     jax.tree.map(np.testing.assert_array_equal, train(trainers), train(cj.with_crossover(optimizer)))
 
 
-def test_many_workers_get_multi_gossip_unless_the_user_has_set_keys_of_crossover():
-    advice = plan.recommend(1e6, 64, 1.0, plan.Link(4e6 * 18, 0.0), overlap=False, rank=0, int8_allreduce=False)
-    assert advice.take == 'mix_after(opt, multi_gossip(64, rounds=3, wire="int8"))'
+def test_pure_gossip_of_many_workers_takes_three_rounds_also_with_keys_of_crossover():
+    options = {"overlap": False, "from_scratch": True, "rank": 0, "int8_allreduce": False}
+    advice = plan.recommend(1e6, 64, 1.0, plan.Link(4e6 * 18, 0.0), **options)
     opt = optax.sgd(0.1)
     expected = traced(cj.mix_after(opt, cj.multi_gossip(64)), 64)
     assert traced(cj.advised(opt, advice), 64) == expected
     config = load_config(num_workers=64)
-    config.update_from_flattened_dict(link.advice_to_keys(advice, config))
+    config.update_from_flattened_dict(link.exchange_to_keys(advice.exchange, config))
     assert traced(make_algorithm(config, opt, PARAMS), 64) == expected
-    config = parse_command("--config=lm", "--config.num_workers=64", *format_flags(advice).split())
-    assert traced(make_algorithm(config, opt, PARAMS), 64) == expected
-    keys = link.advice_to_keys(advice, load_config(num_workers=64, crossover={"seed": 1}))
+    config = parse_command("--config=lm", "--config.num_workers=64", *format_flags(advice.exchange).split())
+    assert traced(make_algorithm(resolve_for_hosts(config), opt, PARAMS), 64) == expected
+    keys = link.exchange_to_keys(advice.exchange, load_config(num_workers=64, crossover={"seed": 1}))
     assert (keys["algorithm"], keys["crossover.rounds"], keys["crossover.wire"]) == ("crossover", 3, "int8")
 
 
@@ -133,6 +143,7 @@ def chosen_for(keys, recorded=None, task=FINE_TUNING):
 
 
 RATE = "schedule.learning_rate"
+BLOCKING = {"algorithm": "crossover_overlap", "overlap": False, "crossover_overlap.peers": 1}
 STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True, "crossover.during": False}
 
 
@@ -169,9 +180,9 @@ def test_the_choice_has_the_optimizer_that_it_needs_and_a_stored_run_keeps_both(
         ({}, {"algorithm": "diloco", "optimizer": "muon"}),
         ({"optimizer": "adamw"}, {"algorithm": "diloco", "optimizer": "adamw"}),
         ({"optimizer": "sgd"}, STUDIED | {"algorithm": "crossover", "optimizer": "sgd"}),
-        ({"link": "10mbit"}, {"algorithm": "multi_gossip", "optimizer": "gossip_adamw"}),
-        ({"link": "30mbit"}, {"algorithm": "multi_gossip", "multi_gossip.rounds": 1}),
-        ({"link": "30mbit", "num_workers": 32}, {"algorithm": "multi_gossip", "optimizer": "gossip_adamw"}),
+        ({"link": "10mbit"}, BLOCKING | {"optimizer": "gossip_adamw"}),
+        ({"link": "30mbit"}, BLOCKING),
+        ({"link": "30mbit", "num_workers": 32}, BLOCKING | {"optimizer": "gossip_adamw"}),
     ],
 )
 def test_a_task_from_scratch_gets_what_the_decoder_gets(keys, expected, monkeypatch):
@@ -252,8 +263,10 @@ def test_pretraining_on_a_slow_link_takes_diloco_and_muon_unless_the_user_has_ch
 def test_the_decoder_gets_the_gossip_and_the_optimizer_that_were_studied(keys, rate, num_workers, rounds, monkeypatch):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 0.2))  # 160 Mbit/s are one model per step
     chosen = chosen_for_lm(keys | {"link": rate, "num_workers": num_workers})
-    name = keys.get("algorithm", "multi_gossip")
-    exchange = [chosen[key] for key in ("algorithm", f"{name}.wire", f"{name}.rounds", "crossover.stream")]
+    name = keys.get("algorithm", "crossover_overlap")
+    count = "crossover.rounds" if name == "crossover" else "crossover_overlap.peers"
+    assert (chosen["overlap"], chosen["crossover.during"]) == (name == "crossover", False)
+    exchange = [chosen[key] for key in ("algorithm", f"{name}.wire", count, f"{name}.stream")]
     assert exchange == [name, "int8", rounds if name == "crossover" else 1, 1]  # only pure gossip needs three rounds
     assert (chosen["optimizer"], chosen[RATE]) == ("gossip_adamw", 0.016)
 
@@ -282,7 +295,7 @@ def test_a_stored_run_of_the_decoder_keeps_its_three_rounds_and_plain_adamw():
 )
 def test_diloco_streams_unless_that_is_slower(platform, latency, keys, streams, monkeypatch, capsys):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
-    monkeypatch.setattr(link, "LATENCY", latency)
+    monkeypatch.setattr(plan, "LATENCY", latency)
     monkeypatch.setattr(link, "_find_platform", lambda _: platform)
     chosen = chosen_for_lm(keys)
     assert (chosen["algorithm"], chosen["diloco.stream"]) == ("diloco", streams)
@@ -295,7 +308,9 @@ def test_diloco_streams_unless_that_is_slower(platform, latency, keys, streams, 
     ("keys", "fits", "expected"),
     [
         ({}, True, {"algorithm": "crossover_overlap", "optimizer": "gossip_adamw", "gossip_adamw.weight_decay": 0.1}),
-        ({}, False, {"algorithm": "multi_gossip", "multi_gossip.rounds": 1}),
+        ({}, False, BLOCKING),
+        ({"overlap": False}, True, BLOCKING | {"optimizer": "gossip_adamw", "mean_rank": None}),
+        ({"overlap": True}, False, {"algorithm": "crossover_overlap", "overlap": True}),
         ({"crossover.during": True}, False, {"crossover.peers": 1, "crossover.rounds": 1, "crossover.ahead": True}),
         ({"num_workers": 16, "mean_rank": 0}, True, {"algorithm": "crossover_overlap", "crossover_overlap.peers": 3}),
         ({"num_workers": 16, "link": "300mbit"}, True, {"optimizer": "gossip_adamw", "mean_rank": None}),
@@ -322,8 +337,10 @@ def test_allreduce_overlaps_unless_the_users_keys_rule_it_out(keys, monkeypatch)
     workload = 1_000_000, 8, 1.0, plan.Link(4e6 * 10, 0.0)  # a blocking all-reduce adds 9 % in bfloat16
     mesh = cj.make_mesh(8, devices=jax.devices()[:8])
     advice = link._get_advice(config, workload, [(1000, 1000)], mesh, overlap=True, from_scratch=True)
-    assert link.advice_to_keys(advice, config).get("allreduce.overlap", False) == (not keys)
-    assert (advice.gossiping == 1) == ("optimizer" not in keys)  # in int8, a blocking all-reduce adds under 5 %
+    assert link.exchange_to_keys(advice.exchange, config).get("allreduce.overlap", False) == (not keys)
+    assert (advice.exchange.kind == "allreduce") == (
+        "optimizer" not in keys
+    )  # in int8, a blocking all-reduce adds under 5 %
 
 
 def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsys):

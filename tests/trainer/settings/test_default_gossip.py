@@ -13,7 +13,8 @@ from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings
 from tests.trainer.settings.resolving import ROOT, parse_command
 
 OVERLAPPED = {"algorithm": "crossover_overlap", "crossover_overlap.wire": "int8", "crossover_overlap.all_pairs": True}
-BLOCKING = {"algorithm": "multi_gossip", "multi_gossip.wire": "int8"}
+OVERLAPPED |= {"overlap": True}
+BLOCKING = {"algorithm": "crossover_overlap", "crossover_overlap.wire": "int8", "overlap": False}
 CORRECTED = {"optimizer": "gossip_adamw"}
 
 
@@ -44,8 +45,10 @@ def stored(config):
             OVERLAPPED | {"crossover_overlap.peers": 1, "mean_rank": 8},
         ),
         ("--model=mlp --optimizer=lion", OVERLAPPED),
-        ("--model=mlp", BLOCKING | {"multi_gossip.rounds": 1}),
-        ("--model=mlp --optimizer=lars --num_workers=16", BLOCKING | {"multi_gossip.rounds": 1, "mean_rank": 8}),
+        ("--config=lm --config.overlap=False", BLOCKING | CORRECTED | {"crossover_overlap.peers": 1, "mean_rank": 4}),
+        ("--model=mlp --config.overlap=True", OVERLAPPED),
+        ("--model=mlp", BLOCKING | {"crossover_overlap.peers": 1}),
+        ("--model=mlp --optimizer=lars --num_workers=16", BLOCKING | {"crossover_overlap.peers": 1, "mean_rank": 8}),
         ("--model=mlp --optimizer=optax:sgd --config.optimizer_options.momentum=0.9", BLOCKING),
         ("--config=lm --num_workers=256 --batch_size=256", BLOCKING | CORRECTED),
     ],
@@ -86,8 +89,13 @@ def test_a_stored_run_of_0_11_keeps_its_three_peers_and_takes_no_exact_mean():
     assert as_json(settled(flags, recorded=StoredSettings(old, {"num_workers": 16}))) == old
 
 
+def test_a_stored_run_of_0_12_keeps_its_blocking_multi_gossip():
+    old = as_json(settled("--model=mlp --algorithm=multi_gossip --config.multi_gossip.rounds=1"))
+    assert as_json(settled("--model=mlp", recorded=StoredSettings(old, {"model.name": "mlp"}))) == old
+
+
 def test_workers_that_share_an_accelerator_block():
-    assert settled("--model=mlp --momentum=0 --num_workers=16", platform="gpu").algorithm == "multi_gossip"
+    assert not settled("--model=mlp --momentum=0 --num_workers=16", platform="gpu").overlap
 
 
 def test_gossip_blocks_where_only_that_fits_in_memory(capsys):
@@ -98,11 +106,11 @@ def test_gossip_blocks_where_only_that_fits_in_memory(capsys):
         return config, task, cluster
 
     config, task, cluster = settled_with(2**40)
-    assert config.algorithm == "crossover_overlap"
+    assert (config.algorithm, config.overlap) == ("crossover_overlap", True)
     pool_bytes = next(
         n * 2**30 for n in range(40, 0, -1) if not gossip.has_room(config, task, cluster._replace(pool_bytes=n * 2**30))
     )
     config, task, cluster = settled_with(pool_bytes)
-    assert config.algorithm == "multi_gossip"
+    assert (config.algorithm, config.overlap) == ("crossover_overlap", False)
     assert gossip.has_room(config, task, cluster)
     assert "may not fit in memory" in capsys.readouterr().out
