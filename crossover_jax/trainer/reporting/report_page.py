@@ -32,6 +32,7 @@ from crossover_jax.migrations.configs import migrate_config
 from crossover_jax.migrations.records import migrate_rows
 from crossover_jax.trainer import checkpoints, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.keys import KEYS, key_in_effect, optimizer_family
 from crossover_jax.trainer.core.sent_bytes import PURPOSES
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
@@ -245,10 +246,22 @@ def results(runs: Sequence[Run]) -> str:
 def results_table(runs: Sequence[Run]) -> list[Sequence[str]]:
     """Build the table of final results as rows of text, one column per run."""
     has_peers = any(run.has_peers for run in runs)
-    columns = [format_results(run, has_peers) for run in runs]
+    columns = [format_results(run, has_peers) | format_differences(run, runs[0]) for run in runs]
     names = list(dict.fromkeys(name for column in columns for name in column))
     rows = [(name, *(column.get(name, "") for column in columns)) for name in names]
     return [("", *(run.name for run in runs)), *rows]
+
+
+def format_differences(run: Run, first: Run) -> dict[str, str]:
+    """Format how a run's latest held-out metrics differ from those of the first run, by their labels."""
+    own, other = (next((row for row in each.rows[::-1] if "eval/mean/loss" in row), {}) for each in (run, first))
+    cells = {}
+    for name in report.eval_metric_names(own):
+        if run is not first and (key := f"eval/mean/{name}") in other:
+            difference = own[key] - other[key]
+            relative = f" ({100 * difference / abs(other[key]):+.2f} %)" if name == "loss" and other[key] else ""
+            cells[f"{name}, minus that of {first.name}"] = f"{difference:+.4f}{relative}"
+    return cells
 
 
 def format_results(run: Run, has_peers: bool = True) -> dict[str, str]:
@@ -356,6 +369,9 @@ def charts(runs: Sequence[Run], of_text: bool) -> str:
             for name, _, curves, unit, scales in figures
             if name != "consensus distance" and unit == x
         ]
+    if "update_correlation" in keys:
+        caption = "of successive updates; if it is negative, the workers may oscillate"
+        figures.append(("update correlation", caption, lines("update_correlation"), x, {}))
     if "learning_rate" in keys:
         figures.append(("learning rate", "of the optimizer", lines("learning_rate", is_thin=True), x, from_zero))
     drawn = (figure(name, caption, lines, unit, **scales) for name, caption, lines, unit, scales in figures)
@@ -515,18 +531,38 @@ def render_mixing(run: Run) -> str:
 
 
 def settings(runs: Sequence[Run]) -> str:
-    """Render the table of the settings in which runs differ from each other, or a single run from the defaults."""
+    """Render the table of the settings in which runs differ from each other, or a single run from the defaults.
+
+    A run's cell is empty where it has not used the key.
+    """
     known = [run for run in runs if run.config]
     if not known:
         return ""
-    columns = {run.name: run.config for run in known}
+    defaults = as_json(default.get_config())
+    columns = {run.name: select_used_settings(run.config) for run in known}
+    keys = sorted({key for column in columns.values() for key in column})
     title = "Where the configs differ"
     if len(known) == 1:
-        columns, title = {"default": as_json(default.get_config()), **columns}, "What is not at its default"
-    keys = sorted({key for column in columns.values() for key in column})
-    texts = {key: [format_setting(column, key) for column in columns.values()] for key in keys}
-    rows = [(key, *values) for key, values in texts.items() if len(set(values)) > 1]
+        columns, title = {"default": defaults, **columns}, "What is not at its default"
+
+    def differs(key: str) -> bool:
+        """Whether runs have used different values, or only some have used the key, and not at its default."""
+        texts = {format_setting(column, key) for column in columns.values()}
+        return len(texts) > 1 and texts != {"", format_setting(defaults, key)}
+
+    rows = [(key, *(format_setting(column, key) for column in columns.values())) for key in filter(differs, keys)]
     return f"<h2>{title}</h2>{table(('key', *columns), rows) if rows else '<p>Nowhere.</p>'}"
+
+
+def select_used_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that a run has read. Variants of an optimizer have their shared keys under the plain name."""
+    plain, *_ = optimizer_family(config.get("optimizer", "")) or ("",)
+    of_task = ("dataset.", "model.", "lora.") if config.get("task") else ()  # which it may read for its own ends
+    return {
+        key_in_effect(key, plain): value
+        for key, value in config.items()
+        if key not in KEYS or key.startswith(of_task) or not KEYS[key].unmet_readers(config)
+    }
 
 
 def format_setting(config: Mapping[str, Any], key: str) -> str:

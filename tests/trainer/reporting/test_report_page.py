@@ -105,6 +105,38 @@ def test_the_numbers_of_the_page_are_those_of_metrics_jsonl(two_runs):
     assert "step 60 of 100, not at its end" in text
 
 
+def test_a_later_run_shows_its_difference_from_the_first(tmp_path):
+    write_run(tmp_path / "one")
+    first = report_page.read_run(tmp_path / "one", "one")
+    end = first.rows[-1] | {"eval/mean/loss": 0.945, "eval/mean/accuracy": first.rows[-1]["eval/mean/accuracy"] - 0.02}
+    results = {name: cells for name, *cells in report_page.results_table([first, first._replace(rows=[end])])}
+    assert results["loss, minus that of one"] == ["", "+0.0450 (+5.00 %)"]  # from 0.9
+    assert results["accuracy, minus that of one"] == ["", "-0.0200"]
+
+
+def test_only_settings_that_the_runs_have_used_differ(tmp_path):
+    exact = {"algorithm": "allreduce", "optimizer": "adamw", "adamw.weight_decay": 0.1, "adamw.b2": 0.9}
+    gossip = {"algorithm": "crossover_overlap", "optimizer": "gossip_adamw", "gossip_adamw.weight_decay": 0.1}
+    write_run(tmp_path / "a", **exact)
+    write_run(tmp_path / "b", **gossip, overlap=False)
+    (table,) = Page(report_page.settings(report_page.read_runs([tmp_path / "a", tmp_path / "b"]))).tables
+    assert table[1:] == [
+        ["adamw.b2", "0.9", "0.99"],
+        ["algorithm", "allreduce", "crossover_overlap"],
+        ["optimizer", "adamw", "gossip_adamw"],
+        ["overlap", "", "False"],
+    ]
+
+
+def test_the_correlation_of_updates_has_a_chart_if_rows_have_it(tmp_path):
+    write_run(tmp_path / "run")
+    run = report_page.read_run(tmp_path / "run", "run")
+    assert "update correlation" not in report_page.page([run])
+    rows = [row | {"update_correlation": 0.9 - row["step"] / 50} for row in run.rows]
+    expected = [(row["epoch"], row["update_correlation"]) for row in rows]
+    assert_points(points_of(report_page.page([run._replace(rows=rows)]), "update correlation"), [expected])
+
+
 def test_the_page_needs_nothing_from_elsewhere(two_runs):
     _, text = two_runs
     assert not re.search(r"https?:|//|@import|url\(|<script|<link|<img|\bsrc=", text)
