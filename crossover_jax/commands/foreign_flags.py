@@ -14,6 +14,7 @@ _NAMES_BY_KEY = {
     "schedule.warmup": "warmup_steps warmup_ratio warmup_epochs lr_warmup_epochs num_warmup_steps",
     "schedule.decay": "sched schedule scheduler lr_scheduler lr_scheduler_type lr_schedule lr_step_size lr_gamma",
     "schedule.cosine.end": "min_lr lr_min",
+    "relative": "differences",
     "num_workers": "workers n_workers nodes num_nodes world_size",
     "batch_size": "b bs batch global_batch_size train_batch_size per_device_train_batch_size",
     "eval_batch_size": "validation_batch_size per_device_eval_batch_size",

@@ -16,7 +16,7 @@ def translate_exchange(exchange: Exchange, algorithm: str) -> dict[str, Any]:
     """Return the config keys with which `algorithm` runs an exchange, or comes closest to it.
 
     >>> translate_exchange(Exchange("outer", 8, "int8", every=9, reference="initial"), "outer")
-    {'outer.every': 9, 'outer.wire': 'int8', 'differences': True}
+    {'outer.every': 9, 'outer.wire': 'int8', 'relative': True}
     """
     wire = None if exchange.wire == "float32" else exchange.wire
     options: dict[str, Any] = {}
@@ -41,7 +41,7 @@ def translate_exchange(exchange: Exchange, algorithm: str) -> dict[str, Any]:
         keys["mean_rank"] = exchange.rank
     # In other gossip, the trainer sends deltas from the initial weights whenever it fine-tunes.
     if exchange.reference == "initial" and (exchange.stream > 1 or exchange.kind == "outer"):
-        keys["differences"] = True
+        keys["relative"] = True
     return keys
 
 

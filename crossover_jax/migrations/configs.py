@@ -10,6 +10,7 @@ REMOVED = (
     *("task_version", "roles_by_use", "narrow_reference", "gossip_adamw.sketch", "diloco.keep_zeros"),
     *("dataset.reader_version", "dataset.requires_test", "gossip_adamw.measured"),
 )
+RENAMED = {"differences": "relative"}  # after version 0.12
 # What runs did before a key existed, if that is not its default.
 UNRECORDED = {
     "sample_eval_workers": False,
@@ -44,7 +45,7 @@ def migrate_config(values: Values) -> dict[str, Any]:
     >>> migrate_config({"algorithm": "sgp", "diloco.refuse_outliers": False, "muon.version": 1, "task_version": 2})
     {'algorithm': 'sgp', 'diloco.refuse_outliers': True, 'muon.version': 2}
     """
-    config = {key: value for key, value in values.items() if key not in REMOVED}
+    config = {RENAMED.get(key, key): value for key, value in values.items() if key not in REMOVED}
     if config.get("muon.version") == 1:
         config["muon.version"] = 2
     # Up to version 0.12, AdamW under gossip could be plain, with a learning rate that was chosen for that.
@@ -66,7 +67,7 @@ def migrate_whole_config(values: Values, *, is_island: bool = False) -> dict[str
 def migrate_origins(content: Values) -> dict[str, Any]:
     """Migrate the content of an origins.json, as `migrate_config` does the config.json beside it."""
     values = migrate_config({key: entry.get("value") for key, entry in content["keys"].items()})
-    keys = {key: entry for key, entry in content["keys"].items() if key in values}
+    keys = {RENAMED.get(key, key): entry for key, entry in content["keys"].items() if key not in REMOVED}
     for key, default in {**dict.fromkeys(NOW_TRUE, True), "muon.version": 2}.items():
         if key in keys:
             keys[key] = keys[key] | {"value": values[key]}

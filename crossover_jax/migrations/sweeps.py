@@ -25,7 +25,11 @@ def _migrate_arm(arm: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _migrate_flags(flags: Sequence[str]) -> Iterator[str]:
-    """Yield today's flags. A value that stays keeps its spelling."""
+    """Yield today's flags. A value that stays keeps its spelling.
+
+    >>> list(_migrate_flags(["--config.differences=true", "--config.task_version=2"]))
+    ['--config.relative=true']
+    """
     for flag in flags:
         name, _, text = flag.partition("=")
         if name == "--config":

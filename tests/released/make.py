@@ -207,6 +207,8 @@ def parameters_in(path):
 def started(name, folder, tree):
     """The processes of a run, which do not outlive the block."""
     commands = [table[name] for table in (COMMANDS, ON_FILES, SWEEPS, PEERS) if name in table]
+    if tree == HERE.parents[1]:  # today's code needs the changelog's upgrade step
+        commands = [command.replace("--config.differences=", "--config.relative=") for command in commands]
     processes = [subprocess.Popen([sys.executable, *c.split()], cwd=folder, env=environment(tree)) for c in commands]
     try:
         yield processes

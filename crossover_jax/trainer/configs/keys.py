@@ -53,8 +53,8 @@ CHECKPOINTS = _strict("a run with `config.checkpoint.every`", "checkpoint.every"
 BY_TIME = -1  # the value of `checkpoint.every` that means saving by elapsed time
 TIMED = Reader("a run with --config.checkpoint.every=-1", "checkpoint.every", lambda every: every == BY_TIME)
 ROLLBACKS = _strict("a run with --config.on_nan=rollback", "on_nan", lambda action: action == "rollback")
-WITH_DIFFERENCES = ("crossover", "crossover_overlap", "multi_gossip", "outer")  # these read the key `differences`
-RELATIVE = _strict(f"the algorithm {' or '.join(WITH_DIFFERENCES)}", "algorithm", lambda name: name in WITH_DIFFERENCES)
+WITH_DELTAS = ("crossover", "crossover_overlap", "multi_gossip", "outer")  # these read the key `relative`
+RELATIVE = _strict(f"the algorithm {' or '.join(WITH_DELTAS)}", "algorithm", lambda name: name in WITH_DELTAS)
 DEFAULT_GOSSIP = Reader("the algorithm crossover_overlap", "algorithm", lambda name: name == "crossover_overlap")
 MESH = _strict("a run of `train`, not an island,", "is_island", lambda is_island: not is_island)
 ISLANDS = Reader("an island", "is_island")
@@ -74,7 +74,7 @@ ADAPTER = Reader("a run whose --model is an adapter", "has_adapter")
 STREAMED = Reader("a run with --config.diloco.stream=True", "diloco.stream")
 DURING = _strict("a run with --config.crossover.during=True", "crossover.during")
 GOSSIP = Reader("a run with --config.outer.mix=crossover", "outer.mix", lambda mix: mix == "crossover")
-DELTAS = Reader("a run of `train`, or an island with `config.crossover.wire`,", "can_send_differences")
+DELTAS = Reader("a run of `train`, or an island with `config.crossover.wire`,", "can_send_deltas")
 BATCH_NORM = Reader("a model with BatchNorm", "model.options.norm", lambda norm: norm == "batch")
 MATRICES = Reader("a model with matrices or filters", "has_matrices")
 
@@ -394,7 +394,7 @@ ALGORITHMS = [
     ),
     Key("link", str, "--link: a worker's bandwidth, 100mbit or auto; it chooses the exchange", read_by=(MESH,)),
     _exchange(
-        "differences",
+        "relative",
         bool,
         "send weight deltas; None: in the default gossip, and if fine-tuning quantizes messages",
         read_by=(RELATIVE, PEERS, DELTAS),

@@ -26,7 +26,7 @@ from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.costs.description import Exchange
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 from crossover_jax.trainer import models, user_code
-from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
+from crossover_jax.trainer.configs.keys import WITH_DELTAS
 from crossover_jax.trainer.core import baselines
 from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, load_function, user_algorithm
 from crossover_jax.trainer.core.graph_gossip import graph_gossip
@@ -68,7 +68,7 @@ def make_algorithm(
     with set_temporarily(marks.ARE_NEEDED, False):
         if config.algorithm in GOSSIP_PRESETS:
             return build(exchange=describe_gossip(config, task), reference_dtype=reference_dtype(task))
-        is_relative = sends_differences(config, task)
+        is_relative = sends_deltas(config, task)
         algorithm = build(relative=True, reference_dtype=reference_dtype(task)) if is_relative else build()
     has_mean = config.get("mean_rank") and config.algorithm != "allreduce"
     return cj.with_low_rank_mean(algorithm, config.mean_rank) if has_mean else algorithm
@@ -77,7 +77,7 @@ def make_algorithm(
 def describe_gossip(config: ml_collections.ConfigDict, task: Task | None) -> Exchange:
     """Return the exchange that the keys of one of the `GOSSIP_PRESETS` describe."""
     keys = algorithm_keys(config)
-    fixed_reference = "initial" if sends_differences(config, task) else None
+    fixed_reference = "initial" if sends_deltas(config, task) else None
     return Exchange(
         "gossip",
         config.num_workers,
@@ -155,22 +155,20 @@ def has_following_reference(config: ml_collections.ConfigDict) -> bool:
     is_default = config.algorithm == "crossover_overlap" or (
         config.algorithm == "multi_gossip" and config.multi_gossip.rounds == 1
     )
-    return (
-        is_default and quantized_wire(config) is not None and config.differences is not False and config.mean_rank != 0
-    )
+    return is_default and quantized_wire(config) is not None and config.relative is not False and config.mean_rank != 0
 
 
-def sends_differences(config: ml_collections.ConfigDict, task: Task | None) -> bool:
+def sends_deltas(config: ml_collections.ConfigDict, task: Task | None) -> bool:
     """Whether workers send weight deltas, as the default exchange does, and any other quantized fine-tuning.
 
     Adapters on frozen weights count too: they begin equal on all workers, and their random half moves little.
     """
-    if config.algorithm not in WITH_DIFFERENCES:
+    if config.algorithm not in WITH_DELTAS:
         return False
     if has_following_reference(config):
         return True
-    if config.differences is not None:
-        return config.differences
+    if config.relative is not None:
+        return config.relative
     if task is None or quantized_wire(config) is None or algorithm_keys(config).get("momentum_rounds"):
         return False
     return task.pretrained is not None or task.frozen is not None
@@ -242,7 +240,7 @@ def _crossover(
         )
     if momentum_rounds and relative:
         raise ValueError(
-            f"`config.crossover.momentum_rounds` must be None with `config.differences`, got {momentum_rounds}: "
+            f"`config.crossover.momentum_rounds` must be None with `config.relative`, got {momentum_rounds}: "
             "momentum travels without a reference."
         )
     exchange = _choose_exchange(num_workers, params, all_pairs=all_pairs and during, **keys) | {"specs": specs}

@@ -20,7 +20,7 @@ class AlgorithmDefinition:
 
     Attributes:
       build: `build(optimizer, num_workers, params, specs, **keys)`, for the shapes and sharding of one worker.
-        If it reads the key `differences`, it also takes `reference_dtype`, and `relative` or an `exchange`.
+        If it reads the key `relative`, it also takes `reference_dtype`, and `relative` or an `exchange`.
       gossips: whether, with these keys, each worker applies its own gradient and gossips in every step.
       acts_alone: whether it may change the training of a single worker.
       sends_gradients: whether gradients travel instead of parameters.

@@ -13,12 +13,12 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax._base.leaves import travels
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
+from crossover_jax.trainer.configs.keys import WITH_DELTAS
 from crossover_jax.trainer.core.algorithms import (
     algorithm_definition,
     algorithm_keys,
     quantized_wire,
-    sends_differences,
+    sends_deltas,
 )
 from crossover_jax.trainer.task import Task
 
@@ -35,7 +35,7 @@ class RoundingWatch:
     """
 
     def __init__(self, config: ml_collections.ConfigDict, task: Task):
-        has_reference = sends_differences(config, task) or algorithm_keys(config).get("renew_every")
+        has_reference = sends_deltas(config, task) or algorithm_keys(config).get("renew_every")
         definition, keys = algorithm_definition(config), algorithm_keys(config)
         agrees = definition.agrees_every(keys) or definition.streams(keys)  # shared weights are equal in any dtype
         # The dtype of the messages, or None if this run needs no check or has already been warned.
@@ -43,10 +43,8 @@ class RoundingWatch:
         if task.pretrained is None and task.frozen is None and self._wire != "int4":
             self._wire = None
         sends_momentum = definition.sends_momentum(keys)
-        can_send_differences = config.algorithm in WITH_DIFFERENCES and not sends_momentum
-        self._remedy = (
-            "--config.differences=True or more bits per value" if can_send_differences else "more bits per value"
-        )
+        can_send_deltas = config.algorithm in WITH_DELTAS and not sends_momentum
+        self._remedy = "--config.relative=True or more bits per value" if can_send_deltas else "more bits per value"
 
     def temporary_bytes(self, params: PyTree) -> int:
         """Return the device memory that estimating the quantization error needs. `params` may be shapes."""

@@ -18,7 +18,7 @@ from ml_collections import ConfigDict
 import crossover_jax as cj
 from crossover_jax.trainer import data, processes, tasks
 from crossover_jax.trainer.configs.keys import DEFAULTS
-from crossover_jax.trainer.core.algorithms import quantized_wire, sends_differences
+from crossover_jax.trainer.core.algorithms import quantized_wire, sends_deltas
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_schedule, optimizer_at, optimizer_definition
 from crossover_jax.trainer.core.program import (
@@ -273,7 +273,7 @@ def initial_reference(island_program: IslandProgram, first: TrainState) -> dict[
 
     Pretrained weights keep their own dtypes.
     """
-    if quantized_wire(island_program.config) is None or not sends_differences(
+    if quantized_wire(island_program.config) is None or not sends_deltas(
         island_program.config, island_program.program.task
     ):
         return None

@@ -15,7 +15,7 @@ from crossover_jax._base.leaves import travels, widened
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.islands.island import BUFFER
 from crossover_jax.islands.outer.footprint import OuterFootprint
-from crossover_jax.trainer.core.algorithms import quantized_wire, sends_differences
+from crossover_jax.trainer.core.algorithms import quantized_wire, sends_deltas
 from crossover_jax.trainer.core.program import Program
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import num_bytes
@@ -63,7 +63,7 @@ class IslandSizes:
         else:
             self.encoded_bytes = _encoded_bytes(leaves, Wire(self.exchange["wire"]))
             self._reference_bytes = 0
-            if quantized_wire(config) is not None and sends_differences(config, program.task):
+            if quantized_wire(config) is not None and sends_deltas(config, program.task):
                 given = {} if program.task.pretrained is None else by_name(program.task.pretrained.params)
                 dtypes = {name: jax.dtypes.canonicalize_dtype(x.dtype) for name, x in (params | given).items()}
                 self._reference_bytes = sum(x.size * dtypes[name].itemsize for name, x in params.items())

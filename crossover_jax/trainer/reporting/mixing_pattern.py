@@ -37,7 +37,7 @@ def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
     n = config.num_workers
     worker_params = {f"layer{i}/kernel": jnp.zeros((ROWS, n)) for i in range(LAYERS)}
     config = config.copy_and_resolve_references()
-    config.differences = False  # weight deltas change only the rounding, and need workers that start equal
+    config.relative = False  # weight deltas change only the rounding, and need workers that start equal
     config.mean_rank = None  # it is no exchange between peers
     if config.algorithm == "diloco":  # the mean itself, without rounding or a longer outer step
         config.diloco.update(wire="float32", learning_rate=1.0, momentum=0.0, isotropic=False, delay=0)

@@ -109,7 +109,7 @@ def collect_run_facts(config: ConfigDict, task: Task, params: PyTree, *, is_isla
         # An island with a local copy of the model still passes the revision on to peers that download from the Hub.
         "has_hub_model": config.model.name not in models.MODELS and (is_island or hub.is_on_hub(config.model.name)),
         "has_adapter": model is not None and model.source.adapter is not None,
-        "can_send_differences": not is_island or algorithm_keys(config).get("wire") not in (None, "float32"),
+        "can_send_deltas": not is_island or algorithm_keys(config).get("wire") not in (None, "float32"),
         "has_matrices": any(jax.tree.leaves(decayed_leaves(task.roles)(params))),
     }
 

@@ -188,7 +188,7 @@ def exchange_to_keys(exchange: plan.Exchange, config: ConfigDict) -> dict[str, A
         keys["crossover.peers"] = min(peers, config.crossover.pool_size or config.crossover.segments or peers)
         keys["crossover.stream"] = math.gcd(exchange.stream, config.crossover.segments or exchange.stream)
         if config.crossover.momentum_rounds is not None:
-            keys["differences"] = None
+            keys["relative"] = None
     return {key: value for key, value in keys.items() if not is_given(config, key)}
 
 
@@ -217,7 +217,7 @@ def _has_fixed_gossip_optimizer(config: ConfigDict) -> bool:
 
 def measure(config: ConfigDict, task: Task, workers: Workers) -> tuple[int, float]:
     """Return the number of trained parameters, and the measured seconds of a step without communication."""
-    silent = {"algorithm": "alone", "differences": None, "period": 1, "mean_rank": None}
+    silent = {"algorithm": "alone", "relative": None, "period": 1, "mean_rank": None}
     alone = with_keys(config, silent)
     with processes.agreement():
         program = build_program(alone, task, workers, 1 + TIMED_STEPS)

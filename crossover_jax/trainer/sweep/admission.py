@@ -51,7 +51,7 @@ def check_arm(config: ConfigDict) -> None:
 def _check_algorithm(config: ConfigDict) -> None:
     """Check that the algorithm can be built, by tracing its `init` on a mock model."""
     config = config.copy_and_resolve_references()
-    config.differences = None  # weight deltas depend on the task, which is not loaded here
+    config.relative = None  # weight deltas depend on the task, which is not loaded here
     needs_real_model = config.optimizer == "muon" or config.relative_steps or user_code.is_user_code(config.optimizer)
     optimizer = optax.adam(0.0) if needs_real_model else make_optimizer(config, num_steps=1)
     jax.eval_shape(make_algorithm(config, optimizer, MOCK_MODEL).init, MOCK_MODEL)

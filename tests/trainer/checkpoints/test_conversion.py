@@ -26,9 +26,9 @@ ADVISED = {
     "overlap": {"algorithm": "crossover_overlap"},
     "multi_gossip": {"algorithm": "multi_gossip"},
     "streamed": {"algorithm": "diloco"},
-    "overlap_deltas": {"algorithm": "crossover_overlap", "differences": True},
+    "overlap_deltas": {"algorithm": "crossover_overlap", "relative": True},
     "blocking": {"algorithm": "diloco", "diloco.stream": False},
-    "crossover_deltas": {"algorithm": "crossover", "differences": True},
+    "crossover_deltas": {"algorithm": "crossover", "relative": True},
 }
 RING = list(itertools.pairwise([*ADVISED, "allreduce"]))
 PAIRS = [
@@ -43,7 +43,7 @@ GOSSIP = {"algorithm": "crossover", "optimizer": "gossip_adamw", "num_workers": 
 @pytest.mark.parametrize(("first", "second"), PAIRS)
 def test_weights_and_moments_carry_over_and_the_rest_is_that_of_a_new_run(first, second, tmp_path, capsys):
     old = store(tmp_path, ADVISED[first])
-    new = resume(tmp_path, ADVISED[second], allow=["algorithm", "differences"])
+    new = resume(tmp_path, ADVISED[second], allow=["algorithm", "relative"])
     assert as_json(new.config) == as_json(set_up(ADVISED[second]).config)
     second_moment = [] if "allreduce" in (first, second) else ["nu"]  # that of the mean gradient is another
     assert_begins_from_mean(new.state, old.state, ["params", "mu", "count", *second_moment])

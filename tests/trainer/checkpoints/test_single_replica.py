@@ -56,7 +56,7 @@ def count_stored_bytes(workdir, step):
 @pytest.mark.parametrize(
     ("keys", "changes"),
     [
-        (OVERLAP | {"differences": True, "inner.fsdp": 2}, {"num_workers": 3}),
+        (OVERLAP | {"relative": True, "inner.fsdp": 2}, {"num_workers": 3}),
         ({"algorithm": "diloco", "simulate": "yes"}, OVERLAP | {"num_workers": 12}),
         ({"algorithm": "sgp", "num_workers": 3}, {"num_workers": 1}),
     ],

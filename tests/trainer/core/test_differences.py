@@ -10,7 +10,7 @@ import pytest
 from crossover_jax.trainer import tasks, train
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.core.algorithms import sends_differences
+from crossover_jax.trainer.core.algorithms import sends_deltas
 from crossover_jax.trainer.islands.program import initial_reference, make_island_program
 from crossover_jax.trainer.task import Task, Variables
 
@@ -53,8 +53,8 @@ def configured(**keys):
         ({}, "pretrained", True),
         ({}, "frozen", True),
         ({}, "unit", False),
-        ({"differences": False}, "pretrained", False),
-        ({"differences": True}, "unit", True),
+        ({"relative": False}, "pretrained", False),
+        ({"relative": True}, "unit", True),
         ({"crossover.wire": "float32"}, "pretrained", False),
         ({"crossover.momentum_rounds": 1}, "pretrained", False),
         ({"algorithm": "outer", "outer.wire": "int8"}, "pretrained", True),
@@ -62,7 +62,7 @@ def configured(**keys):
 )
 def test_differences_are_the_default_for_given_weights_on_a_narrow_wire(keys, given, expected):
     task = Task(init=None, loss=None, train_data=None, eval_data=None, **{given: "given"})
-    assert sends_differences(configured(**keys), task) == expected
+    assert sends_deltas(configured(**keys), task) == expected
 
 
 @pytest.mark.slow
@@ -70,10 +70,10 @@ def test_the_default_keeps_workers_ten_times_closer_and_only_weights_are_warned_
     state, rows = train.train(configured(steps=2000, period=100), tmp_path / "default")
     assert WARNING not in capsys.readouterr().out
     assert np.mean(state.params["w"] - FIRST.astype(np.float32)[None]) == pytest.approx(0.01, rel=0.05)
-    _, of_weights = train.train(configured(steps=2000, period=100, differences=False), tmp_path / "weights")
+    _, of_weights = train.train(configured(steps=2000, period=100, relative=False), tmp_path / "weights")
     assert capsys.readouterr().out.count(WARNING) == 1
     assert 10 * rows[-1]["consensus_distance"] < of_weights[-1]["consensus_distance"]
-    train.train(configured(differences=False, **{"schedule.learning_rate": 1.0, "crossover.wire": "int8"}), tmp_path)
+    train.train(configured(relative=False, **{"schedule.learning_rate": 1.0, "crossover.wire": "int8"}), tmp_path)
     assert WARNING not in capsys.readouterr().out
 
 
@@ -92,8 +92,8 @@ def test_a_run_resumes_to_the_same_bits_and_other_workers_get_the_same_reference
     [
         ({}, {"pretrained": Variables({"w": FIRST})}, jnp.bfloat16),
         ({}, {"frozen": {"base": FIRST}}, jnp.float32),
-        ({"differences": True}, {}, jnp.float32),
-        ({"differences": False}, {"frozen": {"base": FIRST}}, None),
+        ({"relative": True}, {}, jnp.float32),
+        ({"relative": False}, {"frozen": {"base": FIRST}}, None),
         ({}, {}, None),
     ],
 )
@@ -103,6 +103,6 @@ def test_islands_send_differences_where_a_mesh_does(keys, given, dtype, monkeypa
     monkeypatch.setattr(tasks.own, "make_task", lambda *_: dataclasses.replace(task, **given))
     made = make_island_program(config)
     reference = initial_reference(made, made.init())
-    assert (reference is not None) == sends_differences(config, made.program.task) == (dtype is not None)
+    assert (reference is not None) == sends_deltas(config, made.program.task) == (dtype is not None)
     if reference is not None:
         np.testing.assert_array_equal(reference["w"], FIRST.astype(dtype)[None], strict=True)

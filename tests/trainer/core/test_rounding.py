@@ -19,7 +19,7 @@ SPECS = {"columns": P(None, None, "fsdp"), "rows": P(None, "fsdp"), "whole": P()
 
 
 def watch(wire, pretrained="weights"):
-    config = trainer.load_config(crossover={"wire": wire}, differences=False)
+    config = trainer.load_config(crossover={"wire": wire}, relative=False)
     return RoundingWatch(config, dataclasses.replace(line.make_task(), pretrained=pretrained))
 
 

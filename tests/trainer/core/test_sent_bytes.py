@@ -27,7 +27,7 @@ from crossover_jax.workers import consensus
 INPUTS = np.random.default_rng(0).normal(size=(3328, 8))
 LABELS = (INPUTS[:, 0] * INPUTS[:, 1] > 0).astype(int)
 RUN = {"batch_size": 32, "epochs": 1.0, "eval_every": 0.25, "optimizer": "adamw"}  # 100 steps
-QUARTER = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True, "adamw.plain": True}
+QUARTER = {"crossover.wire": "int4", "crossover.stream": 4, "relative": True, "adamw.plain": True}
 DILOCO = {"algorithm": "diloco", "epochs": 4.0, "eval_every": 1.0}  # 20 outer steps
 SMALL_BYTES = 4 * (9 * 512 + 513 * 2)
 
@@ -177,5 +177,5 @@ def test_the_kernel_counts_what_a_mesh_reports(keys, tmp_path):
 
 @pytest.mark.slow
 def test_the_kernel_counts_what_islands_report(tmp_path):
-    rows, counted = launched(tmp_path, {"crossover.wire": "int4", "differences": True}, "--islands=4")
+    rows, counted = launched(tmp_path, {"crossover.wire": "int4", "relative": True}, "--islands=4")
     assert sum(row["sent_bytes/total"] for row in rows) == pytest.approx(counted, rel=0.1)

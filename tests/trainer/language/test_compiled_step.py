@@ -72,7 +72,7 @@ def test_the_mlp_in_chunks_gives_the_results_of_transformers(name, tmp_path, mon
 
 def test_the_reference_of_differences_has_the_dtype_of_the_files(tmp_path):
     config = config_of(tiny.write("qwen2", tmp_path / "m"))
-    config.update(num_workers=2, differences=True)
+    config.update(num_workers=2, relative=True)
     state = build_program(config, language.make_task(config, with_data=False), 2, num_steps=10).shapes
     assert {leaf.dtype.name for leaf in jax.tree.leaves(state.params)} == {"float32"}
     assert {leaf.dtype.name for leaf in jax.tree.leaves(state.algorithm) if leaf.ndim > 1} == {"float32", "bfloat16"}

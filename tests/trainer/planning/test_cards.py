@@ -52,7 +52,7 @@ LAYOUTS = {
     "tensor": Layout(4, 4, {"num_workers": 4, "inner.fsdp": 2, "inner.tensor": 2}),
 }
 ALGORITHMS = {name: {"algorithm": name} for name in algorithms.ALGORITHMS} | {
-    "overlapped": {"algorithm": "crossover", "differences": True, "crossover.during": True, "crossover.wire": "int4"},
+    "overlapped": {"algorithm": "crossover", "relative": True, "crossover.during": True, "crossover.wire": "int4"},
     "streamed": {"algorithm": "diloco", "diloco.stream": True},
     "isotropic": {"algorithm": "diloco", "diloco.isotropic": True},
 }

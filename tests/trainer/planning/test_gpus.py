@@ -131,9 +131,9 @@ def test_the_table_has_the_overlap_and_all_that_a_run_sends():
 def test_an_island_sends_nothing_in_its_step_and_holds_its_reference(compile_once):
     devices = gpu_devices("rtx4090")
     config = linear_config()
-    config.update({"differences": False, "crossover": {"wire": "int4"}})
+    config.update({"relative": False, "crossover": {"wire": "int4"}})
     plain = preflight.preflight(config, devices, island=True)
-    config.differences = True
+    config.relative = True
     narrow = preflight.preflight(config, devices, island=True)
     assert (plain["parameter_bytes_per_chip"], plain["step"]["collectives"]) == (4 * MIB, [])
     assert narrow["step"]["total_bytes_per_chip"] - plain["step"]["total_bytes_per_chip"] == 4 * MIB

@@ -144,7 +144,7 @@ def chosen_for(keys, recorded=None, task=FINE_TUNING):
 
 RATE = "schedule.learning_rate"
 BLOCKING = {"algorithm": "crossover_overlap", "overlap": False, "crossover_overlap.peers": 1}
-STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True, "crossover.during": False}
+STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "relative": True, "crossover.during": False}
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "differences": True,
         ({"adamw.plain": True}, {"optimizer": "adamw", RATE: 8e-3}),
         ({"adamw.plain": True, RATE: 1e-3}, {"optimizer": "adamw", RATE: 1e-3}),
         ({"link": "10gbit", "adamw.b1": 0.5}, {"algorithm": "allreduce", "optimizer": "adamw", "adamw.b1": 0.5}),
-        ({"link": "100kbit"}, {"algorithm": "outer", "differences": True, "optimizer": "adamw", RATE: 4e-3}),
+        ({"link": "100kbit"}, {"algorithm": "outer", "relative": True, "optimizer": "adamw", RATE: 4e-3}),
         ({"link": "20mbit", "crossover.during": True}, STUDIED | {"crossover.during": True}),  # a CPU hides nothing
     ],
 )
@@ -396,7 +396,7 @@ def test_a_resumed_run_keeps_its_choice_whatever_a_step_takes(tmp_path, monkeypa
     whole, _ = train.train(on_slow_link(), tmp_path / "whole")
     assert "gossip of 1/4 of the model in int4" in capsys.readouterr().out
     recorded = json.loads((tmp_path / "whole" / "config.json").read_text())
-    assert [recorded[key] for key in ("crossover.wire", "crossover.stream", "differences")] == ["int4", 4, True]
+    assert [recorded[key] for key in ("crossover.wire", "crossover.stream", "relative")] == ["int4", 4, True]
     train.train(on_slow_link(steps=10), tmp_path / "parts")
     seconds = 100.0
     resumed, _ = train.train(on_slow_link(), tmp_path / "parts", resume=Resume(allow=["steps"]))

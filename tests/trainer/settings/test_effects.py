@@ -37,7 +37,7 @@ TEXT = {"model": "decoder", "data": "book.txt"}
 @pytest.mark.parametrize(
     ("keys", "unread", "is_island"),
     [
-        (TASK | {"weighting": "equal", "adamw.b1": 0.5}, {"eval_workers": False, "differences": True}, True),
+        (TASK | {"weighting": "equal", "adamw.b1": 0.5}, {"eval_workers": False, "relative": True}, True),
         (TASK | {"steps": 5}, {"epochs": 2, "weighting": "equal", "sgd.momentum": 0.9}, False),
         (TASK, {"dataset.augment": True}, False),
         (TASK | {"num_workers": 1}, {"crossover.wire": "int8", "algorithm": "crossover"}, False),

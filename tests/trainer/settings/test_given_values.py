@@ -130,7 +130,7 @@ def test_an_algorithm_with_other_arguments_is_another(bound):
 @pytest.mark.parametrize(
     "keys",
     [
-        {"differences": True, "crossover.wire": "int8"},
+        {"relative": True, "crossover.wire": "int8"},
         pytest.param({"algorithm": "sgp", "simulate": "no"}, marks=pytest.mark.slow),
     ],
     ids=str,

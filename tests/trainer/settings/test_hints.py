@@ -16,6 +16,7 @@ from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
         ("--learning-rate=1", "write --lr"),
         ("--config.lr=1", "write schedule.learning_rate, or the flag --lr"),
         ("--config.adamw.learning_rate=1", "write schedule.learning_rate, or the flag --lr"),
+        ("--config.differences=True", "write --config.relative"),
         ("--max_steps=1", "write --steps"),
         ("-b", "write --batch_size, of all workers together"),
         ("--label-smoothing=0.1", "write --config.label_smoothing"),

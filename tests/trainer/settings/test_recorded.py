@@ -21,6 +21,7 @@ from tests.trainer.settings.resolving import ROOT, parse_command
 
 COMMANDS = make.COMMANDS | make.ON_FILES
 DEFAULTS = json.loads((make.HERE / "trainer_0.9.json").read_text())["config"]
+KEYS = migrate_config(DEFAULTS).keys()
 RECORDED = dict(map(json.loads, (make.HERE / "resolved_0.9.jsonl").read_text().splitlines()))
 
 
@@ -41,7 +42,7 @@ def resolve_case(case, *flags):
     values["dataset.data_dir"] = values["dataset.data_dir"].replace(sysconfig.get_path("stdlib"), "STDLIB")
     if record is None or record.config.get("dataset.date") is None:
         values["dataset.date"] = None
-    return {key: value for key, value in values.items() if key in DEFAULTS or "options." in key}
+    return {key: value for key, value in values.items() if key in KEYS or "options." in key}
 
 
 @pytest.mark.parametrize("case", slow_except(list(RECORDED), *list(RECORDED)[::7]))
