@@ -31,12 +31,11 @@ from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.final_model import final_model
 from crossover_jax.algorithms.from_adamw import load_adamw_state
 from crossover_jax.algorithms.isotropy import equalize_singular_values
-from crossover_jax.algorithms.lars import gossip_lars, lars, scale_by_trust_ratio
+from crossover_jax.algorithms.lars import gossip_lars, lars
 from crossover_jax.algorithms.loading import load_weights
 from crossover_jax.algorithms.low_rank_mean import with_low_rank_mean
 from crossover_jax.algorithms.muon import muon, muon_defaults
-from crossover_jax.algorithms.optimizers import TrackFiniteState, apply_if_finite, track_finite
-from crossover_jax.algorithms.outer_optimizers import count_refusals
+from crossover_jax.algorithms.optimizers import apply_if_finite, track_finite
 from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.presets import (
     allreduce_sgd,
@@ -51,20 +50,19 @@ from crossover_jax.algorithms.presets import (
 )
 from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.resize import average_matrix, overlap_matrix, resize
-from crossover_jax.algorithms.roles import Role, decay_mask, matrix_axes, weight_roles
+from crossover_jax.algorithms.roles import Role, decay_mask, weight_roles
 from crossover_jax.algorithms.sending_ahead import update_correlation
 from crossover_jax.algorithms.transforms import crossover_adamw, with_crossover
 from crossover_jax.backends import gpus
 from crossover_jax.costs import compiled, plan, traced
 from crossover_jax.exchange.cuts import Cut, by_module, by_rows, by_size, whole
 from crossover_jax.exchange.mixing import Mix, average, chain, every, gossip, repeat
-from crossover_jax.exchange.rounds import is_channels
 from crossover_jax.workers.consensus import check_copies, consensus_distance
 from crossover_jax.workers.in_place_steps import in_place
-from crossover_jax.workers.mesh import SharedDevices, make_mesh, on_devices
+from crossover_jax.workers.mesh import make_mesh, on_devices
 from crossover_jax.workers.own_meshes import inner_mesh
 from crossover_jax.workers.periods import period
-from crossover_jax.workers.specs import fsdp_specs, on_mesh, state_specs
+from crossover_jax.workers.specs import fsdp_specs, state_specs
 from crossover_jax.workers.state import (
     abstract_copies,
     copies,

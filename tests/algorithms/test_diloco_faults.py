@@ -7,10 +7,11 @@ import optax
 import pytest
 
 import crossover_jax as cj
+from crossover_jax.algorithms.outer_optimizers import count_refusals
 from crossover_jax.exchange import changes
 from crossover_jax.exchange.wire import Wire
 
-COUNTING = optax.chain(optax.sgd(1.0, momentum=0.5, nesterov=True), cj.count_refusals())
+COUNTING = optax.chain(optax.sgd(1.0, momentum=0.5, nesterov=True), count_refusals())
 both_forms = pytest.mark.parametrize("stream", [False, True], ids=["blocking", "streamed"])
 
 
@@ -33,7 +34,7 @@ def to_target(params, target, _):
 @pytest.mark.parametrize(("stream", "wire"), [(False, None), (False, "int4"), (True, None)])
 @pytest.mark.parametrize("bad", [1e3, np.inf])
 def test_the_mean_is_that_of_the_other_workers_if_one_is_far_off(stream, wire, bad):
-    outer_optimizer = optax.chain(optax.sgd(1.0), cj.count_refusals())
+    outer_optimizer = optax.chain(optax.sgd(1.0), count_refusals())
     algorithm = cj.diloco(optax.sgd(0.0), outer_optimizer, every=3, stream=stream, delay=0, wire=wire)
     params = np.array([1, 2, bad, 6], np.float32)[:, None] * np.ones(3, np.float32)
     step = cj.per_worker(lambda x, state, t: algorithm.update(jnp.zeros(3), state, x, t), 4, "t")
@@ -52,7 +53,7 @@ def test_the_mean_is_that_of_the_other_workers_if_one_is_far_off(stream, wire, b
 @both_forms
 def test_workers_of_several_devices_need_no_specs_for_whole_leaves(stream, wire, inner):
     mesh = cj.make_mesh(4, inner, devices=jax.devices()[: 4 * 2 ** len(inner)])
-    outer_optimizer = optax.chain(optax.sgd(1.0), cj.count_refusals())
+    outer_optimizer = optax.chain(optax.sgd(1.0), count_refusals())
     algorithm = cj.diloco(optax.sgd(0.0), outer_optimizer, every=3, stream=stream, delay=0, wire=wire)
     params = np.full((4, 12), 7, np.float32)  # which int4 holds exactly
     params[2, -1] = 1e4  # in the part of one device

@@ -21,7 +21,8 @@ from crossover_jax import topology
 from crossover_jax._base import marks
 from crossover_jax._base.axes import set_temporarily
 from crossover_jax.algorithms.building import build_exchange
-from crossover_jax.algorithms.roles import Roles
+from crossover_jax.algorithms.outer_optimizers import count_refusals
+from crossover_jax.algorithms.roles import Roles, matrix_axes
 from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.costs.description import Exchange
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
@@ -420,9 +421,9 @@ def _diloco(
             "part of each matrix."
         )
     if keys["refuse_outliers"]:
-        outer_optimizer = optax.chain(outer_optimizer, cj.count_refusals())
+        outer_optimizer = optax.chain(outer_optimizer, count_refusals())
     if isotropic:
-        equalize = cj.equalize_singular_values(None if roles is None else cj.matrix_axes(roles))
+        equalize = cj.equalize_singular_values(None if roles is None else matrix_axes(roles))
         outer_optimizer = optax.chain(equalize, outer_optimizer)
     return cj.diloco(optimizer, outer_optimizer, specs=specs, **keys)
 

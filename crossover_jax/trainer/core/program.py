@@ -31,7 +31,8 @@ from crossover_jax.trainer.task import Task, Variables
 from crossover_jax.trainer.tasks import builtin, variables
 from crossover_jax.trainer.tasks.loss import training_loss
 from crossover_jax.trainer.tasks.roles import with_roles
-from crossover_jax.workers.mesh import Workers, get_mesh
+from crossover_jax.workers.mesh import SharedDevices, Workers, get_mesh
+from crossover_jax.workers.specs import on_mesh
 
 PyTree = Any
 
@@ -100,7 +101,7 @@ def build_program(
         frozen = jax.tree.map(
             lambda x, spec: variables.to_shape_dtype(x, NamedSharding(workers, spec)), frozen, frozen_specs
         )
-    elif isinstance(workers, cj.SharedDevices):
+    elif isinstance(workers, SharedDevices):
         frozen = jax.tree.map(partial(variables.to_shape_dtype, sharding=NamedSharding(workers.mesh, P())), frozen)
     if optimizer is None:
         optimizer = make_optimizer(config, num_steps, learning_rate, task.roles)
@@ -190,7 +191,7 @@ def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, sh
         if specs is None:
             return cj.fsdp_specs(part, mesh)
         leaf_specs = [spec or P() for spec in broadcast_specs(specs, part)]
-        return cj.on_mesh(jax.tree.structure(part).unflatten(leaf_specs), mesh)
+        return on_mesh(jax.tree.structure(part).unflatten(leaf_specs), mesh)
 
     given = given or Variables(None)
     specs = Variables(complete_specs(given.params, shapes.params), frozen=complete_specs(given.frozen, shapes.frozen))

@@ -21,7 +21,7 @@ from crossover_jax.trainer.processes.allocator import keep_freed_memory, use_one
 from crossover_jax.trainer.processes.join import has_accelerator
 from crossover_jax.trainer.processes.spare_devices import request_spare_devices, spare_devices
 from crossover_jax.trainer.task import Task
-from crossover_jax.workers.mesh import Workers
+from crossover_jax.workers.mesh import SharedDevices, Workers
 
 MIN_EXAMPLES = 50_000  # in a run of fewer examples, using several cores costs more compile time than it saves
 
@@ -63,13 +63,13 @@ def spread_over_cores(
                 f"cores: the {workers} workers run on {count} CPU cores, {workers // count} on each; "
                 "--config.simulate=yes puts them all on one device"
             )
-            return cj.SharedDevices(cj.make_mesh(count, devices=jax.devices()[:count]), workers)
+            return SharedDevices(cj.make_mesh(count, devices=jax.devices()[:count]), workers)
     return workers
 
 
 def num_cores(workers: Workers) -> int:
     """Return the number of CPU cores over which simulated workers are spread."""
-    return workers.mesh.size if isinstance(workers, cj.SharedDevices) and spare_devices() else 1
+    return workers.mesh.size if isinstance(workers, SharedDevices) and spare_devices() else 1
 
 
 def avoid_page_faults(step: jax.stages.Compiled, workers: Workers) -> None:

@@ -16,6 +16,7 @@ from crossover_jax.costs.overlap import overlap as read_overlap
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.core.overlapped_allreduce import OverlappedAllReduce
 from crossover_jax.trainer.core.step import TrainState, init_state, make_train_step
+from crossover_jax.workers.specs import on_mesh
 from tests.gpus import gpu_devices
 from tests.launches import compile_and_read_launches, count_overlapped_messages, queues_no_message
 
@@ -49,7 +50,7 @@ def noisy_loss(params, running_mean, x, key):
 
 def build_step(mesh, *, overlap, loss=noisy_loss, micro_batches=1, wire=None, width=8):
     """Return the step, one worker's first state, and its specs."""
-    params, specs = make_params(width), cj.on_mesh(SPECS, mesh)
+    params, specs = make_params(width), on_mesh(SPECS, mesh)
     algorithm = cj.allreduce_sgd(OPTIMIZER, specs=specs, wire=wire)
     state = init_state(params, np.float32(0), algorithm)
     specs = TrainState(specs, P(), cj.state_specs(state.algorithm, params, specs))

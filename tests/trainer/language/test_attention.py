@@ -15,6 +15,7 @@ from crossover_jax.trainer.models.language.attention import Visible, attend
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.task import Variables
 from crossover_jax.trainer.tasks import language
+from crossover_jax.workers.mesh import SharedDevices
 from tests.trainer.language import tiny
 from tests.trainer.language.test_model import KEY, config_of, mean_loss
 
@@ -156,7 +157,7 @@ def model_gradient(workers, kernel, monkeypatch, **options):
     def step(batch):
         return jax.value_and_grad(lambda params: mean_loss(task, Variables(params), batch))(task.init(KEY).params)
 
-    pairs = workers.num_workers // 2 if isinstance(workers, cj.SharedDevices) else 1
+    pairs = workers.num_workers // 2 if isinstance(workers, SharedDevices) else 1
     batch = jax.tree.map(lambda x: np.stack([x, x[::-1]] * pairs), tiny.make_packed_batch())
     return cj.per_worker(step, workers, donate=()), batch
 

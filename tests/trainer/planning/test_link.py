@@ -14,6 +14,7 @@ import crossover_jax as cj
 from crossover_jax._base import marks
 from crossover_jax._base.axes import set_temporarily
 from crossover_jax.algorithms.low_rank_mean import with_exact_means
+from crossover_jax.algorithms.outer_optimizers import count_refusals
 from crossover_jax.costs import plan
 from crossover_jax.costs.advice_keys import format_flags
 from crossover_jax.costs.traced import trace_worker
@@ -353,7 +354,7 @@ def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsy
     opt = optax.sgd(0.1)
     expected = traced(eval(advice.take, vars(cj) | {"opt": opt}), 8)
     assert traced(cj.advised(opt, advice), 8) == expected
-    counting = optax.chain(optax.sgd(1.0, momentum=0.5, nesterov=True), cj.count_refusals())  # for the metrics
+    counting = optax.chain(optax.sgd(1.0, momentum=0.5, nesterov=True), count_refusals())  # for the metrics
     expected = traced(eval(advice.take, {"diloco": partial(cj.diloco, outer_optimizer=counting), "opt": opt}), 8)
     assert traced(make_algorithm(by_flags, opt, PARAMS), 8) == expected
 
