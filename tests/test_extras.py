@@ -149,7 +149,7 @@ for function in (trainer.language_task, trainer.ray_trainer):
 
 
 def test_the_library_s_commands_run_without_extras(pythons):
-    plan = "plan --params=25.6e6 --workers=8 --compute-ms=200 --dcn-gbps=1"
+    plan = "plan --params=25.6e6 --workers=8 --compute-ms=200 --link=1gbit"
     check_success(pythons[""], plan, "describe latin --workers=8", "launch-files launch", "train --help")
 
 

@@ -1,4 +1,22 @@
-"""Formats sizes and durations for messages and tables."""
+"""Formats sizes and durations for messages and tables, and reads bandwidths."""
+
+import re
+
+BITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
+
+
+def parse_bandwidth(text: str, examples: str = "--link=100mbit") -> float:
+    """Return the bytes per second of a value of `--link`. Raises `ValueError`, which ends with the `examples`.
+
+    >>> parse_bandwidth("100mbit"), parse_bandwidth("2.5 Gbit/s"), parse_bandwidth("1e-05gbit")
+    (12500000.0, 312500000.0, 1250.0)
+    """
+    match = re.fullmatch(r"((?:\d+\.?\d*|\.\d+)(?:e[-+]?\d\d?)?) ?([kmg]bit)(/s)?", text.strip().lower())
+    if match is None or not float(match[1]):
+        raise ValueError(
+            f"`--link` must be a positive rate in kbit, mbit or gbit per second, got {text!r}: write {examples}."
+        )
+    return float(match[1]) * BITS[match[2]] / 8
 
 
 def format_bytes(size: float) -> str:

@@ -324,7 +324,7 @@ link of a worker: {gbps} Gbit/s, {us} µs
 def what_to_take(report: Report) -> str:
     """Format the `plan` command that recommends an algorithm for the measured link."""
     gbps, us = _format_link(report)
-    flags = f"--workers {len(report['workers'])} --dcn-gbps {gbps} --dcn-us {us}"
+    flags = f"--workers {len(report['workers'])} --link {gbps}gbit --link-us {us}"
     if report.get("verdict") and report["verdict"]["overlap"] == "not hidden":
         flags += " --after"
     return f"What to take: python -m crossover_jax plan {flags} --params P --compute-ms T"

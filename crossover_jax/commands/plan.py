@@ -4,7 +4,7 @@ import argparse
 from typing import NamedTuple
 
 from crossover_jax._base.text_tables import as_table
-from crossover_jax._base.units import format_bytes, format_seconds
+from crossover_jax._base.units import format_bytes, format_seconds, parse_bandwidth
 from crossover_jax.commands.declaration import Command, Flag, switch
 from crossover_jax.commands.parser import require
 from crossover_jax.costs import plan
@@ -18,8 +18,8 @@ COMMAND = Command(
         Flag("--params", "N", "parameters of the model", float, required=True),
         Flag("--workers", "N", "how many copies of the model gossip", int, required=True),
         Flag("--compute-ms", "MS", "time of a step without communication", float, required=True),
-        Flag("--dcn-gbps", "GBPS", "bandwidth of a worker's link to the others", float, required=True),
-        Flag("--dcn-us", "US", "latency of that link", float, 1e6 * plan.LATENCY),
+        Flag("--link", "RATE", "bandwidth of a worker's link to the others, as 100mbit or 10gbit", required=True),
+        Flag("--link-us", "US", "latency of that link", float, 1e6 * plan.LATENCY),
         switch("--fine-tune", "advise for pretrained weights, and not for training from scratch"),
         Flag(
             "--optimizer",
@@ -39,7 +39,7 @@ COMMAND = Command(
         Flag("--ici-gbps", "GBPS", "bandwidth of a chip's link to the others of its worker", float),
         Flag("--ici-us", "US", "latency of that link", float, 1.0),
     ),
-    ("--params 25.6e6 --workers 64 --compute-ms 200 --dcn-gbps 10",),
+    ("--params 25.6e6 --workers 64 --compute-ms 200 --link 10gbit",),
 )
 
 
@@ -69,10 +69,10 @@ def run(args: argparse.Namespace) -> str:
 def _check_flags(args: argparse.Namespace) -> None:
     """Raise `ValueError` for flags of `plan` that are out of range or do not fit together."""
     require("chips", args.chips, args.chips is not None or args.ici_gbps is None, "be given with `--ici-gbps`")
-    for name in ("params", "workers", "dcn_gbps", "chips", "tokens", "micro_batches", "steps", "evaluations"):
+    for name in ("params", "workers", "chips", "tokens", "micro_batches", "steps", "evaluations"):
         value = getattr(args, name)
         require(name, value, value is None or value > 0, "be positive")
-    for name in ("compute_ms", "dcn_us", "ici_us"):
+    for name in ("compute_ms", "link_us", "ici_us"):
         require(name, getattr(args, name), getattr(args, name) >= 0, "not be negative")
     if args.chips not in (None, 1):
         require("ici_gbps", args.ici_gbps, (args.ici_gbps or 0) > 0, f"be positive for {args.chips} chips")
@@ -84,7 +84,7 @@ def _make_workload(args: argparse.Namespace) -> _Workload:
     if args.chips not in (None, 1):
         ici = plan.Link(1e9 * args.ici_gbps / 8, 1e-6 * args.ici_us)
         inside = plan.allreduce_seconds(4 * args.params, args.chips, ici)
-    link = plan.Link(1e9 * args.dcn_gbps / 8, 1e-6 * args.dcn_us)
+    link = plan.Link(parse_bandwidth(args.link), 1e-6 * args.link_us)
     return _Workload(args.params, args.workers, 1e-3 * args.compute_ms, link, inside)
 
 

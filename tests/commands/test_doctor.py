@@ -189,7 +189,7 @@ def test_each_finding_says_what_to_do(path, value, said):
     assert [*device_checks.findings(GOOD)] == []
     assert device_checks.as_text(GOOD).endswith(
         "All is well.\n\n"
-        "What to take: python -m crossover_jax plan --workers 4 --dcn-gbps 8 --dcn-us 10 --params P --compute-ms T"
+        "What to take: python -m crossover_jax plan --workers 4 --link 8gbit --link-us 10 --params P --compute-ms T"
     )
     (text,) = device_checks.findings(changed(path, value))
     assert text.startswith(said)

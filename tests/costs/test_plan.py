@@ -75,7 +75,7 @@ def test_outer_steps_are_counted_by_hand():
 
 
 def test_the_command_shows_outer_steps_and_bytes_per_token(capsys):
-    links = ["--params", "1e6", "--workers", "16", "--compute-ms", "10", "--dcn-gbps", "0.8"]
+    links = ["--params", "1e6", "--workers", "16", "--compute-ms", "10", "--link", "0.8gbit"]
     assert main(["plan", *links, "--every", "16", "--tokens", "1000"]) == 0
     shown = capsys.readouterr().out
     assert "Less often" in shown
@@ -129,7 +129,7 @@ def test_groups_average_among_members_and_then_send_their_parts():
 
 
 def test_the_command_prints_the_table_and_refuses_in_one_line(capsys):
-    given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--dcn-gbps", "25"]
+    given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--link", "25gbit"]
     assert main(given) == 0
     printed = capsys.readouterr().out
     assert "64 workers, 25.6 million parameters, 200 ms of compute, links of 25 Gbit/s, 50 µs" in printed
@@ -139,13 +139,16 @@ def test_the_command_prints_the_table_and_refuses_in_one_line(capsys):
     for wrong, message in (
         (["--workers", "1"], "`workers` must be at least 2, got 1."),
         (["--params", "0"], "`--params` must be positive, got 0."),
-        (["--dcn-gbps", "-1"], "`--dcn-gbps` must be positive, got -1."),
+        (
+            ["--link", "0gbit"],
+            "`--link` must be a positive rate in kbit, mbit or gbit per second, got '0gbit': write --link=100mbit.",
+        ),
         (["--chips", "4"], "`--ici-gbps` must be positive for 4 chips, got nothing."),
         (["--chips", "4", "--ici-gbps", "0"], "`--ici-gbps` must be positive for 4 chips, got 0."),
         (["--chips", "0"], "`--chips` must be positive, got 0."),
         (["--ici-gbps", "400"], "`--chips` must be given with `--ici-gbps`, got nothing."),
         (["--micro-batches", "0"], "`--micro-batches` must be positive, got 0."),
-        (["--dcn-us", "-1"], "`--dcn-us` must not be negative, got -1."),
+        (["--link-us", "-1"], "`--link-us` must not be negative, got -1."),
         (["--compute-ms", "-1"], "`--compute-ms` must not be negative, got -1."),
     ):
         assert main([*given, *wrong]) == 2
@@ -153,7 +156,7 @@ def test_the_command_prints_the_table_and_refuses_in_one_line(capsys):
     with pytest.raises(SystemExit) as ended:
         main(given[:-2])
     assert ended.value.code == 2
-    assert "the following arguments are required: --dcn-gbps" in capsys.readouterr().err
+    assert "the following arguments are required: --link" in capsys.readouterr().err
 
 
 def by_trying_all(params, workers, compute, link, inside):
@@ -243,14 +246,14 @@ def test_what_is_recommended_can_be_written_so(workers, rate):
 
 
 def test_the_command_says_what_to_take_and_why(capsys):
-    given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--dcn-gbps"]
-    assert main([*given, "5"]) == 0
+    given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--link"]
+    assert main([*given, "5gbit"]) == 0
     title, take, flags, reason, *_ = capsys.readouterr().out.splitlines()
     assert title == "To train from scratch with adamw:"
     assert take == "Take  crossover_adamw(lr): 217.9 ms and 36.64 MB a step."
     assert flags == "Flags --algorithm=crossover_overlap --num_workers=64"
     assert "An overlapped all-reduce in bfloat16 would make a step 1.19 times" in reason  # 171 ms, of which 133 hide
-    assert main([*given, "200"]) == 0
+    assert main([*given, "200gbit"]) == 0
     assert "Take  allreduce_sgd(opt): 208.4 ms and 201.6 MB a step." in capsys.readouterr().out
     with pytest.raises(ValueError, match="`compute` must be positive to hide an exchange behind, got 0"):
         plan.recommend(1e6, 4, 0.0, LINK)
@@ -275,16 +278,16 @@ BFLOAT16 = "--algorithm=allreduce --config.allreduce.wire=bfloat16"
 @pytest.mark.parametrize(
     ("given", "flags"),
     [  # an all-reduce of eight workers sends 224 Gbit in bfloat16, and one peer 65 Gbit
-        ("--workers 8 --dcn-gbps 1200", BFLOAT16),
-        ("--workers 8 --dcn-gbps 400", "--algorithm=allreduce --config.allreduce.overlap=True"),
-        ("--workers 8 --dcn-gbps 400 --micro-batches 4", f"{BFLOAT16} --config.allreduce.overlap=True"),
-        ("--workers 8 --dcn-gbps 200", f"{BFLOAT16} --config.allreduce.overlap=True"),
-        ("--workers 8 --dcn-gbps 200 --micro-batches 4", "--algorithm=crossover_overlap"),
-        ("--workers 8 --dcn-gbps 400 --dcn-us 20000", "--algorithm=crossover_overlap"),
-        ("--workers 8 --dcn-gbps 400 --dcn-us 100000", "--algorithm=crossover_overlap --config.mean_rank=0"),
-        ("--workers 8 --dcn-gbps 16", "--algorithm=crossover_overlap"),
-        ("--workers 9 --dcn-gbps 50", "--algorithm=crossover_overlap"),
-        ("--workers 9 --dcn-gbps 16", "--algorithm=crossover_overlap"),
+        ("--workers 8 --link 1200gbit", BFLOAT16),
+        ("--workers 8 --link 400gbit", "--algorithm=allreduce --config.allreduce.overlap=True"),
+        ("--workers 8 --link 400gbit --micro-batches 4", f"{BFLOAT16} --config.allreduce.overlap=True"),
+        ("--workers 8 --link 200gbit", f"{BFLOAT16} --config.allreduce.overlap=True"),
+        ("--workers 8 --link 200gbit --micro-batches 4", "--algorithm=crossover_overlap"),
+        ("--workers 8 --link 400gbit --link-us 20000", "--algorithm=crossover_overlap"),
+        ("--workers 8 --link 400gbit --link-us 100000", "--algorithm=crossover_overlap --config.mean_rank=0"),
+        ("--workers 8 --link 16gbit", "--algorithm=crossover_overlap"),
+        ("--workers 9 --link 50gbit", "--algorithm=crossover_overlap"),
+        ("--workers 9 --link 16gbit", "--algorithm=crossover_overlap"),
     ],
 )
 def test_the_flags_for_8b_from_scratch(given, flags, capsys):
@@ -296,7 +299,7 @@ def test_the_flags_for_8b_from_scratch(given, flags, capsys):
 
 @pytest.mark.parametrize("gbps", [50, 5])
 def test_overlapped_advice_is_the_preset_that_sends_ahead(gbps, capsys):
-    assert main(["plan", *f"--params 8e9 --workers 32 --compute-ms 3600 --dcn-gbps {gbps} --fine-tune".split()]) == 0
+    assert main(["plan", *f"--params 8e9 --workers 32 --compute-ms 3600 --link {gbps}gbit --fine-tune".split()]) == 0
     _, take, flags, *_ = lines = capsys.readouterr().out.splitlines()
     assert re.match(r"Take  (crossover_adamw\(lr\)|advised.*overlap=True)", take)
     assert flags.startswith("Flags --algorithm=crossover_overlap")
@@ -310,7 +313,7 @@ def test_no_overlapped_allreduce_is_advised_for_own_loops_or_cpus(options):
 
 def test_the_command_gives_the_bytes_of_a_run_without_overlap(capsys):
     """The run whose bytes the kernel counts in tests/trainer/core/test_sent_bytes.py."""
-    flags = "--params 1060866 --workers 4 --compute-ms 100 --dcn-gbps 0.02 --fine-tune --after --steps 100"
+    flags = "--params 1060866 --workers 4 --compute-ms 100 --link 0.02gbit --fine-tune --after --steps 100"
     assert main(["plan", *flags.split()]) == 0
     shown = capsys.readouterr().out
     assert '("gossip", 4, wire="int4", stream=4, reference="initial")): 154.8 ms and 0.1368 MB a step.' in shown
@@ -351,7 +354,7 @@ def test_diloco_streams_unless_its_latencies_make_that_slower(overlap, latency, 
 
 
 def test_the_guide_s_slowest_links_for_diloco_are_those_counted_by_hand(capsys):
-    flags = "--params 25.6e6 --workers 8 --compute-ms 200 --dcn-gbps 1 --every 20"
+    flags = "--params 25.6e6 --workers 8 --compute-ms 200 --link 1gbit --every 20"
     assert main(["plan", *flags.split()]) == 0
     printed = re.search(r"5 % to a step: (\S+) Mbit/s blocking, (\S+) Mbit/s streamed", capsys.readouterr().out)
     megabits, latencies = 1.75 * 25.6 * 17 / 8, 4 * 50e-6

@@ -6,7 +6,6 @@ advice, and translates that advice into config keys. Keys that the user has set 
 
 import contextlib
 import math
-import re
 import statistics
 import time
 from collections.abc import Callable, Mapping
@@ -16,6 +15,7 @@ import jax
 from jax.sharding import Mesh
 from ml_collections import ConfigDict
 
+from crossover_jax._base.units import parse_bandwidth
 from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.costs import plan
 from crossover_jax.costs.advice_keys import name_algorithm, translate_exchange
@@ -38,7 +38,6 @@ from crossover_jax.trainer.tasks.variables import list_parameter_shapes
 from crossover_jax.workers.mesh import Workers
 
 Workload = tuple[int, int, float, plan.Link]  # parameters, workers, seconds of compute per step, and the link
-UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 TIMED_STEPS = 5
 MIN_EXCHANGES = 20  # outer steps in a run: the outer momentum and the gossip both need several to take effect
 DILOCO_FLAGS = "--algorithm=diloco --optimizer=muon"
@@ -46,20 +45,10 @@ RATE_FACTOR = 2.0  # plain AdamW did best at this multiple of AllReduce's rate, 
 
 
 def parse_link(text: str) -> plan.Link | None:
-    """Parse a bandwidth such as "100mbit"; return None for "auto", which is measured. Raises `ValueError`.
-
-    >>> parse_link("100mbit").rate, parse_link("2.5 Gbit/s").rate
-    (12500000.0, 312500000.0)
-    """
+    """Parse a bandwidth such as "100mbit"; return None for "auto", which is measured. Raises `ValueError`."""
     if text == "auto":
         return None
-    match = re.fullmatch(r"(\d+\.?\d*|\.\d+) ?([kmg]bit)(/s)?", text.strip().lower())
-    if match is None or not float(match[1]):
-        raise ValueError(
-            f"`--link` must be a positive rate in kbit, mbit or gbit per second, got {text!r}: write --link=100mbit, "
-            "or --link=auto to measure it."
-        )
-    return plan.Link(float(match[1]) * UNITS[match[2]] / 8, plan.LATENCY)
+    return plan.Link(parse_bandwidth(text, "--link=100mbit, or --link=auto to measure it"), plan.LATENCY)
 
 
 def choose_exchange(

@@ -96,8 +96,8 @@ def test_flags_call_and_link_send_the_same_messages_and_the_predicted_bytes(
     assert assume_shapes(num_params) == [shape]  # the command knows only the number
     params, task = {"w": jax.ShapeDtypeStruct(shape, jnp.float32)}, make_task(shape, is_pretrained)
     gigabits = round(32e-9 * num_params * models_per_step, 6)
-    words = [f"--params={num_params}", f"--workers={workers}", "--compute-ms=1000", f"--dcn-gbps={gigabits:f}"]
-    words += [f"--dcn-us={1e6 * latency}", f"--optimizer={optimizer}"]
+    words = [f"--params={num_params}", f"--workers={workers}", "--compute-ms=1000", f"--link={gigabits:f}gbit"]
+    words += [f"--link-us={1e6 * latency}", f"--optimizer={optimizer}"]
     with contextlib.redirect_stdout(io.StringIO()) as printed:
         assert main(["plan", *words, *["--fine-tune"] * is_pretrained, *["--after"] * (not overlap)]) == 0
     ((call, size, unit),) = re.findall(r"^Take +(.*): .* and (\S+) (\w+) a step", printed.getvalue(), re.MULTILINE)
