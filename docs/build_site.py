@@ -51,7 +51,7 @@ PARTS = {
     for name in ("crossover_jax", "crossover_jax.topology", "crossover_jax.islands")
 }
 COMMON_NAMES = {
-    "crossover_adamw": "replace `optax.adamw`, and gossip with the advised settings",
+    "crossover_adamw": "replace `optax.adamw`, and add the default gossip",
     "with_crossover": "add that gossip to SGD, Muon and their like",
     "crossover_sgd": "Crossover-SGD with every part open, for research",
     "allreduce_sgd": "average gradients exactly, on fast links",

@@ -225,6 +225,7 @@ def _check_uniform_control_flow(equation: Equation, differs: Differs, walk: _Wal
         raise ValueError(
             f"{name} over axis {min(named_axes(collective) & axes)!r} must not stand in {what} that differs between "
             f"workers, as at {source_line(equation)}: those that skip it leave the others waiting for ever. Decide "
-            "alike on all workers, as by `jax.lax.pmin(ok, 'worker')`, or put the condition around what does not "
-            "communicate: `optax.apply_if_finite` around the optimizer inside the algorithm, not around `as_optax`."
+            "alike on all workers, as by `jax.lax.pmin(ok, 'worker')` or by a step number in `replicated=`, or put "
+            "the condition around what does not communicate. Remove an `optax.apply_if_finite` around the exchange, "
+            "which skips updates that are not finite by itself."
         )

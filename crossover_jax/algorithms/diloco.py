@@ -108,10 +108,10 @@ def diloco(
       error_decay: what quantization leaves out is added to the next change, times this. 0: no error feedback.
         Above 0.95, "int1" and "int2" would diverge, so `update` raises `ValueError`.
       refuse_outliers: scale a change down if it is far above both the other workers' and the earlier ones. Leave it out
-        of the mean if it is also over four times the weights' norm, or not finite; `count_refusals` counts those, and
-        docs/design.md has the bounds. With `stream`, a worker that is `every` times too large to count is reset to φ
-        at once, and any other segment by segment. False: all changes count whole, also in `final_model`; no norms are
-        sent, and what is not finite counts as zero.
+        of the mean if it is also over four times the weights' norm, or not finite; docs/design.md has the bounds.
+        With `stream`, a worker that is `every` times too large to count is reset to φ at once, and any other segment by
+        segment. False: all changes count whole, also in `final_model`; no norms are sent, and what is not finite counts
+        as zero.
       axis: the axis along which to average; by default all workers, also on two levels.
       leaves: a predicate on names that chooses what is sent. Other leaves take no outer step.
       specs: how parameters are sharded within a worker, as in `gossip`.

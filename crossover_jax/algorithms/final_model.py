@@ -68,7 +68,7 @@ def final_model(params: PyTree, state: PyTree) -> PyTree:
     Unless it has just taken a blocking outer step, a worker of `diloco` has updates that no outlier test has seen. If
     it fails the test of `refuse_outliers`, the slow weights φ replace its parameters in the mean, and a warning names
     it. Its leaves outside of φ, such as BatchNorm statistics, are left out. The warning also reports the earlier
-    rejections that `count_refusals` has counted.
+    rejections that `outer_optimizers.count_refusals` has counted.
     All processes must call this, outside of `jit`.
 
     Args:

@@ -165,8 +165,8 @@ def crossover_sgd(
     By default x <- W_s(x + u), which is `mix_after(optimizer, crossover(num_workers, ...))`; see arXiv:2012.15198.
 
     Its segments are equal, and its permutations are shifts. `crossover_sgd_paper` is the paper's exact algorithm.
-    This is the form for research, with every part open. `crossover_adamw` and `with_crossover` have the advised
-    settings. With `overlap`, plain and Nesterov SGD are stable up to about AllReduce's largest learning rate, but
+    This is the form for research, with every part open. `crossover_adamw` and `with_crossover` have the default
+    gossip. With `overlap`, plain and Nesterov SGD are stable up to about AllReduce's largest learning rate, but
     heavy-ball momentum only up to half of it. `update_correlation` shows the oscillation.
 
     Args:
@@ -262,7 +262,7 @@ def multi_gossip(
     leaves: Leaves = None,
     specs: PyTree = None,
 ) -> Mix:
-    """Create the advised blocking exchange: quantized gossip rounds along the exponential graph.
+    """Create a blocking exchange of several quantized gossip rounds along the exponential graph.
 
     The default of three rounds in int8 sends 0.76 of a float32 model. Up to eight workers need only one round.
 

@@ -1,4 +1,4 @@
-"""The advised form of Crossover-SGD as one optax transformation, for a training loop of your own.
+"""The default gossip as one optax transformation, for a training loop of your own.
 
 It is built while the step is traced, when the number of workers is known. Its state does not depend on that number.
 """
@@ -100,7 +100,7 @@ def with_crossover(
     leaves: Leaves = None,
     specs: PyTree = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Wrap an optax optimizer so that its workers gossip their parameters, by Crossover-SGD with the advised settings.
+    """Wrap an optax optimizer so that its workers exchange their parameters by the default gossip.
 
     Each segment of the model is averaged in int8 with one peer, as its delta from a reference that follows the model.
     From eight workers on, `with_low_rank_mean` follows.

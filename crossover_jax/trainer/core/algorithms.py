@@ -152,7 +152,7 @@ def quantized_wire(config: ml_collections.ConfigDict) -> str | None:
 
 
 def has_following_reference(config: ml_collections.ConfigDict) -> bool:
-    """Whether the run has the default exchange, which sends deltas from a reference that follows the model."""
+    """Whether the run has the default gossip, which sends deltas from a reference that follows the model."""
     is_default = config.algorithm == "crossover_overlap" or (
         config.algorithm == "multi_gossip" and config.multi_gossip.rounds == 1
     )
@@ -160,7 +160,7 @@ def has_following_reference(config: ml_collections.ConfigDict) -> bool:
 
 
 def sends_deltas(config: ml_collections.ConfigDict, task: Task | None) -> bool:
-    """Whether workers send weight deltas, as the default exchange does, and any other quantized fine-tuning.
+    """Whether workers send weight deltas, as the default gossip does, and any other quantized fine-tuning.
 
     Adapters on frozen weights count too: they begin equal on all workers, and their random half moves little.
     """

@@ -151,7 +151,7 @@ def choose_checkpoint_interval(config: ConfigDict) -> None:
 
 
 def choose_peers(config: ConfigDict, recorded: StoredSettings) -> None:
-    """Choose to how many peers the advised gossip sends. Pure gossip that grows takes more, unless somebody chose."""
+    """Choose to how many peers the default gossip sends. Pure gossip that grows takes more, unless somebody chose."""
     key = GOSSIP_PRESETS.get(config.algorithm)
     if key is None:
         return

@@ -72,7 +72,7 @@ def confirm_gossip(config: ConfigDict, task: Task, cluster: Cluster) -> ConfigDi
 
 
 def choose_mean_rank(config: ConfigDict, task: Task) -> ConfigDict:
-    """Give a new run of the advised gossip its low-rank mean. The rank is stored, so that the rule may change."""
+    """Give a new run of the default gossip its low-rank mean. The rank is stored, so that the rule may change."""
     is_unset = config.mean_rank is None and setting(config, "mean_rank").origin != "stored"
     has_one_peer = config.algorithm in GOSSIP_PRESETS and config[GOSSIP_PRESETS[config.algorithm]] == 1
     if not (is_unset and has_one_peer):
