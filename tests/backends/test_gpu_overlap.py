@@ -145,12 +145,7 @@ def lines_of_advice():
     for from_scratch, can_overlap in itertools.product((False, True), repeat=2):
         for rate in np.geomspace(100, 0.01, 100) * 4 * NUM_PARAMS:
             link = plan.Link(rate, 0.0)
-            options = {
-                "overlap": can_overlap,
-                "from_scratch": from_scratch,
-                "optimizer": "muon",
-            }  # `ADAM` sends nothing
-            advice = plan.recommend(NUM_PARAMS, 4, 1.0, link, **options)
+            advice = plan.recommend(NUM_PARAMS, 4, 1.0, link, overlap=can_overlap, from_scratch=from_scratch)
             may_hide = advice.exchange.overlap or (advice.exchange.kind == "diloco" and advice.exchange.stream > 1)
             is_hidden_in_part = may_hide and advice.step > 1  # by a lack of compute, not by the schedule
             if not is_hidden_in_part:
@@ -161,7 +156,7 @@ def lines_of_advice():
     for_many = plan.recommend(NUM_PARAMS, plan.MANY, 1.0, plan.Link(rate, 0.0), **pure)
     lines["three rounds"] = for_many._replace(exchange=dataclasses.replace(for_many.exchange, num_workers=4)), rate
     for name, line in lines.items():
-        is_in_ci = name in ("with_crossover(opt)", "three rounds", 'allreduce_sgd(opt, wire="bfloat16")')
+        is_in_ci = name.endswith(('"int8", overlap=True))', "three rounds", 'allreduce_sgd(opt, wire="bfloat16")'))
         yield pytest.param(*line, id=name, marks=() if is_in_ci else pytest.mark.slow)
 
 

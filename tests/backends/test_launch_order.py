@@ -1,5 +1,6 @@
 """NCCL starts collectives in the order of their launches. So none that compute needs may follow a queued message."""
 
+import dataclasses
 import re
 
 import jax
@@ -44,7 +45,8 @@ def compile_step(tmp_path, monkeypatch):
     ],
 )
 def test_each_line_of_advice_has_one_message_in_flight(advice, compile_step):
-    launches, reported = compile_step(cj.advised(toy.ADAM, advice, specs=toy.SPECS), advice.num_workers)
+    whole = dataclasses.replace(advice, reference=None)  # test_launch_order_at_size.py has the reference's all-reduce
+    launches, reported = compile_step(cj.advised(toy.ADAM, whole, specs=toy.SPECS), advice.num_workers)
     assert hides_its_only_message(launches, has_mean=advice.rank != 0), launches
     if advice.rank == 0:
         assert reported == Overlap(share=1.0, messages=1, dependent=0, least_share=1.0, byte_share=1.0)
