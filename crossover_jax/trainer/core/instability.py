@@ -15,8 +15,8 @@ OSCILLATION_THRESHOLD = -0.2
 MIN_RELATIVE_RISE = 0.25  # a rise in loss counts only if it exceeds this fraction of the lower loss
 NEGLIGIBLE_SHARE = 0.02  # and this fraction of the improvement since step 0: a loss near zero may double harmlessly
 REMEDY = (
-    "Overlapped gossip may not take AllReduce's highest learning rates. Halve the learning rate (--lr), or take the "
-    "blocking form, --config.overlap=False; this run resumes in it with --allow_config_change=overlap."
+    "Overlapped gossip may not take AllReduce's highest learning rates. Halve the learning rate (--lr), or turn "
+    "overlap off: a run of the default gossip resumes so with --config.overlap=False --allow_config_change=overlap."
 )
 
 

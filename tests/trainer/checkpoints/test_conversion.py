@@ -88,6 +88,8 @@ def test_workers_go_on_as_they_are_if_the_state_is_the_same(algorithm, change, t
     ("first", "second", "key"),
     [
         ({"crossover.during": True, "crossover.ahead": True}, {}, "crossover.during"),
+        (ADVISED["overlap"], ADVISED["overlap"] | {"overlap": False}, "overlap"),
+        (ADVISED["overlap"] | {"overlap": False}, ADVISED["overlap"] | {"overlap": True}, "overlap"),
         ({"algorithm": "diloco"}, {"algorithm": "diloco", "diloco.refuse_outliers": False}, "diloco.refuse_outliers"),
     ],
 )
@@ -131,9 +133,9 @@ def test_an_overlapped_run_of_version_0_9_goes_on_with_the_flags_for_a_hang(tmp_
     unpack_archive(make.HERE / "0.9-overlap.tar.xz", tmp_path)
     monkeypatch.chdir(tmp_path)
     expected = read_rows(tmp_path / "run")
-    config = parse_command(*make.ON_FILES["0.9-overlap"].split()[3:], "--algorithm=multi_gossip")
-    _, rows = trainer.train(config, "run", devices=jax.devices()[:4], resume=trainer.Resume(allow=["algorithm"]))
-    assert checkpoints.read_metadata(tmp_path / "run", 6)["config"]["algorithm"] == "multi_gossip"
+    config = parse_command(*make.ON_FILES["0.9-overlap"].split()[3:], "--config.overlap=False")
+    _, rows = trainer.train(config, "run", devices=jax.devices()[:4], resume=trainer.Resume(allow=["overlap"]))
+    assert checkpoints.read_metadata(tmp_path / "run", 6)["config"]["overlap"] is False
     for key in ("learning_rate", "train/loss"):
         assert [row[key] for row in rows] == pytest.approx([row[key] for row in expected], rel=0.01)
 

@@ -94,6 +94,15 @@ def test_a_stored_run_of_0_12_keeps_its_blocking_multi_gossip():
     assert as_json(settled("--model=mlp", recorded=StoredSettings(old, {"model.name": "mlp"}))) == old
 
 
+@pytest.mark.parametrize("flags", ["--config=lm", "--config=lm --algorithm=crossover_overlap"])
+def test_a_resumed_run_turns_overlap_off_and_changes_nothing_else(flags):
+    first = settled(flags)
+    recorded = stored(first)._replace(may_change={"overlap"})
+    second = settled(f"{flags} --config.overlap=False", recorded=recorded)
+    assert as_json(second) == as_json(first) | {"overlap": False}
+    assert as_json(settled(flags, recorded=stored(second))) == as_json(second)
+
+
 def test_workers_that_share_an_accelerator_block():
     assert not settled("--model=mlp --momentum=0 --num_workers=16", platform="gpu").overlap
 
