@@ -196,7 +196,7 @@ def crossover_sgd(
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
       shapes.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm, x = cj.crossover_sgd(optax.sgd(1.0), num_workers=4), jnp.zeros(())
     >>> x, state = cj.copies((x, algorithm.init(x)), 4)
     >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
@@ -280,7 +280,7 @@ def multi_gossip(
     Returns:
       A `Mix`: `mix(params, step)` gives one worker's parameters after the exchange, in the same shapes and dtypes.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm = cj.mix_after(optax.sgd(0.1, momentum=0.9), cj.multi_gossip(64))
     >>> exchange = cj.per_worker(cj.multi_gossip(8, wire=None), 8, replicated=[1])
     >>> exchange(jnp.arange(24.0).reshape(8, 3), 0)[5].tolist()
@@ -324,7 +324,7 @@ def crossover_sgd_paper(
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
       shapes.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm = cj.crossover_sgd_paper(optax.sgd(0.0), 2, cj.by_size(2))
     >>> update = cj.per_worker(lambda x: algorithm.update(x, algorithm.init(x), x, 0)[0], 2)
     >>> update(jnp.array([[0.0, 2.0], [4.0, 6.0]])).tolist()
@@ -381,7 +381,7 @@ def sgp(
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
       shapes. With push-sum's weights, take the gradient at `algorithm.model(params, state)`.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm, x = cj.sgp(optax.sgd(0.0), 4), jnp.arange(4.0)
     >>> update = cj.per_worker(lambda x, t: algorithm.update(x, algorithm.init(x), x, t)[0], 4, replicated=["t"])
     >>> update(update(x, 0), 1).tolist()
@@ -433,7 +433,7 @@ def allreduce_sgd(
     worker's own gradient, unless `axis` is given (that of a group). `per_worker` refuses workers that begin with
     different parameters, which would stay so.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm, x = cj.allreduce_sgd(optax.sgd(1.0)), jnp.zeros(())
     >>> x, state = cj.copies((x, algorithm.init(x)), 4)
     >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
@@ -488,7 +488,7 @@ def local_sgd(
 
     Reference: Stich, Local SGD Converges Fast and Communicates Little, arXiv:1805.09767.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm, x = cj.local_sgd(optax.sgd(1.0), local_steps=2), jnp.zeros(())
     >>> x, state = cj.copies((x, algorithm.init(x)), 4)
     >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
