@@ -13,7 +13,6 @@ from collections.abc import Callable
 from typing import Any, cast
 
 import jax
-import optax
 from jax.typing import DTypeLike
 
 from crossover_jax._base import marks
@@ -21,15 +20,11 @@ from crossover_jax._base.axes import must_begin_equal
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import PyTree, contains_node, is_key, is_own_gradient
 from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, mix_during, mix_relative
-from crossover_jax.algorithms.diloco import diloco
-from crossover_jax.algorithms.low_rank_mean import with_exact_means, with_low_rank_mean
 from crossover_jax.algorithms.optimizers import apply_if_finite, apply_or_undo, is_line_search
-from crossover_jax.algorithms.outer_steps import outer
 from crossover_jax.algorithms.push_sum import push_sum
 from crossover_jax.algorithms.references import check_reference_dtype
 from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.backends import tpus
-from crossover_jax.costs.plan import Advice
 from crossover_jax.exchange.cuts import Cut, check_cut, whole
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix, TableOrFunction, average, average_gradients, every, gossip, repeat
@@ -170,8 +165,8 @@ def crossover_sgd(
     By default x <- W_s(x + u), which is `mix_after(optimizer, crossover(num_workers, ...))`; see arXiv:2012.15198.
 
     Its segments are equal, and its permutations are shifts. `crossover_sgd_paper` is the paper's exact algorithm.
-    This is the form for research, with every part open. `crossover_adamw` and `with_crossover` have the advised
-    settings. With `overlap`, plain and Nesterov SGD are stable up to about AllReduce's largest learning rate, but
+    This is the form for research, with every part open. `crossover_adamw` and `with_crossover` have the default
+    gossip. With `overlap`, plain and Nesterov SGD are stable up to about AllReduce's largest learning rate, but
     heavy-ball momentum only up to half of it. `update_correlation` shows the oscillation.
 
     Args:
@@ -201,7 +196,7 @@ def crossover_sgd(
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
       shapes.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm, x = cj.crossover_sgd(optax.sgd(1.0), num_workers=4), jnp.zeros(())
     >>> x, state = cj.copies((x, algorithm.init(x)), 4)
     >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
@@ -267,7 +262,7 @@ def multi_gossip(
     leaves: Leaves = None,
     specs: PyTree = None,
 ) -> Mix:
-    """Create the advised blocking exchange: quantized gossip rounds along the exponential graph.
+    """Create a blocking exchange of several quantized gossip rounds along the exponential graph.
 
     The default of three rounds in int8 sends 0.76 of a float32 model. Up to eight workers need only one round.
 
@@ -285,7 +280,7 @@ def multi_gossip(
     Returns:
       A `Mix`: `mix(params, step)` gives one worker's parameters after the exchange, in the same shapes and dtypes.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm = cj.mix_after(optax.sgd(0.1, momentum=0.9), cj.multi_gossip(64))
     >>> exchange = cj.per_worker(cj.multi_gossip(8, wire=None), 8, replicated=[1])
     >>> exchange(jnp.arange(24.0).reshape(8, 3), 0)[5].tolist()
@@ -296,69 +291,6 @@ def multi_gossip(
     return repeat(
         rounds, crossover(num_workers, pool=pool, table=rotate, wire=wire, axis=axis, leaves=leaves, specs=specs)
     )
-
-
-def default_exchange(
-    make_gossip: Callable[..., Algorithm],
-    rank: int | None,
-    *,
-    may_all_reduce: bool = True,
-    wire: str | None,
-    **selection: Any,
-) -> Algorithm:
-    """Complete the gossip of `crossover_adamw`, of `with_crossover` and of the trainer's default.
-
-    Quantized messages carry deltas from a reference in bfloat16, which follows the model if workers may all-reduce.
-
-    Args:
-      make_gossip: builds the gossip from `relative` and `reference_dtype`, as `crossover_sgd` takes them.
-      rank: of the low-rank mean.
-      may_all_reduce: whether the reference is renewed.
-      wire: the dtype of the gossip's messages.
-      **selection: the gossip's `axis`, `leaves` and `specs`.
-    """
-    relative = wire not in (None, "float32")
-    algorithm = make_gossip(relative=relative, reference_dtype="bfloat16" if relative else None)
-    return with_exact_means(algorithm, rank, follows=relative and may_all_reduce, **selection)
-
-
-def advised(
-    optimizer: Optimizer, advice: Advice, *, relative: bool = False, axis: str | None = None, specs: PyTree = None
-) -> Algorithm:
-    """Build the algorithm that `plan.recommend` advises.
-
-    Pass `relative=True` to fine-tune: quantized messages then carry deltas from the initial weights. Outer steps by
-    gossip take SGD with a rate of 0.7 and Nesterov's momentum of 0.5.
-
-    >>> from crossover_jax.costs import plan
-    >>> advice = plan.recommend(25.6e6, 8, compute=0.2, link=plan.Link(100e6 / 8, 1e-4))
-    >>> algorithm = advised(optax.adam(1e-4), advice, relative=True)
-    """
-    algorithm = _build_advised(sharing_over(optimizer, None if advice.measures else ()), advice, relative, axis, specs)
-    return with_low_rank_mean(algorithm, advice.rank, axis=axis)
-
-
-def _build_advised(optimizer: Optimizer, advice: Advice, relative: bool, axis: str | None, specs: PyTree) -> Algorithm:
-    """Build the advised algorithm, without its low-rank mean."""
-    wire = None if advice.wire == "float32" else advice.wire
-    if advice.gossiping == 1:
-        return allreduce_sgd(optimizer, axis, specs=specs, wire=wire)
-    if advice.is_diloco and advice.every is not None:
-        return diloco(optimizer, every=advice.every, stream=advice.stream > 1, axis=axis, specs=specs)
-    relative = relative and wire is not None
-    if advice.ahead:
-        messages: dict[str, Any] = {"peers": advice.peers, "wire": wire, "stream": advice.stream, "relative": relative}
-        return crossover_sgd(optimizer, advice.gossiping, overlap=True, axis=axis, specs=specs, **messages)
-    if advice.rounds > 1 or not (advice.overlaps or advice.stream > 1 or advice.every):
-        mix = multi_gossip(advice.gossiping, rounds=advice.rounds, wire=wire, axis=axis, specs=specs)
-    else:
-        all_pairs = advice.overlaps and dense.needs_all_pairs(advice.gossiping)
-        mix = crossover(advice.gossiping, wire=wire, stream=advice.stream, all_pairs=all_pairs, axis=axis, specs=specs)
-    if advice.every is not None:
-        return outer(optimizer, optax.sgd(0.7, momentum=0.5, nesterov=True), mix, advice.every, relative=relative)
-    if relative:
-        return mix_relative(optimizer, mix, overlap=advice.overlaps)
-    return (mix_during if advice.overlaps else mix_after)(optimizer, mix)
 
 
 def crossover_sgd_paper(
@@ -392,7 +324,7 @@ def crossover_sgd_paper(
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
       shapes.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm = cj.crossover_sgd_paper(optax.sgd(0.0), 2, cj.by_size(2))
     >>> update = cj.per_worker(lambda x: algorithm.update(x, algorithm.init(x), x, 0)[0], 2)
     >>> update(jnp.array([[0.0, 2.0], [4.0, 6.0]])).tolist()
@@ -449,7 +381,7 @@ def sgp(
       An `Algorithm`, whose `update(grads, state, params, step)` gives one worker's new `(params, state)`, in the same
       shapes. With push-sum's weights, take the gradient at `algorithm.model(params, state)`.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm, x = cj.sgp(optax.sgd(0.0), 4), jnp.arange(4.0)
     >>> update = cj.per_worker(lambda x, t: algorithm.update(x, algorithm.init(x), x, t)[0], 4, replicated=["t"])
     >>> update(update(x, 0), 1).tolist()
@@ -501,7 +433,7 @@ def allreduce_sgd(
     worker's own gradient, unless `axis` is given (that of a group). `per_worker` refuses workers that begin with
     different parameters, which would stay so.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm, x = cj.allreduce_sgd(optax.sgd(1.0)), jnp.zeros(())
     >>> x, state = cj.copies((x, algorithm.init(x)), 4)
     >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)
@@ -556,7 +488,7 @@ def local_sgd(
 
     Reference: Stich, Local SGD Converges Fast and Communicates Little, arXiv:1805.09767.
 
-    >>> import crossover_jax as cj, jax.numpy as jnp
+    >>> import crossover_jax as cj, jax.numpy as jnp, optax
     >>> algorithm, x = cj.local_sgd(optax.sgd(1.0), local_steps=2), jnp.zeros(())
     >>> x, state = cj.copies((x, algorithm.init(x)), 4)
     >>> update = cj.per_worker(algorithm.update, 4, replicated=[3], donate=False)

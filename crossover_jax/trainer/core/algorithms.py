@@ -20,12 +20,14 @@ import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax._base import marks
 from crossover_jax._base.axes import set_temporarily
-from crossover_jax.algorithms.presets import default_exchange
-from crossover_jax.algorithms.roles import Roles
+from crossover_jax.algorithms.building import build_exchange
+from crossover_jax.algorithms.outer_optimizers import count_refusals
+from crossover_jax.algorithms.roles import Roles, matrix_axes
 from crossover_jax.algorithms.sharing import sharing_over
+from crossover_jax.costs.description import Exchange
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 from crossover_jax.trainer import models, user_code
-from crossover_jax.trainer.configs.keys import WITH_DIFFERENCES
+from crossover_jax.trainer.configs.keys import WITH_DELTAS
 from crossover_jax.trainer.core import baselines
 from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, load_function, user_algorithm
 from crossover_jax.trainer.core.graph_gossip import graph_gossip
@@ -37,6 +39,8 @@ from crossover_jax.trainer.tasks.variables import count_parameters
 PyTree = Any
 CUTS = {"size": cj.by_size, "rows": cj.by_rows}
 POOLS = {"latin": topology.latin, "balanced": topology.balanced, "derangements": topology.derangements}
+# The algorithms that are an `Exchange` of the library, with the key of their peers.
+GOSSIP_PRESETS = {"crossover_overlap": "crossover_overlap.peers", "multi_gossip": "multi_gossip.rounds"}
 NUM_ROW_SEGMENTS = 8  # default segments of `by_rows`: 8 divides most layers, and the remaining leaves are packed
 
 
@@ -63,12 +67,29 @@ def make_algorithm(
     # Marks protect shared state in users' loops that reset or restore it. The trainer's loop does not tamper with that
     # state, and checks shared weights itself.
     with set_temporarily(marks.ARE_NEEDED, False):
-        if has_following_reference(config):
-            return default_exchange(build, config.mean_rank or 0, wire=quantized_wire(config), specs=specs)
-        is_relative = sends_differences(config, task)
+        if config.algorithm in GOSSIP_PRESETS:
+            return build(exchange=describe_gossip(config, task), reference_dtype=reference_dtype(task))
+        is_relative = sends_deltas(config, task)
         algorithm = build(relative=True, reference_dtype=reference_dtype(task)) if is_relative else build()
     has_mean = config.get("mean_rank") and config.algorithm != "allreduce"
     return cj.with_low_rank_mean(algorithm, config.mean_rank) if has_mean else algorithm
+
+
+def describe_gossip(config: ml_collections.ConfigDict, task: Task | None) -> Exchange:
+    """Return the exchange that the keys of one of the `GOSSIP_PRESETS` describe."""
+    keys = algorithm_keys(config)
+    fixed_reference = "initial" if sends_deltas(config, task) else None
+    return Exchange(
+        "gossip",
+        config.num_workers,
+        keys["wire"],
+        overlap=config.algorithm == "crossover_overlap" and config.overlap,
+        peers=config[GOSSIP_PRESETS[config.algorithm]],
+        stream=keys.get("stream", 1),
+        reference="following" if has_following_reference(config) else fixed_reference,
+        rank=config.mean_rank or 0,
+        shares_moment=shares_moment(config),
+    )
 
 
 def shares_moment(config: ml_collections.ConfigDict) -> bool:
@@ -131,26 +152,24 @@ def quantized_wire(config: ml_collections.ConfigDict) -> str | None:
 
 
 def has_following_reference(config: ml_collections.ConfigDict) -> bool:
-    """Whether the run has the default exchange, which sends deltas from a reference that follows the model."""
+    """Whether the run has the default gossip, which sends deltas from a reference that follows the model."""
     is_default = config.algorithm == "crossover_overlap" or (
         config.algorithm == "multi_gossip" and config.multi_gossip.rounds == 1
     )
-    return (
-        is_default and quantized_wire(config) is not None and config.differences is not False and config.mean_rank != 0
-    )
+    return is_default and quantized_wire(config) is not None and config.relative is not False and config.mean_rank != 0
 
 
-def sends_differences(config: ml_collections.ConfigDict, task: Task | None) -> bool:
-    """Whether workers send weight deltas, as the default exchange does, and any other quantized fine-tuning.
+def sends_deltas(config: ml_collections.ConfigDict, task: Task | None) -> bool:
+    """Whether workers send weight deltas, as the default gossip does, and any other quantized fine-tuning.
 
     Adapters on frozen weights count too: they begin equal on all workers, and their random half moves little.
     """
-    if config.algorithm not in WITH_DIFFERENCES:
+    if config.algorithm not in WITH_DELTAS:
         return False
     if has_following_reference(config):
         return True
-    if config.differences is not None:
-        return config.differences
+    if config.relative is not None:
+        return config.relative
     if task is None or quantized_wire(config) is None or algorithm_keys(config).get("momentum_rounds"):
         return False
     return task.pretrained is not None or task.frozen is not None
@@ -222,7 +241,7 @@ def _crossover(
         )
     if momentum_rounds and relative:
         raise ValueError(
-            f"`config.crossover.momentum_rounds` must be None with `config.differences`, got {momentum_rounds}: "
+            f"`config.crossover.momentum_rounds` must be None with `config.relative`, got {momentum_rounds}: "
             "momentum travels without a reference."
         )
     exchange = _choose_exchange(num_workers, params, all_pairs=all_pairs and during, **keys) | {"specs": specs}
@@ -284,19 +303,22 @@ def _choose_exchange(
     return arguments | {"pool": permutations}
 
 
-def _crossover_overlap(
+def _gossip_preset(
     optimizer: optax.GradientTransformation,
     num_workers: int,
     params: PyTree,
     specs: PyTree,
     *,
-    all_pairs: bool = False,
+    exchange: Exchange,
+    reference_dtype: Any,
     **keys: Any,
 ) -> cj.Algorithm:
-    """Build the preset of Crossover-SGD whose exchange overlaps with the gradient computation."""
-    del params
-    all_pairs = all_pairs and num_workers <= MAX_ALL_PAIRS_WORKERS
-    return cj.crossover_sgd(optimizer, num_workers, overlap=True, all_pairs=all_pairs, specs=specs, **keys)
+    """Build the exchange that `describe_gossip` has made of the keys."""
+    if not exchange.overlap:
+        _require_enough_parameters(params, "num_workers", topology.exponential(num_workers).num_rounds)
+    all_pairs = keys.get("all_pairs", False) and num_workers <= MAX_ALL_PAIRS_WORKERS
+    options: dict[str, Any] = {"all_pairs": all_pairs, "collective": keys.get("collective"), "specs": specs}
+    return build_exchange(optimizer, exchange, reference_dtype=reference_dtype, **options)
 
 
 def _crossover_phases(
@@ -306,24 +328,6 @@ def _crossover_phases(
     _require_enough_parameters(params, "num_workers", topology.exponential(num_workers).num_rounds)
     mix = cj.multi_gossip(num_workers, rounds=1, wire=None, specs=specs)
     return (cj.mix_during if during else cj.mix_after)(optimizer, mix)
-
-
-def _multi_gossip(
-    optimizer: optax.GradientTransformation,
-    num_workers: int,
-    params: PyTree,
-    specs: PyTree,
-    *,
-    relative: bool = False,
-    reference_dtype: Any = None,
-    **messages: Any,
-) -> cj.Algorithm:
-    """Build the algorithm that runs several rounds of gossip after each optimizer step."""
-    _require_enough_parameters(params, "num_workers", topology.exponential(num_workers).num_rounds)
-    mix = cj.multi_gossip(num_workers, specs=specs, **messages)
-    if relative:
-        return cj.mix_relative(optimizer, mix, reference_dtype=reference_dtype)
-    return cj.mix_after(optimizer, mix)
 
 
 def _crossover_paper(
@@ -417,9 +421,9 @@ def _diloco(
             "part of each matrix."
         )
     if keys["refuse_outliers"]:
-        outer_optimizer = optax.chain(outer_optimizer, cj.count_refusals())
+        outer_optimizer = optax.chain(outer_optimizer, count_refusals())
     if isotropic:
-        equalize = cj.equalize_singular_values(None if roles is None else cj.matrix_axes(roles))
+        equalize = cj.equalize_singular_values(None if roles is None else matrix_axes(roles))
         outer_optimizer = optax.chain(equalize, outer_optimizer)
     return cj.diloco(optimizer, outer_optimizer, specs=specs, **keys)
 
@@ -500,9 +504,9 @@ ALGORITHMS: dict[str, AlgorithmDefinition] = {
         sends_momentum=lambda keys: keys["momentum_rounds"] is not None,
         cycle=_crossover_cycle,
     ),
-    "crossover_overlap": AlgorithmDefinition(_crossover_overlap, gossips=_always),
+    "crossover_overlap": AlgorithmDefinition(_gossip_preset, gossips=_always),
     "crossover_phases": AlgorithmDefinition(_crossover_phases, gossips=_always),
-    "multi_gossip": AlgorithmDefinition(_multi_gossip, gossips=_always),
+    "multi_gossip": AlgorithmDefinition(_gossip_preset, gossips=_always),
     "crossover_paper": AlgorithmDefinition(_crossover_paper, gossips=_always),
     "outer": AlgorithmDefinition(_outer, acts_alone=True, cycle=_outer_cycle),
     "diloco": AlgorithmDefinition(

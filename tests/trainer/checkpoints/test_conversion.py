@@ -26,9 +26,9 @@ ADVISED = {
     "overlap": {"algorithm": "crossover_overlap"},
     "multi_gossip": {"algorithm": "multi_gossip"},
     "streamed": {"algorithm": "diloco"},
-    "overlap_deltas": {"algorithm": "crossover_overlap", "differences": True},
+    "overlap_deltas": {"algorithm": "crossover_overlap", "relative": True},
     "blocking": {"algorithm": "diloco", "diloco.stream": False},
-    "crossover_deltas": {"algorithm": "crossover", "differences": True},
+    "crossover_deltas": {"algorithm": "crossover", "relative": True},
 }
 RING = list(itertools.pairwise([*ADVISED, "allreduce"]))
 PAIRS = [
@@ -43,7 +43,7 @@ GOSSIP = {"algorithm": "crossover", "optimizer": "gossip_adamw", "num_workers": 
 @pytest.mark.parametrize(("first", "second"), PAIRS)
 def test_weights_and_moments_carry_over_and_the_rest_is_that_of_a_new_run(first, second, tmp_path, capsys):
     old = store(tmp_path, ADVISED[first])
-    new = resume(tmp_path, ADVISED[second], allow=["algorithm", "differences"])
+    new = resume(tmp_path, ADVISED[second], allow=["algorithm", "relative"])
     assert as_json(new.config) == as_json(set_up(ADVISED[second]).config)
     second_moment = [] if "allreduce" in (first, second) else ["nu"]  # that of the mean gradient is another
     assert_begins_from_mean(new.state, old.state, ["params", "mu", "count", *second_moment])
@@ -88,6 +88,8 @@ def test_workers_go_on_as_they_are_if_the_state_is_the_same(algorithm, change, t
     ("first", "second", "key"),
     [
         ({"crossover.during": True, "crossover.ahead": True}, {}, "crossover.during"),
+        (ADVISED["overlap"], ADVISED["overlap"] | {"overlap": False}, "overlap"),
+        (ADVISED["overlap"] | {"overlap": False}, ADVISED["overlap"] | {"overlap": True}, "overlap"),
         ({"algorithm": "diloco"}, {"algorithm": "diloco", "diloco.refuse_outliers": False}, "diloco.refuse_outliers"),
     ],
 )
@@ -131,9 +133,9 @@ def test_an_overlapped_run_of_version_0_9_goes_on_with_the_flags_for_a_hang(tmp_
     unpack_archive(make.HERE / "0.9-overlap.tar.xz", tmp_path)
     monkeypatch.chdir(tmp_path)
     expected = read_rows(tmp_path / "run")
-    config = parse_command(*make.ON_FILES["0.9-overlap"].split()[3:], "--algorithm=multi_gossip")
-    _, rows = trainer.train(config, "run", devices=jax.devices()[:4], resume=trainer.Resume(allow=["algorithm"]))
-    assert checkpoints.read_metadata(tmp_path / "run", 6)["config"]["algorithm"] == "multi_gossip"
+    config = parse_command(*make.ON_FILES["0.9-overlap"].split()[3:], "--config.overlap=False")
+    _, rows = trainer.train(config, "run", devices=jax.devices()[:4], resume=trainer.Resume(allow=["overlap"]))
+    assert checkpoints.read_metadata(tmp_path / "run", 6)["config"]["overlap"] is False
     for key in ("learning_rate", "train/loss"):
         assert [row[key] for row in rows] == pytest.approx([row[key] for row in expected], rel=0.01)
 
