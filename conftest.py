@@ -81,8 +81,16 @@ def let_children_compile_cheaply(cheap):
 def _cache_outside_home(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path_factory.mktemp("cache")))
-        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))  # which code has been trained with
         patch.setenv("TFDS_DATA_DIR", str(tmp_path_factory.mktemp("tensorflow_datasets")))
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))  # which code has been trained with
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _own_trusted_code(tmp_path_factory):
+    """Keep a test from passing only because another file has trained with the same code before."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
         yield
 
 

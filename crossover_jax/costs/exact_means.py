@@ -7,7 +7,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from crossover_jax.costs.transfers import BYTES, Link, allreduce_seconds
+from crossover_jax.costs.transfers import BYTES
 
 Shape = tuple[int, ...]
 BASIS_BYTES, PROJECTION_BYTES = 2, 4  # float16 and float32
@@ -35,16 +35,6 @@ def default_rank(shapes: Sequence[Shape], num_workers: int) -> int:
     room = allowed / (2 * (num_workers - 1) / num_workers) - _projection_bytes(shapes)
     ranks = range(min(num_workers // 2, MAX_RANK), 0, -1)
     return next((rank for rank in ranks if low_rank_bytes(shapes, rank) <= room), 0)
-
-
-def exact_means_seconds(shapes: Sequence[Shape], workers: int, link: Link, rank: int | None, measures: bool) -> float:
-    """Predict the seconds for which a step waits for the all-reduces of the low-rank mean, the reference and Adam."""
-    rank = default_rank(shapes, workers) if rank is None else rank
-    sizes = 2 * [low_rank_bytes(shapes, rank) / 2] if rank else []
-    if rank or measures:  # the reference's slices ride in the last all-reduce of the mean, or take one alone
-        sizes[-1:] = [sum(sizes[-1:]) + renewal_bytes(shapes)]
-    sizes += [measurement_bytes(shapes)] if measures else []
-    return sum(allreduce_seconds(size, workers, link) for size in sizes)
 
 
 class MatrixAxes(NamedTuple):

@@ -16,7 +16,16 @@ from crossover_jax.trainer.checkpoints.reading import require_leaves
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, stored_shapes
 from crossover_jax.trainer.configs.config import SIZES, Setting, as_given, basis, is_open, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, KEYS, OPTIMIZERS, OPTION_GROUPS, keys_with
+from crossover_jax.trainer.configs.keys import (
+    ALGORITHMS,
+    DEFAULTS,
+    KEYS,
+    OPTIMIZERS,
+    OPTION_GROUPS,
+    key_in_effect,
+    keys_with,
+    optimizer_family,
+)
 from crossover_jax.trainer.core.program import abstract_batch, build_program, count_steps, place_workers
 from crossover_jax.trainer.data.batches import require_multiple
 from crossover_jax.trainer.files import cache
@@ -106,6 +115,7 @@ def format_settings(config: ConfigDict, facts: Mapping[str, bool]) -> str:
     given_json = as_json(given)
     # The file keeps the exchange that --link has chosen, with all that it rests on, since timings vary between runs.
     pins_link = config.link is not None and config.num_workers > 1 and not basis(config).stored
+    plain_optimizer, *_ = optimizer_family(config.optimizer) or ("",)
     lines = [f"base: {json.dumps(base, ensure_ascii=False)}"]
     for key, entry in settings(config).items():
         is_unread = key in KEYS and KEYS[key].unmet_readers(values | dict(facts))
@@ -121,7 +131,8 @@ def format_settings(config: ConfigDict, facts: Mapping[str, bool]) -> str:
         elif key == "link" and pins_link:
             line, comment = "link: null", f"{entry.value} has chosen the exchange in this file"
         elif _is_automatic(given, key, entry) and not (pins_link and not _depends_on_devices(key)):
-            if given_json.get(key) == base_values.get(key):
+            sources = key, key_in_effect(key, plain_optimizer)  # a variant takes the settings of the plain optimizer
+            if all(given_json.get(source) == base_values.get(source) for source in sources):
                 line = f"# {line}"
             elif given_json.get(key) is None:  # the base would otherwise set it
                 line = f"{key}: null"
