@@ -28,10 +28,12 @@ from crossover_jax.algorithms.optimizers import (
     count_step,
     difference,
     invalidate_cached_loss,
+    is_finite_update,
     is_track_finite_state,
     make_checked_init,
     match_class_names,
     match_shapes,
+    select_state,
     watch_updates,
 )
 from crossover_jax.algorithms.references import (
@@ -44,7 +46,7 @@ from crossover_jax.algorithms.sending_ahead import AheadState, mix_ahead, with_l
 from crossover_jax.algorithms.sharing import sharing_beside
 from crossover_jax.algorithms.wrappers import SECOND_MOMENT_NAMES, check_not_skipped
 from crossover_jax.backends.cpu_hosts import InTurn
-from crossover_jax.backends.gpus import add_barrier, beside_gradient, pin_layouts
+from crossover_jax.backends.gpus import add_barrier, beside_gradient, finish_together, pin_layouts
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import AnyMix, Mix, as_mix, average, every
 from crossover_jax.exchange.packing import select_sent_leaves
@@ -254,8 +256,11 @@ def _update_with_overlap(
     """
     grads, unmixed = add_barrier((pin_layouts(grads), params))
     updates, new_state = optimizer.update(grads, state, unmixed, **extra)
+    # The check is not of the mixed parameters, since it would wait for the exchange.
+    is_finite = is_finite_update(unmixed, updates, ())
+    updates, state = finish_together(updates, select_state(is_finite, new_state, state))
     mixed, *other_results = beside_gradient(exchange, params, *others, updates=updates)
-    return *apply_if_finite(unmixed, updates, new_state, state, onto=mixed), *other_results
+    return select_state(is_finite, optax.apply_updates(mixed, updates), mixed), state, *other_results
 
 
 def _update_with_prediction(
@@ -275,7 +280,8 @@ def _update_with_prediction(
         return [mix_ahead(mix, params, last_update, correlation, step, reference)]
 
     others = state.last_update, state.correlation, reference
-    return _update_with_overlap(exchange, optimizer, grads, add_barrier(state), params, *others, extra=extra)
+    state = add_barrier(state)._replace(last_update=state.last_update)  # XLA would copy that for a second barrier
+    return _update_with_overlap(exchange, optimizer, grads, state, params, *others, extra=extra)
 
 
 def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | None = None) -> Algorithm:

@@ -149,8 +149,8 @@ def apply_if_finite(
     """
     onto = params if onto is None else onto
     # Do not check `onto`: the check would wait for the exchange, which could then not overlap with the gradient.
-    ok = _is_finite_update(params, updates, sent)
-    return _select_state(ok, optax.apply_updates(onto, updates), onto), _select_state(ok, new, old)
+    ok = is_finite_update(params, updates, sent)
+    return select_state(ok, optax.apply_updates(onto, updates), onto), select_state(ok, new, old)
 
 
 def apply_or_undo(params: PyTree, updates: PyTree, new: PyTree, old: PyTree) -> tuple[PyTree, PyTree]:
@@ -159,13 +159,13 @@ def apply_or_undo(params: PyTree, updates: PyTree, new: PyTree, old: PyTree) -> 
     This is for workers that all skip the same steps. If a loop with loss scaling gives one of them its old state back,
     that state then still equals the others'.
     """
-    ok = _is_finite_update(params, updates, ())
+    ok = is_finite_update(params, updates, ())
 
     def select(x: Any, y: Any) -> Any:
-        return _select_state(ok, x, y) if is_track_finite_state(x) else jnp.where(ok, x, y)
+        return select_state(ok, x, y) if is_track_finite_state(x) else jnp.where(ok, x, y)
 
     state = jax.tree.map(select, new, old, is_leaf=is_track_finite_state)
-    return _select_state(ok, optax.apply_updates(params, updates), params), state
+    return select_state(ok, optax.apply_updates(params, updates), params), state
 
 
 @contextlib.contextmanager
@@ -186,7 +186,7 @@ def count_step(count: jax.Array, step: jax.Array, are_finite: list[jax.Array]) -
     return jnp.where(has_lasted | (is_skipped & ends_period), ~(step + 1), step + 1), has_lasted & ends_period
 
 
-def _is_finite_update(params: PyTree, updates: PyTree, sent: PyTree) -> jax.Array:
+def is_finite_update(params: PyTree, updates: PyTree, sent: PyTree) -> jax.Array:
     """Return whether an update may be applied, and tell `watch_updates`."""
     checked = [_values_to_check(x, u) for x, u in zip(jax.tree.leaves(params), jax.tree.leaves(updates), strict=True)]
     checked = [x for x in (*checked, *jax.tree.leaves(sent)) if travels(x)]
@@ -213,7 +213,7 @@ def _check_shape(x: Any, other: Any) -> None:
         )
 
 
-def _select_state(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
+def select_state(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
     """Return `new` if `ok` and otherwise `old`. Counters and schedules always advance."""
     is_schedule = match_class_names("ReduceLROnPlateauState")  # its scale and its counters belong together
     is_accumulator = match_class_names("MultiStepsState")
@@ -223,7 +223,7 @@ def _select_state(ok: jax.Array, new: PyTree, old: PyTree) -> PyTree:
             total = jnp.where(ok, y.total_notfinite, optax.safe_increment(y.total_notfinite))
             return TrackFiniteState(last_finite=ok, total_notfinite=total)
         if is_accumulator(x):
-            x = type(x)(*(_select_state(ok, *fields) for fields in zip(x, y, strict=True)))
+            x = type(x)(*(select_state(ok, *fields) for fields in zip(x, y, strict=True)))
             ends_accumulation = x.mini_step == 0  # clear the accumulated gradients even if their update was skipped
             return x._replace(acc_grads=jax.tree.map(lambda g: jnp.where(ends_accumulation, 0, g), x.acc_grads))
         is_counter = is_schedule(x) or not (travels(x) or getattr(x, "dtype", None) == jnp.bool_)

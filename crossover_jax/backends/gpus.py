@@ -44,6 +44,7 @@ OPTIONS = {
 if jax.__version_info__ >= (0, 11, 1):
     # -1 turns off a pass that makes collectives wait for the readers of large buffers, such as the optimizer's update.
     OPTIONS["xla_gpu_experimental_scheduler_memory_fencing_threshold_bytes"] = -1
+LARGE_LEAF = 2**24  # elements
 STREAM_ATTRIBUTE = "_xla_stream_annotation"
 KEEP_LOOP_ATTRIBUTE = "skip-simplify-while-loops_trip-count-one"
 STREAM = "1"  # stream 0 has the gathers of FSDP, which must not queue behind a slow link
@@ -177,8 +178,8 @@ def with_late_batch(step: Program, arguments: list[jax.Array], num_own: int) -> 
     return delayed
 
 
-def add_barrier(tree: PyTree) -> PyTree:
-    """Put the arrays of a tree behind an optimization barrier, on GPUs.
+def add_barrier(tree: PyTree, min_size: int = 0) -> PyTree:
+    """Put the arrays of a tree that have at least `min_size` elements behind an optimization barrier, on GPUs.
 
     XLA fuses the readers of an array, so without it the packing would wait for the other readers.
     Both the exchange and the optimizer need a barrier, because XLA may insert a layout change before either.
@@ -186,8 +187,18 @@ def add_barrier(tree: PyTree) -> PyTree:
     if not _is_tracing_for_gpus():
         return tree
     leaves, treedef = jax.tree.flatten(tree)
-    arrays = lax.optimization_barrier({i: leaf for i, leaf in enumerate(leaves) if isinstance(leaf, jax.Array)})
+    arrays = lax.optimization_barrier(
+        {i: leaf for i, leaf in enumerate(leaves) if isinstance(leaf, jax.Array) and leaf.size >= min_size}
+    )
     return treedef.unflatten(arrays.get(i, leaf) for i, leaf in enumerate(leaves))
+
+
+def finish_together(updates: PyTree, state: PyTree) -> tuple[PyTree, PyTree]:
+    """Make XLA write the optimizer's state with its updates. It might do so last, and keep the gradient until then.
+
+    Small leaves are left out: behind a barrier XLA may shard them otherwise, and then starts the exchange late.
+    """
+    return add_barrier((updates, state), min_size=LARGE_LEAF)
 
 
 def own_zero(like: jax.Array) -> jax.Array:
