@@ -31,6 +31,7 @@ from crossover_jax.exchange.shards import map_shards
 # The prediction factor is `LEAD` times the correlation between successive updates, so it vanishes without momentum.
 # `LEAD` exceeds 1 because a worker keeps a share of what it sends, and momentum keeps moving it in the same direction.
 LEAD = 1.6
+SHORT_LEAD = 1.2  # with several peers a worker keeps less, and `LEAD` would overshoot
 CORRELATION_DECAY = 0.9
 # Below this correlation, updates alternate in sign, and the prediction factor turns negative, down to −½. On a
 # quadratic loss, that doubles the largest stable learning rate of plain SGD, to that of AllReduce.
@@ -103,7 +104,9 @@ def mix_ahead(
 
     With a `reference` that all workers share, y is sent as its delta from that.
     """
-    factor = LEAD * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATION_THRESHOLD, 0)
+    has_one_peer = isinstance(mix.function, Rounds) and mix.function.pool.receive_from.shape[1] == 1
+    lead = LEAD if has_one_peer else SHORT_LEAD
+    factor = lead * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATION_THRESHOLD, 0)
 
     def predict(x: Any, update: jax.Array | None, r: jax.Array | None = None) -> Any:
         if update is None:

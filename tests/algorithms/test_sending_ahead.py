@@ -9,6 +9,7 @@ from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
 from crossover_jax import topology
+from crossover_jax.algorithms import sending_ahead
 from crossover_jax.algorithms.sending_ahead import update_correlation
 from crossover_jax.backends import gpus
 from crossover_jax.exchange import rounds
@@ -42,7 +43,7 @@ def by_numpy(first, all_grads, reference, sources):
     x = np.tile(first, (8, 1))
     momentum, last, correlation, moved = 0 * x, 0 * x, np.zeros((8, 1)), 0.0
     for t, grads in enumerate(all_grads):
-        y = (x - reference + 1.6 * np.maximum(correlation, 0) * last).reshape(8, len(sources), -1)
+        y = (x - reference + 1.2 * np.maximum(correlation, 0) * last).reshape(8, len(sources), -1)
         scale = np.abs(y).max(-1, keepdims=True) / 127 * (1 - 2**-22) + 1e-300
         y = np.trunc(y / scale) * scale
         x += np.hstack([(y[peers, s] - y[:, s]).sum(0) / 4 for s, peers in enumerate(np.roll(sources, -t, 0))])
@@ -112,6 +113,17 @@ def test_under_noise_it_removes_most_disagreement_with_momentum_and_adds_none_wi
     algorithms = [cj.mix_during(optax.sgd(1.0, momentum), cj.crossover(8, peers=3), ahead=a) for a in (False, True)]
     plain, ahead = (trained(algorithm, 8, jnp.zeros(300), grads).var(0).mean() for algorithm in algorithms)
     assert ahead < most * plain
+
+
+def test_one_peer_disagrees_less_with_its_own_lead_than_with_that_of_several(monkeypatch):
+    def disagreement():
+        algorithm = cj.mix_during(optax.sgd(1.0, 0.9), cj.crossover(8), ahead=True)
+        return trained(algorithm, 8, jnp.zeros(300), grads).var(0).mean()
+
+    grads = np.random.default_rng(0).normal(size=(50, 8, 300)).astype(np.float32)
+    own = disagreement()
+    monkeypatch.setattr(sending_ahead, "LEAD", sending_ahead.SHORT_LEAD)
+    assert own < disagreement()
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ def assert_step_of_four_workers(before, after):
     """Three peers are all others, so x <- x + u + mean(y) − y. The state has u in bfloat16."""
 
     def check(x, last_update, new_x, update):
-        lead = 1.6 * np.maximum(before.algorithm.correlation, 0).reshape(-1, *[1] * (x.ndim - 1))
+        lead = 1.2 * np.maximum(before.algorithm.correlation, 0).reshape(-1, *[1] * (x.ndim - 1))
         y = x + lead * last_update.astype(float)
         np.testing.assert_allclose(new_x - x - (y.mean(0) - y), update.astype(float), rtol=2**-8, atol=1e-6)
 
