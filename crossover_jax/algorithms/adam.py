@@ -13,7 +13,7 @@ from crossover_jax._base.axes import Axis, check_num_workers
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import OwnGradient, PyTree, is_none
 from crossover_jax._base.promotion import with_standard_promotion
-from crossover_jax.algorithms.shared_moment import share_moment, sum_moment
+from crossover_jax.algorithms.shared_moment import Factors, factor_moment, share_moment, sum_moment
 from crossover_jax.algorithms.sharing import count_workers, find_shared_axes, mean_together
 from crossover_jax.algorithms.sketches import (
     History,
@@ -25,6 +25,7 @@ from crossover_jax.algorithms.sketches import (
     update_history,
 )
 from crossover_jax.backends.gpus import after_gradient, pin_layouts
+from crossover_jax.backends.stacks import Stacks
 from crossover_jax.exchange.shards import with_auto_axes
 
 Scalar = float | jax.Array  # an array inside `optax.inject_hyperparams`
@@ -74,7 +75,7 @@ def gossip_adamw(
 
     Returns:
       An optax optimizer, whose updates have the shapes of one worker's parameters. It takes one small all-reduce in
-      each step, except on islands, between outer steps or local steps, with `stream` and with `rank=0`.
+      each step, except on islands, between outer steps or local steps, and with `rank=0`.
 
     >>> from crossover_jax import crossover_sgd
     >>> algorithm = crossover_sgd(gossip_adamw(1e-3, num_workers=8), num_workers=8)
@@ -150,27 +151,8 @@ def scale_by_gossip_adam(
     ) -> tuple[PyTree, ScaleByGossipAdamState]:
         del params, extra
         check_num_workers(num_workers)
-        previous_count, count = state.count, jnp.asarray(optax.safe_increment(state.count))
+        count = jnp.asarray(optax.safe_increment(state.count))
         axes = find_shared_axes(axis if worker_axes is None else worker_axes)
-        shares = count_workers(axes) == num_workers > 1
-        grads, treedef = jax.tree.flatten(updates, is_leaf=is_none)
-        trained = {i: grad for i, grad in enumerate(grads) if grad is not None}
-        histories, signals, earlier_nu = list(state.last.tree), list(state.signal), treedef.flatten_up_to(state.nu)
-        sums: list[Any] = [None] * len(grads)
-        if shares:
-            # Both are of the step before, so that CPUs and TPUs can average them beside the gradient.
-            own, moments = {i: make_message(histories[i]) for i in trained}, {i: earlier_nu[i] for i in trained}
-            sum_moments = partial(with_auto_axes, partial(jax.tree.map, sum_moment), pin_layouts(moments))
-            means, mean_sums = after_gradient(lambda: mean_together((own, sum_moments()), axes), trained)
-            for i, grad in trained.items():
-                signals[i], sums[i] = _start_signal(signals[i], histories[i], earlier_nu[i]), mean_sums[i]
-                histories[i], q = read_mean(histories[i], grad, own[i], means[i], num_workers)
-                signals[i] = b2 * signals[i] + (1 - b2) * q
-        else:
-            for i, grad in trained.items():
-                histories[i] = update_history(histories[i], grad)
-                q = estimate_signal_share(histories[i], num_workers) * inner_product(grad, grad)
-                signals[i] = b2 * signals[i] + (1 - b2) * q
         mu = optax.tree.update_moment(updates, state.mu, b1, 1)
         nu = optax.tree.update_moment_per_elem_norm(updates, state.nu, b2, 2)
         m_hat, v_hat = optax.tree.bias_correction(mu, b1, count), optax.tree.bias_correction(nu, b2, count)
@@ -178,26 +160,53 @@ def scale_by_gossip_adam(
             ahead = optax.tree.bias_correction(mu, b1, jnp.asarray(optax.safe_increment(count)))
             m_hat = optax.tree.update_moment(optax.tree.bias_correction(updates, b1, count), ahead, b1, 1)
 
-        def scale_leaf(m: Any, v: Any, s: jax.Array, earlier_nu: Any, sums: Any) -> jax.Array | None:
-            if m is None:
-                return None
-            total = _sum(v)
-            if shares:  # s and the sums are of the gradients before this one
-                earlier_total = _sum(earlier_nu)
-                r = jnp.clip(s / jnp.maximum(earlier_total, 1e-30), 0, 1)
-                v = share_moment(v, total, sums, earlier_total, num_workers)
+        # Only statistics are taken of stacks. Stacked moments would stay in memory until the update proves finite.
+        grads, treedef = jax.tree.flatten(updates, is_leaf=is_none)
+        earlier_nu = treedef.flatten_up_to(state.nu)
+        stacks, kept = Stacks(grads, earlier_nu), list(zip(state.signal, state.last.tree, strict=True))
+        grads, earlier_nu, before = map(stacks.stack, (grads, earlier_nu, kept))
+        shared = [None] * len(grads)
+        if count_workers(axes) == num_workers > 1:
+            # Both are of the step before, so that CPUs and TPUs can average them beside the gradient.
+            own = [jax.vmap(make_message)(history) for _, history in before]
+            sum_moments = partial(with_auto_axes, partial(jax.tree.map, jax.vmap(sum_moment)), pin_layouts(earlier_nu))
+            shared = zip(own, *after_gradient(lambda: mean_together((own, sum_moments()), axes), grads), strict=True)
+
+        @jax.vmap
+        def measure(grad: jax.Array, nu: jax.Array, before: tuple[jax.Array, History], shared: Any) -> tuple[Any, Any]:
+            """Return a leaf's new signal and history, and how its second moment is corrected."""
+            v = optax.tree.bias_correction(optax.tree.update_moment_per_elem_norm(grad, nu, b2, 2), b2, count)
+            (signal, history), total, factors = before, _sum(v), None
+            if shared:  # the signal and the sums are of the gradients before this one
+                (own, mean, sums), earlier_total = shared, _sum(nu)
+                signal = _start_signal(signal, history, earlier_total)
+                history, q = read_mean(history, grad, own, mean, num_workers)
+                signal = b2 * signal + (1 - b2) * q
+                r = signal / jnp.maximum(earlier_total, 1e-30)
+                factors = factor_moment(sums, grad.shape, total, earlier_total)
             else:
-                q = s / (1 - b2 ** jnp.maximum(previous_count, 1))  # there is one q less than there are gradients
-                r = jnp.clip(q / jnp.maximum(total, 1e-30), 0, 1)
-            r = jnp.where(s == 0, 1.0, r)  # no two gradients yet: the first ones may be zero, or left out
+                history = update_history(history, grad)
+                q = estimate_signal_share(history, num_workers) * inner_product(grad, grad)
+                signal = b2 * signal + (1 - b2) * q
+                # There is one q less than there are gradients.
+                r = signal / (1 - b2 ** jnp.maximum(state.count, 1)) / jnp.maximum(total, 1e-30)
+            # Without a signal there are no two gradients yet: the first ones may be zero, or left out.
+            r = jnp.where(signal == 0, 1.0, jnp.clip(r, 0, 1))
             # An overflow would stay in v and hide the signal for ever. With NaN, algorithms leave this step out.
             r = jnp.where(jnp.isfinite(total), r, jnp.nan)
-            return m / (jnp.sqrt(v * (1 / num_workers + (1 - 1 / num_workers) * r).astype(v.dtype) + eps_root) + eps)
+            return (signal, history), (1 / num_workers + (1 - 1 / num_workers) * r, factors)
 
-        steps = map(scale_leaf, *map(treedef.flatten_up_to, (m_hat, v_hat)), signals, earlier_nu, sums)
-        mu = optax.tree.cast(mu, mu_dtype)
+        @partial(jax.jit, inline=True)  # traced once for each shape
+        def divide(m: Any, v: Any, share: jax.Array, factors: Factors | None) -> jax.Array:
+            v = share_moment(v, factors, num_workers) if factors else v
+            return m / (jnp.sqrt(v * share.astype(v.dtype) + eps_root) + eps)
+
+        results = stacks.unstack(list(map(measure, grads, earlier_nu, before, shared)), [(each, ()) for each in kept])
+        leaves = zip(*map(treedef.flatten_up_to, (m_hat, v_hat)), results, strict=True)
+        steps = [None if m is None else divide(m, v, *correction) for m, v, (_, correction) in leaves]
+        signals, histories = (tuple(after[k] for after, _ in results) for k in range(2))
         return treedef.unflatten(steps), ScaleByGossipAdamState(
-            count, mu, nu, tuple(signals), OwnGradient(tuple(histories))
+            count, optax.tree.cast(mu, mu_dtype), nu, signals, OwnGradient(histories)
         )
 
     return with_standard_promotion(optax.GradientTransformationExtraArgs(init, update))
@@ -207,7 +216,7 @@ def _sum(moment: jax.Array) -> jax.Array:
     return jnp.sum(jnp.real(moment), dtype=jnp.float32)
 
 
-def _start_signal(signal: jax.Array, history: History, nu: jax.Array) -> jax.Array:
+def _start_signal(signal: jax.Array, history: History, total: jax.Array) -> jax.Array:
     """Count a second moment without any history as all signal: it was copied from Adam on an averaged gradient."""
     is_copied = (signal == 0) & (history.products[0] == 0)
-    return jnp.where(is_copied, _sum(nu), signal)
+    return jnp.where(is_copied, total, signal)

@@ -10,10 +10,11 @@ from crossover_jax.algorithms.algorithm import Algorithm, Optimizer, mix_after, 
 from crossover_jax.algorithms.diloco import diloco
 from crossover_jax.algorithms.low_rank_mean import with_exact_means
 from crossover_jax.algorithms.outer_steps import outer
-from crossover_jax.algorithms.presets import allreduce_sgd, crossover, crossover_sgd, multi_gossip
+from crossover_jax.algorithms.presets import allreduce_sgd, crossover, crossover_sgd, take_hops
 from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.costs.advice import Advice
 from crossover_jax.costs.description import Exchange
+from crossover_jax.exchange.mixing import repeat
 from crossover_jax.exchange.packing import Leaves
 
 
@@ -61,13 +62,14 @@ def build_exchange(
     if exchange.kind == "outer":
         outer_optimizer = optax.sgd(0.7, momentum=0.5, nesterov=True)
         algorithm = outer(optimizer, outer_optimizer, crossover(n, wire=wire, **selection), exchange.every, **deltas)
-    elif exchange.overlap or exchange.stream > 1:
-        form: dict[str, Any] = {"peers": exchange.peers, "wire": wire, "stream": exchange.stream}
-        if exchange.overlap:
-            form |= {"overlap": True, "all_pairs": all_pairs, "collective": collective}
-        algorithm = crossover_sgd(optimizer, n, **form, **deltas, **selection)
+    elif exchange.overlap:
+        form: dict[str, Any] = {"peers": exchange.peers, "stream": exchange.stream, "all_pairs": all_pairs}
+        algorithm = crossover_sgd(
+            optimizer, n, overlap=True, wire=wire, collective=collective, **form, **deltas, **selection
+        )
     else:
-        mix = multi_gossip(n, rounds=exchange.peers, wire=wire, **selection)
+        hops = crossover(n, **take_hops(n, exchange.stream), wire=wire, **selection)
+        mix = repeat(exchange.peers, hops)
         algorithm = (
             mix_relative(optimizer, mix, reference_dtype=reference_dtype) if relative else mix_after(optimizer, mix)
         )

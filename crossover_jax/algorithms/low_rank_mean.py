@@ -9,6 +9,7 @@ gradient G, and means ⟨·⟩ over the workers,
 all-reduce finds the bases, and a second one these projections. Factors are stored as `[matrices, rank, length]`.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -17,6 +18,7 @@ import jax
 import jax.numpy as jnp
 import optax
 from jax import lax
+from jax.sharding import PartitionSpec as P
 from jaxtyping import Array
 
 from crossover_jax._base import marks
@@ -25,8 +27,9 @@ from crossover_jax._base.checks import at_least
 from crossover_jax._base.checksum import checksum_of_words
 from crossover_jax._base.leaves import PyTree, broadcast_specs, widened
 from crossover_jax.algorithms.algorithm import Algorithm, identity_model
-from crossover_jax.algorithms.references import put_slice, take_slice
+from crossover_jax.algorithms.references import put_slices, take_slices
 from crossover_jax.backends.gpus import add_barrier, after_exchange, own_zero
+from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import (
     SCOPE,
     ZERO_CHECK_BITS,
@@ -109,83 +112,108 @@ def with_exact_means(
         old, n = jax.tree.leaves(params), lax.axis_size(name)
         chosen = [i for i in sent_leaf_indices(params, leaves) if old[i].size and not jnp.iscomplexobj(old[i])]
         used_rank = default_rank([old[i].shape for i in chosen], n) if rank is None else rank
-        averaged = chosen if used_rank and n > 1 else []
-        if not (averaged or (chosen and follows)):
+        has_mean = bool(chosen and used_rank and n > 1)
+        if not (has_mean or (chosen and follows)):
             return algorithm.update(grads, state, params, step, **extra)
         flat_grads = jax.tree.leaves(grads) * (2 if isinstance(params, optax.LookaheadParams) else 1)
-        spans = {i: flat_grads[i] for i in averaged if not is_averaged_whole(old[i].shape, used_rank)}
-        if averaged:
-            spans = with_auto_axes(partial(_find_spans, rank=used_rank), spans, step)
+        leaf_specs = broadcast_specs(specs, params)
+        stacks = Stacks([x if i in chosen else None for i, x in enumerate(old)], keys=leaf_specs)
+        firsts = [group[0] for group in stacks.groups]
+        matrices = [k for k, i in enumerate(firsts) if has_mean and not is_averaged_whole(old[i].shape, used_rank)]
+
+        def stack_matrices(leaves: list[Array]) -> ByIndex:
+            return {k: x for k, x in enumerate(stacks.stack(leaves)) if k in matrices}
+
+        def map_stacks(function: Callable[..., Array], *lists: list[Array]) -> list[Array]:
+            """Apply a function to each device's shards, since XLA would gather a leaf to slice a sharded axis."""
+            own_specs = [None if leaf_specs[i] is None else P(None, *leaf_specs[i]) for i in firsts]
+            return map_shards(function, lists, own_specs, name, jnp.asarray(step))
+
+        spans = {}
+        if has_mean:
+            spans = with_auto_axes(partial(_find_spans, rank=used_rank), stack_matrices(flat_grads), step)
             grads, spans = add_barrier((grads, spans))  # or the gradient would stay in memory during the exchange
         # Renewals make unequal references agree, so no step needs a further all-reduce to compare them.
         with set_temporarily(marks.ALWAYS_COMPARES, marks.ALWAYS_COMPARES.get() and not follows):
             params, state = algorithm.update(grads, state, params, step, **extra)
         weights, treedef = jax.tree.flatten(params)
-
-        def map_chosen(function: Callable[..., Array], *trees: Any) -> dict[int, Array]:
-            """Apply a function to each device's shards, since XLA would gather a leaf to slice a sharded axis."""
-            *lists, own_specs = ([tree[i] for i in chosen] for tree in (*trees, broadcast_specs(specs, params)))
-            return dict(zip(chosen, map_shards(function, lists, own_specs, name, jnp.asarray(step)), strict=True))
-
-        slices = map_chosen(take_slice, weights) if follows else {}
+        stacked = stacks.stack(weights)
         agreed, slices = with_auto_axes(
             partial(_agree, axis=name),
-            ({i: weights[i] for i in averaged}, slices),
+            (stacked if has_mean else [], map_stacks(take_slices, stacked) if follows else []),
             spans,
-            add_barrier({i: old[i] for i in spans}),  # or XLA keeps the weights in two layouts: 2.3 GiB per GPU at 8B
+            add_barrier(stack_matrices(old)),  # or XLA keeps the weights in two layouts: 2.3 GiB per GPU at 8B
             keeps_sharding=True,
         )
         if follows:
             reference = treedef.flatten_up_to(state.reference)
-            renewed = map_chosen(put_slice, reference, slices)
-            reference = treedef.unflatten(renewed.get(i, leaf) for i, leaf in enumerate(reference))
+            renewed = map_stacks(put_slices, stacks.stack(reference), slices)
+            reference = treedef.unflatten(stacks.unstack(renewed, reference))
             state = state._replace(
                 reference=marks.mark_successors(reference, state.reference) if has_marks else reference
             )
-        return treedef.unflatten(agreed.get(i, leaf) for i, leaf in enumerate(weights)), state
+        return treedef.unflatten(stacks.unstack(agreed, weights)) if has_mean else params, state
 
     return algorithm._replace(update=update)
 
 
-def _find_spans(grads: dict[int, Array], step: Step, *, rank: int) -> dict[int, Factors]:
-    """Return this worker's G Gᵀ Ω and Gᵀ G Ω for each leaf."""
-    longest = max((max(grad.shape) for grad in grads.values()), default=0)
+def _find_spans(grads: ByIndex, step: Step, *, rank: int) -> dict[int, Factors]:
+    """Return this worker's G Gᵀ Ω and Gᵀ G Ω for each stack of leaves."""
+    longest = max((max(grad.shape[1:]) for grad in grads.values()), default=0)
     omega = jax.random.normal(jax.random.fold_in(jax.random.key(0), step), (rank, longest), jnp.float32)
-    return {i: _iterate(grad, omega) for i, grad in grads.items()}
+    return {i: jax.vmap(_iterate, (0, None))(grad, omega) for i, grad in grads.items()}
 
 
 @jax.named_scope(SCOPE)
 def _agree(
-    values: tuple[ByIndex, ByIndex], spans: dict[int, Factors], old: ByIndex, *, axis: str
-) -> tuple[ByIndex, ByIndex]:
-    """Average the weights along the mean of their spans, or whole if they have none, and average the slices."""
+    values: tuple[list[Array], list[Array]], spans: dict[int, Factors], old: ByIndex, *, axis: str
+) -> tuple[list[Array], list[Array]]:
+    """Average stacks of weights along the mean of their spans, or whole if they have none, and average the slices."""
     (weights, slices), n = values, lax.axis_size(axis)
     if spans:
-        spans = after_exchange(spans, min(weights.values(), key=jnp.size))
-    bases = jax.tree.map(_orthonormalize, sum_together(spans, axis))
-    wide = {i: x.astype(widened(x.dtype)) for i, x in weights.items()}
-    projections = {i: _project(x, bases[i]) if i in bases else x for i, x in wide.items()}
-    others = {i: _hash_zeros(old[i], weights[i]) for i in bases}, {i: x / n for i, x in slices.items()}
+        spans = after_exchange(spans, min(weights, key=jnp.size))
+    bases = _orthonormalize_together(sum_together(spans, axis), axis)
+    wide = [x.astype(widened(x.dtype)) for x in weights]
+    projections = [jax.vmap(_project)(x, bases[i]) if i in bases else x for i, x in enumerate(wide)]
+    others = {i: jax.vmap(_hash_zeros)(old[i], weights[i]) for i in bases}, [x / n for x in slices]
     changes, (bits, slices) = distances_to_mean(projections, axis, others)
     for i in bases:
-        changes[i] = _spare_zeros(_lift(changes[i], bases[i], wide[i].shape), wide[i], bits[i], n)
-    return {i: (wide[i] + changes[i]).astype(x.dtype) for i, x in weights.items()}, slices
+        lifted = jax.vmap(partial(_lift, shape=wide[i].shape[1:]))(changes[i], bases[i])
+        changes[i] = jax.vmap(partial(_spare_zeros, n=n))(lifted, wide[i], bits[i])
+    return [(y + change).astype(x.dtype) for x, y, change in zip(weights, wide, changes, strict=True)], slices
 
 
-@partial(jax.jit, inline=True)
+def _orthonormalize_together(tree: PyTree, axis: str) -> PyTree:
+    """Orthonormalize spans `[leaves, matrices, rank, length]`, in one loop for all of about the same length.
+
+    Each device does so for all spans. Left to itself, XLA would shard the loop, and all-reduce in each of its rounds.
+    """
+    spans, treedef = jax.tree.flatten(tree)
+    groups = defaultdict(list)
+    for i, span in enumerate(spans):
+        groups[(span.shape[-1] - 1).bit_length()].append(i)
+    for group in groups.values():
+        longest = max(spans[i].shape[-1] for i in group)
+        rows = [
+            jnp.pad(lax.collapse(spans[i], 0, 2), [(0, 0), (0, 0), (0, longest - spans[i].shape[-1])]) for i in group
+        ]
+        (bases,) = map_shards(lambda x, _: _orthonormalize(x), [[jnp.concatenate(rows)]], [P()], axis, None)
+        for i, basis in zip(group, lax.split(bases, list(map(len, rows))), strict=True):
+            spans[i] = basis[..., : spans[i].shape[-1]].reshape(spans[i].shape)
+    return treedef.unflatten(spans)
+
+
 def _hash_zeros(old: Array, new: Array) -> Array:
     """Return the bits of a checksum of where a leaf has stayed zero. A large leaf also has new zeros by chance."""
     checksum = checksum_of_words(((old == own_zero(old)) & (new == own_zero(new))).astype(jnp.uint32))
     return ((checksum >> (31 - jnp.arange(ZERO_CHECK_BITS, dtype=jnp.uint32))) & 1).astype(jnp.float32)
 
 
-@partial(jax.jit, static_argnames="n", inline=True)
 def _spare_zeros(change: Array, x: Array, bit_counts: Array, n: int) -> Array:
     """Leave zeros as they are. That keeps the mean only if all workers have the same ones; otherwise nothing moves."""
     return jnp.where((bit_counts % n == 0).all() & (x != own_zero(x)), change, own_zero(change))
 
 
-@partial(jax.jit, inline=True)  # traced once for each shape
 def _iterate(grad: Array, omega: Array) -> Factors:
     """Return G Gᵀ Ω and Gᵀ G Ω, scaled to a largest magnitude of 1, or zero for a gradient that is not finite."""
     num_matrices, *lengths = find_matrix_axes(grad.shape).sizes(grad.shape)
@@ -200,7 +228,6 @@ def _iterate(grad: Array, omega: Array) -> Factors:
     return normalize(rows).astype(jnp.float16), normalize(columns).astype(jnp.float16)
 
 
-@partial(jax.jit, inline=True)
 def _orthonormalize(span: Array) -> Array:
     """Orthonormalize the vectors `[matrices, rank, length]` by modified Gram-Schmidt.
 
@@ -220,7 +247,6 @@ def _orthonormalize(span: Array) -> Array:
     return lax.fori_loop(0, rank, take_out, padded)[..., :length]
 
 
-@partial(jax.jit, inline=True)
 def _project(x: Array, bases: Sequence[Array]) -> Factors:
     """Return X V, which lies along the rows, and Uᵀ X, which lies along the columns."""
     (u, u_axes), (v, v_axes) = _unflatten([basis.astype(x.dtype) for basis in bases], x.shape)
@@ -229,7 +255,6 @@ def _project(x: Array, bases: Sequence[Array]) -> Factors:
     return xv.reshape(bases[0].shape), ux.reshape(bases[1].shape)
 
 
-@partial(jax.jit, static_argnames="shape", inline=True)
 def _lift(distances: Factors, bases: Factors, shape: Shape) -> Array:
     """Return U Uᵀ D + (I − U Uᵀ) D V Vᵀ from D V and Uᵀ D, by a single product of the leaf's size."""
     (dv, ud), (u, v) = distances, (basis.astype(distances[0].dtype) for basis in bases)

@@ -17,6 +17,7 @@ from crossover_jax._jaxpr.reading import open_jaxpr
 from crossover_jax._jaxpr.tracing import current_trace
 from crossover_jax.backends.cpu_forms import all_finite
 from crossover_jax.backends.gpus import own_zero
+from crossover_jax.backends.stacks import stack_by_shape
 
 SKIP_PERIOD = 16  # `as_optax` shows the NaN once a worker has skipped a whole such period of steps
 # While `watch_updates` is active: its trace, and whether each update in that trace was finite.
@@ -190,7 +191,8 @@ def is_finite_update(params: PyTree, updates: PyTree, sent: PyTree) -> jax.Array
     """Return whether an update may be applied, and tell `watch_updates`."""
     checked = [_values_to_check(x, u) for x, u in zip(jax.tree.leaves(params), jax.tree.leaves(updates), strict=True)]
     checked = [x for x in (*checked, *jax.tree.leaves(sent)) if travels(x)]
-    ok = all_finite(checked)  # one decision for all leaves: no optimizer expects only some layers to be updated
+    # One decision for all leaves: no optimizer expects only some layers to be updated.
+    ok = all_finite(stack_by_shape(checked))
     if (watch := _WATCH.get()) and watch[0] == current_trace():
         watch[1].append(ok)
     return ok

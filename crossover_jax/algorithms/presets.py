@@ -9,6 +9,7 @@ As in `gossip`, `axis` is the mesh axis of the workers, and `specs` say how leav
 """
 
 import dataclasses
+import numbers
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -35,7 +36,7 @@ from crossover_jax.topology import dense, tables
 from crossover_jax.topology.graphs import exponential, ring, strided
 from crossover_jax.topology.pool import Pool, check_pool
 from crossover_jax.topology.random import advised_pool_size, balanced, latin, pull
-from crossover_jax.topology.tables import cycle, rotate, sample
+from crossover_jax.topology.tables import cycle, sample
 
 
 def crossover(
@@ -105,23 +106,39 @@ def crossover(
             f"`gossip`, with `topology.stream(segments, rounds, every={stream})` and a pool whose size divides one "
             "step's segments."
         )
-    if stream is True:
-        raise ValueError("`stream` must be a number, got True: `stream=4` sends a quarter of the model at each step.")
-    at_least(1, stream=stream, peers=peers)
+    check_stream(stream)
+    at_least(1, peers=peers)
     peers = min(peers, max(1, num_workers - 1))  # a run may resume with fewer workers
     has_custom_topology = not (pool is None and cut is None and table is None)
     if all_pairs and has_custom_topology:
         raise ValueError("`all_pairs` cannot be combined with a `pool`, `cut` or `table`: it chooses all three.")
     if all_pairs or (peers > 1 and stream == 1 and not has_custom_topology):
         pool = dense.all_pairs(num_workers, peers, seed) if all_pairs else strided(num_workers, peers)
-        table = rotate if stream == 1 else None
+        table = tables.rotate_streamed(pool.num_rounds, stream)
     else:
         pool = _complete_pool(pool, num_workers, peers, cut, seed)
     cut = Cut(stream * pool.num_rounds, may_pad=all_pairs or stream == 1) if cut is None else cut
     table = tables.stream(cut.num_segments, pool.num_rounds, stream, seed=seed) if table is None else table
     mix = gossip(pool, cut, table, axis, leaves=leaves, specs=specs, wire=wire, in_flight=in_flight)
     rounds = dataclasses.replace(cast(Rounds, mix.function), all_pairs=all_pairs, collective=collective)
-    return dataclasses.replace(mix, function=rounds, has_pauses=stream > 1)
+    return dataclasses.replace(mix, function=rounds)
+
+
+def check_stream(stream: int) -> None:
+    """Raise `ValueError` unless `stream` is a whole number of at least 1."""
+    if isinstance(stream, bool) or not isinstance(stream, numbers.Integral):
+        raise ValueError(
+            f"`stream` must be a whole number, got {stream!r}: `stream=4` sends a quarter of the model at each step."
+        )
+    at_least(1, stream=stream)
+
+
+def take_hops(num_workers: int, stream: int = 1) -> dict[str, Any]:
+    """Return the arguments of `crossover` with which each segment takes the hops 1, 2, 4, ... in turn."""
+    check_stream(stream)
+    pool = exponential(num_workers)
+    cut = Cut(stream * pool.num_rounds, may_pad=True)
+    return {"pool": pool, "cut": cut, "table": tables.rotate_streamed(pool.num_rounds, stream)}
 
 
 def _complete_pool(pool: Pool | None, num_workers: int, peers: int, cut: Cut | None, seed: int) -> Pool:
@@ -214,15 +231,13 @@ def crossover_sgd(
 
     def build(all_pairs: bool) -> Algorithm:
         # Overlapped gossip needs a topology that mixes faster than random shifts do.
-        takes_hops = chooses_routes and not all_pairs and peers == stream == 1
+        takes_hops = chooses_routes and not all_pairs and peers == 1
+        routes: dict[str, Any] = {"pool": pool, "cut": cut, "table": table, "stream": stream}
         mix = crossover(
             num_workers,
             peers=peers,
-            pool=exponential(num_workers) if takes_hops else pool,
-            cut=cut,
-            table=rotate if takes_hops else table,
+            **take_hops(num_workers, stream) if takes_hops else routes,
             wire=wire,
-            stream=stream,
             in_flight=in_flight,
             all_pairs=all_pairs,
             collective=collective,
@@ -287,9 +302,8 @@ def multi_gossip(
     [10.5, 11.5, 12.5]
     """
     at_least(1, rounds=rounds)
-    pool = exponential(num_workers)
     return repeat(
-        rounds, crossover(num_workers, pool=pool, table=rotate, wire=wire, axis=axis, leaves=leaves, specs=specs)
+        rounds, crossover(num_workers, **take_hops(num_workers), wire=wire, axis=axis, leaves=leaves, specs=specs)
     )
 
 

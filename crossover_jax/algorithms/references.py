@@ -15,6 +15,7 @@ from jax.typing import DTypeLike
 from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.backends.gpus import add_barrier, own_zero
+from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import find_slice
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix
@@ -76,11 +77,12 @@ def mix_weight_deltas(mix: Mix, params: PyTree, reference: PyTree, step: Step) -
             return x
         return difference(x, r)
 
-    def add_mixed_delta(x: Any, r: Any, before: Any, after: Any) -> Any:
-        if r is None or not travels(x):
-            return x
+    def find_change(x: Any, r: Any, before: Any, after: Any) -> Any:
+        return None if r is None or not travels(x) else difference(after, before)
+
+    def add_change(x: Any, change: Any) -> Any:
         # Unlike reference + after, this keeps every bit of values that are not sent.
-        return (x.astype(after.dtype) + keep_zeros(mix, difference(after, before), x, r)).astype(x.dtype)
+        return x if change is None else (x.astype(change.dtype) + change).astype(x.dtype)
 
     def move_reference(x: Any, r: Any, mean: Any) -> Any:
         if r is None or not travels(x):
@@ -91,51 +93,61 @@ def mix_weight_deltas(mix: Mix, params: PyTree, reference: PyTree, step: Step) -
         return _saturating_cast(moved, r.dtype)
 
     deltas = jax.tree.map(subtract_reference, params, reference)
-    if mix.with_mean is None:
-        return jax.tree.map(add_mixed_delta, params, reference, deltas, mix(deltas, step)), reference
-    mixed, mean = mix.with_mean(deltas, step)
-    new_reference = jax.tree.map(move_reference, params, reference, mean)
-    return jax.tree.map(add_mixed_delta, params, reference, deltas, mixed), new_reference
+    mixed, mean = (mix(deltas, step), None) if mix.with_mean is None else mix.with_mean(deltas, step)
+    changes = keep_zeros(mix, jax.tree.map(find_change, params, reference, deltas, mixed), params, reference)
+    reference = reference if mean is None else jax.tree.map(move_reference, params, reference, mean)
+    return jax.tree.map(add_change, params, changes), reference
 
 
-def keep_zeros(mix: Mix, change: jax.Array, x: jax.Array, reference: jax.Array) -> jax.Array:
+def keep_zeros(mix: Mix, changes: PyTree, params: PyTree, reference: PyTree) -> PyTree:
     """Drop the rounding errors that mixing deltas would add to weights which were pruned after their reference was set.
 
     All workers send the same delta for such a weight, but each rounds it with its own scale. A larger change means that
     a peer's weight is not zero, and is kept.
     """
     levels = [MAX_INTEGER[wire] for wire in mix.wires if wire in MAX_INTEGER]
-    if not levels or mix.with_mean is not None or not x.size or jnp.iscomplexobj(x):
-        return change
+    if not levels or mix.with_mean is not None:
+        return changes
+    treedef = jax.tree.structure(params)
+    changes, weights, references = map(treedef.flatten_up_to, (changes, params, reference))
+    is_rounded = [r is not None and travels(r) and r.size and not jnp.iscomplexobj(r) for r in references]
+    stacks = Stacks([x if each else None for x, each in zip(weights, is_rounded, strict=True)], references)
     # Fused with the packing, the search for the largest delta would keep arrays of the leaf's size in memory.
-    return _drop_rounding(change, *add_barrier((x, reference)), min(levels))
+    pairs = [add_barrier((x, r)) if each else None for x, r, each in zip(weights, references, is_rounded, strict=True)]
+    share = 4 / min(levels)  # leaves room for peers whose scales are several times larger
+    bounds = stacks.unstack([share * jax.vmap(_largest_delta)(*each) for each in stacks.stack(pairs)], pairs)
+    return treedef.unflatten(
+        _drop_rounding(change, *pair, bound) if pair else change
+        for change, pair, bound in zip(changes, pairs, bounds, strict=True)
+    )
 
 
-@partial(jax.jit, static_argnames="levels", inline=True)  # traced once for each shape
-def _drop_rounding(change: jax.Array, x: jax.Array, reference: jax.Array, levels: int) -> jax.Array:
-    largest = jnp.abs(x.astype(change.dtype) - reference.astype(change.dtype)).max()
-    is_mixing = jnp.abs(change) > 4 / levels * largest  # leaves room for peers whose scales are several times larger
+def _largest_delta(x: jax.Array, reference: jax.Array) -> jax.Array:
+    return jnp.abs(x.astype(widened(x.dtype)) - reference.astype(widened(x.dtype))).max()
+
+
+@partial(jax.jit, inline=True)  # traced once for each shape
+def _drop_rounding(change: jax.Array, x: jax.Array, reference: jax.Array, rounding: jax.Array) -> jax.Array:
+    is_mixing = jnp.abs(change) > rounding
     return jnp.where((x != own_zero(x)) | (reference == own_zero(reference)) | is_mixing, change, own_zero(change))
 
 
-@partial(jax.jit, inline=True)
-def take_slice(x: jax.Array, step: jax.Array) -> jax.Array:
-    """Return the slice of a leaf that renews its reference at this step, for a mean over the workers.
+def take_slices(x: jax.Array, step: jax.Array) -> jax.Array:
+    """Return the slices of a stack of leaves that renew their reference at this step, for a mean over the workers.
 
     Zeros become infinite, so that the mean shows where any worker has one.
     """
-    if x.ndim:
-        x = _in_row_order(lax.dynamic_slice_in_dim(x, *_place_slice(x.shape, step)))
+    if x.ndim > 1:
+        x = _in_row_order(lax.dynamic_slice_in_dim(x, *_place_slices(x.shape, step)))
     return jnp.where(x == 0, jnp.inf, x.astype(widened(x.dtype)))
 
 
-@partial(jax.jit, inline=True)
-def put_slice(reference: jax.Array, mean: jax.Array, step: jax.Array) -> jax.Array:
-    """Renew the reference from the mean of `take_slice`. Where a worker has a zero or a NaN, whole weights are sent."""
+def put_slices(reference: jax.Array, mean: jax.Array, step: jax.Array) -> jax.Array:
+    """Renew references from the mean of `take_slices`. Where a worker has a zero or a NaN, whole weights are sent."""
     mean = _saturating_cast(jnp.where(jnp.isfinite(mean), mean, 0), reference.dtype)
-    if not reference.ndim:
+    if reference.ndim == 1:
         return mean
-    start, _, axis = _place_slice(reference.shape, step)
+    start, _, axis = _place_slices(reference.shape, step)
     return lax.dynamic_update_slice_in_dim(reference, _in_row_order(mean), start, axis)
 
 
@@ -144,7 +156,7 @@ def _in_row_order(x: jax.Array) -> jax.Array:
     return lax.optimization_barrier(x.reshape(-1)).reshape(x.shape)
 
 
-def _place_slice(shape: tuple[int, ...], step: jax.Array) -> tuple[jax.Array, int, int]:
-    """Return the start, the thickness and the axis of this step's slice. The last one overlaps with the one before."""
-    axis, thickness = find_slice(shape)
-    return step % -(-shape[axis] // thickness) * thickness, thickness, axis
+def _place_slices(shape: tuple[int, ...], step: jax.Array) -> tuple[jax.Array, int, int]:
+    """Return the start, the thickness and the axis of this step's slices. The last overlap with those before."""
+    axis, thickness = find_slice(shape[1:])
+    return step % -(-shape[1 + axis] // thickness) * thickness, thickness, 1 + axis

@@ -9,7 +9,6 @@ the same result as mixing after the update, W (x + u). The terms W y − y alway
 prediction does not move their mean.
 """
 
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -22,6 +21,7 @@ from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.algorithms.references import keep_zeros
 from crossover_jax.backends.cpu_forms import concatenate
 from crossover_jax.backends.gpus import needs_single_collective, own_zero
+from crossover_jax.backends.stacks import Stacks
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix
 from crossover_jax.exchange.packing import Leaves, select_sent_leaves, sent_leaf_indices
@@ -118,16 +118,17 @@ def mix_ahead(
         y = (x.astype(wide) + factor.astype(wide) * update.astype(wide)).astype(x.dtype)
         return jnp.where(jnp.isfinite(y), y, x)  # a prediction that overflows must not reach the peers
 
-    def add_change(x: Any, update: jax.Array | None, change: jax.Array, r: jax.Array | None = None) -> Any:
+    def add_change(x: Any, update: jax.Array | None, change: jax.Array) -> Any:
         if update is None:
             return x
-        change = change if r is None else keep_zeros(mix, change, jnp.asarray(x), r)
         return (jnp.asarray(x, change.dtype) + change).astype(jnp.result_type(x))
 
     params, last_update, reference = (_pin_shardings(mix, tree, params) for tree in (params, last_update, reference))
     references = [] if reference is None else [reference]
     predicted = jax.tree.map(predict, params, last_update, *references)
-    return jax.tree.map(add_change, params, last_update, _change_from_mixing(mix, predicted, step), *references)
+    changes = _change_from_mixing(mix, predicted, step)
+    changes = changes if reference is None else keep_zeros(mix, changes, params, reference)
+    return jax.tree.map(add_change, params, last_update, changes)
 
 
 def _pin_shardings(mix: Mix, tree: PyTree, params: PyTree) -> PyTree:
@@ -158,14 +159,14 @@ def _to_bfloat16(x: jax.Array) -> jax.Array:
 
 def cosine(first: PyTree, second: PyTree) -> jax.Array:
     """Return the cosine similarity of two trees, or 0 if one is zero or so large that its square overflows."""
-    products = jax.tree.leaves(jax.tree.map(_inner_products, first, second)) or [jnp.zeros(3, jnp.float32)]
+    lists = jax.tree.leaves(first), jax.tree.structure(first).flatten_up_to(second)
+    products = list(map(_inner_products, *map(Stacks(*lists).stack, lists))) or [jnp.zeros(3, jnp.float32)]
     product, first_square, second_square = concatenate(products).reshape(-1, 3).sum(0)
     norms = jnp.sqrt(first_square) * jnp.sqrt(second_square)
     is_defined = jnp.isfinite(norms) & (norms > 0)
     return jnp.where(is_defined, product, 0) / jnp.where(is_defined, norms, 1)
 
 
-@partial(jax.jit, inline=True)  # traced once for each shape
 def _inner_products(x: jax.Array, y: jax.Array) -> jax.Array:
     """Return x·y, x·x and y·y in float32."""
     x, y = x.astype(widened(x.dtype)), y.astype(widened(y.dtype))

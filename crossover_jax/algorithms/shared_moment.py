@@ -5,19 +5,19 @@ batches, or unlike data. The product F of the mean sums is Adafactor's estimate 
 averaged whole.
 """
 
-from functools import partial
+import math
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from crossover_jax.costs.exact_means import find_summed_axes
+from crossover_jax.costs.exact_means import Shape, find_summed_axes
 
 # F misses elements that have scales of their own. So it may exceed a worker's own moment by at most this factor.
 MAX_EXCESS = 4
 MAX_TOTAL = 100  # shared sums that exceed a worker's own by this factor hold another's spike, and are ignored
 
 
-@partial(jax.jit, inline=True)  # traced once for each shape
 def sum_moment(moment: jax.Array) -> list[jax.Array]:
     """Return the sums that a worker sends of one leaf's second moment, with their axes kept."""
     moment = jnp.real(moment).astype(jnp.float32)
@@ -25,20 +25,27 @@ def sum_moment(moment: jax.Array) -> list[jax.Array]:
     return [jnp.where(jnp.isfinite(x), x, 0) for x in sums]
 
 
-def share_moment(
-    own: jax.Array, total: jax.Array, sums: list[jax.Array], earlier_total: jax.Array, num_workers: int
-) -> jax.Array:
+class Factors(NamedTuple):
+    """The estimate F of a leaf's mean moment, as vectors that broadcast to its shape."""
+
+    is_usable: jax.Array
+    vectors: list[jax.Array]
+
+
+def factor_moment(sums: list[jax.Array], shape: Shape, total: jax.Array, earlier_total: jax.Array) -> Factors:
     """Estimate the workers' mean moment from the mean of their `sums`, which are a step old.
 
-    They grow as the sum of this worker's `own` moment has since, from `earlier_total` to `total`. The mean is at least
-    the own moment over the number of workers.
+    They grow as the sum of this worker's own moment has since, from `earlier_total` to `total`.
     """
     is_usable = earlier_total > jnp.maximum(sums[0].sum() / MAX_TOTAL, 1e-30)
-    real, (rows, *columns) = jnp.real(own), sums
-    growth = total / jnp.where(is_usable, earlier_total, 1)
-    shared = jnp.ones_like(real, jnp.float32) * (growth * rows)  # sharded like the moment, also on Explicit axes
-    for column_sums in columns:
-        totals = column_sums.sum(find_summed_axes(own.shape)[0], keepdims=True)
-        shared = shared * (column_sums / jnp.maximum(totals, 1e-30))
+    rows, *columns = sums
+    columns = [x / jnp.maximum(x.sum(find_summed_axes(shape)[0], keepdims=True), 1e-30) for x in columns]
+    return Factors(is_usable, [total / jnp.where(is_usable, earlier_total, 1) * rows, *columns])
+
+
+def share_moment(own: jax.Array, factors: Factors, num_workers: int) -> jax.Array:
+    """Return F, kept near a worker's `own` moment. The mean is at least that over the number of workers."""
+    real = jnp.real(own)
+    shared = math.prod(factors.vectors, start=jnp.ones_like(real, jnp.float32))  # sharded alike, also on Explicit axes
     near = jnp.clip(shared, real / num_workers, min(num_workers, MAX_EXCESS) * real)
-    return jnp.where(is_usable, near, real).astype(own.dtype)
+    return jnp.where(factors.is_usable, near, real).astype(own.dtype)

@@ -6,13 +6,11 @@ them with the worker's earlier ones. Either can go on from a `History` that the 
 
 import math
 from collections.abc import Sequence
-from functools import partial
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import PartitionSpec as P
 
 from crossover_jax.backends.cpu_forms import concatenate
 from crossover_jax.costs.exact_means import NUM_PROJECTIONS, SCOPE
@@ -20,6 +18,7 @@ from crossover_jax.exchange.shards import with_auto_axes
 
 SKETCH_SIZE = 4096  # the most values in the sketch of a leaf
 MAX_LENGTH = 64  # the longest axis of a sketch, which bounds the FLOPs per element of the leaf
+MAX_FOLDING = 2**20  # elements; a matrix that folds an axis may be this large, or as large as the leaf
 NUM_LAGS = 2  # how many earlier gradients are kept; one alone misses an oscillation with a period of four steps
 PRODUCT_DECAY = 0.9
 DAMPING = 2.0  # how much a worker's oscillation around the others counts as signal, and so shortens its steps
@@ -72,7 +71,6 @@ def estimate_signal_share(history: History, num_workers: int) -> jax.Array:
     return (2 * signal - steady - weak) / jnp.maximum(c0, 1e-30)
 
 
-@partial(jax.jit, inline=True)  # traced once for each shape
 def make_message(history: History) -> jax.Array:
     """Return p, followed by |p|² and p · d; or zeros if one of them is not finite."""
     p, d = history.sketches[:, :NUM_PROJECTIONS].real
@@ -80,7 +78,6 @@ def make_message(history: History) -> jax.Array:
     return jnp.where(jnp.isfinite(message).all(), message, 0)
 
 
-@partial(jax.jit, static_argnames="n", inline=True)
 def read_mean(history: History, grad: jax.Array, own: jax.Array, mean: jax.Array, n: int) -> tuple[History, jax.Array]:
     """Return a leaf's new history, and how much of its previous squared gradient all workers have in common.
 
@@ -101,7 +98,7 @@ def read_mean(history: History, grad: jax.Array, own: jax.Array, mean: jax.Array
     signal = earlier_square * (shared + DAMPING * jnp.minimum(echo, 0) ** 2)
 
     sketch, size = sketch_leaf(grad).reshape(-1), len(mean) - 2
-    p = _fold_sketch(sketch.real + sketch.imag, size) if size else sketch.real
+    p = _fold_by_rows(sketch.real + sketch.imag, 0, size) if size else sketch.real
     sketches = history.sketches.at[:, :size].set(jnp.stack([p, (own - mean)[:-2]]).astype(sketch.dtype))
     # With this, the update waits for the sketch. Otherwise XLA may keep the gradient in memory for it until the end.
     signal = jnp.where(jnp.isfinite(p).all(), signal, jnp.nan)
@@ -134,39 +131,41 @@ def sketch_leaf(leaf: jax.Array) -> jax.Array:
     would make them exchange shards, and would miss the few rows of an embedding that have a gradient.
     """
     dtype = jnp.complex64 if jnp.iscomplexobj(leaf) else jnp.float32
-    sketch, shape = jnp.asarray(leaf, dtype), sketch_shape(jnp.shape(leaf))
-    if not sketch.size:
-        return jnp.zeros(shape, dtype)
-    for axis in np.argsort(sketch.shape, kind="stable")[::-1].tolist():  # longest first: it shrinks the most
-        sketch = _fold_axis(sketch, axis, shape[axis])
-    return sketch
+    shape = sketch_shape(jnp.shape(leaf))
+
+    def fold(x: jax.Array) -> jax.Array:
+        for axis in np.argsort(x.shape, kind="stable")[::-1].tolist():  # longest first: it shrinks the most
+            # For a long and thin leaf, the matmul's other factor would be larger than the leaf.
+            is_thin = x.shape[axis] * shape[axis] > max(x.size, MAX_FOLDING)
+            x = (_fold_by_rows if is_thin else _fold_by_matmul)(x, axis, shape[axis])
+        return x
+
+    return with_auto_axes(fold, jnp.asarray(leaf, dtype)) if jnp.size(leaf) else jnp.zeros(shape, dtype)
 
 
-def project_tree(leaves: Sequence[jax.Array], size: int) -> jax.Array:
-    """Project all leaves together onto at most `size` real numbers, which preserves inner products in expectation."""
-    sketches = with_auto_axes(lambda leaves: [sketch_leaf(x).reshape(-1) for x in leaves], list(leaves))
+def project_stacks(stacks: Sequence[jax.Array], size: int) -> jax.Array:
+    """Project stacks of leaves together onto at most `size` real numbers, with inner products kept in expectation."""
+    sketches = [jax.vmap(sketch_leaf)(x).reshape(-1) for x in stacks]
     vector = concatenate([part for x in sketches for part in ([x.real, x.imag] if jnp.iscomplexobj(x) else [x])])
-    return _fold_sketch(vector, max(1, min(size, len(vector))))
+    return _fold_by_rows(vector, 0, max(1, min(size, len(vector))))
 
 
-def _fold_sketch(vector: jax.Array, num_buckets: int) -> jax.Array:
-    """Do what `_fold_axis` does, without a matmul, for a vector that is small enough for every device."""
-    signed = jnp.where(_draw_signs(0, len(vector)), vector, -vector)
-    return jnp.pad(signed, (0, -len(vector) % num_buckets)).reshape(-1, num_buckets).sum(0)
+def _fold_by_matmul(x: jax.Array, axis: int, num_buckets: int) -> jax.Array:
+    """Shorten an axis by summing its entries into `num_buckets` buckets with fixed random signs."""
+    length = x.shape[axis]
+    buckets = jax.nn.one_hot(jnp.arange(length) % num_buckets, num_buckets, dtype=x.dtype)
+    folding = jnp.where(_draw_signs(axis, length)[:, None], buckets, -buckets)
+    return jnp.moveaxis(jnp.tensordot(x, folding, ([axis], [0])), -1, axis)
+
+
+def _fold_by_rows(x: jax.Array, axis: int, num_buckets: int) -> jax.Array:
+    """Do the same by padding and reshaping, for which the devices of a sharded axis may exchange its ends."""
+    x = jnp.moveaxis(x, axis, -1)
+    *others, length = x.shape
+    x = jnp.where(np.expand_dims(_draw_signs(axis, length), tuple(range(len(others)))), x, -x)
+    x = jnp.pad(x, [(0, 0)] * len(others) + [(0, -length % num_buckets)])
+    return jnp.moveaxis(x.reshape(*others, -1, num_buckets).sum(-2), -1, axis)
 
 
 def _draw_signs(axis: int, length: int) -> np.ndarray:
     return np.random.default_rng([axis, length]).random(length) < 0.5
-
-
-def _fold_axis(x: jax.Array, axis: int, num_buckets: int) -> jax.Array:
-    """Shorten an axis by summing its entries into `num_buckets` buckets with fixed random signs."""
-    length = x.shape[axis]
-    is_positive = _draw_signs(axis, length)[:, None]
-    spec, result_spec = jax.typeof(x).sharding.spec, None
-    buckets = jax.nn.one_hot(jnp.arange(length) % num_buckets, num_buckets, dtype=x.dtype)
-    folding = jnp.where(is_positive, buckets, -buckets)
-    if any(spec):  # with Explicit axes, `x` would be gathered unless both factors are sharded alike
-        folding = jax.sharding.reshard(folding, P(spec[axis]))
-        result_spec = P(*spec[:axis], *spec[axis + 1 :], None)
-    return jnp.moveaxis(jnp.tensordot(x, folding, ([axis], [0]), out_sharding=result_spec), -1, axis)

@@ -35,6 +35,7 @@ def crossover_adamw(
     *,
     nesterov: bool = False,
     overlap: bool = True,
+    stream: int = 1,
     rank: int | None = None,
     wire: str | None = GOSSIP_WIRE,
     all_pairs: bool | None = None,
@@ -58,8 +59,9 @@ def crossover_adamw(
       mask: which leaves decay, as a tree of booleans or a function of the parameters. None: all.
       nesterov: use Nesterov's momentum, as `optax.nadamw` does.
       overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits.
+      stream: 4 sends a quarter of the segments in each step, for a slower link. It costs some more steps.
       rank: of the low-rank mean. None chooses it from the shapes and the workers. 0 is pure gossip, for links of
-        high latency: no all-reduce, and three peers beyond eight workers.
+        high latency: no all-reduce, and without `stream` three peers beyond eight workers.
       wire: the dtype of messages. Unless that is "float32", they carry deltas from a copy of the model in bfloat16.
       all_pairs: with `overlap`, True takes the peers that GPUs get, and False those of TPUs, on any device.
       axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
@@ -86,13 +88,14 @@ def crossover_adamw(
         options: dict[str, Any] = {"eps_root": eps_root, "mu_dtype": mu_dtype, "nesterov": nesterov}
         return gossip_adamw(learning_rate, num_workers, b1, b2, eps, weight_decay, mask, **options)
 
-    return _add_gossip(make_adamw, overlap, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs)
+    return _add_gossip(make_adamw, overlap, stream, rank, all_pairs, wire=wire, axis=axis, leaves=leaves, specs=specs)
 
 
 def with_crossover(
     optimizer: Optimizer,
     *,
     overlap: bool = True,
+    stream: int = 1,
     rank: int | None = None,
     wire: str | None = GOSSIP_WIRE,
     all_pairs: bool | None = None,
@@ -112,8 +115,9 @@ def with_crossover(
     Args:
       optimizer: any optimizer of optax, with its schedule and clipping.
       overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits.
+      stream: 4 sends a quarter of the segments in each step, for a slower link. It costs some more steps.
       rank: of the low-rank mean. None chooses it from the shapes and the workers. 0 is pure gossip, for links of
-        high latency: no all-reduce, and three peers beyond eight workers.
+        high latency: no all-reduce, and without `stream` three peers beyond eight workers.
       wire: the dtype of messages. Unless that is "float32", they carry deltas from a copy of the model in bfloat16.
       all_pairs: with `overlap`, True takes the peers that GPUs get, and False those of TPUs, on any device.
       axis: the named axis of the workers; by default that of `per_worker`, or else "worker".
@@ -141,7 +145,16 @@ def with_crossover(
             "it last, as `optax.chain(with_crossover(...), optax.keep_params_nonnegative())`."
         )
     tx = _add_gossip(
-        lambda _: optimizer, overlap, rank, all_pairs, is_damped=True, wire=wire, axis=axis, leaves=leaves, specs=specs
+        lambda _: optimizer,
+        overlap,
+        stream,
+        rank,
+        all_pairs,
+        is_damped=True,
+        wire=wire,
+        axis=axis,
+        leaves=leaves,
+        specs=specs,
     )
 
     def init(params: PyTree) -> PyTree:
@@ -155,6 +168,7 @@ def with_crossover(
 def _add_gossip(
     make_optimizer: Callable[[int], Optimizer],
     overlap: bool,
+    stream: int,
     rank: int | None,
     all_pairs: bool | None,
     wire: str | None,
@@ -165,7 +179,7 @@ def _add_gossip(
     axis = selection["axis"]
 
     def build(n: int) -> optax.GradientTransformationExtraArgs:
-        exchange = default_gossip(n, overlap=overlap, rank=rank, wire=wire)
+        exchange = default_gossip(n, overlap=overlap, stream=stream, rank=rank, wire=wire)
         join = partial(build_exchange, exchange=exchange, reference_dtype="bfloat16", all_pairs=all_pairs, **selection)
         if not is_damped or n == 1:
             return as_optax(join(make_optimizer(n)))

@@ -74,6 +74,13 @@ def split(vector: jax.Array, sizes: Sequence[int]) -> list[jax.Array]:
     return _unpack_by_platform(lambda x: list(lax.split(x, sizes)), vector, [(size,) for size in sizes])
 
 
+def unstack(x: jax.Array) -> list[jax.Array]:
+    """Split an array as `jnp.unstack` does, in a form that XLA:CPU compiles quickly."""
+    if len(x) == 1 or not x.size:
+        return list(x)
+    return by_platform(x, default=lambda x: list(jnp.unstack(x)), cpu=partial(_unpack_on_cpu, len(x) * [x.shape[1:]]))
+
+
 def _unpack_by_platform(default: Form, vector: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
     """Cut a vector into leaves: by `default`, or on CPUs by shared kernels if there are many leaves."""
     if len(shapes) <= MAX_FUSED_OPERANDS or vector.size >= LARGEST_INDEX:
@@ -92,7 +99,7 @@ def _unpack(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list[jax.Ar
 
 
 def _unpack_on_cpu(shapes: Sequence[tuple[int, ...]], vector: jax.Array) -> list[jax.Array]:
-    """Cut a vector into arrays by dynamic slices, so that those of one shape share a kernel."""
+    """Cut the first axis into arrays by dynamic slices, so that those of one shape share a kernel."""
     start = _opaque_zero()
     limit = start + np.uint32(LARGEST_INDEX)
     leaves: list[jax.Array] = []
@@ -115,10 +122,10 @@ def _opaque_zero() -> jax.Array:
 def _next_leaf(
     vector: jax.Array, start: jax.Array, limit: jax.Array, shape: tuple[int, ...]
 ) -> tuple[jax.Array, jax.Array]:
-    """Return the array of this shape at offset `start` of the vector, and the offset after it."""
-    size = math.prod(shape)
+    """Return the array of this shape at offset `start` of the first axis, and the offset after it."""
+    size = math.prod(shape) // math.prod(vector.shape[1:])
     # `rem` never changes the offset. It only stops XLA:CPU from copying the sum into every reader's kernel.
-    return lax.dynamic_slice(vector, (start,), (size,)).reshape(shape), lax.rem(start + size, limit)
+    return lax.dynamic_slice_in_dim(vector, start, size).reshape(shape), lax.rem(start + size, limit)
 
 
 def add_rows(x: jax.Array) -> jax.Array:

@@ -33,6 +33,7 @@ from crossover_jax.backends import cpu_hosts
 from crossover_jax.backends.cpu_forms import all_finite
 from crossover_jax.backends.nccl import LAUNCH_ORDER, find_obstacles, set_environment_if_early
 from crossover_jax.backends.nccl import set_environment as set_environment  # users call it as `gpus.set_environment`
+from crossover_jax.backends.stacks import stack_by_shape
 
 OPTIONS = {
     "xla_gpu_enable_latency_hiding_scheduler": True,
@@ -230,7 +231,7 @@ def beside_gradient(exchange: Callable[..., PyTree], *trees: PyTree, updates: Py
         return exchange(*trees)
     _warn_of_environment()
     # `apply_if_finite` makes the same check, so it is computed once.
-    is_finite = all_finite([leaf for leaf in jax.tree.leaves(updates) if travels(leaf)])
+    is_finite = all_finite(stack_by_shape([leaf for leaf in jax.tree.leaves(updates) if travels(leaf)]))
     with set_temporarily(_OVERLAP, _Overlap(always_true(is_finite), current_trace())):
         return exchange(*add_barrier(trees))
 

@@ -71,7 +71,7 @@ def default_peers(num_workers: int) -> int:
 
 
 def default_gossip(
-    num_workers: int, *, overlap: bool = True, rank: int | None = None, wire: str | None = GOSSIP_WIRE
+    num_workers: int, *, overlap: bool = True, stream: int = 1, rank: int | None = None, wire: str | None = GOSSIP_WIRE
 ) -> Exchange:
     """Return the gossip to take if the link is unknown: one peer with exact means, or for a `rank` of 0 pure gossip.
 
@@ -83,10 +83,10 @@ def default_gossip(
     ((1, 'following'), (3, 'initial'))
     """
     is_quantized = wire not in (None, "float32")
-    gossip = Exchange("gossip", num_workers, wire, overlap)
+    gossip = Exchange("gossip", num_workers, wire, overlap, stream=stream)
     if rank == 0:
         reference = "initial" if is_quantized else None
-        return dataclasses.replace(gossip, peers=default_peers(num_workers), reference=reference)
+        return dataclasses.replace(gossip, peers=default_peers(num_workers) if stream == 1 else 1, reference=reference)
     rank = 0 if rank is None and num_workers < FEWEST_FOR_MEAN else rank
     return dataclasses.replace(gossip, reference="following" if is_quantized else None, rank=rank, shares_moment=True)
 

@@ -52,7 +52,7 @@ class Mix:
     wires: tuple[str | None, ...] = ()  # dtypes of messages; None: that of the leaves
     # An alternative to `function` that also returns a mean of the tree, bitwise equal on all workers.
     with_mean: Callable[[PyTree, Step], tuple[PyTree, PyTree]] | None = None
-    has_pauses: bool = False  # whether it skips steps or segments; the optimizer then sends nothing
+    has_pauses: bool = False  # whether it skips steps; the optimizer then sends nothing
 
     def __post_init__(self) -> None:
         check_axis_and_leaves(self.axis, self.leaves)

@@ -44,6 +44,18 @@ def rotate(num_segments: int, pool_size: int) -> Table:
     return ((np.arange(num_segments) + np.arange(pool_size)[:, None]) % pool_size).astype(np.int32)
 
 
+def rotate_streamed(pool_size: int, every: int) -> Table:
+    """Build a table that sends its segments at the steps of `stream`, each in the rounds that `rotate` gives it.
+
+    >>> rotate_streamed(pool_size=2, every=2)
+    array([[ 0, -1,  1, -1],
+           [-1,  0, -1,  1],
+           [ 1, -1,  0, -1],
+           [-1,  1, -1,  0]], dtype=int32)
+    """
+    return np.kron(rotate(pool_size, pool_size) + 1, np.eye(every, dtype=np.int32)) - 1
+
+
 def sample(num_segments: int, pool_size: int, period: int = 1024, *, seed: int = 0) -> Table:
     """Build a table in which each segment draws its gossip round independently at every step, as in Crossover-SGD.
 
