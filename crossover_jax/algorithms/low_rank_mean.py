@@ -142,7 +142,7 @@ def with_exact_means(
             partial(_agree, axis=name),
             (stacked if has_mean else [], map_stacks(take_slices, stacked) if follows else []),
             spans,
-            add_barrier(stack_matrices(old)),  # or XLA keeps the weights in two layouts: 2.3 GiB per GPU at 8B
+            stack_matrices(add_barrier(old)),  # or XLA keeps the weights in two layouts: 2.3 GiB per GPU at 8B
             keeps_sharding=True,
         )
         if follows:

@@ -18,7 +18,7 @@ from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax._jaxpr.axis_names import as_mapped
 from crossover_jax.backends import tpus
 from crossover_jax.backends.cpu_forms import add_rows, concatenate, split
-from crossover_jax.exchange.shards import on_parts
+from crossover_jax.exchange.shards import map_shards, on_parts
 from crossover_jax.exchange.wire import Wire, find_seams
 
 BUCKET_BYTES = 1 << 22  # leaves are sent together up to this size
@@ -69,7 +69,9 @@ def sum_together(tree: PyTree, axis: str) -> PyTree:
     if not leaves:
         return tree
     dtype = max((x.dtype for x in leaves), key=lambda dtype: dtype.itemsize)
-    vector = concatenate([vary(x, axis).astype(dtype).reshape(-1) for x in leaves])
+    # Through the concatenation, XLA would spread one array's sharding to the others, and to the leaves they come from.
+    whole = map_shards(lambda x, _: x, [[vary(x, axis) for x in leaves]], [P()] * len(leaves), axis, None)
+    vector = concatenate([x.astype(dtype).reshape(-1) for x in whole])
     (total,) = on_parts(lambda parts: [vary(lax.psum(parts[0], axis), axis)], [vector], [P()], axis, (), 1)
     sums = split(total, [x.size for x in leaves])
     return treedef.unflatten(y.reshape(x.shape).astype(x.dtype) for x, y in zip(leaves, sums, strict=True))
