@@ -168,11 +168,11 @@ def scale_by_gossip_adam(
         shared = [None] * len(grads)
         if count_workers(axes) == num_workers > 1:
             # Both are of the step before, so that CPUs and TPUs can average them beside the gradient.
-            own = [jax.vmap(make_message)(history) for _, history in before]
-            sum_moments = partial(with_auto_axes, partial(jax.tree.map, jax.vmap(sum_moment)), pin_layouts(earlier_nu))
+            own = stacks.map(make_message, [history for _, history in before])
+            sum_moments = partial(with_auto_axes, partial(stacks.map, sum_moment), pin_layouts(earlier_nu))
             shared = zip(own, *after_gradient(lambda: mean_together((own, sum_moments()), axes), grads), strict=True)
 
-        @jax.vmap
+        @partial(jax.jit, inline=True)  # traced once for each shape
         def measure(grad: jax.Array, nu: jax.Array, before: tuple[jax.Array, History], shared: Any) -> tuple[Any, Any]:
             """Return a leaf's new signal and history, and how its second moment is corrected."""
             v = optax.tree.bias_correction(optax.tree.update_moment_per_elem_norm(grad, nu, b2, 2), b2, count)
@@ -196,12 +196,12 @@ def scale_by_gossip_adam(
             r = jnp.where(jnp.isfinite(total), r, jnp.nan)
             return (signal, history), (1 / num_workers + (1 - 1 / num_workers) * r, factors)
 
-        @partial(jax.jit, inline=True)  # traced once for each shape
+        @partial(jax.jit, inline=True)
         def divide(m: Any, v: Any, share: jax.Array, factors: Factors | None) -> jax.Array:
             v = share_moment(v, factors, num_workers) if factors else v
             return m / (jnp.sqrt(v * share.astype(v.dtype) + eps_root) + eps)
 
-        results = stacks.unstack(list(map(measure, grads, earlier_nu, before, shared)), [(each, ()) for each in kept])
+        results = stacks.unstack(stacks.map(measure, grads, earlier_nu, before, shared), [(each, ()) for each in kept])
         leaves = zip(*map(treedef.flatten_up_to, (m_hat, v_hat)), results, strict=True)
         steps = [None if m is None else divide(m, v, *correction) for m, v, (_, correction) in leaves]
         signals, histories = (tuple(after[k] for after, _ in results) for k in range(2))

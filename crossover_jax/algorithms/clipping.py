@@ -10,7 +10,7 @@ from crossover_jax._base.axes import Axis
 from crossover_jax._base.leaves import PyTree
 from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.algorithms.sharing import SharedClipState, find_shared_axes, mean_together
-from crossover_jax.algorithms.sketches import inner_product, project_stacks
+from crossover_jax.algorithms.sketches import inner_product, project_tree
 from crossover_jax.backends.gpus import after_gradient
 from crossover_jax.backends.stacks import stack_by_shape
 from crossover_jax.costs.exact_means import NORM_PROJECTIONS
@@ -51,8 +51,7 @@ def clip_by_global_norm(
         axes, grads = find_shared_axes(axis if worker_axes is None else worker_axes), jax.tree.leaves(updates)
         if not (axes and grads):
             return optax.clip_by_global_norm(max_norm).update(updates, optax.EmptyState())[0], state
-        stacks = stack_by_shape(grads)
-        mean, is_finite = after_gradient(lambda: _average_projections(stacks, axes), stacks)
+        mean, is_finite = after_gradient(lambda: _average_projections(grads, axes), stack_by_shape(grads))
         share = jnp.where(mean[-2] > 0, mean[:-2] @ mean[:-2] / mean[-2], 1)
         factor = max_norm / jnp.maximum(jnp.sqrt(mean[-1] * share), max_norm)
         factor = jnp.where(is_finite, factor, jnp.nan)  # so that a gradient whose square overflows is skipped too
@@ -61,9 +60,9 @@ def clip_by_global_norm(
     return with_standard_promotion(optax.GradientTransformationExtraArgs(lambda params: SharedClipState(), update))
 
 
-def _average_projections(stacks: list[jax.Array], axes: tuple[str, ...]) -> tuple[jax.Array, jax.Array]:
+def _average_projections(grads: list[jax.Array], axes: tuple[str, ...]) -> tuple[jax.Array, jax.Array]:
     """Return the workers' mean of p, |p|² and |g|² as one vector, and whether this worker's own are finite."""
-    p = project_stacks(stacks, NORM_PROJECTIONS)
-    message = jnp.concatenate([p, jnp.stack([p @ p, sum(inner_product(g, g) for g in stacks)])])
+    p = project_tree(grads, NORM_PROJECTIONS)
+    message = jnp.concatenate([p, jnp.stack([p @ p, sum(inner_product(g, g) for g in stack_by_shape(grads))])])
     is_finite = jnp.isfinite(message).all()
     return mean_together(jnp.where(is_finite, message, 0), axes), is_finite

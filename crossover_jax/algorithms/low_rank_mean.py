@@ -10,7 +10,7 @@ all-reduce finds the bases, and a second one these projections. Factors are stor
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -27,7 +27,7 @@ from crossover_jax._base.checks import at_least
 from crossover_jax._base.checksum import checksum_of_words
 from crossover_jax._base.leaves import PyTree, broadcast_specs, widened
 from crossover_jax.algorithms.algorithm import Algorithm, identity_model
-from crossover_jax.algorithms.references import put_slices, take_slices
+from crossover_jax.algorithms.references import put_slice, take_slice
 from crossover_jax.backends.gpus import add_barrier, after_exchange, own_zero
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import (
@@ -41,9 +41,9 @@ from crossover_jax.costs.exact_means import (
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.means import distances_to_mean, sum_together
 from crossover_jax.exchange.packing import Leaves, sent_leaf_indices
-from crossover_jax.exchange.shards import map_shards, with_auto_axes
+from crossover_jax.exchange.shards import map_shards, map_stacked_shards, with_auto_axes
 
-ByIndex = dict[int, Array]
+Values = tuple[list[Array], list[Array], list[Array]]  # stacks of small leaves, of matrices, and of slices
 Factors = tuple[Array, Array]  # one along the rows of a leaf's matrices, and one along their columns
 RIDGE = 1e-3  # directions weaker than this, relative to the strongest, are mostly rounding errors, and fade out
 _einsum = partial(jnp.einsum, precision=lax.Precision.HIGHEST)  # workers differ only in the low bits of their weights
@@ -112,79 +112,76 @@ def with_exact_means(
         old, n = jax.tree.leaves(params), lax.axis_size(name)
         chosen = [i for i in sent_leaf_indices(params, leaves) if old[i].size and not jnp.iscomplexobj(old[i])]
         used_rank = default_rank([old[i].shape for i in chosen], n) if rank is None else rank
-        has_mean = bool(chosen and used_rank and n > 1)
-        if not (has_mean or (chosen and follows)):
+        averaged = chosen if used_rank and n > 1 else []
+        if not (averaged or (chosen and follows)):
             return algorithm.update(grads, state, params, step, **extra)
-        flat_grads = jax.tree.leaves(grads) * (2 if isinstance(params, optax.LookaheadParams) else 1)
         leaf_specs = broadcast_specs(specs, params)
-        stacks = Stacks([x if i in chosen else None for i, x in enumerate(old)], keys=leaf_specs)
-        firsts = [group[0] for group in stacks.groups]
-        matrices = [k for k, i in enumerate(firsts) if has_mean and not is_averaged_whole(old[i].shape, used_rank)]
 
-        def stack_matrices(leaves: list[Array]) -> ByIndex:
-            return {k: x for k, x in enumerate(stacks.stack(leaves)) if k in matrices}
+        def group(indices: Collection[int]) -> Stacks:
+            return Stacks([x if i in indices else None for i, x in enumerate(old)], keys=leaf_specs)
 
-        def map_stacks(function: Callable[..., Array], *lists: list[Array]) -> list[Array]:
-            """Apply a function to each device's shards, since XLA would gather a leaf to slice a sharded axis."""
-            own_specs = [None if leaf_specs[i] is None else P(None, *leaf_specs[i]) for i in firsts]
-            return map_shards(function, lists, own_specs, name, jnp.asarray(step))
-
-        spans = {}
-        if has_mean:
-            spans = with_auto_axes(partial(_find_spans, rank=used_rank), stack_matrices(flat_grads), step)
+        small = {i for i in averaged if is_averaged_whole(old[i].shape, used_rank)}
+        vectors, matrices, renewed = group(small), group({*averaged} - small), group({*chosen} if follows else ())
+        spans = matrices.stack(jax.tree.leaves(grads) * (2 if isinstance(params, optax.LookaheadParams) else 1))
+        if averaged:
+            spans = with_auto_axes(partial(_find_spans, matrices=matrices, rank=used_rank), spans, step)
             grads, spans = add_barrier((grads, spans))  # or the gradient would stay in memory during the exchange
         # Renewals make unequal references agree, so no step needs a further all-reduce to compare them.
         with set_temporarily(marks.ALWAYS_COMPARES, marks.ALWAYS_COMPARES.get() and not follows):
             params, state = algorithm.update(grads, state, params, step, **extra)
         weights, treedef = jax.tree.flatten(params)
-        stacked = stacks.stack(weights)
-        agreed, slices = with_auto_axes(
-            partial(_agree, axis=name),
-            (stacked if has_mean else [], map_stacks(take_slices, stacked) if follows else []),
+
+        def map_renewed(function: Callable[..., Array], *stacks: list[Array]) -> list[Array]:
+            """Apply a function to each device's shards, since XLA would gather a leaf to slice a sharded axis."""
+            return map_stacked_shards(function, renewed, stacks, leaf_specs, name, jnp.asarray(step))
+
+        agreed_vectors, agreed_matrices, slices = with_auto_axes(
+            partial(_agree, stacks=matrices, axis=name),
+            (vectors.stack(weights), matrices.stack(weights), map_renewed(take_slice, renewed.stack(weights))),
             spans,
-            stack_matrices(add_barrier(old)),  # or XLA keeps the weights in two layouts: 2.3 GiB per GPU at 8B
+            matrices.stack(add_barrier(old)),  # or XLA keeps the weights in two layouts: 2.3 GiB per GPU at 8B
             keeps_sharding=True,
         )
         if follows:
             reference = treedef.flatten_up_to(state.reference)
-            renewed = map_stacks(put_slices, stacks.stack(reference), slices)
-            reference = treedef.unflatten(stacks.unstack(renewed, reference))
+            reference = renewed.unstack(map_renewed(put_slice, renewed.stack(reference), slices), reference)
+            reference = treedef.unflatten(reference)
             state = state._replace(
                 reference=marks.mark_successors(reference, state.reference) if has_marks else reference
             )
-        return treedef.unflatten(stacks.unstack(agreed, weights)) if has_mean else params, state
+        return treedef.unflatten(matrices.unstack(agreed_matrices, vectors.unstack(agreed_vectors, weights))), state
 
     return algorithm._replace(update=update)
 
 
-def _find_spans(grads: ByIndex, step: Step, *, rank: int) -> dict[int, Factors]:
+def _find_spans(grads: list[Array], step: Step, *, matrices: Stacks, rank: int) -> list[Factors]:
     """Return this worker's G Gᵀ Ω and Gᵀ G Ω for each stack of leaves."""
-    longest = max((max(grad.shape[1:]) for grad in grads.values()), default=0)
+    longest = max((max(shape) for shape in matrices.shapes), default=0)
     omega = jax.random.normal(jax.random.fold_in(jax.random.key(0), step), (rank, longest), jnp.float32)
-    return {i: jax.vmap(_iterate, (0, None))(grad, omega) for i, grad in grads.items()}
+    return matrices.map(lambda grad: _iterate(grad, omega), grads)
 
 
 @jax.named_scope(SCOPE)
-def _agree(
-    values: tuple[list[Array], list[Array]], spans: dict[int, Factors], old: ByIndex, *, axis: str
-) -> tuple[list[Array], list[Array]]:
-    """Average stacks of weights along the mean of their spans, or whole if they have none, and average the slices."""
-    (weights, slices), n = values, lax.axis_size(axis)
+def _agree(values: Values, spans: list[Factors], old: list[Array], *, stacks: Stacks, axis: str) -> Values:
+    """Average small leaves whole, matrices along the mean of their spans, and the reference's slices."""
+    (vectors, matrices, slices), n = values, lax.axis_size(axis)
     if spans:
-        spans = after_exchange(spans, min(weights, key=jnp.size))
+        spans = after_exchange(spans, min(vectors + matrices, key=jnp.size))
     bases = _orthonormalize_together(sum_together(spans, axis), axis)
-    wide = [x.astype(widened(x.dtype)) for x in weights]
-    projections = [jax.vmap(_project)(x, bases[i]) if i in bases else x for i, x in enumerate(wide)]
-    others = {i: jax.vmap(_hash_zeros)(old[i], weights[i]) for i in bases}, [x / n for x in slices]
-    changes, (bits, slices) = distances_to_mean(projections, axis, others)
-    for i in bases:
-        lifted = jax.vmap(partial(_lift, shape=wide[i].shape[1:]))(changes[i], bases[i])
-        changes[i] = jax.vmap(partial(_spare_zeros, n=n))(lifted, wide[i], bits[i])
-    return [(y + change).astype(x.dtype) for x, y, change in zip(weights, wide, changes, strict=True)], slices
+    wide_vectors, wide = ([x.astype(widened(x.dtype)) for x in each] for each in (vectors, matrices))
+    own = wide_vectors, stacks.map(_project, wide, bases)
+    others = stacks.map(_hash_zeros, old, matrices), [x / n for x in slices]
+    (changes, distances), (bits, slices) = distances_to_mean(own, axis, others)
+
+    def move(x: Array, distances: Factors, bases: Factors, bits: Array) -> Array:
+        return x + _spare_zeros(_lift(distances, bases, x.shape), x, bits, n)
+
+    agreed = list(map(jnp.add, wide_vectors, changes)), stacks.map(move, wide, distances, bases, bits)
+    return *jax.tree.map(lambda x, like: x.astype(like.dtype), agreed, (vectors, matrices)), slices
 
 
 def _orthonormalize_together(tree: PyTree, axis: str) -> PyTree:
-    """Orthonormalize spans `[leaves, matrices, rank, length]`, in one loop for all of about the same length.
+    """Orthonormalize spans `[..., rank, length]`, in one loop for all of about the same length.
 
     Each device does so for all spans. Left to itself, XLA would shard the loop, and all-reduce in each of its rounds.
     """
@@ -195,7 +192,7 @@ def _orthonormalize_together(tree: PyTree, axis: str) -> PyTree:
     for group in groups.values():
         longest = max(spans[i].shape[-1] for i in group)
         rows = [
-            jnp.pad(lax.collapse(spans[i], 0, 2), [(0, 0), (0, 0), (0, longest - spans[i].shape[-1])]) for i in group
+            jnp.pad(lax.collapse(spans[i], 0, -2), [(0, 0), (0, 0), (0, longest - spans[i].shape[-1])]) for i in group
         ]
         (bases,) = map_shards(lambda x, _: _orthonormalize(x), [[jnp.concatenate(rows)]], [P()], axis, None)
         for i, basis in zip(group, lax.split(bases, list(map(len, rows))), strict=True):
@@ -203,17 +200,20 @@ def _orthonormalize_together(tree: PyTree, axis: str) -> PyTree:
     return treedef.unflatten(spans)
 
 
+@partial(jax.jit, inline=True)  # traced once for each shape
 def _hash_zeros(old: Array, new: Array) -> Array:
     """Return the bits of a checksum of where a leaf has stayed zero. A large leaf also has new zeros by chance."""
     checksum = checksum_of_words(((old == own_zero(old)) & (new == own_zero(new))).astype(jnp.uint32))
     return ((checksum >> (31 - jnp.arange(ZERO_CHECK_BITS, dtype=jnp.uint32))) & 1).astype(jnp.float32)
 
 
+@partial(jax.jit, static_argnames="n", inline=True)
 def _spare_zeros(change: Array, x: Array, bit_counts: Array, n: int) -> Array:
     """Leave zeros as they are. That keeps the mean only if all workers have the same ones; otherwise nothing moves."""
     return jnp.where((bit_counts % n == 0).all() & (x != own_zero(x)), change, own_zero(change))
 
 
+@partial(jax.jit, inline=True)
 def _iterate(grad: Array, omega: Array) -> Factors:
     """Return G Gᵀ Ω and Gᵀ G Ω, scaled to a largest magnitude of 1, or zero for a gradient that is not finite."""
     num_matrices, *lengths = find_matrix_axes(grad.shape).sizes(grad.shape)
@@ -247,6 +247,7 @@ def _orthonormalize(span: Array) -> Array:
     return lax.fori_loop(0, rank, take_out, padded)[..., :length]
 
 
+@partial(jax.jit, inline=True)
 def _project(x: Array, bases: Sequence[Array]) -> Factors:
     """Return X V, which lies along the rows, and Uᵀ X, which lies along the columns."""
     (u, u_axes), (v, v_axes) = _unflatten([basis.astype(x.dtype) for basis in bases], x.shape)
@@ -255,6 +256,7 @@ def _project(x: Array, bases: Sequence[Array]) -> Factors:
     return xv.reshape(bases[0].shape), ux.reshape(bases[1].shape)
 
 
+@partial(jax.jit, static_argnames="shape", inline=True)
 def _lift(distances: Factors, bases: Factors, shape: Shape) -> Array:
     """Return U Uᵀ D + (I − U Uᵀ) D V Vᵀ from D V and Uᵀ D, by a single product of the leaf's size."""
     (dv, ud), (u, v) = distances, (basis.astype(distances[0].dtype) for basis in bases)

@@ -115,7 +115,7 @@ def keep_zeros(mix: Mix, changes: PyTree, params: PyTree, reference: PyTree) -> 
     # Fused with the packing, the search for the largest delta would keep arrays of the leaf's size in memory.
     pairs = [add_barrier((x, r)) if each else None for x, r, each in zip(weights, references, is_rounded, strict=True)]
     share = 4 / min(levels)  # leaves room for peers whose scales are several times larger
-    bounds = stacks.unstack([share * jax.vmap(_largest_delta)(*each) for each in stacks.stack(pairs)], pairs)
+    bounds = stacks.unstack(stacks.map(lambda pair: share * _largest_delta(*pair), stacks.stack(pairs)), pairs)
     return treedef.unflatten(
         _drop_rounding(change, *pair, bound) if pair else change
         for change, pair, bound in zip(changes, pairs, bounds, strict=True)
@@ -132,22 +132,24 @@ def _drop_rounding(change: jax.Array, x: jax.Array, reference: jax.Array, roundi
     return jnp.where((x != own_zero(x)) | (reference == own_zero(reference)) | is_mixing, change, own_zero(change))
 
 
-def take_slices(x: jax.Array, step: jax.Array) -> jax.Array:
-    """Return the slices of a stack of leaves that renew their reference at this step, for a mean over the workers.
+@partial(jax.jit, inline=True)
+def take_slice(x: jax.Array, step: jax.Array) -> jax.Array:
+    """Return the slice of a leaf that renews its reference at this step, for a mean over the workers.
 
     Zeros become infinite, so that the mean shows where any worker has one.
     """
-    if x.ndim > 1:
-        x = _in_row_order(lax.dynamic_slice_in_dim(x, *_place_slices(x.shape, step)))
+    if x.ndim:
+        x = _in_row_order(lax.dynamic_slice_in_dim(x, *_place_slice(x.shape, step)))
     return jnp.where(x == 0, jnp.inf, x.astype(widened(x.dtype)))
 
 
-def put_slices(reference: jax.Array, mean: jax.Array, step: jax.Array) -> jax.Array:
-    """Renew references from the mean of `take_slices`. Where a worker has a zero or a NaN, whole weights are sent."""
+@partial(jax.jit, inline=True)
+def put_slice(reference: jax.Array, mean: jax.Array, step: jax.Array) -> jax.Array:
+    """Renew the reference from the mean of `take_slice`. Where a worker has a zero or a NaN, whole weights are sent."""
     mean = _saturating_cast(jnp.where(jnp.isfinite(mean), mean, 0), reference.dtype)
-    if reference.ndim == 1:
+    if not reference.ndim:
         return mean
-    start, _, axis = _place_slices(reference.shape, step)
+    start, _, axis = _place_slice(reference.shape, step)
     return lax.dynamic_update_slice_in_dim(reference, _in_row_order(mean), start, axis)
 
 
@@ -156,7 +158,7 @@ def _in_row_order(x: jax.Array) -> jax.Array:
     return lax.optimization_barrier(x.reshape(-1)).reshape(x.shape)
 
 
-def _place_slices(shape: tuple[int, ...], step: jax.Array) -> tuple[jax.Array, int, int]:
-    """Return the start, the thickness and the axis of this step's slices. The last overlap with those before."""
-    axis, thickness = find_slice(shape[1:])
-    return step % -(-shape[1 + axis] // thickness) * thickness, thickness, 1 + axis
+def _place_slice(shape: tuple[int, ...], step: jax.Array) -> tuple[jax.Array, int, int]:
+    """Return the start, the thickness and the axis of this step's slice. The last one overlaps with the one before."""
+    axis, thickness = find_slice(shape)
+    return step % -(-shape[axis] // thickness) * thickness, thickness, axis

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from crossover_jax.backends.cpu_forms import concatenate
+from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import NUM_PROJECTIONS, SCOPE
 from crossover_jax.exchange.shards import with_auto_axes
 
@@ -143,9 +144,10 @@ def sketch_leaf(leaf: jax.Array) -> jax.Array:
     return with_auto_axes(fold, jnp.asarray(leaf, dtype)) if jnp.size(leaf) else jnp.zeros(shape, dtype)
 
 
-def project_stacks(stacks: Sequence[jax.Array], size: int) -> jax.Array:
-    """Project stacks of leaves together onto at most `size` real numbers, with inner products kept in expectation."""
-    sketches = [jax.vmap(sketch_leaf)(x).reshape(-1) for x in stacks]
+def project_tree(leaves: Sequence[jax.Array], size: int) -> jax.Array:
+    """Project all leaves together onto at most `size` real numbers, which preserves inner products in expectation."""
+    stacks = Stacks(leaves)
+    sketches = stacks.unstack(stacks.map(lambda x: sketch_leaf(x).reshape(-1), stacks.stack(leaves)), leaves)
     vector = concatenate([part for x in sketches for part in ([x.real, x.imag] if jnp.iscomplexobj(x) else [x])])
     return _fold_by_rows(vector, 0, max(1, min(size, len(vector))))
 

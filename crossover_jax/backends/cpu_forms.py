@@ -76,7 +76,7 @@ def split(vector: jax.Array, sizes: Sequence[int]) -> list[jax.Array]:
 
 def unstack(x: jax.Array) -> list[jax.Array]:
     """Split an array as `jnp.unstack` does, in a form that XLA:CPU compiles quickly."""
-    if len(x) == 1 or not x.size:
+    if not x.size:
         return list(x)
     return by_platform(x, default=lambda x: list(jnp.unstack(x)), cpu=partial(_unpack_on_cpu, len(x) * [x.shape[1:]]))
 
