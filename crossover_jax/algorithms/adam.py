@@ -175,10 +175,10 @@ def scale_by_gossip_adam(
         @partial(jax.jit, inline=True)  # traced once for each shape
         def measure(grad: jax.Array, nu: jax.Array, before: tuple[jax.Array, History], shared: Any) -> tuple[Any, Any]:
             """Return a leaf's new signal and history, and how its second moment is corrected."""
-            v = optax.tree.bias_correction(optax.tree.update_moment_per_elem_norm(grad, nu, b2, 2), b2, count)
-            (signal, history), total, factors = before, _sum(v), None
+            (signal, history), square, earlier_total, factors = before, inner_product(grad, grad), _sum(nu), None
+            total = optax.tree.bias_correction(b2 * earlier_total + (1 - b2) * square, b2, count)
             if shared:  # the signal and the sums are of the gradients before this one
-                (own, mean, sums), earlier_total = shared, _sum(nu)
+                own, mean, sums = shared
                 signal = _start_signal(signal, history, earlier_total)
                 history, q = read_mean(history, grad, own, mean, num_workers)
                 signal = b2 * signal + (1 - b2) * q
@@ -186,7 +186,7 @@ def scale_by_gossip_adam(
                 factors = factor_moment(sums, grad.shape, total, earlier_total)
             else:
                 history = update_history(history, grad)
-                q = estimate_signal_share(history, num_workers) * inner_product(grad, grad)
+                q = estimate_signal_share(history, num_workers) * square
                 signal = b2 * signal + (1 - b2) * q
                 # There is one q less than there are gradients.
                 r = signal / (1 - b2 ** jnp.maximum(state.count, 1)) / jnp.maximum(total, 1e-30)
@@ -198,6 +198,8 @@ def scale_by_gossip_adam(
 
         @partial(jax.jit, inline=True)
         def divide(m: Any, v: Any, share: jax.Array, factors: Factors | None) -> jax.Array:
+            if jnp.finfo(v.dtype).maxexp < jnp.finfo(jnp.float32).maxexp:
+                m = jnp.where(jnp.isfinite(v), m, jnp.nan)  # it can overflow before the total does
             v = share_moment(v, factors, num_workers) if factors else v
             return m / (jnp.sqrt(v * share.astype(v.dtype) + eps_root) + eps)
 

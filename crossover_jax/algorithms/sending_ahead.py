@@ -32,6 +32,7 @@ from crossover_jax.exchange.shards import map_shards
 # `LEAD` exceeds 1 because a worker keeps a share of what it sends, and momentum keeps moving it in the same direction.
 LEAD = 1.6
 SHORT_LEAD = 1.2  # with several peers a worker keeps less, and `LEAD` would overshoot
+LONG_LEAD = 4.0  # of a stream, whose loss rose with a longer one
 CORRELATION_DECAY = 0.9
 # Below this correlation, updates alternate in sign, and the prediction factor turns negative, down to −½. On a
 # quadratic loss, that doubles the largest stable learning rate of plain SGD, to that of AllReduce.
@@ -104,9 +105,7 @@ def mix_ahead(
 
     With a `reference` that all workers share, y is sent as its delta from that.
     """
-    has_one_peer = isinstance(mix.function, Rounds) and mix.function.pool.receive_from.shape[1] == 1
-    lead = LEAD if has_one_peer else SHORT_LEAD
-    factor = lead * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATION_THRESHOLD, 0)
+    factor = _choose_lead(mix) * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATION_THRESHOLD, 0)
 
     def predict(x: Any, update: jax.Array | None, r: jax.Array | None = None) -> Any:
         if update is None:
@@ -129,6 +128,14 @@ def mix_ahead(
     changes = _change_from_mixing(mix, predicted, step)
     changes = changes if reference is None else keep_zeros(mix, changes, params, reference)
     return jax.tree.map(add_change, params, last_update, changes)
+
+
+def _choose_lead(mix: Mix) -> float:
+    """Return how many updates ahead a worker sends. A segment of a stream waits for several steps."""
+    if not isinstance(mix.function, Rounds) or mix.function.pool.receive_from.shape[1] > 1:
+        return SHORT_LEAD
+    table = mix.function.table
+    return min(max(LEAD, table.size / max(1, (table >= 0).sum().item())), LONG_LEAD)
 
 
 def _pin_shardings(mix: Mix, tree: PyTree, params: PyTree) -> PyTree:

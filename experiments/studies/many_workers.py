@@ -94,11 +94,17 @@ def make_optimizer(arm: str, schedule: optax.Schedule) -> optax.GradientTransfor
 
 
 @functools.partial(jax.jit, static_argnums=(1, 2, 3))
-def train(text: jax.Array, width: int, arm: str, workers: int, rate: float, seed: int, steps: int) -> jax.Array:
-    """Train on nine tenths of the text, and return the loss of the workers' average on the last tenth."""
+def train(
+    text: jax.Array, width: int, arm: str | Callable, workers: int, rate: float, seed: int, steps: int
+) -> jax.Array:
+    """Train on nine tenths of the text, and return the loss of the workers' average on the last tenth.
+
+    `arm` is the name of one here, or builds an optimizer from a schedule.
+    """
     num_trained = len(text) * 9 // 10
     shape = optax.warmup_cosine_decay_schedule(0, 1, STEPS // 10, STEPS, end_value=0.1)
-    tx = make_optimizer(arm, lambda count: rate * shape(count * STEPS / steps))
+    build = functools.partial(make_optimizer, arm) if isinstance(arm, str) else arm
+    tx = build(lambda count: rate * shape(count * STEPS / steps))
     weights_key, data_key = jax.random.split(jax.random.key(seed))
 
     def train_step(state: Any, tokens: jax.Array) -> Any:
