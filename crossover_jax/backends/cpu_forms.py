@@ -156,7 +156,7 @@ def materialize(function: Callable[..., Any], *args: Any) -> Any:
         return jax.tree.leaves(function(*structure.unflatten(arrays)))
 
     def on_cpu(*arrays: jax.Array) -> list[jax.Array]:
-        return lax.cond(_opaque_zero() == 0, flat, lambda *_: [jnp.zeros(x.shape, x.dtype) for x in shapes], *arrays)
+        return lax.cond(_opaque_zero() == 0, flat, lambda *_: list(map(jnp.zeros_like, shapes)), *arrays)
 
     return result_structure.unflatten(by_platform(*arrays, default=flat, cpu=on_cpu))
 

@@ -6,6 +6,8 @@ NCCL launches collectives in one order, so FSDP's all-gathers would wait for all
 
 import itertools
 from collections import defaultdict
+from collections.abc import Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -17,7 +19,7 @@ from jaxtyping import Array, Int
 from crossover_jax._base.leaves import widened
 from crossover_jax._base.marks import always_true
 from crossover_jax.backends import cpu_hosts, gpus
-from crossover_jax.backends.cpu_forms import unpack
+from crossover_jax.backends.cpu_forms import materialize, unpack
 from crossover_jax.exchange.cuts import Cut, Packing
 from crossover_jax.exchange.lowering import permute, row_at, weighted_difference
 from crossover_jax.exchange.packing import pack
@@ -92,11 +94,17 @@ def exchange_rows(
     own, *received = send(lax.optimization_barrier(_join_dtypes(encoded)), step, token, routes, axis)
     by_dtype = zip(*(_split_dtypes(rows, encoded) for rows in (own, *received)), strict=True)
     for codec, messages in zip(codecs, by_dtype, strict=True):
-        own_values, *peer_values = map(codec.decode, messages)
-        change = sum((weighted_difference(routes.share, values, own_values) for values in peer_values), start=0)
+        # Fused with the unpacking, decoding is not vectorized.
+        change = materialize(partial(_weigh_differences, codec, routes.share), codec.seams, messages)
         for i, leaf in codec.unpack(change).items():
             changes[i] = leaf
     return changes
+
+
+def _weigh_differences(codec: "_RowCodec", share: float, seams: Seams | None, messages: Sequence[Array]) -> Any:
+    """Decode a worker's own rows and those of its peers, and return Σ_j share (Q(x_j) − Q(x_i))."""
+    own, *peers = (codec.decode(message, seams) for message in messages)
+    return sum((weighted_difference(share, values, own) for values in peers), start=0)
 
 
 def apply_change(x: Array, change: Array) -> Array:
@@ -163,7 +171,7 @@ class _RowCodec:
         for start in itertools.accumulate(leaves[i].size for i in packing.leaves[:-1]):
             starts[start // self._row.size].append(start % self._row.size)
         seams = find_seams([starts[segment] for segment in range(self._num_segments)])
-        self._seams = seams and seams.of(segments)
+        self.seams = seams and seams.of(segments)
 
     def encode(self) -> Array:
         """Pack the leaves into one row per segment, and quantize the rows that this step sends."""
@@ -174,15 +182,15 @@ class _RowCodec:
         rows = pack(list(self._leaves.values()), self._num_segments * self._row.size).reshape(self._num_segments, -1)
         if len(self._segments) < self._num_segments:
             rows = _take_rows(rows, self._segments)
-        return jax.vmap(encode_row)(rows, self._seams)
+        return jax.vmap(encode_row)(rows, self.seams)
 
-    def decode(self, messages: Array) -> Array:
+    def decode(self, messages: Array, seams: Seams | None) -> Array:
         """Dequantize one message per segment, to float32 or wider."""
 
         def decode_row(message: Array, seams: Seams | None) -> Array:
             return self._wire._replace(seams=seams).decode(message, self._row)
 
-        return jax.vmap(decode_row)(messages, self._seams).astype(widened(self._row.dtype))
+        return jax.vmap(decode_row)(messages, seams).astype(widened(self._row.dtype))
 
     def unpack(self, rows: Any) -> dict[int, Array]:
         """Split segments back into leaves, keyed by leaf index, with zeros for the segments that were not sent."""

@@ -87,6 +87,7 @@ def are_values_on_host() -> bool:
 def workers_that_differ(leaves: list[Any]) -> list[int]:
     """Return, for each leaf, the first worker that differs from worker 0, or 0 if none does."""
     if not leaves or are_values_on_host():
-        return [int(_first_that_differs(jax.device_get(leaf))) for leaf in leaves]  # numpy compiles nothing
+        # numpy compiles nothing. JAX cannot fetch an empty array that a step has returned on a mesh.
+        return [int(_first_that_differs(jax.device_get(leaf))) if leaf.size else 0 for leaf in leaves]
     with without_set_mesh():
         return jax.device_get(_first_with_other_checksum(to_auto_axes(leaves))).tolist()

@@ -155,8 +155,8 @@ def test_sharded_workers_renew_the_whole_reference(axis_type):
 
 
 @pytest.mark.parametrize("overlap", [True, False])
-@pytest.mark.parametrize("n", [4, 8])
-def test_heavy_ball_momentum_is_stable_near_the_plain_loops_largest_rate(n, overlap):
+@pytest.mark.parametrize(("n", "stream"), [(4, 1), (8, 1), (4, 4), (8, 4), (8, 2)])
+def test_heavy_ball_momentum_is_stable_near_the_plain_loops_largest_rate(n, stream, overlap):
     rng, curvature = np.random.default_rng(2), np.geomspace(1, 0.01, 32, dtype=np.float32)[:, None]
     first, noise = (rng.standard_normal(shape, np.float32) for shape in [(32, 32), (300, 8, 32, 32)])
     sgd = optax.sgd(0.85 * 3.8, momentum=0.9)  # the limit is 2 (1 + momentum) / curvature
@@ -165,6 +165,6 @@ def test_heavy_ball_momentum_is_stable_near_the_plain_loops_largest_rate(n, over
         return curvature * w + 0.01 * np.sqrt(curvature) * noise.mean(0)
 
     plain = train(sgd, grad, first, noise, 0)[0]
-    found = train(cj.with_crossover(sgd, overlap=overlap), grad, first, noise, n)[0]
+    found = train(cj.with_crossover(sgd, overlap=overlap, stream=stream), grad, first, noise, n)[0]
     np.testing.assert_allclose(found.mean(0), plain, atol=1e-3)  # the gradient is linear, so the mean is exact
     assert np.mean(curvature * found**2) < 20 * np.mean(curvature * plain**2)

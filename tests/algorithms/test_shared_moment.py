@@ -124,9 +124,8 @@ def count_bytes(algorithm, step=0):
         lambda tx: cj.mix_after(tx, cj.chain(cj.every(4, cj.crossover(4)))),
         lambda tx: cj.diloco(tx, every=4),
         lambda tx: cj.outer(tx, None, cj.crossover(4), every=4),
-        lambda tx: cj.crossover_sgd(tx, 4, stream=4),
     ],
-    ids=["local_sgd", "every", "diloco", "outer", "stream"],
+    ids=["local_sgd", "every", "diloco", "outer"],
 )
 def test_between_exchanges_it_sends_nothing(wrap):
     assert count_bytes(wrap(ADAMW)) == count_bytes(wrap(PLAIN))

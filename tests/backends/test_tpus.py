@@ -24,6 +24,7 @@ COLLECTIVE = re.compile(
 )
 ADVISED = {
     "overlapped": lambda n: cj.crossover_adamw(1e-3),
+    "stream": lambda n: cj.crossover_adamw(1e-3, stream=4),
     "blocking": lambda n: cj.with_crossover(SGD, overlap=False),
     "all pairs": lambda n: cj.with_crossover(SGD, all_pairs=True),  # as a run from GPUs resumes
     "int4 in parts": lambda n: cj.as_optax(cj.crossover_sgd(SGD, n, wire="int4", stream=4, overlap=True)),
