@@ -63,7 +63,7 @@ def make_loop(interface: str, workload: Workload) -> tuple[Callable[[Any, Batch]
     if interface == "pmap":
         copies = jax.tree.map(lambda x: np.stack(WORKERS * [x]), state)
         parts = jax.tree.map(lambda x: x.reshape(WORKERS, -1, *x.shape[1:]), batch)
-        return jax.pmap(step, "worker", donate_argnums=0), copies, parts
+        return jax.pmap(step, "worker", donate_argnums=0), *jax.pmap(lambda *trees: trees, "worker")(copies, parts)
     return cj.per_worker(step, mesh, split=["batch"]), cj.copies(state, mesh), batch
 
 
@@ -93,7 +93,7 @@ def read_clock_after_steps(interface: str, workload: Workload) -> list[float]:
 
 def measure(name: str, interface: str) -> dict[str, Any]:
     jax.clear_caches()
-    first, second, *later = np.diff(read_clock_after_steps(interface, WORKLOADS[name]))
+    first, second, *later = np.diff(read_clock_after_steps(interface, WORKLOADS[name])).tolist()
     step = statistics.median(later)
     leaves = jax.tree.leaves(nnx.eval_shape(lambda: nnx.state(WORKLOADS[name].build(nnx.Rngs(0)))))
     sizes = {"leaves": len(leaves), "parameters": sum(leaf.size for leaf in leaves)}

@@ -31,8 +31,9 @@ def format_call(exchange: Exchange, *, has_adam: bool) -> str:
     if exchange.kind == "diloco":
         return f"diloco(opt, every={exchange.every}{', stream=True' * (exchange.stream > 1)})"
     for rank in (None, exchange.rank):
-        if exchange == default_gossip(n, overlap=exchange.overlap, rank=rank):
-            options = ", overlap=False" * (not exchange.overlap) + f", rank={rank}" * (rank is not None)
+        if exchange == default_gossip(n, overlap=exchange.overlap, stream=exchange.stream, rank=rank):
+            options = ", overlap=False" * (not exchange.overlap) + f", stream={exchange.stream}" * (exchange.stream > 1)
+            options += f", rank={rank}" * (rank is not None)
             return f"crossover_adamw(lr{options})" if has_adam else f"with_crossover(opt{options})"
     optimizer = f"gossip_adamw(lr, {n}, b2=0.999)" if has_adam and exchange.kind == "gossip" else "opt"
     values = ((field, getattr(exchange, field.name)) for field in dataclasses.fields(exchange)[2:])

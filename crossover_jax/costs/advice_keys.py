@@ -7,9 +7,7 @@ from crossover_jax.costs.description import GOSSIP_WIRE, Exchange, default_peers
 
 def name_algorithm(exchange: Exchange) -> str:
     """Return the trainer's name for an exchange."""
-    if exchange.kind != "gossip":
-        return exchange.kind
-    return "crossover" if exchange.stream > 1 and not exchange.overlap else "crossover_overlap"
+    return "crossover_overlap" if exchange.kind == "gossip" else exchange.kind
 
 
 def translate_exchange(exchange: Exchange, algorithm: str) -> dict[str, Any]:

@@ -98,8 +98,7 @@ def shares_moment(config: ml_collections.ConfigDict) -> bool:
         return False
     if user_code.is_user_code(config.algorithm):
         return True
-    keys = algorithm_keys(config)
-    return algorithm_definition(config).gossips(keys) and keys.get("stream", 1) == 1
+    return algorithm_definition(config).gossips(algorithm_keys(config))
 
 
 def make_overlapped_allreduce(

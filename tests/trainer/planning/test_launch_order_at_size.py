@@ -77,11 +77,10 @@ def test_8b_overlaps_allreduce_with_one_message_in_flight(micro_batches, tmp_pat
 @pytest.mark.gpus
 @pytest.mark.slow
 @pytest.mark.full_compilation
-@pytest.mark.parametrize("hosts", [8, 32])
-def test_8b_from_scratch_sends_about_one_byte_per_parameter_in_little_more_memory(hosts, tmp_path):
-    config = workload.make_config(
-        {"algorithm": "crossover_overlap", "num_workers": hosts, "batch_size": 64 * hosts}, tmp_path
-    )
+@pytest.mark.parametrize(("hosts", "stream", "max_bytes"), [(8, 1, 1.1), (32, 1, 1.1), (8, 4, 0.3)])
+def test_8b_from_scratch_sends_few_bytes_per_parameter_in_little_more_memory(hosts, stream, max_bytes, tmp_path):
+    keys = {"algorithm": "crossover_overlap", "crossover_overlap.stream": stream}
+    config = workload.make_config(keys | {"num_workers": hosts, "batch_size": 64 * hosts}, tmp_path)
     run = preflight.make_abstract_run(config, gpu_devices(f"h100:{hosts}x8"))
     compiled, launches = compile_and_read_launches(run.trace_step().lower(), tmp_path / "dump", run.compiler_options)
     reported, replay = overlap(compiled.as_text(), run.mesh), TimedReplay(compiled.as_text(), run.mesh)
@@ -89,5 +88,5 @@ def test_8b_from_scratch_sends_about_one_byte_per_parameter_in_little_more_memor
     print(f"{gibibytes:.1f} GiB per GPU, {replay.compute_seconds:.3f} s of compute, bytes: {replay.sizes}")
     assert hides_its_only_message(launches, has_mean=True), launches
     assert (reported.share, reported.messages, reported.queued) == (pytest.approx(1, abs=0.01), 5, 0)
-    assert sum(replay.sizes.values()) < 1.1 * int(eight_hosts["parameters"])
+    assert sum(replay.sizes.values()) < max_bytes * int(eight_hosts["parameters"])
     assert gibibytes < 32.2  # pure gossip of one peer takes 29.6 GiB with JAX 0.10, and the reference 1.9
