@@ -151,7 +151,7 @@ def config() -> str:
 
 
 def row_of(key: Key) -> str:
-    default = "" if key.default in (ABSENT, {}) else f"`{key.default_value!r}`"
+    default = "" if key.default in (ABSENT, {}) else f"`{key.default!r}`"
     readers = "; ".join(reader.description.rstrip(",") for reader in key.read_by)
     rules = [
         f"Must be {key.check.requirement}." if key.check else "",

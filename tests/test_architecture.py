@@ -161,6 +161,7 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {"hardware", "files"},
     {"huggingface"},
     {"data"},
+    {"settings.request"},  # `language_task` takes a config too
     {"tasks"},
     {"core"},
     {"settings"},
@@ -172,7 +173,7 @@ TRAINER_LAYERS = [  # each imports only itself, earlier layers and the library
     {
         "planning",
         "sweep",
-        *(f"settings.{name}" for name in ("layout", "gossip", "fitting", "resolve", "loading", "flags")),
+        *(f"settings.{name}" for name in ("layout", "gossip", "search", "fitting", "resolve")),
     },
     {
         "train",
@@ -215,7 +216,7 @@ GRAPH = {name: set(own_imports(path)) - {name} for name, path in PATHS.items()}
 
 def trainer_layer(module):
     parts = [*module.split("."), "__init__"][2:4]
-    return max(i for i, layer in enumerate(TRAINER_LAYERS) if layer & {parts[0], ".".join(parts)})
+    return next(i for name in (".".join(parts), parts[0]) for i, layer in enumerate(TRAINER_LAYERS) if name in layer)
 
 
 @pytest.mark.parametrize("module", [name for name in GRAPH if name.startswith("crossover_jax.trainer")])
@@ -226,7 +227,8 @@ def test_the_trainer_imports_what_lies_below_it_only(module):
 
 
 def test_settings_are_chosen_in_one_folder():
-    writers = {f"crossover_jax.trainer.configs.config.{name}" for name in ("choose", "put", "undo", "with_values")}
+    names = ("put", "with_settings", "with_values", "with_suggestions", "with_choices_of")
+    writers = {f"crossover_jax.trainer.configs.config.{name}" for name in names}
     writing = {module for module, path in PATHS.items() if writers.intersection(imports(path))}
     assert {module for module in writing if not module.startswith("crossover_jax.trainer.settings.")} == {
         "crossover_jax.trainer.configs.default",

@@ -52,6 +52,8 @@ from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.islands.program import IslandProgram, make_island_program
 from crossover_jax.trainer.launch.fleet import island_names
+from crossover_jax.trainer.settings.optimizer import without_unread
+from crossover_jax.trainer.settings.request import make_request
 
 PERCEPTRON = (
     "--config.model.name=mlp",
@@ -210,7 +212,8 @@ def make_fleet(args: argparse.Namespace, words: Sequence[str], lab: links.Links 
 
 def program(words: Sequence[str]) -> IslandProgram:
     """The program that the islands train, to evaluate it here. Ends this process with one line if it cannot load."""
-    return make_island_program(read_command_line(training.ISLAND, ["--name=judge", *words]).config)
+    config = read_command_line(training.ISLAND, ["--name=judge", *words]).config
+    return make_island_program(without_unread(make_request(config)))
 
 
 def happen(args: argparse.Namespace, fleet: Fleet, hitter: Hitter) -> list[Event]:

@@ -14,7 +14,7 @@ import crossover_jax as cj
 from crossover_jax.trainer import checkpoints, data, processes, tasks
 from crossover_jax.trainer.checkpoints.reading import require_leaves
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, stored_shapes
-from crossover_jax.trainer.configs.config import SIZES, Setting, as_given, basis, is_open, settings
+from crossover_jax.trainer.configs.config import SIZES, basis, get_request, is_open, settings
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import (
     ALGORITHMS,
@@ -22,10 +22,11 @@ from crossover_jax.trainer.configs.keys import (
     KEYS,
     OPTIMIZERS,
     OPTION_GROUPS,
-    key_in_effect,
+    Plan,
     keys_with,
-    optimizer_family,
+    plain_key,
 )
+from crossover_jax.trainer.configs.section import Setting
 from crossover_jax.trainer.core.program import abstract_batch, build_program, count_steps, place_workers
 from crossover_jax.trainer.data.batches import require_multiple
 from crossover_jax.trainer.files import cache
@@ -38,6 +39,7 @@ from crossover_jax.trainer.run import require_saving
 from crossover_jax.trainer.settings.checks import as_json, is_left_to_task
 from crossover_jax.trainer.settings.effects import collect_run_facts, warn_without_effect
 from crossover_jax.trainer.settings.loading import load_config, with_arguments
+from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.settings.resolve import Devices
 from crossover_jax.trainer.tasks import get_task_kind
 from crossover_jax.trainer.train import check_job, require_no_orphaned_rows, settle_config
@@ -59,41 +61,41 @@ def describe_settings(
     this. Its messages go to the standard error.
     """
     prepare_gpus()
-    config = with_arguments(config)
+    request = make_request(with_arguments(config))
     root = None if workdir is None else run_path("workdir", workdir)
     if root is not None:
-        _check_folder(config, root)
-    settle = partial(settle_config, config, root, devices or own_devices(), resume)
+        _check_folder(request, root)
+    settle = partial(settle_config, request, root, devices or own_devices(), resume)
     with contextlib.redirect_stdout(sys.stderr):
         try:
             settled = settle()
         except data.DataMissing as error:
-            if not get_task_kind(config).has_named_data or jax.process_count() > 1:
+            if not get_task_kind(request).has_named_data or jax.process_count() > 1:
                 raise
             settled = settle(with_data=False)
-            config, task = settled.config, settled.task
+            plan, task = settled.config, settled.task
             processes.say(
                 "note: not checked without the data: its splits, the number of steps, the memory, and "
                 f"what --link would choose. {error}"
             )
-            workers = place_workers(config, settled.devices)
-            require_multiple("batch_size", config.batch_size, "num_workers", config.num_workers)
-            program = build_program(config, task, workers, count_steps(config, range(config.batch_size)))
-            warn_without_effect(config, collect_run_facts(config, task, program.shapes.params, is_island=False))
+            workers = place_workers(plan, settled.devices)
+            require_multiple("batch_size", plan.batch_size, "num_workers", plan.num_workers)
+            program = build_program(plan, task, workers, count_steps(plan, range(plan.batch_size)))
+            warn_without_effect(plan, collect_run_facts(plan, task, program.shapes.params, is_island=False))
         else:
-            config, task = settled.config, settled.task
-            workers = place_workers(config, settled.devices)
-            program = check_job(config, task, workers).program
+            plan, task = settled.config, settled.task
+            workers = place_workers(plan, settled.devices)
+            program = check_job(plan, task, workers).program
         with processes.busy_with("tracing the training step"), processes.agreement():
             state = cj.abstract_copies(program.shapes, workers, specs=program.specs)
-            batch = abstract_batch(config, task.train_data, workers)
+            batch = abstract_batch(plan, task.train_data, workers)
             program.step.trace(state, batch, program.place_step(0), program.frozen)
             if settled.record is not None and settled.record.has_state:
-                require_leaves(settled.record, stored_shapes(settled.record, config, program, workers))
-    return format_settings(config, collect_run_facts(config, task, program.shapes.params, is_island=False))
+                require_leaves(settled.record, stored_shapes(settled.record, plan, program, workers))
+    return format_settings(plan, collect_run_facts(plan, task, program.shapes.params, is_island=False))
 
 
-def _check_folder(config: ConfigDict, root: RunPath) -> None:
+def _check_folder(config: Plan, root: RunPath) -> None:
     """Raise `ValueError` if the files in `root` rule out a run of this config."""
     with processes.agreement():
         if checkpoints.steps(root):
@@ -102,22 +104,21 @@ def _check_folder(config: ConfigDict, root: RunPath) -> None:
             require_no_orphaned_rows(cache.ensure_local("workdir", root, [METRICS]), root)
 
 
-def format_settings(config: ConfigDict, facts: Mapping[str, bool]) -> str:
+def format_settings(config: Plan, facts: Mapping[str, bool]) -> str:
     """Format a config as YAML, with each value's origin in a comment.
 
     A key is left out if it has no effect in this run and the base config or a rule would give it the same value again.
     A value that the trainer may choose is only a comment, because other devices may call for another.
     """
     base = _choose_base(config)
-    base_values = DEFAULTS if base == "default" else as_json(as_given(load_config(base)))
+    base_values = DEFAULTS if base == "default" else as_json(load_config(base))
     values = as_json(config)
-    given = as_given(config)
+    given = get_request(config)
     given_json = as_json(given)
     # The file keeps the exchange that --link has chosen, with all that it rests on, since timings vary between runs.
     pins_link = config.link is not None and config.num_workers > 1 and not basis(config).stored
-    plain_optimizer, *_ = optimizer_family(config.optimizer) or ("",)
     lines = [f"base: {json.dumps(base, ensure_ascii=False)}"]
-    for key, entry in settings(config).items():
+    for key, entry in config.entries.items():
         is_unread = key in KEYS and KEYS[key].unmet_readers(values | dict(facts))
         is_implied = entry.origin == "chosen" or values.get(key) == base_values.get(key)
         is_unset_for_task = is_left_to_task(config, key) and entry.origin in ("default", "preset")
@@ -131,7 +132,7 @@ def format_settings(config: ConfigDict, facts: Mapping[str, bool]) -> str:
         elif key == "link" and pins_link:
             line, comment = "link: null", f"{entry.value} has chosen the exchange in this file"
         elif _is_automatic(given, key, entry) and not (pins_link and not _depends_on_devices(key)):
-            sources = key, key_in_effect(key, plain_optimizer)  # a variant takes the settings of the plain optimizer
+            sources = key, plain_key(key, config.optimizer)  # a variant takes the settings of the plain optimizer
             if all(given_json.get(source) == base_values.get(source) for source in sources):
                 line = f"# {line}"
             elif given_json.get(key) is None:  # the base would otherwise set it
@@ -140,7 +141,7 @@ def format_settings(config: ConfigDict, facts: Mapping[str, bool]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _is_automatic(given: ConfigDict, key: str, entry: Setting) -> bool:
+def _is_automatic(given: Plan, key: str, entry: Setting) -> bool:
     """Return whether a rule has chosen a value, or might do so on other devices. Commits and the date stay pinned."""
     if entry.origin in ("user", "stored") or (key in KEYS and KEYS[key].follows not in ((), ("algorithm",))):
         return False
@@ -153,12 +154,12 @@ def _depends_on_devices(key: str) -> bool:
     return key in (*keys_with(is_layout=True), "model.options.remat") and key != "num_workers"
 
 
-def _choose_base(config: ConfigDict) -> str:
+def _choose_base(config: Plan) -> str:
     """Choose the config that the printed YAML file names as its `base`.
 
     A YAML file can neither add keys nor remove a model's options, so the base must already have the right keys.
     """
-    keys = settings(config).keys()
+    keys = {key for key, entry in config.entries.items() if entry.value is not ABSENT}
     python_file, preset = basis(config).python_file, basis(config).preset
     if python_file and any(key not in KEYS and not key.startswith(OPTION_GROUPS) for key in keys):
         return python_file

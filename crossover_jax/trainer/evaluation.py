@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 import jax
-from ml_collections import ConfigDict
 
 from crossover_jax.commands.parser import parse
 from crossover_jax.commands.tools import EVAL
@@ -20,7 +19,8 @@ from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import stored_run
 from crossover_jax.trainer.checkpoints.averaging import Model
 from crossover_jax.trainer.checkpoints.model import open_stored_models, read_at_step
-from crossover_jax.trainer.configs.config import as_stored, recording_reads
+from crossover_jax.trainer.configs.keys import Plan
+from crossover_jax.trainer.configs.section import recording_reads
 from crossover_jax.trainer.data import acceptance
 from crossover_jax.trainer.data.asked_splits import is_training_split
 from crossover_jax.trainer.export import add_run_data, exit_on_user_error, is_own_model_of_island, parse_worker
@@ -102,10 +102,10 @@ def _start_from_export(record: Record, export: str, base: str | None) -> Record:
     return Record(values, values, data)
 
 
-def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tuple[ConfigDict, Task]:
+def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tuple[Plan, Task]:
     """Rebuild the run's config and task, with the evaluation data that the flags ask for."""
 
-    def load_config(values: dict[str, Any]) -> ConfigDict:
+    def load_config(values: dict[str, Any]) -> Plan:
         changed = record._replace(config=record.config | values)
         code = {"task": args.task, "algorithm": args.algorithm, "trust_code": args.trust_code}
         return stored_run.rebuild_config(changed, base=base, data_dir=args.data_dir, **code)
@@ -120,7 +120,7 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
         return config, dataclasses.replace(task, eval_data=task.train_data)  # without what the run has held out
     if args.eval_data is not None and kind.has_named_data:
         raise ValueError(f"`--eval_data` needs a run on --data, got one on {config.dataset.name}: pass --split.")
-    asked = as_stored(load_config(_keys_of_flags(args) | kind.data_settings(task)))  # records which keys are read
+    asked = load_config(_keys_of_flags(args) | kind.data_settings(task))
     with recording_reads() as read_keys:
         eval_data = stored_run.make_task(asked).eval_data
     asked_task = dataclasses.replace(task, eval_data=eval_data)
@@ -129,7 +129,7 @@ def _load_task(record: Record, args: argparse.Namespace, base: str | None) -> tu
     return asked, asked_task
 
 
-def _rebuild_task(record: Record, config: ConfigDict, *, allow: Collection[str]) -> Task:
+def _rebuild_task(record: Record, config: Plan, *, allow: Collection[str]) -> Task:
     """Rebuild the run's task with its data, which must be those of the run unless the user accepts any."""
     if "data" in allow:
         return stored_run.task_with_data(record, config, any_data=True)
@@ -157,7 +157,7 @@ def _keys_of_flags(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _check_flags_took_effect(
-    args: argparse.Namespace, config: ConfigDict, read_keys: Collection[str], before: Task, after: Task
+    args: argparse.Namespace, config: Plan, read_keys: Collection[str], before: Task, after: Task
 ) -> None:
     """Raise `ValueError` if a user's task has ignored --split or --eval_data, and so would score other data."""
     for flag, key in (("split", "dataset.eval_split"), ("eval_data", "dataset.eval_data")):
@@ -171,7 +171,7 @@ def _check_flags_took_effect(
         )
 
 
-def _score(config: ConfigDict, task: Task, model: Model, shapes: Any) -> dict[str, str]:
+def _score(config: Plan, task: Task, model: Model, shapes: Any) -> dict[str, str]:
     """Evaluate the model, and return the table's lines for its data and metrics."""
     metrics = HeldOut(config, task, shapes).metrics(model)
     metrics |= task.scores(metrics) if task.scores else {}

@@ -30,11 +30,11 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 import numpy as np
 import orbax.checkpoint as ocp
 from absl import logging
 
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.reporting.verdict import History
@@ -228,9 +228,7 @@ def _make_island_gatherer(roster: str | None, keys: str | None, plain_text: bool
     return partial(islands.gather_mean, islands.roster_of(roster), tls=islands.Tls.of(keys, OBSERVER) if keys else None)
 
 
-def _export(
-    workdir: RunPath, out: RunPath, record: Record, config: ml_collections.ConfigDict, request: _Request
-) -> Figures:
+def _export(workdir: RunPath, out: RunPath, record: Record, config: Plan, request: _Request) -> Figures:
     """Read one model from a checkpoint, recalibrate and evaluate it as requested, and write it to `out`.
 
     `record` is the checkpoint's. The card's metrics come from a new evaluation, or else from the row of
@@ -309,7 +307,7 @@ def _export(
 
 
 def _should_recalibrate(
-    record: Record, config: ml_collections.ConfigDict, task: Task | None, stored: StoredModels, request: _Request
+    record: Record, config: Plan, task: Task | None, stored: StoredModels, request: _Request
 ) -> bool:
     """Decide whether the export recomputes the BatchNorm statistics."""
     if request.batch_norm != "recalibrate" or not task_statistics.find_layers(stored.shapes.model_state):
@@ -328,9 +326,7 @@ def _should_recalibrate(
     return True
 
 
-def _should_evaluate(
-    config: ml_collections.ConfigDict, task: Task | None, stored: StoredModels, choice: str, *, has_figures: bool
-) -> bool:
+def _should_evaluate(config: Plan, task: Task | None, stored: StoredModels, choice: str, *, has_figures: bool) -> bool:
     """Decide whether the export evaluates the model, by `--evaluate` and the model's size."""
     if choice != "auto":
         return choice == "yes"
@@ -343,7 +339,7 @@ def _should_evaluate(
     return num_weights <= (ALWAYS_EVALUATED_SIZE if has_figures or is_whole_language_model else MAX_EVALUATED_SIZE)
 
 
-def add_run_data(record: Record, config: ml_collections.ConfigDict, task: Task | None) -> Task:
+def add_run_data(record: Record, config: Plan, task: Task | None) -> Task:
     """Return the task with its data loaded, and raise `ValueError` if they are not the run's."""
     if task is None or task.eval_data is None or tasks.get_task_kind(config).has_named_data:
         return stored_run.task_with_data(record, config)
@@ -367,7 +363,7 @@ def _read_model(stored: StoredModels, record: Record, request: _Request) -> Mode
     return model._replace(params=jax.tree.map(lambda leaf: np.asarray(leaf, dtype)[0, ...], mean))
 
 
-def _has_frozen_statistics(config: ml_collections.ConfigDict) -> bool:
+def _has_frozen_statistics(config: Plan) -> bool:
     """Return whether a built-in model was trained with frozen BatchNorm statistics."""
     return config.task is None and config.model.options.get("norm") == "frozen"
 
@@ -377,9 +373,7 @@ def _is_mean_of_islands(record: Record) -> bool:
     return len(record.mean_of) > 1
 
 
-def _describe_kept_statistics(
-    model: Model, config: ml_collections.ConfigDict, task: Task | None, worker: int | None
-) -> str:
+def _describe_kept_statistics(model: Model, config: Plan, task: Task | None, worker: int | None) -> str:
     """Return the card's sentence about a model state that was not recalibrated."""
     if not jax.tree.leaves(model.state):
         return "" if task is None or task.export else "The model has no BatchNorm."
@@ -392,7 +386,7 @@ def _describe_kept_statistics(
 
 
 def _recalibrate_batch_norm(
-    model: Model, task: Task, shapes: PyTree, config: ml_collections.ConfigDict, examples: int
+    model: Model, task: Task, shapes: PyTree, config: Plan, examples: int
 ) -> tuple[Model, str] | None:
     """Recompute BatchNorm's statistics on training examples, and return the model and a sentence for its card."""
     train_set = task.train_data
@@ -424,7 +418,7 @@ def _recalibrate_batch_norm(
     )
 
 
-def _sample_eval_data(task: Task, config: ml_collections.ConfigDict, examples: int) -> Task:
+def _sample_eval_data(task: Task, config: Plan, examples: int) -> Task:
     """Reduce a task's held-out data to a sample, which is enough to compare two models."""
     unit = config.eval_batch_size if task.couples_examples else 1
     return dataclasses.replace(task, eval_data=draw_sample(task.eval_data, examples, unit))

@@ -25,6 +25,7 @@ from crossover_jax import islands
 from crossover_jax.trainer import checkpoints, processes, tasks
 from crossover_jax.trainer.checkpoints import continuation
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, restore_island
+from crossover_jax.trainer.configs.config import freeze
 from crossover_jax.trainer.core.program import place_workers
 from crossover_jax.trainer.core.sent_bytes import format_sent_bytes
 from crossover_jax.trainer.core.step import TrainState
@@ -52,18 +53,18 @@ from crossover_jax.trainer.islands.sites import Sites
 from crossover_jax.trainer.islands.terms import connection_terms, data_settings
 from crossover_jax.trainer.loop import Loop
 from crossover_jax.trainer.planning.admission import check_step, must_offload
-from crossover_jax.trainer.processes import (
-    changes,
-)
+from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.reporting.baseline import with_baseline
 from crossover_jax.trainer.reporting.closing import held_out_lines, say_verdict
 from crossover_jax.trainer.run import Options, Run, Unfinished
 from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.layout import fill_default_sizes
 from crossover_jax.trainer.settings.loading import with_arguments
-from crossover_jax.trainer.settings.resolve import settle, with_config_rules
+from crossover_jax.trainer.settings.optimizer import with_optimizer
+from crossover_jax.trainer.settings.request import merge_layers
+from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.sites import pin_batch_size
-from crossover_jax.trainer.settings.stored import automatic_layout_keys, read_stored_settings
+from crossover_jax.trainer.settings.stored import automatic_layout_keys, read_stored_settings, restore_plan
 from crossover_jax.trainer.task import Task
 
 PyTree = Any
@@ -180,8 +181,9 @@ def run_island(
     options: Options,
 ) -> tuple[TrainState, list[Row]]:
     """Set up and compile one island, join its peers, and train until the run ends."""
-    resume = options.resume._replace(allow=[*options.resume.allow, *automatic_layout_keys(config)])
-    with Run(config, options) as run:
+    own = freeze(config)
+    resume = options.resume._replace(allow=[*options.resume.allow, *automatic_layout_keys(own)])
+    with Run(own, options) as run:
         with run.setting_up(workdir, {"--name": settings.name, "--local_batch_size": settings.local_batch_size}):
             announce(devices)
             cluster = survey(devices, is_island=True)
@@ -289,15 +291,17 @@ def set_up(
             config = island_joining.config_of_run(
                 config, None if may_change else record, settings.roster, settings.name, settings.tls, seconds
             )
-        check_island_settings(with_config_rules(config))
+        config = merge_layers(config)
+        check_island_settings(with_optimizer(config, num_workers=1))
     stored = record.island if record else None
     if stored and stored.local_batch_size != settings.local_batch_size:
         may_change += automatic_layout_keys(config)
-    recorded = read_stored_settings(record, may_change=may_change)
+    config = restore_plan(config, read_stored_settings(record, may_change=may_change))
     run_batch_size = None
-    if settings.local_batch_size is not None:
-        run_batch_size = fill_default_sizes(with_config_rules(config, recorded), cluster).batch_size
-    config, task, _ = settle(config, cluster, devices, recorded, local_batch_size=settings.local_batch_size)
+    if settings.local_batch_size is not None:  # all sizes are chosen as if every island had this one's batch
+        sized = fill_default_sizes(config, cluster)
+        run_batch_size, config = sized.batch_size, pin_batch_size(config, sized.num_workers * settings.local_batch_size)
+    config, task, _ = resolve(config, cluster, devices)
     with processes.agreement() as fields:
         island_program = make_island_program(
             config,

@@ -16,7 +16,6 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 import jax
-import ml_collections
 
 from crossover_jax._base.outer_state import OuterState
 from crossover_jax.trainer import processes, tasks
@@ -25,7 +24,7 @@ from crossover_jax.trainer.checkpoints.project import describe_project
 from crossover_jax.trainer.checkpoints.resume import Start
 from crossover_jax.trainer.checkpoints.timing import SaveTimer
 from crossover_jax.trainer.configs.config import given_values
-from crossover_jax.trainer.configs.keys import BY_TIME
+from crossover_jax.trainer.configs.keys import BY_TIME, Plan
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.instability import InstabilityWatch
 from crossover_jax.trainer.core.sent_bytes import Traffic
@@ -328,7 +327,7 @@ class Loop:
         if every == BY_TIME:
             is_regular = self._save_timer.is_due(self._checkpoints.save_seconds)
         else:
-            is_regular = is_due(position.step, every, self._previous_position.step)
+            is_regular = every is not None and is_due(position.step, every, self._previous_position.step)
         is_needed = is_regular or self._is_save_asked or position.is_last or self._is_stopping or self.stops_early
         if is_needed or (is_best and self._has_time_for_best(self._checkpoints.total_seconds)):
             self._save(position, state, score)
@@ -404,7 +403,7 @@ class Loop:
         )
 
 
-def title(config: ml_collections.ConfigDict) -> str:
+def title(config: Plan) -> str:
     """Return a short title for the run, from its algorithm, number of workers and task."""
     subject = tasks.subject(as_json(config))
     return subject if config.num_workers == 1 else f"{config.algorithm}, {config.num_workers} workers, {subject}"

@@ -17,12 +17,17 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
+from ml_collections import ConfigDict
+
+from crossover_jax.trainer.configs.config import freeze
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.quoting import for_terminal
+from crossover_jax.trainer.settings.optimizer import with_optimizer
+from crossover_jax.trainer.settings.request import make_request
 
 os.environ.setdefault("ALLOW_MULTIPLE_LIBTPU_LOAD", "1")
 
 import jax
-from ml_collections import ConfigDict
 
 from crossover_jax.commands import training
 from crossover_jax.costs.plan import Link
@@ -46,7 +51,7 @@ from crossover_jax.trainer.settings.effects import report_settings
 from crossover_jax.trainer.settings.layout import KEYS
 from crossover_jax.trainer.settings.link import parse_link, suggest_link_flag
 from crossover_jax.trainer.settings.loading import with_arguments
-from crossover_jax.trainer.settings.resolve import settle, with_config_rules
+from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.task import get_language_model
 
 USUAL_ROUND_TRIP_MS = 100.0  # between continents
@@ -89,33 +94,34 @@ def preflight(
     _require_positive("--host_memory_gib", "GiB", host_memory_gib)
     _require_positive("--storage_mb_per_s", "MB per second", storage_mb_per_s)
     config = with_arguments(config)
-    link = _link_of_island(config, round_trip_ms, is_island=island)
+    link = _link_of_island(freeze(config), round_trip_ms, is_island=island)
     # Islands adapt to their bandwidth and accept no `config.link`. Here it only serves to predict times.
     if link is not None:
         config.link = None
-    is_builtin = tasks.get_task_kind(config).has_named_data
+    request = make_request(config)
+    is_builtin = tasks.get_task_kind(request).has_named_data
     if step_time is not None and not is_builtin and link is None:
         raise ValueError(
             f"--step_time must be left out with --task or --data, got {step_time}: it times our own sets, and an "
             "island's --link."
         )
-    run, config, cluster = _plan_run(config, devices, is_island=island)
+    run, plan, cluster = _plan_run(request, devices, is_island=island)
     task = run.program.task
-    report_settings(config, task, run.program.shapes.params, num_steps=config.steps, is_island=island)
-    sizes = IslandSizes(config, run.program, cluster) if island else None
-    findings = _static_findings(config, run, cluster, sizes)
+    report_settings(plan, task, run.program.shapes.params, num_steps=plan.steps, is_island=island)
+    sizes = IslandSizes(plan, run.program, cluster) if island else None
+    findings = _static_findings(plan, run, cluster, sizes)
     if sizes and link:
-        findings["link"] = island_times.predict_times(sizes, max(config.num_workers, 2), link, step_time)
-    if not island and not exchange_only and config.num_workers > 1:
+        findings["link"] = island_times.predict_times(sizes, max(plan.num_workers, 2), link, step_time)
+    if not island and not exchange_only and plan.num_workers > 1:
         findings["sent"] = _sent_bytes(run, has_data=not is_builtin)
-    if config.link is not None:
+    if plan.link is not None:
         processes.say(
             "note: `train` chooses the exchange for --link by timing a step; this is the config's own exchange"
         )
     if not island:
-        suggest_link_flag(config, task, cluster.num_hosts)
+        suggest_link_flag(plan, task, cluster.num_hosts)
     if step_time is not None and is_builtin:
-        findings["input"] = cores_for_input(config, task.train_data, run.devices, step_time)
+        findings["input"] = cores_for_input(plan, task.train_data, run.devices, step_time)
     refusal = None
     try:
         if not exchange_only:
@@ -124,10 +130,10 @@ def preflight(
         if not exchange_only:
             findings |= run.compile_phases(sizes)
             _warn_of_waits(findings["step"]["overlap"])
-        verdict = verdicts.judge(findings, config, task, cluster)
+        verdict = verdicts.judge(findings, plan, task, cluster)
     except DoesNotFit as error:
         refusal = str(error)
-        verdict = verdicts.refusal(refusal, config, task, cluster)
+        verdict = verdicts.refusal(refusal, plan, task, cluster)
     if sizes:
         findings |= storage.estimate_for_island(run, sizes, is_offloaded=findings.get("is_offloaded", True))
     else:
@@ -141,19 +147,17 @@ def preflight(
 
 def make_abstract_run(config: ConfigDict, devices: list[jax.Device]) -> AbstractRun:
     """Return the programs that `train` would run on these devices, without compiling them."""
-    return _plan_run(with_arguments(config), devices, is_island=False)[0]
+    return _plan_run(make_request(with_arguments(config)), devices, is_island=False)[0]
 
 
-def _plan_run(
-    config: ConfigDict, devices: list[jax.Device], *, is_island: bool
-) -> tuple[AbstractRun, ConfigDict, Cluster]:
+def _plan_run(config: Plan, devices: list[jax.Device], *, is_island: bool) -> tuple[AbstractRun, Plan, Cluster]:
     """Choose the settings that training would use on these devices, and build the run from shapes alone."""
     if is_island:
-        check_island_settings(with_config_rules(config))
+        check_island_settings(with_optimizer(config, num_workers=1))
     else:
-        devices = usable_devices(with_config_rules(config), devices)
+        devices = usable_devices(config, devices)
     cluster = summarize_devices(devices, available_memory(devices[0]), is_island=is_island)
-    config, task, _ = settle(config, cluster, None)
+    config, task, _ = resolve(config, cluster, None)
     num_steps = (
         (config.steps or 1000) if tasks.get_task_kind(config).has_named_data else count_steps(config, task.train_data)
     )
@@ -179,7 +183,7 @@ def _require_positive(flag: str, unit: str, value: float | None) -> None:
         raise ValueError(f"{flag} must be a positive number of {unit}, got {value}.")
 
 
-def _link_of_island(config: ConfigDict, round_trip_ms: float | None, *, is_island: bool) -> Link | None:
+def _link_of_island(config: Plan, round_trip_ms: float | None, *, is_island: bool) -> Link | None:
     """Parse --link and --round_trip_ms into an island's network link, or return None without one."""
     if not is_island or config.link is None:
         if round_trip_ms is not None:
@@ -191,9 +195,7 @@ def _link_of_island(config: ConfigDict, round_trip_ms: float | None, *, is_islan
     return link._replace(latency=1e-3 * (round_trip_ms or USUAL_ROUND_TRIP_MS) / 2)
 
 
-def _static_findings(
-    config: ConfigDict, run: AbstractRun, cluster: Cluster, island: IslandSizes | None
-) -> dict[str, Any]:
+def _static_findings(config: Plan, run: AbstractRun, cluster: Cluster, island: IslandSizes | None) -> dict[str, Any]:
     """Collect the results that need no compilation: devices, layout and the state's bytes per chip."""
     findings = {
         "devices": cluster.num_devices,
@@ -230,9 +232,7 @@ def _sent_bytes(run: AbstractRun, *, has_data: bool) -> dict[str, float]:
     return sent
 
 
-def cores_for_input(
-    config: ConfigDict, dataset: data.Dataset, devices: list[jax.Device], step_time: float
-) -> dict[str, Any]:
+def cores_for_input(config: Plan, dataset: data.Dataset, devices: list[jax.Device], step_time: float) -> dict[str, Any]:
     """Estimate how many CPU cores a host needs to decode its examples within `step_time` seconds."""
     chips = max(Counter(device.process_index for device in devices).values())
     share = max(chips, config.inner.tensor) / len(devices)  # all chips along "tensor" need the same examples
@@ -251,7 +251,7 @@ def cores_for_input(
     return estimate
 
 
-def devices_of_flags(args: argparse.Namespace, config: ConfigDict) -> list[jax.Device]:
+def devices_of_flags(args: argparse.Namespace, config: Plan) -> list[jax.Device]:
     """The devices that the flags describe. Raises `ValueError` if they ask for more than exist."""
     num_workers = 1 if args.island else config.num_workers or 1
     return select_devices(
@@ -271,7 +271,7 @@ def main(words: Sequence[str]) -> None:
         with contextlib.redirect_stdout(sys.stderr if args.json else sys.stdout):
             findings = preflight(
                 config,
-                devices_of_flags(args, config),
+                devices_of_flags(args, freeze(config)),
                 exchange_only=args.exchange_only,
                 step_time=args.step_time,
                 island=args.island,

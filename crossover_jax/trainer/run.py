@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 import jax
-import ml_collections
 from absl import logging
 
 from crossover_jax.commands.exits import ExitAtOnce
 from crossover_jax.trainer import checkpoints, data, processes, tasks
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.slow_steps import SlowStepWatch
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.files.buckets import BucketError
@@ -67,7 +67,7 @@ class Run:
 
     storage: Storage
 
-    def __init__(self, config: ml_collections.ConfigDict, options: Options):
+    def __init__(self, config: Plan, options: Options):
         self.config = config
         self.options = options
         self.preemption = processes.Preemption(options.should_stop)
@@ -146,7 +146,7 @@ class Run:
             require_saving(self.config, self.storage.root)
 
 
-def require_saving(config: ml_collections.ConfigDict, root: RunPath) -> None:
+def require_saving(config: Plan, root: RunPath) -> None:
     """Raise `ValueError` if the config turns saving off for a run that has checkpoints."""
     if config.checkpoint.every is None:
         raise ValueError(

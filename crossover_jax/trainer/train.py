@@ -1,6 +1,6 @@
 """Train a model by AllReduce-SGD, SGP, Crossover-SGD or a related algorithm, on a mesh or simulated on one device.
 
-`train` is the main path: `settle_config` chooses the automatic settings, `set_up` compiles a `MeshJob`,
+`train` is the main path: `settle_config` turns the request into a plan, `set_up` compiles a `MeshJob`,
 `starting_point` restores or initializes the state, and `train_from` runs the loop. A row is one line of metrics.jsonl,
 and a record is a checkpoint's JSON metadata.
 """
@@ -27,6 +27,7 @@ from crossover_jax.trainer.checkpoints.facts import model_facts
 from crossover_jax.trainer.checkpoints.project import describe_project
 from crossover_jax.trainer.checkpoints.resume import SAME, Resume, Start, check_record, first_or_restored
 from crossover_jax.trainer.checkpoints.stored_run import with_comparable_data
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import streams_between_workers
 from crossover_jax.trainer.core.applied_rate import applied_schedule
 from crossover_jax.trainer.core.evaluate import Evaluator, evaluator_for_training
@@ -78,12 +79,13 @@ from crossover_jax.trainer.reporting.window import Summary
 from crossover_jax.trainer.run import Options, Run
 from crossover_jax.trainer.settings.checks import as_json, device_counts, fingerprint, versions
 from crossover_jax.trainer.settings.effects import report_settings
+from crossover_jax.trainer.settings.learning_rate import automatic_muon_keys
 from crossover_jax.trainer.settings.link import suggest_link_flag
 from crossover_jax.trainer.settings.loading import with_arguments
-from crossover_jax.trainer.settings.muon import automatic_muon_keys
 from crossover_jax.trainer.settings.origins import origins_text
-from crossover_jax.trainer.settings.resolve import choose_devices, settle, with_config_rules
-from crossover_jax.trainer.settings.stored import automatic_layout_keys, read_stored_settings
+from crossover_jax.trainer.settings.request import make_request
+from crossover_jax.trainer.settings.resolve import choose_devices, resolve
+from crossover_jax.trainer.settings.stored import automatic_layout_keys, read_stored_settings, restore_plan
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.partitioning import make_partition, write_partition
 from crossover_jax.workers.mesh import SharedDevices, Workers
@@ -138,9 +140,9 @@ def train(
     """
     prepare_gpus()  # takes effect only if JAX has not started yet
     devices = own_devices() if devices is None else devices
-    config = with_arguments(config, task=task, algorithm=algorithm)
+    request = make_request(with_arguments(config, task=task, algorithm=algorithm))
     options = Options(resume, profile, wandb, on_step, on_metrics, on_checkpoint, should_stop)
-    with Run(config, options) as run:
+    with Run(request, options) as run:
         with contextlib.ExitStack() as set_up_scope, run.setting_up(workdir):
             announce(devices)
             with processes.agreement():
@@ -148,11 +150,11 @@ def train(
                 if processes.is_first() and not saved_steps:
                     require_no_orphaned_rows(run.storage.local, run.storage.root)
                     set_up_scope.enter_context(storing_command(run))
-            resume_hint = "" if config.checkpoint.every is None else f"; --workdir={for_shell(workdir)} resumes it"
+            resume_hint = "" if request.checkpoint.every is None else f"; --workdir={for_shell(workdir)} resumes it"
             processes.say(f"this run is in {workdir}{resume_hint}")
             if saved_steps:
                 processes.say(f"resuming from its checkpoint of step {saved_steps[-1]}")
-            settled = settle_config(config, run.storage.root, devices, resume)
+            settled = settle_config(request, run.storage.root, devices, resume)
             run.config, task, cluster, resume = settled.config, settled.task, settled.cluster, settled.resume
             run.slow_steps = settled.slow_steps
             with processes.agreement():
@@ -252,7 +254,7 @@ def train_from(run: Run, job: "MeshJob", start: Start) -> tuple[TrainState, list
 class MeshJob:
     """Everything that a run on a mesh needs besides its state."""
 
-    config: ConfigDict
+    config: Plan
     workers: Workers
     program: Program
     frozen: PyTree  # the task's frozen weights, on the devices
@@ -345,7 +347,7 @@ class MeshJob:
 class Settled(NamedTuple):
     """A run's final settings, with what was built to choose them."""
 
-    config: ConfigDict
+    config: Plan
     task: Task
     slow_steps: SlowStepWatch | None
     cluster: Cluster
@@ -355,15 +357,16 @@ class Settled(NamedTuple):
 
 
 def settle_config(
-    given: ConfigDict, root: RunPath | None, devices: Sequence[jax.Device], resume: Resume, *, with_data: bool = True
+    request: Plan, root: RunPath | None, devices: Sequence[jax.Device], resume: Resume, *, with_data: bool = True
 ) -> Settled:
     """Choose all automatic settings, and raise `ValueError` if they cannot resume the run in `root`."""
     with processes.agreement():
         record = None if root is None else checkpoints.load_newest_record(root)
-        recorded = read_stored_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
-    cluster, devices = choose_devices(given, devices, recorded)
-    config, task, slow_steps = settle(given, cluster, devices if with_data else None, recorded)
-    resume = resume._replace(allow=[*resume.allow, *automatic_layout_keys(given), *automatic_muon_keys(config)])
+        stored = read_stored_settings(record, may_change=resume.allow, resizes=resume.matrix is not None)
+        config = restore_plan(request, stored)
+    cluster, devices = choose_devices(config, devices)
+    config, task, slow_steps = resolve(config, cluster, devices if with_data else None)
+    resume = resume._replace(allow=[*resume.allow, *automatic_layout_keys(request), *automatic_muon_keys(config)])
     if root is not None and record is not None and with_data:
         with processes.agreement():
             now = as_json(config) | {"data": tasks.digests(task)}
@@ -373,7 +376,7 @@ def settle_config(
     return Settled(config, task, slow_steps, cluster, devices, resume, record)
 
 
-def require_steps_ahead(config: ConfigDict, step: int, num_steps: int) -> None:
+def require_steps_ahead(config: Plan, step: int, num_steps: int) -> None:
     """Raise `ValueError` unless a run of `num_steps` can go on after `step`."""
     behind = "that the run in `workdir` has behind it"
     if step > num_steps:
@@ -382,7 +385,7 @@ def require_steps_ahead(config: ConfigDict, step: int, num_steps: int) -> None:
         raise ValueError(f"`config.period` must divide the {step} steps {behind}, got {config.period}.")
 
 
-def set_up_on_cores(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
+def set_up_on_cores(config: Plan, task: Task, workers: Workers) -> MeshJob:
     """Compile the job, falling back to one device if its step cannot be spread over CPU cores.
 
     A step with an ordered callback is such a case.
@@ -406,7 +409,7 @@ class CheckedJob(NamedTuple):
     digests: dict[str, Any]  # on which all processes agree
 
 
-def check_job(config: ConfigDict, task: Task, workers: Workers) -> CheckedJob:
+def check_job(config: Plan, task: Task, workers: Workers) -> CheckedJob:
     """Trace the optimizer and the exchange, and check that all processes agree on them. Raises `ValueError`."""
     with processes.busy_with("tracing the optimizer and the exchange"), processes.agreement() as fields:
         num_steps = count_steps(config, task.train_data)
@@ -421,7 +424,7 @@ def check_job(config: ConfigDict, task: Task, workers: Workers) -> CheckedJob:
     return CheckedJob(program, num_steps, schedule, partition, fields)
 
 
-def set_up(config: ConfigDict, task: Task, workers: Workers) -> MeshJob:
+def set_up(config: Plan, task: Task, workers: Workers) -> MeshJob:
     """Build the job, and compile its step and evaluation."""
     program, num_steps, schedule, partition, fields = check_job(config, task, workers)
     state = cj.abstract_copies(program.shapes, workers, specs=program.specs)
@@ -471,7 +474,7 @@ def storing_command(run: Run) -> Iterator[None]:
     If the block fails, the folder keeps its earlier command, or else notes that this one may need a correction.
     """
     path = run.storage.local / ORIGINS
-    config = with_config_rules(run.config)
+    config = run.config
     project = describe_project(as_json(config), run.storage.root)._asdict()
     earlier = path.read_text(errors="replace") if path.exists() else None
     rewrite(path, origins_text(config, project=project))

@@ -18,6 +18,7 @@ import numpy as np
 
 from crossover_jax.trainer import data, generate, tasks
 from crossover_jax.trainer.configs import finetune
+from crossover_jax.trainer.configs.config import freeze
 from crossover_jax.trainer.data.corpora import prepare_text
 from crossover_jax.trainer.export import export
 from crossover_jax.trainer.task import Loss, Variables
@@ -79,7 +80,7 @@ def config_for(folder: pathlib.Path, steps: int) -> ml_collections.ConfigDict:
 
 def first_loss(config: ml_collections.ConfigDict) -> float:
     """The held-out loss of the base model: new adapters change nothing."""
-    task = tasks.make_task(config)
+    task = tasks.make_task(freeze(config))
     key = jax.random.key(0)
     variables = Variables(jax.jit(task.init)(key).params, frozen=jax.device_put(jax.tree.map(np.asarray, task.frozen)))
 

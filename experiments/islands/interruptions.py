@@ -35,8 +35,9 @@ from crossover_jax.trainer import hooks, processes
 from crossover_jax.trainer.files import csv_rows
 from crossover_jax.trainer.hardware.cluster import survey
 from crossover_jax.trainer.islands.program import IslandProgram, make_island_program
-from crossover_jax.trainer.settings.layout import choose_sizes
-from crossover_jax.trainer.settings.resolve import apply_task_rules, resolve
+from crossover_jax.trainer.settings.request import make_request
+from crossover_jax.trainer.settings.resolve import choose_defaults, resolve
+from crossover_jax.trainer.settings.search import sketch
 from crossover_jax.trainer.tasks.checks import complete_task
 from experiments.islands import non_iid, unequal, virtual_sites
 
@@ -84,11 +85,11 @@ def programs_of(setup: Setup) -> list[IslandProgram]:
     programs = []
     for name in NAMES:
         config, task = given(setup, name)
-        config = resolve(config, choose_sizes=lambda unsized: choose_sizes(unsized, cluster))
+        request = make_request(config)
         config, task = (
-            (config, complete_task(task, rows=BATCH_SIZE))
+            (sketch(choose_defaults(request), cluster), complete_task(task, rows=BATCH_SIZE))
             if task
-            else apply_task_rules(config, cluster, jax.devices())[:2]
+            else resolve(request, cluster, jax.devices())[:2]
         )
         programs.append(make_island_program(config, task=task))
     return [made._replace(step=programs[0].step, init=programs[0].init) for made in programs]  # compiled once

@@ -23,6 +23,8 @@ import numpy as np
 import crossover_jax as cj
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs import lm
+from crossover_jax.trainer.configs.config import freeze
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.classifier import make_evaluate, on_split
 from crossover_jax.trainer.core.program import count_steps, make_program, train_batches
 from crossover_jax.trainer.files import csv_rows
@@ -81,7 +83,7 @@ PROBLEMS: dict[str, Callable[[], ml_collections.ConfigDict]] = {
 }
 
 
-def spmd(config: ml_collections.ConfigDict, each_draws: bool) -> dict[str, float]:
+def spmd(config: Plan, each_draws: bool) -> dict[str, float]:
     """The run of `train.py`, with simulated workers; with `each_draws`, every worker draws its own examples."""
     train_set, eval_set = load_data(config)
     num_steps = count_steps(config, train_set)
@@ -114,11 +116,11 @@ def main(argv: Sequence[str]) -> int:
             config, began = PROBLEMS[args.problem](), time.perf_counter()
             config.seed = seed
             if arm in SPMD:
-                found = spmd(config, SPMD[arm])
+                found = spmd(freeze(config), SPMD[arm])
             else:
                 every, rounds, world = ARMS[arm]
                 config.crossover.local_steps, config.crossover.rounds = every, rounds
-                found = train(make_island_program(config), world, seed)
+                found = train(make_island_program(freeze(config)), world, seed)
             row: dict[str, Any] = {
                 "arm": arm,
                 "seed": seed,

@@ -21,6 +21,7 @@ import numpy as np
 from crossover_jax.islands.simulated import Network
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs import lm
+from crossover_jax.trainer.configs.config import derive, freeze
 from crossover_jax.trainer.islands.program import IslandProgram, Rows, make_island_program
 from crossover_jax.trainer.islands.sites import Sites
 from crossover_jax.trainer.task import Task
@@ -65,7 +66,7 @@ def tasks_for(
         count = round(share * HELD_OUT)
         held_out.append(rows[:count])
         trained.append(rows[count:][: round(share * steps * config.batch_size)])
-    decoder = tasks.make_task(config)
+    decoder = tasks.make_task(freeze(config))
 
     def task_on(rows: np.ndarray) -> Task:
         splits = [{"image": part[:, :-1], "label": part[:, 1:]} for part in (rows, np.concatenate(held_out))]
@@ -97,8 +98,7 @@ def averaged_once(programs: Sequence[IslandProgram]) -> tuple[float, float, int]
 
 
 def on_islands(programs: Sequence[IslandProgram], arm: str, every: int) -> tuple[float, float, int]:
-    config = programs[0].config.copy_and_resolve_references()
-    config.weighting = "speed" if arm == "speed" else "data"
+    config = derive(programs[0].config, {"weighting": "speed" if arm == "speed" else "data"})
     sites = {
         name: virtual_sites.Site(made._replace(config=config), seconds)
         for name, made, seconds in zip("abc", programs, STEP_SECONDS, strict=True)
@@ -121,7 +121,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     for seed in args.seeds:
         config = config_for(seed, args.learning_rate)
         pooled, site_tasks = tasks_for(config, args.texts, args.steps)
-        programs = [make_island_program(config, task=complete_task(task, rows=8)) for task in site_tasks]
+        programs = [make_island_program(freeze(config), task=complete_task(task, rows=8)) for task in site_tasks]
         programs = [made._replace(step=programs[0].step, init=programs[0].init) for made in programs]  # compiled once
         for arm in args.arms:
             if arm in KINDS:

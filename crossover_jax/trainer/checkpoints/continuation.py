@@ -6,12 +6,10 @@ import os
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from ml_collections import ConfigDict
-
 from crossover_jax.trainer import processes, tasks, user_code
 from crossover_jax.trainer.checkpoints.project import describe_project, list_paths
 from crossover_jax.trainer.checkpoints.resume import RESIZE_KEYS, TRACED, Start
-from crossover_jax.trainer.configs.keys import ALGORITHMS, keys_with
+from crossover_jax.trainer.configs.keys import ALGORITHMS, Plan, keys_with
 from crossover_jax.trainer.core.program import order_seed
 from crossover_jax.trainer.data.batches import count_unread, end_of_whole_epoch
 from crossover_jax.trainer.files.paths import RunPath
@@ -33,12 +31,12 @@ DATA_FIELDS = ("train_data", "eval_data", "preprocess")
 WORKER_KEYS = (*RESIZE_KEYS, *keys_with(is_layout=True), "algorithm", *(key.name for key in ALGORITHMS))
 
 
-def with_fingerprint(start: Start, config: ConfigDict, task: Task, workdir: RunPath, allow: Collection[str]) -> Start:
+def with_fingerprint(start: Start, config: Plan, task: Task, workdir: RunPath, allow: Collection[str]) -> Start:
     """Add the fingerprint of a user's task to `start`. All processes must call this.
 
     Raises `ValueError` if the task has changed since the checkpoint, unless the user's `allow` has "task".
     """
-    if not tasks.get_task_kind(config).is_user_code:
+    if config.task is None:
         return start
     before = start.fingerprint
     rows = before["rows"] if before else max(1, config.batch_size // config.num_workers // config.micro_batches)
@@ -70,7 +68,7 @@ def with_fingerprint(start: Start, config: ConfigDict, task: Task, workdir: RunP
     return start
 
 
-def _may_trace_otherwise(start: Start, now: Fingerprint, config: ConfigDict, task: Task) -> bool:
+def _may_trace_otherwise(start: Start, now: Fingerprint, config: Plan, task: Task) -> bool:
     """Whether versions, devices or the allowed changes of the config can give unchanged code another trace."""
     assert start.fingerprint is not None
     assert start.record is not None
@@ -85,7 +83,7 @@ def _may_trace_otherwise(start: Start, now: Fingerprint, config: ConfigDict, tas
     return bool(changed) and (takes_config or task.language_model is not None)
 
 
-def _has_edited_files(start: Start, now: Fingerprint, config: ConfigDict, workdir: RunPath) -> bool:
+def _has_edited_files(start: Start, now: Fingerprint, config: Plan, workdir: RunPath) -> bool:
     """Whether the task is another one by its name, its file, or a module of the user."""
     assert start.fingerprint is not None
     assert start.record is not None
@@ -96,7 +94,7 @@ def _has_edited_files(start: Start, now: Fingerprint, config: ConfigDict, workdi
     return path in stored and describe_project(values, workdir).digests.get(path, stored[path]) != stored[path]
 
 
-def with_same_update(start: Start, config: ConfigDict, provenance: Mapping[str, Any], allow: Collection[str]) -> Start:
+def with_same_update(start: Start, config: Plan, provenance: Mapping[str, Any], allow: Collection[str]) -> Start:
     """Raise `ValueError` if the user's algorithm or optimizer has been edited, unless `allow` has its key."""
     keys = [key for key in ("algorithm", "optimizer") if user_code.is_user_code(config[key])]
     if start.record is None or not keys or start.changed:

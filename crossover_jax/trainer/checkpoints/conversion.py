@@ -11,13 +11,13 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax._base.leaves import PyTree, contains_node, flatten, is_none, is_own_gradient
 from crossover_jax.algorithms.adam import ScaleByGossipAdamState
 from crossover_jax.trainer.checkpoints.single_replica import get_optimizer_state, replace_optimizer_state
-from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, optimizer_family
+from crossover_jax.trainer.configs.config import derive
+from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, Plan, optimizer_family
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import Program
@@ -29,7 +29,7 @@ from crossover_jax.workers.mesh import Workers
 Settings = Mapping[str, Any]
 
 
-def find_earlier_shapes(was: Settings, config: ConfigDict, program: Program) -> TrainState | None:
+def find_earlier_shapes(was: Settings, config: Plan, program: Program) -> TrainState | None:
     """Return the shapes of one worker's state under the algorithm and optimizer of the checkpoint's settings `was`.
 
     Returns None if these have not changed, or cannot be converted. All other settings are those of `config`, so the
@@ -41,8 +41,7 @@ def find_earlier_shapes(was: Settings, config: ConfigDict, program: Program) -> 
     changes = {name: was[name] for name in names if was[name] != config[name]}
     if not changes or is_user_code(was["algorithm"]) or not _exposes_optimizer_state(config, program, program.shapes):
         return None
-    earlier = config.copy_and_resolve_references()
-    earlier.update_from_flattened_dict(changes | {"num_workers": was["num_workers"]})
+    earlier = derive(config, changes | {"num_workers": was["num_workers"]})
     params, model_state, _ = program.shapes
     optimizer = make_optimizer(earlier, num_steps=1, roles=program.task.roles)
     algorithm = make_algorithm(earlier, optimizer, params, task=program.task)
@@ -50,7 +49,7 @@ def find_earlier_shapes(was: Settings, config: ConfigDict, program: Program) -> 
     return shapes if _exposes_optimizer_state(earlier, program, shapes) else None
 
 
-def _exposes_optimizer_state(config: ConfigDict, program: Program, shapes: TrainState) -> bool:
+def _exposes_optimizer_state(config: Plan, program: Program, shapes: TrainState) -> bool:
     """Whether `get_optimizer_state` can extract the optimizer's state from this algorithm's state."""
     optimizer = make_optimizer(config, num_steps=1, roles=program.task.roles)
     expected = jax.eval_shape(optimizer.init, shapes.params)

@@ -6,7 +6,6 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import jax
-import ml_collections
 import optax
 
 import crossover_jax as cj
@@ -17,11 +16,8 @@ from crossover_jax.trainer.checkpoints.conversion import start_workers
 from crossover_jax.trainer.checkpoints.errors import describe_common_cause
 from crossover_jax.trainer.checkpoints.pieces import StoredLeaves
 from crossover_jax.trainer.checkpoints.reading import require_leaves, require_state
-from crossover_jax.trainer.checkpoints.stored_run import (
-    rebuild_config,
-    task_with_data,
-    task_without_data,
-)
+from crossover_jax.trainer.checkpoints.stored_run import rebuild_config, task_with_data, task_without_data
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import Program, build_program
@@ -39,7 +35,7 @@ class Restored(NamedTuple):
     """A checkpoint and everything built from its config. One device simulates the workers, whatever trained them."""
 
     record: dict[str, Any]  # its JSON metadata
-    config: ml_collections.ConfigDict
+    config: Plan
     train_set: data.Split
     eval_set: data.Split
     program: Program
@@ -54,11 +50,11 @@ def read_model(
     base: str | None = None,
     trust_code: bool = False,
     allow: Collection[str] = (),
-) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
+) -> tuple[Plan, Task | None, Variables]:
     """Load a run's config, its task without data, and its averaged model. Raises `ValueError` and `Damaged`."""
     root = run_path("WORKDIR", workdir)
 
-    def read(number: int) -> tuple[ml_collections.ConfigDict, Task | None, Variables]:
+    def read(number: int) -> tuple[Plan, Task | None, Variables]:
         record = checkpoints.load_record(root, number)
         config = rebuild_config(record, base=base, trust_code=trust_code)
         task = task_without_data(record, config, with_frozen=True, allow=allow)
@@ -68,9 +64,7 @@ def read_model(
     return read_at_step(root, step, read)
 
 
-def open_stored_models(
-    workdir: RunPath, record: Record, config: ml_collections.ConfigDict, task: Task | None
-) -> StoredModels:
+def open_stored_models(workdir: RunPath, record: Record, config: Plan, task: Task | None) -> StoredModels:
     """Return a reader of a checkpoint's models, which gives trees like the task's, or without a task nested dicts.
 
     The algorithm is built only if its `model` function may be needed to compute the model from the stored parameters.

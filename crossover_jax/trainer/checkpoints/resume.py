@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import jax
-import ml_collections
 
 import crossover_jax as cj
 from crossover_jax._base.outer_state import OuterState
@@ -22,7 +21,7 @@ from crossover_jax.trainer.checkpoints.conversion import find_earlier_shapes, st
 from crossover_jax.trainer.checkpoints.errors import describe_common_cause
 from crossover_jax.trainer.checkpoints.project import find_shadowed_task
 from crossover_jax.trainer.checkpoints.stored_run import OTHER_DATA, with_comparable_data
-from crossover_jax.trainer.configs.keys import ALGORITHMS, KEYS, key_in_effect, keys_with, optimizer_family
+from crossover_jax.trainer.configs.keys import ALGORITHMS, KEYS, Plan, key_in_effect, keys_with, optimizer_family
 from crossover_jax.trainer.core.program import Program, first_state
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.files.paths import RunPath, is_bucket
@@ -71,7 +70,7 @@ class Start(NamedTuple):
 
 def first_or_restored(
     workdir: RunPath,
-    config: ml_collections.ConfigDict,
+    config: Plan,
     program: Program,
     workers: Workers,
     provenance: dict[str, Any],
@@ -366,7 +365,7 @@ def check_config(
     )
 
 
-def stored_shapes(record: Record, config: ml_collections.ConfigDict, program: Program, workers: Workers) -> TrainState:
+def stored_shapes(record: Record, config: Plan, program: Program, workers: Workers) -> TrainState:
     """Return the shapes that the checkpoint must have, placed on this run's devices."""
     old = record.num_workers
     new = config.num_workers

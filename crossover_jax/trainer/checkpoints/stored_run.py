@@ -7,16 +7,16 @@ from functools import partial
 from typing import Any
 
 import jax
-import ml_collections
 
 from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.checkpoints import project
-from crossover_jax.trainer.configs.config import basis, set_basis
+from crossover_jax.trainer.configs.config import basis, with_basis
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.data import acceptance
 from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.models.language import target
-from crossover_jax.trainer.settings.checks import config_of
+from crossover_jax.trainer.settings.checks import complete_recorded_values, config_of
 from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.fingerprint import changed_fields, compute_fingerprint
 from crossover_jax.trainer.tasks.kinds import without_user_task
@@ -41,7 +41,7 @@ def rebuild_config(
     task: Any = None,
     algorithm: Any = None,
     trust_code: bool = False,
-) -> ml_collections.ConfigDict:
+) -> Plan:
     """Rebuild a run's config from a checkpoint's record, without the BatchNorm groups that only training needs.
 
     `base` and `data_dir` say where the model that it began from and its data are now, and `task` and `algorithm`
@@ -51,50 +51,53 @@ def rebuild_config(
     >>> config.seed, config.model.options.bn_groups
     (3, 1)
     """
-    config = config_of({key: value for key, value in record.config.items() if key not in DEVICE_SPECIFIC_KEYS})
-    if "bn_groups" in config.model.options:
-        config.model.options.bn_groups = 1
-    config.dataset.accept = acceptance.extend(config.dataset.accept, acceptance.ALL)  # the training is over
-    folders = _resolve_paths(config, record)
+    values = {key: value for key, value in record.config.items() if key not in DEVICE_SPECIFIC_KEYS}
+    values = complete_recorded_values(values)
+    if "model.options.bn_groups" in values:
+        values["model.options.bn_groups"] = 1
+    values["dataset.accept"] = acceptance.extend(values["dataset.accept"], acceptance.ALL)  # the training is over
+    folders = _find_folders(record)
+    values |= {key: project.join_folder(each, key, values[key]) for key, each in folders.items() if each != os.getcwd()}
     named = {key: value for key, value in {"task": task, "algorithm": algorithm}.items() if value is not None}
     home = folders.get("task") or record.project.directory
-    if task is not None and not _is_task_of_run(task, record, config):
+    if task is not None and not _is_task_of_run(task, record, values["task"]):
         home = None
     for key in CODE_KEYS:
-        if key not in named and user_code.needs_import(config[key]):
-            _admit_code(config, key, folders.get(key), trust_code=trust_code)
-    config = user_code.with_objects(config, **named)
-    set_basis(config, directory=home if user_code.needs_import(config.task) else None)
+        if key in named:
+            values[key] = user_code.name_for(named[key], key)
+        elif user_code.needs_import(values[key]):
+            values[key] = _admit_code(values[key], key, folders.get(key), trust_code=trust_code)
     if data_dir is not None:
-        config.dataset.data_dir = _for_task(config, "dataset.data_dir", data_dir)
+        values["dataset.data_dir"] = _for_task(values["task"], "dataset.data_dir", data_dir)
     if base is not None:
-        if config.model.name in models.MODELS:
+        if values["model.name"] in models.MODELS:
             raise ValueError(f"`--base` must be left out for a run that began from no given model, got {base}.")
-        if os.fspath(base) != config.model.name:
-            config.model.revision = None
-        config.model.name = _for_task(config, "model.name", base)
-    set_basis(config, roles=record.model.roles, stored=record.config)
-    return config.lock()
+        if os.fspath(base) != values["model.name"]:
+            values["model.revision"] = None
+        values["model.name"] = _for_task(values["task"], "model.name", base)
+    directory = home if user_code.needs_import(values["task"]) else None
+    return with_basis(config_of(values), directory=directory, roles=record.model.roles, stored=record.config)
 
 
-def _is_task_of_run(task: Any, record: Record, config: ml_collections.ConfigDict) -> bool:
+def _is_task_of_run(task: Any, record: Record, located: Any) -> bool:
     """Return whether the caller names the run's task: by its path from here, or by a name that means nothing here."""
     if not isinstance(task, str | os.PathLike):
         return False
     path = project.list_paths({"task": os.fspath(task)}).get("task")
     if task == record.config.get("task") and path and not project.list_matches(os.curdir, path):
         return True
-    return task == config.task and user_code.split(config.task)[0].endswith(".py")
+    return task == located and user_code.split(located)[0].endswith(".py")
 
 
-def _admit_code(config: ml_collections.ConfigDict, key: str, folder: str | None, *, trust_code: bool) -> None:
-    """Make the run's code under `key`, whose project is `folder`, importable if it is trusted, and else unavailable."""
-    unknown = None if trust_code else trust.admit(user_code.split(config[key], key)[0], folder or os.getcwd())
+def _admit_code(name: str, key: str, folder: str | None, *, trust_code: bool) -> str:
+    """Make the run's code, whose project is `folder`, importable if it is trusted. Return the name to load."""
+    unknown = None if trust_code else trust.admit(user_code.split(name, key)[0], folder or os.getcwd())
     if unknown is not None:
-        config[key] = f"{user_code.UNTRUSTED_PREFIX}{unknown}>"
         processes.say(f"note: going by the run's config alone. {user_code.make_untrusted_error(key, unknown)}")
-    elif folder is not None:
+        return f"{user_code.UNTRUSTED_PREFIX}{unknown}>"
+    if folder is not None:
         user_code.add_to_path(folder)
+    return name
 
 
 def is_available(name: str | None) -> bool:
@@ -102,7 +105,7 @@ def is_available(name: str | None) -> bool:
     return name is None or isinstance(name, user_code.ObjectName) or not user_code.is_in_no_file(name)
 
 
-def task_with_data(record: Record, config: ml_collections.ConfigDict, *, any_data: bool = False) -> Task:
+def task_with_data(record: Record, config: Plan, *, any_data: bool = False) -> Task:
     """Rebuild a stored run's task, with its data.
 
     Raises `ValueError` and `DataMissing` unless the frozen weights and, without `any_data`, the data are the run's.
@@ -116,7 +119,7 @@ def task_with_data(record: Record, config: ml_collections.ConfigDict, *, any_dat
 
 def task_without_data(
     record: Record,
-    config: ml_collections.ConfigDict,
+    config: Plan,
     *,
     with_frozen: bool,
     is_optional: bool = False,
@@ -195,7 +198,7 @@ def _require_stored_state(record: Record, task: Task) -> None:
         raise ValueError(f"the task must have the model state of the checkpoint, got {min(missing)} besides.")
 
 
-def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task: Task) -> None:
+def require_same_frozen(record: Record, config: Plan, task: Task) -> None:
     """Raise `ValueError` if the task's frozen weights are not those that the run was trained on."""
     for digest in tasks.frozen_digests(task):
         # The digest of the frozen weights comes first in the list of data digests.
@@ -210,7 +213,7 @@ def require_same_frozen(record: Record, config: ml_collections.ConfigDict, task:
             )
 
 
-def require_same_data(record: Record, config: ml_collections.ConfigDict, task: Task) -> None:
+def require_same_data(record: Record, config: Plan, task: Task) -> None:
     """Raise `OtherData` if the task's data are not those of the run."""
     digests = tasks.digests(task)
     record = with_comparable_data(record, config, task)
@@ -227,7 +230,7 @@ def require_same_data(record: Record, config: ml_collections.ConfigDict, task: T
     )
 
 
-def with_comparable_data(record: Record, config: ml_collections.ConfigDict, task: Task) -> Record:
+def with_comparable_data(record: Record, config: Plan, task: Task) -> Record:
     """Mark the record's digests if the task scales pixels that the run did not, since digests cover only the files."""
     if record.model.scales_pixels or tasks.get_task_kind(config).data_settings(task).get("dataset.pixel_range") is None:
         return record
@@ -247,7 +250,7 @@ def _list_changed_fields(record: Record, task: Task) -> list[str]:
     return [field for field in changed_fields(before, now) if field in known]
 
 
-def _get_task_kind(config: ml_collections.ConfigDict) -> tasks.Kind:
+def _get_task_kind(config: Plan) -> tasks.Kind:
     """Return the config's kind of task, and advise `--base` if its pretrained model cannot be found."""
     try:
         return tasks.get_task_kind(config)
@@ -255,24 +258,20 @@ def _get_task_kind(config: ml_collections.ConfigDict) -> tasks.Kind:
         raise ValueError(f"The run began from {config.model.name}; --base names it if it has moved. {error}") from None
 
 
-def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
+def make_task(config: Plan, *, with_data: bool = True) -> Task:
     """Build a stored run's task. The user's code runs in its project's folder, where it may open files."""
     with project.working_in(basis(config).directory, imports=True):
         return tasks.make_task(config, with_data=with_data)
 
 
-def _for_task(config: ml_collections.ConfigDict, key: str, value: str | os.PathLike) -> str:
+def _for_task(task: str | None, key: str, value: str | os.PathLike) -> str:
     """Return a flag's path so that it stays valid for a user's task, which may run in another folder."""
     path = project.list_paths({key: os.fspath(value)}).get(key)
-    return os.path.abspath(path) if config.task and path and project.list_matches(os.curdir, path) else os.fspath(value)
+    return os.path.abspath(path) if task and path and project.list_matches(os.curdir, path) else os.fspath(value)
 
 
-def _resolve_paths(config: ml_collections.ConfigDict, record: Record) -> dict[str, str]:
-    """Make the relative paths of a run's config valid in the current folder, and return each key's project folder."""
-    folders = {}
-    for key, path in project.list_paths(record.config).items():
-        if (folder := project.find_folder(record.project, record.location, path)) is not None:
-            folders[key] = folder
-            if folder != os.getcwd():
-                config.update_from_flattened_dict({key: project.join_folder(folder, key, config[key])})
-    return folders
+def _find_folders(record: Record) -> dict[str, str]:
+    """Return the project folder in which each relative path of a run's config is valid."""
+    paths = project.list_paths(record.config)
+    folders = {key: project.find_folder(record.project, record.location, path) for key, path in paths.items()}
+    return {key: folder for key, folder in folders.items() if folder is not None}

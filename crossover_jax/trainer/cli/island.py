@@ -12,6 +12,7 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refused
 from crossover_jax.trainer.cli.parsing import join_processes, read_command_line
+from crossover_jax.trainer.configs.config import freeze
 from crossover_jax.trainer.hooks import StepHook
 from crossover_jax.trainer.island import train
 from crossover_jax.trainer.islands.settings import Settings, settings_from
@@ -75,4 +76,4 @@ def main(
                 wandb=args.wandb,
                 on_step=on_step,
             )
-        show_next_commands(config, workdir)
+        show_next_commands(freeze(config), workdir)

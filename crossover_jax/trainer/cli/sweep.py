@@ -15,6 +15,7 @@ from crossover_jax.commands import sweep as declaration
 from crossover_jax.commands.parser import require
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli.parsing import parse_flags
+from crossover_jax.trainer.configs.config import with_basis
 from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.files.workdir import METRICS, require_outside_checkpoints
@@ -23,7 +24,7 @@ from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.quoting import for_terminal, some_of
 from crossover_jax.trainer.run import INTERRUPTED
 from crossover_jax.trainer.settings import files
-from crossover_jax.trainer.settings.loading import Overrides, mark_stored_code
+from crossover_jax.trainer.settings.loading import Overrides
 from crossover_jax.trainer.sweep import runner
 from crossover_jax.trainer.sweep.arms import load_settings, make_plan, reconstruct_grid
 from crossover_jax.trainer.sweep.cells import Cell
@@ -33,6 +34,7 @@ from crossover_jax.trainer.sweep.inputs import InputRecord
 from crossover_jax.trainer.sweep.page import write_report
 from crossover_jax.trainer.sweep.plan import PENDING, PLAN, Sweep, read_pending, read_sweep
 from crossover_jax.trainer.sweep.slots import slots_of_machine
+from crossover_jax.trainer.user_code import CODE_KEYS
 
 SLURM_ARRAY_TASKS = 1000
 
@@ -98,7 +100,8 @@ def _require_trusted_flags(flags: Sequence[str]) -> None:
         source = str(files.read(pathlib.Path(base).expanduser()).get("base"))
     if source and os.path.isfile(os.path.expanduser(file := source.partition(":")[0])):
         trust.require_trust(file, "config")
-    trust.require_trusted_code(mark_stored_code(load_settings(base, settings)))
+    config = load_settings(base, settings)
+    trust.require_trusted_code(with_basis(config, stored_code=frozenset(config[key] for key in CODE_KEYS)))
 
 
 def _stored_sweep(workdir: pathlib.Path) -> Sweep | None:

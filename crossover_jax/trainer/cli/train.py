@@ -18,7 +18,7 @@ from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.cli.folders import missing_folders, removed_if_refused
 from crossover_jax.trainer.cli.parsing import join_processes, read_command_line
 from crossover_jax.trainer.cli.stored_command import require_visible_run
-from crossover_jax.trainer.configs.config import basis, set_basis
+from crossover_jax.trainer.configs.config import basis, freeze, set_basis
 from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.files.paths import is_bucket
 from crossover_jax.trainer.files.trust import require_trusted_code
@@ -55,14 +55,15 @@ def _workdir_path(name: str, day: int, second: int, number: int) -> pathlib.Path
 def main(words: Sequence[str], *, on_step: StepHook | None = None) -> None:
     """Run `crossover-jax train`."""
     args, config, config_name = read_command_line(training.TRAIN, words)
-    can_resume = config.checkpoint.every is not None  # launchers must not restart a run without checkpoints
+    request = freeze(config)
+    can_resume = request.checkpoint.every is not None  # launchers must not restart a run without checkpoints
     with (
         as_command(passing_code=processes.PREEMPTED if can_resume else 128 + signal.SIGTERM),
         contextlib.ExitStack() as stack,
     ):
         workdir = args.workdir
         resume = Resume(args.resume_workers, args.allow_config_change)
-        join_processes(args, before_start=partial(prepare_simulation, config))
+        join_processes(args, before_start=partial(prepare_simulation, request))
         if workdir is not None:
             require_visible_run(config, workdir)
         if workdir is not None and (home := basis(config).directory or os.getcwd()) != os.getcwd():
@@ -75,8 +76,8 @@ def main(words: Sequence[str], *, on_step: StepHook | None = None) -> None:
             require_trusted_code(config)  # before a module could be found in the run's project
         new_folders = missing_folders(pathlib.Path("runs") if workdir is None else workdir)
         if workdir is None or new_folders:  # check only new runs: an older run may have a value that is now invalid
-            check_values(config)
-        tasks.require_outside_data(config, workdir or "runs")
+            check_values(request)
+        tasks.require_outside_data(request, workdir or "runs")
         if args.dry_run:
             with stdout_to_stderr():
                 text = describe_settings(config, workdir, resume=resume)
@@ -101,4 +102,4 @@ def main(words: Sequence[str], *, on_step: StepHook | None = None) -> None:
                 command = f"the same command with --workdir={for_shell(workdir)}"
                 error.args = (str(error).replace("the same command", command),)
             raise
-        show_next_commands(config, workdir)
+        show_next_commands(request, workdir)

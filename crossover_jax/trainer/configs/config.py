@@ -1,63 +1,30 @@
-"""The class of configs: a `ConfigDict` that knows the origin of each value.
+"""A config, which users write, and its conversion to the frozen `Plan`, which the trainer reads.
 
 Each key has a `Setting`: its value and its origin. In rising precedence, the origin is the key's default, a preset (a
 config that ships with the package), an automatic choice, the stored run that is being resumed, or the user. A key is
 "open" while its value is only a suggestion that the trainer may replace.
 
-A plain assignment marks a value as the user's. The trainer's rules call `choose` instead, which remembers the replaced
-setting. `as_given` can thus undo all automatic choices, so that they are made again after the user changes a key.
+A `Config` is a `ConfigDict` in which an assignment marks a value as the user's. The trainer never changes it: its rules
+return new plans, each of which keeps the config's settings as its `request`.
 """
 
-import contextlib
-import contextvars
 import functools
 import inspect
 import pathlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Literal, NamedTuple
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
 
 from ml_collections import ConfigDict, FieldReference
 
 from crossover_jax.trainer.configs.declaration import ABSENT
-from crossover_jax.trainer.configs.keys import DEFAULTS, OPTION_GROUPS, SHORT, keys_with
+from crossover_jax.trainer.configs.keys import DEFAULTS, OPTION_GROUPS, SHORT, Plan, keys_with
+from crossover_jax.trainer.configs.section import Basis, Origin, Section, Setting, note_read, recording_reads
 from crossover_jax.trainer.configs.values import expand_shorthand, typed
 from crossover_jax.trainer.user_code import ObjectName
 
-Origin = Literal["default", "preset", "chosen", "stored", "user"]
-PRECEDENCE = ("default", "preset", "chosen", "stored", "user")
-SIZES = keys_with(if_none="chosen")
+SIZES = keys_with(is_size=True)
 GROUPS = {key.rpartition(".")[0] for key in DEFAULTS}  # excludes free-form groups such as `model.options`
-_read_keys: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("read_keys", default=None)
-
-
-class Setting(NamedTuple):
-    """A value, and where it comes from."""
-
-    value: Any
-    origin: Origin = "user"
-    is_open: bool = False  # only suggested: a stored run's value or a rule may replace it
-    depth: int = 0  # of a user's value: 0 for flags, arguments and assignments, 1 for the file under them, and so on
-    replaced: "Setting | None" = None  # what was there before a rule wrote this
-
-    @property
-    def rank(self) -> tuple[int, int]:
-        """The setting's precedence: of two that contradict each other, the higher wins."""
-        return PRECEDENCE.index(self.origin), -self.depth
-
-
-class Basis(NamedTuple):
-    """What a config was made from."""
-
-    preset: str | None = None  # the shipped config
-    is_automatic: bool = False  # whether --task, --model and --data have chosen it
-    repeated: Mapping[str, Any] | None = None  # the values in the config.json of a run
-    stored: Mapping[str, Any] = {}  # the values of the run that is resumed
-    roles: Mapping[str, Any] = {}  # the resumed run's parameter roles, as in its record
-    python_file: str | None = None  # the user's config file, with the argument of its `get_config`
-    directory: str | None = None  # to which its paths are relative, if a stored run has completed the command
-    stored_code: frozenset[str] = frozenset()  # the names of code that come from a run's files, not from the caller
-    trusts_code: bool = False  # whether the caller has passed --trust_code
-    is_sweep_cell: bool = False  # then it has the flags of all arms, also those that only others use
+UNSET = Setting(ABSENT, "default")
 
 
 class Group(ConfigDict):
@@ -77,8 +44,7 @@ class Group(ConfigDict):
             self._take_origins(vars(initial_dictionary) | {"_prefix": self._prefix})
 
     def __getitem__(self, key: str) -> Any:
-        if (read_keys := _read_keys.get()) is not None:
-            read_keys.add(f"{self._prefix}{key}")
+        note_read(f"{self._prefix}{key}")
         return super().__getitem__(key)
 
     def __setitem__(self, key: str, value: Any) -> None:
@@ -131,12 +97,11 @@ class Config(Group):
 
     >>> config = Config({"inner": {"fsdp": 1}})
     >>> config.leave_open("inner.fsdp")
-    >>> choose(config, "inner.fsdp", 4)
-    >>> config.origin("inner.fsdp"), as_given(config).inner.fsdp
-    ('chosen', 1)
+    >>> config.origin("inner.fsdp")
+    'preset'
     >>> config.inner.fsdp = 4
-    >>> config.origin("inner.fsdp"), as_given(config).inner.fsdp
-    ('user', 4)
+    >>> config.origin("inner.fsdp")
+    'user'
     """
 
     _prefix = ""
@@ -177,19 +142,9 @@ def preset(get_config: Callable[..., ConfigDict]) -> Callable[..., ConfigDict]:
     return marked
 
 
-@contextlib.contextmanager
-def recording_reads() -> Iterator[set[str]]:
-    """Collects the dotted keys that the block reads from any config."""
-    token = _read_keys.set(read_keys := set())
-    try:
-        yield read_keys
-    finally:
-        _read_keys.reset(token)
-
-
-def basis(config: ConfigDict) -> Basis:
+def basis(config: ConfigDict | Plan) -> Basis:
     """Return the preset, file and stored run from which the config was made."""
-    return vars(config).get("_basis", Basis())
+    return config.basis if isinstance(config, Plan) else vars(config).get("_basis", Basis())
 
 
 def set_basis(config: ConfigDict, **fields: Any) -> None:
@@ -197,14 +152,15 @@ def set_basis(config: ConfigDict, **fields: Any) -> None:
     vars(config).update(_basis=basis(config)._replace(**fields))
 
 
-def setting(config: ConfigDict, key: str) -> Setting:
+def setting(config: ConfigDict | Section, key: str) -> Setting:
     """Return the value and origin of a dotted key. All values of a plain `ConfigDict` are the user's."""
+    if isinstance(config, Section):
+        return config.entries.get(config.prefix + key, UNSET)
     path, _, name = key.rpartition(".")
     group = functools.reduce(_subgroup, path.split("."), config) if path else config
-    if not isinstance(group, ConfigDict):
-        return Setting(ABSENT)
-    value = group[name] if name in group else ABSENT  # noqa: SIM401  # `get` searches for similar names
-    return vars(group).get("_settings", {}).get(name, Setting(None))._replace(value=value)
+    if not isinstance(group, ConfigDict) or name not in group:
+        return UNSET
+    return vars(group).get("_settings", {}).get(name, Setting(None))._replace(value=group[name])
 
 
 def _subgroup(group: Any, name: str) -> Any:
@@ -212,16 +168,16 @@ def _subgroup(group: Any, name: str) -> Any:
 
 
 def settings(config: ConfigDict, prefix: str = "") -> dict[str, Setting]:
-    """Flatten the config into each dotted key's value and origin.
-
-    An option that a rule has dropped has the value `ABSENT`.
-    """
-    dropped = [name for name, entry in vars(config).get("_settings", {}).items() if entry.replaced]
+    """Flatten the config into each dotted key's value and origin."""
     by_key = {}
-    for name in dict.fromkeys([*config, *dropped]):
-        entry = setting(config, name) if isinstance(name, str) else Setting(config[name])
-        is_group = isinstance(entry.value, ConfigDict)
-        by_key |= settings(entry.value, f"{prefix}{name}.") if is_group else {f"{prefix}{name}": entry}
+    for name in config:
+        entry, key = setting(config, name), f"{prefix}{name}"
+        if not isinstance(entry.value, ConfigDict):
+            by_key[key] = entry
+        elif key in OPTION_GROUPS or (entry.value and all(isinstance(inner, str) for inner in entry.value)):
+            by_key |= settings(entry.value, f"{key}.")
+        else:  # dotted keys cannot spell an empty dict, or one whose keys are numbers
+            by_key[key] = entry._replace(value=entry.value.to_dict())
     return by_key
 
 
@@ -242,70 +198,82 @@ def put(config: ConfigDict, key: str, entry: Setting) -> None:
         config._settings[name] = entry._replace(value=None)
 
 
-def choose(config: ConfigDict, key: str, value: Any, origin: Origin = "chosen") -> None:
-    """Set a key to an automatically chosen value, and remember the old one for `undo`.
-
-    The key is then no longer open. The caller must check that it may be replaced.
-    """
-    present = setting(config, key)
-    if present.is_open or present.value != value:
-        put(config, key, Setting(value, origin, replaced=present.replaced or present))
-
-
-def undo(config: ConfigDict, keys: Iterable[str]) -> None:
-    """Restore the values that these keys had before the trainer chose others."""
-    for key in keys:
-        if replaced := setting(config, key).replaced:
-            put(config, key, replaced)
-
-
-def as_given(config: ConfigDict) -> ConfigDict:
-    """Return a copy of the config with all automatically chosen values undone."""
-    config = config.copy_and_resolve_references()
-    undo(config, [key for key, entry in settings(config).items() if entry.replaced])
-    return config
-
-
-def as_stored(plain: ConfigDict) -> Config:
-    """Return a stored run's plain config as one whose reads are recorded, and of which the user has set nothing."""
-    config = Config(plain)
-    for key, entry in settings(config).items():
-        put(config, key, Setting(entry.value, "stored"))
-    set_basis(config, **basis(plain)._asdict())
-    return config
-
-
-def given_values(config: ConfigDict) -> dict[str, Any]:
-    """Return the values that the user has set, by dotted key, even if the trainer has replaced them."""
-    originals = {key: entry.replaced or entry for key, entry in settings(config).items()}
-    return {key: entry.value for key, entry in originals.items() if entry.origin == "user"}
-
-
 def begin_layer(config: ConfigDict) -> None:
     """Lower the precedence of the user's current settings, so that later ones win, as flags do over a file."""
     for name, value in config.items():
         if isinstance(value, ConfigDict):
             begin_layer(value)
-        elif isinstance(config, Group) and isinstance(name, str):
-            undo(config, [name])
-            if (entry := setting(config, name)).origin == "user":
-                config._settings[name] = entry._replace(value=None, depth=entry.depth + 1)
+        elif isinstance(config, Group) and isinstance(name, str) and (entry := setting(config, name)).origin == "user":
+            config._settings[name] = entry._replace(value=None, depth=entry.depth + 1)
 
 
-def is_given(config: ConfigDict, key: str) -> bool:
-    """Whether the user has set the dotted `key`. The plain `ConfigDict` of a checkpoint's record does not tell."""
-    return isinstance(config, Group) and setting(config, key).origin == "user"
+def given_values(config: ConfigDict | Plan) -> dict[str, Any]:
+    """Return the values that the user has set, by dotted key, even those that a plan has left without effect."""
+    return {key: entry.value for key, entry in freeze(config).request.items() if entry.origin == "user"}
 
 
-def is_open(config: ConfigDict, key: str) -> bool:
+def is_given(config: ConfigDict | Section, key: str) -> bool:
+    """Whether the dotted `key` has a value that the user has set."""
+    return setting(config, key).origin == "user"
+
+
+def is_open(config: ConfigDict | Section, key: str) -> bool:
     """Whether the trainer has yet to choose the dotted `key`: its value is only suggested, or a size that is None."""
     entry = setting(config, key)
     return entry.is_open or (key in SIZES and entry.value is None)
 
 
-def with_values(config: ConfigDict, values: Mapping[str, Any]) -> ConfigDict:
-    """Return a copy in which the trainer has chosen these values, by their dotted keys."""
-    config = config.copy_and_resolve_references()
-    for key, value in values.items():
-        choose(config, key, value)
-    return config
+def is_fixed(config: Plan, key: str) -> bool:
+    """Whether the user or the resumed run has decided the dotted `key`."""
+    return setting(config, key).origin in ("user", "stored")
+
+
+def freeze(config: ConfigDict | Plan) -> Plan:
+    """Return a config's settings as a plan in which nothing is chosen yet. A plan stays as it is."""
+    if isinstance(config, Plan):
+        return config
+    with recording_reads():  # so that a user's task is not taken to have read all keys
+        entries = settings(config)
+    return Plan(entries, entries, basis(config))
+
+
+def get_request(config: Plan) -> Plan:
+    """Return the settings from which a plan was made."""
+    return Plan(config.request, config.request, config.basis)
+
+
+def with_basis(config: Plan, **fields: Any) -> Plan:
+    return Plan(config.entries, config.request, config.basis._replace(**fields))
+
+
+def with_settings(config: Plan, entries: Mapping[str, Setting]) -> Plan:
+    """Return a plan with other values and origins of these dotted keys. The value `ABSENT` removes a key."""
+    config = freeze(config)
+    return Plan({**config.entries, **entries}, config.request, config.basis)
+
+
+def with_values(config: Plan, values: Mapping[str, Any], origin: Origin = "chosen") -> Plan:
+    """Return a plan in which the trainer has chosen these values. The caller must check that it may replace them.
+
+    >>> config = Config({"inner": {"fsdp": 1}})
+    >>> plan = with_values(freeze(config), {"inner.fsdp": 4})
+    >>> plan.inner.fsdp, setting(plan, "inner.fsdp").origin, get_request(plan).inner.fsdp
+    (4, 'chosen', 1)
+    """
+    changed = [key for key in values if is_open(config, key) or setting(config, key).value != values[key]]
+    return with_settings(config, {key: Setting(typed(key, values[key]), origin) for key in changed})
+
+
+def with_suggestions(config: Plan, values: Mapping[str, Any]) -> Plan:
+    """Return a plan with better values for those of these keys that are open. They stay open for later rules."""
+    return with_settings(config, {key: Setting(values[key], "chosen", True) for key in values if is_open(config, key)})
+
+
+def with_choices_of(config: Plan, trial: Plan, keys: Iterable[str]) -> Plan:
+    """Return a plan with the settings that these keys have in a `trial` that was made from it."""
+    return with_settings(config, {key: trial.entries[key] for key in keys if key in trial.entries})
+
+
+def derive(config: Plan, values: Mapping[str, Any]) -> Plan:
+    """Return the plan of a related program, such as one worker alone. Its values keep their origins."""
+    return with_settings(config, {key: setting(config, key)._replace(value=values[key]) for key in values})

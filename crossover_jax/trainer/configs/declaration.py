@@ -30,6 +30,11 @@ class Reader(NamedTuple):
     reads: Callable[[Any], bool] = bool
     is_strict: bool = False
 
+    @classmethod
+    def of_choice(cls, choice: str, name: str) -> "Reader":
+        """Make the condition that the key `choice`, such as "optimizer", has the value `name`."""
+        return cls(f"a run with --config.{choice}={name}", choice, lambda value: value == name, is_strict=True)
+
 
 @dataclasses.dataclass(frozen=True)
 class Key:
@@ -37,12 +42,14 @@ class Key:
 
     Attributes:
       name: the dotted name, as written after `--config.`.
-      default: its value, or its type if the default is None. `ABSENT` for an option that only some models take.
+      value_type: to which its values are converted.
+      default: its value, or `ABSENT` for an option that only some models take.
       help: its meaning, for the reference.
       check: what its value must be.
       read_by: the conditions that must all hold for the key to have an effect.
       follows: the keys that this one depends on. If one changes, this key's stored value is discarded and chosen anew.
-      if_none: whether None is refused, turns something off, or leaves the value to the trainer.
+      takes_none: whether a run may have the value None.
+      is_size: whether a request may have None, which the trainer then replaces by a number.
       is_open: whether the default is only a suggestion. A rule may replace it, and a stored run keeps its own value.
       on_resume: whether it must be the "same", is "free" to differ, or may differ with a "resize" (--resume_workers).
       is_layout: whether a resume on other devices chooses it anew.
@@ -52,12 +59,14 @@ class Key:
     """
 
     name: str
+    value_type: type
     default: Any
     help: str
     check: Check | None = None
     read_by: tuple[Reader, ...] = ()
     follows: tuple[str, ...] = ()
-    if_none: Literal["refused", "off", "chosen"] = "refused"
+    takes_none: bool = False
+    is_size: bool = False
     is_open: bool = False
     on_resume: Literal["same", "free", "resize"] = "same"
     is_layout: bool = False
@@ -65,16 +74,8 @@ class Key:
     scope: Literal["host", "site", "run", "terms"] = "run"
 
     @property
-    def value_type(self) -> type:
-        return self.default if isinstance(self.default, type) else type(self.default)
-
-    @property
-    def default_value(self) -> Any:
-        return None if isinstance(self.default, type) else self.default
-
-    @property
     def is_optional(self) -> bool:
-        return self.default_value is None or self.if_none != "refused"
+        return self.takes_none or self.is_size
 
     def accepts(self, value: Any) -> bool:
         """Whether `value` passes this key's validity check. None always passes."""
@@ -91,14 +92,3 @@ class Key:
 def one_of(*choices: str) -> Check:
     """Build a check that a config value is one of `choices`."""
     return Check(f"one of {', '.join(choices)}", lambda value: value in choices, choices)
-
-
-def group(choice: str, prefix: str, *keys: Key, read_by: tuple[Reader, ...] = ()) -> list[Key]:
-    """Prefix the keys of one algorithm, optimizer or schedule, and make them apply only if it is selected.
-
-    For example, the keys with the `prefix` "schedule.cosine" apply if the key `choice`, "schedule.decay", is "cosine".
-    """
-    name = prefix.rpartition(".")[2]
-    reader = Reader(f"a run with --config.{choice}={name}", choice, lambda value: value == name, is_strict=True)
-    readers = (reader, *read_by)
-    return [dataclasses.replace(key, name=f"{prefix}.{key.name}", read_by=readers + key.read_by) for key in keys]

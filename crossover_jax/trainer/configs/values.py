@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from crossover_jax.trainer import user_code
+from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, SHORT
 
 TRUTHS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
@@ -48,8 +49,8 @@ def typed(key: str, value: Any, own_type: type = object) -> Any:
     >>> typed("steps", "1e3"), typed("algorithm_options.mode", "no"), typed("algorithm_options.mode", Word("no"))
     (1000, 'no', False)
     """
-    if value is None:
-        return None
+    if value is None or value is ABSENT:
+        return value
     if key in ("task", "algorithm", "optimizer") and not isinstance(value, str):
         return user_code.name_for(value, key)
     if key in DEFAULTS:
@@ -66,7 +67,7 @@ def typed(key: str, value: Any, own_type: type = object) -> Any:
 def require_json(key: str, value: Any) -> None:
     """Raise `ValueError` for a config value that cannot be serialized to JSON."""
     try:
-        json.dumps(value)
+        json.dumps(None if value is ABSENT else value)
     except TypeError:
         raise WrongType(
             f"`config.{key}` must be a number, text, True, False, None, or a list or dict of those, got "

@@ -13,7 +13,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 import optax
 
 import crossover_jax as cj
@@ -27,7 +26,7 @@ from crossover_jax.algorithms.sharing import sharing_over
 from crossover_jax.costs.description import Exchange
 from crossover_jax.topology.dense import MAX_ALL_PAIRS_WORKERS, needs_all_pairs
 from crossover_jax.trainer import models, user_code
-from crossover_jax.trainer.configs.keys import WITH_DELTAS
+from crossover_jax.trainer.configs.keys import WITH_DELTAS, Plan
 from crossover_jax.trainer.core import baselines
 from crossover_jax.trainer.core.definitions import AlgorithmDefinition, Keys, load_function, user_algorithm
 from crossover_jax.trainer.core.graph_gossip import graph_gossip
@@ -45,7 +44,7 @@ NUM_ROW_SEGMENTS = 8  # default segments of `by_rows`: 8 divides most layers, an
 
 
 def make_algorithm(
-    config: ml_collections.ConfigDict,
+    config: Plan,
     optimizer: optax.GradientTransformation,
     params: PyTree,
     specs: PyTree = None,
@@ -71,11 +70,11 @@ def make_algorithm(
             return build(exchange=describe_gossip(config, task), reference_dtype=reference_dtype(task))
         is_relative = sends_deltas(config, task)
         algorithm = build(relative=True, reference_dtype=reference_dtype(task)) if is_relative else build()
-    has_mean = config.get("mean_rank") and config.algorithm != "allreduce"
+    has_mean = config.mean_rank and config.algorithm != "allreduce"
     return cj.with_low_rank_mean(algorithm, config.mean_rank) if has_mean else algorithm
 
 
-def describe_gossip(config: ml_collections.ConfigDict, task: Task | None) -> Exchange:
+def describe_gossip(config: Plan, task: Task | None) -> Exchange:
     """Return the exchange that the keys of one of the `GOSSIP_PRESETS` describe."""
     keys = algorithm_keys(config)
     fixed_reference = "initial" if sends_deltas(config, task) else None
@@ -92,7 +91,7 @@ def describe_gossip(config: ml_collections.ConfigDict, task: Task | None) -> Exc
     )
 
 
-def shares_moment(config: ml_collections.ConfigDict) -> bool:
+def shares_moment(config: Plan) -> bool:
     """Return whether the optimizer may all-reduce Adam's statistics, and with them the norm for clipping."""
     if config.mean_rank == 0 or config.algorithm == "gossip":  # a graph says which workers can reach each other
         return False
@@ -102,9 +101,7 @@ def shares_moment(config: ml_collections.ConfigDict) -> bool:
     return algorithm_definition(config).gossips(keys) and keys.get("stream", 1) == 1
 
 
-def make_overlapped_allreduce(
-    config: ml_collections.ConfigDict, optimizer: optax.GradientTransformation
-) -> OverlappedAllReduce | None:
+def make_overlapped_allreduce(config: Plan, optimizer: optax.GradientTransformation) -> OverlappedAllReduce | None:
     """Build the overlapped form of AllReduce, if the config asks for it and has several workers."""
     if config.algorithm != "allreduce" or not algorithm_keys(config).get("overlap") or config.num_workers == 1:
         return None
@@ -112,7 +109,7 @@ def make_overlapped_allreduce(
         return OverlappedAllReduce(cj.mix_after(optimizer, cj.chain()), config.allreduce.wire)
 
 
-def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefinition:
+def algorithm_definition(config: Plan) -> AlgorithmDefinition:
     """Return the definition of the config's algorithm, whether it is built in or the user's."""
     name = config["algorithm"]
     if user_code.is_user_code(name):
@@ -121,12 +118,12 @@ def algorithm_definition(config: ml_collections.ConfigDict) -> AlgorithmDefiniti
     return entry if isinstance(entry, AlgorithmDefinition) else AlgorithmDefinition(entry, acts_alone=True, cycle=None)
 
 
-def streams_between_workers(config: ml_collections.ConfigDict) -> bool:
+def streams_between_workers(config: Plan) -> bool:
     """Whether several workers run streaming DiLoCo, whose slow weights are evaluated instead of the workers' mean."""
     return config.num_workers > 1 and algorithm_definition(config).streams(algorithm_keys(config))
 
 
-def check_user_algorithm(config: ml_collections.ConfigDict) -> None:
+def check_user_algorithm(config: Plan) -> None:
     """Raise `ValueError` for settings that only a user's algorithm may have, or that it cannot have."""
     options = config.algorithm_options.to_dict()
     if user_code.is_user_code(config.algorithm):
@@ -145,13 +142,13 @@ def check_user_algorithm(config: ml_collections.ConfigDict) -> None:
         raise ValueError(f"`config.optimizer` must name one for {config.algorithm}, got 'none': pass --optimizer=sgd.")
 
 
-def quantized_wire(config: ml_collections.ConfigDict) -> str | None:
+def quantized_wire(config: Plan) -> str | None:
     """Return the dtype to which the config's algorithm quantizes messages, or None if they stay float32."""
     wire = algorithm_keys(config).get("wire")
     return None if wire == "float32" else wire
 
 
-def has_following_reference(config: ml_collections.ConfigDict) -> bool:
+def has_following_reference(config: Plan) -> bool:
     """Whether the run has the default gossip, which sends deltas from a reference that follows the model."""
     is_default = config.algorithm == "crossover_overlap" or (
         config.algorithm == "multi_gossip" and config.multi_gossip.rounds == 1
@@ -159,7 +156,7 @@ def has_following_reference(config: ml_collections.ConfigDict) -> bool:
     return is_default and quantized_wire(config) is not None and config.relative is not False and config.mean_rank != 0
 
 
-def sends_deltas(config: ml_collections.ConfigDict, task: Task | None) -> bool:
+def sends_deltas(config: Plan, task: Task | None) -> bool:
     """Whether workers send weight deltas, as the default gossip does, and any other quantized fine-tuning.
 
     Adapters on frozen weights count too: they begin equal on all workers, and their random half moves little.
@@ -186,7 +183,7 @@ def reference_dtype(task: Task | None) -> Any:
     return dtype if jnp.issubdtype(dtype, jnp.floating) else None
 
 
-def algorithm_keys(config: ml_collections.ConfigDict) -> Mapping[str, Any]:
+def algorithm_keys(config: Plan) -> Mapping[str, Any]:
     """Return the config group of the chosen algorithm, which is empty if it has none."""
     if user_code.is_user_code(config.algorithm):
         return {}

@@ -12,13 +12,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax._jaxpr.scalings import find_scalings
 from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs.config import given_values
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, learning_rate_schedule, optimizer_definition
@@ -30,7 +30,7 @@ TRIAL_STEPS = 3
 TRIAL_SIZE = 8  # a trial shrinks each dimension of a parameter to at most this size
 
 
-def applied_schedule(config: ConfigDict, params: PyTree, num_steps: int) -> optax.Schedule | None:
+def applied_schedule(config: Plan, params: PyTree, num_steps: int) -> optax.Schedule | None:
     """Return the config's learning-rate schedule, or warn and return None if a user's code does not follow it.
 
     `params` are shapes. Raises `ValueError` if the user has set a schedule that their optimizer ignores altogether.
@@ -67,13 +67,13 @@ def applied_schedule(config: ConfigDict, params: PyTree, num_steps: int) -> opta
     return learning_rate_schedule(config, num_steps)
 
 
-def trial_optimizer(config: ConfigDict) -> optax.GradientTransformation:
+def trial_optimizer(config: Plan) -> optax.GradientTransformation:
     """Build optax's or the user's optimizer at a recognizable trial learning rate, without the trainer's clipping."""
     options = config.optimizer_options.to_dict()
     return optimizer_definition(config).build(_trial_rate(config), config.num_workers, **options)
 
 
-def _ignores_learning_rate(config: ConfigDict, params: PyTree) -> bool:
+def _ignores_learning_rate(config: Plan, params: PyTree) -> bool:
     """Whether the user's optimizer has the same traced update for two learning rates."""
 
     def traced(scale: float) -> str:
@@ -88,7 +88,7 @@ def _ignores_learning_rate(config: ConfigDict, params: PyTree) -> bool:
     return traced(2.0) == traced(3.0)
 
 
-def _trial_rate(config: ConfigDict) -> float | Callable:
+def _trial_rate(config: Plan) -> float | Callable:
     """Return a learning rate, or a schedule, whose values can be recognized in a traced update."""
     if config.schedule.decay == "constant" and config.schedule.warmup == 0:  # the real run also passes a scalar
         return TRIAL_RATE

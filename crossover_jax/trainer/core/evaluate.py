@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import jax
-import ml_collections
 import numpy as np
 from jax import lax
 from jax.sharding import Mesh, NamedSharding
@@ -24,6 +23,7 @@ from jax.sharding import PartitionSpec as P
 from crossover_jax import Algorithm, per_worker
 from crossover_jax.algorithms.algorithm import identity_model
 from crossover_jax.trainer import data, processes, tasks, user_code
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, quantized_wire
 from crossover_jax.trainer.core.averaging import (
     Model,
@@ -248,7 +248,7 @@ class Evaluator:
 
 
 def make_evaluator(
-    config: ml_collections.ConfigDict,
+    config: Plan,
     program: Evaluable,
     workers: Workers,
     dataset: data.Split,
@@ -281,9 +281,7 @@ def make_evaluator(
     return Evaluator(stages, workers, dataset, batch_size, num_threads, frozen, task.scores, is_whole, agrees_every)
 
 
-def evaluator_for_training(
-    config: ml_collections.ConfigDict, program: Evaluable, workers: Workers, frozen: PyTree
-) -> Evaluator:
+def evaluator_for_training(config: Plan, program: Evaluable, workers: Workers, frozen: PyTree) -> Evaluator:
     """Build the training loop's evaluator, with a sample and a batch size that suit the actual data and devices.
 
     `crossover-jax plan` has no real data or devices, so it uses `make_evaluator`.

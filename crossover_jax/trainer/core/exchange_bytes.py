@@ -7,13 +7,13 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 import numpy as np
 
 import crossover_jax as cj
 from crossover_jax._jaxpr.evaluation import bind, evaluate
 from crossover_jax._jaxpr.reading import Equation, Program, bodies, named_axes, open_jaxpr, total_cost
 from crossover_jax.costs import traced
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys
 
 PyTree = Any
@@ -22,7 +22,7 @@ MAX_UNROLLED_LENGTH = 32  # scans of at most this many iterations are unrolled
 NUM_STEPS = 100_800  # over which an unknown schedule is averaged: a multiple of most periods
 
 
-def wire_bytes_per_step(algorithm: cj.Algorithm, params: PyTree, config: ml_collections.ConfigDict) -> float:
+def wire_bytes_per_step(algorithm: cj.Algorithm, params: PyTree, config: Plan) -> float:
     """Count the bytes that a worker sends per step, averaged over workers and the first rounds.
 
     Averages over at least eight rounds, and until a reference is renewed and every exchange period has ended.

@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from typing import Any
 
-import ml_collections
 import numpy as np
 import optax
 
@@ -11,6 +10,7 @@ import crossover_jax as cj
 from crossover_jax import topology
 from crossover_jax.exchange.failures import lossy_gossip
 from crossover_jax.topology.names import RANDOM, TOPOLOGIES, option_names, pool_of, summarize_file
+from crossover_jax.trainer.configs.keys import Plan
 
 PyTree = Any
 NAME = "gossip"
@@ -30,13 +30,13 @@ def graph_gossip(
     return (cj.mix_during if keys["during"] else cj.mix_after)(optimizer, mix)
 
 
-def check_topology(config: ml_collections.ConfigDict) -> None:
+def check_topology(config: Plan) -> None:
     """Raise `ValueError` unless `config.gossip.topology` names a built-in graph or looks like a file name."""
     if config.algorithm == NAME:
         option_names(config.gossip.topology)
 
 
-def messages_per_step(config: ml_collections.ConfigDict) -> np.ndarray:
+def messages_per_step(config: Plan) -> np.ndarray:
     """Return how many models each worker sends in a step, on average."""
     keys = config.gossip
     pool = _load_topology(keys.topology, config.num_workers, keys.seed)
@@ -45,7 +45,7 @@ def messages_per_step(config: ml_collections.ConfigDict) -> np.ndarray:
     return is_sent.sum(1)[_schedule_rounds(keys.topology, pool, keys.seed)[:, 0]].mean(0)
 
 
-def busiest_bytes(config: ml_collections.ConfigDict, mean_bytes: float) -> dict[str, float]:
+def busiest_bytes(config: Plan, mean_bytes: float) -> dict[str, float]:
     """Return the most bytes that any worker sends per step, as a metrics dict; {} except for gossip on a graph."""
     if config.algorithm != NAME or not mean_bytes:
         return {}
@@ -53,7 +53,7 @@ def busiest_bytes(config: ml_collections.ConfigDict, mean_bytes: float) -> dict[
     return {"busiest_wire_bytes_per_step": float(mean_bytes * messages.max() / messages.mean())}
 
 
-def describe_graph(config: ml_collections.ConfigDict) -> Iterator[str]:
+def describe_graph(config: Plan) -> Iterator[str]:
     """Yield log lines about the gossip graph and its traffic, for the start of a run."""
     if config.algorithm != NAME or config.num_workers == 1:
         return

@@ -6,13 +6,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
-from ml_collections import ConfigDict
 
 from crossover_jax._base.leaves import contains_node
 from crossover_jax.algorithms.algorithm import identity_model
 from crossover_jax.algorithms.optimizers import find_parameter_copies, match_class_names
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs.config import basis
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, make_algorithm
 from crossover_jax.trainer.core.applied_rate import trial_optimizer
 from crossover_jax.trainer.core.definitions import optax_optimizers
@@ -30,7 +30,7 @@ has_step_size = match_class_names(
 )
 
 
-def check_named_optimizer(config: ConfigDict) -> None:
+def check_named_optimizer(config: Plan) -> None:
     """Raise `ValueError` for an optimizer of optax that the trainer cannot run, before there is a model."""
     function = optax_optimizers().get(config.optimizer)
     if function is None or config.optimizer in OPTIMIZERS:
@@ -41,7 +41,7 @@ def check_named_optimizer(config: ConfigDict) -> None:
     _check_optimizer(config, optimizer, {"kernel": jax.ShapeDtypeStruct((4, 4), jnp.float32)})
 
 
-def finds_step_size(config: ConfigDict, task: Task) -> bool:
+def finds_step_size(config: Plan, task: Task) -> bool:
     """Return whether the optimizer finds its own step size, and multiplies it by the learning rate."""
     if config.optimizer in (*OPTIMIZERS, NO_OPTIMIZER):
         return False
@@ -49,7 +49,7 @@ def finds_step_size(config: ConfigDict, task: Task) -> bool:
     return contains_node(jax.eval_shape(trial_optimizer(config).init, params), has_step_size)
 
 
-def check_optimizer_use(config: ConfigDict, task: Task) -> bool:
+def check_optimizer_use(config: Plan, task: Task) -> bool:
     """Check the optimizer on the task's parameters, and return whether the algorithm calls it.
 
     Raises `ValueError` for an optimizer that needs more than gradients, or whose parameters are not those to evaluate.
@@ -68,7 +68,7 @@ def check_optimizer_use(config: ConfigDict, task: Task) -> bool:
     return config.algorithm in ALGORITHMS or _calls_optimizer(config, task, params)
 
 
-def _check_optimizer(config: ConfigDict, optimizer: optax.GradientTransformation, params: PyTree) -> None:
+def _check_optimizer(config: Plan, optimizer: optax.GradientTransformation, params: PyTree) -> None:
     """Raise `ValueError` if the trainer cannot run the optimizer."""
     state = jax.eval_shape(optimizer.init, params)
     _check_eval_params(config, f"the optimizer {config.optimizer}", state)
@@ -78,7 +78,7 @@ def _check_optimizer(config: ConfigDict, optimizer: optax.GradientTransformation
         raise ValueError(_format_refusal(config, "the loss, or further gradients"))
 
 
-def _format_refusal(config: ConfigDict, what: str) -> str:
+def _format_refusal(config: Plan, what: str) -> str:
     """Format the error for an optimizer that needs more than one gradient per batch."""
     return (
         f"`config.optimizer` must work on one gradient of a batch, got {config.optimizer}, which needs {what}: take "
@@ -117,7 +117,7 @@ def _explain_eval_params(state: PyTree) -> str | None:
     return None
 
 
-def _check_eval_params(config: ConfigDict, what: str, state: PyTree) -> None:
+def _check_eval_params(config: Plan, what: str, state: PyTree) -> None:
     """Refuse an optimizer that needs separate evaluation parameters; only warn in a resumed run."""
     cause = _explain_eval_params(state)
     if cause is None:
@@ -130,7 +130,7 @@ def _check_eval_params(config: ConfigDict, what: str, state: PyTree) -> None:
     processes.say(f"WARNING: this run evaluates other parameters than {what} means: {cause}. A new run is refused.")
 
 
-def _calls_optimizer(config: ConfigDict, task: Task, params: PyTree) -> bool:
+def _calls_optimizer(config: Plan, task: Task, params: PyTree) -> bool:
     """Whether the algorithm's `update` calls that of the optimizer while it is traced. True if it cannot be traced.
 
     Raises `ValueError` as `_check_optimizer` does for an optimizer that the algorithm makes itself.

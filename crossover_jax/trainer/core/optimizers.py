@@ -7,7 +7,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 import optax
 from jax import lax
 
@@ -15,6 +14,7 @@ import crossover_jax as cj
 from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.algorithms.roles import Roles
 from crossover_jax.trainer import user_code
+from crossover_jax.trainer.configs.keys import Plan, ScheduleKeys
 from crossover_jax.trainer.core import muon
 from crossover_jax.trainer.core.definitions import OptimizerDefinition, foreign_optimizer, load_optimizer
 from crossover_jax.trainer.models import HEAD
@@ -25,7 +25,7 @@ ScalarOrSchedule = float | jax.Array | optax.Schedule
 
 
 def make_optimizer(
-    config: ml_collections.ConfigDict,
+    config: Plan,
     num_steps: int,
     learning_rate: jax.Array | None = None,
     roles: Roles | None = None,
@@ -57,9 +57,7 @@ def make_optimizer(
     return _build_optimizer(config, rate, scheduled, roles)
 
 
-def optimizer_at(
-    config: ml_collections.ConfigDict, rate: ScalarOrSchedule, roles: Roles | None = None
-) -> optax.GradientTransformation:
+def optimizer_at(config: Plan, rate: ScalarOrSchedule, roles: Roles | None = None) -> optax.GradientTransformation:
     """Build the optimizer of `make_optimizer`, with the same state, at a learning rate that the caller gives.
 
     `rate` is a schedule, or a number, which may be traced. `config.schedule` is not read. Raises `ValueError` for
@@ -74,7 +72,7 @@ def optimizer_at(
     )  # for a plain number, optax would keep no count in the state
 
 
-def optimizer_definition(config: ml_collections.ConfigDict) -> OptimizerDefinition:
+def optimizer_definition(config: Plan) -> OptimizerDefinition:
     """Look up the definition of `config.optimizer`, which is built in, optax's or the user's."""
     name = config["optimizer"]
     if name == NO_OPTIMIZER:
@@ -82,7 +80,7 @@ def optimizer_definition(config: ml_collections.ConfigDict) -> OptimizerDefiniti
     return OPTIMIZERS.get(name) or foreign_optimizer(name)
 
 
-def check_foreign_optimizer(config: ml_collections.ConfigDict) -> None:
+def check_foreign_optimizer(config: Plan) -> None:
     """Raise `ValueError` for options that the optimizer does not take, and for one of optax that cannot run here."""
     name = config["optimizer"]
     options = config.optimizer_options.to_dict()
@@ -104,7 +102,7 @@ def check_foreign_optimizer(config: ml_collections.ConfigDict) -> None:
         )
 
 
-def _is_constant_schedule(schedule: ml_collections.ConfigDict) -> bool:
+def _is_constant_schedule(schedule: ScheduleKeys) -> bool:
     return schedule.decay == "constant" and schedule.warmup == 0
 
 
@@ -113,13 +111,13 @@ def optimizer_for_allreduce(name: str) -> str:
     return (OPTIMIZERS[name].with_allreduce if name in OPTIMIZERS else None) or name
 
 
-def learning_rate_schedule(config: ml_collections.ConfigDict, num_steps: int) -> optax.Schedule:
+def learning_rate_schedule(config: Plan, num_steps: int) -> optax.Schedule:
     """Build a run's learning-rate schedule from its config."""
     return make_schedule(config.schedule, num_steps, config.schedule.learning_rate)
 
 
 def _build_optimizer(
-    config: ml_collections.ConfigDict,
+    config: Plan,
     rate: ScalarOrSchedule,
     scheduled: Callable[[float], optax.Schedule] | None,
     roles: Roles | None,
@@ -164,7 +162,7 @@ def _with_relative_steps(optimizer: optax.GradientTransformation, factor: float)
     return optax.GradientTransformationExtraArgs(optimizer.init, update)
 
 
-def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float) -> optax.Schedule:
+def make_schedule(config: ScheduleKeys, num_steps: int, peak: float) -> optax.Schedule:
     """Build a schedule with a linear warm-up to `peak`, followed by a constant, cosine or polynomial decay.
 
     The cosine ends at `cosine.end` of the peak, and the polynomial is (1 - t) ** `polynomial.power`.
@@ -173,9 +171,9 @@ def make_schedule(config: ml_collections.ConfigDict, num_steps: int, peak: float
     `polynomial.end` of the peak. `warmup` and `polynomial.tail`, the time spent at the final learning rate, are
     fractions of all steps.
 
-    >>> polynomial = {"power": 2.2, "end": 0.0025, "tail": 0.02}
-    >>> config = ml_collections.ConfigDict({"warmup": 0.4, "decay": "polynomial", "polynomial": polynomial})
-    >>> schedule = make_schedule(config, 100, peak=1.0)
+    >>> from crossover_jax.trainer import load_config
+    >>> config = load_config(schedule={"warmup": 0.4, "decay": "polynomial", "polynomial": {"tail": 0.02}})
+    >>> schedule = make_schedule(config.schedule, 100, peak=1.0)
     >>> [round(float(schedule(step)), 4) for step in (0, 40, 70, 98, 100)]
     [0.0244, 1.0, 0.2035, 0.0025, 0.0025]
     """

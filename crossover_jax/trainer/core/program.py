@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import grain
 import jax
-import ml_collections
 import numpy as np
 import optax
 from jax.sharding import Mesh, NamedSharding
@@ -20,6 +19,7 @@ from jax.sharding import PartitionSpec as P
 import crossover_jax as cj
 from crossover_jax._base.leaves import broadcast_specs, flatten
 from crossover_jax.trainer import data, processes
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import make_algorithm, make_overlapped_allreduce
 from crossover_jax.trainer.core.evaluate import batch_axes
 from crossover_jax.trainer.core.exchange_bytes import wire_bytes_per_step  # noqa: F401  # for callers
@@ -67,16 +67,14 @@ class Program(NamedTuple):
         return self.apply(params, model_state, image, train=False)[0]
 
 
-def make_program(
-    config: ml_collections.ConfigDict, dataset: data.Dataset, workers: Workers, num_steps: int, **overrides: Any
-) -> Program:
+def make_program(config: Plan, dataset: data.Dataset, workers: Workers, num_steps: int, **overrides: Any) -> Program:
     """Build the training program for the config's built-in model on `dataset`, which need not hold its examples."""
     task = with_roles(builtin.task_on(config, dataset, dataset), config)
     return build_program(config, task, workers, num_steps, **overrides)
 
 
 def build_program(
-    config: ml_collections.ConfigDict,
+    config: Plan,
     task: Task,
     workers: Workers,
     num_steps: int,
@@ -178,7 +176,7 @@ def state_loader(program: Program, workers: Workers, like: TrainState) -> jax.st
     return jax.jit(copies, out_shardings=jax.tree.map(lambda x: x.sharding, like))
 
 
-def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, shapes: Variables) -> Variables:
+def variable_specs(config: Plan, task: Task, mesh: Mesh, shapes: Variables) -> Variables:
     """Return each variable's PartitionSpec inside a worker: the task's own, or large leaves over "fsdp"."""
     given = task.specs_for(fsdp=mesh.shape.get("fsdp", 1), tensor=mesh.shape.get("tensor", 1))
     if given is None and config.inner.tensor > 1:
@@ -206,14 +204,14 @@ def variable_specs(config: ml_collections.ConfigDict, task: Task, mesh: Mesh, sh
     return specs
 
 
-def count_steps(config: ml_collections.ConfigDict, dataset: Sized) -> int:
+def count_steps(config: Plan, dataset: Sized) -> int:
     """Return the number of steps of a run: `config.steps`, or `config.epochs` rounded to whole periods.
 
     Raises `ValueError` if `config.steps` is not a multiple of the period.
     """
     if config.steps is None:
         return config.period * round_steps(
-            config.epochs * (len(dataset) / config.batch_size) / config.period, bool(config.get("round_up_steps"))
+            config.epochs * (len(dataset) / config.batch_size) / config.period, config.round_up_steps
         )
     if config.steps % config.period:
         raise ValueError(f"`config.steps` must be a multiple of `config.period` = {config.period}, got {config.steps}.")
@@ -230,7 +228,7 @@ def round_steps(steps: float, round_up: bool) -> int:
 
 
 def train_batches(
-    config: ml_collections.ConfigDict,
+    config: Plan,
     dataset: data.Split,
     part: Callable[[tuple[int, int]], tuple[slice, slice]],
     start_step: int = 0,
@@ -259,7 +257,7 @@ def order_seed(seed: int, rollbacks: int) -> int:
     return int(np.random.SeedSequence((seed, rollbacks)).generate_state(1)[0]) if rollbacks else seed
 
 
-def place_workers(config: ml_collections.ConfigDict, devices: Sequence[jax.Device]) -> Workers:
+def place_workers(config: Plan, devices: Sequence[jax.Device]) -> Workers:
     """Assign workers to devices: return a mesh, shared devices, or their number if one device simulates all.
 
     A worker has `config.inner.fsdp` × `config.inner.tensor` devices, times a remaining factor for data parallelism.
@@ -329,7 +327,7 @@ def batch_spec(mesh: Mesh, period: int) -> P:
     return P(batch_axes(mesh)) if period == 1 else P(None, batch_axes(mesh))
 
 
-def abstract_batch(config: ml_collections.ConfigDict, dataset: data.Split, workers: Workers) -> PyTree:
+def abstract_batch(config: Plan, dataset: data.Split, workers: Workers) -> PyTree:
     """Return the shapes and shardings of a placed batch, to compile for without reading an example."""
     batch = data.batch_shapes(dataset, config.batch_size // config.num_workers)
     if config.period > 1:

@@ -6,20 +6,14 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 from jax.sharding import NamedSharding, Sharding
 from jax.sharding import PartitionSpec as P
 
 from crossover_jax._base.leaves import travels
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.keys import WITH_DELTAS
-from crossover_jax.trainer.core.algorithms import (
-    algorithm_definition,
-    algorithm_keys,
-    quantized_wire,
-    sends_deltas,
-)
+from crossover_jax.trainer.configs.keys import WITH_DELTAS, Plan
+from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, quantized_wire, sends_deltas
 from crossover_jax.trainer.task import Task
 
 PyTree = Any
@@ -34,7 +28,7 @@ class RoundingWatch:
     studies show no harm to the loss. All processes must call `look`.
     """
 
-    def __init__(self, config: ml_collections.ConfigDict, task: Task):
+    def __init__(self, config: Plan, task: Task):
         has_reference = sends_deltas(config, task) or algorithm_keys(config).get("renew_every")
         definition, keys = algorithm_definition(config), algorithm_keys(config)
         agrees = definition.agrees_every(keys) or definition.streams(keys)  # shared weights are equal in any dtype

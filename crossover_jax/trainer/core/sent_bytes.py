@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import jax
-import ml_collections
 import numpy as np
 
 from crossover_jax.costs.traced import wire_bytes
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.averaging import SharedWeights, mean_on_worker, shared_reference
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.exchange_bytes import bytes_by_step
@@ -54,7 +54,7 @@ class Traffic(NamedTuple):
         """Return the bytes that one evaluation sends, by purpose."""
         return {"end": self.end} if is_last else {"evaluation": self.evaluation}
 
-    def of_run(self, config: ml_collections.ConfigDict, steps_per_epoch: float) -> dict[str, int]:
+    def of_run(self, config: Plan, steps_per_epoch: float) -> dict[str, int]:
         """Return the bytes that a whole run sends, as its last logged metrics will have them."""
         num_steps = len(self.exchange)
         intervals = np.arange(0, num_steps, self.agrees_every or config.period) // (config.eval_every * steps_per_epoch)
@@ -67,7 +67,7 @@ class Traffic(NamedTuple):
         return {"sent_bytes/total": sum(parts.values()), **parts, "checkpoint_bytes": self.checkpoint}
 
 
-def count_traffic(config: ml_collections.ConfigDict, program: Program, evaluator: Evaluator, num_steps: int) -> Traffic:
+def count_traffic(config: Plan, program: Program, evaluator: Evaluator, num_steps: int) -> Traffic:
     """Compute the bytes that a worker sends in a run of `num_steps`, with any algorithm."""
     state = program.shapes
     num_workers = config.num_workers

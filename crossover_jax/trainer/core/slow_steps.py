@@ -10,10 +10,10 @@ from typing import Any
 
 import jax
 import numpy as np
-from ml_collections import ConfigDict
 
 from crossover_jax.costs import plan
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.algorithms import has_following_reference, shares_moment
 
@@ -29,7 +29,7 @@ class SlowStepWatch:
     `compute` is the seconds of a step without an exchange, and `overlaps` whether the exchange should hide behind it.
     """
 
-    def __init__(self, config: ConfigDict, compute: float, link: plan.Link, *, overlaps: bool):
+    def __init__(self, config: Plan, compute: float, link: plan.Link, *, overlaps: bool):
         self.is_timing = True
         self._config = config
         self._compute = compute
@@ -98,7 +98,7 @@ class SlowStepWatch:
         )
 
 
-def _count_latencies(config: ConfigDict) -> int:
+def _count_latencies(config: Plan) -> int:
     """Return the number of sequential messages in one exchange, each of which costs the link's latency."""
     in_allreduce = math.ceil(math.log2(config.num_workers))
     num_exact_means = 2 if config.mean_rank else int(has_following_reference(config))

@@ -5,10 +5,10 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
-from ml_collections import ConfigDict
 from PIL import Image
 
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.keys import DatasetKeys
 from crossover_jax.trainer.data import builders, column_roles, overlap, search
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.datasets import DATASETS, Arrays, Dataset
@@ -20,7 +20,7 @@ from crossover_jax.trainer.data.sources import DataMissing
 MEMORY_BYTES = 8 * 2**30  # the limit on the decoded size of all splits; a larger data set is decoded during the run
 
 
-def find(keys: ConfigDict) -> Prepared:
+def find(keys: DatasetKeys) -> Prepared:
     """Open the data set that `config.dataset` names as NAME[/CONFIG][:VERSION]. Raises `DataMissing`, `ValueError`."""
     builder = builders.open_builder(keys.name, keys.data_dir)
     if builder is None:
@@ -32,7 +32,7 @@ def find(keys: ConfigDict) -> Prepared:
     return Prepared(folder, column_roles.parse(keys.columns, ("image", "label")))
 
 
-def describe(keys: ConfigDict, prepared: Prepared) -> Dataset:
+def describe(keys: DatasetKeys, prepared: Prepared) -> Dataset:
     """Return a data set's shapes and classes, with the augmentation and normalization of `keys.recipe`."""
     info = prepared.builder.info
     if (dtype := np.dtype(info.features[prepared.image].np_dtype)) != np.uint8:
@@ -67,7 +67,7 @@ def describe(keys: ConfigDict, prepared: Prepared) -> Dataset:
     )
 
 
-def load(keys: ConfigDict) -> tuple[Dataset, Dataset]:
+def load(keys: DatasetKeys) -> tuple[Dataset, Dataset]:
     """Load the training and evaluation splits that `config.dataset` names."""
     prepared = find(keys)
     description = describe(keys, prepared)

@@ -6,8 +6,8 @@ import os
 import re
 
 from etils import epy
-from ml_collections import ConfigDict
 
+from crossover_jax.trainer.configs.keys import DatasetKeys
 from crossover_jax.trainer.data.datasets import DATASETS
 from crossover_jax.trainer.files.paths import run_path
 from crossover_jax.trainer.quoting import for_shell
@@ -31,7 +31,7 @@ def find_data_dir(name: str, default: str) -> str:
     return tfds_dir if is_elsewhere and builders.open_builder(name, tfds_dir) else default
 
 
-def find_eval_split(keys: ConfigDict) -> str:
+def find_eval_split(keys: DatasetKeys) -> str:
     """Return the `eval_split` of `config.dataset`, or another held-out split if the data set lacks that one."""
     if keys.name in DATASETS:
         return "validation" if (keys.name, keys.eval_split) == ("imagenet2012", "test") else keys.eval_split

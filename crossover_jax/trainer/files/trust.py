@@ -21,6 +21,7 @@ from ml_collections import ConfigDict
 
 from crossover_jax.trainer import user_code
 from crossover_jax.trainer.configs.config import basis, setting
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.user_code import CODE_KEYS
 
@@ -31,7 +32,7 @@ LIBRARY_FOLDERS = tuple(
 )
 
 
-def remember_code(config: ConfigDict) -> None:
+def remember_code(config: Plan | ConfigDict) -> None:
     """Record the files of the user's code that this process has imported to train, which a refused one is not."""
     named = _find_code(config)
     if not named:
@@ -44,7 +45,7 @@ def remember_code(config: ConfigDict) -> None:
         _record(_with_imports(file, os.getcwd()))
 
 
-def vouch_for_code(config: ConfigDict) -> None:
+def vouch_for_code(config: Plan | ConfigDict) -> None:
     """Record the files of a config's code, with which this command is about to start other processes' training."""
     for file in _find_code(config):
         _record(_with_imports(file, os.getcwd()))
@@ -72,14 +73,13 @@ def require_trust(source: str, key: str) -> None:
         raise user_code.make_untrusted_error(key, unknown)
 
 
-def require_trusted_code(config: ConfigDict) -> None:
+def require_trusted_code(config: Plan | ConfigDict) -> None:
     """Raise `Unavailable` if a config has code from a stored run that is not trusted."""
     for key in () if basis(config).trusts_code else CODE_KEYS:
         entry = setting(config, key)
-        # What a stored value has replaced may be stored too, and comes back when choices are undone.
-        for name in dict.fromkeys(each.value for each in (entry, entry.replaced) if each is not None):
-            if (entry.origin == "stored" or name in basis(config).stored_code) and user_code.needs_import(name):
-                require_trust(user_code.split(name, key)[0], key)
+        is_stored = entry.origin == "stored" or entry.value in basis(config).stored_code
+        if is_stored and user_code.needs_import(entry.value):
+            require_trust(user_code.split(entry.value, key)[0], key)
 
 
 @dataclasses.dataclass
@@ -134,7 +134,7 @@ def _is_known(file: str) -> bool:
     return False
 
 
-def _find_code(config: ConfigDict) -> list[str]:
+def _find_code(config: Plan | ConfigDict) -> list[str]:
     """List the files of a config's own task, algorithm and optimizer, and the Python file that has made it."""
     sources = [user_code.split(config[key], key)[0] for key in CODE_KEYS if user_code.needs_import(str(config[key]))]
     sources += [source.partition(":")[0]] if (source := basis(config).python_file) else []

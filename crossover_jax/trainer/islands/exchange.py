@@ -2,17 +2,16 @@
 
 from typing import Any
 
-from ml_collections import ConfigDict
-
 from crossover_jax import islands
 from crossover_jax.trainer.configs.config import is_given
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import CUTS, NUM_ROW_SEGMENTS
 from crossover_jax.trainer.settings.diloco import BETWEEN_ISLANDS
 
 ALGORITHMS = ("crossover", "diloco")
 
 
-def exchange_arguments(config: ConfigDict) -> dict[str, Any]:
+def exchange_arguments(config: Plan) -> dict[str, Any]:
     """Translate the config's gossip or DiLoCo settings into arguments of `islands.Island`.
 
     Raises `ValueError` for settings that islands do not support.
@@ -35,7 +34,7 @@ def exchange_arguments(config: ConfigDict) -> dict[str, Any]:
             keys.momentum,
             keys.wire,
             keys.error_decay,
-            offload=keys.get("offload"),
+            offload=keys.offload,
             refuse_outliers=config.diloco.refuse_outliers,
         )
     except ValueError as error:

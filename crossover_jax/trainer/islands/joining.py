@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ml_collections import ConfigDict
 from tqdm import tqdm
 
 from crossover_jax import islands
 from crossover_jax.islands.network.stream import OtherVersion
 from crossover_jax.trainer import checkpoints, processes
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.files.paths import run_path
 from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.islands.exchange import ALGORITHMS
@@ -34,13 +34,13 @@ def last_record(workdir: str | os.PathLike) -> Record | None:
 
 
 def config_of_run(
-    own: ConfigDict,
+    own: Plan,
     record: Record | None,
     roster: islands.Roster,
     name: str,
     tls: islands.Tls | None,
     seconds: float,
-) -> ConfigDict:
+) -> Plan:
     """Merge the run's shared settings, from a checkpoint or else from a peer, into this island's config.
 
     Raises `islands.NoState` if no peer answers in `seconds`, and `ValueError` if one is of another version.

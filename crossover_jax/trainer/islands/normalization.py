@@ -11,12 +11,12 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 import numpy as np
 import optax
 
 from crossover_jax.algorithms.adam import ScaleByGossipAdamState
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.optimizers import optimizer_definition
 
 PyTree = Any
@@ -29,7 +29,7 @@ class Normalization:
     One `factor` for the whole model: exact for a single parameter, and an average for many.
     """
 
-    def __init__(self, config: ml_collections.ConfigDict):
+    def __init__(self, config: Plan):
         self.factor = 1.0
         self._divisor = optimizer_definition(config).divisor
         self._clip_norm = config.clip_norm or math.inf

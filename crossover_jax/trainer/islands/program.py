@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 import grain
 import jax
 import numpy as np
-from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax.trainer import data, processes, tasks
-from crossover_jax.trainer.configs.keys import DEFAULTS
+from crossover_jax.trainer.configs.config import derive
+from crossover_jax.trainer.configs.keys import DEFAULTS, Plan
 from crossover_jax.trainer.core.algorithms import quantized_wire, sends_deltas
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_schedule, optimizer_at, optimizer_definition
@@ -32,7 +32,7 @@ from crossover_jax.trainer.core.program import (
 )
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.islands.exchange import exchange_arguments
-from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys, with_all_keys
+from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys
 from crossover_jax.trainer.settings.length import fitted_epochs, fitted_warmup
 from crossover_jax.trainer.settings.sites import fitted_keys
 from crossover_jax.trainer.task import Task
@@ -56,7 +56,7 @@ class IslandProgram(NamedTuple):
     The schedule follows the run's clock, which counts the examples of all islands.
     """
 
-    config: ConfigDict  # as given; its `num_workers` is the expected number of islands
+    config: Plan  # as given; its `num_workers` is the expected number of islands
     program: Program  # of one worker
     init: Callable[[], TrainState]  # returns the initial state, with a leading worker axis of size 1
     # Called as `step(state, batch, own_step, learning_rate, life)`.
@@ -93,7 +93,7 @@ class IslandProgram(NamedTuple):
         return steps * batch_size
 
 
-def check_island_settings(config: ConfigDict) -> None:
+def check_island_settings(config: Plan) -> None:
     """Raise `ValueError` for a setting that a mesh may have, and islands may not."""
     exchange_arguments(config)
     if optimizer_definition(config).divisor is None:
@@ -107,7 +107,7 @@ def check_island_settings(config: ConfigDict) -> None:
 
 
 def make_island_program(
-    config: ConfigDict,
+    config: Plan,
     workers: Workers = 1,
     *,
     task: Task | None = None,
@@ -127,13 +127,12 @@ def make_island_program(
       ValueError: for settings that do not fit together.
       data.DataMissing: if the data cannot be found.
     """
-    config = with_all_keys(config)
     check_settings(config)
     check_island_settings(config)
     task = task or tasks.make_task(config)
     train_set = task.train_data
-    run_config = config.copy_and_resolve_references()
-    run_config.batch_size = batch_size = run_batch_size or config.batch_size
+    batch_size = run_batch_size or config.batch_size
+    run_config = derive(config, {"batch_size": batch_size})
     num_steps = count_steps(run_config, train_set)
     island_config = single_island_config(config)
     step = _IslandStep(config, task, workers, num_steps)
@@ -169,7 +168,7 @@ def make_island_program(
 class _IslandStep:
     """An island's training step. Its learning rate is an argument, because that follows the run's clock."""
 
-    def __init__(self, config: ConfigDict, task: Task, workers: Workers, num_steps: int):
+    def __init__(self, config: Plan, task: Task, workers: Workers, num_steps: int):
         self._seed, self._config, self._workers = config.seed, single_island_config(config), workers
 
         def build(rate: jax.Array | float = 0.0, seed: jax.Array | None = None) -> Program:
@@ -209,15 +208,14 @@ def _seed_of_life(seed: int, life: str) -> int:
 
 
 def _read_batches(
-    config: ConfigDict, program: Program, life: str, examples: float, rows: Rows | None = None
+    config: Plan, program: Program, life: str, examples: float, rows: Rows | None = None
 ) -> grain.DatasetIterator:
     """Return an island's batches, after the `examples` that its site has read."""
     own, train_set = single_island_config(config), program.task.train_data
     if rows is None and (index := batch_slice_index(life.rpartition("@")[0], config.num_workers)) is not None:
         rows = Rows(index * own.batch_size, config.num_workers * own.batch_size)
     if rows is None:  # without a slice of the shared batch, it shuffles the data by its own seed
-        own.seed = _seed_of_life(config.seed, life)
-        return train_batches(own, train_set, program.batch_part)
+        return train_batches(derive(own, {"seed": _seed_of_life(config.seed, life)}), train_set, program.batch_part)
     # Like a worker of a mesh, so that islands do not share examples.
     begin, end, _ = program.batch_part((1, own.batch_size))[1].indices(own.batch_size)
     return data.train_batches(
@@ -232,21 +230,20 @@ def _read_batches(
     )
 
 
-def warmup_fraction(config: ConfigDict, num_steps: int) -> float:
+def warmup_fraction(config: Plan, num_steps: int) -> float:
     """Return the warmup fraction, adapted to `num_steps` if the trainer may choose it."""
     if "schedule.warmup" in fitted_keys(config):
         return fitted_warmup(config.schedule, num_steps)
     return config.schedule.warmup
 
 
-def _schedule(config: ConfigDict, num_steps: int) -> Callable:
+def _schedule(config: Plan, num_steps: int) -> Callable:
     """Build the learning-rate schedule for a run of `num_steps`."""
-    schedule = config.schedule.copy_and_resolve_references()
-    schedule.warmup = warmup_fraction(config, num_steps)
+    schedule = derive(config, {"schedule.warmup": warmup_fraction(config, num_steps)}).schedule
     return make_schedule(schedule, num_steps, schedule.learning_rate)
 
 
-def single_island_config(config: ConfigDict) -> ConfigDict:
+def single_island_config(config: Plan) -> Plan:
     """Derive the config of a single worker that trains on its share of the batch without communicating.
 
     Raises `ValueError` if that share is empty.
@@ -256,11 +253,8 @@ def single_island_config(config: ConfigDict) -> ConfigDict:
             f"`config.batch_size` must be at least the {config.num_workers} islands that share it, got "
             f"{config.batch_size}."
         )
-    alone = config.copy_and_resolve_references()
-    alone.algorithm = "alone"
-    alone.num_workers = 1
-    alone.batch_size = config.batch_size // config.num_workers
-    return alone
+    share = config.batch_size // config.num_workers
+    return derive(config, {"algorithm": "alone", "num_workers": 1, "batch_size": share})
 
 
 def site_label(island_program: IslandProgram) -> str:

@@ -3,14 +3,12 @@
 import json
 from typing import Any
 
-from ml_collections import ConfigDict
-
 from crossover_jax.trainer import tasks
-from crossover_jax.trainer.configs.keys import keys_with
+from crossover_jax.trainer.configs.keys import Plan, keys_with
 from crossover_jax.trainer.task import Task, get_language_model
 
 
-def connection_terms(config: ConfigDict, task: Task) -> dict[str, str]:
+def connection_terms(config: Plan, task: Task) -> dict[str, str]:
     """Collect the settings and hashes that must be equal for two islands to connect.
 
     Their names appear in the error, so they are flags where possible.
@@ -32,6 +30,6 @@ def connection_terms(config: ConfigDict, task: Task) -> dict[str, str]:
     return terms
 
 
-def data_settings(config: ConfigDict, task: Task) -> dict[str, Any]:
+def data_settings(config: Plan, task: Task) -> dict[str, Any]:
     """Return the config values inferred from this island's data, which joining islands must use too."""
     return tasks.get_task_kind(config).data_settings(task)

@@ -23,9 +23,10 @@ class Shape(NamedTuple):
 def read_shape(job: Job) -> Shape:
     """Read a job's numbers of workers and batch sizes from its flags. Exits if the config cannot be loaded."""
     from crossover_jax.trainer.cli.parsing import read_command_line  # slow to import, and only shrinking needs it
+    from crossover_jax.trainer.configs.config import freeze
     from crossover_jax.trainer.settings.sizes import fill_sizes
 
-    config = read_command_line(training.TRAIN, job.flags).config
+    config = freeze(read_command_line(training.TRAIN, job.flags).config)
     config = fill_sizes(config, num_hosts=job.processes, devices_per_host=job.devices)
     return Shape(
         processes=job.processes,

@@ -4,6 +4,7 @@ Parameters and model state are plain nested dicts of arrays, without keys or cou
 axis of workers. Parameter names are paths such as 'layer1/0/conv1/kernel'.
 """
 
+import inspect
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
@@ -151,3 +152,9 @@ def _combine_statistics(batches: PyTree) -> PyTree:
     if "var" in batches:
         return {"mean": batches["mean"].mean(0), "var": batches["var"].mean(0) + batches["mean"].var(0)}
     return {name: _combine_statistics(below) for name, below in batches.items()}
+
+
+def list_model_options(model: str) -> list[str]:
+    """Return the names of the options that a built-in model takes."""
+    parameters = inspect.signature(MODELS[model]).parameters
+    return [name for name in parameters if name not in ("depth", "num_classes", "image_shape", "rngs")]

@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 
 import jax
 from etils import epy
-from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes, tasks
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.program import count_steps, place_workers
 from crossover_jax.trainer.data import host
 from crossover_jax.trainer.hardware.cluster import Cluster
@@ -32,7 +32,7 @@ with epy.lazy_imports():  # a mesh run imports no islands
     from crossover_jax.trainer.planning import island_sizes
 
 
-def check_before_reading(config: ConfigDict, cluster: Cluster, devices: Sequence[jax.Device]) -> None:
+def check_before_reading(config: Plan, cluster: Cluster, devices: Sequence[jax.Device]) -> None:
     """Refuse a wrong link or layout, and processes whose configs differ, before any data are read."""
     with processes.agreement() as fields:
         if not cluster.is_island:
@@ -42,7 +42,7 @@ def check_before_reading(config: ConfigDict, cluster: Cluster, devices: Sequence
         place_workers(island_program.single_island_config(config) if cluster.is_island else config, devices)
 
 
-def check_state_fits(config: ConfigDict, task: Task, cluster: Cluster) -> None:
+def check_state_fits(config: Plan, task: Task, cluster: Cluster) -> None:
     """Raise `DoesNotFit` if the devices or an island's host cannot hold the training state."""
     if cluster.pool_bytes is not None or cluster.is_island:
         footprint = Footprint(config, task, cluster)
@@ -50,7 +50,7 @@ def check_state_fits(config: ConfigDict, task: Task, cluster: Cluster) -> None:
         _warn_of_small_host(footprint, config)
 
 
-def has_room(config: ConfigDict, task: Task, cluster: Cluster) -> bool:
+def has_room(config: Plan, task: Task, cluster: Cluster) -> bool:
     """Return whether the run's estimated memory fits the devices with a margin.
 
     All processes must call this, and all get the same answer.
@@ -61,7 +61,7 @@ def has_room(config: ConfigDict, task: Task, cluster: Cluster) -> bool:
     return not processes.any_process(not is_roomy)
 
 
-def check_step(step: jax.stages.Compiled, config: ConfigDict, task: Task, cluster: Cluster) -> None:
+def check_step(step: jax.stages.Compiled, config: Plan, task: Task, cluster: Cluster) -> None:
     """Print the compiled step's memory, and raise `DoesNotFit` if it exceeds a device's.
 
     Warns if less than a tenth is to spare.
@@ -80,9 +80,7 @@ def check_step(step: jax.stages.Compiled, config: ConfigDict, task: Task, cluste
     _enforce_verdict(verdicts.judge({"step": {"total_bytes_per_chip": size}}, config, task, cluster), cluster)
 
 
-def must_offload(
-    compile_step: Callable[[], jax.stages.Compiled], config: ConfigDict, task: Task, cluster: Cluster
-) -> bool:
+def must_offload(compile_step: Callable[[], jax.stages.Compiled], config: Plan, task: Task, cluster: Cluster) -> bool:
     """Return whether DiLoCo's outer state must move to host memory for the training step to fit.
 
     The compiled size decides, because a device's memory statistics may under-report the peak.
@@ -91,7 +89,7 @@ def must_offload(
     return bool(island and island.outer and island.is_offloaded(total_bytes(compile_step().memory_analysis())))
 
 
-def check_before_download(config: ConfigDict, cluster: Cluster, devices: Sequence[jax.Device]) -> None:
+def check_before_download(config: Plan, cluster: Cluster, devices: Sequence[jax.Device]) -> None:
     """Raise `DoesNotFit` for a language model that is too large. Where the estimate leaves a doubt, compile the run."""
     if cluster.pool_bytes is None and not (cluster.is_island and tasks.get_task_kind(config).is_language_model):
         return
@@ -122,7 +120,7 @@ def check_before_download(config: ConfigDict, cluster: Cluster, devices: Sequenc
             _require_room_on_host(footprint, config, is_offloaded=phases["is_offloaded"])
 
 
-def _require_room_for_state(footprint: Footprint, config: ConfigDict, task: Task, cluster: Cluster) -> None:
+def _require_room_for_state(footprint: Footprint, config: Plan, task: Task, cluster: Cluster) -> None:
     """Raise `DoesNotFit`, with suggestions, if weights and optimizer state alone exceed device or host memory."""
     held_bytes = footprint.held(config.inner.fsdp).total
     try:
@@ -133,7 +131,7 @@ def _require_room_for_state(footprint: Footprint, config: ConfigDict, task: Task
         _require_room_on_host(footprint, config, is_offloaded=footprint.island.is_offloaded(held_bytes))
 
 
-def _require_room_on_host(footprint: Footprint, config: ConfigDict, *, is_offloaded: bool) -> None:
+def _require_room_on_host(footprint: Footprint, config: Plan, *, is_offloaded: bool) -> None:
     """Raise `DoesNotFit` if an island's host lacks the memory to start, to save a checkpoint or to finish."""
     needs = _host_phases(footprint, config, is_offloaded=is_offloaded).certain
     phase = max(needs, key=needs.__getitem__)
@@ -148,7 +146,7 @@ def _require_room_on_host(footprint: Footprint, config: ConfigDict, *, is_offloa
         raise DoesNotFit(f"this run {verdicts.Verdict(False, reason, None, changes)}")
 
 
-def _warn_of_small_host(footprint: Footprint, config: ConfigDict) -> None:
+def _warn_of_small_host(footprint: Footprint, config: Plan) -> None:
     """Warn if an island may run out of host memory with full buffers, or when it resumes or rejoins."""
     if footprint.island is None:
         return
@@ -162,7 +160,7 @@ def _warn_of_small_host(footprint: Footprint, config: ConfigDict) -> None:
         )
 
 
-def _host_phases(footprint: Footprint, config: ConfigDict, *, is_offloaded: bool) -> "island_sizes.HostPhases":
+def _host_phases(footprint: Footprint, config: Plan, *, is_offloaded: bool) -> "island_sizes.HostPhases":
     """Compute this host's memory use in each phase of an island's run."""
     assert footprint.island is not None
     held_bytes = footprint.held(config.inner.fsdp).total

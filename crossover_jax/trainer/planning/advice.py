@@ -7,11 +7,11 @@ estimated memory fits is suggested. Other tasks get general advice.
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from ml_collections import ConfigDict
-
 from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import tasks
-from crossover_jax.trainer.configs.config import Config, with_values
+from crossover_jax.trainer.configs.config import derive, with_settings, with_values
+from crossover_jax.trainer.configs.keys import Plan
+from crossover_jax.trainer.configs.section import Setting
 from crossover_jax.trainer.hardware.cluster import Cluster, gpu_cluster
 from crossover_jax.trainer.hardware.gpus import GPUS, GpuTopology, find_card
 from crossover_jax.trainer.hardware.memory import POOL_FRACTION, as_size, is_pool_chosen, pool_fraction
@@ -26,12 +26,12 @@ GPUS_PER_HOST = 8
 
 class _Variant(NamedTuple):
     change: str  # the flags or hardware to suggest to the user
-    config: ConfigDict
+    config: Plan
     task: Task
     cluster: Cluster
 
 
-def alternatives(config: ConfigDict, task: Task, cluster: Cluster, needs: dict[str, int] | None = None) -> list[str]:
+def alternatives(config: Plan, task: Task, cluster: Cluster, needs: dict[str, int] | None = None) -> list[str]:
     """List changes that would each make the run fit into memory, as estimated from shapes.
 
     Args:
@@ -64,7 +64,7 @@ def _has_small_pool(cluster: Cluster) -> bool:
     return cluster.target.platform == "gpu" and (not is_pool_chosen() or pool_fraction() < POOL_FRACTION)
 
 
-def _suggest_for_any_task(config: ConfigDict, cluster: Cluster) -> list[str]:
+def _suggest_for_any_task(config: Plan, cluster: Cluster) -> list[str]:
     """Suggest general ways to save memory: more micro-batches, more sharding or more devices."""
     changes = []
     rows = rows_per_device(config, cluster) // config.micro_batches
@@ -77,7 +77,7 @@ def _suggest_for_any_task(config: ConfigDict, cluster: Cluster) -> list[str]:
     return [*changes, "more devices for each worker, or larger ones"]
 
 
-def _suggest_for_language_model(config: ConfigDict, task: Task, cluster: Cluster, step_bytes: int) -> list[str]:
+def _suggest_for_language_model(config: Plan, task: Task, cluster: Cluster, step_bytes: int) -> list[str]:
     """Suggest changes with which a language model's estimated memory fits, preferring another layout."""
     # Where the compiler has shown the estimate to be too low, scale up the variants' estimates by the same factor.
     estimate = Footprint(config, task, cluster).estimate(config.inner.fsdp, config.micro_batches)
@@ -99,18 +99,14 @@ def _suggest_for_language_model(config: ConfigDict, task: Task, cluster: Cluster
     return [change for kind in kinds for change in first_that_fits(kind(base))]
 
 
-def _reopen_layout(config: ConfigDict, cluster: Cluster) -> ConfigDict:
+def _reopen_layout(config: Plan, cluster: Cluster) -> Plan:
     """Return a copy of the config in which the trainer may choose workers, sharding and batch sizes again."""
-    reopened = Config(config.to_dict())
-    reopened.suggest("inner.fsdp", 1)
-    reopened.leave_open("batch_size")
-    reopened.micro_batches = None
-    if not cluster.is_island:
-        reopened.num_workers = None
-    return reopened
+    layout = {"inner.fsdp": 1, "batch_size": config.batch_size, "micro_batches": None}
+    layout |= {} if cluster.is_island else {"num_workers": None}
+    return with_settings(config, {key: Setting(value, "preset", is_open=True) for key, value in layout.items()})
 
 
-def _flags_between(config: ConfigDict, other: ConfigDict) -> str:
+def _flags_between(config: Plan, other: Plan) -> str:
     """Format the command-line flags that change the layout of `config` to that of `other`."""
     keys = ("num_workers", "inner.fsdp", "batch_size", "micro_batches")
     return " ".join(f"{format_flag(key)}={other[key]}" for key in keys if other[key] != config[key])
@@ -125,9 +121,7 @@ def _smaller_states(base: _Variant) -> Iterator[_Variant]:
     for key, value in steps:
         if config.get(key, True if key.endswith("remat") else None) == value:
             continue
-        config = config.copy_and_resolve_references()
-        group, _, name = key.rpartition(".")
-        config[group][name] = value
+        config = derive(config, {key: value})
         flags[key] = f"{format_flag(key)}={value}"
         try:
             task = planned_language_task(fill_default_sizes(config, base.cluster), base.cluster)

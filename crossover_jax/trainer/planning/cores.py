@@ -5,13 +5,13 @@ To use several cores, JAX is started with extra ("spare") CPU devices, and the w
 
 import jax
 from jax.experimental.compilation_cache.compilation_cache import reset_cache
-from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax._base.axes import DEVICE_AXIS
 from crossover_jax._jaxpr.guard import collectives
 from crossover_jax._jaxpr.reading import CONTROL_FLOW, bodies, equations
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.data.host import available_cores, memory_limit
 from crossover_jax.trainer.hardware.cluster import Cluster
@@ -26,7 +26,7 @@ from crossover_jax.workers.mesh import SharedDevices, Workers
 MIN_EXAMPLES = 50_000  # in a run of fewer examples, using several cores costs more compile time than it saves
 
 
-def prepare_simulation(config: ConfigDict) -> None:
+def prepare_simulation(config: Plan) -> None:
     """Configure malloc and request extra CPU devices if workers may be simulated. Call it before JAX starts."""
     if (
         config.simulate == "no"
@@ -41,7 +41,7 @@ def prepare_simulation(config: ConfigDict) -> None:
 
 
 def spread_over_cores(
-    config: ConfigDict, task: Task, cluster: Cluster, workers: Workers, stored_cores: int | None
+    config: Plan, task: Task, cluster: Cluster, workers: Workers, stored_cores: int | None
 ) -> Workers:
     """Spread simulated workers over CPU cores, if the run is long enough to gain and memory allows.
 

@@ -11,11 +11,11 @@ import jax
 import jax.numpy as jnp
 from etils import epy
 from jax.sharding import AbstractMesh
-from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax.algorithms.orthogonalization import temporary_bytes
 from crossover_jax.costs.plan import ALL_BYTES
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import algorithm_keys
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import build_program, variable_specs
@@ -47,18 +47,18 @@ class ResidentBytes(NamedTuple):
         return sum(self)
 
 
-def is_simulated(config: ConfigDict, cluster: Cluster) -> bool:
+def is_simulated(config: Plan, cluster: Cluster) -> bool:
     """Whether a single device simulates all workers."""
     return config.simulate == "yes" or (config.simulate == "auto" and cluster.num_devices == 1)
 
 
-def workers_per_device(config: ConfigDict, cluster: Cluster) -> int:
+def workers_per_device(config: Plan, cluster: Cluster) -> int:
     if cluster.is_island:
         return 1
     return max(1, config.num_workers // (1 if is_simulated(config, cluster) else cluster.num_devices))
 
 
-def data_devices(config: ConfigDict, cluster: Cluster) -> int:
+def data_devices(config: Plan, cluster: Cluster) -> int:
     """Count a worker's data-parallel devices. `inner.fsdp` must divide their number."""
     if is_simulated(config, cluster):
         return 1
@@ -66,7 +66,7 @@ def data_devices(config: ConfigDict, cluster: Cluster) -> int:
     return max(1, cluster.num_devices // num_workers // config.inner.tensor)
 
 
-def rows_per_device(config: ConfigDict, cluster: Cluster) -> int:
+def rows_per_device(config: Plan, cluster: Cluster) -> int:
     """Count the examples per device in one worker's step, over all micro-batches."""
     return max(1, config.batch_size // config.num_workers // data_devices(config, cluster))
 
@@ -74,7 +74,7 @@ def rows_per_device(config: ConfigDict, cluster: Cluster) -> int:
 class Footprint:
     """Estimates a task's memory per device for any `inner.fsdp` and `micro_batches`."""
 
-    def __init__(self, config: ConfigDict, task: Task, cluster: Cluster):
+    def __init__(self, config: Plan, task: Task, cluster: Cluster):
         self._config = config
         self._task = task
         self._cluster = cluster
@@ -185,7 +185,7 @@ class Footprint:
         return upper_bound <= self._cluster.usable_bytes
 
 
-def _models_in_flight(config: ConfigDict, cluster: Cluster) -> float:
+def _models_in_flight(config: Plan, cluster: Cluster) -> float:
     """Return the size of the message buffers that live during the backward pass, in model copies.
 
     Messages that are sent ahead stay quantized, both outgoing and incoming.

@@ -1,7 +1,6 @@
 """Implements `inspect`, which shows how a run would read --data without loading weights or training."""
 
 import os
-from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -12,11 +11,13 @@ from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.hardware.cluster import survey
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.processes import changes, say
+from crossover_jax.trainer.settings.checks import check_settings
 from crossover_jax.trainer.settings.effects import warn_without_effect
 from crossover_jax.trainer.settings.fitting import fit_to_examples, fit_to_text
-from crossover_jax.trainer.settings.layout import choose_sizes
 from crossover_jax.trainer.settings.loading import with_arguments
-from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.request import make_request
+from crossover_jax.trainer.settings.resolve import choose_defaults, pin_inputs
+from crossover_jax.trainer.settings.search import choose_workers, sketch
 
 
 class Inspection(NamedTuple):
@@ -39,22 +40,25 @@ def inspect_data(config: ConfigDict, *, examples: int = 3, sheet: str | os.PathL
     Raises:
       ValueError: for data or settings that `train` would refuse.
     """
-    config = with_arguments(config)
-    kind = tasks.get_task_kind(config)
+    plan = make_request(with_arguments(config))
+    kind = tasks.get_task_kind(plan)
     if kind.inspect is None:
         raise ValueError("`inspect` needs your files, and no --task: pass --data=PATH and the --model to train.")
     if examples < 0:
         raise ValueError(f"`examples` must be at least 0, got {examples}.")
     cluster = survey(jax.devices())
-    config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster))
-    warn_without_effect(config, dict.fromkeys(("has_text", "has_language_model"), kind.is_language_model))
-    config = fit_to_text(config, cluster)
-    with planning(cluster.target):
-        num_examples = kind.inspect(config, examples, sheet)
-    config = fit_to_examples(config, num_examples, cluster)
-    num_steps = count_steps(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
-    say(
-        f"steps on this machine: {num_steps:,} at batch size {config.batch_size:,}, which is "
-        f"{num_steps * config.batch_size / num_examples:,.2f} epochs (config.num_workers={config.num_workers})"
+    plan = choose_workers(choose_defaults(pin_inputs(plan)), cluster)
+    check_settings(sketch(plan, cluster))
+    warn_without_effect(
+        sketch(plan, cluster), dict.fromkeys(("has_text", "has_language_model"), kind.is_language_model)
     )
-    return Inspection(num_examples, config.batch_size, num_steps)
+    plan = fit_to_text(plan, cluster)
+    with planning(cluster.target):
+        num_examples = kind.inspect(sketch(plan, cluster), examples, sheet)
+    plan = sketch(fit_to_examples(plan, num_examples, cluster), cluster)
+    num_steps = count_steps(plan, range(num_examples))  # pyrefly: ignore  # it asks only for the length
+    say(
+        f"steps on this machine: {num_steps:,} at batch size {plan.batch_size:,}, which is "
+        f"{num_steps * plan.batch_size / num_examples:,.2f} epochs (config.num_workers={plan.num_workers})"
+    )
+    return Inspection(num_examples, plan.batch_size, num_steps)

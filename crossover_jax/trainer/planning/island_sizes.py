@@ -9,12 +9,12 @@ final averaging.
 from typing import NamedTuple
 
 import jax
-from ml_collections import ConfigDict
 
 from crossover_jax._base.leaves import travels, widened
 from crossover_jax.exchange.wire import Wire
 from crossover_jax.islands.island import BUFFER
 from crossover_jax.islands.outer.footprint import OuterFootprint
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import quantized_wire, sends_deltas
 from crossover_jax.trainer.core.program import Program
 from crossover_jax.trainer.hardware.cluster import Cluster
@@ -47,7 +47,7 @@ class IslandSizes:
     Raises `ValueError` for an algorithm that islands do not support.
     """
 
-    def __init__(self, config: ConfigDict, program: Program, cluster: Cluster):
+    def __init__(self, config: Plan, program: Program, cluster: Cluster):
         self.cluster = cluster
         self.exchange = exchange_arguments(config)
         params = {name: leaf for name, leaf in by_name(program.shapes.params).items() if travels(leaf)}

@@ -16,7 +16,6 @@ import optax
 from etils import epy
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
-from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax._base.axes import set_temporarily
@@ -24,6 +23,7 @@ from crossover_jax._jaxpr.chunks import PLANNED_DEVICE, Device
 from crossover_jax.costs.compiled import collectives, in_flight, traffic
 from crossover_jax.costs.overlap import overlap
 from crossover_jax.costs.traced import operations
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, make_algorithm
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
 from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at
@@ -63,7 +63,7 @@ class AbstractRun:
 
     def __init__(
         self,
-        config: ConfigDict,
+        config: Plan,
         task: Task,
         devices: Sequence[jax.Device],
         *,
@@ -173,7 +173,7 @@ class AbstractRun:
         return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), shapes)
 
 
-def exchange(config: ConfigDict, program: Program, mesh: Workers) -> jax.stages.Wrapped:
+def exchange(config: Plan, program: Program, mesh: Workers) -> jax.stages.Wrapped:
     """Build a jitted function that runs only the algorithm's communication, with an identity optimizer."""
     specs = None if program.specs is None else program.specs.params
     shapes = program.shapes.params

@@ -5,9 +5,9 @@ import os
 from typing import Any
 
 import jax
-from ml_collections import ConfigDict
 
 from crossover_jax.trainer.checkpoints import costs, facts, omissions, replicas, single_replica
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import algorithm_keys
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.gpus import GIB
@@ -101,7 +101,7 @@ def stored_leaves(run: AbstractRun) -> list[jax.ShapeDtypeStruct]:
     return jax.tree.leaves(replicas.deduplicate(omissions.drop_leaves(run.state, omitted), stored_once))
 
 
-def _is_stored_once(name: str, config: ConfigDict) -> bool:
+def _is_stored_once(name: str, config: Plan) -> bool:
     """Whether a leaf stays equal on all workers. In `outer`, each has its own momentum."""
     if config.algorithm == "allreduce":
         return name.startswith(replicas.ALLREDUCE_PREFIXES)

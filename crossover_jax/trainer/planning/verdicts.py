@@ -6,8 +6,7 @@ The pool is the memory that JAX may use on one device. A phase is a part of the 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ml_collections import ConfigDict
-
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.hardware.memory import as_size
 from crossover_jax.trainer.planning.advice import alternatives
@@ -34,7 +33,7 @@ class Verdict(NamedTuple):
         return text
 
 
-def judge(figures: Mapping[str, Any], config: ConfigDict, task: Task, cluster: Cluster) -> Verdict:
+def judge(figures: Mapping[str, Any], config: Plan, task: Task, cluster: Cluster) -> Verdict:
     """Decide whether the largest compiled phase of a run fits into device memory.
 
     `figures` maps phases to the compiler's memory statistics. If it has no phase, its entry "exchange" is judged.
@@ -58,7 +57,7 @@ def judge(figures: Mapping[str, Any], config: ConfigDict, task: Task, cluster: C
     return Verdict(False, f"{reason}.", needed, alternatives(config, task, cluster, needs))
 
 
-def refusal(reason: str, config: ConfigDict, task: Task, cluster: Cluster) -> Verdict:
+def refusal(reason: str, config: Plan, task: Task, cluster: Cluster) -> Verdict:
     """Build the verdict "does not fit", with suggestions, for a run that could not be compiled."""
     return Verdict(False, reason, None, alternatives(config, task, cluster))
 

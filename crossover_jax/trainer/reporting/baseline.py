@@ -4,10 +4,11 @@ import math
 from typing import Any
 
 import jax
-import ml_collections
 
 from crossover_jax.trainer import data, processes, tasks
 from crossover_jax.trainer.checkpoints.resume import Start
+from crossover_jax.trainer.configs.keys import Plan
+from crossover_jax.trainer.core.algorithms import algorithm_keys
 from crossover_jax.trainer.core.evaluate import Evaluator
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.processes.log import log_traceback
@@ -47,9 +48,7 @@ def with_baseline(start: Start, evaluator: Evaluator, task: Task) -> Start:
     return start._replace(history=History(before=metrics).as_json())
 
 
-def make_criteria(
-    config: ml_collections.ConfigDict, task: Task, model_state: PyTree, *, is_island: bool = False
-) -> Criteria:
+def make_criteria(config: Plan, task: Task, model_state: PyTree, *, is_island: bool = False) -> Criteria:
     """Collect the facts about a run on which warnings about its quality depend. `model_state` may be shapes."""
     has_batch_norm = bool(batch_norm.find_layers(model_state))
     return Criteria(
@@ -64,18 +63,18 @@ def make_criteria(
     )
 
 
-def _norm_advice(config: ml_collections.ConfigDict, task: Task) -> str:
+def _norm_advice(config: Plan, task: Task) -> str:
     """Return advice on how to replace or freeze this model's BatchNorm."""
     if tasks.get_task_kind(config).is_user_code:
         return "use GroupNorm or LayerNorm, or freeze pretrained statistics (in flax: use_running_average=True)"
     return f"pass --config.model.options.norm={'group' if task.pretrained is None else 'frozen'}"
 
 
-def _exchange_flag(config: ml_collections.ConfigDict) -> str:
+def _exchange_flag(config: Plan) -> str:
     """Name the change of a flag that makes this run's workers communicate more."""
     if config.link is not None:
         return "a higher --link"
-    group = config.to_dict().get(config.algorithm, {})
+    group = algorithm_keys(config)
     for key in ("local_steps", "every", "stream"):
         if (group.get(key) or 1) > 1:
             return f"a lower --config.{config.algorithm}.stream" if key == "stream" else "a lower --local_steps"

@@ -2,9 +2,8 @@
 
 import os
 
-import ml_collections
-
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.sent_bytes import format_sent_bytes
 from crossover_jax.trainer.files.workdir import Row
 from crossover_jax.trainer.quoting import for_shell
@@ -13,7 +12,7 @@ from crossover_jax.trainer.reporting.verdict import History, extract_metrics
 
 
 def results(
-    config: ml_collections.ConfigDict,
+    config: Plan,
     row: Row,
     seconds: dict[str, float],
     history: History | None = None,
@@ -69,7 +68,7 @@ def say_verdict(lines: dict[str, str], history: History, step: int) -> None:
         processes.say(f"WARNING: {warning}")
 
 
-def show_next_commands(config: ml_collections.ConfigDict, workdir: str | os.PathLike) -> None:
+def show_next_commands(config: Plan, workdir: str | os.PathLike) -> None:
     """Print the commands that evaluate, report and export a finished run."""
     run, model = for_shell(workdir), for_shell(f"models/{os.path.basename(os.path.abspath(workdir))}")
     commands = [f"report {run}"]

@@ -10,12 +10,12 @@ from functools import partial
 from typing import Any
 
 import jax
-import ml_collections
 import numpy as np
 from tqdm import tqdm
 
 from crossover_jax.trainer import data
 from crossover_jax.trainer.checkpoints.averaging import Model, StoredModels
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.metric_sums import reduce_sums, sum_metrics
 from crossover_jax.trainer.core.step import Diverged
 from crossover_jax.trainer.core.worker_sample import SAMPLE_SIZE
@@ -36,7 +36,7 @@ TOKENS_PER_PASS = 512
 class HeldOut:
     """Evaluates single models on a task's held-out data. `shapes` are those of its parameters."""
 
-    def __init__(self, config: ml_collections.ConfigDict, task: Task, shapes: PyTree):
+    def __init__(self, config: Plan, task: Task, shapes: PyTree):
         fitting = (
             EXAMPLES_PER_PASS
             if get_language_model(task) is None

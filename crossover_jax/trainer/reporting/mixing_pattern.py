@@ -5,12 +5,13 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 import numpy as np
 import optax
 from jaxtyping import Float
 
 import crossover_jax as cj
+from crossover_jax.trainer.configs.config import derive
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import make_algorithm
 
 PyTree = Any
@@ -26,7 +27,7 @@ class Exchange(NamedTuple):
     model: Float[np.ndarray, "workers workers"]  # mean over all layers
 
 
-def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
+def exchanges(config: Plan, count: int) -> list[Exchange]:
     """Measure the mixing matrices of an algorithm's first `count` exchanges, on a model of twelve equal layers.
 
     Every worker starts with a different vector, and the algorithm mixes them at learning rate zero. Raises `ValueError`
@@ -36,11 +37,10 @@ def exchanges(config: ml_collections.ConfigDict, count: int) -> list[Exchange]:
         return []
     n = config.num_workers
     worker_params = {f"layer{i}/kernel": jnp.zeros((ROWS, n)) for i in range(LAYERS)}
-    config = config.copy_and_resolve_references()
-    config.relative = False  # weight deltas change only the rounding, and need workers that start equal
-    config.mean_rank = None  # it is no exchange between peers
-    if config.algorithm == "diloco":  # the mean itself, without rounding or a longer outer step
-        config.diloco.update(wire="float32", learning_rate=1.0, momentum=0.0, isotropic=False, delay=0)
+    # Weight deltas change only the rounding, and need workers that start equal. The low-rank mean is no exchange
+    # between peers. Of DiLoCo, this shows the mean itself, without rounding or a longer outer step.
+    exact = {"wire": "float32", "learning_rate": 1.0, "momentum": 0.0, "isotropic": False, "delay": 0}
+    config = derive(config, {"relative": False, "mean_rank": None} | {f"diloco.{key}": exact[key] for key in exact})
     # Adam has both moments, which some algorithms exchange too.
     algorithm = make_algorithm(config, optax.adam(0.0), worker_params)
 

@@ -1,6 +1,6 @@
-"""Turns the user's flags and config files into a run's final settings.
+"""Turns the user's flags and config files into a run's plan.
 
-`loading.py` reads the user's input, and `resolve.py` applies the rules, which are functions that choose values
-automatically. A preset is a config that ships with the package. A key is "given" if the user has set it, and "open" if
-a rule may still choose its value. The "stored" or "recorded" run is the one that is being resumed.
+`loading.py` reads them into a config, and `request.py` freezes that. `stored.py` puts in the plan of a run that is
+resumed. `resolve.py` applies the rules, which are functions that return a plan with further values chosen. A preset is
+a config that ships with the package. A key is "given" if the user has set it, and "open" if a rule may still choose it.
 """

@@ -6,11 +6,9 @@
 
 import copy
 import importlib.metadata
-import inspect
 import json
 import re
-from collections.abc import Iterator
-from functools import reduce
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import jax
@@ -22,18 +20,19 @@ from crossover_jax.trainer import data, models, processes, tasks, user_code
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import (
     Config,
-    Setting,
     basis,
-    choose,
+    get_request,
     given_values,
     is_given,
     put,
     setting,
     settings,
+    with_values,
 )
-from crossover_jax.trainer.configs.declaration import Reader
+from crossover_jax.trainer.configs.declaration import ABSENT, Reader
 from crossover_jax.trainer.configs.hints import require_known
-from crossover_jax.trainer.configs.keys import DECAYS, DEFAULTS, KEYS, key_in_effect, keys_with
+from crossover_jax.trainer.configs.keys import DECAYS, DEFAULTS, KEYS, Plan, key_in_effect, keys_with
+from crossover_jax.trainer.configs.section import Basis, Setting
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, check_user_algorithm
 from crossover_jax.trainer.core.definitions import optax_optimizers
 from crossover_jax.trainer.core.exchange_bytes import trace_update
@@ -61,12 +60,14 @@ TRAINER_KEY_PREFIXES = (
 )
 
 
-def flat_settings(config: ConfigDict | dict, prefix: str = "") -> dict[str, Any]:
+def flat_settings(config: Plan | ConfigDict | dict, prefix: str = "") -> dict[str, Any]:
     """Return a config's values by their dotted keys.
 
     >>> flat_settings({"seed": 0, "model": {"name": "mlp"}})
     {'seed': 0, 'model.name': 'mlp'}
     """
+    if isinstance(config, Plan):
+        config = {key: entry.value for key, entry in config.entries.items() if entry.value is not ABSENT}
     flat = {}
     for key, value in config.items():
         name = f"{prefix}{key}"
@@ -75,7 +76,7 @@ def flat_settings(config: ConfigDict | dict, prefix: str = "") -> dict[str, Any]
     return flat
 
 
-def as_json(config: ConfigDict) -> dict[str, Any]:
+def as_json(config: Plan | ConfigDict) -> dict[str, Any]:
     """Return a config's values by their dotted keys, as they are after a round trip through JSON.
 
     >>> as_json(ConfigDict({"model": {"options": {"hidden": (32,)}}}))
@@ -84,7 +85,7 @@ def as_json(config: ConfigDict) -> dict[str, Any]:
     return json.loads(json.dumps(flat_settings(config)))
 
 
-def complete_recorded_values(recorded: dict[str, Any]) -> dict[str, Any]:
+def complete_recorded_values(recorded: Mapping[str, Any]) -> dict[str, Any]:
     """Return a checkpoint's config values, with defaults for the keys that were added later.
 
     >>> complete_recorded_values({"seed": 3})["seed"], complete_recorded_values({"seed": 3})["period"]
@@ -93,19 +94,15 @@ def complete_recorded_values(recorded: dict[str, Any]) -> dict[str, Any]:
     return {**DEFAULTS, **recorded}
 
 
-def config_of(recorded: dict[str, Any]) -> ConfigDict:
-    """Build a config from recorded values, with defaults for the keys that were added later.
+def config_of(recorded: Mapping[str, Any]) -> Plan:
+    """Build a plan from recorded values, with defaults for the keys that were added later.
 
     >>> config = config_of({"seed": 3, "model.options.hidden": [32]})
     >>> config.seed, config.model.options.hidden, config.num_workers
     (3, [32], 8)
     """
-    # These groups must exist even if they have no keys.
-    nested: dict[str, Any] = {"model": {"options": {}}, "algorithm_options": {}, "optimizer_options": {}}
-    for name, value in complete_recorded_values(recorded).items():
-        *groups, key = name.split(".")
-        reduce(lambda folder, name: folder.setdefault(name, {}), groups, nested)[key] = value
-    return ConfigDict(nested)
+    entries = {key: Setting(value, "stored") for key, value in complete_recorded_values(recorded).items()}
+    return Plan(entries, entries, Basis())
 
 
 def with_all_keys(config: ConfigDict) -> ConfigDict:
@@ -123,10 +120,6 @@ def with_all_keys(config: ConfigDict) -> ConfigDict:
     for key, entry in settings(defaults).items():
         if key not in values:
             put(complete, key, entry)
-    if not isinstance(config, Config):
-        for key, entry in settings(complete).items():  # nested groups may come from a `Config`, with origins
-            if entry.replaced:
-                put(complete, key, Setting(entry.value))
     mark_defaults_as_unset(complete)
     return complete.lock() if config.is_locked else complete
 
@@ -158,7 +151,7 @@ def mark_defaults_as_unset(config: ConfigDict) -> None:
 # Invalid settings
 
 
-def check_settings(config: ConfigDict) -> None:
+def check_settings(config: Plan) -> None:
     """Raise `ValueError` for the first setting that is invalid for any data and machine."""
     check_values(config)
     if _is_builtin(config):
@@ -175,7 +168,7 @@ def check_settings(config: ConfigDict) -> None:
     check_foreign_optimizer(config)
 
 
-def check_values(config: ConfigDict) -> None:
+def check_values(config: Plan) -> None:
     """Raise `ValueError` for a value that its key cannot have, unless the run that is resumed has begun with it."""
     stored = basis(config).stored
     for name, value in flat_settings(config).items():
@@ -187,7 +180,7 @@ def check_values(config: ConfigDict) -> None:
         assert key.check is not None
         if key.check.choices:
             require_known(f"config.{name}", value, key.check.choices)
-        none = "None or " if key.is_optional and key.if_none != "chosen" else ""
+        none = "None or " if key.is_optional and not key.is_size else ""
         raise ValueError(f"`config.{name}` must be {none}{key.check.requirement}, got {value!r}.")
     if not user_code.is_user_code(config.algorithm):
         require_known("config.algorithm", config.algorithm, [*ALGORITHMS, "FILE:FUNCTION"])
@@ -195,7 +188,7 @@ def check_values(config: ConfigDict) -> None:
         require_known("config.optimizer", config.optimizer, [*OPTIMIZERS | optax_optimizers(), "FILE:FUNCTION"])
 
 
-def unread_keys(config: ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader]]:
+def unread_keys(config: Plan, **facts: bool) -> Iterator[tuple[str, Reader]]:
     """Yield each changed key that this run would ignore, with the condition under which it would be read."""
     run = flat_settings(config) | facts
     for key, default_value in DEFAULTS.items():
@@ -206,20 +199,22 @@ def unread_keys(config: ConfigDict, **facts: bool) -> Iterator[tuple[str, Reader
             yield from ((key, reader) for reader in KEYS[key].unmet_readers(run) if reader.is_strict)
 
 
-def drop_unread(config: ConfigDict) -> None:
-    """Reset to their defaults the keys that no longer apply, such as `sgd.*` after a switch to AdamW.
+def drop_unread(config: Plan) -> Plan:
+    """Reset to their defaults the keys that do not apply, such as a preset's `sgd.*` in a run with AdamW.
 
     A key that the user has set is reset only if --link or a setting of higher precedence made the switch. Otherwise it
     stays, and `check_settings` reports it.
     """
+    is_by_link = config.link is not None and config.algorithm != get_request(config).algorithm
+    dropped = {}
     for key, reader in unread_keys(config):
-        cause = setting(config, reader.cause)
-        is_set_by_link = reader.cause == "algorithm" and cause.replaced is not None
-        if is_set_by_link or not is_given(config, key) or cause.rank > setting(config, key).rank:
-            choose(config, key, DEFAULTS[key])
+        is_outranked = setting(config, reader.cause).rank > setting(config, key).rank
+        if not is_given(config, key) or is_outranked or (is_by_link and reader.cause == "algorithm"):
+            dropped[key] = DEFAULTS[key]
+    return with_values(config, dropped)
 
 
-def _refuse_unread(config: ConfigDict) -> None:
+def _refuse_unread(config: Plan) -> None:
     """Raise `ValueError` for a changed key that this run would ignore."""
     for key, reader in unread_keys(config):
         start = f"`config.{key}` must stay {DEFAULTS[key]!r}"
@@ -231,19 +226,19 @@ def _refuse_unread(config: ConfigDict) -> None:
         raise ValueError(f"{start} here, got {config[key]!r}: only {reader.description} would read it.")
 
 
-def is_left_to_task(config: ConfigDict, key: str) -> bool:
+def is_left_to_task(config: Plan, key: str) -> bool:
     """Return whether only the user's task, and not the trainer, can read `key`."""
     if config.task is None or key.startswith(TRAINER_KEY_PREFIXES):
         return False
     return key.startswith(("dataset.", "model.", "lora.", "label_smoothing")) or key not in KEYS
 
 
-def _is_builtin(config: ConfigDict) -> bool:
+def _is_builtin(config: Plan) -> bool:
     """Return whether the run has a built-in model and a named data set, instead of --task or --data."""
     return config.task is None and config.dataset.name != tasks.FILES
 
 
-def _check_names(config: ConfigDict) -> None:
+def _check_names(config: Plan) -> None:
     """Raise `ValueError` for an unknown model or data set."""
     if "/" in config.model.name:
         raise ValueError(
@@ -254,7 +249,7 @@ def _check_names(config: ConfigDict) -> None:
     require_known("config.model.name", config.model.name, models.MODELS)
 
 
-def _joint_requirements(config: ConfigDict) -> dict[str, tuple[bool, str]]:
+def _joint_requirements(config: Plan) -> dict[str, tuple[bool, str]]:
     """Return, for each key whose range depends on other keys, whether it is valid and what it must be."""
     schedule = config.schedule
     is_text = config.dataset.name == "text"
@@ -282,15 +277,9 @@ def _joint_requirements(config: ConfigDict) -> dict[str, tuple[bool, str]]:
     }
 
 
-def list_model_options(model: str) -> list[str]:
-    """Return the names of the options that a built-in model takes."""
-    parameters = inspect.signature(models.MODELS[model]).parameters
-    return [name for name in parameters if name not in ("depth", "num_classes", "image_shape", "rngs")]
-
-
-def _check_options(config: ConfigDict) -> None:
+def _check_options(config: Plan) -> None:
     """Raise `ValueError` for options that the built-in model does not take."""
-    options = list_model_options(config.model.name)
+    options = models.list_model_options(config.model.name)
     if unknown := [name for name in config.model.options if name not in options]:
         raise ValueError(
             f"`config.model.options` must be among {', '.join(options)} for {config.model.name}, got "
@@ -301,7 +290,7 @@ def _check_options(config: ConfigDict) -> None:
 # What must be equal on all processes
 
 
-def run_identity(config: ConfigDict) -> dict[str, Any]:
+def run_identity(config: Plan) -> dict[str, Any]:
     """Return the config values and versions that must be equal on all hosts of a run."""
     values = flat_settings(config)
     if config.task is not None:  # its arguments may say which host this is
@@ -328,7 +317,7 @@ def device_counts() -> str:
     return f"{', '.join(map(str, counts))} {jax.devices()[0].platform}"
 
 
-def fingerprint(config: ConfigDict, program: Any, *datasets: data.Split) -> dict[str, Any]:
+def fingerprint(config: Plan, program: Any, *datasets: data.Split) -> dict[str, Any]:
     """Return digests of a run's exchange and data, which can differ between machines with equal settings.
 
     Another version of numpy may draw other permutations from the same seed.

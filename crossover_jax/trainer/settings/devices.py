@@ -1,7 +1,7 @@
 """Reconciles the number of workers and the batch sizes with the available devices.
 
 Sizes from a preset are rounded to fit the devices. Sizes that the user has set stay, and some devices may then be left
-unused. `recorded` holds the settings of the run being resumed.
+unused.
 """
 
 import collections
@@ -9,18 +9,15 @@ import math
 from collections.abc import Sequence
 
 import jax
-from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import choose, is_open, setting, with_values
-from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings
+from crossover_jax.trainer.configs.config import is_open, setting, with_values
+from crossover_jax.trainer.configs.keys import Plan
 
 SIZES = ("num_workers", "batch_size", "eval_batch_size")
 
 
-def usable_devices(
-    config: ConfigDict, devices: Sequence[jax.Device], recorded: StoredSettings = NEW_RUN
-) -> list[jax.Device]:
+def usable_devices(config: Plan, devices: Sequence[jax.Device]) -> list[jax.Device]:
     """Return the largest set of devices, equally many per process, that the workers and batches can share evenly.
 
     If no set fits, return all devices, so that `place_workers` raises an error that explains why.
@@ -30,7 +27,7 @@ def usable_devices(
         by_process[device.process_index].append(device)
     for per_process in range(min(map(len, by_process.values())), 0, -1):
         count = per_process * len(by_process)
-        fitted = with_preset_sizes(config, count, recorded)
+        fitted = with_preset_sizes(config, count)
         if _fits(fitted, count) and _cuts_processes_evenly(fitted, count, per_process):
             break
     else:
@@ -52,24 +49,13 @@ def usable_devices(
     return [device for local_devices in by_process.values() for device in local_devices[:per_process]]
 
 
-def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSettings = NEW_RUN) -> ConfigDict:
-    """Return the config with a preset's workers and batch sizes rounded to what the devices can share.
-
-    A stored run keeps the sizes that it began with, and only its evaluation batch size adapts to the devices.
-    """
+def with_preset_sizes(config: Plan, num_devices: int) -> Plan:
+    """Return the config with a preset's workers and batch sizes rounded to what the devices can share."""
     adjustable = [
         key for key in SIZES if setting(config, key).origin in ("default", "preset") and not is_open(config, key)
     ]
     if not adjustable or config.num_workers is None:
         return config
-    config = config.copy_and_resolve_references()
-    # On a resume, restore the sizes that were rounded when the run began.
-    if recorded.values and ("num_workers" not in recorded.may_change or _was_automatic(recorded, "num_workers")):
-        for key in {"num_workers", "batch_size"}.intersection(adjustable):
-            if _was_automatic(recorded, key):
-                choose(config, key, recorded.values[key], "stored")
-    if recorded.values:
-        adjustable = [key for key in adjustable if key == "eval_batch_size"]
     counts = [config.num_workers]
     if "num_workers" in adjustable and not _has_layout(config, config.num_workers, num_devices):
         counts = list(range(2, 2 * max(config.num_workers, num_devices))) if num_devices > 1 else [1]
@@ -78,20 +64,15 @@ def with_preset_sizes(config: ConfigDict, num_devices: int, recorded: StoredSett
         if not _has_layout(config, num_workers, num_devices):
             continue
         fitted = with_values(config, {"num_workers": num_workers})
-        for key, multiple in _batch_size_multiples(fitted, num_devices).items():
-            if key in adjustable:
-                choose(fitted, key, multiple * max(1, round(config[key] / multiple)))
+        multiples = _batch_size_multiples(fitted, num_devices)
+        sizes = {key: n * max(1, round(config[key] / n)) for key, n in multiples.items() if key in adjustable}
+        fitted = with_values(fitted, sizes)
         if _fits(fitted, num_devices):
             return fitted
     return config
 
 
-def _was_automatic(recorded: StoredSettings, key: str) -> bool:
-    """Return whether the stored run's user left `key` to the trainer."""
-    return recorded.given is not None and key not in recorded.given and key in recorded.values
-
-
-def _fits(config: ConfigDict, num_devices: int) -> bool:
+def _fits(config: Plan, num_devices: int) -> bool:
     """Return whether the workers and the batches divide evenly over this many devices."""
     if config.num_workers is None:  # there will be one worker per host, which always fits
         return True
@@ -101,7 +82,7 @@ def _fits(config: ConfigDict, num_devices: int) -> bool:
     )
 
 
-def _has_layout(config: ConfigDict, num_workers: int, num_devices: int) -> bool:
+def _has_layout(config: Plan, num_workers: int, num_devices: int) -> bool:
     """Return whether each worker can have equally many devices, or each device equally many workers."""
     inner = config.inner.fsdp * config.inner.tensor
     if min(num_workers, inner) < 1:
@@ -110,7 +91,7 @@ def _has_layout(config: ConfigDict, num_workers: int, num_devices: int) -> bool:
     return config.simulate == "yes" or can_share or num_devices % (num_workers * inner) == 0
 
 
-def _batch_size_multiples(config: ConfigDict, num_devices: int) -> dict[str, int]:
+def _batch_size_multiples(config: Plan, num_devices: int) -> dict[str, int]:
     """Return the numbers by which the batch sizes of training and evaluation must be divisible."""
     has_own_devices = config.simulate != "yes" and num_devices >= config.num_workers
     shares = num_devices // config.inner.tensor if has_own_devices else config.num_workers
@@ -120,7 +101,7 @@ def _batch_size_multiples(config: ConfigDict, num_devices: int) -> dict[str, int
     }
 
 
-def _cuts_processes_evenly(config: ConfigDict, num_devices: int, per_process: int) -> bool:
+def _cuts_processes_evenly(config: Plan, num_devices: int, per_process: int) -> bool:
     """Return whether each worker lies within one process, or consists of whole processes."""
     per_worker = max(1, num_devices // (config.num_workers or num_devices))
     return config.simulate == "yes" or per_process % per_worker == 0 or per_worker % per_process == 0

@@ -9,12 +9,11 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import jax
-from ml_collections import ConfigDict
 
 from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.costs import plan
 from crossover_jax.trainer import configs, models, processes, tasks
-from crossover_jax.trainer.configs.config import basis, given_values, is_given, setting, settings
+from crossover_jax.trainer.configs.config import basis, get_request, given_values, is_fixed, is_given, setting
 from crossover_jax.trainer.configs.keys import (
     ALGORITHMS,
     BY_TIME,
@@ -24,6 +23,8 @@ from crossover_jax.trainer.configs.keys import (
     MATRICES,
     OPTIMIZERS,
     OPTION_GROUPS,
+    RATE,
+    Plan,
     key_in_effect,
     optimizer_family,
 )
@@ -45,11 +46,11 @@ from crossover_jax.trainer.tasks.variables import count_parameters
 PyTree = Any
 
 
-def announce_run(config: ConfigDict, cluster: Cluster) -> None:
+def announce_run(config: Plan, cluster: Cluster) -> None:
     """Print the model, the data, the algorithm and the workers, and say so if one worker has nobody to gossip with."""
     subject = tasks.subject(as_json(config))
     if config.num_workers > 1 or cluster.is_island or algorithm_definition(config).acts_alone:
-        is_left_to_link = config.link is not None and setting(config, "algorithm").origin not in ("user", "stored")
+        is_left_to_link = config.link is not None and not is_fixed(config, "algorithm")
         algorithm = "the algorithm that --link chooses" if is_left_to_link else config.algorithm
         processes.say(
             f"run: {subject}, by {algorithm} with {config.num_workers} worker{'s' * (config.num_workers > 1)}"
@@ -63,13 +64,7 @@ def announce_run(config: ConfigDict, cluster: Cluster) -> None:
         )
 
 
-def warn_of_unknown_changes(config: ConfigDict, keys: Collection[str]) -> None:
-    """Warn of keys in --allow_config_change that neither this config nor the stored run's has."""
-    for key in sorted(set(keys) - {*basis(config).stored, *flat_settings(config), "data"}):
-        processes.say(f"WARNING: --allow_config_change={key} has no effect: neither config has such a key.")
-
-
-def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps: int | None, is_island: bool) -> None:
+def report_settings(config: Plan, task: Task, params: PyTree, *, num_steps: int | None, is_island: bool) -> None:
     """Print notes and warnings on settings that were changed automatically or have no effect.
 
     Raises `ValueError` where the run would train otherwise than such a setting asks.
@@ -95,7 +90,7 @@ def report_settings(config: ConfigDict, task: Task, params: PyTree, *, num_steps
             processes.say(line)
 
 
-def collect_run_facts(config: ConfigDict, task: Task, params: PyTree, *, is_island: bool) -> dict[str, bool]:
+def collect_run_facts(config: Plan, task: Task, params: PyTree, *, is_island: bool) -> dict[str, bool]:
     """Return the properties of a run, such as `has_text`, that decide which config keys it reads."""
     model = task.language_model
     has_text = model is not None or config.dataset.name == "text"
@@ -114,7 +109,7 @@ def collect_run_facts(config: ConfigDict, task: Task, params: PyTree, *, is_isla
     }
 
 
-def _refuse_unmet_requests(config: ConfigDict, task: Task, facts: Mapping[str, bool], num_steps: int | None) -> None:
+def _refuse_unmet_requests(config: Plan, task: Task, facts: Mapping[str, bool], num_steps: int | None) -> None:
     """Refuse a run that would lack the exchange, optimizer, weight decay or partition that the user has asked for."""
     cycle = algorithm_definition(config).cycle
     if cycle and num_steps and config.num_workers > 1 and (every := cycle(algorithm_keys(config))[0]) > num_steps:
@@ -151,16 +146,15 @@ def _refuse_unmet_requests(config: ConfigDict, task: Task, facts: Mapping[str, b
             refuse_new_run(config, [key], f"{start} the workers' data are {config.dataset.partition}: or {remedy}.")
 
 
-def warn_without_effect(config: ConfigDict, facts: Mapping[str, bool]) -> None:
+def warn_without_effect(config: Plan, facts: Mapping[str, bool]) -> None:
     """Print a warning for each setting of the user that the run ignores."""
     for key, reason in find_ignored_settings(config, facts).items():
         processes.say(f"WARNING: {format_flag(key)}={given_values(config)[key]} has no effect: {reason}.")
 
 
-def find_ignored_settings(config: ConfigDict, facts: Mapping[str, bool]) -> dict[str, str]:
+def find_ignored_settings(config: Plan, facts: Mapping[str, bool]) -> dict[str, str]:
     """Return the user's keys that the run ignores, each with the reason."""
     run = flat_settings(config) | dict(facts)
-    present = settings(config)
     reasons = {}
     for key, value in given_values(config).items():
         read_key = key_in_effect(key, config.optimizer)
@@ -176,17 +170,17 @@ def find_ignored_settings(config: ConfigDict, facts: Mapping[str, bool]) -> dict
         elif (key, value, run[key]) == ("optimizer", "adamw", "gossip_adamw"):  # its form under gossip
             continue
         elif run[read_key] != value and not KEYS[key].follows:  # pinning a branch to a commit is no override
-            cause = "began with" if present[read_key].origin == "stored" else "takes"
+            cause = "began with" if setting(config, read_key).origin == "stored" else "takes"
             reasons[key] = f"this run {cause} {read_key}={run[read_key]}"
     return reasons
 
 
-def _is_read_elsewhere(config: ConfigDict, key: str) -> bool:
+def _is_read_elsewhere(config: Plan, key: str) -> bool:
     """Return whether the user's task or --link reads a key, whichever algorithm the run has."""
     return is_left_to_task(config, key) or (key == "overlap" and config.link is not None)
 
 
-def check_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -> None:
+def check_unread(config: Plan, task: Task, read_keys: Collection[str]) -> None:
     """Refuse settings of model and data that the user's task never read."""
     if isinstance(getattr(config.task, "target", None), Task) and task.language_model is not None:
         return  # the task object was built from the config earlier, so its reads were not recorded
@@ -203,16 +197,16 @@ def check_unread(config: ConfigDict, task: Task, read_keys: Collection[str]) -> 
                 processes.say(f"WARNING: {problem}.")
 
 
-def _describe_choices(config: ConfigDict) -> Iterator[str]:
+def _describe_choices(config: Plan) -> Iterator[str]:
     """Yield messages on the values that rules have kept, dropped or changed."""
     kept, dropped, chosen_again = [], [], []
     values = as_json(config)
     repeated = basis(config).repeated or {}
-    for key, entry in settings(config).items():
-        before = entry.replaced
+    for key, entry in config.entries.items():
+        before = config.request.get(key, entry)
         if key in KEYS and not KEYS[key].accepts(entry.value):
             yield f"WARNING: this run keeps {key}={entry.value}, with which it began; a new run would refuse that."
-        if before is None or key not in DEFAULTS:
+        if before == entry or key not in DEFAULTS:
             continue
         if KEYS[key].unmet_readers(values):
             is_dropped = before.origin == "preset" and before.value != entry.value
@@ -235,8 +229,9 @@ def _describe_choices(config: ConfigDict) -> Iterator[str]:
     dataset = config.dataset
     if setting(config, "dataset.data_dir").origin == "chosen" and dataset.data_dir != DEFAULTS["dataset.data_dir"]:
         yield f"note: reading {dataset.name} from {dataset.data_dir}"
-    if (old := setting(config, "dataset.eval_split").replaced) and dataset.name not in (*DATASETS, tasks.FILES):
-        yield f"note: {dataset.name} has no split {old.value}, so it is evaluated on {dataset.eval_split}"
+    asked_split = get_request(config).dataset.eval_split
+    if dataset.eval_split != asked_split and dataset.name not in (*DATASETS, tasks.FILES):
+        yield f"note: {dataset.name} has no split {asked_split}, so it is evaluated on {dataset.eval_split}"
     # Only print a note: switching the preset here would change existing scripts and stored runs.
     is_default_preset = basis(config).is_automatic and basis(config).preset == "fashion_mnist"
     if is_default_preset and (config.task is not None or config.dataset.name == tasks.FILES):
@@ -250,19 +245,18 @@ def _describe_choices(config: ConfigDict) -> Iterator[str]:
             f"recipe: relative_steps=True, step_factor={config.step_factor:g}: a step moves the head by up to "
             f"{config.step_factor * config.schedule.learning_rate:g}, other layers by that part of their size{frozen}"
         )
-    rate = "schedule.learning_rate"
-    if "optimizer" in given_values(config) and setting(config, rate).origin in ("default", "preset"):
+    if "optimizer" in given_values(config) and setting(config, RATE).origin in ("default", "preset"):
         tuned = (
             importlib.import_module(f"{configs.__name__}.{basis(config).preset or 'default'}").get_config().optimizer
         )
         if config.optimizer not in (tuned, *optimizer_family(tuned), "muon"):  # Muon chooses its own rate
-            yield f"note: the learning rate {config[rate]:g} is meant for {tuned}; --lr sets another"
+            yield f"note: the learning rate {config[RATE]:g} is meant for {tuned}; --lr sets another"
     plain = optimizer_definition(config).with_allreduce
     if plain is not None and setting(config, "optimizer").origin == "chosen" and config.link is None:
         yield f"taking {config.optimizer} instead of {plain}, so that gossip needs no higher learning rate"
 
 
-def _describe_partial_effects(config: ConfigDict, task: Task, params: PyTree, num_steps: int | None) -> Iterator[str]:
+def _describe_partial_effects(config: Plan, task: Task, params: PyTree, num_steps: int | None) -> Iterator[str]:
     """Yield messages on settings that apply only to some weights or at some steps."""
     unknown = [name for name, role in (task.roles or {}).items() if role.kind == "unknown"]
     if unknown and (config.optimizer == "muon" or config.get(f"{config.optimizer}.weight_decay")):
@@ -285,7 +279,7 @@ def _describe_partial_effects(config: ConfigDict, task: Task, params: PyTree, nu
             yield f"note: {key} is {config[key]}, but acts only after each period of {config.period} steps"
 
 
-def _describe_averaging(config: ConfigDict, num_steps: int | None) -> Iterator[str]:
+def _describe_averaging(config: Plan, num_steps: int | None) -> Iterator[str]:
     """Yield notes on when the workers' weights are averaged for evaluations."""
     every = algorithm_definition(config).agrees_every(algorithm_keys(config))
     if every and num_steps and num_steps % every and config.num_workers > 1:
@@ -297,7 +291,7 @@ def _describe_averaging(config: ConfigDict, num_steps: int | None) -> Iterator[s
         )
 
 
-def _advise_many_workers(config: ConfigDict) -> Iterator[str]:
+def _advise_many_workers(config: Plan) -> Iterator[str]:
     """Yield advice on the algorithm and optimizer for runs with many workers."""
     if config.num_workers >= plan.MANY and _gossips_once(config):
         yield (
@@ -308,7 +302,7 @@ def _advise_many_workers(config: ConfigDict) -> Iterator[str]:
         yield "note: a worker's own noisy gradient shortens the steps of LARS; --optimizer=gossip_lars corrects that"
 
 
-def _gossips_once(config: ConfigDict) -> bool:
+def _gossips_once(config: Plan) -> bool:
     """Return whether each step sends the whole model once, to one peer, and --link has not chosen that."""
     keys = algorithm_keys(config)
     is_plain = keys.get("rounds", 1) == keys.get("stream", 1) == 1 and not keys.get("momentum_rounds")

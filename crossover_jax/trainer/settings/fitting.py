@@ -10,17 +10,15 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from ml_collections import ConfigDict
-
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.configs.config import basis, choose, is_open, setting, undo, with_values
-from crossover_jax.trainer.configs.keys import RUN_RECIPE, keys_with
+from crossover_jax.trainer.configs.config import basis, is_open, setting, with_choices_of, with_suggestions, with_values
+from crossover_jax.trainer.configs.keys import RUN_RECIPE, Plan
 from crossover_jax.trainer.core.program import count_steps
 from crossover_jax.trainer.data import acceptance, documents
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.planning.footprint import data_devices, is_simulated, workers_per_device
 from crossover_jax.trainer.processes.log import silence
-from crossover_jax.trainer.settings import sites
+from crossover_jax.trainer.settings import search, sites
 from crossover_jax.trainer.settings.layout import (
     TOKENS_PER_DEVICE,
     best_layout,
@@ -51,54 +49,53 @@ class Goal(NamedTuple):
 GOALS = {"finetune": Goal(TEXT_STEPS, 1, None), "images": Goal(8, 8, 32), "task": Goal(8, 8, 128)}
 
 
-def fit_to_sites(config: ConfigDict, cluster: Cluster) -> ConfigDict:
+def fit_to_sites(config: Plan, cluster: Cluster) -> Plan:
     """Choose an island's normalization and optimizer for non-IID sites, and which keys follow its data."""
     return sites.with_fitted_keys(config) if cluster.is_island and _has_adaptive_preset(config) else config
 
 
-def fit_to_text(config: ConfigDict, cluster: Cluster) -> ConfigDict:
+def fit_to_text(config: Plan, cluster: Cluster) -> Plan:
     """Fit a language model's sequence length, batch size, epochs and warm-up to its text, without weights."""
     if not _may_fit_sizes(config, cluster) or not tasks.get_task_kind(config).is_language_model:
         return config
     with silence():  # the real task prints the data report later, and raises any error
-        task = planned_language_task(config, cluster)
+        task = planned_language_task(search.sketch(config, cluster), cluster)
         assert task is not None
         if _may_fit(config, "dataset.sequence", cluster):
-            config = _with_sizes(
-                config, {"dataset.sequence": _choose_sequence_length(config, task, cluster)}, task, cluster
-            )
+            config = with_values(config, {"dataset.sequence": _choose_sequence_length(config, task, cluster)})
         text = _measure_text(config, task, config.dataset.sequence)
-    return config if text is None else _fit_batch_and_length(config, text.num_rows, task, cluster, ())
+    return config if text is None else _fit_batch_and_length(config, text.num_rows, cluster, ())
 
 
-def fit_to_examples(config: ConfigDict, num_examples: int, cluster: Cluster, fixed: Collection[str] = ()) -> ConfigDict:
+def fit_to_examples(config: Plan, num_examples: int, cluster: Cluster, fixed: Collection[str] = ()) -> Plan:
     """Fit batch size, epochs, warm-up and the interval of evaluations to the number of training examples.
 
     `fixed` are the keys that the task has read, and may rely on.
     """
     if _may_fit_sizes(config, cluster) and not tasks.get_task_kind(config).is_language_model:
-        task = None if cluster.pool_bytes is None else planned_language_task(config, cluster)
-        config = _fit_batch_and_length(config, num_examples, task, cluster, fixed)
-    if config.min_evaluations is not None:
+        config = _fit_batch_and_length(config, num_examples, cluster, fixed)
+    every = _choose_eval_every(fill_default_sizes(config, cluster), num_examples, cluster)
+    return config if every == config.eval_every else with_values(config, {"eval_every": every})
+
+
+def _choose_eval_every(config: Plan, num_examples: int, cluster: Cluster) -> float:
+    """Return the epochs between evaluations: fewer for `min_evaluations`, or if early stopping could not act."""
+    every = config.eval_every
+    if config.min_evaluations is not None and setting(config, "eval_every").origin != "stored":
         epochs = count_steps(config, range(num_examples)) * config.batch_size / num_examples
-        config = with_values(config, {"eval_every": min(config.eval_every, epochs / config.min_evaluations)})
-    return config if config.early_stopping is None else _with_enough_evaluations(config, num_examples, cluster)
-
-
-def _with_enough_evaluations(config: ConfigDict, num_examples: int, cluster: Cluster) -> ConfigDict:
-    """Evaluate more often if early stopping could not otherwise act before the run ends."""
+        every = min(every, epochs / config.min_evaluations)
     epochs = config.epochs if config.steps is None else config.steps * config.batch_size / num_examples
-    if (config.early_stopping + 1) * config.eval_every < epochs:
-        return config
-    eval_every = float(f"{epochs / (PATIENCES_PER_RUN * config.early_stopping):.2g}")
+    if config.early_stopping is None or (config.early_stopping + 1) * every < epochs:
+        return every
+    enough = float(f"{epochs / (PATIENCES_PER_RUN * config.early_stopping):.2g}")
     if _may_fit(config, "eval_every", cluster):
-        processes.say(f"recipe: eval_every={eval_every:g}, so that early stopping can act")
-        return with_values(config, {"eval_every": eval_every})
-    processes.say(f"WARNING: too few evaluations for early stopping: pass --config.eval_every={eval_every:g}.")
-    return config
+        processes.say(f"recipe: eval_every={enough:g}, so that early stopping can act")
+        return enough
+    processes.say(f"WARNING: too few evaluations for early stopping: pass --config.eval_every={enough:g}.")
+    return every
 
 
-def _may_fit_sizes(config: ConfigDict, cluster: Cluster) -> bool:
+def _may_fit_sizes(config: Plan, cluster: Cluster) -> bool:
     """Return whether batch size and length may be fitted to the data.
 
     They may not if `config.steps` is set, because another batch size would change how many examples are trained.
@@ -107,37 +104,32 @@ def _may_fit_sizes(config: ConfigDict, cluster: Cluster) -> bool:
         return False
     if cluster.is_island:  # an island fits its own sizes even when it joins a run that has begun
         return bool(sites.fitted_keys(config))
-    # This key has the origin "stored" in a resumed run, which keeps the sizes that it began with.
-    return setting(config, "round_up_steps").origin != "stored"
+    return any(is_open(config, key) for key in (*FITTED, "round_up_steps"))
 
 
-def _has_adaptive_preset(config: ConfigDict) -> bool:
+def _has_adaptive_preset(config: Plan) -> bool:
     """Return whether the run has the user's own data, and a preset that adapts to them."""
     return basis(config).preset in GOALS and not tasks.get_task_kind(config).has_named_data
 
 
-def _may_fit(config: ConfigDict, key: str, cluster: Cluster) -> bool:
+def _may_fit(config: Plan, key: str, cluster: Cluster) -> bool:
     """Return whether a rule may change `key` to suit the data."""
-    if cluster.is_island and key not in sites.fitted_keys(config):
-        return False
-    return is_open(config, key) or setting(config, key).origin == "chosen"
+    return is_open(config, key) and (not cluster.is_island or key in sites.fitted_keys(config))
 
 
-def _fit_batch_and_length(
-    config: ConfigDict, num_examples: int, task: Task | None, cluster: Cluster, fixed: Collection[str]
-) -> ConfigDict:
+def _fit_batch_and_length(config: Plan, num_examples: int, cluster: Cluster, fixed: Collection[str]) -> Plan:
     """Choose batch size, epochs and warm-up for `num_examples`, except for keys that are `fixed` or the user's."""
 
     def is_free(key: str) -> bool:
         return key not in fixed and _may_fit(config, key, cluster)
 
-    config = config.copy_and_resolve_references()
     if is_free("batch_size"):
-        config = _with_sizes(config, {"batch_size": _choose_batch_size(config, num_examples, cluster)}, task, cluster)
+        config = with_values(config, {"batch_size": _choose_batch_size(config, num_examples, cluster)})
+    config = with_choices_of(config, fill_default_sizes(config, cluster), ["batch_size"])
     if is_free("round_up_steps"):
-        choose(config, "round_up_steps", True)
+        config = with_values(config, {"round_up_steps": True})
     if cluster.is_island:
-        sites.stop_fitting(config, [key for key in RUN_RECIPE if key in fixed and is_open(config, key)])
+        config = sites.stop_fitting(config, [key for key in RUN_RECIPE if key in fixed and is_open(config, key)])
         if chosen := _format_fitted_keys(config):
             processes.say(
                 f"recipe: {chosen} for this site's {num_examples:,} {tasks.get_task_kind(config).example_unit}; "
@@ -148,11 +140,11 @@ def _fit_batch_and_length(
         check_enough_examples(config, num_examples, cluster)
         epochs = math.ceil(fitted_epochs(config.epochs, num_examples, config.batch_size))
         if is_free("eval_every") and basis(config).preset == "finetune":  # else short epochs evaluate at every step
-            choose(config, "eval_every", config.eval_every * epochs / config.epochs)
-        choose(config, "epochs", epochs)
+            config = with_suggestions(config, {"eval_every": config.eval_every * epochs / config.epochs})
+        config = with_values(config, {"epochs": epochs})
     num_steps = count_steps(config, range(num_examples))  # pyrefly: ignore  # it asks only for the length
     if is_free("schedule.warmup"):
-        choose(config, "schedule.warmup", fitted_warmup(config.schedule, num_steps))
+        config = with_values(config, {"schedule.warmup": fitted_warmup(config.schedule, num_steps)})
     if chosen := _format_fitted_keys(config):
         processes.say(
             f"recipe: {chosen}: {num_examples:,} {tasks.get_task_kind(config).example_unit} make {num_steps:,} "
@@ -161,21 +153,21 @@ def _fit_batch_and_length(
     return config
 
 
-def _format_fitted_keys(config: ConfigDict) -> str:
+def _format_fitted_keys(config: Plan) -> str:
     return ", ".join(f"{key}={config[key]:g}" for key in FITTED if setting(config, key).origin == "chosen")
 
 
-def _choose_batch_size(config: ConfigDict, num_examples: int, cluster: Cluster) -> int:
+def _choose_batch_size(config: Plan, num_examples: int, cluster: Cluster) -> int:
     """Return the smallest batch that the devices can share, doubled as long as an epoch keeps enough steps."""
     goal = GOALS[str(basis(config).preset)]
     num_devices = config.num_workers * data_devices(config, cluster)
-    is_accumulation_open = setting(config, "micro_batches").origin == "chosen"
-    multiple = num_devices * (1 if is_accumulation_open else config.micro_batches)
+    multiple = num_devices * (config.micro_batches or 1)
+    usual = fill_default_sizes(config, cluster).batch_size
     batch_size = multiple * math.ceil(goal.min_per_worker * config.num_workers / multiple)
     per_device = goal.max_per_device or TOKENS_PER_DEVICE // config.dataset.sequence
-    largest = max(config.batch_size, per_device * num_devices // workers_per_device(config, cluster))
+    largest = max(usual, per_device * num_devices // workers_per_device(config, cluster))
     while (doubled := 2 * batch_size) <= largest:
-        if num_examples / doubled < goal.steps_per_epoch * (1 if doubled <= config.batch_size else SPARE_FACTOR):
+        if num_examples / doubled < goal.steps_per_epoch * (1 if doubled <= usual else SPARE_FACTOR):
             break
         batch_size = doubled
     return batch_size
@@ -186,7 +178,7 @@ class TextSize(NamedTuple):
     longest: int  # tokens in the longest training or evaluation document, including dropped ones
 
 
-def _choose_sequence_length(config: ConfigDict, task: Task, cluster: Cluster) -> int:
+def _choose_sequence_length(config: Plan, task: Task, cluster: Cluster) -> int:
     """Return a sequence length: doubled until the longest chat fits, or halved until there are enough sequences."""
     sequence = config.dataset.sequence
     text = _measure_text(config, task, sequence)
@@ -211,7 +203,7 @@ def _choose_sequence_length(config: ConfigDict, task: Task, cluster: Cluster) ->
     return sequence
 
 
-def _measure_text(config: ConfigDict, task: Task, sequence: int) -> TextSize | None:
+def _measure_text(config: Plan, task: Task, sequence: int) -> TextSize | None:
     """Count the packed sequences and the longest document's tokens; return None if this length is unusable."""
     source = task.language_model.source
     accept = acceptance.extend(config.dataset.accept, acceptance.ALL)  # chats are too long at some of these lengths
@@ -222,29 +214,14 @@ def _measure_text(config: ConfigDict, task: Task, sequence: int) -> TextSize | N
     return None
 
 
-def _sequence_fits_memory(config: ConfigDict, sequence: int, task: Task, cluster: Cluster) -> bool:
+def _sequence_fits_memory(config: Plan, sequence: int, task: Task, cluster: Cluster) -> bool:
     if cluster.pool_bytes is None:
         return True
-    layout = best_layout(_reset_layout(config, {"dataset.sequence": sequence}), task, cluster)
-    return layout.estimated_bytes <= cluster.usable_bytes
+    trial = search.with_leanest_exchange(with_values(config, {"dataset.sequence": sequence}), cluster)
+    return best_layout(trial, task, cluster).estimated_bytes <= cluster.usable_bytes
 
 
-def _with_sizes(config: ConfigDict, values: dict[str, object], task: Task | None, cluster: Cluster) -> ConfigDict:
-    """Return a copy with these values, and with sharding and micro-batches chosen anew for them."""
-    reopened = _reset_layout(config, values)
-    if task is None or cluster.pool_bytes is None:
-        return fill_default_sizes(reopened, cluster)
-    return best_layout(reopened, task, cluster).config
-
-
-def _reset_layout(config: ConfigDict, values: dict[str, object]) -> ConfigDict:
-    """Return a copy with these values, and without the earlier choice of sharding and micro-batches."""
-    config = with_values(config, values)
-    undo(config, [key for key in keys_with(is_layout=True) if key != "num_workers"])
-    return config
-
-
-def check_enough_examples(config: ConfigDict, num_examples: int, cluster: Cluster) -> None:
+def check_enough_examples(config: Plan, num_examples: int, cluster: Cluster) -> None:
     """Warn if the batch is too large for the data set, and name its cause: devices, workers or the user.
 
     `config` has its final batch size, and still the preset's epochs.

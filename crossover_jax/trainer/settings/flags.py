@@ -12,6 +12,7 @@ from typing import Any
 
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS
 from crossover_jax.trainer import user_code
+from crossover_jax.trainer.configs.config import freeze
 from crossover_jax.trainer.configs.keys import DEFAULTS, RECIPES, SHORT, key_in_effect
 from crossover_jax.trainer.configs.values import expand_shorthand, typed
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
@@ -29,13 +30,15 @@ LATE_FLAGS = ["--dataset", *GROUP_FLAGS]  # what they mean depends on the other 
 def load_flags(source: str | None, overrides: Overrides, workdir: str | None = None) -> loading.LoadedConfig:
     """Load the config that `--config=SOURCE` names, and apply the command line's overrides. Raises `ValueError`."""
     source = source or choose_preset(dict(overrides), workdir)
-    values = {}
-    if any(name in GROUP_FLAGS for name, _ in overrides):  # these need to know the optimizer and the algorithm
-        config = load_flags(source, [pair for pair in overrides if pair[0] not in GROUP_FLAGS]).config
-        values = flat_settings(config)
-        if not all(find_key(name, values) for name, _ in overrides):
-            check_values(config)  # report a misspelt algorithm before the flag that it does not have
-    loaded = loading.load(source, translate_flags(overrides, values))
+    loaded = loading.load(source, translate_flags([pair for pair in overrides if pair[0] not in GROUP_FLAGS], {}))
+    if group_flags := [pair for pair in overrides if pair[0] in GROUP_FLAGS]:  # they need the optimizer and algorithm
+        values = flat_settings(loaded.config)
+        if not all(find_key(name, values) for name, _ in group_flags):
+            check_values(freeze(loaded.config))  # report a misspelt algorithm before the flag that it does not have
+        keys = {find_key(name, values) for name, _ in group_flags}
+        for key, value in translate_flags(overrides, values):
+            if key in keys:
+                loading.set_key(loaded.config, key, value)
     data = dict(overrides).get("--data", "")
     if data in (*RECIPES, *DATASET_PRESETS) and loaded.config.task is None and not os.path.exists(data):
         raise ValueError(f"--data must name your own files, got {data}, which is not there: write --dataset={data}.")

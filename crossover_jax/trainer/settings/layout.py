@@ -1,19 +1,18 @@
 """Chooses a run's layout from device memory: its workers, FSDP sharding, batch sizes and micro-batches.
 
-`train`, `island` and `preflight` all start at `choose_sizes`. `best_layout` tries layouts from the fastest to the most
-frugal, against the memory estimate of `Footprint`. `cluster.pool_bytes` is the memory that JAX may use on one device,
-or None if that is unknown, as on CPUs. A row is one example or packed sequence.
+`best_layout` tries layouts from the fastest to the most frugal, against the memory estimate of `Footprint`.
+`cluster.pool_bytes` is the memory that JAX may use on one device, or None if that is unknown, as on CPUs. A row is one
+example or packed sequence.
 """
 
 import contextlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from ml_collections import ConfigDict
-
 from crossover_jax.trainer import processes, tasks
-from crossover_jax.trainer.configs.config import Setting, choose, is_open, put, setting, with_values
-from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.config import is_fixed, is_open, setting, with_values
+from crossover_jax.trainer.configs.keys import REMAT, Plan
+from crossover_jax.trainer.configs.section import Setting
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import planning
 from crossover_jax.trainer.planning.footprint import (
@@ -23,90 +22,74 @@ from crossover_jax.trainer.planning.footprint import (
     rows_per_device,
     workers_per_device,
 )
-from crossover_jax.trainer.settings.checks import check_settings
-from crossover_jax.trainer.settings.devices import with_preset_sizes
-from crossover_jax.trainer.settings.sites import pin_batch_size
 from crossover_jax.trainer.settings.sizes import TOKENS_AT_A_TIME, fill_island_sizes, fill_sizes, rows_at_a_time
-from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings
 from crossover_jax.trainer.task import Task
 
 KEYS = ("num_workers", "inner.fsdp", "inner.tensor", "batch_size", "micro_batches", "eval_batch_size")
-REMAT = "model.options.remat"
 TOKENS_PER_DEVICE = 4096  # per micro-batch; with fewer, compute cannot hide FSDP's all-gathers
 MOST_TOKENS_AT_A_TIME = 8192  # on one device; matmuls of this size keep any accelerator busy
 
 
 class Layout(NamedTuple):
-    config: ConfigDict
+    config: Plan
     estimated_bytes: float  # per device
 
 
-def choose_sizes(
-    config: ConfigDict, cluster: Cluster, recorded: StoredSettings = NEW_RUN, local_batch_size: int | None = None
-) -> ConfigDict:
-    """Choose the number of workers, batch sizes and sharding where they are unset. All processes must call this.
+def choose_layout(config: Plan, cluster: Cluster, planned: Task | None, task: Task | None = None) -> Plan:
+    """Choose the batch sizes and the sharding where they are open.
 
-    Where memory is known, a language model gets its `best_layout`, and none of its weights is downloaded for that.
+    Where memory is known, the `planned` language model gets its `best_layout`, and any other `task` only its sharding.
     """
-    if not cluster.is_island:
-        config = with_preset_sizes(config, cluster.num_devices, recorded)
-    elif local_batch_size is not None:  # all sizes are chosen as if every island had this one's batch
-        config = pin_batch_size(config, fill_default_sizes(config, cluster).num_workers * local_batch_size)
-    plain = fill_default_sizes(config, cluster)
-    if cluster.pool_bytes is None:
-        return plain
-    with processes.agreement():
-        check_settings(plain)
-        task = planned_language_task(plain, cluster)
-        return plain if task is None else best_layout(config, task, cluster).config
+    sized = fill_default_sizes(config, cluster)
+    may_shard = is_open(config, "inner.fsdp")
+    if planned is not None and (may_shard or None in (config.micro_batches, config.eval_batch_size)):
+        return best_layout(config, planned, cluster).config
+    if task is not None and may_shard and cluster.pool_bytes is not None and data_devices(sized, cluster) > 1:
+        return best_layout(sized, task, cluster).config
+    return sized
 
 
-def choose_sharding(config: ConfigDict, task: Task, cluster: Cluster) -> ConfigDict:
-    """Choose `inner.fsdp` for a task whose shapes were unknown until it was made."""
-    if cluster.pool_bytes is None or not is_open(config, "inner.fsdp") or data_devices(config, cluster) == 1:
-        return config
-    return best_layout(config, task, cluster).config
-
-
-def choose_remat(config: ConfigDict, cluster: Cluster, recorded: StoredSettings = NEW_RUN) -> ConfigDict:
+def choose_remat(config: Plan, cluster: Cluster) -> Plan:
     """Turn off a language model's activation checkpointing if memory allows, with more micro-batches if it needs them.
 
-    Workers and sharding stay. A stored run keeps its choice, unless its activations no longer fit.
+    Workers and sharding stay.
     """
-    has_choice = cluster.target.platform != "cpu" and cluster.pool_bytes and "remat" not in config.model.options
-    began_with_remat = recorded.values and recorded.values.get(REMAT) is None
-    if not has_choice or began_with_remat or not tasks.get_task_kind(config).is_language_model:
+    if is_fixed(config, REMAT) or "remat" in config.model.options:
+        return recompute_if_short(config, cluster)
+    if cluster.target.platform == "cpu" or not cluster.pool_bytes:
         return config
-
-    def with_remat(remat: bool) -> ConfigDict:
-        copy = config.copy_and_resolve_references()
-        origin = "stored" if recorded.values.get(REMAT) == remat else "chosen"
-        put(copy, REMAT, Setting(remat, origin, replaced=setting(config, REMAT).replaced or Setting(ABSENT, "default")))
-        return copy
-
     # Workers that share a device use its spare memory to compute several gradients at once.
-    shares_devices = workers_per_device(config, cluster) > 1
-    if recorded.values.get(REMAT, shares_devices):
-        return with_remat(True)
-    candidate = with_remat(False)
-    task = planned_language_task(candidate, cluster)
+    if workers_per_device(config, cluster) == 1:
+        candidate = with_values(config, {REMAT: False})
+        footprint, counts = _estimate_language_model(candidate, cluster), [config.micro_batches]
+        if setting(config, "micro_batches").origin == "chosen":
+            rows = rows_per_device(config, cluster)
+            max_micro_batches = rows * config.dataset.sequence // TOKENS_PER_DEVICE
+            counts += [count for count in _divisors(rows) if config.micro_batches < count <= max_micro_batches]
+        for count in counts:
+            if footprint.fits_with_margin(config.inner.fsdp, count, with_outer_state=True):
+                processes.say(f"recipe: {REMAT}=False, which is faster, since the activations fit in memory")
+                return with_values(candidate, {"micro_batches": count})
+    return with_values(config, {REMAT: True})
+
+
+def recompute_if_short(config: Plan, cluster: Cluster) -> Plan:
+    """Turn activation checkpointing on in a resumed run whose activations no longer fit, as on smaller cards."""
+    was_chosen = setting(config, REMAT) == Setting(False, "stored") and REMAT not in config.request
+    if not was_chosen or cluster.pool_bytes is None or not tasks.get_task_kind(config).is_language_model:
+        return config
+    # The run has fitted with this layout, so it needs no safety margin.
+    needed = _estimate_language_model(config, cluster).estimate(config.inner.fsdp, config.micro_batches)
+    return with_values(config, {REMAT: needed > cluster.usable_bytes})
+
+
+def _estimate_language_model(config: Plan, cluster: Cluster) -> Footprint:
+    task = planned_language_task(config, cluster)
     assert task is not None
-    footprint = Footprint(candidate, task, cluster)
-    fsdp, counts = config.inner.fsdp, [config.micro_batches]
-    if recorded.has("micro_batches"):  # the resumed run has fitted on these devices, so it needs no safety margin
-        return with_remat(footprint.estimate(fsdp, config.micro_batches) > cluster.usable_bytes)
-    if setting(config, "micro_batches").origin == "chosen":
-        rows = rows_per_device(config, cluster)
-        max_micro_batches = rows * config.dataset.sequence // TOKENS_PER_DEVICE
-        counts += [count for count in _divisors(rows) if config.micro_batches < count <= max_micro_batches]
-    for count in counts:
-        if footprint.fits_with_margin(fsdp, count, with_outer_state=True):
-            processes.say(f"recipe: {REMAT}=False, which is faster, since the activations fit in memory")
-            return with_values(candidate, {"micro_batches": count})
-    return with_remat(True)
+    return Footprint(config, task, cluster)
 
 
-def planned_language_task(config: ConfigDict, cluster: Cluster) -> Task | None:
+def planned_language_task(config: Plan, cluster: Cluster) -> Task | None:
     """Return the task of the config's language model without weights and data, or None for other models.
 
     It also stands in for a user's task around that model, whose function may be slow to call.
@@ -115,7 +98,7 @@ def planned_language_task(config: ConfigDict, cluster: Cluster) -> Task | None:
         return tasks.get_task_kind(config).planned(config)
 
 
-def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
+def best_layout(config: Plan, task: Task, cluster: Cluster) -> Layout:
     """Return the fastest workers, sharding and micro-batches that are estimated to fit, or else the smallest.
 
     To save memory, it first adds micro-batches, then shards the model inside a worker, and finally merges hosts into
@@ -130,7 +113,8 @@ def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
                 chosen = with_values(candidate, {"inner.fsdp": fsdp, "micro_batches": micro_batches})
                 if config.eval_batch_size is None and micro_batches > usual_micro_batches:
                     rows = max(1, rows_per_device(chosen, cluster) // micro_batches)
-                    choose(chosen, "eval_batch_size", chosen.eval_batch_size // rows_at_a_time(chosen) * rows)
+                    eval_batch_size = chosen.eval_batch_size // rows_at_a_time(chosen) * rows
+                    chosen = with_values(chosen, {"eval_batch_size": eval_batch_size})
                 layout = Layout(chosen, footprint.estimate(fsdp, micro_batches))
                 if footprint.fits_with_margin(fsdp, micro_batches, with_outer_state=True):
                     return layout
@@ -145,7 +129,7 @@ def best_layout(config: ConfigDict, task: Task, cluster: Cluster) -> Layout:
     return offloading or smallest
 
 
-def describe_layout(config: ConfigDict, cluster: Cluster) -> str:
+def describe_layout(config: Plan, cluster: Cluster) -> str:
     """Describe a run's workers, sharding and batch sizes in one line."""
     share = "the one worker takes" if config.num_workers == 1 else f"{config.num_workers} workers share"
     text = f"{share} each step's batch_size={config.batch_size}"
@@ -162,7 +146,7 @@ def describe_layout(config: ConfigDict, cluster: Cluster) -> str:
     return text
 
 
-def fill_default_sizes(config: ConfigDict, cluster: Cluster) -> ConfigDict:
+def fill_default_sizes(config: Plan, cluster: Cluster) -> Plan:
     """Choose workers and batch sizes from the number of devices alone, ignoring their memory."""
     if cluster.is_island:
         return fill_island_sizes(config, num_devices=cluster.num_devices)
@@ -171,7 +155,7 @@ def fill_default_sizes(config: ConfigDict, cluster: Cluster) -> ConfigDict:
     return fill_sizes(config, num_hosts=cluster.num_hosts, devices_per_host=cluster.devices_per_host)
 
 
-def _has_slices_as_workers(config: ConfigDict, cluster: Cluster) -> bool:
+def _has_slices_as_workers(config: Plan, cluster: Cluster) -> bool:
     """Return whether each TPU slice, whose hosts share a fast interconnect, should be one worker.
 
     The exception is --link on a single slice: the flag must then describe the links between hosts, so hosts are
@@ -180,7 +164,7 @@ def _has_slices_as_workers(config: ConfigDict, cluster: Cluster) -> bool:
     return cluster.target.platform == "tpu" and (config.link is None or cluster.num_slices > 1)
 
 
-def _worker_choices(config: ConfigDict, cluster: Cluster) -> Iterator[ConfigDict]:
+def _worker_choices(config: Plan, cluster: Cluster) -> Iterator[Plan]:
     """Yield configs with ever fewer, larger workers. A worker never spans TPU slices or the links of --link."""
     is_settled = config.num_workers is not None or cluster.is_island or _has_slices_as_workers(config, cluster)
     if is_settled or config.link is not None or is_simulated(config, cluster):
@@ -193,7 +177,7 @@ def _worker_choices(config: ConfigDict, cluster: Cluster) -> Iterator[ConfigDict
         yield fill_default_sizes(with_values(config, {"num_workers": cluster.num_hosts // hosts}), cluster)
 
 
-def _fsdp_choices(config: ConfigDict, footprint: Footprint, cluster: Cluster) -> Iterator[int]:
+def _fsdp_choices(config: Plan, footprint: Footprint, cluster: Cluster) -> Iterator[int]:
     """Yield the FSDP sizes to try: the config's, and then the one that saves the most memory.
 
     Sizes in between communicate about as much, and save less.
@@ -210,7 +194,7 @@ def _fsdp_choices(config: ConfigDict, footprint: Footprint, cluster: Cluster) ->
         yield min(sorted(held_bytes), key=held_bytes.__getitem__)
 
 
-def _micro_batch_choices(given: ConfigDict, candidate: ConfigDict, cluster: Cluster) -> list[int]:
+def _micro_batch_choices(given: Plan, candidate: Plan, cluster: Cluster) -> list[int]:
     """Return the numbers of micro-batches to try, the smallest first."""
     if given.micro_batches is not None:
         return [given.micro_batches]

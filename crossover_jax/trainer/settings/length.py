@@ -2,9 +2,8 @@
 
 import math
 
-from ml_collections import ConfigDict
-
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.keys import ScheduleKeys
 
 MIN_STEPS = 64
 WARMUP_STEPS = 10
@@ -45,7 +44,7 @@ def warn_of_few_examples(
     )
 
 
-def fitted_warmup(schedule: ConfigDict, num_steps: int) -> float:
+def fitted_warmup(schedule: ScheduleKeys, num_steps: int) -> float:
     """Return the warm-up as a fraction of all steps, raised in short runs to reach `WARMUP_STEPS`."""
     warmup = min(round(WARMUP_STEPS / num_steps, 3), MAX_WARMUP, 1 - schedule.polynomial.tail)
     return max(schedule.warmup, warmup)

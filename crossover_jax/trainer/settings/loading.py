@@ -21,26 +21,20 @@ from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.migrations.configs import migrate_config
 from crossover_jax.trainer import tasks, user_code
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.config import (
-    Setting,
-    as_given,
-    basis,
-    begin_layer,
-    given_values,
-    is_open,
-    put,
-    set_basis,
-    setting,
-)
+from crossover_jax.trainer.configs.config import basis, begin_layer, given_values, is_open, put, set_basis, setting
 from crossover_jax.trainer.configs.declaration import ABSENT
 from crossover_jax.trainer.configs.hints import key_advice
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS
-from crossover_jax.trainer.configs.values import expand_shorthand, typed
+from crossover_jax.trainer.configs.section import Setting
+from crossover_jax.trainer.configs.values import expand_shorthand, require_json, typed
 from crossover_jax.trainer.files.workdir import CHECKPOINTS, CONFIG, METRICS, ORIGINS
 from crossover_jax.trainer.settings import files as config_files
-from crossover_jax.trainer.settings.checks import flat_settings, mark_defaults_as_unset, with_all_keys
+from crossover_jax.trainer.settings.checks import (
+    flat_settings,
+    mark_defaults_as_unset,
+    with_all_keys,
+)
 from crossover_jax.trainer.settings.origins import read_origins
-from crossover_jax.trainer.settings.resolve import apply_config_rules
 from crossover_jax.trainer.task import Task
 
 CONFIGS = pathlib.Path(default.__file__).parent
@@ -89,7 +83,8 @@ def load_config(
         or have dotted names: `**{"lora.alpha": 32}`.
 
     Returns:
-      A locked `ConfigDict`, whose values can still be changed. `train` checks them, and chooses what is left open.
+      A locked `ConfigDict` with the preset's values and yours, which can still be changed. `train` checks them, drops
+      those of the preset that do not apply, and chooses what is left open.
 
     Raises:
       ValueError: for a file that cannot be read, an unknown key, or a value of the wrong type.
@@ -116,14 +111,15 @@ def load(source: str | None, overrides: Overrides) -> LoadedConfig:
     else:
         config = _load_python(source)
     _apply_overrides(config, overrides)
-    apply_config_rules(config)  # not on a copy, which would cut the references between a user's keys
+    for key, value in flat_settings(config).items():
+        require_json(key, value)
     return LoadedConfig(config.lock(), source)
 
 
 def with_arguments(config: ConfigDict, **arguments: Any) -> ConfigDict:
     """Copy a caller's config, add the keys that it lacks, and set the arguments that are not None."""
     overrides = [(key, value) for key, value in arguments.items() if value is not None]
-    config = as_given(with_all_keys(config))
+    config = with_all_keys(config).copy_and_resolve_references()
     return _apply_overrides(config, overrides) if overrides else config
 
 
@@ -181,12 +177,7 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> ConfigDict:
 
 def mark_stored_code(config: ConfigDict, named: Collection[str] = ()) -> ConfigDict:
     """Note that the config's code comes from a stored run, except for the `named` keys, and return the config."""
-    names = set()
-    for key in user_code.CODE_KEYS:
-        entry = None if key in named else setting(config, key)
-        while entry is not None:  # undoing the trainer's choices brings the replaced values back
-            names.add(str(entry.value))
-            entry = entry.replaced
+    names = {str(config[key]) for key in user_code.CODE_KEYS if key not in named}
     set_basis(config, stored_code=frozenset(names))
     return config
 
@@ -295,13 +286,13 @@ def _apply_overrides(config: ConfigDict, overrides: Overrides) -> ConfigDict:
     """Apply overrides in place, with a higher precedence than what the user has set before."""
     begin_layer(config)
     for key, value in overrides:
-        _set_key(config, key, value)
+        set_key(config, key, value)
         if key in user_code.CODE_KEYS:  # the caller names this code
             set_basis(config, stored_code=basis(config).stored_code - {str(config[key])})
     return config
 
 
-def _set_key(config: ConfigDict, key: str, value: Any) -> None:
+def set_key(config: ConfigDict, key: str, value: Any) -> None:
     """Set one key as the user's. Raises `ValueError` for an unknown key or a wrong type."""
     # A key such as "hidden[0]" replaces one item of a list, or appends the next.
     if (item := re.fullmatch(r"(.+)\[(\d+)\]", key)) and isinstance(items := config.get(item[1]), list | tuple):

@@ -9,16 +9,22 @@ from ml_collections import ConfigDict
 
 from crossover_jax.migrations.configs import migrate_origins
 from crossover_jax.trainer.configs import default
-from crossover_jax.trainer.configs.config import PRECEDENCE, Setting, basis, put, set_basis, settings
+from crossover_jax.trainer.configs.config import UNSET, put, set_basis
 from crossover_jax.trainer.configs.declaration import ABSENT
+from crossover_jax.trainer.configs.keys import Plan
+from crossover_jax.trainer.configs.section import PRECEDENCE, Setting
 from crossover_jax.trainer.configs.values import typed
 
 
-def origins_text(config: ConfigDict, **entries: Any) -> str:
-    """Return the text of origins.json: each value with its origin and what a rule has replaced, and the `entries`."""
-    keys = {key: _setting_to_json(entry) for key, entry in settings(config).items()}
+def origins_text(config: Plan, **entries: Any) -> str:
+    """Return the text of origins.json: each value with its origin and what was asked for, and the `entries`."""
+    keys = {}
+    for key, entry in config.entries.items():
+        asked = config.request.get(key, UNSET)
+        if entry.value is not ABSENT or asked.value is not ABSENT:
+            keys[key] = _setting_to_json(entry) | ({} if entry == asked else {"replaced": _setting_to_json(asked)})
     return json.dumps(
-        {"preset": basis(config).preset, "is_automatic": basis(config).is_automatic, **entries, "keys": keys}, indent=1
+        {"preset": config.basis.preset, "is_automatic": config.basis.is_automatic, **entries, "keys": keys}, indent=1
     )
 
 
@@ -33,9 +39,9 @@ def read_origins(path: pathlib.Path, values: Mapping[str, Any] | None) -> tuple[
         recorded = {key: _setting_from_json(fields) for key, fields in content["keys"].items()}
         if values is None:
             values = {key: entry.value for key, entry in recorded.items() if entry.value is not ABSENT}
-        for key, entry in recorded.items():
-            if key in values or entry.value is ABSENT:
-                put(config, key, entry.replaced or entry)
+        for key, fields in content["keys"].items():
+            if key in values or "value" not in fields:
+                put(config, key, _setting_from_json(fields.get("replaced", fields)))
         set_basis(config, preset=content["preset"], is_automatic=content["is_automatic"])
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise ValueError(
@@ -58,11 +64,10 @@ def _setting_to_json(entry: Setting) -> dict[str, Any]:
     fields = {name: value for name, value in entry._asdict().items() if name == "value" or value}
     if entry.value is ABSENT:
         del fields["value"]
-    return fields | ({"replaced": _setting_to_json(entry.replaced)} if entry.replaced else {})
+    return fields
 
 
 def _setting_from_json(fields: Mapping[str, Any]) -> Setting:
     if fields["origin"] not in PRECEDENCE:
         raise ValueError(f"unknown origin {fields['origin']!r}")
-    replaced = _setting_from_json(fields["replaced"]) if "replaced" in fields else None
-    return Setting(fields.get("value", ABSENT), fields["origin"], "is_open" in fields, fields.get("depth", 0), replaced)
+    return Setting(fields.get("value", ABSENT), fields["origin"], "is_open" in fields, fields.get("depth", 0))

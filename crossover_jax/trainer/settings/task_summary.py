@@ -4,9 +4,9 @@ from typing import Any
 
 import jax
 from jax.sharding import AbstractMesh
-from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.core.program import variable_specs
 from crossover_jax.trainer.task import Task, Variables
@@ -17,7 +17,7 @@ from crossover_jax.trainer.tasks.variables import by_name, count_parameters, to_
 PyTree = Any
 
 
-def report_task(config: ConfigDict, task: Task, params: PyTree) -> None:
+def report_task(config: Plan, task: Task, params: PyTree) -> None:
     """Print the numbers of parameters and the shapes of a batch. `params` are the shapes of the trained ones."""
     axis_sizes = {axis: config.inner[axis] for axis in ("fsdp", "tensor") if config.inner[axis] > 1}
     mesh: Any = AbstractMesh(tuple(axis_sizes.values()), tuple(axis_sizes))

@@ -11,10 +11,10 @@ import warnings
 
 import jax
 import optax
-from ml_collections import ConfigDict
 
 from crossover_jax.trainer import user_code
-from crossover_jax.trainer.configs.config import is_given
+from crossover_jax.trainer.configs.config import derive, is_given
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer
 from crossover_jax.trainer.core.program import count_steps
@@ -22,21 +22,19 @@ from crossover_jax.trainer.processes.log import silence
 from crossover_jax.trainer.settings.checks import as_json, check_settings
 from crossover_jax.trainer.settings.link import parse_link
 from crossover_jax.trainer.settings.optimizer import with_optimizer
-from crossover_jax.trainer.settings.resolve import with_config_rules
 from crossover_jax.trainer.settings.sizes import fill_sizes
-from crossover_jax.trainer.settings.stored import NEW_RUN
 from crossover_jax.trainer.sweep.inputs import data_paths
 
 # These layers are large enough for every algorithm, so a failure to build one must be due to the config.
 MOCK_MODEL = {f"layer{index}": jax.ShapeDtypeStruct((4096, 4096), "float32") for index in range(8)}
 
 
-def check_arm(config: ConfigDict) -> None:
+def check_arm(config: Plan) -> None:
     """Check a sweep's config without training, and raise the `ValueError` with which its runs would fail."""
     # Stay silent: the runs repeat these warnings, and with --commands stdout must hold only commands.
     with silence(), warnings.catch_warnings(action="ignore"), contextlib.redirect_stdout(sys.stderr):
-        config = fill_sizes(with_config_rules(config), num_hosts=1, devices_per_host=1)
-        config = with_optimizer(config, config.num_workers, NEW_RUN)
+        config = fill_sizes(config, num_hosts=1, devices_per_host=1)
+        config = with_optimizer(config, config.num_workers)
         check_settings(config)
         _check_sizes(config)
         _check_data(config)
@@ -48,16 +46,15 @@ def check_arm(config: ConfigDict) -> None:
             _check_algorithm(config)
 
 
-def _check_algorithm(config: ConfigDict) -> None:
+def _check_algorithm(config: Plan) -> None:
     """Check that the algorithm can be built, by tracing its `init` on a mock model."""
-    config = config.copy_and_resolve_references()
-    config.relative = None  # weight deltas depend on the task, which is not loaded here
+    config = derive(config, {"relative": None})  # weight deltas depend on the task, which is not loaded here
     needs_real_model = config.optimizer == "muon" or config.relative_steps or user_code.is_user_code(config.optimizer)
     optimizer = optax.adam(0.0) if needs_real_model else make_optimizer(config, num_steps=1)
     jax.eval_shape(make_algorithm(config, optimizer, MOCK_MODEL).init, MOCK_MODEL)
 
 
-def _check_sizes(config: ConfigDict) -> None:
+def _check_sizes(config: Plan) -> None:
     """Check that the period divides the steps, and that workers and micro-batches divide the batch."""
     count_steps(config, range(1))  # refuses steps that are no multiple of the period
     are_workers_fixed = config.simulate == "yes" or is_given(config, "num_workers")
@@ -69,7 +66,7 @@ def _check_sizes(config: ConfigDict) -> None:
         )
 
 
-def _check_data(config: ConfigDict) -> None:
+def _check_data(config: Plan) -> None:
     """Check that the relative paths of the data exist.
 
     Absolute paths are skipped, since they may exist only on the machines that a scheduler picks. So are the paths of a

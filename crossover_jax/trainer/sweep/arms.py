@@ -11,18 +11,19 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from ml_collections import ConfigDict
-
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS
 from crossover_jax.trainer import processes, tasks, user_code
 from crossover_jax.trainer.configs.config import basis, given_values
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, key_in_effect
+from crossover_jax.trainer.configs.keys import Plan as RunPlan
 from crossover_jax.trainer.configs.values import Word
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
 from crossover_jax.trainer.limits import MAX_ARMS, MAX_CELLS
 from crossover_jax.trainer.settings import loading
 from crossover_jax.trainer.settings.checks import as_json, check_values
 from crossover_jax.trainer.settings.flags import GROUP_FLAGS, choose_preset, find_key, translate_flags
+from crossover_jax.trainer.settings.optimizer import without_unread
+from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.sweep.admission import check_arm
 from crossover_jax.trainer.sweep.grid import LEARNING_RATE, Grid, Settings, make_settings, parse_settings
 from crossover_jax.trainer.sweep.plan import Arm, Plan, arm_folder_name
@@ -96,7 +97,7 @@ def reconstruct_grid(plan: Plan) -> Grid:
     return grid
 
 
-def validation_settings(config: ConfigDict) -> Settings:
+def validation_settings(config: RunPlan) -> Settings:
     """Return the splits with which tuning runs evaluate on validation data, or {} if none are known.
 
     >>> validation_settings(loading.load_config(**{"dataset.train_split": "train[:500]"}))
@@ -165,11 +166,11 @@ def _make_arm(grid: Grid, base: str | None, name: str, settings: Settings, basel
     )
 
 
-def load_settings(base: str | None, settings: Settings) -> ConfigDict:
+def load_settings(base: str | None, settings: Settings) -> RunPlan:
     """Load and check the config of these settings, without the flags whose key depends on the arm."""
     overrides = [(key, Word(text)) for key, text in settings.items() if key not in GROUP_FLAGS]
-    config = loading.load(base, translate_flags(overrides, {})).config
-    check_values(config)
+    config = make_request(loading.load(base, translate_flags(overrides, {})).config)
+    check_values(without_unread(config))
     return config
 
 
@@ -200,12 +201,12 @@ def _flags(settings: Settings) -> list[str]:
     return [f"--config.{key}={text}" for key, text in settings.items()]
 
 
-def _digest(config: ConfigDict) -> str:
+def _digest(config: RunPlan) -> str:
     """Hash an arm's values, the keys that the user has set, and the preset, all of which decide how it trains.
 
     Default values are left out, so a new key does not change the hash.
     """
-    values = {key: value for key, value in as_json(config).items() if value != DEFAULTS.get(key, ...)}
+    values = {key: value for key, value in as_json(without_unread(config)).items() if value != DEFAULTS.get(key, ...)}
     given = given_values(config)
     for settings in (values, given):
         settings.pop("seed", None)

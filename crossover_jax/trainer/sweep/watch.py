@@ -21,9 +21,11 @@ from typing import Any
 import jax
 from ml_collections import ConfigDict
 
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.files import cache
 from crossover_jax.trainer.files.trust import LIBRARY_FOLDERS
 from crossover_jax.trainer.settings.checks import as_json, versions
+from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.sweep.inputs import INPUTS, Input, InputRecord, named_inputs, portable
 
 EVENTS = frozenset({"open", "os.rename", "os.listdir", "os.scandir"})
@@ -47,7 +49,7 @@ def watching_inputs(workdir: str | os.PathLike, config: ConfigDict) -> Iterator[
         yield
         return
     arm_folder = pathlib.Path(workdir).absolute().parent
-    watcher = _Watcher(InputRecord(arm_folder), config, pathlib.Path(workdir).absolute().name)
+    watcher = _Watcher(InputRecord(arm_folder), make_request(config), pathlib.Path(workdir).absolute().name)
     watchers = _watchers()
     watchers.append(watcher)
     try:
@@ -74,7 +76,7 @@ def _watchers() -> list["_Watcher"]:
 class _Watcher:
     """Records the files that a run reads and writes, and refuses inputs that have changed."""
 
-    def __init__(self, record: InputRecord, config: ConfigDict, cell: str):
+    def __init__(self, record: InputRecord, config: Plan, cell: str):
         self._record = record
         self._began = time.time()
         self._directory = os.getcwd()

@@ -9,15 +9,14 @@ import pathlib
 from collections.abc import Mapping
 from typing import Any
 
-import ml_collections
-
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.task import Task, get_language_model
 from crossover_jax.trainer.tasks.held_out import SPLIT_KEYS, describe_eval_data, make_unread_error  # noqa: F401
 from crossover_jax.trainer.tasks.kinds import FILES, Kind, get_task_kind, kind_of_model  # noqa: F401  # for callers
 from crossover_jax.trainer.tasks.roles import with_roles
 
 
-def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
+def make_task(config: Plan, *, with_data: bool = True) -> Task:
     """Build and validate the task of a config, with `Split`s as its data.
 
     Raises `ValueError` and `data.DataMissing`.
@@ -49,7 +48,7 @@ def frozen_digests(task: Task) -> list[str]:
     return [] if task.frozen is None else [f"frozen weights:{task.frozen_digest}"]
 
 
-def require_outside_data(config: ml_collections.ConfigDict, workdir: str | os.PathLike) -> None:
+def require_outside_data(config: Plan, workdir: str | os.PathLike) -> None:
     """Raise `ValueError` if a run would write into the folder of its own data, and later read that as data."""
     if config.dataset.name != FILES or "://" in os.fspath(workdir):
         return

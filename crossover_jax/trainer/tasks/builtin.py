@@ -7,13 +7,13 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 import numpy as np
 import optax
 from etils import epy
 
 from crossover_jax.trainer import data, models
 from crossover_jax.trainer.configs.config import is_given
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.data import acceptance, text
 from crossover_jax.trainer.task import Loss, Task, Variables
 
@@ -45,7 +45,7 @@ class Classification(NamedTuple):
         return Loss(losses, metrics={"accuracy": logits.argmax(-1) == batch["label"]}, state=state)
 
 
-def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> Task:
+def make_task(config: Plan, *, with_data: bool = True) -> Task:
     """Build the task of `config.model` on `config.dataset`. Without data, its splits have only shapes."""
     if with_data:
         train_set, eval_set = load_data(config)
@@ -59,7 +59,7 @@ def make_task(config: ml_collections.ConfigDict, *, with_data: bool = True) -> T
     return task_on(config, described, described)
 
 
-def load_data(config: ml_collections.ConfigDict) -> tuple[data.Dataset, data.Dataset]:
+def load_data(config: Plan) -> tuple[data.Dataset, data.Dataset]:
     """Load the config's training and evaluation splits. Raises `data.DataMissing`."""
     dataset = config.dataset
     if dataset.name not in data.DATASETS:
@@ -77,7 +77,7 @@ def load_data(config: ml_collections.ConfigDict) -> tuple[data.Dataset, data.Dat
     return splits
 
 
-def task_on(config: ml_collections.ConfigDict, train_set: data.Dataset, eval_set: data.Dataset) -> Task:
+def task_on(config: Plan, train_set: data.Dataset, eval_set: data.Dataset) -> Task:
     """Build the task that trains `config.model` on the given splits."""
     shape = {"num_classes": train_set.num_classes, "image_shape": train_set.image_shape}
     name, options = config.model.name, dict(config.model.options)

@@ -1,14 +1,13 @@
 """Names the data that a task is scored on, and refuses a choice of data that a user's task ignores."""
 
-from ml_collections import ConfigDict
-
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.kinds import get_task_kind
 
 SPLIT_KEYS = ("dataset.train_split", "dataset.eval_split", "dataset.eval_data")
 
 
-def describe_eval_data(config: ConfigDict, task: Task) -> str:
+def describe_eval_data(config: Plan, task: Task) -> str:
     """Return how many examples a score covers, and which they are."""
     kind = get_task_kind(config)
     origin = getattr(task.eval_data, "origin", "") or "the task's `eval_data`"
@@ -19,7 +18,7 @@ def describe_eval_data(config: ConfigDict, task: Task) -> str:
     return f"{len(task.eval_data)} {kind.example_unit} of {origin}"
 
 
-def make_unread_error(flag: str, task: str, key: str) -> ValueError:
+def make_unread_error(flag: str, task: str | None, key: str) -> ValueError:
     """Return the error for a `flag` that chooses data, where the task does not read its `key`."""
     return ValueError(
         f"{flag} must be left out, since the task {task} does not read `config.{key}` and has only its own "

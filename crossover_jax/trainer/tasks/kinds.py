@@ -11,11 +11,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from ml_collections import ConfigDict
-
 from crossover_jax.trainer import data, models, processes
-from crossover_jax.trainer.configs.config import recording_reads
+from crossover_jax.trainer.configs.config import derive
+from crossover_jax.trainer.configs.keys import FILES, Plan
 from crossover_jax.trainer.configs.refusals import refuse_new_run
+from crossover_jax.trainer.configs.section import recording_reads
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.huggingface import hub
 from crossover_jax.trainer.task import Task
@@ -23,8 +23,6 @@ from crossover_jax.trainer.tasks import builtin, own
 from crossover_jax.trainer.tasks.checks import complete_task, with_coupling
 from crossover_jax.trainer.tasks.master_weights import with_master_weights
 from crossover_jax.trainer.tasks.roles import with_roles
-
-FILES = "files"  # `config.dataset.name` for --data
 
 
 class Kind(NamedTuple):
@@ -49,11 +47,11 @@ class Kind(NamedTuple):
     name: str
     preset: str
     make: Callable[..., Task]
-    planned: Callable[[ConfigDict], Task | None] = lambda _config: None
-    inspect: Callable[[ConfigDict, int, str | os.PathLike], int] | None = None
+    planned: Callable[[Plan], Task | None] = lambda _config: None
+    inspect: Callable[[Plan, int, str | os.PathLike], int] | None = None
     example_unit: str = "examples"
     data_settings: Callable[[Task], dict[str, Any]] = lambda _task: {}
-    fixed_norm: Callable[[ConfigDict], str | None] = lambda _config: None
+    fixed_norm: Callable[[Plan], str | None] = lambda _config: None
     has_head: bool = False
     is_user_code: bool = False
     has_named_data: bool = False
@@ -61,7 +59,7 @@ class Kind(NamedTuple):
     is_language_model: bool = False
 
 
-def get_task_kind(config: ConfigDict) -> Kind:
+def get_task_kind(config: Plan) -> Kind:
     """Return a config's kind of task: built-in, the user's own, images or language.
 
     For --data without --task, this reads the model's config.json, and raises `ValueError` if there is no model.
@@ -70,7 +68,7 @@ def get_task_kind(config: ConfigDict) -> Kind:
         return OWN
     if config.dataset.name != FILES:
         return BUILTIN
-    return kind_of_model(config.model.name, config.model.get("revision"))
+    return kind_of_model(config.model.name, config.model.revision)
 
 
 def kind_of_model(name: str, revision: str | None = None) -> Kind:
@@ -84,17 +82,15 @@ def kind_of_model(name: str, revision: str | None = None) -> Kind:
     return IMAGES if model_type in (None, "resnet") else LANGUAGE  # our own exports have no such key
 
 
-def without_user_task(config: ConfigDict) -> ConfigDict:
+def without_user_task(config: Plan) -> Plan:
     """Return a copy of the config without the user's task, which describes only the underlying model.
 
     A user's loss does not change which variables that model has.
     """
-    config = config.copy_and_resolve_references()
-    config.update_from_flattened_dict({"task": None, "dataset.name": FILES, "label_smoothing": 0.0})
-    return config
+    return derive(config, {"task": None, "dataset.name": FILES, "label_smoothing": 0.0})
 
 
-def _complete_for_config(task: Task, config: ConfigDict) -> Task:
+def _complete_for_config(task: Task, config: Plan) -> Task:
     """Validate and complete a task for the config's micro-batch size."""
     with recording_reads():  # so that these reads of the config do not count as the task's
         rows = max(1, config.batch_size // config.num_workers // config.micro_batches)
@@ -102,7 +98,7 @@ def _complete_for_config(task: Task, config: ConfigDict) -> Task:
     return complete_task(task, rows=rows, seed=seed, refuse=partial(refuse_new_run, config, ["task"]))
 
 
-def _make_builtin_task(config: ConfigDict, *, with_data: bool) -> Task:
+def _make_builtin_task(config: Plan, *, with_data: bool) -> Task:
     task = builtin.make_task(config, with_data=with_data)
     if config.dataset.name in data.DATASETS:
         return task
@@ -114,7 +110,7 @@ def _make_builtin_task(config: ConfigDict, *, with_data: bool) -> Task:
 # A user's task
 
 
-def _make_user_task(config: ConfigDict, *, with_data: bool) -> Task:
+def _make_user_task(config: Plan, *, with_data: bool) -> Task:
     del with_data  # the user's function decides what it reads
     task = _complete_for_config(own.make_task(config), config)
     with recording_reads():
@@ -126,7 +122,7 @@ def _make_user_task(config: ConfigDict, *, with_data: bool) -> Task:
     return widened
 
 
-def _plan_user_task(config: ConfigDict) -> Task | None:
+def _plan_user_task(config: Plan) -> Task | None:
     """Return the language model's task to plan the sharding of a user's task, which may be slow to build, or None."""
     # Only a name on the Hub or a folder can be a pretrained language model.
     if "/" in config.model.name or os.path.isdir(config.model.name):
@@ -139,7 +135,7 @@ def _plan_user_task(config: ConfigDict) -> Task | None:
 # Images
 
 
-def _make_image_task(config: ConfigDict, *, with_data: bool) -> Task:
+def _make_image_task(config: Plan, *, with_data: bool) -> Task:
     from crossover_jax.trainer.tasks.images.training import make_task
 
     del with_data  # the classes come from the data
@@ -150,7 +146,7 @@ def _make_image_task(config: ConfigDict, *, with_data: bool) -> Task:
     return _complete_for_config(make_task(config), config)
 
 
-def _inspect_images(config: ConfigDict, _examples: int, sheet: str | os.PathLike) -> int:
+def _inspect_images(config: Plan, _examples: int, sheet: str | os.PathLike) -> int:
     from crossover_jax.trainer.tasks.images.inspection import inspect_images
 
     return inspect_images(config, local_path("--sheet", sheet))
@@ -163,7 +159,7 @@ def _image_settings(task: Task) -> dict[str, Any]:
     return shared_settings(task)
 
 
-def _image_fixed_norm(config: ConfigDict) -> str | None:
+def _image_fixed_norm(config: Plan) -> str | None:
     """Return the `norm` option with which an image model needs no batch statistics, or None."""
     from crossover_jax.trainer.tasks.images.training import fixed_norm
 
@@ -173,19 +169,19 @@ def _image_fixed_norm(config: ConfigDict) -> str | None:
 # Language models
 
 
-def _make_language_task(config: ConfigDict, *, with_data: bool) -> Task:
+def _make_language_task(config: Plan, *, with_data: bool) -> Task:
     hub.require_extra()
     from crossover_jax.trainer.tasks.language import make_task
 
     return _complete_for_config(make_task(config, with_data=with_data), config)
 
 
-def _plan_language(config: ConfigDict) -> Task:
+def _plan_language(config: Plan) -> Task:
     """Build the language task without data, to plan its sharding."""
     return with_roles(_make_language_task(config, with_data=False), config)
 
 
-def _inspect_text(config: ConfigDict, examples: int, _sheet: str | os.PathLike) -> int:
+def _inspect_text(config: Plan, examples: int, _sheet: str | os.PathLike) -> int:
     """Print the data report and the documents' lengths, and return the number of training sequences."""
     hub.require_extra()
     from crossover_jax.trainer.data.documents import load_dataset, report

@@ -12,16 +12,18 @@ from typing import Any, Protocol
 
 import jax
 import jax.numpy as jnp
-import ml_collections
+from ml_collections import ConfigDict
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs import default
+from crossover_jax.trainer.configs.keys import DatasetKeys, Plan
 from crossover_jax.trainer.data import documents
 from crossover_jax.trainer.data.documents.packed import Packed
 from crossover_jax.trainer.huggingface import saving, tensors, weights
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
 from crossover_jax.trainer.models.language import kernel_choice, sharding, target
 from crossover_jax.trainer.models.language.causal_lm import CausalLM
+from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.task import Loss, Task, Trained, Variables
 from crossover_jax.trainer.tasks import untrained_tokens
 from crossover_jax.trainer.tasks.language_model import LanguageModel, bind, model_of
@@ -52,7 +54,7 @@ class LanguageTask(Task):
 
 
 def language_task(
-    config: ml_collections.ConfigDict,
+    config: ConfigDict | Plan,
     *,
     loss: ModelLoss | None = None,
     train_data: Any = None,
@@ -70,6 +72,7 @@ def language_task(
 
     Raises `ValueError` for a model, options or data that cannot be used.
     """
+    config = make_request(config)
     _refuse_unused_settings(config, has_own_loss=loss is not None)
     if with_data:
         _require_data(config.dataset, train_data, eval_data)
@@ -117,7 +120,7 @@ def language_task(
     )
 
 
-def make_task(config: ml_collections.ConfigDict, with_data: bool = True) -> LanguageTask:
+def make_task(config: Plan, with_data: bool = True) -> LanguageTask:
     """Build the default next-token prediction task for --model and --data."""
     return language_task(config, with_data=with_data)
 
@@ -138,7 +141,7 @@ def next_token_loss(model: CausalLM, batch: PyTree, *, key: jax.Array, train: bo
     return Loss(loss, is_trained.astype(jnp.float32), {"accuracy": correct})
 
 
-def _refuse_unused_settings(config: ml_collections.ConfigDict, *, has_own_loss: bool) -> None:
+def _refuse_unused_settings(config: Plan, *, has_own_loss: bool) -> None:
     """Raise `ValueError` for config settings that a language model would ignore."""
     if config.dataset.augment:
         raise ValueError("`config.dataset.augment` must be False for text, got True.")
@@ -151,7 +154,7 @@ def _refuse_unused_settings(config: ml_collections.ConfigDict, *, has_own_loss: 
         )
 
 
-def _require_data(dataset: ml_collections.ConfigDict, train_data: Any, eval_data: Any) -> None:
+def _require_data(dataset: DatasetKeys, train_data: Any, eval_data: Any) -> None:
     """Raise `ValueError` unless both `train_data` and `eval_data` are given, or neither is and --data is set."""
     if (train_data is None) != (eval_data is None):
         raise ValueError("`train_data` and `eval_data` must be given together, got one of them: hold a part out.")
@@ -160,7 +163,7 @@ def _require_data(dataset: ml_collections.ConfigDict, train_data: Any, eval_data
 
 
 def _load_text(
-    model: LanguageModel, dataset: ml_collections.ConfigDict, *, checks_end_of_turn: bool
+    model: LanguageModel, dataset: DatasetKeys, *, checks_end_of_turn: bool
 ) -> tuple[LanguageModel, Packed, Packed]:
     """Load and tokenize the text, and return `(model, training data, held-out data)`.
 

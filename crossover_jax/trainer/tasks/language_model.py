@@ -12,16 +12,18 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 import numpy as np
 from flax import nnx
+from ml_collections import ConfigDict
 
 from crossover_jax.trainer.configs.config import basis
+from crossover_jax.trainer.configs.keys import LoraKeys, Plan
 from crossover_jax.trainer.huggingface import hub, lora, pretrained, quantized, weights
 from crossover_jax.trainer.huggingface.lora import Lora
 from crossover_jax.trainer.huggingface.pretrained import Pretrained
 from crossover_jax.trainer.huggingface.tensors import Lazy
 from crossover_jax.trainer.models.language import causal_lm, fused, kernel_choice, quantization, target
+from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.task import Variables
 
 PyTree = Any
@@ -151,8 +153,9 @@ def bind(graphdef: nnx.GraphDef, variables: Variables) -> causal_lm.CausalLM:
     return causal_lm.merge(graphdef, variables.params, {})
 
 
-def model_of(config: ml_collections.ConfigDict) -> LanguageModel:
+def model_of(config: ConfigDict | Plan) -> LanguageModel:
     """Open the language model that `config.model` and `config.lora` describe."""
+    config = make_request(config)
     name = config.model.name
     options = config.model.options.to_dict()
     further_options = DECODER if name == "decoder" else ("quantize", "from_scratch", "ignore")
@@ -233,7 +236,7 @@ def _describe_decoder(options: Mapping[str, Any], sequence: int) -> Pretrained:
     return pretrained.from_config_fields(fields, "decoder")
 
 
-def _resolve_lora(settings: ml_collections.ConfigDict, source: Pretrained) -> Lora | None:
+def _resolve_lora(settings: LoraKeys, source: Pretrained) -> Lora | None:
     """Validate `config.lora` against the model, and return the LoRA settings, or None for full fine-tuning."""
     if settings.rank is None:
         if settings.alpha is not None or settings.targets != lora.ALL_LINEAR:

@@ -4,12 +4,12 @@ import dataclasses
 import inspect
 from typing import Any
 
-import ml_collections
-
 from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import processes, user_code
 from crossover_jax.trainer.configs import default, fashion_mnist
-from crossover_jax.trainer.configs.config import recording_reads, setting, settings
+from crossover_jax.trainer.configs.config import setting
+from crossover_jax.trainer.configs.keys import Plan
+from crossover_jax.trainer.configs.section import recording_reads
 from crossover_jax.trainer.data.pipelines import evaluation_split, training_split
 from crossover_jax.trainer.data.streams import Ordered
 from crossover_jax.trainer.processes import caller_mesh
@@ -20,7 +20,7 @@ from crossover_jax.trainer.tasks.sharding import with_worker_axes
 from crossover_jax.trainer.user_code import locate_errors, split
 
 
-def make_task(config: ml_collections.ConfigDict) -> Task:
+def make_task(config: Plan) -> Task:
     """Load the user's task in `config.task`, and adapt it to the trainer.
 
     A function is given the config if it takes an argument.
@@ -32,7 +32,7 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
         return _with_splits(task, config)
 
 
-def _with_splits(task: Task, config: ml_collections.ConfigDict) -> Task:
+def _with_splits(task: Task, config: Plan) -> Task:
     """Convert the task's training and evaluation data, of any supported type, to the trainer's `Split`s."""
     train_data, eval_data = task.train_data, task.eval_data
     has_steps = config.steps is not None
@@ -45,15 +45,16 @@ def _with_splits(task: Task, config: ml_collections.ConfigDict) -> Task:
     return dataclasses.replace(task, train_data=train_data, eval_data=evaluation_split(eval_data, task.preprocess))
 
 
-def _load(config: ml_collections.ConfigDict) -> Task:
+def _load(config: Plan) -> Task:
     """Import the user's task, or call the function that makes it, and check the result."""
+    assert config.task is not None
     task = user_code.load(config.task, "task")
     origin = "`task`"
     if callable(task):
         source, name = split(config.task)
         name = getattr(task, "__name__", name)
         origin = f"{name}()" if user_code.is_in_no_file(source) else f"{name}() of {source}"
-        arguments = [config] if inspect.signature(task).parameters else []
+        arguments = [default.as_config(config)] if inspect.signature(task).parameters else []
         if not arguments:
             for flag in _flags_for_the_task(config):
                 raise ValueError(
@@ -75,7 +76,7 @@ def _load(config: ml_collections.ConfigDict) -> Task:
     return task
 
 
-def _adapt_loss(task: Task, config: ml_collections.ConfigDict) -> Task:
+def _adapt_loss(task: Task, config: Plan) -> Task:
     """Adapt the task's loss to a worker's axes, and report layers that were built in evaluation mode."""
     if isinstance(task, ModuleTask) and (layers := task.layers_in_eval_mode):
         names = layers[0] + (f" and {len(layers) - 1} more" if len(layers) > 1 else "")
@@ -93,7 +94,7 @@ def _with_error_locations(task: Task) -> Task:
     return dataclasses.replace(task, **wrapped)
 
 
-def _flags_for_the_task(config: ml_collections.ConfigDict) -> list[str]:
+def _flags_for_the_task(config: Plan) -> list[str]:
     """List the model and data flags that the user has set, which have no effect unless the task reads them."""
     # The options of fashion_mnist count as unset, because it is the default config.
     unset_options = ({}, fashion_mnist.get_config().model.options.to_dict())
@@ -110,5 +111,5 @@ def _flags_for_the_task(config: ml_collections.ConfigDict) -> list[str]:
         differs[f"dataset.{key}"] = config.dataset[key] != defaults.dataset[key]
     keys = [key for key in differs if differs[key] and setting(config, key).origin != "preset"]
     flags = ["--data" if key == "dataset.name" else format_flag(key) for key in keys]
-    has_options = any(entry.origin != "preset" for entry in settings(config.model.options).values())
+    has_options = any(setting(config.model.options, name).origin != "preset" for name in config.model.options)
     return flags + ["--config.model.options"] * (has_options and config.model.options.to_dict() not in unset_options)

@@ -3,11 +3,11 @@
 import json
 import pathlib
 
-import ml_collections
 import numpy as np
 from etils import epy
 
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.data.datasets import Dataset
 from crossover_jax.trainer.data.partition import Partition
 from crossover_jax.trainer.data.split import stack_columns
@@ -23,7 +23,7 @@ CHUNK = 256  # examples that are read at once for their labels
 MAX_COUNTS = 2**24  # limit on the number of workers times the number of classes
 
 
-def make_partition(config: ml_collections.ConfigDict, task: Task) -> Partition | None:
+def make_partition(config: Plan, task: Task) -> Partition | None:
     """Assign training examples to workers by label, as the config says; None for IID data.
 
     Raises `ValueError` for data without one class per example, and for streams.

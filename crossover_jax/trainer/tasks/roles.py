@@ -7,13 +7,14 @@ from functools import partial
 from typing import Any
 
 import jax
-from ml_collections import ConfigDict
 
 import crossover_jax as cj
 from crossover_jax._jaxpr.roles import classify_weights
 from crossover_jax.algorithms.roles import get_role, override_roles, trace_loss
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.configs.config import basis, recording_reads
+from crossover_jax.trainer.configs.config import basis
+from crossover_jax.trainer.configs.keys import Plan
+from crossover_jax.trainer.configs.section import recording_reads
 from crossover_jax.trainer.data.documents.batch_shapes import batch_shapes
 from crossover_jax.trainer.quoting import some_of
 from crossover_jax.trainer.task import Task, Variables, by_name
@@ -26,7 +27,7 @@ OVERRIDE = re.compile(
 )
 
 
-def with_roles(task: Task, config: ConfigDict) -> Task:
+def with_roles(task: Task, config: Plan) -> Task:
     """Set each parameter's role, such as matrix or embedding, from its use in the loss and from overrides."""
     with recording_reads():  # so that these reads of the config do not count as the task's
         overrides = parse_overrides(config.roles)

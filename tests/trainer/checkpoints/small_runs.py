@@ -14,7 +14,7 @@ from crossover_jax.trainer.checkpoints.resume import first_or_restored
 from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.core.program import build_program, place_workers
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.muon import automatic_muon_keys, with_muon_defaults
+from crossover_jax.trainer.settings.learning_rate import automatic_muon_keys, choose_learning_rate
 from crossover_jax.trainer.settings.stored import read_stored_settings
 from crossover_jax.trainer.tasks.variables import by_name
 from tests.trainer.settings.resolving import resolve_for_hosts
@@ -61,7 +61,7 @@ def set_up(keys, record=None, allow=()):
     config = resolve_for_hosts(
         config, hosts=config.num_workers, recorded=read_stored_settings(record, may_change=allow)
     )
-    config = with_muon_defaults(config, prepare_task())
+    config = choose_learning_rate(config, prepare_task())
     workers = place_workers(config, jax.devices()[: config.num_workers * config.inner.fsdp])
     return MadeUpRun(config, build_program(config, prepare_task(), workers, config.steps), workers)
 

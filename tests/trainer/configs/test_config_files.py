@@ -9,8 +9,10 @@ from crossover_jax.commands import training
 from crossover_jax.trainer import train
 from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.settings.checks import as_json
+from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.settings.sizes import fill_island_sizes, fill_sizes
 from tests.trainer.settings.resolving import parse_command as parsed
+from tests.trainer.settings.resolving import resolve_for_hosts
 
 pytestmark = pytest.mark.filterwarnings("ignore:the load_module")  # ml_collections reads configs by it
 
@@ -64,7 +66,7 @@ def test_a_run_s_own_config_gives_that_run_again(words, tmp_path):
 
 def test_the_command_line_comes_after_the_file_and_that_after_its_base(tmp_path):
     (tmp_path / "c.yml").write_text("base: lm\nepochs: 2\nseed: 1\ncrossover: {wire: int4}\n")
-    config = parsed("--config=c.yml", "--config.seed=2", "--config.algorithm=allreduce")
+    config = resolve_for_hosts(parsed("--config=c.yml", "--config.seed=2", "--config.algorithm=allreduce"))
     assert (config.model.name, config.epochs, config.steps, config.seed) == ("decoder", 2, None, 2)
     assert config.crossover.wire is None
 
@@ -120,7 +122,7 @@ def test_a_model_and_data_choose_the_config_that_suits_them(words, name, rate, t
     (tmp_path / "photos" / "cats" / "A.txt").write_text("a caption")
     _, config, config_name = read_command_line(training.TRAIN, words.split())
     assert config_name == name
-    assert rate is None or config.schedule.learning_rate == rate
+    assert rate is None or make_request(config).schedule.learning_rate == rate
     assert (config.dataset.name == "files") == ("--data" in words)
 
 

@@ -16,10 +16,12 @@ from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.configs import default, lm
 from crossover_jax.trainer.configs.config import begin_layer
 from crossover_jax.trainer.settings import checks as settings
-from crossover_jax.trainer.settings.checks import check_settings
-from crossover_jax.trainer.settings.resolve import with_config_rules
+from crossover_jax.trainer.settings.checks import check_settings, drop_unread
+from crossover_jax.trainer.settings.optimizer import with_optimizer
+from crossover_jax.trainer.settings.request import make_request
 from tests.trainer.helpers import override_config, read_rows, small_config
 from tests.trainer.settings.resolving import parse_command as parsed
+from tests.trainer.settings.resolving import parse_request
 
 ROOT = pathlib.Path(__file__).parents[3]
 
@@ -125,7 +127,7 @@ def test_a_shipped_config_has_a_name(name):
     ],
 )
 def test_values_on_the_command_line(words, expected):
-    config = parsed(*words.split())
+    config = drop_unread(parse_request(*words.split()))
     check_settings(config)
     assert {key: config[key] for key in expected} == expected
     assert [type(config[key]) for key in expected] == [type(value) for value in expected.values()]
@@ -142,7 +144,7 @@ def test_values_on_the_command_line(words, expected):
     ],
 )
 def test_another_model_keeps_the_config_s_options_only_if_it_takes_them_all(words, options):
-    config = parsed(*words.split())
+    config = drop_unread(parse_request(*words.split()))
     check_settings(config)
     assert config.model.options.to_dict() == options
 
@@ -179,7 +181,7 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
     before = settings.flat_settings(config)
     begin_layer(config)
     config.update_from_flattened_dict(given)
-    config = with_config_rules(config)
+    config = with_optimizer(make_request(config), num_workers=1)
     check_settings(config)
     now = settings.flat_settings(config)
     assert {key: now[key] for key in left} == left
@@ -208,7 +210,7 @@ def test_a_choice_on_the_command_line_leaves_the_keys_of_the_old_choice_behind(g
 )
 def test_the_command_line_s_own_keys_that_nothing_reads_are_refused(words, message):
     try:
-        check_settings(parsed("--config=lm", *words))
+        check_settings(drop_unread(parse_request("--config=lm", *words)))
     except (SystemExit, ValueError) as error:
         told = f"{error}\n"
     else:

@@ -12,14 +12,15 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax import trainer
+from crossover_jax.trainer.configs.config import freeze
 from crossover_jax.trainer.core import optimizer_use
 from crossover_jax.trainer.core.applied_rate import applied_schedule
 from crossover_jax.trainer.core.definitions import optax_optimizers
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS, make_optimizer
 from crossover_jax.trainer.islands.program import check_island_settings
-from crossover_jax.trainer.settings.checks import check_settings
-from crossover_jax.trainer.settings.defaults import choose_rate_of_own_step_size
-from crossover_jax.trainer.settings.optimizer import drop_unused_optimizer
+from crossover_jax.trainer.settings.checks import check_settings, drop_unread
+from crossover_jax.trainer.settings.learning_rate import choose_learning_rate
+from crossover_jax.trainer.settings.optimizer import drop_if_unused
 from tests.trainer.helpers import sigterm_at
 
 TARGET = np.linspace(-1, 1, 6, dtype=np.float32)
@@ -103,7 +104,7 @@ def test_each_optimizer_of_optax_is_built_as_optax_builds_it():
 
     for name in optax_optimizers().keys() - OPTIMIZERS.keys() - NEED_MORE - SCHEDULE_FREE:
         config = config_with(optimizer=name)
-        check_settings(config)
+        check_settings(drop_unread(config))
         assert program(make_optimizer(config, 6)) == program(optax_optimizers()[name](0.1)), name
 
 
@@ -141,7 +142,7 @@ def with_lion(optimizer):
 def test_a_run_records_no_optimizer_that_its_algorithm_has_dropped(capsys):
     with pytest.raises(ValueError, match=r"adamw\.b1.* would have no effect.*--optimizer=none"):
         trainer.train(config_with(algorithm=with_lion, adamw={"b1": 0.5}, schedule={}), "run")
-    drop_unused_optimizer(config_with(algorithm=with_lion, optimizer="none"), make_task())
+    drop_if_unused(config_with(algorithm=with_lion, optimizer="none"), make_task())
     config = config_with(algorithm=with_lion, schedule={})
     with pytest.raises(trainer.Preempted):
         trainer.train(config, "run", on_step=sigterm_at(2))
@@ -243,7 +244,7 @@ def test_an_algorithm_s_own_schedule_free_optimizer_is_refused():
 def test_a_name_that_cannot_run_is_refused_with_its_cause_before_there_is_a_model(name):
     cause = "is schedule-free" if name in SCHEDULE_FREE else "each example" if name == "dpsgd" else "needs the loss"
     with pytest.raises(ValueError, match=cause):
-        check_settings(config_with(optimizer=name, schedule={}))
+        check_settings(drop_unread(config_with(optimizer=name, schedule={})))
 
 
 def test_a_stored_schedule_free_run_resumes_with_a_warning(monkeypatch, capsys):
@@ -261,8 +262,7 @@ def test_a_stored_schedule_free_run_resumes_with_a_warning(monkeypatch, capsys):
 @pytest.mark.parametrize("optimizer", ["prodigy", "dadapt_adamw", "dog", "dowg", "cocob", "optax.contrib:prodigy"])
 def test_an_optimizer_that_finds_its_step_size_has_a_rate_of_1_unless_one_is_given(optimizer):
     for schedule, rate in [({"decay": "constant", "warmup": 0.0}, 1), (CONSTANT, 0.1)]:
-        config = config_with(optimizer=optimizer, schedule=schedule)
-        choose_rate_of_own_step_size(config, make_task())
+        config = choose_learning_rate(freeze(config_with(optimizer=optimizer, schedule=schedule)), make_task())
         assert config.schedule.learning_rate == rate
 
 

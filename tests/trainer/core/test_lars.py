@@ -14,6 +14,7 @@ from crossover_jax.algorithms.lars import lars, scale_by_trust_ratio
 from crossover_jax.costs.compiled import collectives
 from crossover_jax.costs.traced import wire_bytes
 from crossover_jax.trainer.core.optimizers import learning_rate_schedule, make_optimizer
+from tests.trainer.settings.resolving import resolve_without_task
 
 WORKERS, STEPS = 4, 5
 ETA, BETA, EPS = 0.0025, 0.96, 1e-9
@@ -135,7 +136,7 @@ def test_parameters_must_be_passed():
 @pytest.mark.parametrize("overrides", [{}, {"lars.momentum": 0.5}, {"gossip_lars.momentum": 0.5}])
 def test_gossip_lars_takes_the_hyperparameters_of_lars(overrides):
     paper = "experiments/configs/imagenet_resnet50_crossover.py"
-    config = trainer.load_config(paper, optimizer="gossip_lars", **overrides)
+    config = resolve_without_task(trainer.load_config(paper, optimizer="gossip_lars", **overrides))
     settings = {"momentum": 0.5 if overrides else 0.96, "coefficient": ETA}
     schedule = learning_rate_schedule(config, STEPS)
     peak = config.schedule.learning_rate

@@ -10,24 +10,27 @@ from flax import nnx
 
 from crossover_jax import trainer
 from crossover_jax.trainer import tasks
+from crossover_jax.trainer.configs.config import derive
+from crossover_jax.trainer.configs.keys import RATE
 from crossover_jax.trainer.core.optimizers import optimizer_at
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.muon import B2, DECAY, RATE, with_muon_defaults
-from crossover_jax.trainer.settings.resolve import apply_task_rules
+from crossover_jax.trainer.settings.learning_rate import B2, DECAY, choose_learning_rate
+from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.task import by_name
 from tests.oracles import assert_first_muon_step
 from tests.pages import ROOT, blocks
 from tests.trainer.core.test_roles import DECODER, params_of
 from tests.trainer.language import tiny
 from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved
+from tests.trainer.settings.resolving import settle
 
 CPU, H100 = Target("cpu"), Target("gpu", 9.0)
 
 
 def with_defaults(stored=None, **keys):
     config = resolved(ONE_DEVICE, stored, optimizer="muon", **keys)
-    return with_muon_defaults(config, tasks.make_task(config, with_data=False))
+    return choose_learning_rate(config, tasks.make_task(config, with_data=False))
 
 
 @pytest.mark.parametrize(
@@ -88,8 +91,8 @@ def test_a_stored_run_keeps_its_values_also_if_it_is_extended(began_with):
 )
 def test_a_new_run_orthogonalizes_in_bfloat16_where_devices_have_it(target, keys, began_on, dtype):
     def fitted(target, stored=None):
-        config = resolved(ONE_DEVICE, stored, optimizer="muon", config="lm", **keys)
-        return apply_task_rules(config, ONE_DEVICE._replace(target=target), None)[:2]
+        config = trainer.load_config("lm", optimizer="muon", **keys)
+        return settle(config, ONE_DEVICE._replace(target=target), None, StoredSettings(stored or {}))[:2]
 
     config, task = fitted(target, began_on and as_json(fitted(began_on)[0]))
     optimizer = optimizer_at(config, 0.1, task.roles)
@@ -99,7 +102,7 @@ def test_a_new_run_orthogonalizes_in_bfloat16_where_devices_have_it(target, keys
 
 def test_include_and_exclude_move_matrices_between_muon_and_adamw():
     config = with_defaults(config="lm", **{"muon.include": "head,*norm", "muon.exclude": "layers/u*", DECAY: 0.5})
-    config.clip_norm = None
+    config = derive(config, {"clip_norm": None})
     task = tasks.make_task(config, with_data=False)
     table = DECODER | {"head": ("matrix", (0,), (1,)), "layers/up": ("head",)}
     assert_first_muon_step(optimizer_at(config, 0.1, task.roles), params_of(task), table, rate=0.1, weight_decay=0.5)

@@ -15,8 +15,8 @@ import crossover_jax as cj
 from crossover_jax.trainer import Preempted, Task, Variables, checkpoints, models, tasks
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.optimizers import make_optimizer, optimizer_at
-from crossover_jax.trainer.settings.resolve import with_config_rules
-from crossover_jax.trainer.settings.stored import read_stored_settings
+from crossover_jax.trainer.settings.request import make_request
+from crossover_jax.trainer.settings.stored import read_stored_settings, restore_plan
 from crossover_jax.trainer.task import by_name
 from crossover_jax.trainer.tasks.roles import with_roles
 from crossover_jax.trainer.tasks.variables import first_variables
@@ -222,7 +222,7 @@ def test_a_stored_run_keeps_its_roles_until_it_may_change_them(tmp_path, capsys)
 
     record = checkpoints.load_record(tmp_path, checkpoints.steps(tmp_path)[-1])
     for may_change, kind in [((), "matrix"), (["roles"], "head")]:
-        config = with_config_rules(MUON, read_stored_settings(record, may_change=may_change))
+        config = restore_plan(make_request(MUON), read_stored_settings(record, may_change=may_change))
         assert with_roles(dataclasses.replace(set_up(task()), roles=None), config).roles["last"].kind == kind
 
 

@@ -12,10 +12,10 @@ from crossover_jax.migrations.configs import migrate_whole_config
 from crossover_jax.trainer import loop
 from crossover_jax.trainer.checkpoints.model import read_model, restore
 from crossover_jax.trainer.settings.checks import complete_recorded_values
-from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.stored import StoredSettings
 from tests.trainer.core.test_sent_bytes import INPUTS, LABELS, SMALL_BYTES, configured
 from tests.trainer.run.set_ups import share_set_ups
+from tests.trainer.settings.resolving import resolve_without_task
 
 RUN = {"algorithm": "diloco", "diloco.every": 8, "steps": 50, "log_every": 25}
 
@@ -38,7 +38,7 @@ def scores(rows):
 )
 def test_a_new_run_streams_where_that_suits_but_not_between_cpu_hosts(keys, streams, monkeypatch):
     def resolved():
-        return resolve(configured(RUN | keys), choose_sizes=lambda config: config).diloco
+        return resolve_without_task(configured(RUN | keys)).diloco
 
     assert (resolved().stream, resolved().refuse_outliers) == (streams, True)
     monkeypatch.setattr(cpu_hosts, "are_in_use", lambda: True)
@@ -48,11 +48,11 @@ def test_a_new_run_streams_where_that_suits_but_not_between_cpu_hosts(keys, stre
 def test_error_feedback_that_diverges_is_refused_unless_the_run_has_begun_with_it():
     config = configured(RUN | {"diloco.error_decay": 1.0})
     with pytest.raises(ValueError, match=r"`config.diloco.error_decay` must be at most 0.95 with the wire int2, got 1"):
-        resolve(config, choose_sizes=lambda config: config)
+        resolve_without_task(config)
     stored = StoredSettings(
         complete_recorded_values(migrate_whole_config({"algorithm": "diloco", "diloco.error_decay": 1.0}))
     )
-    keys = resolve(config, choose_sizes=lambda config: config, recorded=stored).diloco
+    keys = resolve_without_task(config, recorded=stored).diloco
     assert (keys.stream, keys.refuse_outliers) == (False, False)
 
 

@@ -9,8 +9,8 @@ from crossover_jax import trainer
 from crossover_jax.trainer import tasks
 from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.resolve import with_config_rules
-from crossover_jax.trainer.settings.stored import StoredSettings
+from crossover_jax.trainer.settings.request import make_request
+from crossover_jax.trainer.settings.stored import StoredSettings, restore_plan
 from crossover_jax.trainer.task import Task
 from tests.trainer.documents.reading import write_data_file
 from tests.trainer.images import photos
@@ -54,7 +54,7 @@ def load(write, root, sizes, split):
     if write is write_text:
         keys = {"model": "decoder", "dataset.sequence": 16, "model.options.num_layers": 1}
     asked = {} if split is None else {"dataset.eval_split": split}
-    return trainer.load_config(data=root if root.exists() else write(root, sizes), **keys, **asked)
+    return make_request(trainer.load_config(data=root if root.exists() else write(root, sizes), **keys, **asked))
 
 
 @pytest.mark.parametrize("write", [write_folders, write_folders_in_classes, write_tables, write_text])
@@ -80,7 +80,7 @@ def test_a_test_split_of_tfds_without_labels_is_refused(tmp_path):
 def test_a_stored_run_that_is_now_asked_for_the_test_split_gets_it(write, before, allowed, tmp_path):
     began = load(write, tmp_path / "all", SIZES, before)
     recorded = StoredSettings(as_json(began) | {"dataset.prefer_test": False}, given_values(began), allowed)
-    config = with_config_rules(load(write, tmp_path / "all", SIZES, "test"), recorded)
+    config = restore_plan(load(write, tmp_path / "all", SIZES, "test"), recorded)
     assert len(tasks.make_task(config).eval_data) == SIZES["test"]
 
 

@@ -6,6 +6,7 @@ import pathlib
 import pytest
 
 from crossover_jax import trainer
+from crossover_jax.trainer.configs.config import freeze
 from crossover_jax.trainer.data import images
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import listing
@@ -137,6 +138,6 @@ def test_a_repository_has_the_splits_that_datasets_gives_it(theirs, hub, tmp_pat
 def test_a_branch_may_have_slashes(revision, hub, tmp_path):  # noqa: F811  # a fixture
     commit = hub.publish("me/set", write(tmp_path, ["en/a.txt"]), kind="dataset", branch="refs/convert/parquet")
     config = trainer.load_config(model="decoder", data=f"{URL}@{revision}/en")
-    pin_revisions(config)
+    config = pin_revisions(freeze(config))
     assert config.dataset.revision == commit
     assert texts(load_whole_file(config.dataset.data_dir)) == ["en/a.txt"]

@@ -11,6 +11,7 @@ from huggingface_hub import constants, scan_cache_dir
 from huggingface_hub.utils._shared_blobs import publish_blob_to_shared_store
 
 from crossover_jax import trainer
+from crossover_jax.trainer.configs.config import freeze
 from crossover_jax.trainer.huggingface import pretrained, repository, tensors
 from crossover_jax.trainer.settings.revisions import pin_revisions
 from tests.trainer import hub_server
@@ -116,7 +117,7 @@ def test_half_a_model_in_the_cache_is_not_taken_for_a_whole_one(hub, commit):
 def test_an_adapter_and_its_base_are_both_pinned(hub, commit, tmp_path):
     adapter = hub.publish("me/adapter", tiny.write("adapter", tmp_path / "adapter", base_model_name_or_path=NAME))
     config = trainer.load_config(model="me/adapter", data="chat.jsonl")
-    pin_revisions(config)
+    config = pin_revisions(freeze(config))
     assert (config.model.revision, config.model.base_revision) == (adapter, commit)
 
 

@@ -12,6 +12,7 @@ from crossover_jax import trainer
 from crossover_jax.trainer import data, tasks
 from crossover_jax.trainer.data import augment, search
 from crossover_jax.trainer.data.split import Draw
+from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.tasks.builtin import load_data
 from crossover_jax.trainer.tasks.images import training
 from tests.trainer.images.test_prepared import CLASSES, prepare
@@ -36,7 +37,9 @@ def read_by_tfds(folder, split, feature, **options):
 
 @pytest.mark.parametrize(("columns", "label"), [(None, "species"), ("age=label", "age")])
 def test_the_preset_of_cifar_shifts_them_as_it_shifts_cifar(pets, columns, label):
-    train, evaluation = load_data(config_of("cifar10_resnet", pets, train_split="train[4:8]", columns=columns))
+    train, evaluation = load_data(
+        make_request(config_of("cifar10_resnet", pets, train_split="train[4:8]", columns=columns))
+    )
     arrays = data.Arrays(*(np.array(read_by_tfds(pets, "train[4:8]", feature)) for feature in ("picture", label)))
     cifar = dataclasses.replace(data.describe("cifar10"), source=arrays)
     np.testing.assert_equal(train.read(np.arange(4), DRAW), cifar.read(np.arange(4), DRAW))
@@ -44,16 +47,19 @@ def test_the_preset_of_cifar_shifts_them_as_it_shifts_cifar(pets, columns, label
 
 
 def test_the_preset_of_imagenet_crops_them_as_it_crops_imagenet(pets):
-    train, _ = load_data(config_of("imagenet", pets, name="pets:1.10.0"))
+    train, _ = load_data(make_request(config_of("imagenet", pets, name="pets:1.10.0")))
     encoded = read_by_tfds(pets, "train[:4]", "picture", decoders={"picture": tfds.decode.SkipDecoding()})
     crops = augment.random_crops(encoded, size=(224, 224), flip=True, seed=3, step=5, rows=range(4))
     expected = {"image": crops, "label": read_by_tfds(pets, "train[:4]", "species")}
     np.testing.assert_equal(train.read(np.arange(4), DRAW), expected)
-    assert train.digest != load_data(config_of("imagenet", pets, name="pets:1.10.0", columns="age=label"))[0].digest
+    assert (
+        train.digest
+        != load_data(make_request(config_of("imagenet", pets, name="pets:1.10.0", columns="age=label")))[0].digest
+    )
 
 
 def test_images_of_several_sizes_are_cropped_with_a_warning(tmp_path, capsys):
-    train, _ = load_data(config_of("cifar10_resnet", prepare(tmp_path, {"train": 4, "validation": 1})))
+    train, _ = load_data(make_request(config_of("cifar10_resnet", prepare(tmp_path, {"train": 4, "validation": 1}))))
     assert np.shape(train.read(np.arange(4), DRAW)["image"]) == (4, 32, 32, 3)
     assert "WARNING: the images of pets differ in size" in capsys.readouterr().out
 
@@ -78,7 +84,7 @@ def test_it_is_found_where_tfds_looks_and_validation_replaces_a_missing_test(var
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("TFDS_DATA_DIR", raising=False)
     monkeypatch.setenv(variable, str(tmp_path if variable == "HOME" else folder))
-    _, evaluation = load_data(trainer.load_config(**{"dataset.name": "pets"}))
+    _, evaluation = load_data(make_request(trainer.load_config(**{"dataset.name": "pets"})))
     assert (evaluation.split, len(evaluation)) == ("validation", 3)
     (folder / "mnist").mkdir()  # as after a failed download
     assert search.find_data_dir("mnist", "data") == "data"
@@ -117,9 +123,9 @@ def test_evaluation_on_training_examples_is_refused(pets, data_dir, capsys, name
     preset = "lm" if name == "text" else "fashion_mnist"
     if shared:
         with pytest.raises(ValueError, match=f"{shared} examples for evaluation.*accept=splits"):
-            tasks.make_task(config_of(preset, pets, **keys))
+            tasks.make_task(make_request(config_of(preset, pets, **keys)))
         keys["accept"] = "splits"
-    tasks.make_task(config_of(preset, pets, **keys))
+    tasks.make_task(make_request(config_of(preset, pets, **keys)))
     warnings = [line for line in capsys.readouterr().out.splitlines() if "also trained on" in line]
     assert [line.partition(" examples")[0] for line in warnings] == ([f"WARNING: {shared}"] if shared else [])
 
@@ -128,5 +134,7 @@ def test_with_data_a_given_test_split_is_taken(pets):
     keys = {"model": "mlp", "data": str(pets), "dataset.columns": "age=label"}
     default = trainer.load_config(**keys)
     given = trainer.load_config(**keys, **{"dataset.eval_split": "test"})
-    splits = [training.classifier_and_data(config)[1].evaluation.source.split for config in (default, given)]
+    splits = [
+        training.classifier_and_data(make_request(config))[1].evaluation.source.split for config in (default, given)
+    ]
     assert splits == ["validation", "test"]

@@ -22,6 +22,8 @@ from crossover_jax.islands.protocol.clock import Clock
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from crossover_jax.trainer.islands.program import make_island_program, site_label
 from crossover_jax.trainer.islands.sites import Sites
+from crossover_jax.trainer.settings.optimizer import without_unread
+from crossover_jax.trainer.settings.request import make_request
 from tests.islands.helpers import run
 
 NAMES = "abcd"
@@ -177,7 +179,7 @@ def _program(algorithm, optimizer, count, settings):
         config = trainer.load_config(
             task=task, algorithm=algorithm, optimizer=optimizer, num_workers=count, batch_size=BATCH * count, **keys
         )
-        return make_island_program(config)
+        return make_island_program(without_unread(make_request(config)))
 
 
 @dataclasses.dataclass

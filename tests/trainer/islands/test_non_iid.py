@@ -8,13 +8,14 @@ import safetensors.numpy
 from crossover_jax import trainer
 from crossover_jax.trainer.settings.checks import as_json, check_settings
 from crossover_jax.trainer.settings.fitting import fit_to_sites
+from crossover_jax.trainer.settings.search import sketch
 from crossover_jax.trainer.tasks.images import pretrained
 from tests.trainer.helpers import sigterm_at
 from tests.trainer.images import photos, resnets
 from tests.trainer.islands import normalized
 from tests.trainer.islands.test_recipe import ISLAND
 from tests.trainer.islands.test_site_hours import alone, start  # noqa: F401  # a fixture
-from tests.trainer.planning.test_fitting import resolved
+from tests.trainer.planning.test_fitting import resolved, unfitted
 
 
 @pytest.mark.parametrize(
@@ -34,12 +35,14 @@ from tests.trainer.planning.test_fitting import resolved
     ids=str,
 )
 def test_given_values_win_and_stored_runs_keep_theirs(keys, expected):
-    unfitted = resolved(ISLAND, config="images", **keys)
-    config = fit_to_sites(unfitted, ISLAND)
+    def fitted(stored=None):
+        return sketch(fit_to_sites(unfitted(ISLAND, stored, config="images", **keys), ISLAND), ISLAND)
+
+    config = fitted()
     check_settings(config)
     assert (config.model.options.get("norm"), config.optimizer, config.schedule.learning_rate) == expected
-    for stored in map(as_json, (unfitted, config)):
-        assert as_json(fit_to_sites(resolved(ISLAND, stored, config="images", **keys), ISLAND)) == stored
+    for stored in map(as_json, (resolved(ISLAND, config="images", **keys), config)):
+        assert as_json(fitted(stored)) == stored
 
 
 def test_a_pretrained_resnet_keeps_its_statistics_through_a_resume_and_an_export(tmp_path, monkeypatch):

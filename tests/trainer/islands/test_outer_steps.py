@@ -17,7 +17,7 @@ from crossover_jax.trainer.islands.program import check_island_settings
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.launch.supervisor import ProcessGroup
 from crossover_jax.trainer.reporting import report_page
-from crossover_jax.trainer.settings.resolve import with_config_rules
+from crossover_jax.trainer.settings.request import make_request
 from tests.trainer.islands.test_island import rows
 
 
@@ -123,4 +123,4 @@ def test_what_only_a_mesh_can_do_is_refused(config, key, value, message):
     config.algorithm = "diloco"
     config.diloco[key] = value
     with pytest.raises(ValueError, match=message):
-        check_island_settings(with_config_rules(config))
+        check_island_settings(make_request(config))

@@ -5,25 +5,26 @@ import pytest
 
 from crossover_jax import trainer, whole
 from crossover_jax.islands.simulated import Network
+from crossover_jax.trainer.configs.config import freeze
 from crossover_jax.trainer.islands import joining
 from crossover_jax.trainer.islands.program import make_island_program
 from crossover_jax.trainer.islands.terms import connection_terms
-from crossover_jax.trainer.settings import fitting
+from crossover_jax.trainer.settings import fitting, search
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.resolve import apply_task_rules
+from crossover_jax.trainer.settings.request import merge_layers
+from crossover_jax.trainer.settings.stored import StoredSettings
 from experiments.islands import virtual_sites
 from tests.trainer.helpers import sigterm_at
-from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved, with_documents  # noqa: F401  # a fixture
-from tests.trainer.settings import resolving
+from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved, unfitted, with_documents  # noqa: F401  # a fixture
+from tests.trainer.settings.resolving import settle
 from tests.trainer.slopes import make_slope_task
 
 ISLAND = ONE_DEVICE._replace(is_island=True)
 
 
 def program(count, stored=None, **keys):
-    config, task, _ = apply_task_rules(
-        resolved(ISLAND, stored, task=make_slope_task(count, 1), **keys), ISLAND, jax.devices()[:1]
-    )
+    config = trainer.load_config(task=make_slope_task(count, 1), **keys)
+    config, task, _ = settle(config, ISLAND, jax.devices()[:1], StoredSettings(stored or {}))
     return make_island_program(config, task=task)
 
 
@@ -76,13 +77,13 @@ def test_a_run_resumes_with_its_recipe_and_can_be_extended(tmp_path):
 @pytest.mark.parametrize(("founder", "expected"), [("new", (2048, 2)), ("given", (2048, 8))])
 def test_long_chats_of_a_site_that_joins_are_not_cut_to_the_founders(founder, expected, with_documents, monkeypatch):  # noqa: F811  # a fixture
     def fitted(config):
-        return fitting.fit_to_text(fitting.fit_to_sites(config, ISLAND), ISLAND)
+        return search.sketch(fitting.fit_to_text(fitting.fit_to_sites(config, ISLAND), ISLAND), ISLAND)
 
-    config = resolved(ISLAND, **with_documents([50] * 50), **({"batch_size": 8} if founder == "given" else {}))
+    config = unfitted(ISLAND, **with_documents([50] * 50), **({"batch_size": 8} if founder == "given" else {}))
     told = as_json(fitted(config))
     assert told["dataset.sequence"] == 64
     monkeypatch.setattr(joining, "_fetch_peer_settings", lambda *_: told)
-    config = joining.config_of_run(trainer.load_config(**with_documents([1500] * 300)), {}, None, "b", None, 0)
-    config = fitted(resolving.resolve_for_hosts(config, hosts=1, is_island=True))
+    config = joining.config_of_run(freeze(trainer.load_config(**with_documents([1500] * 300))), {}, None, "b", None, 0)
+    config = fitted(search.choose_workers(merge_layers(config), ISLAND))
     assert (config.dataset.sequence, config.batch_size) == expected
     assert config.fitted == told["fitted"]

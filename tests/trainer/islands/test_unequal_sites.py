@@ -10,6 +10,8 @@ from crossover_jax.islands.membership.census import Entry
 from crossover_jax.islands.simulated import Network, SimulatedIsland
 from crossover_jax.trainer.islands import objective
 from crossover_jax.trainer.islands.program import make_island_program
+from crossover_jax.trainer.settings.optimizer import without_unread
+from crossover_jax.trainer.settings.request import make_request
 from experiments.islands.virtual_sites import Site, train
 from tests.trainer.slopes import make_slope_task
 
@@ -21,7 +23,7 @@ def program(count, slope, optimizer="sgd", *, terms=None, batch=64, islands=2, *
     keys |= {"schedule.learning_rate": 0.01 if optimizer == "sgd" else 0.04, "batch_size": islands * batch}
     task = make_slope_task(count, slope, terms)
     config = trainer.load_config(task=task, optimizer=optimizer, num_workers=islands, epochs=1.0, **keys)
-    return make_island_program(config, run_batch_size=128)
+    return make_island_program(without_unread(make_request(config)), run_batch_size=128)
 
 
 def slope_of(sites, **keys):

@@ -103,6 +103,7 @@ KILLED = """
 import json, os, signal, sys, time
 from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.settings.checks import config_of
+from ml_collections import ConfigDict
 from crossover_jax.trainer.files.paths import run_path
 from crossover_jax.trainer.train import train
 
@@ -112,7 +113,7 @@ def kill(step):
             time.sleep(0.1)
         os.kill(os.getpid(), signal.SIGKILL)
 
-train(config_of(json.loads(sys.argv[1])), sys.argv[2], on_step=kill)
+train(ConfigDict(config_of(json.loads(sys.argv[1])).to_dict()), sys.argv[2], on_step=kill)
 """
 
 

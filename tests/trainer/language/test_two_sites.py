@@ -14,6 +14,7 @@ import pytest
 
 from benchmarks.network import hosts
 from crossover_jax.trainer import tasks
+from crossover_jax.trainer.configs.config import derive
 from crossover_jax.trainer.files.workdir import CONFIG, METRICS
 from crossover_jax.trainer.settings.checks import config_of
 from tests.trainer.language import tiny
@@ -119,7 +120,7 @@ def test_both_export_the_same_bytes(folder, export, weights):
 def test_transformers_loads_the_export_and_finds_the_loss_that_both_report(folder, tmp_path):
     site = folder / HOSTS["b"]
     config = config_of(json.loads((site / "runs" / "island-b" / CONFIG).read_text()))
-    config.dataset.data_dir = str(folder / "chat.jsonl")
+    config = derive(config, {"dataset.data_dir": str(folder / "chat.jsonl")})
     held_out = tasks.make_task(config).eval_data
     job = tiny.unpack_batch(held_out.read(np.arange(len(held_out)), None))
     models = {"base": folder / "model", "adapter": site / "adapter", "merged": site / "merged"}

@@ -2,7 +2,6 @@
 
 import re
 import shlex
-from functools import partial
 
 import jax
 import numpy as np
@@ -13,8 +12,6 @@ from crossover_jax.trainer import tasks
 from crossover_jax.trainer.core.program import abstract_batch, build_program, count_steps, place_workers
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
-from crossover_jax.trainer.settings.layout import choose_sizes
-from crossover_jax.trainer.settings.resolve import resolve
 from tests.trainer.launchers import (
     Pod,
     extract_train_arguments,
@@ -23,6 +20,7 @@ from tests.trainer.launchers import (
     read_new_calls,
     readme_block,
 )
+from tests.trainer.settings.resolving import resolve_without_task
 
 CHIPS_PER_HOST = 4
 
@@ -42,7 +40,7 @@ def test_the_readmes_step_exports_for_tpus_and_gossips_only_between_slices(tmp_p
     sizes = {key: int(flags[f"config.{key}"]) for key in ("num_workers", "batch_size", "eval_batch_size")}
     config = trainer.load_config(flags["config"], dataset={"data_dir": str(data_dir)}, **sizes)
     cluster = Cluster(Target("tpu"), "TPU v5 lite", len(hosts), CHIPS_PER_HOST, None, num_slices=num_slices)
-    config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster))
+    config = resolve_without_task(config, cluster)
     task = tasks.make_task(config)
     mesh = place_workers(config, jax.devices()[: num_slices * chips_per_slice])
     program = build_program(config, task, mesh, count_steps(config, task.train_data))

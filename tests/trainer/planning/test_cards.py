@@ -29,9 +29,9 @@ from crossover_jax.trainer.hardware.memory import available_memory, total_bytes
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.planning.footprint import SAFETY_FACTOR, Footprint
 from crossover_jax.trainer.planning.programs import AbstractRun
-from crossover_jax.trainer.settings.resolve import settle
 from tests.cases import find_set_cover
 from tests.gpus import all_reduce_operations, gpu_devices
+from tests.trainer.settings.resolving import settle
 
 
 class Layout(NamedTuple):

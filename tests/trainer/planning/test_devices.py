@@ -14,7 +14,8 @@ from crossover_jax.trainer.data.host import available_cores
 from crossover_jax.trainer.files.record import parse_record
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.devices import usable_devices, with_preset_sizes
-from crossover_jax.trainer.settings.stored import read_stored_settings
+from crossover_jax.trainer.settings.request import make_request
+from crossover_jax.trainer.settings.stored import read_stored_settings, restore_plan
 from tests.trainer.helpers import assert_same_bits, drop_timings, override_config, read_rows, sigterm_at, small_config
 
 RESNET = {"model.name": "resnet8", "model.options": {"width": 2, "stem_stride": 2, "norm": "batch"}}
@@ -85,9 +86,10 @@ def test_a_run_has_the_rows_of_one_device_and_resumes_on_any(changes, num_device
 def test_a_stored_run_keeps_the_sizes_that_followed_its_first_devices():
     config = trainer.load_config()
     stored = as_json(with_preset_sizes(config, 3))
-    recorded = read_stored_settings(parse_record({"config": stored, "given_values": {}, "provenance": {}}))
-    count = len(usable_devices(config, jax.devices()[:2], recorded))
-    resumed = with_preset_sizes(config, count, recorded)
+    record = parse_record({"config": stored, "given_values": {}, "provenance": {"devices of each process": "3 cpu"}})
+    restored = restore_plan(make_request(config), read_stored_settings(record))
+    count = len(usable_devices(restored, jax.devices()[:2]))
+    resumed = with_preset_sizes(restored, count)
     assert (count, resumed.num_workers, resumed.batch_size) == (1, 9, 252)
 
 

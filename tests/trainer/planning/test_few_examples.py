@@ -5,7 +5,7 @@ import re
 import pytest
 
 from crossover_jax.trainer.settings import fitting
-from tests.trainer.planning.test_fitting import ONE_DEVICE, resolved, with_documents  # noqa: F401
+from tests.trainer.planning.test_fitting import ONE_DEVICE, unfitted, with_documents  # noqa: F401
 
 ADVICE = r"WARNING: [\d,]+ \w+ are too few for (\d+) ([\w ]+)s: .* (\d+) \2s? would do"
 
@@ -20,7 +20,7 @@ def test_a_thousand_chats_are_too_few_for_the_launch_files_devices(num_devices, 
     keys = with_documents([60] * 1050) | {"simulate": "no"}  # one row each, of which 5 % are held out
 
     def fitted_epochs(count):
-        return fitting.fit_to_text(resolved(cluster_of(count), **keys), cluster_of(count)).epochs
+        return fitting.fit_to_text(unfitted(cluster_of(count), **keys), cluster_of(count)).epochs
 
     assert fitted_epochs(num_devices) == epochs
     [(given, part, advised)] = re.findall(ADVICE, capsys.readouterr().out)
@@ -37,7 +37,7 @@ def test_images_name_what_makes_their_batch_large(key, count, part, capsys):
     def fitted_epochs(count):
         cluster = ONE_DEVICE if key else cluster_of(count)
         return fitting.fit_to_examples(
-            resolved(cluster, config="images", **({key: count} if key else {})), 300, cluster
+            unfitted(cluster, config="images", **({key: count} if key else {})), 300, cluster
         ).epochs
 
     assert fitted_epochs(count) > 30
@@ -48,6 +48,6 @@ def test_images_name_what_makes_their_batch_large(key, count, part, capsys):
 
 
 def test_epochs_of_the_users_and_a_single_device_get_no_warning(capsys):
-    fitting.fit_to_examples(resolved(cluster_of(512), config="images", epochs=100), 300, cluster_of(512))
-    assert fitting.fit_to_examples(resolved(ONE_DEVICE, config="images"), 10, ONE_DEVICE).epochs > 30
+    fitting.fit_to_examples(unfitted(cluster_of(512), config="images", epochs=100), 300, cluster_of(512))
+    assert fitting.fit_to_examples(unfitted(ONE_DEVICE, config="images"), 10, ONE_DEVICE).epochs > 30
     assert "WARNING" not in capsys.readouterr().out

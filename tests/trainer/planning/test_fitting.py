@@ -1,7 +1,6 @@
 """Sequence, batch, epochs and warm-up follow the data and the devices. The oracle is the rule in the docs."""
 
 import json
-from functools import partial
 
 import jax
 import numpy as np
@@ -9,22 +8,26 @@ import pytest
 
 from crossover_jax import trainer
 from crossover_jax.trainer.core.program import count_steps
-from crossover_jax.trainer.hardware.cluster import Cluster
-from crossover_jax.trainer.models.language.target import Target
-from crossover_jax.trainer.settings import fitting
+from crossover_jax.trainer.settings import fitting, search
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.layout import best_layout, choose_sizes, planned_language_task
-from crossover_jax.trainer.settings.resolve import apply_task_rules, resolve
-from crossover_jax.trainer.settings.stored import StoredSettings
+from crossover_jax.trainer.settings.layout import best_layout, planned_language_task
+from crossover_jax.trainer.settings.request import make_request
+from crossover_jax.trainer.settings.resolve import choose_defaults, pin_inputs
+from crossover_jax.trainer.settings.stored import StoredSettings, restore_plan
 from tests.trainer import line
 from tests.trainer.language import tiny
-
-ONE_DEVICE = Cluster(Target("cpu"), "cpu", 1, 1, None)
+from tests.trainer.settings.resolving import ONE_DEVICE, resolve_without_task, settle
 
 
 def resolved(cluster, stored=None, **keys):
-    sizes = partial(choose_sizes, cluster=cluster)
-    return resolve(trainer.load_config(**keys), choose_sizes=sizes, recorded=StoredSettings(stored or {}))
+    """Return the plan of a run that fits nothing to its data."""
+    return resolve_without_task(trainer.load_config(**keys), cluster, StoredSettings(stored or {}))
+
+
+def unfitted(cluster, stored=None, **keys):
+    """Return a plan as the recipe gets it."""
+    config = restore_plan(make_request(trainer.load_config(**keys)), StoredSettings(stored or {}))
+    return search.choose_workers(choose_defaults(pin_inputs(config)), cluster)
 
 
 @pytest.mark.parametrize(
@@ -42,23 +45,23 @@ def resolved(cluster, stored=None, **keys):
 )
 def test_images_get_steps_first_and_then_full_devices(num_images, hosts, devices, keys, expected):
     cluster = ONE_DEVICE._replace(num_hosts=hosts, devices_per_host=devices)
-    config = fitting.fit_to_examples(resolved(cluster, config="images", **keys), num_images, cluster)
+    config = fitting.fit_to_examples(unfitted(cluster, config="images", **keys), num_images, cluster)
     assert (config.batch_size, config.epochs) == expected
 
 
 def test_a_stored_run_keeps_its_recipe():
     stored = as_json(resolved(ONE_DEVICE, config="images"))
-    assert as_json(fitting.fit_to_examples(resolved(ONE_DEVICE, stored, config="images"), 40, ONE_DEVICE)) == stored
+    assert as_json(fitting.fit_to_examples(unfitted(ONE_DEVICE, stored, config="images"), 40, ONE_DEVICE)) == stored
 
 
 def test_a_task_keeps_the_batch_that_it_has_read():
     for task, expected in [(line.make_task, 32), (lambda config: config.batch_size and line.make_task(), 128)]:
-        config, _, _ = apply_task_rules(resolved(ONE_DEVICE, task=task), ONE_DEVICE, jax.devices()[:1])
+        config, _, _ = settle(trainer.load_config(task=task), ONE_DEVICE, jax.devices()[:1])
         assert config.batch_size == expected
 
 
 def test_the_last_partial_batch_is_a_step():
-    config = fitting.fit_to_examples(resolved(ONE_DEVICE, task="mine.py", batch_size=120, epochs=1), 256, ONE_DEVICE)
+    config = fitting.fit_to_examples(unfitted(ONE_DEVICE, task="mine.py", batch_size=120, epochs=1), 256, ONE_DEVICE)
     assert count_steps(config, range(256)) == 3
 
 
@@ -90,21 +93,21 @@ def with_documents(tmp_path, monkeypatch):
 )
 def test_text_gets_enough_steps_and_room_for_its_longest_document(lengths, expected, with_documents, monkeypatch):
     keys = with_documents(lengths) | {"dataset.accept": "skipped" if max(lengths) > expected[0] else None}
-    config = fitting.fit_to_text(resolved(ONE_DEVICE, **keys), ONE_DEVICE)
+    config = search.sketch(fitting.fit_to_text(unfitted(ONE_DEVICE, **keys), ONE_DEVICE), ONE_DEVICE)
     assert (config.dataset.sequence, config.batch_size, config.epochs, config.schedule.warmup) == expected
     assert trainer.inspect_data(trainer.load_config(**keys)).batch_size == config.batch_size
     task = planned_language_task(config, ONE_DEVICE)  # each fit would trace the same model again
     monkeypatch.setattr(fitting, "planned_language_task", lambda *_: task)
     for key in (*fitting.FITTED, "micro_batches"):
         given = {key: config[key], "eval_every": config.eval_every}
-        again = fitting.fit_to_text(resolved(ONE_DEVICE, **keys, **given), ONE_DEVICE)
-        assert as_json(again) == as_json(config), key
+        again = fitting.fit_to_text(unfitted(ONE_DEVICE, **keys, **given), ONE_DEVICE)
+        assert as_json(search.sketch(again, ONE_DEVICE)) == as_json(config), key
 
 
 @pytest.mark.parametrize("num_devices", [8, 64])
 def test_a_few_chats_get_their_steps_on_many_devices(num_devices, with_documents):
     cluster = ONE_DEVICE._replace(num_hosts=2, devices_per_host=num_devices // 2)
-    config = fitting.fit_to_text(resolved(cluster, **with_documents([50] * 50) | {"simulate": "no"}), cluster)
+    config = fitting.fit_to_text(unfitted(cluster, **with_documents([50] * 50) | {"simulate": "no"}), cluster)
     assert (config.batch_size, config.eval_every) == (num_devices, config.epochs / 4)
     assert 64 <= config.epochs * 48 / config.batch_size < 64 + 48 / config.batch_size
 
@@ -115,14 +118,14 @@ def test_rows_grow_only_as_far_as_memory_allows(with_documents):
     config = resolved(full, **keys, dataset={"sequence": 2048})
     needed = best_layout(config, planned_language_task(config, full), full).estimated_bytes
     cluster = full._replace(pool_bytes=int(1.01 * needed / full.usable_bytes))
-    assert fitting.fit_to_text(resolved(cluster, **keys), cluster).dataset.sequence == 2048
+    assert fitting.fit_to_text(unfitted(cluster, **keys), cluster).dataset.sequence == 2048
 
 
 @pytest.mark.parametrize(
     ("keys", "eval_every"), [({"epochs": 5}, 0.25), ({"steps": 200}, 0.1), ({"epochs": 40}, 1)], ids=str
 )
 def test_a_run_has_at_least_min_evaluations(keys, eval_every):
-    config = resolved(ONE_DEVICE, batch_size=40, min_evaluations=20, **keys)
+    config = unfitted(ONE_DEVICE, batch_size=40, min_evaluations=20, **keys)
     assert fitting.fit_to_examples(config, 4000, ONE_DEVICE).eval_every == pytest.approx(eval_every)
 
 
@@ -141,5 +144,5 @@ def test_early_stopping_gets_the_evaluations_that_it_needs_on_a_stream(tmp_path,
     assert min(row.get("eval/mean/loss", 1) for row in rows) < 0.02
     stored = json.loads((tmp_path / "config.json").read_text())
     assert resolved(ONE_DEVICE, stored, **keys).eval_every == stored["eval_every"]
-    fitting.fit_to_examples(resolved(ONE_DEVICE, **keys, early_stopping=3, eval_every=1), 4000, ONE_DEVICE)
+    fitting.fit_to_examples(unfitted(ONE_DEVICE, **keys, early_stopping=3, eval_every=1), 4000, ONE_DEVICE)
     assert "WARNING: too few evaluations for early stopping: pass --config.eval_every=0.013" in capsys.readouterr().out

@@ -5,7 +5,6 @@ import collections
 import dataclasses
 import json
 import math
-from functools import partial
 from unittest import mock
 
 import jax
@@ -31,10 +30,9 @@ from crossover_jax.trainer.hardware.gpus import GIB
 from crossover_jax.trainer.planning.footprint import Footprint
 from crossover_jax.trainer.planning.island_times import predict_times
 from crossover_jax.trainer.planning.programs import DoesNotFit
-from crossover_jax.trainer.settings.layout import choose_sizes
-from crossover_jax.trainer.settings.resolve import apply_task_rules, resolve
 from tests.trainer.planning.test_layout import WEIGHTS_8B, layout, planned, resolved
 from tests.trainer.planning.test_runs import MIB, linear_config, linear_task, set_pool  # noqa: F401  # a fixture
+from tests.trainer.settings.resolving import settle
 
 DILOCO = {"algorithm": "diloco", "optimizer": "adamw"}
 
@@ -197,8 +195,7 @@ def test_the_period_is_a_close_bound_on_that_of_simulated_islands(rate, round_tr
     cluster = summarize_devices(jax.devices()[:1], None, is_island=True)
     task = dataclasses.replace(linear_task(), init=lambda key: {"w": jnp.ones((1024, 256))})
     config = trainer.load_config(task=task, steps=2, batch_size=8, diloco={"every": 8}, **DILOCO)
-    config = resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster))
-    island = Footprint(*apply_task_rules(config, cluster, None)[:2], cluster).island
+    island = Footprint(*settle(config, cluster, None)[:2], cluster).island
     with asyncio.Runner(loop_factory=VirtualTime) as runner:
         period = runner.run(simulated_period(4, rate, round_trip))
     bound = predict_times(island, 4, Link(rate, round_trip / 2), 1.0)["period_steps"]

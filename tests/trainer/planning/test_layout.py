@@ -1,22 +1,21 @@
 """The layouts and the advice for real sizes, from shapes alone, against bytes counted by hand."""
 
-from functools import partial
-
 import pytest
 
 from benchmarks.which_gpu import Case, config_of
 from crossover_jax.trainer import tasks
+from crossover_jax.trainer.configs.keys import REMAT
 from crossover_jax.trainer.hardware.cluster import Cluster, gpu_cluster
 from crossover_jax.trainer.hardware.gpus import GIB, parse_topology
 from crossover_jax.trainer.models.language.target import Target, planning
 from crossover_jax.trainer.planning.advice import alternatives
 from crossover_jax.trainer.planning.footprint import Footprint
 from crossover_jax.trainer.reporting.utilization import model_flops
-from crossover_jax.trainer.settings.layout import REMAT, choose_remat, choose_sizes, planned_language_task
+from crossover_jax.trainer.settings.layout import choose_remat, planned_language_task
 from crossover_jax.trainer.settings.loading import load_config
-from crossover_jax.trainer.settings.resolve import resolve
 from crossover_jax.trainer.settings.sizes import fill_sizes
 from crossover_jax.trainer.settings.stored import StoredSettings
+from tests.trainer.settings.resolving import resolve_without_task
 
 WEIGHTS_8B = 8_030_261_248  # as published for Llama 3.1
 
@@ -29,7 +28,7 @@ def resolved(case, folder, given=(), recorded=None, cluster=None):
     cluster = cluster or cluster_for(case)
     config = config_of(case, folder)
     config.update_from_flattened_dict(dict(given))
-    return resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster), recorded=StoredSettings(recorded or {}))
+    return resolve_without_task(config, cluster, StoredSettings(recorded or {}))
 
 
 def planned(case, folder, given=()):
@@ -93,7 +92,7 @@ def test_activations_are_recomputed_only_if_memory_is_short(pool_gib, given, rec
     case = Case("8B", "full", "h100:8x8", sequence=4096)
     cluster = cluster_for(case)._replace(pool_bytes=pool_gib * GIB)
     sizes = {"inner.fsdp": 8, "batch_size": 128, "optimizer": "adamw"}
-    config = choose_remat(resolved(case, tmp_path, sizes | given, recorded, cluster), cluster, StoredSettings(recorded))
+    config = choose_remat(resolved(case, tmp_path, sizes | given, recorded, cluster), cluster)
     assert (config.get(REMAT), config.micro_batches) == expected
 
 
@@ -109,7 +108,7 @@ def test_a_stored_run_keeps_its_layout(tmp_path):
 def test_a_new_run_has_one_worker_for_each_slice(num_slices, given, recorded, num_workers, tmp_path):
     pod = Cluster(Target("tpu"), "TPU v5 lite", 4 * num_slices, 4, int(15.75 * GIB), num_slices=num_slices)
     assert resolved(Case("1B", "LoRA", ""), tmp_path, given, recorded, pod).num_workers == num_workers
-    assert choose_sizes(load_config(task=lambda: None), pod).num_workers == num_slices
+    assert resolve_without_task(load_config(task=lambda: None), pod).num_workers == num_slices
 
 
 def test_a_worker_of_tpus_grows_within_its_slice(tmp_path):

@@ -1,8 +1,10 @@
 """`--link` and `advised` take the algorithm that `plan` spells out, and a resumed run keeps it."""
 
 import dataclasses
+import functools
 import json
 from functools import partial
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -23,15 +25,14 @@ from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.configs.keys import keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.algorithms import make_algorithm
-from crossover_jax.trainer.settings import link
+from crossover_jax.trainer.settings import gossip, link
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.muon import with_muon_defaults
-from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.task import Variables
 from tests.trainer import line
 from tests.trainer.core.test_differences import SIZE, configured
-from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
+from tests.trainer.settings.resolving import ONE_DEVICE, parse_command, resolve_for_hosts, resolve_without_task, settle
 
 PARAMS = jnp.zeros(SIZE)
 
@@ -135,12 +136,19 @@ def test_what_is_no_rate_is_refused(text):
 FINE_TUNING = dataclasses.replace(line.make_task(), pretrained=Variables({"slope": np.ones(24, np.float32)}))
 
 
+def resolve_link(config, task, recorded, obstacle=None):
+    """Return the values that --link gives simulated workers, with their low-rank mean still unchosen."""
+    with (
+        mock.patch.object(tasks, "make_task", return_value=task),
+        mock.patch.multiple(gossip, find_obstacle=lambda *_: obstacle, choose_mean_rank=lambda config, _: config),
+    ):
+        return as_json(settle(config, ONE_DEVICE, jax.devices()[:1], StoredSettings(recorded or {})).config)
+
+
 def chosen_for(keys, recorded=None, task=FINE_TUNING):
     config = load_config(task=configured().task)
     config.update_from_flattened_dict({"num_workers": 4, "link": "2mbit", "steps": 10_000} | keys)
-    recorded = StoredSettings(recorded or {})
-    config = resolve(config, choose_sizes=lambda config: config, recorded=recorded)
-    return as_json(link.choose_exchange(config, task, config.num_workers, recorded)[0])
+    return resolve_link(config, task, recorded)
 
 
 RATE = "schedule.learning_rate"
@@ -217,14 +225,13 @@ def test_outer_steps_name_the_alternative_and_warn_on_non_iid_data(task, partiti
     assert "outer steps" not in said
 
 
-def chosen_for_lm(keys, recorded=None, **options):
-    recorded = StoredSettings(recorded or {})
-    config = resolve(
-        load_config("lm", **{"link": "2mbit"} | keys), choose_sizes=lambda config: config, recorded=recorded
-    )
-    task = tasks.make_task(config, with_data=False)
-    chosen, _ = link.choose_exchange(with_muon_defaults(config, task), task, config.num_workers, recorded, **options)
-    return as_json(chosen)
+@functools.cache
+def make_decoder_task():
+    return tasks.make_task(make_request(load_config("lm")))
+
+
+def chosen_for_lm(keys, recorded=None, obstacle=None):
+    return resolve_link(load_config("lm", **{"link": "2mbit"} | keys), make_decoder_task(), recorded, obstacle)
 
 
 @pytest.mark.parametrize(
@@ -274,7 +281,7 @@ def test_the_decoder_gets_the_gossip_and_the_optimizer_that_were_studied(keys, r
 
 def test_a_stored_run_of_the_decoder_keeps_its_three_rounds_and_plain_adamw():
     plain = load_config("lm", **{"adamw.plain": True})
-    stored = as_json(resolve(plain, choose_sizes=lambda config: config)) | {"link": "900mbit"}
+    stored = as_json(resolve_without_task(plain)) | {"link": "900mbit"}
     assert (stored["crossover.rounds"], stored["optimizer"]) == (3, "adamw")
     assert chosen_for_lm({"link": "900mbit"}, stored) == stored
 
@@ -326,7 +333,7 @@ def test_accelerators_overlap_where_memory_and_the_users_keys_allow_it(keys, fit
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
     monkeypatch.setattr(link, "_find_platform", lambda _: "gpu")
     keys = {"link": "30mbit"} | keys
-    chosen = chosen_for_lm(keys, find_obstacle=lambda config: None if fits else "memory is short")
+    chosen = chosen_for_lm(keys, obstacle=None if fits else "memory is short")
     assert {key: chosen[key] for key in expected} == expected
     assert chosen_for_lm(keys, chosen) == chosen
 
@@ -346,8 +353,7 @@ def test_allreduce_overlaps_unless_the_users_keys_rule_it_out(keys, monkeypatch)
 
 def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsys):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
-    by_flags = resolve(load_config("lm", algorithm="diloco", optimizer="muon"), choose_sizes=lambda config: config)
-    by_flags = with_muon_defaults(by_flags, tasks.make_task(by_flags, with_data=False))
+    by_flags = settle(load_config("lm", algorithm="diloco", optimizer="muon"), ONE_DEVICE).config
     assert chosen_for_lm({}) | {"link": None} == as_json(by_flags)
     assert "Taking --algorithm=diloco --config.diloco.stream=True --optimizer=muon" in capsys.readouterr().out
     advice = plan.recommend(1e6, 8, 1.0, plan.Link(250e3, 1e-4), overlap=False, from_scratch=True)

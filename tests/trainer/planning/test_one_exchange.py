@@ -21,15 +21,14 @@ from crossover_jax._base.axes import set_temporarily
 from crossover_jax._jaxpr.reading import bodies, equations, named_axes, open_jaxpr
 from crossover_jax.costs import plan
 from crossover_jax.costs.exact_means import assume_shapes
+from crossover_jax.trainer import tasks
 from crossover_jax.trainer.core.algorithms import make_algorithm
 from crossover_jax.trainer.core.exchange_bytes import bytes_by_step, trace_update
 from crossover_jax.trainer.core.optimizers import make_optimizer
-from crossover_jax.trainer.settings import gossip, link
-from crossover_jax.trainer.settings.resolve import resolve
-from crossover_jax.trainer.settings.stored import NEW_RUN
+from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.task import Variables
 from tests.trainer import line
-from tests.trainer.settings.resolving import parse_command
+from tests.trainer.settings.resolving import ONE_DEVICE, parse_command, settle
 
 ROLES = {"w": cj.Role("matrix", (1,), (2,))}
 
@@ -40,13 +39,14 @@ def make_task(shape, is_pretrained):
     return dataclasses.replace(line.make_task(), init=init, pretrained=pretrained, roles=ROLES)
 
 
-def resolved(*flags):
-    config = parse_command(f"--task={line.__file__}", "--steps=1000000", *flags)
-    return resolve(config, choose_sizes=lambda config: config)
+def resolved(task, workers, *flags):
+    """Return the plan that `train` makes for `task`, with a device for each worker."""
+    config = parse_command(f"--task={line.__file__}", "--steps=1000000", f"--num_workers={workers}", *flags)
+    with mock.patch.object(tasks, "make_task", return_value=task):
+        return settle(config, ONE_DEVICE._replace(devices_per_host=workers), jax.devices()[:workers]).config
 
 
 def build(config, task, params):
-    config = gossip.choose_mean_rank(config, task)
     return make_algorithm(config, make_optimizer(config, num_steps=10, roles=ROLES), params, task=task)
 
 
@@ -103,17 +103,13 @@ def test_flags_call_and_link_send_the_same_messages_and_the_predicted_bytes(
     ((call, size, unit),) = re.findall(r"^Take +(.*): .* and (\S+) (\w+) a step", printed.getvalue(), re.MULTILINE)
     (flags,) = re.findall(r"^Flags (.*)", printed.getvalue(), re.MULTILINE)
 
-    common = f"--num_workers={workers}", f"--optimizer={optimizer}", *["--momentum=0"] * (optimizer == "sgd")
+    common = task, workers, f"--optimizer={optimizer}", *["--momentum=0"] * (optimizer == "sgd")
     by_flags = resolved(*common, *flags.split())
-    by_link = resolved(*common, f"--link={gigabits:f}gbit", *["--config.overlap=False"] * (not overlap))
     with (
         mock.patch.multiple(link, measure=lambda *_: (num_params, 1.0), _find_platform=lambda _: "gpu"),
         mock.patch.object(plan, "LATENCY", latency),
     ):
-        by_link, _ = link.choose_exchange(
-            by_link, task, cj.make_mesh(workers, devices=jax.devices()[:workers]), NEW_RUN
-        )
-    by_link.schedule, by_link.muon = by_flags.schedule, by_flags.muon  # which `train` chooses for both
+        by_link = resolved(*common, f"--link={gigabits:f}gbit", *["--config.overlap=False"] * (not overlap))
     algorithm = build(by_flags, task, params)
     of_flags, of_link = (trace_update(each, params, workers) for each in (algorithm, build(by_link, task, params)))
     assert len({re.sub(r"0x\w+", "", str(open_jaxpr(each))) for each in (of_flags, of_link)}) == 1
@@ -140,8 +136,8 @@ def test_flags_call_and_link_send_the_same_messages_and_the_predicted_bytes(
 def test_turning_overlap_off_changes_no_other_setting_and_no_bytes(flags):
     shape = (16, 250, 250)
     params, task = {"w": jax.ShapeDtypeStruct(shape, jnp.float32)}, make_task(shape, is_pretrained=True)
-    words = "--algorithm=crossover_overlap", "--num_workers=16", "--optimizer=adamw", *flags.split()
-    on, off = (gossip.choose_mean_rank(resolved(*words, f"--config.overlap={x}"), task) for x in (True, False))
+    words = "--algorithm=crossover_overlap", "--optimizer=adamw", *flags.split()
+    on, off = (resolved(task, 16, *words, f"--config.overlap={x}") for x in (True, False))
     assert [key for key in on if on[key] != off[key]] == ["overlap"]
     overlapped, blocking = build(on, task, params), build(off, task, params)
     sent = [bytes_by_step(each, params, 16, 4).mean() for each in (overlapped, blocking)]

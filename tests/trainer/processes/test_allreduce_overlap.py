@@ -17,10 +17,12 @@ import jax, numpy as np
 jax.distributed.initialize(sys.argv[1], 2, int(sys.argv[3]), cluster_detection_method="deactivate")
 from crossover_jax import trainer
 from crossover_jax.trainer import processes, tasks
+from crossover_jax.trainer.configs.config import derive
 from crossover_jax.trainer.core.program import build_program, first_state, place_workers
-from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.optimizer import with_optimizer
+from crossover_jax.trainer.settings.request import make_request
 
-config = resolve(trainer.load_config("finetune", **json.loads(sys.argv[2])), choose_sizes=lambda config: config)
+config = with_optimizer(make_request(trainer.load_config("finetune", **json.loads(sys.argv[2]))), num_workers=2)
 task, mesh = tasks.make_task(config), place_workers(config, jax.devices())
 
 def scaled_loss(variables, batch, **keys):
@@ -28,8 +30,8 @@ def scaled_loss(variables, batch, **keys):
     return result._replace(value=result.value * batch[1])
 
 def train(overlap):
-    config.allreduce.overlap = overlap
-    program = build_program(config, dataclasses.replace(task, loss=scaled_loss), mesh, 3)
+    plan = derive(config, {"allreduce.overlap": overlap})
+    program = build_program(plan, dataclasses.replace(task, loss=scaled_loss), mesh, 3)
     state, frozen = first_state(program, mesh), program.place_frozen()
     for step in range(3):
         rows = task.train_data.read(np.arange(8) + 8 * (2 * step + jax.process_index()), None)

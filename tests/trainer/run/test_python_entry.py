@@ -22,7 +22,7 @@ from crossover_jax.trainer.configs import default, finetune
 from crossover_jax.trainer.configs.config import is_open
 from crossover_jax.trainer.data.examples import as_split
 from crossover_jax.trainer.settings.checks import as_json, config_of, flat_settings
-from crossover_jax.trainer.settings.resolve import with_config_rules
+from crossover_jax.trainer.settings.request import make_request
 from tests.cases import slow_except
 from tests.trainer import line
 from tests.trainer.helpers import assert_same_bits, drop_timings, read_rows, sigterm_at
@@ -159,16 +159,17 @@ def test_the_rate_of_adapters_does_not_depend_on_how_the_config_is_named(tmp_pat
     (tmp_path / "mine.py").write_text("from crossover_jax.trainer.configs.finetune import get_config")
     (tmp_path / "mine.yaml").write_text(f"base: {finetune.__file__}")
     for source in ("finetune", finetune.__file__, tmp_path / "mine.py", tmp_path / "mine.yaml"):
-        assert trainer.load_config(source, lora=4).schedule.learning_rate == 2e-4
-        assert trainer.load_config(source).schedule.learning_rate == 2e-5
-        assert trainer.load_config(source, lora=4, schedule={"learning_rate": 2e-5}).schedule.learning_rate == 2e-5
+        assert make_request(trainer.load_config(source, lora=4)).schedule.learning_rate == 2e-4
+        assert make_request(trainer.load_config(source)).schedule.learning_rate == 2e-5
+        given = trainer.load_config(source, lora=4, schedule={"learning_rate": 2e-5})
+        assert make_request(given).schedule.learning_rate == 2e-5
 
 
 @pytest.mark.parametrize(("loaded", "later", "rate"), [(None, 4, 2e-4), (4, None, 2e-5)])
 def test_the_rate_follows_a_rank_that_is_set_afterwards(loaded, later, rate):
     config = trainer.load_config("finetune", lora=loaded)
     config.lora.rank = later
-    assert with_config_rules(config).schedule.learning_rate == rate
+    assert make_request(config).schedule.learning_rate == rate
 
 
 @pytest.mark.parametrize(
@@ -216,14 +217,14 @@ PLAIN_KEYS = sorted(set(flat_settings(default.get_config())) - {"task", "algorit
 def test_a_config_survives_flags_files_and_records(tmp_path_factory, data):
     names = data.draw(st.lists(st.sampled_from(PLAIN_KEYS), min_size=5, max_size=20, unique=True))
     values = {key: data.draw(values_for(key)) for key in names}
-    config = trainer.load_config("fashion_mnist", **values)
+    config = make_request(trainer.load_config("fashion_mnist", **values))
     settings = as_json(config)
     assert {key: settings[key] for key in values} == values
     assert as_json(config_of(settings)) == settings
     folder = tmp_path_factory.mktemp("round_trip")
     for name, text in {"config.json": json.dumps(settings), "config.yaml": yaml.safe_dump(settings)}.items():
         (folder / name).write_text(text)
-        assert as_json(trainer.load_config(folder / name)) == settings
+        assert as_json(make_request(trainer.load_config(folder / name))) == settings
 
 
 def test_arrays_are_read_as_a_list_of_their_rows_is():

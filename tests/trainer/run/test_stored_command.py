@@ -29,7 +29,7 @@ from crossover_jax.trainer.processes.preemption import Preemption
 from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
 from tests.trainer import line
-from tests.trainer.settings.resolving import ROOT, parse_command
+from tests.trainer.settings.resolving import ROOT, parse_command, parse_request
 
 FLAGS = "--task=line.py --num_workers=2 --batch_size=16 --lr=0.02 --steps=4 --segments=3 --config.checkpoint.every=2"
 
@@ -252,7 +252,7 @@ def test_a_host_that_cannot_see_the_run_says_so():
 
 
 def test_a_flag_of_epochs_beats_the_steps_of_a_file():
-    assert parse_command("--config=run/config.json", "--epochs=2").steps is None
+    assert parse_request("--config=run/config.json", "--epochs=2").steps is None
 
 
 def test_local_steps_that_the_link_would_drop_are_refused(monkeypatch):

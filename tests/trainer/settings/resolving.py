@@ -3,7 +3,6 @@
 import json
 import pathlib
 import sysconfig
-from functools import partial
 
 from PIL import Image
 
@@ -11,12 +10,15 @@ from crossover_jax.commands import training
 from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
-from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.layout import choose_sizes
+from crossover_jax.trainer.settings import search
+from crossover_jax.trainer.settings.checks import as_json, check_settings
 from crossover_jax.trainer.settings.origins import origins_text
-from crossover_jax.trainer.settings.resolve import resolve
+from crossover_jax.trainer.settings.request import make_request
+from crossover_jax.trainer.settings.resolve import choose_defaults, pin_inputs, resolve
+from crossover_jax.trainer.settings.stored import NEW_RUN, restore_plan
 
 ROOT = pathlib.Path(__file__).parents[3]
+ONE_DEVICE = Cluster(Target("cpu"), "cpu", 1, 1, None)
 FILES = {
     "llama/config.json": json.dumps({"model_type": "llama"}),
     "resnet/config.json": json.dumps({"model_type": "resnet"}),
@@ -48,9 +50,27 @@ def parse_command(*words):
     return read_command_line(training.TRAIN, words).config
 
 
-def resolve_for_hosts(config, hosts=4, is_island=False, **stored):
-    cluster = Cluster(Target("cpu"), "cpu", hosts, 2, None, is_island)
-    return resolve(config, choose_sizes=partial(choose_sizes, cluster=cluster), **stored)
+def parse_request(*words):
+    return make_request(parse_command(*words))
+
+
+def settle(config, cluster, devices=None, recorded=NEW_RUN):
+    """Return what `train` makes of a config on this cluster."""
+    return resolve(restore_plan(make_request(config), recorded), cluster, devices)
+
+
+def resolve_without_task(config, cluster=ONE_DEVICE, recorded=NEW_RUN):
+    """Apply the rules that need no data, to the config's own algorithm."""
+    config = pin_inputs(restore_plan(make_request(config), recorded))
+    if not config.basis.is_unchanged:
+        config = search.choose_workers(choose_defaults(config), cluster)
+        config = search.first_that_fits(config, [{}], cluster, search.plan_language_task(config, cluster)).config
+    check_settings(config)
+    return config
+
+
+def resolve_for_hosts(config, hosts=4, is_island=False, recorded=NEW_RUN):
+    return resolve_without_task(config, Cluster(Target("cpu"), "cpu", hosts, 2, None, is_island), recorded)
 
 
 def get_stable_values(config, **where):

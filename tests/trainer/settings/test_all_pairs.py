@@ -13,10 +13,9 @@ from crossover_jax.trainer.files.record import parse_record
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.resolve import settle
 from crossover_jax.trainer.settings.stored import NEW_RUN, read_stored_settings
 from tests.trainer import line
-from tests.trainer.settings.resolving import parse_command, resolve_for_hosts
+from tests.trainer.settings.resolving import parse_command, resolve_for_hosts, settle
 
 OVERLAP, DURING = "--algorithm=crossover_overlap", "--config.crossover.during=True"
 

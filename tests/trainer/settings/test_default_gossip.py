@@ -8,9 +8,8 @@ from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings import gossip
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.resolve import settle
 from crossover_jax.trainer.settings.stored import NEW_RUN, StoredSettings
-from tests.trainer.settings.resolving import ROOT, parse_command
+from tests.trainer.settings.resolving import ROOT, parse_command, settle
 
 OVERLAPPED = {"algorithm": "crossover_overlap", "crossover_overlap.wire": "int8", "crossover_overlap.all_pairs": True}
 OVERLAPPED |= {"overlap": True}

@@ -13,13 +13,13 @@ from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.resolve import choose_devices, settle
-from crossover_jax.trainer.settings.stored import NEW_RUN
+from crossover_jax.trainer.settings.request import make_request
+from crossover_jax.trainer.settings.resolve import choose_devices
 from tests.cases import slow_except
 from tests.released import inputs
 from tests.trainer import line
 from tests.trainer.helpers import assert_same_bits
-from tests.trainer.settings.resolving import parse_command
+from tests.trainer.settings.resolving import parse_command, settle
 
 COMMANDS = [
     "--task=line.py",
@@ -50,7 +50,7 @@ def write_yaml(config, workdir=None):
 @pytest.mark.parametrize("command", slow_except(COMMANDS, *COMMANDS[:5], "--config=lm --config.model.options={}"))
 def test_the_file_gives_the_same_settings_and_no_new_warning(command, tmp_path, monkeypatch, capsys):
     def settled(config):
-        return settle(config, *choose_devices(config, jax.devices()[:1], NEW_RUN)).config
+        return settle(config, *choose_devices(make_request(config), jax.devices()[:1])).config
 
     monkeypatch.setenv("CROSSOVER_JAX_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))

@@ -12,16 +12,16 @@ from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.trainer import load_config, tasks
 from crossover_jax.trainer.cli.parsing import read_command_line
 from crossover_jax.trainer.configs.config import given_values, set_basis
-from crossover_jax.trainer.hardware.cluster import Cluster, survey
+from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.effects import _describe_choices, announce_run, check_unread, report_settings
-from crossover_jax.trainer.settings.resolve import apply_task_rules
+from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.tasks.variables import first_variables
 from tests.trainer import line
 from tests.trainer.images import photos
-from tests.trainer.settings.resolving import resolve_for_hosts
+from tests.trainer.settings.resolving import resolve_for_hosts, settle
 
 
 def reads_its_width(config):
@@ -30,6 +30,7 @@ def reads_its_width(config):
 
 TASK = {"task": reads_its_width, "model.options.width": 1}
 ONE_HOST = Cluster(Target("cpu"), "cpu", 1, 2, None)
+FOUR_HOSTS = ONE_HOST._replace(num_hosts=4)
 IMAGES = {"model": "mlp", "data": "pets"}
 TEXT = {"model": "decoder", "data": "book.txt"}
 
@@ -50,8 +51,8 @@ def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, 
     for split in ("train", "val"):
         photos.write(tmp_path / "pets" / split, {"cat": 3, "dog": 3}, seed=len(split))
     (tmp_path / "book.txt").write_text(" ".join(map(str, range(2000))))
-    config = resolve_for_hosts(load_config(**keys, **unread), is_island=is_island)
-    config, task, _ = apply_task_rules(config, survey(jax.devices()), jax.devices())
+    cluster = FOUR_HOSTS._replace(is_island=is_island)
+    config, task, _ = settle(load_config(**keys, **unread), cluster)
     params = jax.eval_shape(partial(first_variables, task, 0)).params
     report_settings(config, task, params, num_steps=5, is_island=is_island)
     lines = [text for text in capsys.readouterr().out.splitlines() if "has no effect" in text]
@@ -61,7 +62,7 @@ def test_exactly_the_settings_without_effect_are_named(keys, unread, is_island, 
 
 
 def report(config, num_steps=5):
-    config, task, _ = apply_task_rules(resolve_for_hosts(config), survey(jax.devices()), jax.devices())
+    config, task, _ = settle(config, FOUR_HOSTS)
     report_settings(config, task, task.init(None), num_steps=num_steps, is_island=False)
     return config
 
@@ -138,9 +139,9 @@ def test_a_command_that_version_0_4_misread_resumes_by_its_stored_config_again_a
 def test_a_task_that_came_too_late_to_choose_the_config_is_named():
     assigned = load_config()
     assigned.task = line.__file__
-    assert "hyperparameters of the config fashion_mnist" in "".join(_describe_choices(assigned))
-    assert list(_describe_choices(load_config(task=line.__file__))) == []
-    assert list(_describe_choices(load_config("fashion_mnist", task=line.__file__))) == []
+    assert "hyperparameters of the config fashion_mnist" in "".join(_describe_choices(make_request(assigned)))
+    assert list(_describe_choices(make_request(load_config(task=line.__file__)))) == []
+    assert list(_describe_choices(make_request(load_config("fashion_mnist", task=line.__file__)))) == []
 
 
 @pytest.mark.parametrize(

@@ -16,12 +16,12 @@ from crossover_jax.trainer.launch.islands import island_flags
 from crossover_jax.trainer.launch.job import Job
 from crossover_jax.trainer.settings.flags import find_key
 from crossover_jax.trainer.settings.origins import origins_text
-from tests.trainer.settings.resolving import parse_command
+from tests.trainer.settings.resolving import parse_command, parse_request
 
 
 def record_settings(line):
     """Return all values with their origins, as a run stores them. @ abbreviates --config."""
-    return origins_text(parse_command(*line.replace("@", "--config.").split()))
+    return origins_text(parse_request(*line.replace("@", "--config.").split()))
 
 
 @pytest.mark.parametrize(

@@ -12,12 +12,11 @@ from crossover_jax.trainer import checkpoints
 from crossover_jax.trainer.hardware.cluster import Cluster
 from crossover_jax.trainer.models.language.target import Target
 from crossover_jax.trainer.settings.checks import as_json
-from crossover_jax.trainer.settings.resolve import settle
 from crossover_jax.trainer.settings.stored import read_stored_settings
 from tests.cases import slow_except
 from tests.released import make
 from tests.released.archives import unpack_archive
-from tests.trainer.settings.resolving import ROOT, parse_command
+from tests.trainer.settings.resolving import ROOT, parse_command, settle
 
 COMMANDS = make.COMMANDS | make.ON_FILES
 DEFAULTS = json.loads((make.HERE / "trainer_0.9.json").read_text())["config"]

@@ -10,7 +10,6 @@ import pytest
 import yaml
 
 from crossover_jax.trainer import load_config
-from crossover_jax.trainer.configs.config import settings
 from crossover_jax.trainer.configs.keys import ADAM_KEYS, ADAMS, DEFAULTS, KEYS, SHORT, key_in_effect
 from crossover_jax.trainer.core.algorithms import ALGORITHMS
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
@@ -49,7 +48,7 @@ def draw(key, rng):
     declared = KEYS[key]
     texts = TEXTS.get(key) or (declared.check and declared.check.choices) or ["no", "1234", "a b"]
     values = {str: texts, bool: [False, True], int: [1, 2, 4], float: [0.25, 0.5]}[declared.value_type]
-    return rng.choice([*values, declared.default_value or values[0]])
+    return rng.choice([*values, declared.default or values[0]])
 
 
 def case_for(key, rng):
@@ -119,9 +118,9 @@ def test_all_ways_to_give_a_value_agree_and_it_is_kept_or_named(key):
 @pytest.mark.parametrize(("start", "hosts"), list(zip(STARTS, itertools.cycle([3, 1]))), ids=str)
 def test_giving_a_key_the_value_that_it_would_get_changes_nothing(start, hosts):
     expected = get_stable_values(load_config(**start), hosts=hosts)
-    read = settings(resolve_for_hosts(load_config(**start), hosts))
-    read = {key: entry for key, entry in read.items() if key not in KEYS or not KEYS[key].unmet_readers(expected)}
-    chosen = [key for key, entry in read.items() if entry.replaced or entry.is_open]
+    plan = resolve_for_hosts(load_config(**start), hosts)
+    read = {key: each for key, each in plan.entries.items() if key not in KEYS or not KEYS[key].unmet_readers(expected)}
+    chosen = [key for key, entry in read.items() if entry != plan.request.get(key) or entry.is_open]
     for keys in [*([key] for key in chosen), read]:
         config = load_config(**start)
         config.update_from_flattened_dict({key: read[key].value for key in keys})

@@ -20,9 +20,8 @@ from crossover_jax.trainer.cli import train as command
 from crossover_jax.trainer.configs.config import is_open
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.origins import origins_text
-from crossover_jax.trainer.settings.resolve import resolve
-from crossover_jax.trainer.settings.sizes import fill_sizes
 from crossover_jax.trainer.sweep import page, watch
+from tests.trainer.settings.resolving import resolve_without_task
 
 TASK = """
 import glob, pathlib
@@ -68,7 +67,7 @@ SWEEP = ["sweep", *SHARED.split(), "--grid=gossip.topology=graph.txt", "--workdi
 
 def mock_train(config, workdir, **_):
     """Its loss is a checksum of all that a run's result depends on."""
-    config = resolve(config, choose_sizes=lambda config: fill_sizes(config, num_hosts=1, devices_per_host=1))
+    config = resolve_without_task(config)
     pool = pool_of(config.gossip.topology, config.num_workers)
     texts = [path.read_text() for path in pathlib.Path(config.dataset.data_dir).iterdir()]
     recipe = [is_open(config, key) for key in ("batch_size", "epochs")]

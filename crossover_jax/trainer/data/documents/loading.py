@@ -5,9 +5,8 @@ import functools
 import os
 from collections.abc import Sequence
 
-import ml_collections
-
 from crossover_jax.trainer.configs.config import is_given
+from crossover_jax.trainer.configs.keys import DatasetKeys
 from crossover_jax.trainer.data import acceptance, asked_splits, column_roles
 from crossover_jax.trainer.data.documents import code_pages, layouts, listing, report, store
 from crossover_jax.trainer.data.documents.packed import Packed
@@ -99,7 +98,7 @@ def load(
 
 
 def load_dataset(
-    dataset: ml_collections.ConfigDict, tokenizer: Tokenizer, *, vocab_size: int | None = None, num_examples: int = 1
+    dataset: DatasetKeys, tokenizer: Tokenizer, *, vocab_size: int | None = None, num_examples: int = 1
 ) -> tuple[Packed, Packed]:
     """Load the packed training and evaluation sequences that `config.dataset` describes."""
     return load(
@@ -114,7 +113,7 @@ def load_dataset(
         accept=dataset.accept,
         encoding=dataset.encoding,
         revision=dataset.revision,
-        date=dataset.get("date"),
+        date=dataset.date,
         vocab_size=vocab_size,
         num_examples=num_examples,
     )

@@ -5,11 +5,11 @@ import os
 import pathlib
 from collections.abc import Sequence
 
-import ml_collections
 import numpy as np
 from PIL import Image, ImageDraw, ImageFont, ImageOps, PngImagePlugin
 
 from crossover_jax.trainer import processes
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.data import images
 from crossover_jax.trainer.data.images import decoding
 from crossover_jax.trainer.data.images.examples import Examples
@@ -28,7 +28,7 @@ CAPTION = 26
 SOFTWARE = "crossover-jax inspect"  # marks a sheet, so that no other file is ever overwritten
 
 
-def inspect_images(config: ml_collections.ConfigDict, sheet: pathlib.Path) -> int:
+def inspect_images(config: Plan, sheet: pathlib.Path) -> int:
     """Print a report on the images, save examples to the PNG `sheet`, and return the training set's size."""
     if sheet.exists() and not _is_sheet(sheet):
         raise ValueError(f"`--sheet` must be a new file or an earlier sheet, got {sheet}: name another.")

@@ -7,11 +7,11 @@ from functools import partial
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.config import basis, is_given
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.data import Dataset, asked_splits, images
 from crossover_jax.trainer.data.images import loading, pixel_range
 from crossover_jax.trainer.huggingface import hub
@@ -22,7 +22,7 @@ from crossover_jax.trainer.tasks.images import exports, pretrained
 from crossover_jax.trainer.tasks.images.classifier import HEAD, NAMES, Classifier, make_untrained
 
 
-def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, images.Labelled]:
+def classifier_and_data(config: Plan) -> tuple[Classifier, images.Labelled]:
     """Find the config's classifier, without reading its weights, and load its images. Raises `ValueError`."""
     name = config.model.name
     options = config.model.options.to_dict()
@@ -62,7 +62,7 @@ def classifier_and_data(config: ml_collections.ConfigDict) -> tuple[Classifier, 
     return dataclasses.replace(classifier, preprocessing=preprocessing), dataset
 
 
-def make_task(config: ml_collections.ConfigDict) -> Task:
+def make_task(config: Plan) -> Task:
     """Build the task that trains `config.model` on the images of --data. Raises `ValueError` for bad input."""
     name = config.model.name
     classifier, dataset = classifier_and_data(config)
@@ -95,7 +95,7 @@ def make_task(config: ml_collections.ConfigDict) -> Task:
     )
 
 
-def with_export(task: Task, config: ml_collections.ConfigDict) -> Task:
+def with_export(task: Task, config: Plan) -> Task:
     """Give the task of a TFDS data set an export that records its classes and preprocessing."""
     dataset = task.train_data
     assert isinstance(dataset, Dataset)
@@ -119,7 +119,7 @@ def shared_settings(task: Task) -> dict[str, str | None]:
     }
 
 
-def fixed_norm(config: ml_collections.ConfigDict) -> str | None:
+def fixed_norm(config: Plan) -> str | None:
     """Choose a `norm` option that needs no batch statistics, or None if the model or the user has decided."""
     name = config.model.name
     if "norm" in config.model.options or "bn_groups" in config.model.options:
