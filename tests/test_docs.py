@@ -38,7 +38,7 @@ from experiments import links
 from experiments.finetuning import report
 from experiments.paper import speed
 from experiments.paper.claims import batch_tables, verdict_table, worker_tables
-from experiments.studies import many_workers
+from experiments.studies import many_workers, slow_links
 from tests.pages import ROOT, blocks, commands, commands_of_the_readme_s_table, config_files
 from tests.tiers import PARTS
 from tests.trainer import made_up
@@ -639,6 +639,7 @@ def test_the_costs_in_loss_are_those_of_their_sweeps():
     lines = dict.fromkeys(row["arm"].partition(",")[0] for row in results("lm_links"))
     assert costs_in_loss(lines, "{}, {}", ["AdamW, 8", "AdamW, 32", "Muon, 8", "Muon, 32"]) in study
     assert many_workers.format_table(many_workers.read_losses()) in page
+    assert slow_links.format_table(slow_links.read_losses()) in page
     losses = by_arm_and_seed("overlap", "loss")
     for problem in ("AdamW", "Muon", "non-IID"):
         ratios = [

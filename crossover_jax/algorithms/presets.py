@@ -9,7 +9,6 @@ As in `gossip`, `axis` is the mesh axis of the workers, and `specs` say how leav
 """
 
 import dataclasses
-import numbers
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -106,8 +105,9 @@ def crossover(
             f"`gossip`, with `topology.stream(segments, rounds, every={stream})` and a pool whose size divides one "
             "step's segments."
         )
-    check_stream(stream)
-    at_least(1, peers=peers)
+    if stream is True:
+        raise ValueError("`stream` must be a number, got True: `stream=4` sends a quarter of the model at each step.")
+    at_least(1, stream=stream, peers=peers)
     peers = min(peers, max(1, num_workers - 1))  # a run may resume with fewer workers
     has_custom_topology = not (pool is None and cut is None and table is None)
     if all_pairs and has_custom_topology:
@@ -124,18 +124,9 @@ def crossover(
     return dataclasses.replace(mix, function=rounds)
 
 
-def check_stream(stream: int) -> None:
-    """Raise `ValueError` unless `stream` is a whole number of at least 1."""
-    if isinstance(stream, bool) or not isinstance(stream, numbers.Integral):
-        raise ValueError(
-            f"`stream` must be a whole number, got {stream!r}: `stream=4` sends a quarter of the model at each step."
-        )
-    at_least(1, stream=stream)
-
-
 def take_hops(num_workers: int, stream: int = 1) -> dict[str, Any]:
     """Return the arguments of `crossover` with which each segment takes the hops 1, 2, 4, ... in turn."""
-    check_stream(stream)
+    at_least(1, stream=stream)
     pool = exponential(num_workers)
     cut = Cut(stream * pool.num_rounds, may_pad=True)
     return {"pool": pool, "cut": cut, "table": tables.rotate_streamed(pool.num_rounds, stream)}

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import jax
 import optax
 from jax import lax
 from jax.typing import DTypeLike
@@ -35,7 +36,7 @@ def crossover_adamw(
     *,
     nesterov: bool = False,
     overlap: bool = True,
-    stream: int = 1,
+    stream: int | None = None,
     rank: int | None = None,
     wire: str | None = GOSSIP_WIRE,
     all_pairs: bool | None = None,
@@ -59,7 +60,8 @@ def crossover_adamw(
       mask: which leaves decay, as a tree of booleans or a function of the parameters. None: all.
       nesterov: use Nesterov's momentum, as `optax.nadamw` does.
       overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits.
-      stream: 4 sends a quarter of the segments in each step, for a slower link. It costs some more steps.
+      stream: 4 sends a quarter of the segments in each step, for a slower link, and costs some more
+        steps. None sends all.
       rank: of the low-rank mean. None chooses it from the shapes and the workers. 0 is pure gossip, for links of
         high latency: no all-reduce, and without `stream` three peers beyond eight workers.
       wire: the dtype of messages. Unless that is "float32", they carry deltas from a copy of the model in bfloat16.
@@ -95,7 +97,7 @@ def with_crossover(
     optimizer: Optimizer,
     *,
     overlap: bool = True,
-    stream: int = 1,
+    stream: int | None = None,
     rank: int | None = None,
     wire: str | None = GOSSIP_WIRE,
     all_pairs: bool | None = None,
@@ -115,7 +117,8 @@ def with_crossover(
     Args:
       optimizer: any optimizer of optax, with its schedule and clipping.
       overlap: send while the gradient is computed. False needs less memory and ends at a lower loss, but waits.
-      stream: 4 sends a quarter of the segments in each step, for a slower link. It costs some more steps.
+      stream: 4 sends a quarter of the segments in each step, for a slower link, and costs some more
+        steps. None sends all.
       rank: of the low-rank mean. None chooses it from the shapes and the workers. 0 is pure gossip, for links of
         high latency: no all-reduce, and without `stream` three peers beyond eight workers.
       wire: the dtype of messages. Unless that is "float32", they carry deltas from a copy of the model in bfloat16.
@@ -168,7 +171,7 @@ def with_crossover(
 def _add_gossip(
     make_optimizer: Callable[[int], Optimizer],
     overlap: bool,
-    stream: int,
+    stream: int | None,
     rank: int | None,
     all_pairs: bool | None,
     wire: str | None,
@@ -177,6 +180,7 @@ def _add_gossip(
 ) -> optax.GradientTransformationExtraArgs:
     """Return a transformation that builds its optimizer and its exchange for the size of the workers' axis."""
     axis = selection["axis"]
+    stream = 1 if stream is None else stream  # `optax.inject_hyperparams` would turn a default of 1 into an array
 
     def build(n: int) -> optax.GradientTransformationExtraArgs:
         exchange = default_gossip(n, overlap=overlap, stream=stream, rank=rank, wire=wire)
@@ -186,6 +190,11 @@ def _add_gossip(
         mixes_less = overlap and exchange.rank == 0 and exchange.shares_moment
         return as_optax(with_damping(join, make_optimizer(n), mixes_less=mixes_less, axis=axis))
 
+    for name, value in {"stream": stream, "rank": rank}.items():
+        if isinstance(value, jax.Array):
+            raise ValueError(
+                f'`{name}` must be a number, got an array: pass `static_args="{name}"` to `optax.inject_hyperparams`.'
+            )
     if all_pairs and not overlap:
         raise ValueError(
             "`all_pairs=True` cannot be combined with `overlap=False`, whose peers are the same on all devices."

@@ -94,7 +94,9 @@ ALGORITHMS = {
     "crossover": Contract(lambda o, n, p: cj.crossover_sgd(o, n), permutes=7),
     "crossover_during": Contract(lambda o, n, p: cj.mix_during(o, cj.crossover(n)), permutes=7),
     "crossover_overlap": Contract(
-        lambda o, n, p: cj.crossover_sgd(o, n, peers=3, wire="int8", overlap=True), permutes=7
+        lambda o, n, p: cj.crossover_sgd(o, n, peers=3, wire="int8", overlap=True),
+        permutes=7,
+        conditionals=1,  # CPUs decode under one, which has no collective
     ),
     "crossover_local": Contract(
         lambda o, n, p: cj.mix_after(o, cj.every(2, cj.crossover(n))), permutes=7, conditionals=1

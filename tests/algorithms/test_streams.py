@@ -62,7 +62,12 @@ def test_a_mesh_agrees_with_the_simulation_and_goes_on_from_a_state_without_a_st
 
 
 @pytest.mark.parametrize("overlap", [True, False])
-@pytest.mark.parametrize("stream", [0, -1, True, 0.25, 4.0, "4", None])
+@pytest.mark.parametrize("stream", [0, -1, True, 0.25, 4.0, "4"])
 def test_what_is_no_count_is_refused_at_once(stream, overlap):
-    with pytest.raises(ValueError, match=f"`stream` must be .*, got {stream!r}"):
+    with pytest.raises(ValueError, match=f"`stream` must be .*, got {stream}"):
         cj.crossover_adamw(0.1, stream=stream, overlap=overlap)
+
+
+def test_an_injected_stream_is_told_to_be_static():
+    with pytest.raises(ValueError, match='pass `static_args="stream"`'):
+        optax.inject_hyperparams(cj.crossover_adamw)(0.1, stream=4).init(jnp.zeros(3))
