@@ -172,7 +172,6 @@ def scale_by_gossip_adam(
             sum_moments = partial(with_auto_axes, partial(stacks.map, sum_moment), pin_layouts(earlier_nu))
             shared = zip(own, *after_gradient(lambda: mean_together((own, sum_moments()), axes), grads), strict=True)
 
-        @partial(jax.jit, inline=True)  # traced once for each shape
         def measure(grad: jax.Array, nu: jax.Array, before: tuple[jax.Array, History], shared: Any) -> tuple[Any, Any]:
             """Return a leaf's new signal and history, and how its second moment is corrected."""
             (signal, history), square, earlier_total, factors = before, inner_product(grad, grad), _sum(nu), None
@@ -196,15 +195,9 @@ def scale_by_gossip_adam(
             r = jnp.where(jnp.isfinite(total), r, jnp.nan)
             return (signal, history), (1 / num_workers + (1 - 1 / num_workers) * r, factors)
 
-        @partial(jax.jit, inline=True)
-        def divide(m: Any, v: Any, share: jax.Array, factors: Factors | None) -> jax.Array:
-            if jnp.finfo(v.dtype).maxexp < jnp.finfo(jnp.float32).maxexp:
-                m = jnp.where(jnp.isfinite(v), m, jnp.nan)  # it can overflow before the total does
-            v = share_moment(v, factors, num_workers) if factors else v
-            return m / (jnp.sqrt(v * share.astype(v.dtype) + eps_root) + eps)
-
         results = stacks.unstack(stacks.map(measure, grads, earlier_nu, before, shared), [(each, ()) for each in kept])
         leaves = zip(*map(treedef.flatten_up_to, (m_hat, v_hat)), results, strict=True)
+        divide = partial(_divide, eps=eps, eps_root=eps_root, num_workers=num_workers)
         steps = [None if m is None else divide(m, v, *correction) for m, v, (_, correction) in leaves]
         signals, histories = (tuple(after[k] for after, _ in results) for k in range(2))
         return treedef.unflatten(steps), ScaleByGossipAdamState(
@@ -212,6 +205,17 @@ def scale_by_gossip_adam(
         )
 
     return with_standard_promotion(optax.GradientTransformationExtraArgs(init, update))
+
+
+@partial(jax.jit, static_argnames="num_workers", inline=True)  # traced once for each shape
+def _divide(
+    m: Any, v: Any, share: jax.Array, factors: Factors | None, *, eps: Scalar, eps_root: Scalar, num_workers: int
+) -> jax.Array:
+    """Return Adam's step for a second moment of which only `share` counts."""
+    if jnp.finfo(v.dtype).maxexp < jnp.finfo(jnp.float32).maxexp:
+        m = jnp.where(jnp.isfinite(v), m, jnp.nan)  # it can overflow before its sum in float32 does
+    v = share_moment(v, factors, num_workers) if factors else v
+    return m / (jnp.sqrt(v * share.astype(v.dtype) + eps_root) + eps)
 
 
 def _sum(moment: jax.Array) -> jax.Array:

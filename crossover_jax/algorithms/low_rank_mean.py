@@ -228,6 +228,7 @@ def _iterate(grad: Array, omega: Array) -> Factors:
     return normalize(rows).astype(jnp.float16), normalize(columns).astype(jnp.float16)
 
 
+@partial(jax.jit, inline=True)
 def _orthonormalize(span: Array) -> Array:
     """Orthonormalize the vectors `[matrices, rank, length]` by modified Gram-Schmidt.
 

@@ -113,7 +113,10 @@ def keep_zeros(mix: Mix, changes: PyTree, params: PyTree, reference: PyTree) -> 
     is_rounded = [r is not None and travels(r) and r.size and not jnp.iscomplexobj(r) for r in references]
     stacks = Stacks([x if each else None for x, each in zip(weights, is_rounded, strict=True)], references)
     # Fused with the packing, the search for the largest delta would keep arrays of the leaf's size in memory.
-    pairs = [add_barrier((x, r)) if each else None for x, r, each in zip(weights, references, is_rounded, strict=True)]
+    pairs = [
+        add_barrier((jnp.asarray(x), r)) if each else None
+        for x, r, each in zip(weights, references, is_rounded, strict=True)
+    ]
     share = 4 / min(levels)  # leaves room for peers whose scales are several times larger
     bounds = stacks.unstack(stacks.map(lambda pair: share * _largest_delta(*pair), stacks.stack(pairs)), pairs)
     return treedef.unflatten(

@@ -6,6 +6,7 @@ averaged whole.
 """
 
 import math
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -18,6 +19,7 @@ MAX_EXCESS = 4
 MAX_TOTAL = 100  # shared sums that exceed a worker's own by this factor hold another's spike, and are ignored
 
 
+@partial(jax.jit, inline=True)  # traced once for each shape
 def sum_moment(moment: jax.Array) -> list[jax.Array]:
     """Return the sums that a worker sends of one leaf's second moment, with their axes kept."""
     moment = jnp.real(moment).astype(jnp.float32)

@@ -6,6 +6,7 @@ them with the worker's earlier ones. Either can go on from a `History` that the 
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -72,6 +73,7 @@ def estimate_signal_share(history: History, num_workers: int) -> jax.Array:
     return (2 * signal - steady - weak) / jnp.maximum(c0, 1e-30)
 
 
+@partial(jax.jit, inline=True)  # traced once for each shape
 def make_message(history: History) -> jax.Array:
     """Return p, followed by |p|² and p · d; or zeros if one of them is not finite."""
     p, d = history.sketches[:, :NUM_PROJECTIONS].real
@@ -79,6 +81,7 @@ def make_message(history: History) -> jax.Array:
     return jnp.where(jnp.isfinite(message).all(), message, 0)
 
 
+@partial(jax.jit, static_argnames="n", inline=True)
 def read_mean(history: History, grad: jax.Array, own: jax.Array, mean: jax.Array, n: int) -> tuple[History, jax.Array]:
     """Return a leaf's new history, and how much of its previous squared gradient all workers have in common.
 

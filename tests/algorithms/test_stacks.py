@@ -83,3 +83,18 @@ def test_a_long_thin_leaf_gets_the_sketch_of_a_matmul_without_its_memory(shape, 
     assert program.memory_analysis().temp_size_in_bytes < 4 * x.nbytes
     monkeypatch.setattr(sketches, "MAX_FOLDING", 2**30)
     np.testing.assert_allclose(program(x), sketches.sketch_leaf(x), atol=1e-3)
+
+
+def test_a_loop_without_jit_compiles_nothing_after_its_first_steps(caplog):
+    tx, params = cj.gossip_adamw(0.1, 2), 2 * [jnp.ones((2, 3, 4))]
+    state, update = jax.vmap(tx.init)(params), jax.vmap(tx.update, axis_name="worker")
+    for is_warm in (False, False, True):
+        with jax.log_compiles(is_warm):
+            _, state = update(params, state, params)
+    assert caplog.messages == []
+
+
+def test_a_moment_that_overflows_in_float16_spoils_only_its_own_update():
+    tx, grads = cj.scale_by_gossip_adam(4), [jnp.full(3, x, jnp.float16) for x in (1.0, 300.0)]
+    updates, _ = jax.jit(tx.update)(grads, tx.init(grads))
+    assert [bool(jnp.isnan(x).all()) for x in updates] == [False, True]
