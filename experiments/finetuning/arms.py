@@ -33,7 +33,7 @@ def adamw(rate: Scalar, b1: float = 0.9) -> optax.GradientTransformation:
 def gossip_adam_by_parts(rate: Scalar, axes: int) -> optax.GradientTransformation:
     """`gossip_adamw` with a ratio of signal to noise for each index of a leaf's first `axes`, but never of its last."""
     inner = scale_by_gossip_adam(WORKERS)
-    alone = sharing_over(inner, ()).update  # as beside streamed gossip
+    alone = sharing_over(inner, ()).update
 
     def mapped(function: Callable, leaf: jax.Array) -> Callable:
         for _ in range(min(axes, leaf.ndim - 1)):
@@ -52,12 +52,12 @@ def gossip_adam_by_parts(rate: Scalar, axes: int) -> optax.GradientTransformatio
 
 
 def in_int4(optimizer: optax.GradientTransformation, stream: int) -> cj.Algorithm:
-    return cj.crossover_sgd(optimizer, WORKERS, wire="int4", stream=stream, relative=True)
+    return cj.crossover_sgd(sharing_over(optimizer, ()), WORKERS, wire="int4", stream=stream, relative=True)
 
 
 def overlapped(rate: Scalar, b1: float = 0.9, stream: int = 4) -> cj.Algorithm:
-    """By default what `--link` takes on a slow link."""
-    optimizer = cj.gossip_adamw(rate, WORKERS, b1=b1, weight_decay=0)
+    """Run pure gossip of weight deltas in int4 while the gradient is computed."""
+    optimizer = sharing_over(cj.gossip_adamw(rate, WORKERS, b1=b1, weight_decay=0), ())
     return cj.mix_relative(optimizer, cj.crossover(WORKERS, wire="int4", stream=stream), overlap=True)
 
 

@@ -1,15 +1,14 @@
 """What gossip's streams, local SGD and DiLoCo cost in loss and steps, each at its best learning rate.
 
     python -m experiments.studies.slow_links    # trains the runs that the results lack, and prints the table
-    python -m experiments.studies.slow_links --out=new.csv    # all of them, for many hours
+    python -m experiments.studies.slow_links --out=new.csv    # all of them, for four hours on one core
 
-The problem is that of `many_workers`, with another seed. An arm's learning rate starts at AllReduce's best, and doubles
-while its loss falls.
+The problem is that of `many_workers`, with another seed. `tune` finds each arm's learning rate.
 """
 
 import argparse
 import csv
-import itertools
+import functools
 import math
 import pathlib
 from collections.abc import Callable, Iterator
@@ -26,7 +25,8 @@ from experiments.studies.many_workers import EXACT, PROBLEMS, STEPS, init_params
 
 RESULTS = pathlib.Path(__file__).parents[1] / "results" / "slow_links.csv"
 SEED = 2
-GOSSIP, HALF_RANK, LOCAL, DILOCO = "gossip", "gossip at half the rank", "local SGD", "DiLoCo"
+GOSSIP, HALF_RANK, PURE = "gossip", "gossip at half the rank", "pure gossip"
+LOCAL, DILOCO = "local SGD", "DiLoCo"
 LENGTHS = (1, 0.7, 0.5, 0.25)  # of AllReduce's runs, for the steps to the same loss
 
 
@@ -44,7 +44,8 @@ class Arm(NamedTuple):
     period: int  # steps between two exchanges of a weight
 
     def find_rank(self, problem: Problem) -> int:
-        return default_rank(problem.list_shapes(), problem.workers) // (2 if self.method == HALF_RANK else 1)
+        rank = default_rank(problem.list_shapes(), problem.workers)
+        return {GOSSIP: rank, HALF_RANK: rank // 2}.get(self.method, 0)
 
     def count_bytes(self, problem: Problem) -> float:
         """Count the bytes that a worker sends per parameter and step, with those of the exact means."""
@@ -65,10 +66,11 @@ class Optimizer(NamedTuple):
 
     def __call__(self, schedule: optax.Schedule) -> optax.GradientTransformation:
         method, period = self.arm
-        if method in (GOSSIP, HALF_RANK):
+        clip = (cj if self.rank else optax).clip_by_global_norm(1.0)
+        if method in (GOSSIP, HALF_RANK, PURE):
             adamw = cj.crossover_adamw(schedule, b2=0.99, weight_decay=0.1, stream=period, rank=self.rank)
-            return optax.chain(cj.clip_by_global_norm(1.0), adamw)
-        tx = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(schedule, b2=0.99, weight_decay=0.1))
+            return optax.chain(clip, adamw)
+        tx = optax.chain(clip, optax.adamw(schedule, b2=0.99, weight_decay=0.1))
         if method == EXACT:
             return tx
         return cj.as_optax(cj.local_sgd(tx, period) if method == LOCAL else cj.diloco(tx, every=period))
@@ -81,9 +83,14 @@ class Run(NamedTuple):
 
 
 ALLREDUCE = Arm(EXACT, 1)
-ARMS = [Arm(GOSSIP, k) for k in (1, 2, 4, 16)] + [Arm(HALF_RANK, 4)]
+STREAMS = [Arm(GOSSIP, k) for k in (1, 2, 4, 16)]
+ARMS = [*STREAMS, Arm(HALF_RANK, 4), *(Arm(PURE, k) for k in (1, 4, 16))]
 ARMS += [Arm(LOCAL, 4), Arm(LOCAL, 16), Arm(DILOCO, 5), Arm(DILOCO, 20)]
-CELLS = [*itertools.starmap(Problem, itertools.product((128, 256), (8, 32))), Problem(128, 8, 4 * STEPS)]
+MAIN_ARMS = [*STREAMS, Arm(LOCAL, 4), Arm(DILOCO, 5), Arm(DILOCO, 20)]
+FEW, MANY = Problem(128, 8), Problem(128, 32)
+CELLS = {FEW: ARMS, MANY: ARMS} | dict.fromkeys(
+    [Problem(256, 8), Problem(256, 32), Problem(128, 8, 4 * STEPS)], MAIN_ARMS
+)
 
 
 def list_baselines(problem: Problem) -> list[Run]:
@@ -93,10 +100,19 @@ def list_baselines(problem: Problem) -> list[Run]:
 
 
 def tune(problem: Problem, arm: Arm, find_loss: Callable[[Run], float]) -> Run:
-    """Return an arm's best run."""
+    """Return an arm's best run.
+
+    With eight workers, the learning rate starts at AllReduce's best, and doubles or halves while the loss falls. With
+    32, whose gradients are noisier, it doubles from there. The dearer problems keep its ratio to AllReduce's.
+    """
     best = Run(problem, arm, list_baselines(problem)[0].rate)
-    while find_loss(best) > find_loss(higher := best._replace(rate=2 * best.rate)):
-        best = higher
+    if problem != FEW:
+        tuned = tune(MANY if problem.workers == MANY.workers and problem != MANY else FEW, arm, find_loss)
+        best = best._replace(rate=best.rate * 2 ** round(math.log2(tuned.rate / list_baselines(FEW)[0].rate)))
+    for factor in {FEW: (2, 0.5), MANY: (2,)}.get(problem, ()):
+        while find_loss(best) > find_loss(other := best._replace(rate=factor * best.rate)):
+            best = other
+    find_loss(best)
     return best
 
 
@@ -122,7 +138,7 @@ def read_losses(path: pathlib.Path = RESULTS) -> dict[Run, float]:
 
 def list_best(losses: dict[Run, float]) -> Iterator[Run]:
     """List the best run of each arm and problem that has been tuned."""
-    for problem, arm in itertools.product(CELLS, ARMS):
+    for problem, arm in ((problem, arm) for problem, arms in CELLS.items() for arm in arms):
         try:
             yield tune(problem, arm, losses.__getitem__)
         except KeyError:
@@ -146,28 +162,29 @@ def format_table(losses: dict[Run, float]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in table)
 
 
+def train_once(path: pathlib.Path, run: Run) -> float:
+    """Return a run's loss from the results at `path`, after training it if they lack it."""
+    if run not in read_losses(path):
+        (width, workers, steps), optimizer = run.problem, Optimizer(run.arm, run.arm.find_rank(run.problem))
+        loss = train(read_text(), width, optimizer, workers, run.rate, SEED, steps)
+        line = ",".join([*map(str, [*run.problem, *run.arm, run.rate]), f"{loss:.5f}"])
+        print(line, flush=True)
+        with path.open("a") as file:
+            print(line, file=file)
+    return read_losses(path)[run]
+
+
 def main(argv: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=pathlib.Path, default=RESULTS)
     path = parser.parse_args(argv).out
     if not path.exists():
         path.write_text(",".join([*Problem._fields, *Arm._fields, "rate", "loss"]) + "\n")
-
-    def find_loss(run: Run) -> float:
-        if run not in read_losses(path):
-            (width, workers, steps), optimizer = run.problem, Optimizer(run.arm, run.arm.find_rank(run.problem))
-            loss = train(read_text(), width, optimizer, workers, run.rate, SEED, steps)
-            line = ",".join([*map(str, [*run.problem, *run.arm, run.rate]), f"{loss:.5f}"])
-            print(line, flush=True)
-            with path.open("a") as file:
-                print(line, file=file)
-        return read_losses(path)[run]
-
-    for problem in CELLS:
+    for problem, arms in CELLS.items():
         for run in list_baselines(problem):
-            find_loss(run)
-        for arm in ARMS:
-            tune(problem, arm, find_loss)
+            train_once(path, run)
+        for arm in arms:
+            tune(problem, arm, functools.partial(train_once, path))
     print(format_table(read_losses(path)))
 
 
