@@ -1,4 +1,4 @@
-"""Compiles the step behind each line of the README's table, and stores its memory, bytes and computed time.
+"""Compiles the step behind each line of the table in docs/overlap.md, and stores its memory, bytes and computed time.
 
     python -m experiments.compile_8b                      # all lines, about two minutes each
     python -m experiments.compile_8b crossover_overlap    # replaces one line
@@ -41,6 +41,7 @@ LINES = {
     "allreduce_int8": {"algorithm": "allreduce", "allreduce.wire": "int8"},
     "allreduce_overlap": {"algorithm": "allreduce", "allreduce.wire": "bfloat16", "allreduce.overlap": True},
     "crossover_overlap": {"algorithm": "crossover_overlap"},
+    "crossover_stream": {"algorithm": "crossover_overlap", "crossover_overlap.stream": 4},
     "diloco": {"algorithm": "diloco", "diloco.every": 27, "diloco.stream": True},
 }
 # These save compile time on the code inside kernels, and change neither their order nor their buffers.

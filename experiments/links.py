@@ -14,6 +14,8 @@ import matplotlib as mpl
 import numpy as np
 from matplotlib.figure import Figure
 
+from crossover_jax.costs import plan
+from crossover_jax.costs.advice_keys import format_flags
 from crossover_jax.trainer.reporting.colours import ALGORITHM_COLOURS
 
 RESULTS = pathlib.Path(__file__).parent / "results" / "compiled_8b.csv"
@@ -23,6 +25,7 @@ LABELS = {
     "allreduce_int8": "in int8",
     "allreduce_overlap": "in bfloat16, overlapped",
     "crossover_overlap": "Crossover-SGD, overlapped",
+    "crossover_stream": "the same with a stream of 4",
     "diloco": "DiLoCo, every 27 steps",
 }
 STYLES = {
@@ -30,9 +33,11 @@ STYLES = {
     "allreduce_int8": {"color": ALGORITHM_COLOURS["allreduce"], "linestyle": ":"},
     "allreduce_overlap": {"color": ALGORITHM_COLOURS["allreduce"], "linestyle": "--"},
     "crossover_overlap": {"color": ALGORITHM_COLOURS["crossover_overlap"]},
+    "crossover_stream": {"color": ALGORITHM_COLOURS["crossover_overlap"], "linestyle": "--"},
     "diloco": {"color": ALGORITHM_COLOURS["diloco"]},
 }
 BANDWIDTHS = np.geomspace(0.1, 3200, 2000)  # Gbit/s of each host
+ADVISED_LINKS = (1600, 400, 25, 5, 0.3)  # those of the README's table
 Rows = Mapping[str, Mapping[str, Any]]  # by line
 
 
@@ -115,6 +120,18 @@ def format_conditions() -> str:
     return _as_markdown(table)
 
 
+def format_advice(rows: Rows) -> str:
+    """Format what `plan` advises for this workload on some links as a Markdown table."""
+    params, compute = (float(rows["allreduce"][key]) for key in ("parameters", "compute_seconds"))
+    table = [["link", "step ÷ compute", "extra steps", "flags"], ["---"] * 4]
+    for gigabits in ADVISED_LINKS:
+        link = plan.Link(gigabits * 1e9 / 8, plan.LATENCY)
+        advice = plan.recommend(params, 8, compute, link, from_scratch=True, micro_batches=4)
+        costs = f"{advice.step / compute:.2f}", f"{100 * advice.steps - 100:.0f} %"
+        table.append([f"{gigabits} Gbit/s", *costs, f"`{format_flags(advice.exchange)}`"])
+    return _as_markdown(table)
+
+
 def _as_markdown(table: list[list[str]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in table)
 
@@ -139,7 +156,7 @@ def main(path: str) -> None:
     if missing := [line for line in LABELS if line not in rows]:
         sys.exit(f"{RESULTS} lacks {', '.join(missing)}: run `python -m experiments.compile_8b`.")
     draw_plot(rows, path)
-    print(format_table(rows), format_conditions(), sep="\n\n")
+    print(format_table(rows), format_conditions(), format_advice(rows), sep="\n\n")
 
 
 if __name__ == "__main__":

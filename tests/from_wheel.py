@@ -29,10 +29,10 @@ SHORT = [f"--config.steps={STEPS}", "--config.eval_batch_size=64"]
 SHORT_SPLIT = "--config.dataset.eval_split=test[:64]"
 SETTINGS_OF_ROWS = [  # of each run that a row of the README's first table starts
     [{"algorithm": "allreduce", "allreduce.wire": "bfloat16", "model.name": "decoder"}],
-    [{"algorithm": "allreduce", "allreduce.wire": "int8", "model.name": "decoder"}],
-    [{"algorithm": "allreduce", "allreduce.overlap": True, "optimizer": "muon"}],
-    [{"algorithm": "crossover_overlap", "optimizer": "muon", "model.name": "decoder"}],
-    [{"algorithm": "diloco", "diloco.every": 27, "optimizer": "muon", "model.name": "decoder"}],
+    [{"algorithm": "allreduce", "allreduce.overlap": True}],
+    [{"algorithm": "crossover_overlap", "optimizer": "gossip_adamw", "model.name": "decoder"}],
+    [{"algorithm": "crossover_overlap", "crossover_overlap.stream": 4}],
+    [{"algorithm": "diloco", "diloco.every": 28, "diloco.stream": True, "model.name": "decoder"}],
 ]
 
 

@@ -51,10 +51,14 @@ def count_overlapped_messages(launches):
 
 
 def advice_with_overlap(num_workers):
-    """Every exchange of `plan`'s advice that claims to overlap, by its workers and its call."""
+    """Each form of `plan`'s advice that claims to overlap, by its workers and its call.
+
+    Of gossip's streams the longest stands for all, and of DiLoCo's periods the shortest.
+    """
     lines = {}
     for from_scratch, rate in itertools.product((True, False), np.geomspace(1e12, 1e7, 200)):
         advice = plan.recommend(8e9, num_workers, 4.0, plan.Link(rate, 0.0), from_scratch=from_scratch)
-        if advice.exchange.overlap:
-            lines.setdefault(f"{num_workers}: {re.sub(r'every=[0-9]+', 'every', advice.take)}", advice.exchange)
+        name = f"{num_workers}: {re.sub(r'(every|stream)=[0-9]+', lambda found: found[1], advice.take)}"
+        if advice.exchange.overlap and (advice.exchange.kind == "gossip" or name not in lines):
+            lines[name] = advice.exchange
     return lines

@@ -25,6 +25,7 @@ from benchmarks.race import results as race
 from crossover_jax.__main__ import COMMANDS
 from crossover_jax.__main__ import main as crossover_jax
 from crossover_jax.commands.parser import parse
+from crossover_jax.costs import extra_steps
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.configs.keys import SHORT
 from crossover_jax.trainer.files import csv_rows
@@ -359,6 +360,16 @@ def test_the_commands_of_the_readme_s_table_are_understood():
         check_flags(ROOT / "README.md", *command_of(words))
 
 
+def test_the_readme_s_table_has_the_flags_that_plan_prints(capsys):
+    page = (ROOT / "README.md").read_text()
+    words = re.search(r"^crossover-jax (plan .*)", page, re.MULTILINE)[1].split()
+    rows = re.findall(r"^\| (\S+) Gbit/s .* `(.*)` \|$", page, re.MULTILINE)
+    for gigabits, flags in rows:
+        assert crossover_jax([*words[:-1], f"--link={gigabits}gbit"]) == 0
+        assert f"Flags {flags} --num_workers=8" in capsys.readouterr().out
+    assert len(rows) == 5
+
+
 # Figures
 
 DECODER_PARAMETERS = 151_872  # of the config `lm`
@@ -410,21 +421,8 @@ def percent_above_allreduce():
 
 
 def figures_of_links():
-    rows, intervals = links.read_rows(), percent_above_allreduce()
-    arms = {
-        "allreduce": "bfloat16",
-        "allreduce_overlap": "overlapped bfloat16",
-        "diloco": "diloco",
-    }
-    studied = {"crossover_overlap": many_workers.GOSSIP, "allreduce_int8": many_workers.INT8}
-    cells = many_workers.compare_all(many_workers.read_losses())
-    for line, row in rows.items():
-        if line in studied:
-            means = [x[:, 0].mean() for (_, arm, n, _), x in cells.items() if arm == studied[line] and n <= 32]
-        else:
-            means = [interval.mean for arm, interval in intervals.items() if re.match(arms[line], arm)]
-        loss = f"{min(means):+.1f} to {max(means):+.1f} %"
-        yield f"{links.LABELS[line]} | {links.format_slowest_link(rows, line)} | {row['gib_per_gpu']} | {loss}"
+    rows, cells = links.read_rows(), many_workers.compare_all(many_workers.read_losses())
+    yield from links.format_advice(rows).splitlines()[2:]
     conditions = links.read_conditions()
     for name, workers in (("as above", 8), ("32 hosts", 32)):
         steps = [x[:, 1].mean() for (_, arm, n, _), x in cells.items() if arm == many_workers.GOSSIP and n == workers]
@@ -434,9 +432,8 @@ def figures_of_links():
     yield "50 Gbit/s"
     parameters, seconds = (float(rows["allreduce"][key]) for key in ("parameters", "compute_seconds"))
     yield from (f"{parameters / 1e9:.0f}B", f"{seconds:.1f} s")
-    yield from (f"{100 * links.TOLERANCE:.0f} %", "up to 32 workers")
-    arms = read_grid(ROOT / "experiments/studies/lm_bytes.yaml").arms
-    yield f"local_steps={arms['diloco, Muon']['diloco.every']}"
+    yield f"--params={parameters / 1e9:.2f}e9 --workers=8 --compute-ms={1e3 * seconds:.0f}"
+    yield "--micro-batches=4 --link=5gbit"
 
 
 def figures_of_the_paper():
@@ -639,7 +636,8 @@ def test_the_costs_in_loss_are_those_of_their_sweeps():
     lines = dict.fromkeys(row["arm"].partition(",")[0] for row in results("lm_links"))
     assert costs_in_loss(lines, "{}, {}", ["AdamW, 8", "AdamW, 32", "Muon, 8", "Muon, 32"]) in study
     assert many_workers.format_table(many_workers.read_losses()) in page
-    assert slow_links.format_table(slow_links.read_losses()) in page
+    assert slow_links.format_table(slow_links.read_losses()) in study
+    assert slow_links.tabulate_extra_steps(slow_links.read_losses()) == extra_steps.EXTRA_STEPS
     losses = by_arm_and_seed("overlap", "loss")
     for problem in ("AdamW", "Muon", "non-IID"):
         ratios = [

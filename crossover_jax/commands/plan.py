@@ -9,6 +9,7 @@ from crossover_jax.commands.declaration import Command, Flag, switch
 from crossover_jax.commands.parser import require
 from crossover_jax.costs import plan
 from crossover_jax.costs.advice_keys import format_flags
+from crossover_jax.costs.extra_steps import describe_extra_steps
 
 COMMAND = Command(
     "plan",
@@ -102,7 +103,7 @@ def _format_advice(workload: _Workload, args: argparse.Namespace) -> str:
         advice.reason,
     ]
     if exchange.kind != "allreduce":
-        lines.append("It ends at a higher loss than AllReduce, the more so the more workers: see docs/algorithms.md.")
+        lines.append(describe_extra_steps(advice.steps))
     elif exchange.overlap:
         lines.append(f"That holds for --micro-batches {args.micro_batches}: only the last one hides messages.")
         lines.append(f"In your own loop, AllReduce blocks: take {plan.recommend(*workload, **options).take} there.")

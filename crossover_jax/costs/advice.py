@@ -15,6 +15,7 @@ class Advice(NamedTuple):
     step: float  # seconds
     sent: float  # bytes per worker and step
     reason: str
+    steps: float = 1.0  # to the same loss, over AllReduce's
 
 
 def format_call(exchange: Exchange, *, has_adam: bool) -> str:

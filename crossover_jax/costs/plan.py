@@ -14,8 +14,16 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from crossover_jax.costs.advice import Advice, format_call, sent_in_a_run
-from crossover_jax.costs.description import Exchange, count_sent_bytes, default_gossip, default_peers, list_exact_means
+from crossover_jax.costs.description import (
+    KINDS,
+    Exchange,
+    count_sent_bytes,
+    default_gossip,
+    default_peers,
+    list_exact_means,
+)
 from crossover_jax.costs.exact_means import Shape, assume_shapes, default_rank
+from crossover_jax.costs.extra_steps import predict_steps
 from crossover_jax.costs.step_times import (
     ALLREDUCE_BUCKETS,
     BACKWARD,
@@ -52,7 +60,6 @@ __all__ = [
     "BYTES",
     "DILOCO_DELAY",
     "DILOCO_EVERY",
-    "DOUBLED",
     "HIDDEN",
     "IDEAL_ALLREDUCE",
     "INT2_BYTES",
@@ -74,7 +81,6 @@ __all__ = [
     "diloco_seconds",
     "diloco_step",
     "for_diloco",
-    "for_least_gossip",
     "gossip_seconds",
     "groups",
     "outer_ways",
@@ -87,13 +93,11 @@ __all__ = [
 ]
 
 DILOCO_EVERY = 20  # the default period of `diloco`, with the best validation loss: experiments/studies/README.md
+OUTER_EVERY = 16  # the default period of outer steps by gossip
 DILOCO_DELAY = 2  # steps after which a streamed mean arrives, by default
-DOUBLED = 2.0  # the accepted slowdown of a step where sending less would cost accuracy
-WITH_MEAN = 1.15  # the accepted slowdown with the low-rank mean, without which the same loss takes as many more steps
-TIE = 1.01  # the accepted slowdown of streamed `diloco` against blocking, since streaming needs less memory
+TIE = 1.01  # times within this ratio count as equal, so that accuracy or memory decides
 MANY = 32  # with this many workers or more, one exchange per step costs accuracy: experiments/paper/README.md
-# Pairs (wire, k) that send 1/k of the model per step. No study has tested a smaller part: docs/results.md.
-STREAMS = (("int4", 4),)
+STREAMS = (1, 2, 4, 8, 16)  # the study has no longer one
 LATENCY = 5e-5  # seconds, as inside a data centre, for a link of which only the bandwidth is known
 OPTIMIZERS = ("adamw", "muon", "sgd")
 
@@ -104,9 +108,9 @@ class _Workload(NamedTuple):
     params: float
     compute: float
     link: Link
+    shapes: Sequence[Shape]
     inside: float = 0.0
     micro_batches: int = 1
-    shapes: Sequence[Shape] | None = None
     has_adam: bool = False
 
     @property
@@ -117,31 +121,6 @@ class _Workload(NamedTuple):
 def can_hide_gossip(num_workers: int) -> bool:
     """Return whether so many workers can send a step's messages as one collective. Further ones would queue."""
     return num_workers <= MAX_ALL_PAIRS_WORKERS
-
-
-def _list_gossip_choices(
-    workers: int, rank: int | None, *, overlap: bool, from_scratch: bool, has_diloco: bool
-) -> list[tuple[Exchange, float]]:
-    """List the gossip to consider where AllReduce is too slow, the most accurate first, with the slowdown it is worth.
-
-    Blocking gossip leads, because overlap delays the mixing of each update, which causes most of its loss. Pure gossip
-    comes last, for links on which the exact means would block for too long.
-    """
-    max_slowdown = DOUBLED if has_diloco and not overlap else HIDDEN  # the loss of `diloco` is worth a slower step
-    default = default_gossip(workers, overlap=overlap, rank=rank)
-    pure = default_gossip(workers, overlap=overlap, rank=0)
-    if from_scratch:  # deltas from random weights soon are as large as the weights
-        pure = dataclasses.replace(pure, reference=None)
-    default = pure if rank == 0 else default
-    choices = [
-        (dataclasses.replace(default, overlap=False), HIDDEN),
-        (default, max_slowdown if default.rank == 0 else max(max_slowdown, WITH_MEAN)),
-        (pure, max_slowdown),
-        (dataclasses.replace(pure, peers=1), max_slowdown),
-    ]
-    # int4 is too coarse for whole weights, and exact averages for evaluation would dominate so small an exchange.
-    streams = [Exchange("gossip", workers, wire, overlap, stream=k, reference="initial") for wire, k in STREAMS]
-    return choices if has_diloco else choices + [(exchange, DOUBLED) for exchange in streams]
 
 
 def recommend(
@@ -157,31 +136,27 @@ def recommend(
     micro_batches: int | None = None,
     shapes: Sequence[Shape] | None = None,
     rank: int | None = None,
+    stream: int | None = None,
+    kinds: Sequence[str] = KINDS,
     int8_allreduce: bool = True,
 ) -> Advice:
-    """Recommend the most accurate algorithm whose communication adds at most 5 % to a step.
+    """Recommend the exchange that is predicted to reach a given loss soonest.
 
-    The first choice is AllReduce, in float32, bfloat16 and int8. Next is `default_gossip`, blocking and then
-    overlapped, and then pure gossip, down to one peer. Then each step sends a quarter of the model in int4, which may
-    double the step time. On still slower links, workers take outer steps, with a period at which communication takes as
-    long as compute. AllReduce in int8 costs no loss, and so also replaces any choice that is not faster;
-    `int8_allreduce=False` leaves it out.
+    AllReduce is taken if it adds at most 5 % to a step, in float32, bfloat16 or int8. Otherwise each candidate's step
+    time is multiplied by the steps that it needs, over AllReduce's, which `Advice.steps` gives. Of those within 1 % of
+    the least product, the one with the fewest steps wins. The candidates are:
 
-    The exact means of `default_gossip` block, and with the low-rank one a step may take 15 % longer. Their bytes follow
-    from the `shapes` of the leaves, or else from those of a typical model of this size. `rank` is as in
-    `crossover_adamw`: 0 considers only pure gossip.
+    * AllReduce. Pass `micro_batches` for a run of the trainer, which can overlap it with the last of them.
+    * `default_gossip` with streams from 1 to 16, at its default rank, at half of that, and pure. Its exact means block.
+      Their bytes follow from the `shapes` of the leaves, or else from those of a typical model of this size.
+    * Outer steps, with a period whose compute takes at least as long as their messages. They are those of `diloco` with
+      `from_scratch`, for random weights, and AdamW or Muon. Otherwise they gossip.
 
-    Sending less saves no latency. So an earlier choice wins if its step time is within 5 % both of the selected
-    choice's and of a step with an empty message.
+    `rank` and `stream` are as in `crossover_adamw`, and fix those choices. `kinds` lists the values of `Exchange.kind`
+    to consider, and `int8_allreduce=False` leaves that form out. `optimizer` is "adamw", "muon", or else "sgd".
+    With `overlap=False` every exchange follows its step, as gossip of more than 128 workers always does.
 
-    Pass `micro_batches` for a run of the trainer, which can overlap AllReduce with the last of them. That form then
-    comes between blocking AllReduce and gossip. `advised` makes the algorithm of any other advice.
-
-    `optimizer` is "adamw", "muon", or "sgd" for any other. With `from_scratch`, for random weights, and AdamW or Muon,
-    one peer is followed by `diloco`, where its messages would take longer than compute. With `overlap=False` every
-    exchange follows its step and adds to its time.
-    Gossip of more than 128 workers never counts as overlapped, since its messages queue.
-    Memory is ignored. Raises `ValueError` as `ways` does, and without compute.
+    `advised` builds the algorithm. Memory is ignored. Raises `ValueError` as `ways` does, and without compute.
 
     >>> recommend(8e9, 8, compute=4.0, link=Link(rate=50e9 / 8, latency=5e-5), from_scratch=True).take
     'crossover_adamw(lr)'
@@ -192,56 +167,56 @@ def recommend(
         raise ValueError(
             f"`optimizer` must be one of {', '.join(OPTIMIZERS)}, got {optimizer!r}: sgd stands for others."
         )
-    has_adam, has_diloco = optimizer == "adamw", from_scratch and optimizer != "sgd"
-    workload = _Workload(params, compute, link, inside, 1 if micro_batches is None else micro_batches, shapes, has_adam)
+    if not kinds or not set(kinds) <= set(KINDS):
+        raise ValueError(f"`kinds` must list some of {', '.join(KINDS)}, got {kinds!r}.")
+    shapes = shapes or assume_shapes(params)
+    num_parts = 1 if micro_batches is None else micro_batches
+    workload = _Workload(params, compute, link, shapes, inside, num_parts, has_adam=optimizer == "adamw")
     work = workload.work
     overlaps = (False, True) if overlap and micro_batches is not None else (False,)
     forms = [(wire, each) for each in overlaps for wire in ("float32", "bfloat16")] + [("int8", False)] * int8_allreduce
     allreduces = [_advise(Exchange("allreduce", workers, *form), workload) for form in forms]
-    for each in allreduces:
-        if each.step <= HIDDEN * work:
-            return each._replace(reason=f"{_describe_allreduce(each.exchange)} adds 5 % or less.")
-    fastest = min(allreduces, key=lambda each: (each.step, each.sent))
-    slowdown = fastest.step / work
-    reason = f"{_describe_allreduce(fastest.exchange)} would make a step {slowdown:.3g} times as long as its compute"
+    candidates = [*allreduces] if "allreduce" in kinds else []
+    if hidden := [each for each in candidates if each.step <= HIDDEN * work]:
+        return hidden[0]
 
-    hides = overlap and can_hide_gossip(workers)
-    choices = _list_gossip_choices(workers, rank, overlap=hides, from_scratch=from_scratch, has_diloco=has_diloco)
-    gossips = [_advise_gossip(exchange, workload, reason) for exchange, _ in choices]
-    fitting = [each for each, (_, limit) in zip(gossips, choices, strict=True) if each.step <= limit * work]
-    if fitting:
-        advice = fitting[0]
-    elif has_diloco:
-        advice = for_diloco(params, workers, compute, link, inside, overlap=overlap)
-    else:
-        every = math.ceil(gossip_seconds(BYTES["int8"] * params, link) / work)
-        reason += (
-            f", and any exchange at each step more than twice: one after every {every} steps takes as long as they do. "
-            "It costs accuracy, see docs/algorithms.md."
-        )
-        advice = _advise(Exchange("outer", workers, "int8", every=every, reference="initial"), workload, reason)
-
-    if int8_allreduce and allreduces[-1].step <= advice.step:
-        advice = allreduces[-1]._replace(reason="An all-reduce in int8 is as fast as gossip, and costs no loss.")
-
-    reason = "Latency dominates: sending less than this all-reduce would save 5 % of a step or less."
-    candidates = [*(each._replace(reason=reason) for each in allreduces), *gossips]
-    return _prefer_accuracy(advice, candidates, work, link, hides)
+    if "gossip" in kinds:
+        half = default_rank(shapes, workers) // 2
+        ranks = [rank] if rank is not None else [None, half, 0] if half else [None, 0]
+        for each_rank, each_stream in itertools.product(ranks, STREAMS if stream is None else [stream]):
+            hides = overlap and can_hide_gossip(workers)
+            gossip = default_gossip(workers, overlap=hides, stream=each_stream, rank=each_rank)
+            if from_scratch and each_rank == 0:  # deltas from random weights soon are as large as the weights
+                gossip = dataclasses.replace(gossip, reference=None)
+            candidates.append(_advise(gossip, workload))
+    if "diloco" in kinds and ("outer" not in kinds or (from_scratch and optimizer != "sgd")):
+        candidates.append(for_diloco(params, workers, compute, link, inside, overlap=overlap))
+    elif "outer" in kinds:
+        every = max(OUTER_EVERY, math.ceil(gossip_seconds(BYTES["int8"] * params, link) / work))
+        candidates.append(_advise(Exchange("outer", workers, "int8", every=every, reference="initial"), workload))
+    soonest = min(each.step * each.steps for each in candidates)
+    advice = min((each for each in candidates if each.step * each.steps <= TIE * soonest), key=lambda each: each.steps)
+    if advice.exchange.kind == "allreduce":
+        return advice._replace(reason=f"{advice.reason} What sends less would not reach the same loss sooner.")
+    return advice._replace(reason=f"{min(allreduces, key=lambda each: each.step).reason} {advice.reason}")
 
 
-def _advise(exchange: Exchange, workload: _Workload, reason: str = "") -> Advice:
-    """Derive the call, the step time and the bytes of an exchange."""
-    shapes, has_adam = workload.shapes or assume_shapes(workload.params), workload.has_adam
+def _advise(exchange: Exchange, workload: _Workload) -> Advice:
+    """Derive the call and the costs of an exchange."""
+    shapes, has_adam = workload.shapes, workload.has_adam
     step = _predict_step(exchange, workload)
     for num_bytes in list_exact_means(exchange, shapes, has_adam=has_adam):
         step += allreduce_seconds(num_bytes, exchange.num_workers, workload.link)
     sent = count_sent_bytes(exchange, workload.params, shapes, has_adam=has_adam)
-    return Advice(exchange, format_call(exchange, has_adam=has_adam), step, sent, reason)
+    reason = f"{_describe(exchange)} makes a step {step / workload.work:.3g} times as long as its compute."
+    return Advice(
+        exchange, format_call(exchange, has_adam=has_adam), step, sent, reason, predict_steps(exchange, shapes)
+    )
 
 
 def _predict_step(exchange: Exchange, workload: _Workload) -> float:
     """Predict the seconds of an average step, without the exact means."""
-    params, compute, link, inside, micro_batches, *_ = workload
+    params, compute, link, _, inside, micro_batches, _ = workload
     n, work = exchange.num_workers, workload.work
     if exchange.kind == "allreduce":
         form = OVERLAPPED_ALLREDUCE if exchange.overlap else "allreduce", exchange.wire
@@ -255,47 +230,16 @@ def _predict_step(exchange: Exchange, workload: _Workload) -> float:
     return work + gossip_seconds(num_bytes, link, exchange.peers) / exchange.every
 
 
-def _advise_gossip(exchange: Exchange, workload: _Workload, reason: str) -> Advice:
-    """Advise gossip at every step, and end the `reason` with its slowdown."""
-    advice, peers, stream = _advise(exchange, workload), exchange.peers, exchange.stream
+def _describe(exchange: Exchange) -> str:
+    """Name an exchange, for the start of a sentence."""
+    peers, stream = exchange.peers, exchange.stream
+    if exchange.kind == "allreduce":
+        return f"An {'overlapped ' * exchange.overlap}all-reduce in {exchange.wire}"
+    if exchange.kind != "gossip":
+        return f"An exchange in {exchange.wire} after every {exchange.every} steps"
     amount = f"{peers} models" if peers > 1 else f"1/{stream} of the model" if stream > 1 else "the model"
-    form = f"{'overlapped' if exchange.overlap else 'blocking'} gossip of {amount} in {exchange.wire}"
     mean = "" if exchange.rank == 0 else ", with a low-rank mean,"
-    slowdown = advice.step / workload.work
-    return advice._replace(reason=f"{reason}; {form}{mean} makes a step {slowdown:.3g} times as long.")
-
-
-def _describe_allreduce(exchange: Exchange) -> str:
-    """Name a form of AllReduce, for the start of a sentence."""
-    return f"An {'overlapped ' * exchange.overlap}all-reduce in {exchange.wire}"
-
-
-def _prefer_accuracy(advice: Advice, candidates: Sequence[Advice], work: float, link: Link, overlap: bool) -> Advice:
-    """Replace `advice` by a more accurate candidate if latency makes that nearly as fast."""
-    latency = gossip_seconds(0.0, link)
-    with_empty_message = max(work, latency) if overlap else work + latency
-    # The advice may itself add 5 % to a step. Comparing only with it would let a candidate's bytes add 10 %.
-    max_step = HIDDEN * min(advice.step, with_empty_message)
-    earlier = itertools.takewhile(lambda each: each.exchange != advice.exchange, candidates)
-    return next((each for each in earlier if each.step <= max_step), advice)
-
-
-def for_least_gossip(params: float, workers: int, compute: float, link: Link, *, overlap: bool = False) -> Advice:
-    """Recommend the gossip that sends the fewest bytes while still communicating at every step.
-
-    This is the alternative to outer steps, however long it takes.
-
-    Where latency dominates, it is the most accurate one that is within 5 % of a step with an empty message.
-
-    >>> exchange = for_least_gossip(25.6e6, 8, compute=0.2, link=Link(rate=1.25e6, latency=0.05)).exchange
-    >>> exchange.wire, exchange.stream
-    ('int4', 4)
-    """
-    reason = "No exchange at each step is much faster"
-    overlap = overlap and can_hide_gossip(workers)
-    choices = _list_gossip_choices(workers, 0, overlap=overlap, from_scratch=False, has_diloco=False)
-    *others, least = (_advise_gossip(exchange, _Workload(params, compute, link), reason) for exchange, _ in choices)
-    return _prefer_accuracy(least, others, compute, link, overlap)
+    return f"{'Overlapped' if exchange.overlap else 'Blocking'} gossip of {amount} in {exchange.wire}{mean}"
 
 
 def for_diloco(
@@ -335,4 +279,4 @@ def for_diloco(
         f"{other / work:.3g})."
     )
     exchange = Exchange("diloco", workers, "int2", overlap and stream, stream=every if stream else 1, every=every)
-    return _advise(exchange, _Workload(params, compute, link, inside), reason)
+    return _advise(exchange, _Workload(params, compute, link, assume_shapes(params), inside))._replace(reason=reason)

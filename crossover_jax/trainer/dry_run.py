@@ -120,7 +120,8 @@ def format_settings(config: Plan, facts: Mapping[str, bool]) -> str:
     lines = [f"base: {json.dumps(base, ensure_ascii=False)}"]
     for key, entry in config.entries.items():
         is_unread = key in KEYS and KEYS[key].unmet_readers(values | dict(facts))
-        is_implied = entry.origin == "chosen" or values.get(key) == base_values.get(key)
+        sources = key, plain_key(key, config.optimizer)  # a variant takes the settings of the plain optimizer
+        is_implied = entry.origin == "chosen" or values.get(key) in map(base_values.get, sources)
         is_unset_for_task = is_left_to_task(config, key) and entry.origin in ("default", "preset")
         if entry.value is ABSENT or (is_implied and (is_unread or is_unset_for_task)):
             continue
@@ -132,7 +133,6 @@ def format_settings(config: Plan, facts: Mapping[str, bool]) -> str:
         elif key == "link" and pins_link:
             line, comment = "link: null", f"{entry.value} has chosen the exchange in this file"
         elif _is_automatic(given, key, entry) and not (pins_link and not _depends_on_devices(key)):
-            sources = key, plain_key(key, config.optimizer)  # a variant takes the settings of the plain optimizer
             if all(given_json.get(source) == base_values.get(source) for source in sources):
                 line = f"# {line}"
             elif given_json.get(key) is None:  # the base would otherwise set it

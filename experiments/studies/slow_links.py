@@ -145,6 +145,26 @@ def list_best(losses: dict[Run, float]) -> Iterator[Run]:
             continue
 
 
+def tabulate_extra_steps(losses: dict[Run, float]) -> dict[str, dict[int, tuple[int, ...]]]:
+    """Return the percent of extra steps that `plan` assumes, by method and period, for 8 and 32 workers.
+
+    It is the worse of the two widths. An arm that ran only at the smaller gets what the larger added to the default
+    gossip. No figure is negative, or lower than that of fewer workers, a shorter period or a higher rank.
+    """
+    extra = {run[:2]: 100 * compare(losses, run)[1] - 100 for run in list_best(losses)}
+    table: dict[str, dict[int, tuple[int, ...]]] = {}
+    for arm in (arm for arm in ARMS if arm.method != LOCAL):
+        compared = arm if arm in MAIN_ARMS else Arm(GOSSIP, arm.period)
+        percents = [
+            extra[narrow, arm] + max(0, extra[narrow._replace(width=256), compared] - extra[narrow, compared])
+            for narrow in (FEW, MANY)
+        ]
+        periods = table.setdefault(arm.method, {})
+        floors = [(0, 0), *periods.values(), *([] if arm in MAIN_ARMS else [table[GOSSIP][arm.period]])]
+        periods[arm.period] = tuple(round(x) for x in np.maximum.accumulate(np.max([percents, *floors], axis=0)))
+    return table
+
+
 def format_table(losses: dict[Run, float]) -> str:
     """Format each arm's excess loss, ratio of steps and bytes per parameter as Markdown."""
     cells = {
@@ -185,7 +205,7 @@ def main(argv: list[str] | None = None) -> None:
             train_once(path, run)
         for arm in arms:
             tune(problem, arm, functools.partial(train_once, path))
-    print(format_table(read_losses(path)))
+    print(format_table(read_losses(path)), tabulate_extra_steps(read_losses(path)), sep="\n\n")
 
 
 if __name__ == "__main__":

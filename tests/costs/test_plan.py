@@ -12,7 +12,7 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax.__main__ import main
-from crossover_jax.costs import plan
+from crossover_jax.costs import extra_steps, plan
 from crossover_jax.costs.exact_means import assume_shapes, low_rank_bytes, measurement_bytes, renewal_bytes
 from crossover_jax.costs.traced import wire_bytes
 
@@ -159,82 +159,89 @@ def test_the_command_prints_the_table_and_refuses_in_one_line(capsys):
     assert "the following arguments are required: --link" in capsys.readouterr().err
 
 
-def by_trying_all(params, workers, compute, link, inside):
-    """The smallest change that fits, found by evaluating every choice from the equations."""
-    work, choices = compute + inside, {}
-    bits = {"float32": 32, "bfloat16": 16, "int8": 8 + 32 / 256}
-    for rank, wire in enumerate(["float32", "bfloat16"]):
-        ring = 2 * (workers - 1) / workers * bits[wire] / 8 * params / link.rate
-        choices[0, rank] = ("allreduce", 1, wire, work + math.ceil(math.log2(workers)) * link.latency + ring)
-    latencies = math.ceil(math.log2(workers)) * link.latency
-    choices[0, 2] = (
-        "allreduce",
-        1,
-        "int8",
-        work + latencies + 2 * (workers - 1) / workers * 65 / 64 * params / link.rate,
-    )
-    exact = measurement_bytes(assume_shapes(params)) + renewal_bytes(assume_shapes(params))
-    mean_rank = plan.default_rank(assume_shapes(params), workers)
-    exact += low_rank_bytes(assume_shapes(params), mean_rank)
-    measurement = (3 if mean_rank else 2) * latencies + 2 * (workers - 1) / workers * exact / link.rate
-    peers, seconds = 3 if workers > 8 else 1, bits["int8"] / 8 * params / link.rate
-    choices[1, 0] = ("1 rounds", workers, "int8", work + link.latency + seconds + measurement)
-    choices[1, 1] = ("1 peers", workers, "int8", max(work, link.latency + seconds) + measurement)
-    for rank, count in enumerate([peers, 1], 2):
-        choices[1, rank] = (f"{count} peers", workers, "int8", max(work, link.latency + count * seconds))
-    step = max(work, link.latency + (4 + 32 / 256) / 8 * params / 4 / link.rate)
-    choices[2, 5] = ("stream 4", workers, "int4", step)
-    for every in range(1, 3000):
-        step = work + (link.latency + bits["int8"] / 8 * params / link.rate) / every
-        choices[3, every] = (f"every {every}", workers, "int8", step)
-    longest = lambda key: 2 if key >= (2, 5) else 1.15 if key == (1, 1) and mean_rank else 1.05
-    first = min(key for key, (*_, step) in choices.items() if step <= longest(key) * work * (1 + 1e-12))
-    first = (0, 2) if first > (0, 2) and choices[0, 2][-1] <= choices[first][-1] else first
-    unavoidable = min(choices[first][-1], max(work, link.latency))
-    return choices[min([first, *(key for key in choices if key[0] < 3 and choices[key][-1] <= 1.05 * unavoidable)])]
+ROUND_FIGURES = {  # the same for any number of workers, and for gossip in proportion to the stream's logarithm
+    "gossip": {1: (2, 2), 4: (10, 10), 16: (18, 18)},
+    "gossip at half the rank": {4: (15, 15)},
+    "pure gossip": {1: (20, 20), 16: (60, 60)},
+    "DiLoCo": {5: (90, 90), 20: (90, 90)},
+}
+
+
+def by_trying_all(params, workers, compute, link, inside, overlap):
+    """The choice that reaches the loss soonest, found by evaluating each from the equations."""
+    work, shapes, int8 = compute + inside, assume_shapes(params), 65 / 64 * params
+    ring = lambda size: math.ceil(math.log2(workers)) * link.latency + 2 * (workers - 1) / workers * size / link.rate
+    sizes = {"float32": 4 * params, "bfloat16": 2 * params, "int8": int8}
+    choices = [(("allreduce", wire), work + ring(size), 1) for wire, size in sizes.items()]
+    if hidden := [choice for choice in choices if choice[1] <= 1.05 * work]:
+        return hidden[0]
+    usual = plan.default_rank(shapes, workers)
+    for name, k in itertools.product(["usual", *["half"] * bool(usual), "pure"], [1, 2, 4, 8, 16]):
+        rank, peers = usual // (1 + (name == "half")), 3 if name == "pure" and workers > 8 and k == 1 else 1
+        means = ring(measurement_bytes(shapes)) + ring(
+            renewal_bytes(shapes) + low_rank_bytes(shapes, rank) * bool(rank)
+        )
+        means = 0 if name == "pure" else means + ring(0) * bool(rank)
+        steps = 1.2 + 0.1 * math.log2(k) if name == "pure" else 1.02 + 0.04 * math.log2(k) + 0.05 * (name == "half")
+        seconds = int8 / k / link.rate
+        step = max(work, link.latency + peers * seconds) if overlap else work + peers * (link.latency + seconds)
+        choices.append(((name, k), step + means, steps))
+    every = max(16, math.ceil((link.latency + int8 / link.rate) / work))
+    choices.append((("outer", every), work + (link.latency + int8 / link.rate) / every, 1.9))
+    soonest = min(step * steps for _, step, steps in choices)
+    return next(each for each in sorted(choices, key=lambda each: each[2]) if each[1] * each[2] <= 1.01 * soonest)
+
+
+def test_what_is_recommended_is_found_by_trying_all(monkeypatch):
+    monkeypatch.setattr(extra_steps, "EXTRA_STEPS", ROUND_FIGURES)
+    rng, seen = np.random.default_rng(0), set()
+    for _ in range(300):
+        workers, compute = int(rng.choice([2, 3, 8, 12, 32, 64, 96])), 10 ** rng.uniform(-2, 0.5)
+        link = plan.Link(10 ** rng.uniform(6, 10), 10 ** rng.uniform(-5, -1))
+        inside = float(rng.choice([0.0, 0.3, 0.9])) * compute
+        overlap = bool(rng.integers(2))
+        advice = plan.recommend(1e8, workers, compute, link, inside, overlap=overlap)
+        exchange = advice.exchange
+        rank = {None: "usual", 0: "usual" if exchange.shares_moment else "pure"}.get(exchange.rank, "half")
+        others = {"allreduce": ("allreduce", exchange.wire), "outer": ("outer", exchange.every)}
+        name, *costs = by_trying_all(1e8, workers, compute, link, inside, overlap)
+        assert others.get(exchange.kind, (rank, exchange.stream)) == name
+        assert [advice.step, advice.steps] == pytest.approx(costs)
+        seen.update(name)
+    assert seen >= {"float32", "bfloat16", "int8", "usual", "half", "pure", "outer", 1, 4, 16}
+
+
+@pytest.mark.parametrize(
+    ("exchange", "steps"),
+    [
+        (plan.default_gossip(8, stream=4), 1.04),
+        (plan.default_gossip(4, stream=4), 1.04),  # too few for the low-rank mean
+        (plan.default_gossip(20, stream=2), 1.06),
+        (plan.default_gossip(56, stream=16), 1.48),
+        (plan.default_gossip(8, stream=4, rank=40), 1.04),
+        (plan.default_gossip(8, rank=2), 1.06),
+        (plan.default_gossip(8, rank=1), 1.13),
+        (plan.default_gossip(4, rank=0), 1.2),
+        (plan.Exchange("diloco", 8, every=80), 2.5),
+    ],
+)
+def test_extra_steps_are_interpolated_between_those_of_the_study(exchange, steps, monkeypatch):
+    table = {"gossip": {1: (0, 4), 4: (4, 16)}, "gossip at half the rank": {4: (10, 20)}}
+    table |= {"pure gossip": {1: (20, 30)}, "DiLoCo": {5: (50, 60), 20: (100, 120)}}
+    monkeypatch.setattr(extra_steps, "EXTRA_STEPS", table)
+    assert extra_steps.predict_steps(exchange, [(4096, 4096)]) == pytest.approx(steps)
 
 
 @pytest.mark.parametrize(
     ("workers", "latency", "options", "take"),
     [
-        (2, 0.015, {"overlap": False}, "allreduce_sgd(opt)"),  # 218 ms; a quarter in int4 takes 215
-        (2, 0.0098, {"overlap": False}, "allreduce_sgd(opt)"),  # 213 ms; only that quarter stays below 210
+        (2, 0.015, {"overlap": False}, "allreduce_sgd(opt)"),  # 218 ms; any gossip takes 215
         (2, 0.015, {"overlap": False, "from_scratch": True}, "allreduce_sgd(opt)"),
-        # AllReduce waits three times.
-        (8, 0.015, {"overlap": False}, "crossover_adamw(lr, overlap=False, rank=0)"),
-        (8, 0.3, {}, "crossover_adamw(lr, rank=0)"),
-        (8, 0.3, {"from_scratch": True}, "diloco(opt, every=20)"),  # 260 ms; any gossip takes 300
+        (8, 0.3, {}, "crossover_adamw(lr, rank=0)"),  # an all-reduce waits three times
     ],
 )
 def test_no_accuracy_is_given_up_for_bytes_where_latency_dominates(workers, latency, options, take):
-    link = plan.Link(10e9 / 8, latency)
-    assert plan.recommend(1e6, workers, 0.2, link, **options).take == take
-    assert plan.for_least_gossip(1e6, workers, 0.2, link).take == "with_crossover(opt, overlap=False, rank=0)"
-
-
-def test_what_is_recommended_is_found_by_trying_all():
-    rng, seen = np.random.default_rng(0), set()
-    for _ in range(300):
-        workers, compute = int(rng.choice([2, 3, 8, 12, 32, 64, 96])), 10 ** rng.uniform(-2, 0.5)
-        link = plan.Link(10 ** rng.uniform(7, 10), 10 ** rng.uniform(-5, -2))
-        inside = float(rng.choice([0.0, 0.3, 0.9])) * compute
-        advice = plan.recommend(1e7, workers, compute, link, inside)
-        name, gossiping, wire, step = by_trying_all(1e7, workers, compute, link, inside)
-        exchange = advice.exchange
-        assert (exchange.kind == "allreduce", exchange.wire) == (gossiping == 1, wire)
-        assert advice.step == pytest.approx(step)
-        assert exchange.num_workers == workers
-        seldom = (
-            f"stream {exchange.stream}"
-            if exchange.stream > 1
-            else f"every {exchange.every}" * (exchange.kind == "outer")
-        )
-        often = f"{exchange.peers} {'peers' if exchange.overlap else 'rounds'}"
-        assert name == ("allreduce" if gossiping == 1 else seldom or often)
-        seen.add((name.split()[0] if seldom else name, wire))
-    whole = {(f"{count} {kind}", "int8") for count, kind in [(1, "rounds"), (1, "peers"), (3, "peers")]}
-    allreduces = {("allreduce", wire) for wire in ("float32", "bfloat16", "int8")}
-    assert seen == whole | allreduces | {("every", "int8"), ("stream", "int4")}
+    assert plan.recommend(1e5, workers, 0.2, plan.Link(10e9 / 8, latency), **options).take == take
 
 
 @pytest.mark.parametrize("rate", [1e10, 1.25e9, 2.5e8, 1e8, 5e7, 2e7, 1e5])
@@ -245,20 +252,24 @@ def test_what_is_recommended_can_be_written_so(workers, rate):
     assert isinstance(made, cj.Algorithm | optax.GradientTransformation)
 
 
-def test_the_command_says_what_to_take_and_why(capsys):
+def test_the_command_says_what_to_take_and_why(capsys, monkeypatch):
+    monkeypatch.setattr(extra_steps, "EXTRA_STEPS", ROUND_FIGURES)
     given = ["plan", "--params", "25.6e6", "--workers", "64", "--compute-ms", "200", "--link"]
     assert main([*given, "5gbit"]) == 0
-    title, take, flags, reason, *_ = capsys.readouterr().out.splitlines()
+    title, take, flags, reason, steps, *_ = capsys.readouterr().out.splitlines()
     assert title == "To train from scratch with adamw:"
     assert take == "Take  crossover_adamw(lr): 217.9 ms and 36.64 MB a step."
     assert flags == "Flags --algorithm=crossover_overlap --num_workers=64"
-    assert "An overlapped all-reduce in bfloat16 would make a step 1.19 times" in reason  # 171 ms, of which 133 hide
+    assert "An overlapped all-reduce in bfloat16 makes a step 1.19 times" in reason  # 171 ms, of which 133 hide
+    assert steps.startswith("Expect about 2 % more steps than AllReduce")
     assert main([*given, "200gbit"]) == 0
     assert "Take  allreduce_sgd(opt): 208.4 ms and 201.6 MB a step." in capsys.readouterr().out
     with pytest.raises(ValueError, match="`compute` must be positive to hide an exchange behind, got 0"):
         plan.recommend(1e6, 4, 0.0, LINK)
     with pytest.raises(ValueError, match="`optimizer` must be one of adamw, muon, sgd, got 'lion'"):
         plan.recommend(1e6, 4, 1.0, LINK, optimizer="lion")
+    with pytest.raises(ValueError, match="`kinds` must list some of allreduce, gossip, outer, diloco, got 'gossip'"):
+        plan.recommend(1e6, 4, 1.0, LINK, kinds="gossip")
     with pytest.raises(ValueError, match="`reference` must be one of None, 'initial', 'following', got True"):
         plan.Exchange("gossip", 4, reference=True)
 
@@ -301,7 +312,7 @@ def test_the_flags_for_8b_from_scratch(given, flags, capsys):
 def test_overlapped_advice_is_the_preset_that_sends_ahead(gbps, capsys):
     assert main(["plan", *f"--params 8e9 --workers 32 --compute-ms 3600 --link {gbps}gbit --fine-tune".split()]) == 0
     _, take, flags, *_ = lines = capsys.readouterr().out.splitlines()
-    assert re.match(r"Take  (crossover_adamw\(lr\)|advised.*overlap=True)", take)
+    assert re.match(r"Take  crossover_adamw\(lr(, stream=\d+)?(, rank=\d+)?\)", take)
     assert flags.startswith("Flags --algorithm=crossover_overlap")
     assert [line for line in lines if "e+0" in line] == []
 
@@ -312,12 +323,13 @@ def test_no_overlapped_allreduce_is_advised_for_own_loops_or_cpus(options):
 
 
 def test_the_command_gives_the_bytes_of_a_run_without_overlap(capsys):
-    """The run whose bytes the kernel counts in tests/trainer/core/test_sent_bytes.py."""
-    flags = "--params 1060866 --workers 4 --compute-ms 100 --link 0.02gbit --fine-tune --after --steps 100"
+    flags = "--params 1e6 --workers 4 --compute-ms 100 --link 0.1gbit --fine-tune --after --steps 100"
     assert main(["plan", *flags.split()]) == 0
     shown = capsys.readouterr().out
-    assert '("gossip", 4, wire="int4", stream=4, reference="initial")): 154.8 ms and 0.1368 MB a step.' in shown
-    assert "sends 24.9 MB: exchange 13.7, evaluations 4.8, last mean 6.4." in shown
+    exchange = 100 * float(re.search(r"overlap=False.* and (\S+) MB a step", shown)[1])
+    total, *parts = re.search(r"sends (\S+) MB: exchange (\S+), evaluations (\S+), last mean (\S+)\.", shown).groups()
+    by_hand = [exchange, 3 * 1.5 * 65 / 64, 1.5 * 4]
+    assert [float(size) for size in (total, *parts)] == pytest.approx([sum(by_hand), *by_hand], abs=0.06)
 
 
 @pytest.mark.parametrize("stream", [False, True])
@@ -376,28 +388,3 @@ def test_the_exact_means_are_counted_by_hand():
 
 def test_many_workers_take_their_mean_more_often():
     assert [plan.for_diloco(1e6, workers, 1.0, LINK).exchange.every for workers in (16, 32)] == [20, 10]
-
-
-def tables_of_the_guide():
-    """For `from_scratch` and `overlap`, the lines of docs/algorithms.md as (least models per step, code)."""
-    page = (pathlib.Path(__file__).parents[2] / "docs" / "algorithms.md").read_text()
-    cell = r"\| ([\d.]+|less|never) "
-    lines = re.findall(rf"^{cell * 4}\| `(.*?)`", page, re.MULTILINE)
-    for column, (from_scratch, overlap) in enumerate(itertools.product((True, False), (False, True))):
-        own = [line for line in lines if line[column] != "never"]
-        yield from_scratch, overlap, [(float(line[column].replace("less", "0")), line[-1]) for line in own]
-
-
-@pytest.mark.parametrize(("from_scratch", "overlap", "lines"), list(tables_of_the_guide()))
-def test_the_guide_s_tables_are_the_advice_on_every_link(from_scratch, overlap, lines):
-    seen = set()
-    for models_per_step in np.geomspace(1e-3, 100, 400):
-        if any(abs(models_per_step - least) < 0.025 * least for least, _ in lines):  # they have two digits
-            continue
-        code = next(code for least, code in lines if models_per_step >= least)
-        link = plan.Link(4e6 * models_per_step, 0.0)
-        advice = plan.recommend(1e6, 8, 1.0, link, overlap=overlap, from_scratch=from_scratch)
-        is_pure = advice.exchange.kind == "gossip" and advice.exchange.rank == 0 and advice.exchange.stream == 1
-        assert is_pure if code == "rank=0" else code in advice.take, models_per_step
-        seen.add(code)
-    assert len(seen) == len(lines) >= 4

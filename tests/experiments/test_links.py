@@ -72,6 +72,7 @@ def test_stored_lines_give_the_table_and_the_plot(tmp_path):
         ("allreduce_int8", 1.75 * 65 / 64, 0),
         ("allreduce_overlap", 3.5, 1),
         ("crossover_overlap", 65 / 64, 1),
+        ("crossover_stream", 65 / 64 / 4, 1),
         ("diloco", 1.75 * 17 / 64 / 27, 1),
     ],
 )

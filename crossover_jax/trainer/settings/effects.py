@@ -12,6 +12,7 @@ import jax
 
 from crossover_jax.commands.plain_flags import format_flag
 from crossover_jax.costs import plan
+from crossover_jax.costs.extra_steps import describe_extra_steps, predict_steps
 from crossover_jax.trainer import configs, models, processes, tasks
 from crossover_jax.trainer.configs.config import basis, get_request, given_values, is_fixed, is_given, setting
 from crossover_jax.trainer.configs.keys import (
@@ -29,7 +30,7 @@ from crossover_jax.trainer.configs.keys import (
     optimizer_family,
 )
 from crossover_jax.trainer.configs.refusals import refuse_new_run
-from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, shares_moment
+from crossover_jax.trainer.core.algorithms import algorithm_definition, algorithm_keys, describe_gossip, shares_moment
 from crossover_jax.trainer.core.graph_gossip import describe_graph
 from crossover_jax.trainer.core.muon import roles_for_muon
 from crossover_jax.trainer.core.optimizers import decayed_leaves, optimizer_definition
@@ -86,7 +87,8 @@ def report_settings(config: Plan, task: Task, params: PyTree, *, num_steps: int 
     for line in _describe_partial_effects(config, task, params, num_steps):
         processes.say(line)
     if not is_island:
-        for line in (*_describe_averaging(config, num_steps), *_advise_many_workers(config)):
+        notes = *_describe_averaging(config, num_steps), *_advise_many_workers(config)
+        for line in (*notes, *_describe_extra_steps(config, task, params)):
             processes.say(line)
 
 
@@ -289,6 +291,18 @@ def _describe_averaging(config: Plan, num_steps: int | None) -> Iterator[str]:
             "note: outer steps stream, so evaluations take the weights that all workers share, for no bytes; the last "
             "takes the workers' mean, in float32"
         )
+
+
+def _describe_extra_steps(config: Plan, task: Task, params: PyTree) -> Iterator[str]:
+    """Yield the steps that the run's exchange is expected to cost, if it is one of those that `plan` advises."""
+    if config.algorithm == "crossover_overlap":
+        exchange = describe_gossip(config, task)
+    elif config.algorithm in ("outer", "diloco"):
+        exchange = plan.Exchange(config.algorithm, config.num_workers, every=algorithm_keys(config)["every"])
+    else:
+        return
+    if config.num_workers > 1:
+        yield describe_extra_steps(predict_steps(exchange, [x.shape for x in jax.tree.leaves(params)]))
 
 
 def _advise_many_workers(config: Plan) -> Iterator[str]:

@@ -34,6 +34,8 @@ from crossover_jax.workers.mesh import Workers
 Workload = tuple[int, int, float, plan.Link]  # parameters, workers, seconds of compute per step, and the link
 TIMED_STEPS = 5
 MIN_EXCHANGES = 20  # outer steps in a run: the outer momentum and the gossip both need several to take effect
+# The algorithms whose keys --link can choose, and the kind of exchange of each.
+KINDS = {"crossover_overlap": "gossip", "crossover": "gossip", "outer": "outer", "diloco": "diloco"}
 DILOCO_FLAGS = "--algorithm=diloco --optimizer=muon"
 
 
@@ -62,7 +64,7 @@ def advise(config: Plan, task: Task, workers: Workers) -> LinkAdvice | None:
     """
     assert config.link is not None
     link = parse_link(config.link)
-    if is_given(config, "algorithm") and config.algorithm not in ("crossover", "outer", "diloco"):
+    if is_given(config, "algorithm") and config.algorithm not in KINDS:
         processes.say(f"WARNING: --link={config.link} has no effect: it chooses nothing for {config.algorithm}.")
         return None
     if config.num_workers == 1:
@@ -94,7 +96,6 @@ def conclude(found: LinkAdvice, place: int, obstacle: str | None, config: Plan, 
     """Say what --link has chosen, which is the candidate at `place`, and return a check of its step time."""
     (_, advice), (num_params, _, seconds, link) = found.candidates[place], found.workload
     overlap = found.allows_overlap and obstacle is None
-    _require_flags_kept(config, found.timed)
     if obstacle is not None:
         processes.say(f"note: gossip does not overlap, since {obstacle}; --config.overlap=True tries it")
     processes.say(
@@ -102,7 +103,8 @@ def conclude(found: LinkAdvice, place: int, obstacle: str | None, config: Plan, 
         f"{advice.reason} Taking {_format_choice(config, found.timed)}"
     )
     if config.algorithm in ("outer", "diloco"):
-        processes.say(_describe_cost_of_outer_steps(config, plan.for_least_gossip(*found.workload, overlap=overlap)))
+        gossip = plan.recommend(*found.workload, overlap=overlap, kinds=["gossip"])
+        processes.say(_describe_cost_of_outer_steps(config, gossip))
     if (
         may_have_random_weights(config, task)
         and _allows_diloco(found.timed)
@@ -132,17 +134,6 @@ def _make_candidate(
         if _prefers_muon(config, task):
             keys["optimizer"] = "muon"
     return keys, advice._replace(reason=advice.reason + shortened)
-
-
-def _require_flags_kept(chosen: Plan, given: Plan) -> None:
-    """Raise `ValueError` if the chosen algorithm would ignore the segments, peers or local steps of the user."""
-    for name in ("segments", "peers", "local_steps"):
-        key = f"crossover.{name}"
-        if is_given(given, key) and given[key] != DEFAULTS[key] and chosen.algorithm != "crossover":
-            raise ValueError(
-                f"--{name} must be left out, got {given[key]}, since --link={given.link} chooses {chosen.algorithm}: "
-                "to keep it, add --algorithm=crossover, or name another algorithm that has it."
-            )
 
 
 def suggest_link_flag(config: Plan, task: Task, num_hosts: int) -> None:
@@ -183,18 +174,19 @@ def allowed_rank(config: Plan) -> int | None:
     """Return the `rank` for which to ask `plan`: the user's, or 0 if the config calls for pure gossip."""
     if is_given(config, "mean_rank") and config.mean_rank is not None:
         return config.mean_rank
-    is_pure = is_given(config, "algorithm") or any(key.startswith("crossover.") for key in given_values(config))
+    is_pure = given_values(config).get("algorithm") == "crossover" or _has_crossover_keys(config)
     return 0 if is_pure or config.mean_rank == 0 else None
 
 
 def _choose_algorithm(exchange: plan.Exchange, config: Plan) -> str:
-    """Return the user's algorithm, else the advised one, or `crossover` if only that suits the other keys."""
+    """Return the algorithm that the user has named, or has given keys of, and otherwise the advised one."""
     if is_given(config, "algorithm"):
         return config["algorithm"]
-    algorithm = name_algorithm(exchange)
-    has_crossover_keys = any(key.startswith("crossover.") for key in given_values(config))
-    needs_crossover = {"allreduce": _has_fixed_gossip_optimizer(config), "crossover_overlap": has_crossover_keys}
-    return "crossover" if needs_crossover.get(algorithm) else algorithm
+    return "crossover" if _has_crossover_keys(config) else name_algorithm(exchange)
+
+
+def _has_crossover_keys(config: Plan) -> bool:
+    return any(key.startswith("crossover.") for key in given_values(config))
 
 
 def _has_fixed_gossip_optimizer(config: Plan) -> bool:
@@ -226,22 +218,28 @@ def _get_advice(
     config: Plan, workload: Workload, shapes: list[Shape], workers: Workers, *, overlap: bool, from_scratch: bool
 ) -> plan.Advice:
     """Return the planner's advice, among the algorithms that the user's keys allow."""
-    if is_given(config, "algorithm") and config.algorithm == "diloco":
-        return plan.for_diloco(*workload)
-    allows_allreduce = not is_given(config, "algorithm") and not _has_fixed_gossip_optimizer(config)
-    given_overlap = config.allreduce.overlap if is_given(config, "allreduce.overlap") else None
+    if is_given(config, "algorithm"):
+        kinds = [KINDS[config.algorithm]]
+    elif _has_crossover_keys(config):
+        kinds = ["gossip"]
+    else:
+        kinds = ["gossip", "outer", *["diloco"] * _allows_diloco(config)]
+        kinds += ["allreduce"] * (not _has_fixed_gossip_optimizer(config))
+    given = given_values(config)
+    unstreamed = 1 if given.get("crossover.local_steps", 1) > 1 else None  # those are the user's way to send less
     has_accelerators = isinstance(workers, Mesh) and _find_platform(workers) != "cpu"
-    may_overlap_allreduce = allows_allreduce and has_accelerators and given_overlap is not False
-    micro_batches = config.micro_batches if may_overlap_allreduce else None
-    options: dict[str, Any] = {"overlap": overlap, "micro_batches": micro_batches}
-    options |= {"shapes": shapes, "rank": allowed_rank(config), "optimizer": _classify_optimizer(config)}
-    options["int8_allreduce"] = allows_allreduce and not given_overlap  # it always blocks
-    advice = plan.recommend(*workload, from_scratch=from_scratch, **options)
-    if advice.exchange.kind == "diloco" and not _allows_diloco(config):
-        advice = plan.recommend(*workload, **options)
-    if is_given(config, "algorithm") and config.algorithm == "crossover" and advice.exchange.kind == "outer":
-        return plan.for_least_gossip(*workload, overlap=overlap)
-    return advice
+    return plan.recommend(
+        *workload,
+        overlap=overlap,
+        from_scratch=from_scratch,
+        optimizer=_classify_optimizer(config),
+        micro_batches=config.micro_batches if has_accelerators and given.get("allreduce.overlap", True) else None,
+        shapes=shapes,
+        rank=allowed_rank(config),
+        stream=given.get("crossover.stream", given.get("crossover_overlap.stream", unstreamed)),
+        kinds=kinds,
+        int8_allreduce=not given.get("allreduce.overlap"),  # it always blocks
+    )
 
 
 def _classify_optimizer(config: Plan) -> str:
@@ -286,9 +284,9 @@ def may_have_random_weights(config: Plan, task: Task) -> bool:
     return is_users_model and task.pretrained is not None and task.frozen is None
 
 
-def _describe_cost_of_outer_steps(config: Plan, least_gossip: plan.Advice) -> str:
+def _describe_cost_of_outer_steps(config: Plan, gossip: plan.Advice) -> str:
     """Return a message that outer steps cost accuracy, with the step time of gossip instead."""
-    alternative = f"--algorithm=crossover gossips at every step instead, at {least_gossip.step:.3g} s a step"
+    alternative = f"--algorithm=crossover_overlap gossips at every step instead, at {gossip.step:.3g} s a step"
     if config.dataset.partition == "iid":
         return f"note: outer steps cost some accuracy; {alternative}"
     return (

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import json
+import re
 from functools import partial
 from unittest import mock
 
@@ -17,7 +18,8 @@ from crossover_jax._base import marks
 from crossover_jax._base.axes import set_temporarily
 from crossover_jax.algorithms.low_rank_mean import with_exact_means
 from crossover_jax.algorithms.outer_optimizers import count_refusals
-from crossover_jax.costs import plan
+from crossover_jax.algorithms.presets import take_hops
+from crossover_jax.costs import extra_steps, plan
 from crossover_jax.costs.advice_keys import format_flags
 from crossover_jax.costs.traced import trace_worker
 from crossover_jax.trainer import load_config, tasks, train
@@ -25,11 +27,12 @@ from crossover_jax.trainer.checkpoints.resume import Resume
 from crossover_jax.trainer.configs.keys import keys_with
 from crossover_jax.trainer.core import probe
 from crossover_jax.trainer.core.algorithms import make_algorithm
-from crossover_jax.trainer.settings import gossip, link
+from crossover_jax.trainer.settings import effects, gossip, link
 from crossover_jax.trainer.settings.checks import as_json
 from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.settings.stored import StoredSettings
 from crossover_jax.trainer.task import Variables
+from tests.costs.test_plan import ROUND_FIGURES
 from tests.trainer import line
 from tests.trainer.core.test_differences import SIZE, configured
 from tests.trainer.settings.resolving import ONE_DEVICE, parse_command, resolve_for_hosts, resolve_without_task, settle
@@ -44,25 +47,32 @@ def without_marks():
         yield
 
 
+@pytest.fixture(autouse=True)
+def with_round_figures(monkeypatch):
+    """A new run of the study must not move the links at which the choice changes."""
+    monkeypatch.setattr(extra_steps, "EXTRA_STEPS", ROUND_FIGURES)
+
+
 def traced(algorithm, num_workers=4):
     state = algorithm.init(PARAMS)
     return str(trace_worker(algorithm.update, PARAMS, state, PARAMS, np.int32(0), axes={"worker": num_workers}))
 
 
 OUTER = optax.sgd(0.7, momentum=0.5, nesterov=True)
-QUARTER = {"wire": "int4", "stream": 4, "relative": True}
 
 
 def following(algorithm):
     return with_exact_means(algorithm, 0, follows=True)
 
 
-def blocking(opt):
-    return following(cj.mix_relative(opt, cj.multi_gossip(4, rounds=1), reference_dtype="bfloat16"))
+def blocking(opt, stream):
+    mix = cj.crossover(4, **take_hops(4, stream), wire="int8")
+    return following(cj.mix_relative(opt, mix, reference_dtype="bfloat16"))
 
 
-def overlapped(opt):
-    return following(cj.crossover_sgd(opt, 4, wire="int8", overlap=True, relative=True, reference_dtype="bfloat16"))
+def overlapped(opt, stream=1):
+    deltas = {"relative": True, "reference_dtype": "bfloat16"}
+    return following(cj.crossover_sgd(opt, 4, wire="int8", overlap=True, stream=stream, **deltas))
 
 
 @pytest.mark.parametrize(
@@ -70,15 +80,11 @@ def overlapped(opt):
     [
         (16, True, lambda opt: cj.allreduce_sgd(opt, wire="bfloat16")),
         (9, True, lambda opt: cj.allreduce_sgd(opt, wire="int8")),
-        (6, True, blocking),
         (1.1, True, overlapped),
-        (0.6, True, overlapped),
-        (0.07, True, lambda opt: cj.crossover_sgd(opt, 4, overlap=True, **QUARTER)),
-        (0.01, True, lambda opt: cj.outer(opt, OUTER, cj.crossover(4, wire="int8"), 26, relative=True)),
+        (0.08, True, partial(overlapped, stream=4)),
+        (0.002, True, lambda opt: cj.outer(opt, OUTER, cj.crossover(4, wire="int8"), 127, relative=True)),
         (31, False, cj.allreduce_sgd),
-        (7, False, blocking),
-        (1.3, False, lambda opt: cj.crossover_sgd(opt, 4, **QUARTER)),
-        (0.03, False, lambda opt: cj.outer(opt, OUTER, cj.crossover(4, wire="int8"), 9, relative=True)),
+        (1.3, False, partial(blocking, stream=2)),
     ],
 )
 def test_the_library_and_the_trainer_build_the_advice(models_per_step, overlap, by_hand):
@@ -91,6 +97,21 @@ def test_the_library_and_the_trainer_build_the_advice(models_per_step, overlap, 
     assert traced(make_algorithm(config, opt, PARAMS)) == expected
     config = parse_command("--config=lm", "--config.num_workers=4", *format_flags(advice.exchange).split())
     assert traced(make_algorithm(resolve_for_hosts(config), opt, PARAMS)) == expected
+
+
+@pytest.mark.parametrize(
+    ("keys", "said"),
+    [
+        ({"algorithm": "crossover_overlap", "crossover_overlap.stream": 4}, ["10"]),
+        ({"algorithm": "crossover_overlap", "mean_rank": 0}, ["20"]),
+        ({"algorithm": "diloco"}, ["90"]),
+        ({"algorithm": "allreduce"}, []),
+    ],
+)
+def test_the_first_screen_has_the_extra_steps(keys, said, capsys):
+    config = resolve_for_hosts(load_config(num_workers=4, task=configured().task, **keys))
+    effects.report_settings(config, tasks.make_task(config), {"w": PARAMS}, num_steps=100, is_island=False)
+    assert re.findall(r"Expect about (\d+) % more steps", capsys.readouterr().out) == said
 
 
 def test_the_one_calls_exchange_is_the_trainers():
@@ -113,8 +134,8 @@ def test_the_one_calls_exchange_is_the_trainers():
 
 
 def test_pure_gossip_of_many_workers_takes_three_rounds_also_with_keys_of_crossover():
-    options = {"overlap": False, "from_scratch": True, "rank": 0, "int8_allreduce": False}
-    advice = plan.recommend(1e6, 64, 1.0, plan.Link(4e6 * 18, 0.0), **options)
+    options = {"overlap": False, "from_scratch": True, "rank": 0, "kinds": ["gossip"]}
+    advice = plan.recommend(1e6, 64, 1.0, plan.Link(4e6 * 50, 0.0), **options)
     opt = optax.sgd(0.1)
     expected = traced(cj.mix_after(opt, cj.multi_gossip(64)), 64)
     assert traced(cj.advised(opt, advice), 64) == expected
@@ -153,16 +174,23 @@ def chosen_for(keys, recorded=None, task=FINE_TUNING):
 
 RATE = "schedule.learning_rate"
 BLOCKING = {"algorithm": "crossover_overlap", "overlap": False, "crossover_overlap.peers": 1}
-STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "relative": True, "crossover.during": False}
+STREAMED = BLOCKING | {"crossover_overlap.stream": 16}
+PURE = {"algorithm": "crossover", "crossover.wire": "int8", "crossover.stream": 16, "mean_rank": 0, "relative": True}
 
 
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [
-        ({}, STUDIED | {"optimizer": "gossip_adamw", RATE: 4e-3}),
-        ({"num_workers": 2}, STUDIED),
-        ({"crossover.wire": "int8"}, STUDIED | {"crossover.wire": "int8"}),
-        ({"link": "100kbit", "algorithm": "crossover"}, STUDIED | {"algorithm": "crossover"}),
+        ({}, STREAMED | {"optimizer": "gossip_adamw", RATE: 4e-3}),
+        ({"num_workers": 2}, STREAMED),
+        ({"crossover.wire": "int4"}, PURE | {"crossover.wire": "int4"}),
+        ({"link": "100kbit", "algorithm": "crossover"}, PURE),
+        ({"link": "10gbit", "algorithm": "crossover_overlap"}, BLOCKING | {"crossover_overlap.stream": 1}),
+        ({"algorithm": "crossover_overlap"}, STREAMED),
+        ({"algorithm": "crossover_overlap", "crossover_overlap.stream": 3}, {"crossover_overlap.stream": 3}),
+        ({"link": "10kbit", "crossover.local_steps": 4}, {"algorithm": "crossover", "crossover.stream": 1}),
+        ({"link": "10gbit", "crossover.segments": 8}, {"algorithm": "crossover", "crossover.segments": 8}),
+        ({"link": "10gbit", "algorithm": "outer"}, {"algorithm": "outer", "outer.every": 16}),
         ({"link": "10kbit", "steps": 320}, {"algorithm": "outer", "outer.every": 16}),
         ({"algorithm": "sgp"}, {"algorithm": "sgp", "optimizer": "gossip_adamw"}),
         ({"adamw.b1": 0.5}, {"gossip_adamw.b1": 0.5, "gossip_adamw.b2": 0.999}),
@@ -172,7 +200,7 @@ STUDIED = {"crossover.wire": "int4", "crossover.stream": 4, "relative": True, "c
         ({"adamw.plain": True, RATE: 1e-3}, {"optimizer": "adamw", RATE: 1e-3}),
         ({"link": "10gbit", "adamw.b1": 0.5}, {"algorithm": "allreduce", "optimizer": "adamw", "adamw.b1": 0.5}),
         ({"link": "100kbit"}, {"algorithm": "outer", "relative": True, "optimizer": "adamw", RATE: 4e-3}),
-        ({"link": "20mbit", "crossover.during": True}, STUDIED | {"crossover.during": True}),  # a CPU hides nothing
+        ({"crossover.during": True}, PURE | {"crossover.during": True}),  # a CPU hides nothing
     ],
 )
 def test_the_choice_has_the_optimizer_that_it_needs_and_a_stored_run_keeps_both(keys, expected, monkeypatch):
@@ -188,7 +216,7 @@ def test_the_choice_has_the_optimizer_that_it_needs_and_a_stored_run_keeps_both(
     [
         ({}, {"algorithm": "diloco", "optimizer": "muon"}),
         ({"optimizer": "adamw"}, {"algorithm": "diloco", "optimizer": "adamw"}),
-        ({"optimizer": "sgd"}, STUDIED | {"algorithm": "crossover", "optimizer": "sgd"}),
+        ({"optimizer": "sgd"}, {"algorithm": "outer", "optimizer": "sgd"}),
         ({"link": "10mbit"}, BLOCKING | {"optimizer": "gossip_adamw"}),
         ({"link": "30mbit"}, BLOCKING),
         ({"link": "30mbit", "num_workers": 32}, BLOCKING | {"optimizer": "gossip_adamw"}),
@@ -196,13 +224,14 @@ def test_the_choice_has_the_optimizer_that_it_needs_and_a_stored_run_keeps_both(
 )
 def test_a_task_from_scratch_gets_what_the_decoder_gets(keys, expected, monkeypatch):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
+    keys = {"link": "100kbit"} | keys
     chosen = chosen_for(keys, task=line.make_task())
     assert {key: chosen[key] for key in expected} == expected
     monkeypatch.setattr(link, "measure", None)
     assert chosen_for(keys, chosen, line.make_task()) == chosen
 
 
-@pytest.mark.parametrize(("rate", "count"), [("2mbit", 1), ("10mbit", 0)])
+@pytest.mark.parametrize(("rate", "count"), [("100kbit", 1), ("10mbit", 0)])
 def test_a_task_whose_given_weights_may_be_random_hears_of_diloco(rate, count, monkeypatch, capsys):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
     chosen_for({"link": rate})
@@ -216,10 +245,10 @@ def test_outer_steps_name_the_alternative_and_warn_on_non_iid_data(task, partiti
     keys = {"link": "100kbit", "dataset.partition": partition}
     chosen_for(keys, task=task)
     said = capsys.readouterr().out
-    seconds = 1 + 1e6 / 4 * (4 + 32 / 256) / 100e3
-    assert f"--algorithm=crossover gossips at every step instead, at {seconds:.3g} s a step" in said
+    seconds = 1 + 1e6 / 16 * (8 + 32 / 256) / 100e3
+    assert f"--algorithm=crossover_overlap gossips at every step instead, at {seconds:.3g} s a step" in said
     assert ("WARNING: outer steps cost much accuracy on non-IID data" in said) == (partition != "iid")
-    assert STUDIED.items() <= chosen_for(keys | {"algorithm": "crossover"}, task=task).items()
+    assert STREAMED.items() <= chosen_for(keys | {"algorithm": "crossover_overlap", "mean_rank": 0}, task=task).items()
     said = capsys.readouterr().out
     assert f"makes a step {seconds:.3g} times as long" in said
     assert "outer steps" not in said
@@ -231,7 +260,7 @@ def make_decoder_task():
 
 
 def chosen_for_lm(keys, recorded=None, obstacle=None):
-    return resolve_link(load_config("lm", **{"link": "2mbit"} | keys), make_decoder_task(), recorded, obstacle)
+    return resolve_link(load_config("lm", **{"link": "200kbit"} | keys), make_decoder_task(), recorded, obstacle)
 
 
 @pytest.mark.parametrize(
@@ -241,8 +270,8 @@ def chosen_for_lm(keys, recorded=None, obstacle=None):
         ({"steps": 100}, {"algorithm": "diloco", "diloco.every": 5, "optimizer": "muon"}),
         ({"optimizer": "adamw"}, {"algorithm": "diloco", "optimizer": "adamw", "adamw.b2": 0.99}),
         ({"adamw.b1": 0.8}, {"algorithm": "diloco", "optimizer": "adamw", "adamw.b1": 0.8}),
-        ({"optimizer": "gossip_adamw"}, {"algorithm": "crossover", "optimizer": "gossip_adamw"}),
-        ({"optimizer": "sgd"}, {"algorithm": "crossover", "optimizer": "sgd"}),
+        ({"optimizer": "gossip_adamw"}, {"algorithm": "outer", "optimizer": "gossip_adamw"}),
+        ({"optimizer": "sgd"}, {"algorithm": "outer", "optimizer": "sgd"}),
         ({"algorithm": "crossover"}, {"algorithm": "crossover", "optimizer": "gossip_adamw"}),
         ({"algorithm": "diloco", "diloco.every": 7}, {"algorithm": "diloco", "diloco.every": 7}),
     ],
@@ -255,27 +284,20 @@ def test_pretraining_on_a_slow_link_takes_diloco_and_muon_unless_the_user_has_ch
     assert chosen_for_lm(keys, chosen) == chosen
 
 
-@pytest.mark.parametrize("keys", [{}, {"algorithm": "crossover"}, {"optimizer": "gossip_adamw"}])
 @pytest.mark.parametrize(
-    ("rate", "num_workers", "rounds"),
+    ("keys", "expected"),
     [
-        ("900mbit", 32, 3),
-        ("780mbit", 32, 3),
-        ("100mbit", 32, 1),
-        ("900mbit", 8, 1),
-        ("780mbit", 8, 1),
-        ("100mbit", 8, 1),
-        ("42mbit", 8, 1),
+        ({"link": "700mbit"}, BLOCKING | {"crossover_overlap.stream": 1}),
+        ({"link": "100mbit"}, BLOCKING | {"crossover_overlap.stream": 4}),
+        ({"link": "100gbit", "optimizer": "gossip_adamw"}, BLOCKING | {"crossover_overlap.stream": 1}),
+        ({"link": "100gbit", "algorithm": "crossover"}, {"crossover.rounds": 1, "crossover.wire": "int8"}),
+        ({"link": "100gbit", "algorithm": "crossover", "num_workers": 32}, {"crossover.rounds": 3}),
     ],
 )
-def test_the_decoder_gets_the_gossip_and_the_optimizer_that_were_studied(keys, rate, num_workers, rounds, monkeypatch):
+def test_the_decoder_gets_the_gossip_and_the_optimizer_that_were_studied(keys, expected, monkeypatch):
     monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 0.2))  # 160 Mbit/s are one model per step
-    chosen = chosen_for_lm(keys | {"link": rate, "num_workers": num_workers})
-    name = keys.get("algorithm", "crossover_overlap")
-    count = "crossover.rounds" if name == "crossover" else "crossover_overlap.peers"
-    assert (chosen["overlap"], chosen["crossover.during"]) == (name == "crossover", False)
-    exchange = [chosen[key] for key in ("algorithm", f"{name}.wire", count, f"{name}.stream")]
-    assert exchange == [name, "int8", rounds if name == "crossover" else 1, 1]  # only pure gossip needs three rounds
+    chosen = chosen_for_lm(keys)
+    assert {key: chosen[key] for key in expected} == expected
     assert (chosen["optimizer"], chosen[RATE]) == ("gossip_adamw", 0.016)
 
 
@@ -356,7 +378,7 @@ def test_the_link_s_muon_is_that_of_the_flags_and_of_the_plan(monkeypatch, capsy
     by_flags = settle(load_config("lm", algorithm="diloco", optimizer="muon"), ONE_DEVICE).config
     assert chosen_for_lm({}) | {"link": None} == as_json(by_flags)
     assert "Taking --algorithm=diloco --config.diloco.stream=True --optimizer=muon" in capsys.readouterr().out
-    advice = plan.recommend(1e6, 8, 1.0, plan.Link(250e3, 1e-4), overlap=False, from_scratch=True)
+    advice = plan.recommend(1e6, 8, 1.0, plan.Link(25e3, 1e-4), overlap=False, from_scratch=True)
     opt = optax.sgd(0.1)
     expected = traced(eval(advice.take, vars(cj) | {"opt": opt}), 8)
     assert traced(cj.advised(opt, advice), 8) == expected
@@ -398,12 +420,12 @@ def on_slow_link(**keys):
 
 @pytest.mark.slow
 def test_a_resumed_run_keeps_its_choice_whatever_a_step_takes(tmp_path, monkeypatch, capsys):
-    measure, seconds = link.measure, 0.01  # 125 bytes at 100 kbit/s: a quarter of the model in int4
+    measure, seconds = link.measure, 0.1  # 1,250 bytes at 100 kbit/s
     monkeypatch.setattr(link, "measure", lambda *args: (measure(*args)[0], seconds))
     whole, _ = train.train(on_slow_link(), tmp_path / "whole")
-    assert "gossip of 1/4 of the model in int4" in capsys.readouterr().out
+    assert "Blocking gossip of 1/" in capsys.readouterr().out
     recorded = json.loads((tmp_path / "whole" / "config.json").read_text())
-    assert [recorded[key] for key in ("crossover.wire", "crossover.stream", "relative")] == ["int4", 4, True]
+    assert recorded["crossover_overlap.stream"] > 1
     train.train(on_slow_link(steps=10), tmp_path / "parts")
     seconds = 100.0
     resumed, _ = train.train(on_slow_link(), tmp_path / "parts", resume=Resume(allow=["steps"]))

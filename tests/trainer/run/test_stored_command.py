@@ -26,7 +26,6 @@ from crossover_jax.trainer.configs.keys import keys_with
 from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.launch import job
 from crossover_jax.trainer.processes.preemption import Preemption
-from crossover_jax.trainer.settings import link
 from crossover_jax.trainer.settings.checks import as_json
 from tests.trainer import line
 from tests.trainer.settings.resolving import ROOT, parse_command, parse_request
@@ -253,14 +252,6 @@ def test_a_host_that_cannot_see_the_run_says_so():
 
 def test_a_flag_of_epochs_beats_the_steps_of_a_file():
     assert parse_request("--config=run/config.json", "--epochs=2").steps is None
-
-
-def test_local_steps_that_the_link_would_drop_are_refused(monkeypatch):
-    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
-    with pytest.raises(SystemExit, match=r"--local_steps.*got 4.*diloco"):
-        run_command(
-            "--task=line.py --optimizer=adamw --num_workers=2 --steps=2000 --link=1mbit --local_steps=4 --dry_run"
-        )
 
 
 @pytest.mark.parametrize(("chosen", "peers"), [({}, 3), ({"crossover_overlap.peers": 1}, 1)])

@@ -1,0 +1,57 @@
+"""Predicts how many more steps than AllReduce an exchange needs for the same loss, from a study of a small decoder."""
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from crossover_jax.costs.description import Exchange
+from crossover_jax.costs.exact_means import Shape, default_rank
+
+WORKERS = (8, 32)
+# Percent of extra steps with so many `WORKERS`, by the stream or period. `experiments/studies/slow_links.py` prints it.
+EXTRA_STEPS = {
+    "gossip": {1: (1, 3), 2: (3, 6), 4: (4, 7), 16: (22, 22)},
+    "gossip at half the rank": {4: (7, 16)},
+    "pure gossip": {1: (11, 34), 4: (24, 89), 16: (101, 524)},
+    "DiLoCo": {5: (82, 116), 20: (97, 241)},
+}
+
+
+def predict_steps(exchange: Exchange, shapes: Sequence[Shape]) -> float:
+    """Predict the steps to a given loss, over those of AllReduce, for a model with leaves of these `shapes`.
+
+    Outer steps by gossip count as DiLoCo, and blocking gossip as overlapped, since the study has only the latter forms.
+
+    >>> predict_steps(Exchange("allreduce", 8, "int8"), [(64, 64)])
+    1.0
+    """
+    n, stream = exchange.num_workers, exchange.stream
+    if exchange.kind == "allreduce":
+        return 1.0
+    if exchange.kind != "gossip":
+        return 1 + _look_up("DiLoCo", exchange.every, n)
+    full, pure = _look_up("gossip", stream, n), _look_up("pure gossip", stream, n)
+    half = full + _look_up("gossip at half the rank", 4, n) - _look_up("gossip", 4, n)
+    usual_rank = default_rank(shapes, n)
+    share = 1 if exchange.rank is None else exchange.rank / usual_rank if usual_rank else exchange.shares_moment
+    return 1 + float(np.interp(share, (0, 0.5, 1), (pure, half, full)))
+
+
+def describe_extra_steps(steps: float) -> str:
+    """Put a result of `predict_steps` into a sentence."""
+    amount = f"about {100 * steps - 100:.0f} % more steps than" if steps >= 1.005 else "about as many steps as"
+    return f"Expect {amount} AllReduce for the same loss, by a study of a small decoder with AdamW: docs/algorithms.md."
+
+
+def _look_up(method: str, period: int, num_workers: int) -> float:
+    """Return a method's share of extra steps. It grows in proportion to the workers and the period's logarithm."""
+    table = EXTRA_STEPS[method]
+    percents = [_extend(num_workers, WORKERS, each) for each in table.values()]
+    return _extend(math.log(period), [math.log(each) for each in table], percents) / 100
+
+
+def _extend(x: float, xs: Sequence[float], ys: Sequence[float]) -> float:
+    """Interpolate linearly. Below the first point the value stays, and beyond the last the line goes on."""
+    slope = (ys[-1] - ys[-2]) / (xs[-1] - xs[-2]) if len(xs) > 1 else 0
+    return float(np.interp(x, xs, ys)) + slope * max(0, x - xs[-1])
