@@ -128,7 +128,8 @@ def format_advice(rows: Rows) -> str:
         link = plan.Link(gigabits * 1e9 / 8, plan.LATENCY)
         advice = plan.recommend(params, 8, compute, link, from_scratch=True, micro_batches=4)
         costs = f"{advice.step / compute:.2f}", f"{100 * advice.steps - 100:.0f} %"
-        table.append([f"{gigabits} Gbit/s", *costs, f"`{format_flags(advice.exchange)}`"])
+        flags = format_flags(advice.exchange) + " --optimizer=muon" * (advice.exchange.kind == "diloco")
+        table.append([f"{gigabits} Gbit/s", *costs, f"`{flags}`"])
     return _as_markdown(table)
 
 

@@ -32,7 +32,7 @@ SETTINGS_OF_ROWS = [  # of each run that a row of the README's first table start
     [{"algorithm": "allreduce", "allreduce.overlap": True}],
     [{"algorithm": "crossover_overlap", "optimizer": "gossip_adamw", "model.name": "decoder"}],
     [{"algorithm": "crossover_overlap", "crossover_overlap.stream": 4}],
-    [{"algorithm": "diloco", "diloco.every": 28, "diloco.stream": True, "model.name": "decoder"}],
+    [{"algorithm": "diloco", "diloco.every": 28, "diloco.stream": True, "optimizer": "muon"}],
 ]
 
 

@@ -366,7 +366,7 @@ def test_the_readme_s_table_has_the_flags_that_plan_prints(capsys):
     rows = re.findall(r"^\| (\S+) Gbit/s .* `(.*)` \|$", page, re.MULTILINE)
     for gigabits, flags in rows:
         assert crossover_jax([*words[:-1], f"--link={gigabits}gbit"]) == 0
-        assert f"Flags {flags} --num_workers=8" in capsys.readouterr().out
+        assert f"Flags {flags}\n" in capsys.readouterr().out.replace(" --num_workers=8", "")
     assert len(rows) == 5
 
 

@@ -45,13 +45,12 @@ def describe_extra_steps(steps: float) -> str:
 
 
 def _look_up(method: str, period: int, num_workers: int) -> float:
-    """Return a method's share of extra steps. It grows in proportion to the workers and the period's logarithm."""
+    """Return a method's share of extra steps, interpolated linearly in the workers and in the period's logarithm.
+
+    Beyond the study, it grows in proportion to the workers, and along the line through the two longest periods.
+    """
     table = EXTRA_STEPS[method]
-    percents = [_extend(num_workers, WORKERS, each) for each in table.values()]
-    return _extend(math.log(period), [math.log(each) for each in table], percents) / 100
-
-
-def _extend(x: float, xs: Sequence[float], ys: Sequence[float]) -> float:
-    """Interpolate linearly. Below the first point the value stays, and beyond the last the line goes on."""
-    slope = (ys[-1] - ys[-2]) / (xs[-1] - xs[-2]) if len(xs) > 1 else 0
-    return float(np.interp(x, xs, ys)) + slope * max(0, x - xs[-1])
+    x, xs = math.log(period), [math.log(each) for each in table]
+    ys = [float(np.interp(num_workers, WORKERS, percents)) for percents in table.values()]
+    beyond = (ys[-1] - ys[-2]) * (x - xs[-1]) / (xs[-1] - xs[-2]) if x > xs[-1] else 0
+    return (float(np.interp(x, xs, ys)) + beyond) * max(1, num_workers / WORKERS[-1]) / 100

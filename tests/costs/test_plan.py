@@ -159,7 +159,7 @@ def test_the_command_prints_the_table_and_refuses_in_one_line(capsys):
     assert "the following arguments are required: --link" in capsys.readouterr().err
 
 
-ROUND_FIGURES = {  # the same for any number of workers, and for gossip in proportion to the stream's logarithm
+ROUND_FIGURES = {  # the same for up to 32 workers, and for gossip in proportion to the stream's logarithm
     "gossip": {1: (2, 2), 4: (10, 10), 16: (18, 18)},
     "gossip at half the rank": {4: (15, 15)},
     "pure gossip": {1: (20, 20), 16: (60, 60)},
@@ -188,6 +188,7 @@ def by_trying_all(params, workers, compute, link, inside, overlap):
         choices.append(((name, k), step + means, steps))
     every = max(16, math.ceil((link.latency + int8 / link.rate) / work))
     choices.append((("outer", every), work + (link.latency + int8 / link.rate) / every, 1.9))
+    choices = [(name, step, 1 + (steps - 1) * max(1, workers / 32)) for name, step, steps in choices]
     soonest = min(step * steps for _, step, steps in choices)
     return next(each for each in sorted(choices, key=lambda each: each[2]) if each[1] * each[2] <= 1.01 * soonest)
 
@@ -217,7 +218,7 @@ def test_what_is_recommended_is_found_by_trying_all(monkeypatch):
         (plan.default_gossip(8, stream=4), 1.04),
         (plan.default_gossip(4, stream=4), 1.04),  # too few for the low-rank mean
         (plan.default_gossip(20, stream=2), 1.06),
-        (plan.default_gossip(56, stream=16), 1.48),
+        (plan.default_gossip(64, stream=16), 1.56),
         (plan.default_gossip(8, stream=4, rank=40), 1.04),
         (plan.default_gossip(8, rank=2), 1.06),
         (plan.default_gossip(8, rank=1), 1.13),
@@ -227,7 +228,7 @@ def test_what_is_recommended_is_found_by_trying_all(monkeypatch):
 )
 def test_extra_steps_are_interpolated_between_those_of_the_study(exchange, steps, monkeypatch):
     table = {"gossip": {1: (0, 4), 4: (4, 16)}, "gossip at half the rank": {4: (10, 20)}}
-    table |= {"pure gossip": {1: (20, 30)}, "DiLoCo": {5: (50, 60), 20: (100, 120)}}
+    table |= {"pure gossip": {1: (20, 30), 4: (40, 60)}, "DiLoCo": {5: (50, 60), 20: (100, 120)}}
     monkeypatch.setattr(extra_steps, "EXTRA_STEPS", table)
     assert extra_steps.predict_steps(exchange, [(4096, 4096)]) == pytest.approx(steps)
 
@@ -261,7 +262,7 @@ def test_the_command_says_what_to_take_and_why(capsys, monkeypatch):
     assert take == "Take  crossover_adamw(lr): 217.9 ms and 36.64 MB a step."
     assert flags == "Flags --algorithm=crossover_overlap --num_workers=64"
     assert "An overlapped all-reduce in bfloat16 makes a step 1.19 times" in reason  # 171 ms, of which 133 hide
-    assert steps.startswith("Expect about 2 % more steps than AllReduce")
+    assert steps.startswith("Expect about 4 % more steps than AllReduce")
     assert main([*given, "200gbit"]) == 0
     assert "Take  allreduce_sgd(opt): 208.4 ms and 201.6 MB a step." in capsys.readouterr().out
     with pytest.raises(ValueError, match="`compute` must be positive to hide an exchange behind, got 0"):
@@ -294,7 +295,7 @@ BFLOAT16 = "--algorithm=allreduce --config.allreduce.wire=bfloat16"
         ("--workers 8 --link 400gbit --micro-batches 4", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --link 200gbit", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --link 200gbit --micro-batches 4", "--algorithm=crossover_overlap"),
-        ("--workers 8 --link 400gbit --link-us 20000", "--algorithm=crossover_overlap"),
+        ("--workers 8 --link 400gbit --link-us 20000", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --link 400gbit --link-us 100000", "--algorithm=crossover_overlap --config.mean_rank=0"),
         ("--workers 8 --link 16gbit", "--algorithm=crossover_overlap"),
         ("--workers 9 --link 50gbit", "--algorithm=crossover_overlap"),

@@ -81,7 +81,7 @@ def advise(config: Plan, task: Task, workers: Workers) -> LinkAdvice | None:
         link = probe.measure_link(workers, num_params)
         processes.say(f"--link=auto: {8e-6 * link.rate:,.1f} Mbit/s, and a latency of {1e3 * link.latency:,.1f} ms")
     platform, workload = _find_platform(workers), (num_params, config.num_workers, seconds, link)
-    shapes, from_scratch = list_parameter_shapes(task), is_pretraining(config, task)
+    shapes, from_scratch = list_parameter_shapes(task), task.pretrained is None and task.frozen is None
     # Between CPU hosts, overlap hides a part of gossip's time. In one CPU process there is nothing to wait for.
     overlap = (platform != "cpu" or jax.process_count() > 1) and _allows_overlap(config)
     advice = [_get_advice(config, workload, shapes, workers, overlap=overlap, from_scratch=from_scratch)]

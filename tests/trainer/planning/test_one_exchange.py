@@ -85,9 +85,10 @@ def count_references(algorithm, params):
 @example(16, 8, 1.0, 5e-5, "adamw", True, True)  # fine-tuning once had no low-rank mean in the plan alone
 @example(16, 4, 6.0, 5e-5, "sgd", True, False)  # blocking, with a reference and no other exact mean
 @example(16, 12, 1.0, 0.03, "adamw", False, True)  # pure gossip of three peers
+@example(21, 32, 0.1, 0.03, "sgd", False, True)  # a pure stream, for which only --link sent deltas
 @example(16, 8, 0.1, 5e-5, "adamw", True, False)  # a stream
-@example(16, 8, 0.004, 5e-5, "adamw", True, True)  # outer steps
-@example(16, 8, 0.03, 5e-5, "muon", False, True)  # DiLoCo
+@example(16, 8, 0.001, 5e-5, "adamw", True, True)  # outer steps
+@example(16, 8, 0.004, 5e-5, "muon", False, True)  # DiLoCo
 def test_flags_call_and_link_send_the_same_messages_and_the_predicted_bytes(
     layers, workers, models_per_step, latency, optimizer, is_pretrained, overlap
 ):
