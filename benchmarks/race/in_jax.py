@@ -69,8 +69,9 @@ def train(run: Run, host: int, folder: pathlib.Path) -> Result:
     _, rows = trainer.train(config_of(run), folder, on_step=read_clock)
     config = json.loads((folder / "config.json").read_text())
     algorithm = f"{config['algorithm']} with {config['optimizer']}"
-    if config["algorithm"] == "diloco":
-        algorithm += f" every {config['diloco.every']}"
+    if config["link"]:
+        chosen = ("diloco.every",) if config["algorithm"] == "diloco" else ("crossover_overlap.stream", "mean_rank")
+        algorithm += "".join(f" {key}={config[key]}" for key in chosen)
     return Result(algorithm, step_seconds(ends), rows[-1]["eval/mean/loss"])
 
 

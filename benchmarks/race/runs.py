@@ -30,7 +30,7 @@ class Race(NamedTuple):
 
 # Naming a key of AdamW keeps --link from replacing that optimizer, which all other arms have, by Muon.
 AUTO = {"link": "auto", "adamw.b2": 0.99}
-AUTO_BY_LINK = {FAST: {}, SLOW: {"learning_rate": 0.008, "steps": (400, 800)}}  # it takes gossip, and DiLoCo
+AUTO_BY_LINK = {FAST: {}, SLOW: {}}  # it takes another stream on each
 PERIOD_BY_LINK = {
     FAST: {"options": {"period": 8}, "steps": (300, 600)},
     SLOW: {"options": {"period": 32}, "steps": (400, 800)},
@@ -52,13 +52,11 @@ CONTROLS = {
     "alone": Arm("no exchange, JAX", "in_jax", 0.016, {"algorithm": "alone"}),
     "alone_torch": Arm("no exchange, PyTorch", "in_torch", 0.016, {}),
 }
-OURS = {name: ARMS[name] for name in ("default", "int8")}
+WIDE_ARMS = {name: ARMS[name]._replace(learning_rate=0.004, steps=(100, 200)) for name in ("default", "auto", "int8")}
 RACES = {
-    "short": Race(4, 64, (FAST, SLOW), (1,), OURS),
+    "short": Race(4, 64, (FAST, SLOW), (1,), {name: ARMS[name] for name in ("default", "int8")}),
     "peers": Race(4, 64, (FAST, SLOW), (1, 2), ARMS),
-    "many": Race(
-        16, 256, (SLOW,), (1,), {k: x._replace(learning_rate=0.004, steps=(100, 200)) for k, x in OURS.items()}
-    ),
+    "many": Race(16, 256, (SLOW,), (1,), WIDE_ARMS),
 }
 
 
