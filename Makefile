@@ -146,7 +146,7 @@ race: .venv/for-training
 race-peers: .venv/for-peers
 	.venv/peers/bin/python -m benchmarks.race --out=$(WORKDIR) peers
 
-# Our two arms with 16 hosts and a wider decoder, about 25 minutes.
+# The default, --link=auto and int8 AllReduce with 16 hosts and a wider decoder, about 40 minutes.
 race-many: .venv/for-training
 	$(BIN)/python -m benchmarks.race --out=$(WORKDIR) many
 
