@@ -11,9 +11,9 @@ from crossover_jax.costs.exact_means import Shape, default_rank
 WORKERS = (8, 32)
 # Percent of extra steps with so many `WORKERS`, by the stream or period. `experiments/studies/slow_links.py` prints it.
 EXTRA_STEPS = {
-    "gossip": {1: (1, 3), 2: (3, 6), 4: (4, 7), 16: (22, 22)},
-    "gossip at half the rank": {4: (7, 16)},
-    "pure gossip": {1: (11, 34), 4: (24, 89), 16: (101, 524)},
+    "gossip": {1: (3, 4), 2: (6, 8), 4: (16, 17), 16: (31, 31)},
+    "gossip at half the rank": {4: (19, 26)},
+    "pure gossip": {1: (14, 35), 4: (36, 99), 16: (110, 532)},
     "DiLoCo": {5: (82, 116), 20: (97, 241)},
 }
 
@@ -32,9 +32,12 @@ def predict_steps(exchange: Exchange, shapes: Sequence[Shape]) -> float:
     if exchange.kind != "gossip":
         return 1 + _look_up("DiLoCo", exchange.every, n)
     full, pure = _look_up("gossip", stream, n), _look_up("pure gossip", stream, n)
+    if exchange.rank == 0:  # without the low-rank mean, what a stream adds grew in proportion to the workers
+        of_stream = (pure - _look_up("pure gossip", 1, n)) * min(1, n / WORKERS[0])
+        return 1 + _look_up("gossip" if exchange.shares_moment else "pure gossip", 1, n) + of_stream
     half = full + _look_up("gossip at half the rank", 4, n) - _look_up("gossip", 4, n)
     usual_rank = default_rank(shapes, n)
-    share = 1 if exchange.rank is None else exchange.rank / usual_rank if usual_rank else exchange.shares_moment
+    share = exchange.rank / usual_rank if exchange.rank and usual_rank else 1
     return 1 + float(np.interp(share, (0, 0.5, 1), (pure, half, full)))
 
 

@@ -87,10 +87,8 @@ STREAMS = [Arm(GOSSIP, k) for k in (1, 2, 4, 16)]
 ARMS = [*STREAMS, Arm(HALF_RANK, 4), *(Arm(PURE, k) for k in (1, 4, 16))]
 ARMS += [Arm(LOCAL, 4), Arm(LOCAL, 16), Arm(DILOCO, 5), Arm(DILOCO, 20)]
 MAIN_ARMS = [*STREAMS, Arm(LOCAL, 4), Arm(DILOCO, 5), Arm(DILOCO, 20)]
-FEW, MANY = Problem(128, 8), Problem(128, 32)
-CELLS = {FEW: ARMS, MANY: ARMS} | dict.fromkeys(
-    [Problem(256, 8), Problem(256, 32), Problem(128, 8, 4 * STEPS)], MAIN_ARMS
-)
+FEW, MANY, LONG = Problem(128, 8), Problem(128, 32), Problem(128, 8, 4 * STEPS)
+CELLS = {FEW: ARMS, MANY: ARMS} | dict.fromkeys([Problem(256, 8), Problem(256, 32), LONG], MAIN_ARMS)
 
 
 def list_baselines(problem: Problem) -> list[Run]:
@@ -148,15 +146,18 @@ def list_best(losses: dict[Run, float]) -> Iterator[Run]:
 def tabulate_extra_steps(losses: dict[Run, float]) -> dict[str, dict[int, tuple[int, ...]]]:
     """Return the percent of extra steps that `plan` assumes, by method and period, for 8 and 32 workers.
 
-    It is the worse of the two widths. An arm that ran only at the smaller gets what the larger added to the default
-    gossip. No figure is negative, or lower than that of fewer workers, a shorter period or a higher rank.
+    It is the worst of the narrow model, the wider one and the longer run, whose excess with 8 workers counts for 32
+    too. An arm that ran only in the first gets what the others added to the default gossip. No figure is negative, or
+    lower than that of fewer workers, a shorter period or a higher rank.
     """
     extra = {run[:2]: 100 * compare(losses, run)[1] - 100 for run in list_best(losses)}
     table: dict[str, dict[int, tuple[int, ...]]] = {}
     for arm in (arm for arm in ARMS if arm.method != LOCAL):
         compared = arm if arm in MAIN_ARMS else Arm(GOSSIP, arm.period)
+        by_length = extra[LONG, compared] - extra[FEW, compared]
         percents = [
-            extra[narrow, arm] + max(0, extra[narrow._replace(width=256), compared] - extra[narrow, compared])
+            extra[narrow, arm]
+            + max(0, by_length, extra[narrow._replace(width=256), compared] - extra[narrow, compared])
             for narrow in (FEW, MANY)
         ]
         periods = table.setdefault(arm.method, {})

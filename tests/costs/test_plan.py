@@ -183,6 +183,7 @@ def by_trying_all(params, workers, compute, link, inside, overlap):
         )
         means = 0 if name == "pure" else means + ring(0) * bool(rank)
         steps = 1.2 + 0.1 * math.log2(k) if name == "pure" else 1.02 + 0.04 * math.log2(k) + 0.05 * (name == "half")
+        steps = (1.2 if name == "pure" else 1.02) + 0.1 * math.log2(k) * workers / 8 if workers < 8 else steps
         seconds = int8 / k / link.rate
         step = max(work, link.latency + peers * seconds) if overlap else work + peers * (link.latency + seconds)
         choices.append(((name, k), step + means, steps))
@@ -216,7 +217,9 @@ def test_what_is_recommended_is_found_by_trying_all(monkeypatch):
     ("exchange", "steps"),
     [
         (plan.default_gossip(8, stream=4), 1.04),
-        (plan.default_gossip(4, stream=4), 1.04),  # too few for the low-rank mean
+        (plan.default_gossip(4, stream=4), 1.1),  # too few for the low-rank mean
+        (plan.default_gossip(4, stream=4, rank=2), 1.04),
+        (plan.default_gossip(2, stream=4, rank=0), 1.25),
         (plan.default_gossip(20, stream=2), 1.06),
         (plan.default_gossip(64, stream=16), 1.56),
         (plan.default_gossip(8, stream=4, rank=40), 1.04),
@@ -296,7 +299,7 @@ BFLOAT16 = "--algorithm=allreduce --config.allreduce.wire=bfloat16"
         ("--workers 8 --link 200gbit", f"{BFLOAT16} --config.allreduce.overlap=True"),
         ("--workers 8 --link 200gbit --micro-batches 4", "--algorithm=crossover_overlap"),
         ("--workers 8 --link 400gbit --link-us 20000", f"{BFLOAT16} --config.allreduce.overlap=True"),
-        ("--workers 8 --link 400gbit --link-us 100000", "--algorithm=crossover_overlap --config.mean_rank=0"),
+        ("--workers 8 --link 400gbit --link-us 200000", "--algorithm=crossover_overlap --config.mean_rank=0"),
         ("--workers 8 --link 16gbit", "--algorithm=crossover_overlap"),
         ("--workers 9 --link 50gbit", "--algorithm=crossover_overlap"),
         ("--workers 9 --link 16gbit", "--algorithm=crossover_overlap"),
@@ -320,7 +323,7 @@ def test_overlapped_advice_is_the_preset_that_sends_ahead(gbps, capsys):
 
 @pytest.mark.parametrize("options", [{}, {"micro_batches": 1, "overlap": False}])
 def test_no_overlapped_allreduce_is_advised_for_own_loops_or_cpus(options):
-    assert plan.recommend(8e9, 8, 4.0, plan.Link(400e9 / 8, 5e-5), **options).exchange.kind == "gossip"
+    assert plan.recommend(8e9, 8, 4.0, plan.Link(200e9 / 8, 5e-5), **options).exchange.kind == "gossip"
 
 
 def test_the_command_gives_the_bytes_of_a_run_without_overlap(capsys):

@@ -81,7 +81,7 @@ def overlapped(opt, stream=1):
         (16, True, lambda opt: cj.allreduce_sgd(opt, wire="bfloat16")),
         (9, True, lambda opt: cj.allreduce_sgd(opt, wire="int8")),
         (1.1, True, overlapped),
-        (0.08, True, partial(overlapped, stream=4)),
+        (0.15, True, partial(overlapped, stream=2)),
         (0.002, True, lambda opt: cj.outer(opt, OUTER, cj.crossover(4, wire="int8"), 127, relative=True)),
         (31, False, cj.allreduce_sgd),
         (1.3, False, partial(blocking, stream=2)),
@@ -102,7 +102,7 @@ def test_the_library_and_the_trainer_build_the_advice(models_per_step, overlap, 
 @pytest.mark.parametrize(
     ("keys", "said"),
     [
-        ({"algorithm": "crossover_overlap", "crossover_overlap.stream": 4}, ["10"]),
+        ({"algorithm": "crossover_overlap", "crossover_overlap.stream": 4}, ["12"]),
         ({"algorithm": "crossover_overlap", "mean_rank": 0}, ["20"]),
         ({"algorithm": "diloco"}, ["90"]),
         ({"algorithm": "allreduce"}, []),
