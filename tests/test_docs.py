@@ -22,6 +22,7 @@ import pytest
 import crossover_jax as cj
 from benchmarks.headline import results as headline
 from benchmarks.race import results as race
+from benchmarks.speed import one_call
 from crossover_jax.__main__ import COMMANDS
 from crossover_jax.__main__ import main as crossover_jax
 from crossover_jax.commands.parser import parse
@@ -645,6 +646,10 @@ def test_the_costs_in_loss_are_those_of_their_sweeps():
             for arm in ("pure gossip", "exact means")
         ]
         assert with_minus(" | ".join(f"{100 * ratio - 100:+.1f}" for ratio in ratios)) in study
+
+
+def test_the_table_of_the_one_call_is_that_of_its_benchmark():
+    assert one_call.format_table() in (ROOT / "benchmarks/speed/README.md").read_text()
 
 
 def test_the_table_at_8b_is_that_of_the_compiled_programs():
