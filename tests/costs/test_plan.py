@@ -181,7 +181,7 @@ def by_trying_all(params, workers, compute, link, inside, overlap):
         means = ring(measurement_bytes(shapes)) + ring(
             renewal_bytes(shapes) + low_rank_bytes(shapes, rank) * bool(rank)
         )
-        means = 0 if name == "pure" else means + ring(0) * bool(rank)
+        means = 0 if name == "pure" else means + ring(0) * (1 + bool(rank))
         steps = 1.2 + 0.1 * math.log2(k) if name == "pure" else 1.02 + 0.04 * math.log2(k) + 0.05 * (name == "half")
         steps = (1.2 if name == "pure" else 1.02) + 0.1 * math.log2(k) * workers / 8 if workers < 8 else steps
         seconds = int8 / k / link.rate
@@ -262,7 +262,7 @@ def test_the_command_says_what_to_take_and_why(capsys, monkeypatch):
     assert main([*given, "5gbit"]) == 0
     title, take, flags, reason, steps, *_ = capsys.readouterr().out.splitlines()
     assert title == "To train from scratch with adamw:"
-    assert take == "Take  crossover_adamw(lr): 217.9 ms and 36.64 MB a step."
+    assert take == "Take  crossover_adamw(lr): 218.2 ms and 36.64 MB a step."
     assert flags == "Flags --algorithm=crossover_overlap --num_workers=64"
     assert "An overlapped all-reduce in bfloat16 makes a step 1.19 times" in reason  # 171 ms, of which 133 hide
     assert steps.startswith("Expect about 4 % more steps than AllReduce")
@@ -387,7 +387,7 @@ def test_the_exact_means_are_counted_by_hand():
     advice = plan.recommend(2.002e6, 32, 4.0, link, from_scratch=True, shapes=shapes)
     assert advice.take == "crossover_adamw(lr)"
     all_reduced = 12 * 3000 * (2 + 4) + 2000 * 4 + measurement_bytes(shapes) + (1000 + 31) * 4  # and the slices
-    assert advice.step == pytest.approx(4.0 + 3 * 5 * 1e-4 + 2 * 31 / 32 * all_reduced / 1e7)
+    assert advice.step == pytest.approx(4.0 + 4 * 5 * 1e-4 + 2 * 31 / 32 * all_reduced / 1e7)
 
 
 def test_many_workers_take_their_mean_more_often():

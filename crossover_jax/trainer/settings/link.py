@@ -5,6 +5,7 @@ translates that into candidates for the search. Keys that the user has set ("giv
 """
 
 import contextlib
+import dataclasses
 import math
 import statistics
 import time
@@ -47,7 +48,7 @@ class LinkAdvice(NamedTuple):
     platform: str
     has_link: bool  # simulated workers have none
     candidates: list[tuple[dict[str, Any], plan.Advice]]  # the keys of each exchange, and the planner's advice for it
-    allows_overlap: bool
+    counts_on_overlap: bool
 
 
 def parse_link(text: str) -> plan.Link | None:
@@ -82,9 +83,11 @@ def advise(config: Plan, task: Task, workers: Workers) -> LinkAdvice | None:
         processes.say(f"--link=auto: {8e-6 * link.rate:,.1f} Mbit/s, and a latency of {1e3 * link.latency:,.1f} ms")
     platform, workload = _find_platform(workers), (num_params, config.num_workers, seconds, link)
     shapes, from_scratch = list_parameter_shapes(task), task.pretrained is None and task.frozen is None
-    # Between CPU hosts, overlap hides a part of gossip's time. In one CPU process there is nothing to wait for.
-    overlap = (platform != "cpu" or jax.process_count() > 1) and _allows_overlap(config)
+    # CPU hosts code and move a message on the cores that compute, so the choice counts on no overlap there.
+    overlap = platform != "cpu" and _allows_overlap(config)
     advice = [_get_advice(config, workload, shapes, workers, overlap=overlap, from_scratch=from_scratch)]
+    if platform == "cpu" and jax.process_count() > 1 and _allows_overlap(config):
+        advice = [_add_overlap(advice[0])]
     is_forced = given_values(config).keys() & {"overlap", "crossover.during"}
     if advice[0].exchange.kind == "gossip" and advice[0].exchange.overlap and not is_forced:
         advice.append(_get_advice(config, workload, shapes, workers, overlap=False, from_scratch=from_scratch))
@@ -92,10 +95,18 @@ def advise(config: Plan, task: Task, workers: Workers) -> LinkAdvice | None:
     return LinkAdvice(config, workload, platform, isinstance(workers, Mesh), candidates, overlap)
 
 
+def _add_overlap(advice: plan.Advice) -> plan.Advice:
+    """Let the advised gossip overlap, which between CPU hosts hides a part of its time."""
+    if advice.exchange.kind != "gossip" or not plan.can_hide_gossip(advice.exchange.num_workers):
+        return advice
+    exchange = dataclasses.replace(advice.exchange, overlap=True)
+    return advice._replace(exchange=exchange, reason=f"{advice.reason} Overlap hides a part of that.")
+
+
 def conclude(found: LinkAdvice, place: int, obstacle: str | None, config: Plan, task: Task) -> SlowStepWatch | None:
     """Say what --link has chosen, which is the candidate at `place`, and return a check of its step time."""
     (_, advice), (num_params, _, seconds, link) = found.candidates[place], found.workload
-    overlap = found.allows_overlap and obstacle is None
+    overlap = found.counts_on_overlap and obstacle is None
     if obstacle is not None:
         processes.say(f"note: gossip does not overlap, since {obstacle}; --config.overlap=True tries it")
     processes.say(

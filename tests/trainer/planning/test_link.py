@@ -360,6 +360,26 @@ def test_accelerators_overlap_where_memory_and_the_users_keys_allow_it(keys, fit
     assert chosen_for_lm(keys, chosen) == chosen
 
 
+@pytest.mark.parametrize(
+    ("platform", "hosts", "keys", "stream", "overlaps"),
+    [  # the model takes 0.8 s. Blocking, a stream of 4 takes 1.2 s and 10 % more steps, and one of 8 1.1 s and 14 %
+        ("gpu", 8, {}, 1, [True, False]),
+        ("cpu", 8, {}, 8, [True, False]),
+        ("cpu", 8, {"overlap": True}, 8, [True]),
+        ("cpu", 8, {"overlap": False}, 8, [False]),
+        ("cpu", 1, {}, 8, [False]),
+    ],
+)
+def test_cpu_hosts_overlap_without_counting_on_it(platform, hosts, keys, stream, overlaps, monkeypatch):
+    monkeypatch.setattr(link, "measure", lambda *_: (1_000_000, 1.0))
+    monkeypatch.setattr(link, "list_parameter_shapes", lambda _: [(1000, 1000)])
+    monkeypatch.setattr(link, "_find_platform", lambda _: platform)
+    monkeypatch.setattr(link, "jax", mock.Mock(process_count=lambda: hosts))
+    config = resolve_for_hosts(load_config("lm", link="10mbit", mean_rank=4, **keys))
+    exchanges = [advice.exchange for _, advice in link.advise(config, make_decoder_task(), 8).candidates]
+    assert (exchanges[0].stream, [each.overlap for each in exchanges]) == (stream, overlaps)
+
+
 @pytest.mark.parametrize("keys", [{}, {"allreduce.overlap": False}, {"optimizer": "gossip_adamw"}], ids=str)
 def test_allreduce_overlaps_unless_the_users_keys_rule_it_out(keys, monkeypatch):
     monkeypatch.setattr(link, "_find_platform", lambda _: "gpu")
