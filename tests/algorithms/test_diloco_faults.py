@@ -128,10 +128,18 @@ def trainer_with_faults(stream, num_steps):
 @pytest.mark.filterwarnings("ignore:the final model leaves out")
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(
-    ("stream", "num_seeds"),
-    [(False, 1), *(pytest.param(stream, 8, marks=pytest.mark.slow) for stream in (False, True))],
+    ("stream", "fault", "num_seeds", "tolerance"),
+    [
+        (False, 1e3, 1, 0.02),
+        pytest.param(False, 1e3, 8, 0.02, marks=pytest.mark.slow),
+        pytest.param(True, 1e5, 8, 0.02, marks=pytest.mark.slow),
+        # A stream resets that worker at once, so its changes often stay below four times the weights, and count.
+        pytest.param(True, 1e3, 8, 0.3, marks=pytest.mark.slow),
+    ],
 )
-def test_on_fixed_private_data_a_fault_costs_what_it_costs_to_leave_out_that_workers_steps(stream, num_seeds):
+def test_on_fixed_private_data_a_fault_costs_what_it_costs_to_leave_out_that_workers_steps(
+    stream, fault, num_seeds, tolerance
+):
     train, losses = trainer_with_faults(stream, 400), []
     # A stream also refuses the good steps that share a segment's period with a bad one: half a period on either side.
     idle = slice(190, 310) if stream else slice(200, 300)
@@ -140,13 +148,13 @@ def test_on_fixed_private_data_a_fault_costs_what_it_costs_to_leave_out_that_wor
         inputs = rng.normal(size=(40, 32, 16))[:8].astype(np.float32)
         labels, first = np.float32(np.sin(inputs @ rng.normal(size=16) / 3)), first_mlp(rng)
         batches = [np.repeat(x[:, None], 400, axis=1) for x in (inputs, labels)]
-        for steps, factor in ((idle, 1), (slice(200, 300), 1000), (idle, 0)):
+        for steps, factor in ((idle, 1), (slice(200, 300), fault), (idle, 0)):
             factors = np.ones((8, 400), np.float32)
             factors[3, steps] = factor
             losses.append(float(mlp_loss(cj.final_model(*train(first, (*batches, factors))), inputs, labels)))
     calm, faulty, left_out = np.reshape(losses, (num_seeds, 3)).T
     assert np.mean(faulty / calm) > 1.05
-    assert np.mean(faulty / left_out) == pytest.approx(1, abs=0.02)
+    assert np.mean(faulty / left_out) == pytest.approx(1, abs=tolerance)
 
 
 @pytest.mark.slow
