@@ -136,7 +136,7 @@ def test_an_option_that_xla_has_dropped_is_left_out_with_a_warning(monkeypatch):
         assert gpus.compiler_options(mesh) == known
 
 
-NUM_PARAMS = 5 * 512 * 512
+NUM_PARAMS, SHAPES = 5 * 512 * 512, [(4, 512, 512), (512, 512)]
 
 
 def lines_of_advice():
@@ -145,7 +145,8 @@ def lines_of_advice():
     for from_scratch, can_overlap in itertools.product((False, True), repeat=2):
         for rate in np.geomspace(100, 0.01, 100) * 4 * NUM_PARAMS:
             link = plan.Link(rate, 0.0)
-            advice = plan.recommend(NUM_PARAMS, 4, 1.0, link, overlap=can_overlap, from_scratch=from_scratch)
+            options = {"overlap": can_overlap, "from_scratch": from_scratch, "shapes": SHAPES}
+            advice = plan.recommend(NUM_PARAMS, 4, 1.0, link, **options)
             may_hide = advice.exchange.overlap or (advice.exchange.kind == "diloco" and advice.exchange.stream > 1)
             is_hidden_in_part = may_hide and advice.step > 1  # by a lack of compute, not by the schedule
             if not is_hidden_in_part:
@@ -156,7 +157,7 @@ def lines_of_advice():
     for_many = plan.recommend(NUM_PARAMS, plan.MANY, 1.0, plan.Link(rate, 0.0), **pure)
     lines["three rounds"] = for_many._replace(exchange=dataclasses.replace(for_many.exchange, num_workers=4)), rate
     for name, line in lines.items():
-        is_in_ci = name.endswith(('"int8", overlap=True))', "three rounds", 'allreduce_sgd(opt, wire="bfloat16")'))
+        is_in_ci = name.endswith(("overlap=True, stream=2))", "three rounds", 'allreduce_sgd(opt, wire="bfloat16")'))
         yield pytest.param(*line, id=name, marks=() if is_in_ci else pytest.mark.slow)
 
 
@@ -164,7 +165,8 @@ def lines_of_advice():
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(("advice", "rate"), list(lines_of_advice()))
 def test_the_plan_hides_the_bytes_that_the_schedule_hides(advice, rate, monkeypatch):
-    monkeypatch.setitem(ALGORITHMS, "advised", lambda n: cj.advised(ADAM, advice, specs=SPECS))
+    optimizer = cj.gossip_adamw(1e-3, 4) if advice.exchange.shares_moment else ADAM  # the plan counts its all-reduce
+    monkeypatch.setitem(ALGORITHMS, "advised", lambda n: cj.advised(optimizer, advice, specs=SPECS))
     text, mesh = compiled_for("advised", "h100", 4)
     period = 1 if advice.exchange.overlap else advice.exchange.every
     sent = sum(kind.bytes_per_worker for kind in traffic(text, mesh)) / period
