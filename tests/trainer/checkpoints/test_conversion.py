@@ -26,7 +26,7 @@ ADVISED = {
     "overlap": {"algorithm": "crossover_overlap"},
     "multi_gossip": {"algorithm": "multi_gossip"},
     "streamed": {"algorithm": "diloco"},
-    "overlap_deltas": {"algorithm": "crossover_overlap", "relative": True},
+    "overlap_whole": {"algorithm": "crossover_overlap", "relative": False},
     "blocking": {"algorithm": "diloco", "diloco.stream": False},
     "crossover_deltas": {"algorithm": "crossover", "relative": True},
 }
