@@ -112,11 +112,11 @@ def format_table(path: pathlib.Path = RESULTS) -> str:
     return markdown_table(["model", "through", "a step", "÷ plain", "tracing and compiling", "÷ plain"], lines)
 
 
-def main() -> None:
+def main(argv: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=pathlib.Path, default=RESULTS)
     parser.add_argument("--models", nargs="+", choices=WORKLOADS, default=WORKLOADS, help="measure only these")
-    args = parser.parse_args()
+    args = parser.parse_args(argv)
     jax.config.update("jax_num_cpu_devices", WORKERS)
     jax.config.update("jax_enable_compilation_cache", False)
     allocator.use_one_arena()  # as the command does, for all loops alike

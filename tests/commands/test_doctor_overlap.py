@@ -155,8 +155,10 @@ def test_the_verdict_names_the_compute_from_which_plan_prefers_the_overlapped_al
     report = {"hosts": ["a", "b"], "workers": [[]] * 8, "link": link._asdict()}
     text = summary._format_verdict(report | step_times.summarize(make_times(4, 12, 8, 5), 8, has_link=True))
     seconds = float(re.search(r"over (\S+) s per billion.*allreduce.overlap=True", text)[1])
-    exchanges = [recommend(1e9, 8, factor * seconds, link, micro_batches=1).exchange for factor in (0.99, 1.01)]
+    advice = {factor: recommend(1e9, 8, factor * seconds, link, micro_batches=1) for factor in (0.5, 1.01)}
+    exchanges = [each.exchange for each in advice.values()]
     assert [exchange.kind for exchange in exchanges] == ["gossip", "allreduce"]
+    assert advice[1.01].step / (1.01 * seconds) == pytest.approx(1.05, abs=0.001)
 
 
 # Sizes
