@@ -109,9 +109,7 @@ def diloco(
         Above 0.95, "int1" and "int2" would diverge, so `update` raises `ValueError`.
       refuse_outliers: scale a change down if it is far above both the other workers' and the earlier ones. Leave it out
         of the mean if it is also over four times the weights' norm, or not finite; docs/design.md has the bounds.
-        With `stream`, a worker that is `every` times too large to count is reset to φ at once, and any other segment by
-        segment. False: all changes count whole, also in `final_model`; no norms are sent, and what is not finite counts
-        as zero.
+        False: all changes count whole, also in `final_model`; no norms are sent, and what is not finite counts as zero.
       axis: the axis along which to average; by default all workers, also on two levels.
       leaves: a predicate on names that chooses what is sent. Other leaves take no outer step.
       specs: how parameters are sharded within a worker, as in `gossip`.
@@ -190,9 +188,7 @@ def diloco(
         if has_marks:  # the trainer's loop replaces no parameters
             slow = begin_from(select_sent_leaves(params, leaves), state.slow, step)
             state = state._replace(slow=marks.mark_successors(slow, state.slow))
-        # A worker is reset at once only if it exceeds the bound of rejection `every` times. After a reset its
-        # pseudo-gradient covers a single step, so with a lower threshold a lasting fault would pass the outlier test.
-        owners = Owners(all_axes(axis), Wire(wire), specs, far_off=every)
+        owners = Owners(all_axes(axis), Wire(wire), specs, num_segments=every if stream else 1)
         outer_step = OuterStep(owners, optimizer, error_decay, refuse_outliers, has_history=step >= 2 * every)
 
         def inner_step(inner_state: PyTree) -> tuple[PyTree, PyTree]:

@@ -68,22 +68,23 @@ class OuterStep(NamedTuple):
             return change
         return jax.tree.map(lambda x, error: x + self.error_decay * error.astype(x.dtype), change, error)
 
-    def squares(self, fast: PyTree, slow: PyTree, optimizer_state: PyTree) -> jax.Array | None:
-        """Return the squared norms of pseudo-gradient, weights and momentum for outlier detection, if it is on."""
+    def squares(self, fast: PyTree, slow: PyTree, optimizer_state: PyTree, segment: PyTree = None) -> jax.Array | None:
+        """Return the squared norms of pseudo-gradient, weights, momentum and `segment`, if outliers are refused."""
         momentum = find_outer_momentum(optimizer_state, slow)
-        leaf_lists = [jax.tree.leaves(tree) for tree in (fast, slow, slow if momentum is None else momentum)]
+        trees = fast, slow, slow if momentum is None else momentum, slow if segment is None else segment
+        leaf_lists = [jax.tree.leaves(tree) for tree in trees]
         if not self.refuses_outliers or not leaf_lists[0]:
             return None
 
-        def leaf_squared_norms(fast: jax.Array, slow: jax.Array, momentum: jax.Array) -> jax.Array:
-            arrays = difference(slow, fast), zero_nonfinite(slow), momentum
+        def leaf_squared_norms(fast: jax.Array, slow: jax.Array, momentum: jax.Array, segment: jax.Array) -> jax.Array:
+            arrays = difference(slow, fast), zero_nonfinite(slow), momentum, segment
             return jnp.stack([jnp.square(jnp.abs(x).astype(jnp.float32)).sum() for x in arrays])
 
         squares = sums_by_device(
             leaf_squared_norms, leaf_lists, broadcast_specs(self.owners.specs, slow), self.owners.axes[0]
         )
         # The momentum's norm is reported as infinite if there is no momentum, or if it has too little history.
-        is_known = jnp.array([[True, True, False]]) | (momentum is not None and self.has_history)
+        is_known = jnp.array([[True, True, False, True]]) | (momentum is not None and self.has_history)
         return jnp.where(is_known, squares, jnp.inf)
 
 
@@ -157,7 +158,7 @@ class StreamedOuterStep:
             self._arriving,
             new_slow_segment if old_segments is None else _add_local_progress(new_slow_segment, *old_segments),
         )
-        # Reset an extreme outlier entirely. Its other segments would corrupt each segment that was reset alone.
+        # Reset a worker that is far off entirely. Its other segments would corrupt each segment that was reset alone.
         if squares is not None:
             fast, slow = add_barrier((fast, slow))  # fused with the reset, their writes would not be in place
             fast = jax.tree.map(partial(jnp.where, is_far_off), slow, fast)
@@ -180,7 +181,7 @@ class StreamedOuterStep:
         """Return the outgoing segment's pseudo-gradient, its fast weights if needed later, and the squared norms."""
         segment = self._segments.read(fast, self._leaving)
         change = _pseudo_gradient(segment, self._segments.read(slow, self._leaving))
-        return change, segment if self._keeps_work else None, self._whole.squares(fast, slow, state)
+        return change, segment if self._keeps_work else None, self._whole.squares(fast, slow, state, change)
 
 
 def _pseudo_gradient(fast: PyTree, slow: PyTree) -> PyTree:

@@ -206,7 +206,11 @@ def accept_by_norm(
 
 
 def scale_by_norm(
-    norms: Float[Array, " senders"], weights_norm: Float[Array, ""], momentum_norm: Float[Array, ""] | float = 0.0
+    norms: Float[Array, " senders"],
+    weights_norm: Float[Array, ""],
+    momentum_norm: Float[Array, ""] | float = 0.0,
+    *,
+    is_streamed: bool = False,
 ) -> Float[Array, " senders"]:
     """Return the factor with which each pseudo-gradient enters the mean: 1 unless it is an outlier.
 
@@ -214,11 +218,13 @@ def scale_by_norm(
     then does little harm, and a change that lasts raises the outer momentum, and with it the bound. Only an outlier
     of over four times the weights' norm is rejected, as is a change that is not finite.
 
+    In a stream, each segment raises the bound for the next. A quarter of the bound then makes it grow as fast.
+
     >>> scale_by_norm(jnp.array([1.0, 1.0, 1.0, 32.0, 1000.0, jnp.nan]), jnp.array(10.0)).tolist()
     [1.0, 1.0, 1.0, 0.25, 0.0, 0.0]
     """
     bound = _outlier_bound(norms, weights_norm, momentum_norm)
-    scales = jnp.where(norms <= MAX_NORM_GROWTH * weights_norm, bound / 2 / norms, 0)
+    scales = jnp.where(norms <= MAX_NORM_GROWTH * weights_norm, bound / (4 if is_streamed else 2) / norms, 0)
     return jnp.where(jnp.isfinite(norms), jnp.where(norms <= bound, 1, scales), 0)
 
 

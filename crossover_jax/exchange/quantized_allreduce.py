@@ -34,10 +34,10 @@ from crossover_jax.exchange.wire import Wire
 
 
 class Refusals(NamedTuple):
-    """How much of each worker's pseudo-gradient a mean includes, and whether this worker is an extreme outlier."""
+    """How much of each worker's pseudo-gradient a mean includes, and whether this worker should discard its own."""
 
     scales: Array  # [workers]: 1 for a usual change, less for an outlier, and 0 for one that is rejected
-    is_far_off: Array  # whether this worker's change would be rejected even at `1 / far_off` of its norm
+    is_far_off: Array  # as `Owners` defines it
 
 
 class _Outgoing(NamedTuple):
@@ -56,19 +56,22 @@ class Owners:
 
     Methods take one worker's tree, in float32 or wider.
 
-    `squares` are `[devices, 3]`: the squared norms of the whole change, of φ and of the outer momentum in each device's
-    shards. They serve to reject outliers, and with `squares=None` every change is accepted. They are summed over a
-    worker's devices only after the messages have arrived. XLA:GPU would merge an earlier sum with an all-reduce of the
-    gradient, and the messages would have to wait for it.
+    `squares` are `[devices, 4]`: the squared norms of the whole change, of φ, of the outer momentum and of the segment
+    that is sent, in each device's shards. They serve to reject outliers, and with `squares=None` every change is
+    accepted. They are summed over a worker's devices only after the messages have arrived. XLA:GPU would merge an
+    earlier sum with an all-reduce of the gradient, and the messages would have to wait for it.
 
-    A worker is *far off* if its change would be rejected even with its norm divided by `far_off`.
+    A stream resets a rejected worker segment by segment, unless it is *far off*. That is so in two cases:
+
+    * Its change would be rejected even at `1 / num_segments` of its norm. Then so will the single step after its reset.
+    * Its change would pass without two segments like the present one. Then the rest of a fault would soon count.
     """
 
-    def __init__(self, axes: tuple[str, ...], wire: Wire, specs: PyTree = None, far_off: int = 1):
+    def __init__(self, axes: tuple[str, ...], wire: Wire, specs: PyTree = None, num_segments: int = 1):
         self.axes = axes
         self.wire = wire
         self.specs = specs
-        self.far_off = far_off
+        self.num_segments = num_segments
         self.num_workers = math.prod(map(lax.axis_size, axes))
         self._inner_axes = tuple(inner_axes(axes[0]))
 
@@ -100,7 +103,8 @@ class Owners:
         """
         if self.num_workers == 1:
             return self.scatter(change, squares), self.gather(error)
-        for_pairs = Owners(self.axes, self.wire, None if self.specs is None else (self.specs, self.specs), self.far_off)
+        specs = None if self.specs is None else (self.specs, self.specs)
+        for_pairs = Owners(self.axes, self.wire, specs, self.num_segments)
         (change_error, mean_error), (mean, _), *refusals = for_pairs._map_devices(
             self._scatter_and_gather, (change, error), squares, gradient_token(), results=2
         )
@@ -122,15 +126,13 @@ class Owners:
             lists, (scales, is_far_off) = function(parts[:-1], parts[-1].reshape(-1), *others)
             counts = jnp.stack([jnp.sum(x, dtype=jnp.float32) for x in (scales == 0, is_far_off)])
             # Results must have the shapes of the inputs, so the counts are padded to the shape of `squares`.
-            counts = jnp.pad(counts, (0, 1)).reshape(parts[-1].shape)
+            counts = jnp.pad(counts, (0, 2)).reshape(parts[-1].shape)
             return [part for parts in lists for part in (*parts, counts)]
 
         specs = None if self.specs is None else (self.specs, P(self._inner_axes))
         pairs = map_parts(on_device, (tree, squares), self.axes[0], None, specs, *others, results=results)
-        num_refused, num_far_off, _ = (
-            jnp.zeros(3, jnp.int32) if squares is None else pairs[0][1].astype(jnp.int32).max(0)
-        )
-        return *(tree for tree, _ in pairs), num_refused, num_far_off > 0
+        counts = jnp.zeros(2, jnp.int32) if squares is None else pairs[0][1].astype(jnp.int32).max(0)
+        return *(tree for tree, _ in pairs), counts[0], counts[1] > 0
 
     def _mean(self, parts: list[Array], squares: Array | None) -> tuple[list[list[Array]], Refusals]:
         """Average one device's shards over the accepted workers, quantized wherever that saves bytes."""
@@ -251,10 +253,16 @@ class Owners:
         if squares is None:
             return Refusals(jnp.ones(self.num_workers, jnp.float32), jnp.bool_(False))
         norms = jnp.sqrt(lax.psum(jnp.append(gather_squares(squares[0]), squares[1:]), self._inner_axes))
-        change_norms = norms[:-2]
-        scales = partial(changes.scale_by_norm, weights_norm=norms[-2], momentum_norm=norms[-1])
-        reduced = jnp.where(self._one_hot_worker_index(), change_norms / self.far_off, change_norms)
-        return Refusals(scales(change_norms), scales(reduced)[self._worker_index()] == 0)
+        norms, (weights, momentum, segment), me = norms[:-3], norms[-3:], self._worker_index()
+        find_scales = partial(
+            changes.scale_by_norm, weights_norm=weights, momentum_norm=momentum, is_streamed=self.num_segments > 1
+        )
+
+        def would_count(own_norm: Array) -> Array:
+            return find_scales(jnp.where(self._one_hot_worker_index(), own_norm, norms))[me] > 0
+
+        scales, rest = find_scales(norms), jnp.sqrt(jnp.maximum(norms[me] ** 2 - 2 * segment**2, 0))
+        return Refusals(scales, ~would_count(norms[me] / self.num_segments) | ((scales[me] == 0) & would_count(rest)))
 
     def _one_hot_worker_index(self) -> Array:
         return jnp.arange(self.num_workers, dtype=jnp.int32) == self._worker_index()

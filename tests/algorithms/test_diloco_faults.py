@@ -97,6 +97,26 @@ def test_a_spike_of_any_size_hardly_moves_the_shared_weights(stream, spike):
     assert cj.per_worker(train, 4, donate=False)(targets).max() < 0.02
 
 
+def follow_a_fault(update, first_step, num_steps):
+    """Return φ after each step of a stream, in which worker 0 gets this update in 20 steps, and the others a tiny one."""
+    updates = np.float32(1e-5 * np.random.default_rng(0).normal(size=(4, num_steps, 40)))
+    updates[0, first_step : first_step + 20] = update
+    algorithm = cj.diloco(optax.identity(), stream=True, wire=None)
+
+    def train(updates):
+        def step(carry, t):
+            params, state = algorithm.update(updates[t], carry[1], carry[0], t)
+            return (params, state), state.slow
+
+        return jax.lax.scan(step, (jnp.ones(40), algorithm.init(jnp.ones(40))), jnp.arange(num_steps))[1]
+
+    return np.asarray(cj.per_worker(train, 4, donate=False)(updates)[0])
+
+
+def test_no_segment_of_a_refused_change_counts_when_the_others_have_been_reset():
+    np.testing.assert_allclose(follow_a_fault(5.0, 60, 130), 1, atol=1e-3)
+
+
 def mlp_loss(params, x, y):
     return jnp.square(jnp.tanh(x @ params[0]) @ params[1] - y).mean()
 
@@ -128,18 +148,10 @@ def trainer_with_faults(stream, num_steps):
 @pytest.mark.filterwarnings("ignore:the final model leaves out")
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(
-    ("stream", "fault", "num_seeds", "tolerance"),
-    [
-        (False, 1e3, 1, 0.02),
-        pytest.param(False, 1e3, 8, 0.02, marks=pytest.mark.slow),
-        pytest.param(True, 1e5, 8, 0.02, marks=pytest.mark.slow),
-        # A stream resets that worker at once, so its changes often stay below four times the weights, and count.
-        pytest.param(True, 1e3, 8, 0.3, marks=pytest.mark.slow),
-    ],
+    ("stream", "num_seeds"),
+    [(False, 1), *(pytest.param(stream, 8, marks=pytest.mark.slow) for stream in (False, True))],
 )
-def test_on_fixed_private_data_a_fault_costs_what_it_costs_to_leave_out_that_workers_steps(
-    stream, fault, num_seeds, tolerance
-):
+def test_on_fixed_private_data_a_fault_costs_what_it_costs_to_leave_out_that_workers_steps(stream, num_seeds):
     train, losses = trainer_with_faults(stream, 400), []
     # A stream also refuses the good steps that share a segment's period with a bad one: half a period on either side.
     idle = slice(190, 310) if stream else slice(200, 300)
@@ -148,13 +160,13 @@ def test_on_fixed_private_data_a_fault_costs_what_it_costs_to_leave_out_that_wor
         inputs = rng.normal(size=(40, 32, 16))[:8].astype(np.float32)
         labels, first = np.float32(np.sin(inputs @ rng.normal(size=16) / 3)), first_mlp(rng)
         batches = [np.repeat(x[:, None], 400, axis=1) for x in (inputs, labels)]
-        for steps, factor in ((idle, 1), (slice(200, 300), fault), (idle, 0)):
+        for steps, factor in ((idle, 1), (slice(200, 300), 1000), (idle, 0)):
             factors = np.ones((8, 400), np.float32)
             factors[3, steps] = factor
             losses.append(float(mlp_loss(cj.final_model(*train(first, (*batches, factors))), inputs, labels)))
     calm, faulty, left_out = np.reshape(losses, (num_seeds, 3)).T
     assert np.mean(faulty / calm) > 1.05
-    assert np.mean(faulty / left_out) == pytest.approx(1, abs=tolerance)
+    assert np.mean(faulty / left_out) == pytest.approx(1, abs=0.02)
 
 
 @pytest.mark.slow
