@@ -137,16 +137,16 @@ finetune: .venv/for-finetuning
 paper: .venv/for-training
 	$(BIN)/python -m experiments.paper $(FLAGS)
 
-# The trainer's default against int8 AllReduce between emulated hosts, five minutes on two cores; draws WORKDIR/race.svg.
+# The trainer's default against int8 AllReduce between emulated hosts, ten minutes on two cores; draws WORKDIR/race.svg.
 race race-peers race-many: RUN := race
 race: .venv/for-training
 	$(BIN)/python -m benchmarks.race --out=$(WORKDIR)
 
-# The same beside PyTorch's DDP, PowerSGD, local SGD and Decent-DP, with two seeds, about 35 minutes.
+# The same beside PyTorch's DDP, PowerSGD, local SGD and Decent-DP, with two seeds, about an hour.
 race-peers: .venv/for-peers
 	.venv/peers/bin/python -m benchmarks.race --out=$(WORKDIR) peers
 
-# The default, --link=auto and int8 AllReduce with 16 hosts and a wider decoder, about 40 minutes.
+# The default, --link=auto and int8 AllReduce with 16 hosts and a wider decoder, about 70 minutes.
 race-many: .venv/for-training
 	$(BIN)/python -m benchmarks.race --out=$(WORKDIR) many
 

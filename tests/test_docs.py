@@ -449,11 +449,10 @@ def figures_of_benchmarks():
     yield f"{100 * default_run['accuracy']:.0f} %"
     four, many = (csv_rows.read(ROOT / f"benchmarks/network/results/{name}.csv") for name in ("race", "race_many"))
     for rows, *arms in (
-        (four, "default", "int8"),
-        (four, "default", "powersgd"),
-        (many, "default", "int8"),
-        (four, "default", "local_sgd"),
         (four, "auto", "local_sgd"),
+        (four, "default", "local_sgd"),
+        (many, "default", "int8"),
+        (many, "auto", "int8"),
     ):
         ours, theirs = (race.seconds_to_target(rows, arm, 12.5).mean() for arm in arms)
         yield f"{ours / theirs:.2f}"

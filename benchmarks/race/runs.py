@@ -30,7 +30,7 @@ class Race(NamedTuple):
 
 # Naming a key of AdamW keeps --link from replacing that optimizer, which all other arms have, by Muon.
 AUTO = {"link": "auto", "adamw.b2": 0.99}
-AUTO_BY_LINK = {FAST: {}, SLOW: {}}  # it takes another stream on each
+AUTO_BY_LINK = {FAST: {}, SLOW: {}}  # it chooses anew on each
 PERIOD_BY_LINK = {
     FAST: {"options": {"period": 8}, "steps": (300, 600)},
     SLOW: {"options": {"period": 32}, "steps": (400, 800)},
