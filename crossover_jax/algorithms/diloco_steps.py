@@ -109,6 +109,8 @@ class StreamedOuterStep:
         self._keeps_work = keeps_work
         self._leaving = segment_due_after(step - min(self._delay, 1))
         self._arriving = segment_due_after(step - self._delay)
+        # Reset about a quarter of a period ago. With accumulation, only the oldest segment is sure to have changed.
+        self._recent = self._leaving if keeps_work else (self._arriving - 2 - every // 4) % every
         self._read: tuple[PyTree, PyTree, jax.Array | None] | None = None  # the result of `_read_leaving`
 
     def before_inner_step(self, grads: PyTree, params: PyTree, values: OuterValues) -> tuple[PyTree, PyTree]:
@@ -181,7 +183,8 @@ class StreamedOuterStep:
         """Return the outgoing segment's pseudo-gradient, its fast weights if needed later, and the squared norms."""
         segment = self._segments.read(fast, self._leaving)
         change = _pseudo_gradient(segment, self._segments.read(slow, self._leaving))
-        return change, segment if self._keeps_work else None, self._whole.squares(fast, slow, state, change)
+        recent = _pseudo_gradient(self._segments.read(fast, self._recent), self._segments.read(slow, self._recent))
+        return change, segment if self._keeps_work else None, self._whole.squares(fast, slow, state, recent)
 
 
 def _pseudo_gradient(fast: PyTree, slow: PyTree) -> PyTree:

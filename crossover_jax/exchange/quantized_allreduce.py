@@ -32,6 +32,10 @@ from crossover_jax.exchange.packing import map_parts
 from crossover_jax.exchange.shards import inner_axes
 from crossover_jax.exchange.wire import Wire
 
+# A fault has ended if a recently reset segment has changed this many times less than the average one. With a ratio of
+# 16, a small segment can pass by chance, and the reset then lets a lasting fault in.
+ENDED_RATIO = 100
+
 
 class Refusals(NamedTuple):
     """How much of each worker's pseudo-gradient a mean includes, and whether this worker should discard its own."""
@@ -56,15 +60,16 @@ class Owners:
 
     Methods take one worker's tree, in float32 or wider.
 
-    `squares` are `[devices, 4]`: the squared norms of the whole change, of φ, of the outer momentum and of the segment
-    that is sent, in each device's shards. They serve to reject outliers, and with `squares=None` every change is
-    accepted. They are summed over a worker's devices only after the messages have arrived. XLA:GPU would merge an
-    earlier sum with an all-reduce of the gradient, and the messages would have to wait for it.
+    `squares` are `[devices, 4]`: the squared norms of the whole change, of φ, of the outer momentum and of the change
+    of a recently reset segment, in each device's shards. They serve to reject outliers, and with `squares=None` every
+    change is accepted. They are summed over a worker's devices only after the messages have arrived. XLA:GPU would
+    merge an earlier sum with an all-reduce of the gradient, and the messages would have to wait for it.
 
     A stream resets a rejected worker segment by segment, unless it is *far off*. That is so in two cases:
 
     * Its change would be rejected even at `1 / num_segments` of its norm. Then so will the single step after its reset.
-    * Its change would pass without two segments like the present one. Then the rest of a fault would soon count.
+    * Its fault has ended, since the recently reset segment has hardly changed. The last segments that still hold the
+      fault would otherwise be few enough to count.
     """
 
     def __init__(self, axes: tuple[str, ...], wire: Wire, specs: PyTree = None, num_segments: int = 1):
@@ -253,16 +258,14 @@ class Owners:
         if squares is None:
             return Refusals(jnp.ones(self.num_workers, jnp.float32), jnp.bool_(False))
         norms = jnp.sqrt(lax.psum(jnp.append(gather_squares(squares[0]), squares[1:]), self._inner_axes))
-        norms, (weights, momentum, segment), me = norms[:-3], norms[-3:], self._worker_index()
+        norms, (weights, momentum, recent), me = norms[:-3], norms[-3:], self._worker_index()
         find_scales = partial(
             changes.scale_by_norm, weights_norm=weights, momentum_norm=momentum, is_streamed=self.num_segments > 1
         )
-
-        def would_count(own_norm: Array) -> Array:
-            return find_scales(jnp.where(self._one_hot_worker_index(), own_norm, norms))[me] > 0
-
-        scales, rest = find_scales(norms), jnp.sqrt(jnp.maximum(norms[me] ** 2 - 2 * segment**2, 0))
-        return Refusals(scales, ~would_count(norms[me] / self.num_segments) | ((scales[me] == 0) & would_count(rest)))
+        scales = find_scales(norms)
+        of_one_step = find_scales(jnp.where(self._one_hot_worker_index(), norms / self.num_segments, norms))
+        has_ended = ENDED_RATIO * recent < norms[me] / self.num_segments**0.5
+        return Refusals(scales, (of_one_step[me] == 0) | ((scales[me] == 0) & has_ended))
 
     def _one_hot_worker_index(self) -> Array:
         return jnp.arange(self.num_workers, dtype=jnp.int32) == self._worker_index()

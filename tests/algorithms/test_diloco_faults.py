@@ -97,24 +97,12 @@ def test_a_spike_of_any_size_hardly_moves_the_shared_weights(stream, spike):
     assert cj.per_worker(train, 4, donate=False)(targets).max() < 0.02
 
 
-def follow_a_fault(update, first_step, num_steps):
-    """Return φ after each step of a stream, in which worker 0 gets this update in 20 steps, and the others a tiny one."""
-    updates = np.float32(1e-5 * np.random.default_rng(0).normal(size=(4, num_steps, 40)))
-    updates[0, first_step : first_step + 20] = update
-    algorithm = cj.diloco(optax.identity(), stream=True, wire=None)
-
-    def train(updates):
-        def step(carry, t):
-            params, state = algorithm.update(updates[t], carry[1], carry[0], t)
-            return (params, state), state.slow
-
-        return jax.lax.scan(step, (jnp.ones(40), algorithm.init(jnp.ones(40))), jnp.arange(num_steps))[1]
-
-    return np.asarray(cj.per_worker(train, 4, donate=False)(updates)[0])
-
-
 def test_no_segment_of_a_refused_change_counts_when_the_others_have_been_reset():
-    np.testing.assert_allclose(follow_a_fault(5.0, 60, 130), 1, atol=1e-3)
+    updates = np.float32(1e-5 * np.random.default_rng(0).normal(size=(4, 130, 40)))
+    updates[0, 60:80] = 5.0
+    algorithm = cj.diloco(optax.identity(), stream=True, wire=None)
+    _, state = trainer_of(algorithm, lambda _, updates, t: updates[t], 4, 130)(jnp.ones(40), updates)
+    np.testing.assert_allclose(state.slow, 1, atol=1e-3)
 
 
 def mlp_loss(params, x, y):
