@@ -20,11 +20,8 @@ from crossover_jax.migrations.pickles import Unpickler
 from tests.released import pickles
 
 RELEASED = pathlib.Path(__file__).parent / "released"
-VERSIONS = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12"]
+VERSIONS = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12", "0.13"]
 LAST = VERSIONS[-1]
-# The changelog says what to write instead.
-REMOVED_PARAMETERS = {"in_groups", "keep_zeros", "measured", "no_user_code", "pretrained", "signed", "sketch"}
-UNEXPORTED = "SharedDevices|TrackFiniteState|count_refusals|is_channels|matrix_axes|on_mesh|scale_by_trust_ratio"
 
 
 def takes_every_call(today, old):
@@ -58,15 +55,11 @@ def is_kept(entry):
     found = pkgutil.resolve_name(path.replace(":", "."))
     if not bracket:
         return True
-    old = inspect.signature(eval(f"lambda {parameters[:-1]}: None"))
-    removed = REMOVED_PARAMETERS | ({"relative"} if path == "crossover_jax:advised" else set())
-    old = old.replace(parameters=[p for p in old.parameters.values() if p.name not in removed])
-    return takes_every_call(inspect.signature(found), old)
+    return takes_every_call(inspect.signature(found), inspect.signature(eval(f"lambda {parameters[:-1]}: None")))
 
 
 def test_every_released_name_is_there_and_takes_its_parameters():
     entries = (RELEASED / f"surface_{LAST}.txt").read_text().splitlines()
-    entries = [entry for entry in entries if not re.match(rf"crossover_jax:({UNEXPORTED})\b", entry)]
     assert [entry for entry in entries if not is_kept(entry)] == []
 
 
@@ -113,7 +106,7 @@ def pickled(request):
 def test_a_pickled_state_trains_on_as_in_that_version(name, pickled):
     at_step_3, at_step_6 = pickled["states"][name]
     algorithm = pickles.ALGORITHMS[name]()
-    if name in CONVERTED:  # today's rules take slightly other steps
+    if name in CONVERTED and pickled["version"] in VERSIONS[: VERSIONS.index("0.13")]:  # today's steps differ slightly
         params = cj.mean_over_workers(at_step_3[0])
         state = cj.load_adamw_state(cj.copies((params, algorithm.init(params)), pickles.WORKERS), at_step_3)
         means = cj.mean_over_workers((pickles.train(algorithm, range(3, 6), state)[0], at_step_6[0]))

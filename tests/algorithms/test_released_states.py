@@ -10,8 +10,22 @@ from tests.released import make
 from tests.released import own_states as program
 from tests.released.archives import unpack_archive
 
+STATES = [(archive, name) for archive, names in make.OWN_STATES.items() for name in names]
+CONVERTED = [(archive, name) for archive, name in STATES if archive.startswith(("0.9-", "0.11-", "0.12-"))]
 
-@pytest.mark.parametrize(("archive", "name"), [(key, name) for key, names in make.OWN_STATES.items() for name in names])
+
+@pytest.mark.parametrize(("archive", "name"), [state for state in STATES if state not in CONVERTED])
+def test_it_restores_into_a_new_state_and_goes_on_as_in_that_version(archive, name, tmp_path):
+    unpack_archive(make.HERE / f"{archive}.tar.xz", tmp_path)
+    tx = program.OPTIMIZERS[name]()
+    with ocp.StandardCheckpointer() as checkpointer:
+        like = cj.abstract_copies((program.PARAMS, tx.init(program.PARAMS)), program.WORKERS)
+        state = checkpointer.restore(tmp_path / name / "state", like)
+    _, losses = program.train(tx, state, range(program.SAVED_STEP, program.STEPS))
+    np.testing.assert_allclose(losses, np.load(tmp_path / name / "losses.npy"), rtol=1e-3)
+
+
+@pytest.mark.parametrize(("archive", "name"), CONVERTED)
 def test_it_converts_as_the_changelog_says_and_goes_on_without_a_jump(archive, name, tmp_path):
     unpack_archive(make.HERE / f"{archive}.tar.xz", tmp_path)
     tx = program.OPTIMIZERS[name]()

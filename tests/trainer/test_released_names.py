@@ -11,9 +11,8 @@ OFFERED = json.loads((RELEASED / f"trainer_{LAST}.json").read_text())
 def test_the_released_flags_are_there():
     flags = {command.name: {flag.name for flag in command.flags} for command in COMMANDS}
     for command, names in OFFERED["flags"].items():
-        assert set(names.split()) - {"--no_user_code", "--dcn-gbps", "--dcn-us"} <= flags[command]
+        assert set(names.split()) <= flags[command]
 
 
 def test_the_functions_take_the_released_arguments():
-    entries = [entry for entry in OFFERED["names"] if not entry.endswith(".no_user_code")]
-    assert [entry for entry in entries if not is_kept(entry)] == []
+    assert [entry for entry in OFFERED["names"] if not is_kept(entry)] == []

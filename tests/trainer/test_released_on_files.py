@@ -1,4 +1,4 @@
-"""Runs of versions 0.3 to 0.12 on a user's files open by their folders, resume, export and report."""
+"""Runs of versions 0.3 to 0.13 on a user's files open by their folders, resume, export and report."""
 
 import json
 import pathlib
@@ -115,7 +115,7 @@ def as_documented(stored, record):
     slow_except(
         [name for name in RUNS if name not in REFUSED],
         *("0.3-differences", "0.4-gossip", "0.5-muon", "0.6-diloco", "0.6-island", "0.7-roles", "0.8-stream"),
-        *("0.9-overlap", "0.10-single-replica", "0.12-overlap"),
+        *("0.9-overlap", "0.10-single-replica", "0.12-overlap", "0.13-stream"),
     ),
 )
 def test_the_leaves_are_those_that_plain_orbax_reads_or_their_conversion(name, record):
