@@ -97,11 +97,13 @@ def test_a_spike_of_any_size_hardly_moves_the_shared_weights(stream, spike):
     assert cj.per_worker(train, 4, donate=False)(targets).max() < 0.02
 
 
-def test_no_segment_of_a_refused_change_counts_when_the_others_have_been_reset():
+@pytest.mark.parametrize("is_mesh", [False, True], ids=["simulated", "mesh"])
+def test_no_segment_of_a_refused_change_counts_when_the_others_have_been_reset(is_mesh):
+    workers = cj.make_mesh(4, {"data": 2}, devices=jax.devices()[:8]) if is_mesh else 4
     updates = np.float32(1e-5 * np.random.default_rng(0).normal(size=(4, 130, 40)))
     updates[0, 60:80] = 5.0
     algorithm = cj.diloco(optax.identity(), stream=True, wire=None)
-    _, state = trainer_of(algorithm, lambda _, updates, t: updates[t], 4, 130)(jnp.ones(40), updates)
+    _, state = trainer_of(algorithm, lambda _, updates, t: updates[t], workers, 130)(jnp.ones(40), updates)
     np.testing.assert_allclose(state.slow, 1, atol=1e-3)
 
 
@@ -136,10 +138,13 @@ def trainer_with_faults(stream, num_steps):
 @pytest.mark.filterwarnings("ignore:the final model leaves out")
 @pytest.mark.full_compilation
 @pytest.mark.parametrize(
-    ("stream", "num_seeds"),
-    [(False, 1), *(pytest.param(stream, 8, marks=pytest.mark.slow) for stream in (False, True))],
+    ("stream", "fault", "num_seeds"),
+    [
+        (False, 1e3, 1),
+        *(pytest.param(*case, 8, marks=pytest.mark.slow) for case in ((False, 1e3), (True, 1e3), (True, 1e5))),
+    ],
 )
-def test_on_fixed_private_data_a_fault_costs_what_it_costs_to_leave_out_that_workers_steps(stream, num_seeds):
+def test_on_fixed_private_data_a_fault_costs_what_it_costs_to_leave_out_that_workers_steps(stream, fault, num_seeds):
     train, losses = trainer_with_faults(stream, 400), []
     # A stream also refuses the good steps that share a segment's period with a bad one: half a period on either side.
     idle = slice(190, 310) if stream else slice(200, 300)
@@ -148,7 +153,7 @@ def test_on_fixed_private_data_a_fault_costs_what_it_costs_to_leave_out_that_wor
         inputs = rng.normal(size=(40, 32, 16))[:8].astype(np.float32)
         labels, first = np.float32(np.sin(inputs @ rng.normal(size=16) / 3)), first_mlp(rng)
         batches = [np.repeat(x[:, None], 400, axis=1) for x in (inputs, labels)]
-        for steps, factor in ((idle, 1), (slice(200, 300), 1000), (idle, 0)):
+        for steps, factor in ((idle, 1), (slice(200, 300), fault), (idle, 0)):
             factors = np.ones((8, 400), np.float32)
             factors[3, steps] = factor
             losses.append(float(mlp_loss(cj.final_model(*train(first, (*batches, factors))), inputs, labels)))
