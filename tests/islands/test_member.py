@@ -534,5 +534,6 @@ def test_an_island_of_two_hosts_saves_resumes_and_ends_with_one_of_a_single_host
     assert "without an `outer_state`" not in said
     results = [json.loads(line) for line in said.splitlines() if '["a", "b"]' in line]
     assert len(results) == 3
-    assert min(began for began, _, _ in results) >= 15
+    # A checkpoint holds its island's 25 steps. How many it holds of the peer's depends on when messages arrived.
+    assert min(began for began, _, _ in results) >= 25 // 2
     assert len({params for _, _, params in results}) == 1
