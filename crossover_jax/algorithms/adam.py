@@ -13,7 +13,7 @@ from crossover_jax._base.axes import Axis, check_num_workers
 from crossover_jax._base.checks import at_least
 from crossover_jax._base.leaves import OwnGradient, PyTree, is_none
 from crossover_jax._base.promotion import with_standard_promotion
-from crossover_jax.algorithms.shared_moment import Factors, factor_moment, share_moment, sum_moment
+from crossover_jax.algorithms.shared_moment import MAX_FEW_WORKERS, Factors, factor_moment, share_moment, sum_moment
 from crossover_jax.algorithms.sharing import count_workers, find_shared_axes, mean_together
 from crossover_jax.algorithms.sketches import (
     History,
@@ -111,7 +111,7 @@ def scale_by_gossip_adam(
 
     where q estimates |μ|². One all-reduce in each step measures q from a few projections of the workers' previous
     gradients (`sketches.read_mean`). It also averages the sums of the rows and columns of their second moments, from
-    which all take nearly the same v (`shared_moment.py`). With one worker, the steps are Adam's.
+    which each estimates their mean v (`shared_moment.py`). With one worker, the steps are Adam's.
 
     Where no all-reduce is possible, v is the worker's own EMA(g²), and q comes from the products of its gradient with
     two earlier ones (`sketches.estimate_signal_share`). That is wrong if the workers' gradients differ by more than
@@ -170,19 +170,25 @@ def scale_by_gossip_adam(
             # Both are of the step before, so that CPUs and TPUs can average them beside the gradient.
             own = stacks.map(make_message, [history for _, history in before])
             sum_moments = partial(with_auto_axes, partial(stacks.map, sum_moment), pin_layouts(earlier_nu))
-            shared = zip(own, *after_gradient(lambda: mean_together((own, sum_moments()), axes), grads), strict=True)
+
+            def share() -> tuple[Any, ...]:
+                sums = sum_moments()
+                own_sums = sums if num_workers <= MAX_FEW_WORKERS else [[] for _ in sums]
+                return *mean_together((own, sums), axes), own_sums
+
+            shared = zip(own, *after_gradient(share, grads), strict=True)
 
         def measure(grad: jax.Array, nu: jax.Array, before: tuple[jax.Array, History], shared: Any) -> tuple[Any, Any]:
             """Return a leaf's new signal and history, and how its second moment is corrected."""
             (signal, history), square, earlier_total, factors = before, inner_product(grad, grad), _sum(nu), None
             total = optax.tree.bias_correction(b2 * earlier_total + (1 - b2) * square, b2, count)
             if shared:  # the signal and the sums are of the gradients before this one
-                own, mean, sums = shared
+                own, mean, sums, own_sums = shared
                 signal = _start_signal(signal, history, earlier_total)
                 history, q = read_mean(history, grad, own, mean, num_workers)
                 signal = b2 * signal + (1 - b2) * q
                 r = signal / jnp.maximum(earlier_total, 1e-30)
-                factors = factor_moment(sums, grad.shape, total, earlier_total)
+                factors = factor_moment(sums, own_sums, grad.shape, total, earlier_total)
             else:
                 history = update_history(history, grad)
                 q = estimate_signal_share(history, num_workers) * square

@@ -95,15 +95,25 @@ PROBLEMS = {
 
 
 @pytest.mark.parametrize("name", slow_except(list(PROBLEMS), "recommender", "scanned tables", "scales of elements"))
-def test_the_final_model_is_as_good_as_the_plain_loop_s(name):
+@pytest.mark.parametrize("workers", [4, 8])
+def test_the_final_model_is_as_good_as_the_plain_loop_s(name, workers):
     make, bound = PROBLEMS[name]
     loss, params, batches, held_out = make(np.random.default_rng(0))
     rate = optax.cosine_decay_schedule(0.05, STEPS)
     plain = loss(train(loss, optax.adamw(rate), params, batches), held_out)
-    ours = loss(train(loss, cj.crossover_adamw(rate), params, batches, 8), held_out)
+    ours = loss(train(loss, cj.crossover_adamw(rate), params, batches, workers), held_out)
     print(f"{name}: {ours / plain:.3f}")
     assert plain < 0.7 * loss(params, held_out)
     assert ours < bound * plain
+
+
+@pytest.mark.parametrize("workers", [2, 7])
+def test_few_workers_with_equal_gradients_take_adam_s_steps(workers):
+    rng = np.random.default_rng(0)
+    grads = (10 ** rng.uniform(-2, 0, (24, 20)) * rng.normal(1, 1, (20, 1, 24, 20))).astype(np.float32)
+    loss, params = lambda x, batch: (x * batch.mean(0)).sum(), jnp.zeros((24, 20))
+    ours = train(loss, cj.crossover_adamw(0.05, wire="float32"), params, grads.repeat(workers, 1), workers)
+    np.testing.assert_allclose(ours, train(loss, optax.adamw(0.05), params, grads), atol=1e-4)
 
 
 ADAMW = optax.chain(cj.clip_by_global_norm(1.0), cj.gossip_adamw(0.1, 4))
