@@ -84,7 +84,7 @@ class Fleet:
     def flags_of(self, name: str) -> list[str]:
         """The flags of an island's next life."""
         own = [f"--workdir={self.folder}", f"--bind={self.address(name)}", f"--step_log={self.steps(name)}"]
-        return island_flags([*own, *self.flags], name, self.islands)
+        return island_flags([*own, "--plain_text", *self.flags], name, self.islands)  # the watcher has no keys
 
     def steps(self, name: str) -> pathlib.Path:
         return self.folder / "steps" / name
