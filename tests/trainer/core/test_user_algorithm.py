@@ -82,7 +82,8 @@ def test_options_and_specs_reach_it_on_a_mesh(tmp_path):
 def test_the_preflight_counts_its_messages_as_ours():
     def figures(algorithm):
         words = ["preflight", "--platform=cpu", "--json", f"--task={line.__file__}", "--config.num_workers=4"]
-        command = [sys.executable, "-m", "crossover_jax", *words, "--optimizer=adamw", f"--algorithm={algorithm}"]
+        words += [f"--config.optimizer={KEYS['optimizer']}", f"--algorithm={algorithm}"]
+        command = [sys.executable, "-m", "crossover_jax", *words]
         report = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
         return report["step"]["collectives"]
 
