@@ -31,7 +31,7 @@ from crossover_jax.exchange.shards import map_shards
 # The prediction factor is `LEAD` times the correlation between successive updates, so it vanishes without momentum.
 # `LEAD` exceeds 1 because a worker keeps a share of what it sends, and momentum keeps moving it in the same direction.
 LEAD = 1.6
-SHORT_LEAD = 1.2  # with several peers a worker keeps less, and `LEAD` would overshoot
+SHORT_LEAD = 1.2  # with several peers, or as one of two, a worker keeps less, and `LEAD` would overshoot
 LONG_LEAD = 4.0  # of a stream, whose loss rose with a longer one
 CORRELATION_DECAY = 0.9
 # Below this correlation, updates alternate in sign, and the prediction factor turns negative, down to −½. On a
@@ -134,8 +134,8 @@ def _choose_lead(mix: Mix) -> float:
     """Return how many updates ahead a worker sends. A segment of a stream waits for several steps."""
     if not isinstance(mix.function, Rounds) or mix.function.pool.receive_from.shape[1] > 1:
         return SHORT_LEAD
-    table = mix.function.table
-    return min(max(LEAD, table.size / max(1, (table >= 0).sum().item())), LONG_LEAD)
+    table, lead = mix.function.table, LEAD if mix.function.pool.num_workers > 2 else SHORT_LEAD
+    return min(max(lead, table.size / max(1, (table >= 0).sum().item())), LONG_LEAD)
 
 
 def _pin_shardings(mix: Mix, tree: PyTree, params: PyTree) -> PyTree:

@@ -126,6 +126,13 @@ def test_one_peer_disagrees_less_with_its_own_lead_than_with_that_of_several(mon
     assert own < disagreement()
 
 
+def test_two_workers_disagree_little_more_than_by_one_step_s_noise():
+    """Each exchange gives both their mean, so with the best prediction only the newest gradients' noise is left."""
+    grads = np.random.default_rng(0).normal(size=(50, 2, 3000)).astype(np.float32)
+    ours = trained(cj.crossover_sgd(optax.sgd(1.0, 0.9), 2, overlap=True), 2, jnp.zeros(3000), grads)
+    assert ours.var(0).mean() < 1.25 * grads[-1].var(0).mean()
+
+
 @pytest.mark.parametrize(
     ("n", "peers", "optimizer"),
     [(4, 3, optax.sgd(1.2)), (8, 1, optax.sgd(1.9)), (8, 1, optax.sgd(1.3, 0.9, nesterov=True))],
