@@ -99,8 +99,12 @@ def run_measured(gradients, b1=0.0, b2=0.95):
     return np.asarray(jax.vmap(train, 1, 1, axis_name="worker")(gradients.astype(np.float32)))
 
 
-def test_the_measurement_of_a_small_leaf_follows_the_equation():
-    n, b2 = 4, 0.9
+@pytest.mark.parametrize("n", [4, 8])
+def test_the_measurement_of_a_small_leaf_follows_the_equation(n):
+    def product(moment):
+        return np.outer(moment.sum(1), moment.sum(0)) / moment.sum()
+
+    b2 = 0.9
     gradients = np.random.default_rng(0).normal(size=(10, n, 5, 6)) + 0.5
     gradients[:, 0] += 2 * (-1) ** np.arange(10)[:, None, None]  # this worker oscillates around the others
     updates, squares = run_measured(gradients, b2=b2), np.square(gradients).sum((2, 3))
@@ -109,9 +113,12 @@ def test_the_measurement_of_a_small_leaf_follows_the_equation():
         earlier, v = v, b2 * v + (1 - b2) * g**2
         near = v
         if t:  # Adafactor's product of the mean sums, grown like the worker's own moment, and kept near that
-            mean = earlier.mean(0)
+            mean = product(earlier.mean(0))
             growth = v.sum((1, 2), keepdims=True) / earlier.sum((1, 2), keepdims=True)
-            near = np.clip(growth * np.outer(mean.sum(1), mean.sum(0)) / mean.sum(), v / n, 4 * v)
+            near = np.clip(growth * mean, v / n, 4 * v)
+            if n < 8:  # and no further from it than the square of the products' ratio
+                ratio = np.square([mean / product(own) for own in earlier])
+                near = np.median([near, v * ratio, v / ratio], axis=0)
         scale = (1 / n + (1 - 1 / n) * r)[:, None, None]
         np.testing.assert_allclose(updates[t], g / np.sqrt(scale * near / (1 - b2 ** (t + 1))), rtol=1e-4)
         shared = (n * np.square(g.mean(0)).sum() / squares[t].mean() - 1) / (n - 1)
