@@ -297,7 +297,7 @@ def test_a_clone_that_is_not_installed_starts_its_own_package_from_any_folder(tm
     clone = tmp_path / "clone"
     shutil.copytree(ROOT / "crossover_jax", clone / "crossover_jax")
     (clone / "launch.py").write_text(
-        "import runpy; runpy.run_module('crossover_jax.trainer.launch.local', {}, '__main__')"
+        "import sys; from crossover_jax.trainer.launch import local; sys.exit(local.main(sys.argv[1:]))"
     )
     (clone / "crossover_jax/__main__.py").write_text("import sys; print(__file__, sys.argv[1])")
     (tmp_path / "crossover_jax").mkdir()  # another one, in the working directory

@@ -3,6 +3,7 @@
 import dataclasses
 import importlib.util
 import json
+import os
 import subprocess
 import sys
 
@@ -202,5 +203,8 @@ def test_the_papers_resnet50_fits(name):
 @pytest.mark.tools
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_a_save_takes_the_host_memory_that_the_preflight_names():
-    printed = subprocess.check_output([sys.executable, "-m", "benchmarks.save_memory", "--leaves=10"], text=True)
+    # glibc would keep up to a fifth more in freed chunks, as threads happen to run. A process's 4 GiB cover that.
+    variables = os.environ | {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_THRESHOLD_": str(2**20)}
+    command = [sys.executable, "-m", "benchmarks.save_memory", "--leaves=10"]
+    printed = subprocess.check_output(command, env=variables, text=True)
     assert float(printed.split()[-1]) == pytest.approx(1, abs=0.1)

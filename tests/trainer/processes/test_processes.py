@@ -71,6 +71,7 @@ def rows_of(workdir):
     ("num_processes", "devices", "flags"),
     [
         (2, 4, {}),
+        (2, 4, {"algorithm": "crossover_overlap", "mean_rank": 0, "crossover_overlap.peers": 1}),
         (2, 4, {"algorithm": "crossover_overlap"}),
         (2, 1, {"algorithm": "crossover"}),  # four workers on the device of each process
         pytest.param(4, 2, {}, marks=pytest.mark.slow),
@@ -114,8 +115,10 @@ def test_processes_train_as_one_process_does_step_by_step(num_processes, devices
     assert len(one) == 4
     if not flags:  # equal bits, except in evaluation, where all devices add up in an order that the machine chooses
         assert [without_evaluation(row) for row in many] == [without_evaluation(row) for row in one]
-    for row, same in zip(many, one, strict=True):  # Gloo adds gradients in another order
-        assert row == pytest.approx(same, rel=1e-5)
+    # Gloo adds in another order: gradients in float32, and the bases of the default's low-rank mean in float16.
+    tolerance = 2**-11 if flags == {"algorithm": "crossover_overlap"} else 1e-5
+    for row, same in zip(many, one, strict=True):
+        assert row == pytest.approx(same, rel=tolerance)
     assert done.stdout.count("accuracy, averaged model") == 1  # only the first process prints
     logs = sorted((tmp_path / "many/logs").iterdir())
     assert [log.name for log in logs] == [f"process-{i}.log" for i in range(num_processes)]
