@@ -40,8 +40,8 @@ def linear_task():
     )
 
 
-def linear_config():
-    return trainer.load_config(task=linear_task, steps=2, batch_size=8, eval_batch_size=8)
+def linear_config(**keys):
+    return trainer.load_config(task=linear_task, steps=2, batch_size=8, eval_batch_size=8, **keys)
 
 
 def test_a_run_shards_as_the_preflight_does_and_reports_its_devices(set_pool, monkeypatch, tmp_path, capsys):
@@ -72,7 +72,7 @@ def test_so_does_an_island(set_pool, tmp_path):
     set_pool(40 * MIB)  # its messages take 4
     devices = jax.devices()[:4]
     state, _ = trainer.train_island(
-        linear_config(),
+        linear_config(num_workers=1),
         tmp_path / "a",
         name="a",
         roster=tmp_path / "roster",
@@ -84,7 +84,7 @@ def test_so_does_an_island(set_pool, tmp_path):
     )
     assert state.params["w"].addressable_shards[0].data.nbytes == MIB
     recorded = json.loads((tmp_path / "a" / "config.json").read_text())
-    assert preflight.preflight(linear_config(), devices, island=True)["layout"].items() <= recorded.items()
+    assert preflight.preflight(linear_config(num_workers=1), devices, island=True)["layout"].items() <= recorded.items()
 
 
 @pytest.mark.parametrize(
