@@ -17,6 +17,7 @@ from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.backends.gpus import add_barrier, own_zero
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.costs.exact_means import find_slice
+from crossover_jax.exchange.changes import zero_nonfinite
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix
 from crossover_jax.exchange.wire import MAX_INTEGER
@@ -126,7 +127,9 @@ def keep_zeros(mix: Mix, changes: PyTree, params: PyTree, reference: PyTree) -> 
 
 
 def _largest_delta(x: jax.Array, reference: jax.Array) -> jax.Array:
-    return jnp.abs(x.astype(widened(x.dtype)) - reference.astype(widened(x.dtype))).max()
+    """Return the largest finite magnitude. It is compared as an integer, so that GPUs all-reduce no floats' maximum."""
+    sizes = jnp.abs(zero_nonfinite(x.astype(widened(x.dtype)) - reference.astype(widened(x.dtype))))
+    return sizes.view(f"int{8 * sizes.dtype.itemsize}").max().view(sizes.dtype)
 
 
 @partial(jax.jit, inline=True)  # traced once for each shape

@@ -114,6 +114,13 @@ def test_the_mean_is_kept_while_rows_are_zero_on_only_some_workers():
     np.testing.assert_allclose(found.mean(0), expected, atol=1e-5)
 
 
+def test_one_workers_zero_is_mixed_in_a_leaf_that_has_a_mask():
+    tx, first = cj.with_crossover(optax.sgd(0.0)), np.float32([1, 1, 1, -np.inf])
+    weights, opt_state = cj.copies((first, tx.init(first)), 4)
+    found, _ = train(tx, lambda w, _: jnp.zeros(4), first, np.zeros((1, 4)), 4, (weights.at[0, 0].set(0), opt_state))
+    np.testing.assert_allclose(found.mean(0), [0.75, 1, 1, -np.inf], atol=0.01)
+
+
 @pytest.mark.parametrize("n", [3, 8])
 def test_the_reference_follows_replaced_weights_in_spite_of_a_workers_nan(n):
     first = {
