@@ -48,7 +48,7 @@ def is_alive(pid):
 
 
 def wait_until(condition):
-    deadline = time.monotonic() + 120
+    deadline = time.monotonic() + 600  # only ends a hang: on busy cores, processes compile for minutes
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)
