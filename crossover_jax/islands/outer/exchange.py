@@ -372,7 +372,7 @@ class OuterSteps:
             "missing_parts": sum(not part.is_current for part in self.replica),
             "digest": f"{self.replica.digest:08x}",
             "planned_share": self._background.shares.planned,
-            "goodput": self._local.goodput.share,
+            "goodput": self._local.goodput.share if self._hosts.is_first else None,  # only it learns what φ holds
             "resets": self._local.num_resets,
             "is_outlier": self._background.shares.is_outlier(self._node.name),
             "samples": min((part.state or part.lacked).stamp.work for part in self.replica),
