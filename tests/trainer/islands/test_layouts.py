@@ -28,14 +28,17 @@ KEYS = {
 
 @pytest.mark.parametrize("flags", [[], ["--lora=3"]], ids=["all weights", "LoRA"])
 def test_unlike_layouts_train_together(flags, tmp_path):
-    model, data, roster = tiny.write("llama", tmp_path / "model"), tmp_path / "text.jsonl", tmp_path / "roster"
-    data.write_text("".join(json.dumps({"text": f"Twice {n} is {2 * n}."}) + "\n" for n in range(400)))
-    flags = [*flags, f"--model={model}", f"--data={data}", f"--roster={roster}", "--plain_text", "--algorithm=diloco"]
+    model, roster = tiny.write("llama", tmp_path / "model"), tmp_path / "roster"
+    flags = [*flags, f"--model={model}", f"--roster={roster}", "--plain_text", "--algorithm=diloco"]
     flags += ["--pace_ms=500", *(f"--config.{key}={value}" for key, value in KEYS.items())]
     statuses = {}
     with ProcessGroup() as group:
         for name, (hosts, devices, fsdp) in LAYOUTS.items():
-            own = [f"--name={name}", f"--workdir={tmp_path / name}", f"--config.inner.fsdp={fsdp}"]
+            # Sites with their own data keep pace. Otherwise the first island to have compiled its outer steps runs
+            # ahead, and on a busy machine the others fall so far behind that they must fetch φ.
+            data = tmp_path / f"{name}.jsonl"
+            data.write_text("".join(json.dumps({"text": f"{name}: twice {n} is {2 * n}."}) + "\n" for n in range(400)))
+            own = [f"--name={name}", f"--data={data}", f"--workdir={tmp_path / name}", f"--config.inner.fsdp={fsdp}"]
             Job([*flags, *own], hosts, devices).start(group)
         while not group.wait(grace=0, timeout=1):
             seen = islands.look(islands.directory(roster), tls=None) if roster.exists() else {}
@@ -47,3 +50,6 @@ def test_unlike_layouts_train_together(flags, tmp_path):
     for name in LAYOUTS:
         assert statuses[name]["exchanged"] > 2 * KEYS["diloco.every"]
         assert not statuses[name]["counts"].keys() & {updates.FETCHED, updates.DEVIATING, updates.DAMAGED}
+    first_host, second_host = ((tmp_path / f"c/logs/process-{host}.log").read_text() for host in range(2))
+    assert "the model holds" in first_host
+    assert "the model holds" not in second_host  # only the first host can count that
