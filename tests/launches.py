@@ -6,6 +6,7 @@ import re
 import numpy as np
 
 from crossover_jax.costs import plan
+from crossover_jax.costs.overlap import Program
 
 COLLECTIVE = re.compile(r": k(AllGather|AllReduce|AllToAll|ReduceScatter|CollectivePermute)")
 MATMUL = re.compile(r"gemm|cublas|kCuDnn", re.IGNORECASE)
@@ -62,3 +63,16 @@ def advice_with_overlap(num_workers):
         if advice.exchange.overlap and (advice.exchange.kind == "gossip" or name not in lines):
             lines[name] = advice.exchange
     return lines
+
+
+def collectives_that_messages_need(text):
+    """Return the names of the collectives from which a compiled step computes its overlapped messages."""
+    program, needed, found = Program(text), set(), []
+    for instruction in reversed(program.instructions[program.entry]):
+        if instruction.name in needed:
+            needed.update(instruction.references)
+            found += re.findall(r"^(?:all-|reduce-scatter|collective-).*", instruction.name)
+        elif instruction.operation.endswith("-start") and "_xla_stream_annotation" in instruction.line:
+            needed.update(instruction.references)
+    assert needed, "the step overlaps no message"
+    return found

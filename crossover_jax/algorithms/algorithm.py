@@ -36,6 +36,7 @@ from crossover_jax.algorithms.optimizers import (
     select_state,
     watch_updates,
 )
+from crossover_jax.algorithms.pinning import pin_inputs, pin_shardings
 from crossover_jax.algorithms.references import (
     cast_like_reference,
     check_reference_dtype,
@@ -236,12 +237,13 @@ def mix_during(optimizer: Optimizer, mix: AnyMix, *, ahead: bool = False) -> Alg
     def update(grads, state, params, step, **extra):
         if ahead:
             return _update_with_prediction(mix, optimizer, grads, state, params, step, extra=extra)
-        return _update_with_overlap(lambda params: [mix(params, step)], optimizer, grads, state, params, extra=extra)
+        return _update_with_overlap(mix, lambda x: [mix(x, step)], optimizer, grads, state, params, extra=extra)
 
     return Algorithm(make_checked_init(optimizer), update)
 
 
 def _update_with_overlap(
+    mix: Mix,
     exchange: Callable,
     optimizer: optax.GradientTransformationExtraArgs,
     grads: PyTree,
@@ -259,7 +261,11 @@ def _update_with_overlap(
     # The check is not of the mixed parameters, since it would wait for the exchange.
     is_finite = is_finite_update(unmixed, updates, ())
     updates, state = finish_together(updates, select_state(is_finite, new_state, state))
-    mixed, *other_results = beside_gradient(exchange, params, *others, updates=updates)
+    # The barrier in `beside_gradient` would take a sharding from either side, so both are pinned.
+    sent = mix.leaves, mix.specs, mix.axis
+    mixed, *other_results = beside_gradient(
+        lambda trees: exchange(*pin_shardings(trees, *sent)), pin_inputs([params, *others], *sent), updates=updates
+    )
     return select_state(is_finite, optax.apply_updates(mixed, updates), mixed), state, *other_results
 
 
@@ -275,13 +281,13 @@ def _update_with_prediction(
     extra: dict[str, Any],
 ) -> tuple[PyTree, ...]:
     """Take an overlapped step whose messages include a predicted update. The optimizer is from `with_last_update`."""
+    last_update, correlation = state.last_update, add_barrier(state.correlation)
 
-    def exchange(params: PyTree, last_update: PyTree, correlation: jax.Array, reference: PyTree) -> list[PyTree]:
+    def exchange(params: PyTree, last_update: PyTree, reference: PyTree) -> list[PyTree]:
         return [mix_ahead(mix, params, last_update, correlation, step, reference)]
 
-    others = state.last_update, state.correlation, reference
-    state = add_barrier(state)._replace(last_update=state.last_update)  # XLA would copy that for a second barrier
-    return _update_with_overlap(exchange, optimizer, grads, state, params, *others, extra=extra)
+    state = add_barrier(state)._replace(last_update=last_update)  # XLA would copy that for a second barrier
+    return _update_with_overlap(mix, exchange, optimizer, grads, state, params, last_update, reference, extra=extra)
 
 
 def mix_with_momentum(optimizer: Optimizer, mix: AnyMix, momentum_mix: AnyMix | None = None) -> Algorithm:
@@ -444,7 +450,7 @@ def mix_relative(
         elif overlap:
             exchange = functools.partial(mix_deltas, step=step)
             params, optimizer_state, reference = _update_with_overlap(
-                exchange, optimizer, grads, state.optimizer, params, state.reference, extra=extra
+                mix, exchange, optimizer, grads, state.optimizer, params, state.reference, extra=extra
             )
         else:
             updates, optimizer_state = optimizer.update(grads, state.optimizer, params, **extra)

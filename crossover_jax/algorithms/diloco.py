@@ -18,6 +18,7 @@ from crossover_jax.algorithms.algorithm import Algorithm
 from crossover_jax.algorithms.diloco_steps import OuterStep, OuterValues, StreamedOuterStep
 from crossover_jax.algorithms.optimizers import as_optimizer, updates_in_some_calls
 from crossover_jax.algorithms.outer_steps import OuterState, as_inner, begin_from, init_slow_weights
+from crossover_jax.algorithms.pinning import pin_inputs
 from crossover_jax.exchange.intervals import Step, apply_every
 from crossover_jax.exchange.mixing import check_axis_and_leaves
 from crossover_jax.exchange.packing import Leaves, select_sent_leaves
@@ -185,6 +186,9 @@ def diloco(
             raise ValueError(problem)
         if axis is None:  # with an `axis`, separate groups of workers may start from different weights
             must_begin_equal(state.slow)
+        if stream:
+            params, slow = pin_inputs([params, state.slow], leaves, specs, axis)
+            state = state._replace(slow=slow)
         if has_marks:  # the trainer's loop replaces no parameters
             slow = begin_from(select_sent_leaves(params, leaves), state.slow, step)
             state = state._replace(slow=marks.mark_successors(slow, state.slow))

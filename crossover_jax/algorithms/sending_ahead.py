@@ -15,18 +15,16 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from crossover_jax._base.axes import axis_or_default
-from crossover_jax._base.leaves import PyTree, broadcast_specs, travels, widened
+from crossover_jax._base.leaves import PyTree, travels, widened
 from crossover_jax.algorithms.optimizers import difference
 from crossover_jax.algorithms.references import keep_zeros
 from crossover_jax.backends.cpu_forms import concatenate
-from crossover_jax.backends.gpus import needs_single_collective, own_zero
+from crossover_jax.backends.gpus import own_zero
 from crossover_jax.backends.stacks import Stacks
 from crossover_jax.exchange.intervals import Step
 from crossover_jax.exchange.mixing import Mix
-from crossover_jax.exchange.packing import Leaves, select_sent_leaves, sent_leaf_indices
+from crossover_jax.exchange.packing import Leaves, select_sent_leaves
 from crossover_jax.exchange.rounds import Rounds
-from crossover_jax.exchange.shards import map_shards
 
 # The prediction factor is `LEAD` times the correlation between successive updates, so it vanishes without momentum.
 # `LEAD` exceeds 1 because a worker keeps a share of what it sends, and momentum keeps moving it in the same direction.
@@ -122,7 +120,6 @@ def mix_ahead(
             return x
         return (jnp.asarray(x, change.dtype) + change).astype(jnp.result_type(x))
 
-    params, last_update, reference = (_pin_shardings(mix, tree, params) for tree in (params, last_update, reference))
     references = [] if reference is None else [reference]
     predicted = jax.tree.map(predict, params, last_update, *references)
     changes = _change_from_mixing(mix, predicted, step)
@@ -136,21 +133,6 @@ def _choose_lead(mix: Mix) -> float:
         return SHORT_LEAD
     table, lead = mix.function.table, LEAD if mix.function.pool.num_workers > 2 else SHORT_LEAD
     return min(max(lead, table.size / max(1, (table >= 0).sum().item())), LONG_LEAD)
-
-
-def _pin_shardings(mix: Mix, tree: PyTree, params: PyTree) -> PyTree:
-    """Keep the sent leaves of a tree like `params` sharded as the exchange needs them, if workers have several GPUs.
-
-    XLA might shard a small leaf as its gradient is. It would then gather the prediction together with arrays that need
-    the gradient, and the message would leave late.
-    """
-    if tree is None or not needs_single_collective():
-        return tree
-    treedef, sent = jax.tree.structure(params), sent_leaf_indices(params, mix.leaves)
-    leaves, specs, axis = treedef.flatten_up_to(tree), broadcast_specs(mix.specs, params), axis_or_default(mix.axis)
-    pinned = map_shards(lambda x, _: x, [[leaves[i] for i in sent]], [specs[i] for i in sent], axis, None)
-    by_index = dict(zip(sent, pinned, strict=True))
-    return treedef.unflatten(by_index.get(i, leaf) for i, leaf in enumerate(leaves))
 
 
 def _change_from_mixing(mix: Mix, tree: PyTree, step: Step) -> PyTree:

@@ -100,6 +100,14 @@ def map_shards(function: Callable, lists: Sequence[list], specs: Specs, axis: st
     return _shard_map_in_worker(on_device, lists, specs, axis, replicated, out_spec=None)
 
 
+def constrain_shardings(leaves: list[jax.Array], specs: Specs, axis: str) -> list[jax.Array]:
+    """Keep the compiler from sharding leaves otherwise than `specs` say, as it may do with results of `map_shards`."""
+    if not needs_specs(axis):
+        return leaves
+    own = [_restrict_spec(inner_axes(axis), spec or P()) for spec in specs]
+    return list(map(lax.with_sharding_constraint, leaves, own))
+
+
 def map_stacked_shards(
     function: Callable, stacks: Stacks, lists: Sequence[list], specs: Specs, axis: str, replicated: Any
 ) -> list[jax.Array]:

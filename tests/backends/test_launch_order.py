@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 from jax import lax
-from jax.sharding import AxisType, Mesh
+from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import crossover_jax as cj
@@ -17,7 +17,12 @@ from crossover_jax.costs.overlap import Overlap, overlap
 from tests.backends import test_gpu_overlap as toy
 from tests.cases import slow_except
 from tests.gpus import gpu_devices
-from tests.launches import advice_with_overlap, compile_and_read_launches, hides_its_only_message
+from tests.launches import (
+    advice_with_overlap,
+    collectives_that_messages_need,
+    compile_and_read_launches,
+    hides_its_only_message,
+)
 
 pytestmark = [pytest.mark.gpus, pytest.mark.full_compilation]
 IN_CI = ("6: crossover_adamw(lr)", "2: crossover_adamw(lr)")
@@ -51,6 +56,38 @@ def test_each_line_of_advice_has_one_message_in_flight(advice, compile_step):
     if advice.rank == 0:
         assert reported == Overlap(share=1.0, messages=1, dependent=0, least_share=1.0, byte_share=1.0)
     assert (reported.share, reported.messages, reported.queued) == (1.0, 1 if advice.rank == 0 else 3, 0)
+
+
+WITH_A_NORM = {
+    "predicted": lambda specs: cj.crossover_sgd(toy.ADAM, 4, overlap=True, specs=specs),
+    "predicted deltas": lambda specs: cj.crossover_sgd(toy.ADAM, 4, overlap=True, relative=True, specs=specs),
+    "weights": lambda specs: cj.mix_during(toy.ADAM, cj.crossover(4, specs=specs)),
+    "deltas": lambda specs: cj.mix_relative(toy.ADAM, cj.crossover(4, wire="int8", specs=specs), overlap=True),
+    "diloco": lambda specs: cj.diloco(toy.ADAM, stream=True, specs=specs),
+}
+
+
+@pytest.mark.skipif(jax.__version_info__ < (0, 12, 1), reason="an older partitioner shards the leaf all the same")
+@pytest.mark.parametrize("name", slow_except(WITH_A_NORM, "predicted deltas"))
+def test_a_replicated_leaf_is_not_gathered_for_the_message(name):
+    """XLA would combine that all-gather with the batch's, and send the message after the gradient."""
+    mesh = Mesh(np.reshape(gpu_devices("h100:4x2"), (4, 2)), ("worker", "fsdp"))
+    specs = {"scale": P(), "head": P("fsdp")}
+    params = {"scale": jax.ShapeDtypeStruct((512,), "float32"), "head": jax.ShapeDtypeStruct((512, 64), "float32")}
+    algorithm = WITH_A_NORM[name](specs)
+    state = params, jax.eval_shape(algorithm.init, params)
+    state_specs = specs, cj.state_specs(state[1], params, specs)
+
+    def train_step(state, x, t):
+        params, optimizer_state = state
+        grads = jax.grad(lambda params: ((x * params["scale"][None]) @ params["head"]).var())(params)
+        return algorithm.update(grads, optimizer_state, params, t)
+
+    step = cj.per_worker(train_step, mesh, "t", out_specs=state_specs)
+    batch = cj.abstract_copies(jax.ShapeDtypeStruct((8, 512), "float32"), mesh)
+    t = jax.ShapeDtypeStruct((), "int32", sharding=NamedSharding(mesh, P()))
+    lowered = step.lower(cj.abstract_copies(state, mesh, specs=state_specs), batch, t)
+    assert collectives_that_messages_need(lowered.compile({"xla_gpu_enable_triton_gemm": False}).as_text()) == []
 
 
 def test_separate_permutes_are_warned_of_and_only_the_last_counts_as_hidden(compile_step):
