@@ -17,6 +17,7 @@ import yaml
 from hypothesis import strategies as st
 
 from crossover_jax import trainer
+from crossover_jax.migrations.configs import NOW_TRUE
 from crossover_jax.trainer.cli import train as command
 from crossover_jax.trainer.configs import default, finetune
 from crossover_jax.trainer.configs.config import is_open
@@ -210,6 +211,8 @@ def values_for(key):
 
 # These choose a shipped config, exclude each other, or are paths.
 PLAIN_KEYS = sorted(set(flat_settings(default.get_config())) - {"task", "algorithm", "link", "epochs", "model.name"})
+# Read as a stored run's, these can change by migration.
+PLAIN_KEYS = [key for key in PLAIN_KEYS if key not in (*NOW_TRUE, "muon.version")]
 
 
 @hypothesis.settings(max_examples=5)
@@ -225,6 +228,17 @@ def test_a_config_survives_flags_files_and_records(tmp_path_factory, data):
     for name, text in {"config.json": json.dumps(settings), "config.yaml": yaml.safe_dump(settings)}.items():
         (folder / name).write_text(text)
         assert as_json(make_request(trainer.load_config(folder / name))) == settings
+
+
+@pytest.mark.parametrize("key", NOW_TRUE)
+def test_an_earlier_default_in_a_file_counts_only_where_the_algorithm_reads_it(key, tmp_path):
+    def read_back(values):
+        settings = as_json(make_request(trainer.load_config("fashion_mnist", **values)))
+        (tmp_path / "config.json").write_text(json.dumps(settings))
+        return as_json(make_request(trainer.load_config(tmp_path / "config.json")))[key]
+
+    assert read_back({key: False, **NOW_TRUE[key]}) is False
+    assert read_back({key: False, "algorithm": "allreduce"}) is True
 
 
 def test_arrays_are_read_as_a_list_of_their_rows_is():
