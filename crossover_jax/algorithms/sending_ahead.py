@@ -103,7 +103,7 @@ def mix_ahead(
 
     With a `reference` that all workers share, y is sent as its delta from that.
     """
-    factor = _choose_lead(mix) * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATION_THRESHOLD, 0)
+    factor = choose_lead(mix) * jnp.maximum(correlation, 0) + jnp.minimum(correlation - ALTERNATION_THRESHOLD, 0)
 
     def predict(x: Any, update: jax.Array | None, r: jax.Array | None = None) -> Any:
         if update is None:
@@ -127,7 +127,7 @@ def mix_ahead(
     return jax.tree.map(add_change, params, last_update, changes)
 
 
-def _choose_lead(mix: Mix) -> float:
+def choose_lead(mix: Mix) -> float:
     """Return how many updates ahead a worker sends. A segment of a stream waits for several steps."""
     if not isinstance(mix.function, Rounds) or mix.function.pool.receive_from.shape[1] > 1:
         return SHORT_LEAD

@@ -30,7 +30,7 @@ def make_times(alone, allreduce, blocking, overlapped, noise=0.0, seed=0):
 # The result
 
 
-@pytest.mark.parametrize("shape", [(6, 2), (9, 1), pytest.param((2, 3), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("shape", [(6, 2), (9, 1), (2, 3)])
 def test_sharded_workers_agree_with_numpy(shape):
     errors = overlapped_step.measure_errors(overlapped_step.make_model(make_mesh(*shape)))
     assert 1e-3 < errors.max() < overlapped_step.TOLERANCE / 2
@@ -54,7 +54,7 @@ def test_a_wrong_step_fails(fault, monkeypatch):
     change = sending_ahead._change_from_mixing
     faults = {
         "peers": (sending_ahead, "_change_from_mixing", lambda mix, tree, step: change(mix, tree, 0 * step)),
-        "prediction": (sending_ahead, "LEAD", 0.0),
+        "prediction": (sending_ahead, "choose_lead", lambda mix: 0.0),
         "gradient": (sharded_model.Model, "_compute_gradient", lambda self, weights, batch: 0 * weights),
         "nan": (sending_ahead, "_change_from_mixing", lambda *args: change(*args).at[0, 0, 0].set(np.nan)),
     }

@@ -15,7 +15,7 @@ from jax.sharding import Mesh
 
 from crossover_jax.algorithms.algorithm import Algorithm, mix_after
 from crossover_jax.algorithms.presets import crossover, crossover_sgd
-from crossover_jax.algorithms.sending_ahead import LEAD
+from crossover_jax.algorithms.sending_ahead import choose_lead
 from crossover_jax.backends import tpus
 from crossover_jax.backends.gpus import beside_gradient
 from crossover_jax.commands.checks import hosts
@@ -84,7 +84,8 @@ def measure_errors(model: Model) -> np.ndarray:
     Each step starts from new random weights, because workers that have come to agree would hide a wrong peer.
     """
     algorithm = make_algorithm(optax.sgd(LEARNING_RATE), model)
-    exchange = crossover(**_exchange_arguments(model)).function
+    mix = crossover(**_exchange_arguments(model))
+    exchange = mix.function
     assert isinstance(exchange, Rounds)
     step, (_, state) = model.make_step(algorithm), model.make_state(algorithm)
     rng, largest, n = np.random.default_rng(0), math.sqrt(3 / model.width), model.num_workers
@@ -100,7 +101,7 @@ def measure_errors(model: Model) -> np.ndarray:
         actual, state = jax.block_until_ready(step(before, model.place(batch, model.batch_spec), np.int32(t)))
 
         update = -LEARNING_RATE * np.stack(list(map(compute_gradient_in_numpy, weights, batch)))
-        predicted = weights + LEAD * CORRELATION * last_update
+        predicted = weights + choose_lead(mix) * CORRELATION * last_update
         mixed = [_mix_in_numpy(exchange, shard, t) for shard in np.split(predicted, model.num_shards, axis=2)]
         expected = weights + update + np.concatenate(mixed, axis=2) - predicted
         errors = np.maximum(errors, np.abs(hosts.on_host(actual) - expected).reshape(n, -1).max(1))
