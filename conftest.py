@@ -24,7 +24,7 @@ pytest_plugins = ["tests.tiers", "tests.slowest_files", "tests.turns"]
 jax.config.update("jax_num_cpu_devices", 64)
 jax.config.update("jax_numpy_rank_promotion", "raise")
 
-# Every run draws the same examples, and none is timed.
+# Runs that import the same modules draw the same examples, and none is timed.
 hypothesis.settings.register_profile(
     "seeded", derandomize=True, database=None, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
