@@ -262,7 +262,8 @@ def _load_python(source: str) -> ConfigDict:
     """Load a shipped config or a Python file. What follows a colon is passed to its `get_config`."""
     name, colon, argument = source.partition(":")
     path = pathlib.Path(name).expanduser()
-    if path.is_file():
+    is_own_file = name not in SHIPPED and path.is_file()  # the folder may be a stranger's; ./lm names a file
+    if is_own_file:
         # It may import from the current folder, as under `python -m`.
         user_code.add_to_path(os.getcwd())
         module = user_code.run_file(path, "config")
@@ -276,7 +277,7 @@ def _load_python(source: str) -> ConfigDict:
         config = module.get_config(argument) if colon else module.get_config()
     if not isinstance(config, ConfigDict):
         raise ValueError(f"`get_config()` of {path} must return a `ConfigDict`, got {type(config).__name__}.")
-    if path.is_file():
+    if is_own_file:
         config = with_all_keys(copy.deepcopy(config))  # the file may return the same object again
         set_basis(config, python_file=source)
     return config

@@ -107,6 +107,28 @@ def test_a_shipped_config_has_a_name(name):
 
 
 @pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("fashion_mnist", []),
+        ("task", ["--task=mine.py"]),
+        ("lm", ["--data=a.txt"]),
+        ("lm", ["--config=lm"]),
+        ("lm", ["--config=mine.yaml"]),
+        ("finetune", ["--config=finetune:lora"]),
+    ],
+)
+def test_a_file_that_is_named_like_a_preset_is_not_executed(name, words, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    pathlib.Path("a.txt").write_text("Some text.")
+    pathlib.Path("mine.yaml").write_text("base: lm")
+    expected = read_command_line(training.TRAIN, words)[1].to_dict()
+    pathlib.Path(name).write_text("raise SystemExit('executed')")
+    assert read_command_line(training.TRAIN, words)[1].to_dict() == expected
+    with pytest.raises(SystemExit, match="executed"):
+        read_command_line(training.TRAIN, [f"--config=./{name}"])
+
+
+@pytest.mark.parametrize(
     ("words", "expected"),
     [
         ("--config.steps=1e3 --config.checkpoint.every 2.5e2", {"steps": 1000, "checkpoint.every": 250}),
