@@ -26,6 +26,8 @@ class TimedReplay(Replay):
         super().__init__(program, mesh, "worker")
         self._by_name = {each.name: each for body in program.instructions.values() for each in body}
         self.compute_seconds = 0.0
+        self.num_kernels = 0
+        self.moved_bytes = 0.0
         self.hidden_seconds: dict[str, float] = collections.defaultdict(float)  # by message
         self.run(program.entry)
 
@@ -35,7 +37,10 @@ class TimedReplay(Replay):
         if instruction.operation not in KERNELS:
             return
         parts = self._list_parts(instruction)
-        seconds = runs * (sum(map(self._time_matmul, parts)) or self._count_moved_bytes(parts) / MEMORY_BANDWIDTH)
+        moved_bytes = self._count_moved_bytes(parts)
+        seconds = runs * (sum(map(self._time_matmul, parts)) or moved_bytes / MEMORY_BANDWIDTH)
+        self.num_kernels += runs
+        self.moved_bytes += runs * moved_bytes
         self.compute_seconds += seconds
         bytes_in_flight = sum(self.sizes[name] for name in self.in_flight)
         for name in self.in_flight:
