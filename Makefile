@@ -7,7 +7,7 @@ INSTALL := $(BIN)/python $(PIP_INSTALL) --constraint constraints.txt
 PARTS := test-library test-islands test-trainer test-tools
 TRAINERS := tunix maxtext keras levanter
 
-.PHONY: train minimal lm finetune paper oracles gpu-compiler race race-peers race-many storm drill test test-wheel test-rest durations test-newest test-gpus test-oldest test-all $(PARTS) lint format docs linkcheck .venv
+.PHONY: train minimal lm finetune paper oracles gpu-compiler gpu-check race race-peers race-many storm drill test test-wheel test-rest durations test-newest test-gpus test-oldest test-all $(PARTS) lint format docs linkcheck .venv
 
 .NOTPARALLEL:  # two pips must not write into .venv at once
 
@@ -95,6 +95,14 @@ endef
 	$(call install-gpu-compiler,.venv/cuda)
 	@touch $@
 
+# Apart, because a process that finds the CUDA plugin takes the GPU.
+CUDA ?= cuda12
+.venv/for-gpu-$(CUDA): pyproject.toml constraints.txt | .venv/pyvenv.cfg
+	$(call recent-venv,.venv/gpu-$(CUDA))
+	.venv/gpu-$(CUDA)/bin/python $(PIP_INSTALL) --constraint constraints.txt --editable '.[test,$(CUDA)]'
+	.venv/gpu-$(CUDA)/bin/crossover-jax prepare fashion_mnist --data_dir data
+	@touch $@
+
 # The lowest optax that the library allows, in a folder apart, with what only it needs.
 .venv/for-oldest: Makefile | .venv/pyvenv.cfg
 	$(BIN)/python $(PIP_INSTALL) --no-deps --upgrade --target .venv/oldest \
@@ -117,6 +125,11 @@ endef
 train: RUN := fashion_mnist
 train: .venv/for-training
 	$(BIN)/crossover-jax train --config=fashion_mnist --workdir=$(WORKDIR) $(FLAGS)
+
+# The user's commands on one GPU, also in several processes, against a CPU's results. Only installing needs a network.
+gpu-check: RUN := gpu-check
+gpu-check: .venv/for-gpu-$(CUDA)
+	.venv/gpu-$(CUDA)/bin/python -m experiments.gpu.check --out=$(WORKDIR) $(FLAGS)
 
 # The paper's method in one file, without the trainer.
 minimal: .venv/for-training

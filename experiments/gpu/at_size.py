@@ -1,8 +1,8 @@
 """What gossip, DiLoCo and local SGD cost in loss at 17M parameters and 100M tokens. All workers share one GPU.
 
-    python -m experiments.gpu.at_size                       # trains the runs that the results lack, and prints the table
-    python -m experiments.gpu.at_size "stream of 4"         # only those of some arms
-    python -m experiments.gpu.at_size --rehearse            # a tiny model on a CPU, whose results are not kept
+    python -m experiments.gpu.at_size                  # trains the runs that the results lack, and prints the table
+    python -m experiments.gpu.at_size "stream of 4"    # only those of some arms
+    python -m experiments.gpu.at_size --rehearse       # a tiny model on a CPU, whose results are not kept
 
 The text depends on the installed packages, so each run is stored with its digest, and compared only with its like.
 """
@@ -187,7 +187,9 @@ def format_table(losses: dict[Run, float], steps: int) -> str:
         except KeyError:
             continue
         figures = f"{100 * excess / losses[baseline]:+.1f} %", f"{math.pow(SHORTER, -excess / of_shorter):.2f}"
-        rows.append([arm, f"{best.rate:g}", f"{losses[best]:.3f}", *(x.replace("-", "\N{MINUS SIGN}") for x in figures)])
+        rows.append(
+            [arm, f"{best.rate:g}", f"{losses[best]:.3f}", *(x.replace("-", "\N{MINUS SIGN}") for x in figures)]
+        )
     return markdown_table(["", "learning rate", "held-out loss", "above AllReduce's", "steps to the same loss"], rows)
 
 
@@ -217,20 +219,29 @@ def main(argv: Sequence[str] | None = None) -> int:
     if not path.exists():
         path.write_text(",".join(COLUMNS) + "\n")
 
-    def run_job(arm: str) -> bool:
-        words = [*PYTHON, "-m", "experiments.gpu.at_size", arm, "--job", f"--out={out}", *["--rehearse"] * args.rehearse]
+    failed: set[str] = set()
+
+    def run_job(arm: str) -> None:
+        words = [
+            *PYTHON,
+            "-m",
+            "experiments.gpu.at_size",
+            arm,
+            "--job",
+            f"--out={out}",
+            *["--rehearse"] * args.rehearse,
+        ]
         try:
-            job.run(arm.replace(",", "").replace(" ", "_"), Command(words))
+            job.run(arm.replace(",", "").replace(" ", "_"), Command(words), kill_when=lambda: ADAMW in failed)
         except Failed as error:
             print(f"error: {error}", file=sys.stderr)
-            return False
-        return True
+            failed.add(arm)
 
     arms = {ADAMW, *(args.arms or ARMS)}  # every arm is compared with AllReduce
     with ThreadPoolExecutor(len(arms)) as pool:
-        is_done = all(list(pool.map(run_job, arms)))
+        list(pool.map(run_job, arms))
     print(format_table(read_losses(path, digest(tokens)), problem.steps))
-    return int(not is_done)
+    return int(bool(failed))
 
 
 if __name__ == "__main__":

@@ -120,13 +120,17 @@ def check_images(setup: Setup) -> str:
     if not setup.is_rehearsal:
         with (ROOT / "experiments/results/default_run.csv").open() as file:
             stored = float(next(csv.DictReader(file))["accuracy"])
-        found.insert(0, compare("accuracy", setup.read_last_row("run")["eval/mean/accuracy"], stored, ACCURACY_TOLERANCE))
+        found.insert(
+            0, compare("accuracy", setup.read_last_row("run")["eval/mean/accuracy"], stored, ACCURACY_TOLERANCE)
+        )
     return "; ".join(found)
 
 
 def check_lora(setup: Setup) -> str:
     """Fine-tune a small Llama with random weights on Python's sources, and let it continue a prompt."""
-    write_pretrained(setup.job.folder / "base", Llama(layers=2, width=128, hidden=256, heads=2, key_heads=1, tokens=320))
+    write_pretrained(
+        setup.job.folder / "base", Llama(layers=2, width=128, hidden=256, heads=2, key_heads=1, tokens=320)
+    )
     text = f"{sysconfig.get_path('stdlib')}/email/*.py"
     flags = ["--model=./base", f"--data={text}", "--lora=8", "--lr=0.01", "--batch_size=8", "--steps=30"]
     flags += ["--config.dataset.sequence=128"]
@@ -155,7 +159,9 @@ def check_text(setup: Setup, processes: int, workers: int, flags: Sequence[str] 
     }
 
     def train(name: str, workdir: str, kill_when: Callable[[], bool] = lambda: False) -> str:
-        commands = on_one_card([*words, f"--workdir={workdir}"], processes, ("--num_processes", "--process_id"), variables)
+        commands = on_one_card(
+            [*words, f"--workdir={workdir}"], processes, ("--num_processes", "--process_id"), variables
+        )
         return setup.job.run(name, *commands, kill_when=kill_when)
 
     def find_last_checkpoint() -> int:

@@ -8,7 +8,6 @@ import json
 import os
 import pathlib
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
@@ -79,7 +78,7 @@ def find_gpu(job: Job) -> str:
 
 @contextlib.contextmanager
 def turn() -> Iterator[None]:
-    """Wait until no other job trains. Compiling takes longer than running, so jobs compile together, and run in turn."""
+    """Wait until no other job trains. Compiling takes longer than running, so jobs compile at once and run in turn."""
     with pathlib.Path(tempfile.gettempdir(), f"crossover_jax_gpu_{os.getuid()}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield

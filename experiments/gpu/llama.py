@@ -28,7 +28,7 @@ class Llama(NamedTuple):
     def list_shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the shapes of the weights, by their names in transformers."""
         width, key_width = self.width, self.width // self.heads * self.key_heads
-        layer = {"input_layernorm": (width,), "post_attention_layernorm": (width,)}
+        layer: dict[str, tuple[int, ...]] = {"input_layernorm": (width,), "post_attention_layernorm": (width,)}
         layer |= {f"self_attn.{x}_proj": (key_width if x in "kv" else width, width) for x in "qkvo"}
         layer |= {f"mlp.{x}_proj": (self.hidden, width) for x in ("gate", "up")}
         layer |= {"mlp.down_proj": (width, self.hidden)}
@@ -51,7 +51,9 @@ class Llama(NamedTuple):
 
         def norm(x: jax.Array, name: str) -> jax.Array:
             y = x.astype(jnp.float32)
-            return (y * jax.lax.rsqrt((y * y).mean(-1, keepdims=True) + EPSILON) * params[name][None, None]).astype(dtype)
+            return (y * jax.lax.rsqrt((y * y).mean(-1, keepdims=True) + EPSILON) * params[name][None, None]).astype(
+                dtype
+            )
 
         tokens = tokens.astype(jnp.int32)
         x = params["model.embed_tokens"][tokens[:, :-1]].astype(dtype)

@@ -56,7 +56,7 @@ WORKLOADS = {
 def plan_run(model: str, arm: str, folder: pathlib.Path) -> AbstractRun:
     text = folder / "text.jsonl"
     text.write_text("".join(json.dumps({"text": f"{number:09} " * 500}) + "\n" for number in range(1000)))
-    keys = WORKLOADS[model] | ARMS[arm]
+    keys: dict[str, Any] = WORKLOADS[model] | ARMS[arm]
     config = load_config(model=write_config(folder / "model", MODELS[model]), data=text, **keys)
     # Processes compare their settings by a collective, whose result would be garbage.
     with mock.patch.object(jax, "process_count", return_value=1):
