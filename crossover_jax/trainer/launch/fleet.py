@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from crossover_jax.commands.parser import refuse
-from crossover_jax.islands.network.keys import make_keys
+from crossover_jax.islands.network.keys import AUTHORITY, make_keys
 from crossover_jax.trainer.launch import failures
 from crossover_jax.trainer.launch.failures import say
 from crossover_jax.trainer.launch.supervisor import POLL_SECONDS, ProcessGroup, Terminations, exit_code
@@ -85,10 +85,13 @@ def temporary_keys(islands: int, plain_text: str) -> Iterator[str]:
 
 
 def island_names() -> Iterator[str]:
-    """Yield the names a, b, ..., z, aa, ..., which are valid in a certificate.
+    """Yield the names a, b, ..., z, aa, ..., which are valid in a certificate, without that of the authority.
 
     >>> list(itertools.islice(island_names(), 28))[-3:]
     ['z', 'aa', 'ab']
+    >>> list(itertools.islice(island_names(), 79))[-2:]
+    ['bz', 'cb']
     """
     for length in itertools.count(1):
-        yield from map("".join, itertools.product(string.ascii_lowercase, repeat=length))
+        names = map("".join, itertools.product(string.ascii_lowercase, repeat=length))
+        yield from (name for name in names if name != AUTHORITY)
