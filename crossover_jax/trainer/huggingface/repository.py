@@ -17,6 +17,7 @@ from typing import Any, Literal, TypeVar
 
 import numpy as np
 import tenacity
+import tqdm
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.files.outputs import replacing
@@ -128,9 +129,7 @@ def _request_snapshot(repository: str, revision: str, kind: Kind) -> Snapshot:
     if result is None:
         files = [sibling.rfilename for sibling in info.siblings or ()]
         if len(files) not in TRUSTED_FILES:
-            files = _call_with_retries(
-                partial(_list_tree, repository, str(info.sha), kind), f"the {NOUNS[kind]} {name}"
-            )
+            files = _list_tree(repository, str(info.sha), kind, f"the {NOUNS[kind]} {name}")
         result = Snapshot(repository, kind, str(info.sha), tuple(sorted(files)))
         _try_write_atomically(_listing_path(repository, result.commit, kind), json.dumps({"all": result.files}))
     if revision != result.commit:
@@ -140,12 +139,26 @@ def _request_snapshot(repository: str, revision: str, kind: Kind) -> Snapshot:
     return result
 
 
-def _list_tree(repository: str, commit: str, kind: Kind) -> list[str]:
-    """List all files of a commit, with one request for each thousand."""
-    from huggingface_hub import HfApi, RepoFile
+def _list_tree(repository: str, commit: str, kind: Kind, what: str) -> list[str]:
+    """List all files of a commit, with one request for each thousand. `HfApi.list_repo_tree` has no timeout."""
+    from huggingface_hub import constants, utils
 
-    entries = HfApi().list_repo_tree(repository, recursive=True, revision=commit, repo_type=kind)
-    return [entry.path for entry in entries if isinstance(entry, RepoFile)]
+    def request_page(url: str) -> Any:
+        timeout = constants.HF_HUB_DOWNLOAD_TIMEOUT
+        response = utils.get_session().get(url, headers=utils.build_hf_headers(), timeout=timeout)
+        utils.hf_raise_for_status(response)
+        return response
+
+    files: list[str] = []
+    url = f"{constants.ENDPOINT}/api/{kind}s/{repository}/tree/{commit}?recursive=true"
+    interval = 0.1 if sys.stderr.isatty() else 30.0
+    with tqdm.tqdm(desc=f"listing {what}", unit=" files", delay=2.0, mininterval=interval, maxinterval=30.0) as bar:
+        while url:
+            page = _call_with_retries(partial(request_page, url), what)
+            files += [entry["path"] for entry in page.json() if entry["type"] == "file"]
+            bar.update(len(files) - bar.n)
+            url = page.links.get("next", {}).get("url")
+    return files
 
 
 def _find_cached_snapshot(repository: str, revision: str, kind: Kind) -> Snapshot | None:

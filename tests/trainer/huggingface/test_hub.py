@@ -82,6 +82,19 @@ def test_a_list_of_files_that_the_hub_has_cut_is_completed(most, hub):
     assert hub.requests == []
 
 
+def test_a_page_of_the_list_that_stalls_is_requested_again_and_then_named(hub, monkeypatch, capsys):
+    files, commit = {f"{number:04}.png": b"" for number in range(1500)}, "a" * 40
+    hub.revisions["dataset", NAME, commit] = commit, files
+    monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 0.3)
+    hub.faults = [None, None, *[hub_server.SILENCE] * 3]
+    with pytest.raises(ValueError, match=r"does not serve it \(ReadTimeout"):
+        repository.snapshot(NAME, commit, kind="dataset")
+    assert "waiting for the Hub" in capsys.readouterr().err
+    monkeypatch.setattr(repository, "RETRIES", 20)  # on a busy machine, sound pages may be late too
+    hub.faults = [None, None, hub_server.SILENCE]
+    assert repository.snapshot(NAME, commit, kind="dataset").files == tuple(files)
+
+
 @pytest.mark.parametrize("error", [RuntimeError, ConnectionError, TimeoutError])
 def test_a_failed_transfer_of_xet_is_tried_again_and_then_named(error, hub, commit, monkeypatch):
     download, failures = huggingface_hub.hf_hub_download, [error("Task error")] * 5
