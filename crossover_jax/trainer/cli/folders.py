@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import jax
 
 from crossover_jax.trainer.files.paths import is_bucket, run_path
-from crossover_jax.trainer.files.storage import make_lock
+from crossover_jax.trainer.files.storage import LEASE
 from crossover_jax.trainer.files.workdir import CONFIG
 from crossover_jax.trainer.run import USER_ERRORS
 
@@ -39,9 +39,9 @@ def removed_if_refused(new_folders: list[pathlib.Path]) -> Iterator[None]:
 
 def _remove(workdir: pathlib.Path, *parents: pathlib.Path) -> None:
     """Delete a workdir and its empty parents, unless a run has begun in it."""
-    with make_lock(workdir):
-        if (workdir / CONFIG).exists():  # the run has begun
-            return
-        shutil.rmtree(workdir)
+    if (workdir / CONFIG).exists():  # the run has begun
+        return
+    (workdir / LEASE).touch(exist_ok=False)  # fails if another run, on any host, is being set up there
+    shutil.rmtree(workdir)
     for folder in parents:
         folder.rmdir()

@@ -9,7 +9,6 @@ import tempfile
 import types
 from collections.abc import Callable, Iterator
 
-import filelock
 import tensorflow_datasets as tfds
 from tensorflow_datasets.core import shuffle
 from tensorflow_datasets.core.read_only_builder import builder_from_files
@@ -22,8 +21,9 @@ from crossover_jax.trainer.data import cache, convert, raw, records, sources
 from crossover_jax.trainer.data.corpora import CORPORA
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import DataMissing
-from crossover_jax.trainer.files.paths import is_bucket, run_path
+from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 from crossover_jax.trainer.files.workdir import METRICS
+from crossover_jax.trainer.files.writers import keep_first, unfinished
 from crossover_jax.trainer.quoting import for_shell
 
 FEATURES = "features.json"  # TFDS takes a folder with this file for a prepared data set
@@ -46,9 +46,9 @@ def prepare(
     decides by size. Raises `DataMissing` with the commands to type if the files cannot be obtained or
     written, and `ValueError` for an unknown name or a corrupt file.
 
-    If several processes start at the same time, one prepares and the others wait; if it cannot fetch the files, all
-    fail. An interrupted preparation leaves at most a folder `incomplete.*`, which is never read as data and may be
-    deleted. Any of the folders may be in a bucket; the work is then done in the cache folder of this host.
+    Processes that a lock excludes take turns: one prepares and the others wait; if it cannot fetch the files, all fail.
+    Others work apart, and the first result is kept. An interrupted preparation leaves at most a hidden folder, which a
+    later one deletes. Any of the folders may be in a bucket; the work is then done in the cache folder of this host.
     """
     if name not in BUILDERS:
         raise ValueError(f"`name` must be one of {', '.join(BUILDERS)}, got {name!r}.")
@@ -58,9 +58,10 @@ def prepare(
         return builder
     target = run_path("data_dir", data_dir)
     if not is_bucket(target):
-        return _prepare_on_disk(name, pathlib.Path(target), manual_dir, from_tfrecord, num_shards)
+        return _prepare_on_disk(name, pathlib.Path(target), target, manual_dir, from_tfrecord, num_shards)
     with cache.staging(target, name) as staging:
-        version_dir = pathlib.Path(_prepare_on_disk(name, staging, manual_dir, from_tfrecord, num_shards).data_dir)
+        builder = _prepare_on_disk(name, staging, target, manual_dir, from_tfrecord, num_shards)
+        version_dir = pathlib.Path(builder.data_dir)
         # Upload `FEATURES` last, because it marks the data set as complete.
         files = sorted(version_dir.iterdir(), key=lambda file: file.name == FEATURES)
         cache.upload(files, target / name / version_dir.name)
@@ -70,21 +71,30 @@ def prepare(
 def _prepare_on_disk(
     name: str,
     data_dir: pathlib.Path,
+    destination: RunPath,
     manual_dir: str | pathlib.Path | None,
     from_tfrecord: str | pathlib.Path | None,
     num_shards: int | None,
 ) -> tfds.core.DatasetBuilder:
-    with sources.writing(name, data_dir), _lock_preparation(data_dir, name) as has_failed:
+    """Prepare a data set in the local `data_dir`. Messages name `destination`, which may be a bucket."""
+    with sources.writing(name, data_dir), _lock_preparation(data_dir, name) as has_failed, unfinished(data_dir) as own:
         if (builder := find(name, data_dir)) is not None:  # another process has prepared it in the meantime
             return builder
         # If every waiting process retried the download in turn, failing could take hours.
         if has_failed and manual_dir is None and from_tfrecord is None:
-            raise sources.missing(name, data_dir, ["Another process has just tried in vain; its message says why."])
+            raise sources.missing(
+                name, str(destination), ["Another process has just tried in vain; its message says why."]
+            )
         if from_tfrecord is not None:
-            convert.convert(name, cache.ensure_local("from_tfrecord", from_tfrecord, [name]), data_dir)
+            made = convert.convert(name, cache.ensure_local("from_tfrecord", from_tfrecord, [name]), own)
         else:
-            _build(name, data_dir, manual_dir, num_shards)
-    return find(name, data_dir)
+            made = _build(name, own, str(destination), manual_dir, num_shards)
+        target = data_dir / made.relative_to(own)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        keep_first(made, target)
+    if (builder := find(name, data_dir)) is None:
+        raise DataMissing(f"{target} must be a prepared data set or not exist: delete it, and prepare {name} again.")
+    return builder
 
 
 def open_builder(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBuilder | None:
@@ -168,8 +178,10 @@ def _belongs_in_data_dir(entry: pathlib.Path) -> bool:
     return any(next(entry.glob(mark), None) for mark in marks)
 
 
-def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | None, num_shards: int | None) -> None:
-    """Write a data set in TFDS' format from its raw files, with a subclass of its stock builder."""
+def _build(
+    name: str, folder: pathlib.Path, data_dir: str, manual_dir: str | pathlib.Path | None, num_shards: int | None
+) -> pathlib.Path:
+    """Write a data set for `data_dir` below `folder`, with a subclass of its stock builder, and return where it is."""
     stock, package, read = BUILDERS[name]
     with tempfile.TemporaryDirectory() as scratch:
         raw_paths = sources.raw_files(name, data_dir, cache.raw_folder(name, manual_dir), pathlib.Path(scratch))
@@ -205,12 +217,13 @@ def _build(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | N
 
         Offline.name = name
         tfds.display_progress_bar(sys.stderr.isatty())
-        # TFDS writes into a folder incomplete.* and renames it, so a killed run leaves no version folder.
+        builder = Offline(data_dir=os.fspath(folder), file_format="array_record")
         with _shuffling_without_tensorflow():
-            Offline(data_dir=os.fspath(data_dir), file_format="array_record").download_and_prepare(
+            builder.download_and_prepare(
                 download_dir=scratch,
                 download_config=tfds.download.DownloadConfig(try_download_gcs=False, num_shards=num_shards),
             )
+    return folder / name / pathlib.Path(builder.data_dir).name
 
 
 @contextlib.contextmanager
@@ -268,14 +281,13 @@ BUILDERS = {
 def _lock_preparation(data_dir: pathlib.Path, name: str) -> Iterator[bool]:
     """Lock the preparation of a data set, and yield whether a process that this one waited for has failed.
 
-    Without the lock, the second process to finish would fail at its last rename. Failures are logged in a file that
-    already exists, because NFS shows a file's new contents at once, but new files and folders only after a minute.
+    Failures are logged in a file that already exists, because NFS shows a file's new contents at once, but new files
+    and folders only after a minute.
     """
     failures = data_dir / f".{name}.failures"
     failures.touch()
     earlier = failures.read_text()
-    # A soft lock would outlive a killed process.
-    with filelock.FileLock(data_dir / f".{name}.lock", fallback_to_soft=False):
+    with cache.file_lock(data_dir / f".{name}.lock", f"prepares {name}"):
         try:
             yield failures.read_text() != earlier
         except Exception:

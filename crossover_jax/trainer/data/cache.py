@@ -10,13 +10,13 @@ from crossover_jax.trainer.files.cache import (  # noqa: F401  # for callers
     cached_path,
     download,
     ensure_local,
-    file_lock,
     folder,
     list_objects,
     progress,
     staging,
     upload,
 )
+from crossover_jax.trainer.files.writers import build_once, file_lock  # noqa: F401  # for callers
 
 
 def raw_folder(name: str, manual_dir: str | os.PathLike | None) -> pathlib.Path | None:

@@ -24,26 +24,24 @@ def convert(name: str, old: pathlib.Path, new: pathlib.Path) -> pathlib.Path:
         raise ValueError(f"`from_tfrecord` must be a TFDS data directory that holds {name}, got {old}.") from None
     if builder.info.file_format.value != "tfrecord":
         raise ValueError(f"{builder.data_dir} must hold TFRecord files, got {builder.info.file_format.value}.")
-    return convert_builder(builder, new / name / pathlib.Path(builder.data_dir).name)
+    target = new / name / pathlib.Path(builder.data_dir).name
+    target.mkdir(parents=True)
+    convert_builder(builder, target)
+    return target
 
 
-def convert_builder(builder: tfds.core.DatasetBuilder, target: pathlib.Path) -> pathlib.Path:
-    """Copy the TFRecord files and the metadata of `builder` to the new version folder `target`, and return that."""
+def convert_builder(builder: tfds.core.DatasetBuilder, target: pathlib.Path) -> None:
+    """Copy the TFRecord files and the metadata of `builder` into the empty folder `target`."""
     source = pathlib.Path(builder.data_dir)
-    partial = target.with_name(f"incomplete.{target.name}")  # renamed when complete: TFDS never looks into it
-    shutil.rmtree(partial, ignore_errors=True)
-    partial.mkdir(parents=True)
     for split in builder.info.splits.values():
         for path, num_records in zip(map(pathlib.Path, split.filepaths), split.shard_lengths, strict=True):
-            _convert_shard(path, partial / path.name.replace(".tfrecord-", ".array_record-"), num_records)
+            _convert_shard(path, target / path.name.replace(".tfrecord-", ".array_record-"), num_records)
     for path in source.glob("*.*"):
         if ".tfrecord-" not in path.name:
-            shutil.copy2(path, partial)
+            shutil.copy2(path, target)
     info = json.loads((source / "dataset_info.json").read_text())
-    (partial / "dataset_info.json").write_text(json.dumps(info | {"fileFormat": "array_record"}, indent=2))
-    partial.rename(target)
-    print(f"{builder.name}: converted from {source} to {target}.", flush=True)
-    return target
+    (target / "dataset_info.json").write_text(json.dumps(info | {"fileFormat": "array_record"}, indent=2))
+    print(f"{builder.name}: converted from {source}.", flush=True)
 
 
 def _convert_shard(old: pathlib.Path, new: pathlib.Path, num_records: int) -> None:

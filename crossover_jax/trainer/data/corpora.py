@@ -7,12 +7,11 @@ gcide   the GNU Collaborative International Dictionary of English, GPL-2 or late
 
 import gzip
 import pathlib
-import tempfile
 import zlib
 
 from crossover_jax.trainer.data import cache, sources
-from crossover_jax.trainer.files.outputs import replacing
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
+from crossover_jax.trainer.files.writers import keep_first, unfinished
 
 CORPORA = ("gcide",)
 
@@ -29,23 +28,25 @@ def prepare_text(name: str, *, data_dir: str | pathlib.Path, manual_dir: str | p
         raise ValueError(f"`name` must be one of {', '.join(CORPORA)}, got {name!r}.")
     target = run_path("data_dir", data_dir)
     if not is_bucket(target):
-        return _prepare_on_disk(name, pathlib.Path(target), manual_dir)
+        return _prepare_on_disk(name, pathlib.Path(target), target, manual_dir)
     url = target / f"{name}.txt"
     if not cache.list_objects(url):
         with cache.staging(target, name) as staging:
-            cache.upload([_prepare_on_disk(name, staging, manual_dir)], target)
+            cache.upload([_prepare_on_disk(name, staging, target, manual_dir)], target)
     return url
 
 
-def _prepare_on_disk(name: str, data_dir: pathlib.Path, manual_dir: str | pathlib.Path | None) -> pathlib.Path:
+def _prepare_on_disk(
+    name: str, data_dir: pathlib.Path, destination: RunPath, manual_dir: str | pathlib.Path | None
+) -> pathlib.Path:
     path = data_dir / f"{name}.txt"
     if path.exists():
         return path
-    # The temporary folder is hidden, so that patterns do not match it.
-    with sources.writing(name, data_dir), tempfile.TemporaryDirectory(dir=data_dir, prefix=".") as scratch:
-        (packed,) = sources.raw_files(name, data_dir, cache.raw_folder(name, manual_dir), pathlib.Path(scratch))
-        with replacing(path) as file:
-            file.write(_decompress(packed))
+    with sources.writing(name, data_dir), unfinished(data_dir) as scratch:
+        scratch.mkdir()
+        (packed,) = sources.raw_files(name, str(destination), cache.raw_folder(name, manual_dir), scratch)
+        (scratch / path.name).write_bytes(_decompress(packed))
+        keep_first(scratch / path.name, path)
     return path
 
 

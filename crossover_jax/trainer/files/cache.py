@@ -1,8 +1,8 @@
 """Caches data and models from a bucket on the local disk, so that reading an example needs no request.
 
 An "object" is a file in a bucket. In the cache folder, `objects/BUCKET/NAME` is its local copy, and
-`versions/BUCKET/NAME` records which version was copied. The version file is written last, so an interrupted download is
-never mistaken for a complete one.
+`versions/BUCKET/NAME` records which version that is. The version file is written before the download, and the copy
+appears only when it is complete.
 """
 
 import base64
@@ -18,12 +18,12 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-import filelock
 import tqdm
 
 from crossover_jax._base.units import format_bytes
 from crossover_jax.trainer.files.buckets import BucketError, call_with_retries
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
+from crossover_jax.trainer.files.writers import file_lock, keep_first, unfinished
 from crossover_jax.trainer.quoting import one_line
 
 VARIABLE = "CROSSOVER_JAX_CACHE"
@@ -42,6 +42,7 @@ class Object(NamedTuple):
     size: int
     generation: str
     crc32c: str | None
+    encoding: str | None = None  # its `Content-Encoding`
 
     @property
     def version(self) -> str:
@@ -76,14 +77,20 @@ def list_objects(url: RunPath) -> list[Object]:
 def download(url: RunPath, wanted: Sequence[Object]) -> list[pathlib.Path]:
     """Download the objects that the cache lacks or has in another version, and return the local paths of all.
 
-    Of several processes on a host, one copies and the others wait. Raises `DataMissing` if the disk is too small or
-    cannot be written.
+    Raises `DataMissing` if the disk is too small or cannot be written, or if an object cannot be copied.
     """
     root = folder()
+    # Cloud Storage decompresses these as it sends them, so neither ranges nor their size and checksum apply.
+    if packed := next((each for each in wanted if each.encoding == "gzip"), None):
+        raise DataMissing(
+            f"gs://{packed.name} must be stored as it is to be read, got `Content-Encoding: gzip`: download it with "
+            "`gcloud storage cp`, and name that copy, or upload it again without -Z, -z or --gzip-local."
+        )
     try:
         if not all(map(_is_cached, wanted)):
-            with file_lock(root / "lock", f"copies data to {root}"):
-                _download_missing(url, [each for each in wanted if not _is_cached(each)], root / "incomplete")
+            root.mkdir(parents=True, exist_ok=True)
+            with file_lock(root / "lock", f"copies data to {root}"), unfinished(root) as scratch:
+                _download_missing(url, [each for each in wanted if not _is_cached(each)], scratch)
     except OSError as error:
         raise DataMissing(
             f"{url} cannot be copied to {root} ({error.strerror}): set {VARIABLE} to a folder that can be written."
@@ -120,13 +127,21 @@ def upload(paths: Sequence[pathlib.Path], url: RunPath) -> None:
 
 @contextlib.contextmanager
 def staging(url: RunPath, name: str) -> Iterator[pathlib.Path]:
-    """Provide a local folder in which to prepare a data set for upload to `url`.
+    """Provide a local folder, of this process alone, in which to prepare a data set for upload to `url`.
 
     The folder is kept after an error, so that the next attempt needs to repeat only the upload.
     """
-    path = folder() / "staging" / _strip_url_scheme(url) / name
-    yield path
-    shutil.rmtree(path, ignore_errors=True)
+    kept = folder() / "staging" / _strip_url_scheme(url) / name
+    with unfinished(kept.parent) as own:
+        with contextlib.suppress(OSError):
+            os.utime(kept)  # or it would look abandoned to other hosts
+            kept.rename(own)
+        try:
+            yield own
+        except BaseException:
+            with contextlib.suppress(OSError):
+                own.rename(kept)
+            raise
 
 
 def _gcs_filesystem() -> Any:
@@ -149,7 +164,8 @@ def _run_listing(url: RunPath, request: Callable[[], dict[str, dict[str, Any]]])
     for name, info in listing.items():
         # Skip placeholder objects for folders, and names that would lead out of the cache folder.
         if info["type"] == "file" and {"", ".", ".."}.isdisjoint(name.split("/")):
-            objects.append(Object(name, int(info["size"]), str(info.get("generation")), info.get("crc32c")))
+            generation = str(info.get("generation"))
+            objects.append(Object(name, int(info["size"]), generation, info.get("crc32c"), info.get("contentEncoding")))
     return objects
 
 
@@ -173,31 +189,19 @@ def _is_cached(wanted: Object) -> bool:
         return False
 
 
-@contextlib.contextmanager
-def file_lock(path: pathlib.Path, activity: str) -> Iterator[None]:
-    """Hold an exclusive lock on the file `path`, waiting for it if necessary.
-
-    If the lock is taken, this prints "waiting for another process that <activity>".
-    """
-    lock = filelock.FileLock(path, fallback_to_soft=False)  # a soft lock would outlive a killed process
-    try:
-        held = lock.acquire(blocking=False)
-    except filelock.Timeout:
-        print(f"waiting for another process that {one_line(activity)}", file=sys.stderr, flush=True)
-        held = lock.acquire()
-    with held:
-        yield
-
-
 def _download_missing(url: RunPath, missing: Sequence[Object], scratch: pathlib.Path) -> None:
     """Check that the disk has room, and download these objects in parallel."""
     if not missing:
         return
-    shutil.rmtree(scratch, ignore_errors=True)  # partial downloads of a killed process
     scratch.mkdir()
-    for each in missing:  # delete outdated copies before measuring the free space
-        _version_file(each).unlink(missing_ok=True)
-        _cached_file(each).unlink(missing_ok=True)
+    for each in missing:
+        # Delete outdated copies before measuring the free space, but none that another host has just published.
+        if _cached_file(each).exists() and not _is_cached(each):
+            _cached_file(each).unlink(missing_ok=True)
+        for path in (_cached_file(each), _version_file(each)):
+            path.parent.mkdir(parents=True, exist_ok=True)
+        (scratch / "version").write_text(each.version)
+        (scratch / "version").replace(_version_file(each))
     needed = sum(each.size for each in missing)
     free = shutil.disk_usage(scratch).free
     if needed > free:
@@ -218,8 +222,8 @@ def _download_one(
 
     changed = f"gs://{wanted.name} was changed or damaged while it was copied: start again."
     checksum = google_crc32c.Checksum()
-    unfinished = scratch / str(threading.get_ident())
-    with open(unfinished, "wb") as file:
+    own = scratch / str(threading.get_ident())
+    with open(own, "wb") as file:
         for start in range(0, wanted.size, CHUNK):
             if stop.is_set():
                 return
@@ -231,14 +235,10 @@ def _download_one(
             file.write(chunk)
             checksum.update(chunk)
             advance(len(chunk))
-        file.flush()
-        os.fsync(file.fileno())  # a preempted machine loses writes that have not reached its disk
-    if wanted.crc32c not in (None, base64.b64encode(checksum.digest()).decode()):
+    is_sound = wanted.crc32c in (None, base64.b64encode(checksum.digest()).decode())
+    if not is_sound or _version_file(wanted).read_text() != wanted.version:  # another host copies another version
         raise DataMissing(changed)
-    _cached_file(wanted).parent.mkdir(parents=True, exist_ok=True)
-    os.replace(unfinished, _cached_file(wanted))
-    _version_file(wanted).parent.mkdir(parents=True, exist_ok=True)
-    _version_file(wanted).write_text(wanted.version)
+    keep_first(own, _cached_file(wanted))
 
 
 def _run_in_threads(

@@ -2,6 +2,7 @@
 
 For each program JAX writes KEY-cache and then KEY-atime. It never replaces an entry that a killed process left half
 written, and with zstd it does not notice a flipped bit. So we add KEY-crc32, and delete entries that do not match it.
+Where locks are local to a host, JAX may read an entry that another is writing. That fails, and it compiles.
 
 `JAX_ENABLE_COMPILATION_CACHE=false` turns the cache off. If the user names a folder in `JAX_COMPILATION_CACHE_DIR`, it
 is used without our size limit and checksums.
@@ -49,6 +50,7 @@ def use_compilation_cache() -> pathlib.Path | None:
     changes.undo_later(reset_cache)  # JAX reads its options only once
     processes.avoid_cache_on_cpus()
     keep_xla_caches_off_buckets()
+    changes.ignore_warnings("flock not supported", UserWarning)  # JAX's lock and ours then fall back to a marker file
     needs_default_folder = jax.config.values[ENABLE_OPTION] and jax.config.values[DIRECTORY_OPTION] is None
     # Several processes need a shared folder: see `turn_off_unless_shared`.
     folder = _open_folder() if needs_default_folder and jax.process_count() == 1 else None
@@ -116,7 +118,7 @@ def _open_folder() -> pathlib.Path | None:
         with _cache_lock(folder):
             _delete_old(folder)
             _delete_damaged(folder)
-    except (OSError, RuntimeError) as error:  # `RuntimeError`: no home folder, or a file system without locks
+    except (OSError, RuntimeError) as error:  # `RuntimeError`: no home folder
         processes.say(f"compiled programs are not kept ({error}); {cache.VARIABLE} names another folder for them")
         return None
     return folder

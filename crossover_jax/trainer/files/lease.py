@@ -1,4 +1,4 @@
-"""Locks a run's folder where the system cannot: with a lease, a file that expires unless its holder rewrites it.
+"""Locks a run's folder against other hosts: with a lease, a file that expires unless its holder rewrites it.
 
 A "generation" is Cloud Storage's version number of an object. Every write is conditional on the generation that it
 replaces, so only one of several concurrent writers succeeds. No clocks are compared: a process that finds the object
@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from crossover_jax.trainer import processes
-from crossover_jax.trainer.files import buckets
+from crossover_jax.trainer.files import buckets, writers
 from crossover_jax.trainer.files.buckets import BucketError
 from crossover_jax.trainer.files.outputs import replacing
 from crossover_jax.trainer.files.paths import RunPath
@@ -43,11 +43,12 @@ class _Lease(abc.ABC):
 
     def __init__(self, path: RunPath):
         self._path = path
-        self._about = {
+        self._about: dict[str, Any] = {
             "token": secrets.token_hex(8),
             "host": socket.gethostname(),
             "pid": os.getpid(),
-            "pids": _pid_namespace(),
+            "started": writers.start_of(os.getpid()),
+            "pids": writers.pid_namespace(),
         }
         self._generation = ABSENT
         self._written_at = -math.inf
@@ -80,9 +81,7 @@ class _Lease(abc.ABC):
 
     def _has_ended(self, holder: _Holder) -> bool:
         """Whether the holder has died or let go. Takes `LEASE` seconds if it has died on another host."""
-        # "pids" names a PID namespace. If the holder shares ours, we can check its process directly.
-        is_local = self._about["pids"] is not None and holder.about.get("pids") == self._about["pids"]
-        if is_local and not _process_exists(holder.about["pid"]):
+        if self._is_known_to_be_gone(holder.about):
             return True
         processes.say(f"{self._path.parent} is locked: waiting up to {LEASE:g} s for a sign of life from its holder")
         seconds_unchanged = 0.0
@@ -94,6 +93,13 @@ class _Lease(abc.ABC):
             if current_holder is None or current_holder.generation != holder.generation:
                 return current_holder is None
         return True
+
+    def _is_known_to_be_gone(self, about: dict[str, Any]) -> bool:
+        """Whether this host can tell without waiting that the lock has no holder."""
+        return self._shares_pids(about) and not writers.is_running(about["pid"], about.get("started", ""))
+
+    def _shares_pids(self, about: dict[str, Any]) -> bool:
+        return self._about["pids"] is not None and about.get("pids") == self._about["pids"]
 
     def _call(self, request: Callable[[], T], patience: float | None = None) -> T:
         del patience
@@ -109,12 +115,33 @@ class _Lease(abc.ABC):
 
 
 class DiskLease(_Lease):
-    """A lease on a file system without locks. If two runs take an expired one at once, `renew` ends one of them."""
+    """A lease on a file system. If two runs take an expired one at once, `renew` ends one of them.
+
+    `has_flock` says that this process also holds the system's lock of the folder.
+    """
+
+    def __init__(self, path: pathlib.Path, *, has_flock: bool):
+        super().__init__(path)
+        self._about |= {"flock": writers.kernel() if has_flock else None, "folder": path.parent.stat().st_ino}
+
+    def is_held(self, now: float) -> bool:
+        """Tell without waiting whether a holder seems alive. `now` is the time by the file system's clock."""
+        with contextlib.suppress(FileNotFoundError):
+            if (holder := self._read()) is not None and not self._is_known_to_be_gone(holder.about):
+                return now - os.stat(self._path).st_mtime < LEASE
+        return False
 
     def release(self, patience: float = 0.0) -> None:
         with contextlib.suppress(OSError):
             if (holder := self._read()) is not None and holder.generation == self._generation:
                 self._path.unlink()
+
+    def _is_known_to_be_gone(self, about: dict[str, Any]) -> bool:
+        if self._shares_pids(about):
+            is_copy = about.get("folder") not in (None, self._about["folder"])  # of a run that goes on elsewhere
+            return is_copy or super()._is_known_to_be_gone(about)
+        # In a restarted container, or without /proc: even a lock that is local to this host would have excluded us.
+        return self._about["flock"] is not None and about.get("flock") == self._about["flock"]
 
     def _write(self) -> bool:
         with self._writing:
@@ -127,17 +154,21 @@ class DiskLease(_Lease):
                     file.write(json.dumps(self._about | {"generation": generation}).encode())
             except FileExistsError:
                 return False
+            except OSError:
+                if holder is None:  # on a full disk, an empty lease would make the next start wait
+                    path.unlink(missing_ok=True)
+                raise
             self._generation, self._written_at = generation, began
             return True
 
     def _read(self) -> _Holder | None:
         try:
             about = json.loads(self._path.read_bytes())
+            return _Holder(about["generation"], about)
         except FileNotFoundError:
             return None
-        except ValueError:  # its first writer has not finished
+        except (ValueError, KeyError, TypeError):  # its first writer has not finished
             return _Holder(-1, {})
-        return _Holder(about["generation"], about)
 
 
 class Lease(_Lease):
@@ -197,22 +228,3 @@ class Lease(_Lease):
         except (ValueError, TypeError):  # the empty lock file of a run that was copied here from a disk
             about = {}
         return _Holder(int(blob.generation or ABSENT), about)
-
-
-def _pid_namespace() -> str | None:
-    """Identify the host, boot and container within which this process's id is valid."""
-    try:
-        boot = pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{socket.gethostname()} {boot} {os.readlink('/proc/self/ns/pid')}"
-    except OSError:
-        return None
-
-
-def _process_exists(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:  # the process exists, but belongs to another user
-        return True
-    return True

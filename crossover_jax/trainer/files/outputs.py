@@ -1,15 +1,14 @@
 """Writes a local file, or a folder of results on a disk or in a bucket: completely or not at all."""
 
 import contextlib
-import os
 import pathlib
-import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from typing import BinaryIO
 
 from crossover_jax.trainer.files import buckets
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, plain_name
+from crossover_jax.trainer.files.writers import unfinished
 
 COMPLETION_MARKER = "README.md"  # uploaded last to mark the folder as complete, because a bucket cannot rename folders
 MAX_IN_MEMORY_BYTES = 2**26  # files up to this size in bytes are uploaded from memory, in one request
@@ -18,13 +17,10 @@ MAX_IN_MEMORY_BYTES = 2**26  # files up to this size in bytes are uploaded from 
 @contextlib.contextmanager
 def replacing(path: pathlib.Path) -> Iterator[BinaryIO]:
     """Open a file that replaces `path` atomically after the block. Of several writers, the last one wins."""
-    unfinished = path.with_name(f".{os.urandom(8).hex()}.new")  # hidden, so that users' patterns do not match it
-    try:
-        with open(unfinished, "wb") as file:
+    with unfinished(path.parent) as own:
+        with open(own, "wb") as file:
             yield file
-        unfinished.replace(path)
-    finally:
-        unfinished.unlink(missing_ok=True)
+        own.replace(path)
 
 
 def check_vacant(out: RunPath) -> None:
@@ -56,16 +52,14 @@ def publish(out: RunPath, fill: Callable[[pathlib.Path], None]) -> None:
 
 def _rename_into_place(out: pathlib.Path, fill: Callable[[pathlib.Path], None]) -> None:
     """Let `fill` write a temporary folder, and rename it to `out`."""
-    unfinished = out.with_name(f".{os.urandom(8).hex()}.new")
     try:
-        unfinished.mkdir()
-        with plain_name(unfinished) as name:
-            fill(pathlib.Path(name))
-        unfinished.rename(out)  # replaces an empty folder
+        with unfinished(out.parent) as own:
+            own.mkdir()
+            with plain_name(own) as name:
+                fill(pathlib.Path(name))
+            own.rename(out)  # replaces an empty folder
     except OSError as error:
         raise ValueError(f"`OUT` must be a folder that can be written, got {out}: {error.strerror}.") from None
-    finally:
-        shutil.rmtree(unfinished, ignore_errors=True)
 
 
 def _upload(folder: pathlib.Path, out: RunPath) -> None:

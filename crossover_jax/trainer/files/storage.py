@@ -24,7 +24,7 @@ from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 from crossover_jax.trainer.files.workdir import CONFIG, METRICS, ORIGINS, WANDB_ID, require_outside_checkpoints
 
 LOCK = "lock"
-LEASE = "lease"  # takes its place on a file system without locks
+LEASE = "lease"  # keeps out other hosts, which the lock may not
 # Seconds to retry a request at the end of a run: longer than a rate limit, shorter than a preemption notice.
 LAST_PATIENCE = 10.0
 
@@ -67,18 +67,40 @@ def open_storage(workdir: str | os.PathLike) -> Storage:
     return Disk(pathlib.Path(root))
 
 
-def make_lock(workdir: pathlib.Path) -> filelock.BaseFileLock:
-    """Return the lock of a run's folder on a disk. Acquiring it raises `filelock.Timeout` at once if it is taken."""
+def is_in_use(workdir: pathlib.Path) -> bool:
+    """Tell without waiting whether a run on any host seems to hold this folder on a disk."""
+    lock = _make_lock(workdir)
+    try:
+        has_flock = _try_acquire(lock)
+    except filelock.Timeout:
+        return True
+    lock.release()
+    (workdir / LOCK).touch()  # to read the file system's clock
+    return lease.DiskLease(workdir / LEASE, has_flock=has_flock).is_held(now=(workdir / LOCK).stat().st_mtime)
+
+
+def _make_lock(workdir: pathlib.Path) -> filelock.BaseFileLock:
     # A soft lock would outlive a killed run, and keep its restart on another host out.
     return filelock.FileLock(workdir / LOCK, blocking=False, thread_local=False, fallback_to_soft=False)
 
 
+def _try_acquire(lock: filelock.BaseFileLock) -> bool:
+    """Take a lock, or return False on a file system without locks. Raises `filelock.Timeout` if it is taken."""
+    try:
+        lock.acquire()
+    except filelock.Timeout:
+        raise
+    except OSError:
+        return False
+    return True
+
+
 class Disk:
-    """A folder on a file system. The system releases its lock however the process ends; a lease expires."""
+    """A folder on a file system. Its lock refuses a second run at once, and its lease also one on another host."""
 
     def __init__(self, root: pathlib.Path):
         self.root = self.local = root
-        self._lock = make_lock(root)
+        self._lock = _make_lock(root)
         self._lease: lease.DiskLease | None = None
         self._closing = threading.Event()
         self._renewer = threading.Thread(target=self._renew_regularly, name="lease", daemon=True)
@@ -86,23 +108,21 @@ class Disk:
             root.mkdir(parents=True, exist_ok=True)
 
     def lock(self) -> None:
-        """Take an exclusive file lock on the run's folder, and check that checkpoints can be written there."""
+        """Take the lock and the lease of the run's folder, and check that checkpoints can be written there."""
         with self._explain_write_errors():
             (self.root / LOCK).open("a").close()  # so that any error below is about locking
         try:
-            self._lock.acquire()
+            has_flock = _try_acquire(self._lock)
         except filelock.Timeout:
             raise ValueError(
                 f"`workdir` must be of one run at a time, got {self.root} where another runs. Processes that are to "
                 "train together must first be joined, as by --distributed=yes or `trainer.ray_trainer`."
             ) from None
-        except OSError:  # a file system without locks
-            own = lease.DiskLease(self.root / LEASE)
-            with self._explain_write_errors():
-                own.acquire()
+        with self._explain_write_errors():
+            own = lease.DiskLease(self.root / LEASE, has_flock=has_flock)
+            own.acquire()
             self._lease = own
             self._renewer.start()
-        with self._explain_write_errors():
             # Only process 0 creates this file: if several hosts write one object of a mounted bucket, all but one fail.
             (self.root / METRICS).touch()
         self._require_renames()
@@ -111,20 +131,21 @@ class Disk:
         """Do nothing, because files on a disk need no background upload."""
 
     def sync(self) -> None:
-        """Only check the lease, if there is one, because files on a disk are written in place."""
+        """Only check the lease, if this process holds it, because files on a disk are written in place."""
         if self._lease is not None:
-            self._lease.renew()
+            with contextlib.suppress(OSError):  # a full disk must not end a run that could save later
+                self._lease.renew()
 
     def close(self) -> None:
-        self._lock.release()
         if self._lease is not None:
             self._closing.set()
             self._renewer.join()
             self._lease.release()
+        self._lock.release()
 
     def _renew_regularly(self) -> None:
         while not self._closing.wait(lease.LEASE / 6):
-            with contextlib.suppress(BucketError, OSError):  # `sync` reports a lasting error
+            with contextlib.suppress(BucketError):  # the run's own `sync` reports that
                 self.sync()
 
     @contextlib.contextmanager

@@ -15,7 +15,7 @@ from typing import IO, NamedTuple
 from tqdm import tqdm
 
 from crossover_jax.trainer import checkpoints
-from crossover_jax.trainer.files.storage import LOCK
+from crossover_jax.trainer.files.storage import is_in_use
 from crossover_jax.trainer.files.workdir import DIVERGED, METRICS
 from crossover_jax.trainer.quoting import for_terminal
 from crossover_jax.trainer.sweep.cells import Cell
@@ -108,9 +108,7 @@ class _Job:
             if code is not None and not self._cell.has_ended() and not self._cell.error():  # killed, or out of memory
                 print(f"\nerror: the process ended with the code {code}.", file=self._log, flush=True)
             return code is not None
-        with open(self._cell.workdir / LOCK, "a") as run_lock:
-            is_free = _try_lock(self._log) and _try_lock(run_lock)
-        if not is_free:
+        if not _try_lock(self._log) or is_in_use(self._cell.workdir):
             if not self._has_waited:
                 tqdm.write(for_terminal(f"waiting for {self._cell.name}, which another process trains"))
             self._has_waited = True
@@ -146,7 +144,7 @@ def _try_lock(file: IO[str]) -> bool:
     """Lock a file without blocking, and return False if another process holds the lock."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    # Errors other than `BlockingIOError` mean that the file system has no locks. `train` then takes a lease.
+    # Errors other than `BlockingIOError` mean that the file system has no locks.
     except OSError as error:
         return not isinstance(error, BlockingIOError)
     return True

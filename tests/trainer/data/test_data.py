@@ -690,19 +690,19 @@ def test_of_two_that_start_together_one_prepares_and_both_have_the_data(tmp_path
 )
 def test_who_has_waited_for_another_tries_only_if_that_one_has_not_failed(ended_by, message, tmp_path, monkeypatch):
     """After a success the data may still seem to be missing: NFS shows a new folder after a minute."""
-    waits, make_lock = threading.Event(), builders.filelock.FileLock
+    waits, make_lock = threading.Event(), builders.cache.file_lock
 
     def try_too(*_):
         raise data.DataMissing("own try")
 
-    def watched(path, **options):
+    def watched(*args):
         waits.set()
-        return make_lock(path, **options)
+        return make_lock(*args)
 
     monkeypatch.setattr(sources, "raw_files", try_too)
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         with contextlib.suppress(type(ended_by)), builders._lock_preparation(tmp_path, "fashion_mnist"):
-            monkeypatch.setattr(builders.filelock, "FileLock", watched)
+            monkeypatch.setattr(builders.cache, "file_lock", watched)
             job = pool.submit(builders.prepare, "fashion_mnist", data_dir=tmp_path)
             assert waits.wait(60)
             if ended_by:

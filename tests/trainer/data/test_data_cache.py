@@ -70,22 +70,22 @@ def test_objects_are_copied_once_and_again_when_they_have_changed(bucket, texts,
 
 
 def test_an_interrupted_copy_goes_on_with_what_is_missing(bucket, texts, copied, cache_folder, monkeypatch):
-    replace = os.replace
+    publish = copies.keep_first
 
     def interrupted(source, target):
         if target.name == "c.txt":
             raise KeyboardInterrupt
-        replace(source, target)
+        publish(source, target)
 
     with monkeypatch.context() as patch:
-        patch.setattr(cache.os, "replace", interrupted)
+        patch.setattr(copies, "keep_first", interrupted)
         with pytest.raises(KeyboardInterrupt):
             contents(bucket)
     copied.clear()
     assert contents(bucket) == contents(texts)
     assert "c.txt" in copied
     assert "a.txt" not in copied
-    assert not list((cache_folder / "incomplete").iterdir())
+    assert not list(cache_folder.glob("*.new"))
 
 
 def test_an_object_that_changes_while_it_is_copied_is_not_kept(bucket, texts):

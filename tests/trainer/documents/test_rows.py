@@ -295,14 +295,13 @@ def test_of_several_that_start_at_once_one_tokenizes(tmp_path, tokenized):
     assert tokenized == ["a.txt"]
 
 
-def test_a_damaged_entry_and_what_a_killed_process_left_are_replaced(tmp_path, cache_folder):
+def test_a_damaged_entry_is_replaced(tmp_path, cache_folder):
     path = write_data_file(tmp_path / "a.txt", "whole")
     load_whole_file(path)
     (tokens,) = cache_folder.glob("tokens/*/tokens")
     os.truncate(tokens, 4)
-    write_data_file(tokens.parent.with_suffix(".unfinished") / "tokens", "left")
     assert texts(load_whole_file(path)) == ["whole"]
-    assert not list(cache_folder.glob("tokens/*.unfinished"))
+    assert not list(cache_folder.glob("tokens/*.new"))
 
 
 def test_a_file_that_grows_meanwhile_and_a_cache_that_cannot_be_written_are_named(tmp_path, monkeypatch):

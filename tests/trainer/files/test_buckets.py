@@ -12,7 +12,7 @@ import jax
 import pytest
 
 from crossover_jax.trainer import checkpoints, train
-from crossover_jax.trainer.files import buckets, lease, paths, storage
+from crossover_jax.trainer.files import buckets, lease, paths, storage, writers
 from crossover_jax.trainer.files.workdir import local_copy
 from tests.trainer.helpers import assert_same_bits, drop_timings, override_config, read_rows, sigterm_at, small_config
 from tests.trainer.run.set_ups import share_set_ups
@@ -133,7 +133,7 @@ def test_a_lock_that_is_not_renewed_is_taken_and_its_old_holder_writes_nothing_m
 def test_the_lock_of_a_process_that_died_on_this_host_is_taken_without_waiting(bucket, monkeypatch):
     with subprocess.Popen([sys.executable, "-c", ""]) as process:
         pass
-    (bucket / "lock").write_text(json.dumps({"pid": process.pid, "pids": lease._pid_namespace(), "token": "theirs"}))
+    (bucket / "lock").write_text(json.dumps({"pid": process.pid, "pids": writers.pid_namespace(), "token": "theirs"}))
     monkeypatch.setattr(lease.processes, "say", lambda message: pytest.fail(message))
     lease.Lease(bucket / "lock").acquire()
     assert json.loads((bucket / "lock").read_text())["token"] != "theirs"

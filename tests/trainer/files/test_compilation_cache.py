@@ -1,5 +1,6 @@
 """The default compilation cache, by JAX's own count of hits."""
 
+import fcntl
 import os
 
 import filelock
@@ -11,6 +12,7 @@ import pytest
 from crossover_jax.trainer.configs import default
 from crossover_jax.trainer.files import compilation_cache as module
 from crossover_jax.trainer.run import Options, Run
+from tests.trainer.files.test_without_locks import missing
 
 pytestmark = pytest.mark.filterwarnings("error:Error .* persistent compilation cache")
 X = np.linspace(0, 1, 64, dtype=np.float32)
@@ -59,6 +61,20 @@ def test_a_second_run_loads_its_program_and_the_caller_keeps_its_options(home):
     assert [start(), start(), compute()] == [(bits, False), (bits, True), (bits, False)]
     assert jax.config.values == options
     assert [folder.stat().st_mode & 0o777 for folder in home.iterdir()] == [0o700]
+
+
+def test_a_file_system_without_locks_keeps_programs(monkeypatch):
+    monkeypatch.setattr(fcntl, "flock", missing)
+    bits, _ = compute()
+    assert [start(), start()] == [(bits, False), (bits, True)]
+
+
+def test_an_entry_that_another_host_is_still_writing_is_compiled(home):
+    bits, _ = start()
+    with Run(default.get_config(), Options()):
+        os.truncate(*home.rglob("*-cache"), 300)
+        with pytest.warns(UserWarning, match="Error reading"):
+            assert compute() == (bits, False)
 
 
 def test_what_set_up_has_compiled_outlives_a_kill(tmp_path):

@@ -1,7 +1,5 @@
 """Where a run may write, and what a killed run leaves."""
 
-import errno
-import fcntl
 import pathlib
 import re
 import signal
@@ -15,8 +13,7 @@ from etils import epath
 
 from crossover_jax import trainer
 from crossover_jax.trainer import checkpoints, export, train
-from crossover_jax.trainer.files import lease, paths, storage
-from crossover_jax.trainer.files.buckets import BucketError
+from crossover_jax.trainer.files import paths, storage
 from experiments import figures, sweep
 from tests.trainer.helpers import make_train_arguments, read_rows, read_scalars, small_config
 from tests.trainer.run import small
@@ -80,26 +77,6 @@ def test_a_killed_run_leaves_every_row_to_tensorboard_too(config, tmp_path):
     assert [row["step"] for row in rows] == [1, 2, 3]
     values = {(tag, row["step"]): value for row in rows for tag, value in row.items() if tag != "step"}
     assert read_scalars(tmp_path / "run") == pytest.approx(values, rel=1e-6)
-
-
-def test_a_file_system_without_locks_has_one_run_at_a_time_and_outlives_a_killed_one(tmp_path, monkeypatch):
-    def flock(*args):
-        raise OSError(errno.ENOSYS, "Function not implemented")
-
-    monkeypatch.setattr(fcntl, "flock", flock)
-    monkeypatch.setattr(lease, "LEASE", 1.0)
-    first, second, third = (storage.open_storage(tmp_path) for _ in range(3))
-    first.lock()
-    with pytest.raises(ValueError, match="must be of one run at a time"):
-        second.lock()
-    first._closing.set()  # it hangs, or was killed on another host
-    third.lock()
-    with pytest.raises(BucketError, match="another run has taken over"):
-        first.sync()
-    first.close()
-    assert (tmp_path / storage.LEASE).exists()
-    third.close()
-    assert not (tmp_path / storage.LEASE).exists()
 
 
 def test_a_run_and_its_export_can_be_read_whatever_their_folders_are_called(tmp_path, capsys):

@@ -102,6 +102,11 @@ def read_bytes(path: pathlib.Path, advance: Callable[[int], None]) -> Generator[
             try:
                 block = stream.read(BLOCK)
             except (EOFError, OSError, lzma.LZMAError, zlib.error) as error:
+                if "requires too much memory" in str(error):  # pyarrow cannot raise zstd's limit
+                    raise BadInput(
+                        "a zstd file must have a window of at most 128 MiB, and this one has a larger one: decompress "
+                        "it with `zstd -d --long=31`, and name the result"
+                    ) from None
                 raise BadInput(
                     f"the file is damaged or incomplete ({error}): copy or download it again or, if it is not "
                     "compressed as its suffix says, rename it"

@@ -1,4 +1,4 @@
-"""Caches tokenized text on disk. One process writes each entry, atomically.
+"""Caches tokenized text on disk. An entry appears completely or not at all.
 
 An entry is a folder `tokens/KEY/`. It holds the tokens of a set of files, the index of each part (training and
 held-out), and `summary.json`. A part consists of rows, which are packed sequences of document pieces (see `pieces.py`).
@@ -10,9 +10,7 @@ never out of date.
 import contextlib
 import hashlib
 import json
-import os
 import pathlib
-import shutil
 from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO, NamedTuple
 
@@ -83,15 +81,13 @@ def entry(
     settings = repr((contents, tokenizer.digest, reading, held_out, without and without.folder.name)).encode()
     code = [path.read_bytes() for pattern in CODE for path in sorted(TRAINER.glob(pattern))]
     folder = root / digest(settings, *code)
-    if cached := _read_entry(folder, sources):
-        return cached
-    unfinished = folder.with_suffix(".unfinished")
+
+    def fill(own: pathlib.Path) -> None:
+        _write_entry(own, sources, tokenizer, reading, held_out, without)
+        _require_unchanged(sources, stamps)
+
     try:
-        with cache.file_lock(folder.with_suffix(".lock"), f"tokenizes {join_names(sources)}"):
-            if _read_entry(folder, sources) is None:
-                with _write_atomically(folder, unfinished):
-                    _write_entry(unfinished, sources, tokenizer, reading, held_out, without)
-                    _require_unchanged(sources, stamps)
+        cache.build_once(folder, fill, f"tokenizes {join_names(sources)}", lambda _: bool(_read_entry(folder, sources)))
     except OSError as error:
         raise ValueError(
             f"The tokens of {join_names(sources)} cannot be written to {root} ({error.strerror}): make room, or set "
@@ -121,22 +117,6 @@ def _read_entry(folder: pathlib.Path, sources: Sequence[Source]) -> Entry | None
         summary["example"],
         summary["copies"],
     )
-
-
-@contextlib.contextmanager
-def _write_atomically(folder: pathlib.Path, unfinished: pathlib.Path) -> Iterator[None]:
-    """Create the folder `unfinished`, and rename it to `folder` if the block succeeds."""
-    shutil.rmtree(unfinished, ignore_errors=True)  # what a killed process has left
-    shutil.rmtree(folder, ignore_errors=True)
-    unfinished.mkdir()
-    try:
-        yield
-        for path in unfinished.iterdir():
-            with open(path, "rb") as file:
-                os.fsync(file.fileno())  # a preempted machine loses data that are not yet on its disk
-        unfinished.rename(folder)
-    finally:
-        shutil.rmtree(unfinished, ignore_errors=True)
 
 
 def _write_entry(

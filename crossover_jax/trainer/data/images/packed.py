@@ -7,6 +7,7 @@ import json
 import os
 import pathlib
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any, BinaryIO
 
 import numpy as np
@@ -15,9 +16,9 @@ from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.documents.sources import BadInput, Source, out_of_memory
 from crossover_jax.trainer.data.images.decoding import Unreadable
 from crossover_jax.trainer.data.images.listing import Folder
-from crossover_jax.trainer.files.outputs import replacing
 
 ENDINGS = (".parquet", ".pq", ".arrow", ".feather")
+COPY, INDEX = "images.bin", "index.json"  # the files of a column in the cache
 
 
 class ArrowFile:
@@ -94,16 +95,14 @@ class PackedImages:
     def __init__(self, table: ArrowFile, column: str):
         self._name = table.name
         self._stamp = hashlib.sha256(ascii((table.stamp, column)).encode()).hexdigest()[:24]
-        self._copy = cache.folder() / "images" / f"{self._stamp}.bin"
-        index = self._copy.with_suffix(".index")
+        entry = cache.folder() / "images" / self._stamp
+        self._copy = entry / COPY
         try:
-            with cache.file_lock(self._copy.with_suffix(".lock"), "unpacks the images"):
-                if not (index.exists() and self._copy.exists()):
-                    _extract(table, column, self._copy, index)
-            offsets, paths = json.loads(index.read_text())
+            cache.build_once(entry, partial(_extract, table, column), "unpacks the images", _is_whole)
+            offsets, paths = json.loads((entry / INDEX).read_text())
         except OSError as error:
             raise ValueError(
-                f"the images of {table.name} cannot be copied to {self._copy.parent} ({error.strerror}): set "
+                f"the images of {table.name} cannot be copied to {entry.parent} ({error.strerror}): set "
                 f"{cache.VARIABLE} to a folder with room for them."
             ) from error
         self._offsets = np.array(offsets)
@@ -127,18 +126,18 @@ class PackedImages:
             raise Unreadable(f"has lost its copy {self._copy} ({error.strerror})") from error
 
 
-def _extract(table: ArrowFile, column: str, copy: pathlib.Path, index: pathlib.Path) -> None:
-    """Copy a column's images into one file. The index is written last, so an interrupted copy is never used."""
-    index.unlink(missing_ok=True)
+def _is_whole(entry: pathlib.Path) -> bool:
+    return (entry / COPY).exists() and (entry / INDEX).exists()  # a purge of old files may have taken one
+
+
+def _extract(table: ArrowFile, column: str, folder: pathlib.Path) -> None:
+    """Copy a column's images into one file, and write where each begins."""
     offsets = [0]
     paths = []
-    with open(copy, "wb") as file:
+    with open(folder / COPY, "wb") as file:
         for number, row in enumerate(table.rows([column]), 1):
             cell = row[column] if isinstance(row[column], dict) else {"bytes": row[column]}
             if not cell["bytes"] and cell.get("path"):
                 paths.append((number, cell["path"]))
             offsets.append(offsets[-1] + file.write(cell["bytes"] or b""))
-        file.flush()
-        os.fsync(file.fileno())
-    with replacing(index) as file:
-        file.write(json.dumps([offsets, paths]).encode())
+    (folder / INDEX).write_text(json.dumps([offsets, paths]))

@@ -5,6 +5,7 @@ import io
 import pathlib
 import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, BinaryIO
 
 import tensorflow_datasets as tfds
@@ -198,9 +199,7 @@ def _convert_to_array_record(folder: Folder, builder: Any, stamp: str) -> pathli
     """Convert TFRecord, which has no random access, to a cached ArrayRecord copy, and return its folder."""
     target = cache.folder() / "images" / stamp
     try:
-        with cache.file_lock(target.with_suffix(".lock"), f"converts {folder.name}"):
-            if not target.exists():
-                convert.convert_builder(builder, target)
+        cache.build_once(target, partial(convert.convert_builder, builder), f"converts {folder.name}")
     except OSError as error:
         raise ValueError(
             f"{folder.name} cannot be converted from TFRecord into {target} ({error}): copy what is missing, or set "
