@@ -35,6 +35,7 @@ SHARED: frozenset[Any] = frozenset()
 REDUCTIONS = ("psum", "pmax", "pmin", "all_gather")
 # A custom propagation rule: (equation, operands' labels, function that applies the default rule) -> results' labels
 Rule = Callable[[Equation, Sequence[Differs], Callable[[], list[Differs]]], Sequence[Differs]]
+LabelConstant = Callable[[Any, Any], Differs]  # (its value, or None if that is not known; its variable) -> its labels
 _PACKAGE_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
@@ -43,6 +44,7 @@ class _Walk(NamedTuple):
 
     axes: frozenset[str]  # of the workers
     rule: Rule | None = None  # with a rule, labels are only propagated, and no collective is refused
+    label_constant: LabelConstant = lambda value, variable: SHARED
 
 
 def check_collectives(step: Program, differs: Sequence[Differs], axes: Iterable[str]) -> None:
@@ -53,12 +55,18 @@ def check_collectives(step: Program, differs: Sequence[Differs], axes: Iterable[
     _propagate_jaxpr(step, differs, _Walk(frozenset(axes)))
 
 
-def propagate_labels(step: Program, labels: Sequence[Differs], axes: Iterable[str], rule: Rule) -> list[Differs]:
+def propagate_labels(
+    step: Program,
+    labels: Sequence[Differs],
+    axes: Iterable[str],
+    rule: Rule,
+    label_constant: LabelConstant = lambda value, variable: SHARED,
+) -> list[Differs]:
     """Propagate sets of labels from a jaxpr's arguments to its results; `rule` may override any equation.
 
     It refuses nothing, so the step should have passed `check_collectives`.
     """
-    return _propagate_jaxpr(step, labels, _Walk(frozenset(axes), rule))
+    return _propagate_jaxpr(step, labels, _Walk(frozenset(axes), rule, label_constant))
 
 
 def find_marked_origins(step: Program, labels: Sequence[Differs], axes: Iterable[str]) -> set[Any]:
@@ -112,9 +120,11 @@ def _propagate_jaxpr(program: Program, arguments: Sequence[Differs], walk: _Walk
     Literals and constants are the same on all workers.
     """
     arguments = list(map(_as_label_set, arguments, open_jaxpr(program).invars))
-    return evaluate(
-        program, arguments, partial(_propagate_equation, walk), lambda _, variable: _as_label_set(SHARED, variable)
-    )
+
+    def label_constant(value: Any, variable: Any) -> Differs:
+        return _as_label_set(walk.label_constant(value, variable), variable)
+
+    return evaluate(program, arguments, partial(_propagate_equation, walk), label_constant)
 
 
 def _as_label_set(differs: Differs, variable: Any) -> Differs:

@@ -104,7 +104,8 @@ def _check_updates_unaltered(program: Program, axes: tuple[str, ...]) -> None:
         raise ValueError(
             "`step` scales or holds back the updates of `crossover_adamw`, `with_crossover` or `as_optax`. They "
             "contain the exchange, so the workers would drift apart: pass a schedule as the learning rate, and put any "
-            "other such transformation into the optimizer inside `with_crossover`. For AdamW, that is `gossip_adamw`."
+            "other such transformation into the optimizer inside `with_crossover`. For AdamW, that is `gossip_adamw`. "
+            "To maximize, negate the loss. Write a mask that is no constant as `mask != 0`."
         )
 
 

@@ -128,6 +128,60 @@ def test_updates_that_are_scaled_or_held_back_behind_the_call_are_refused(wrappe
         trace(behind(wrapper)[0])
 
 
+ROWS = np.linspace(1, 8, 12, dtype=np.float32)[:, None]
+MASK = np.tri(12, 6, dtype=np.float32)
+
+
+def mapping(function):
+    """A transformation `function(update, weights, state)`, whose state is `MASK`."""
+
+    def update(updates, state, params):
+        return {"w": function(updates["w"], params["w"], state)}, state
+
+    return optax.GradientTransformation(lambda _: MASK, update)
+
+
+ALTERATIONS = {
+    "maximize": optax.scale(-1.0),
+    "negate": mapping(lambda u, w, mask: -u),
+    "subtract": mapping(lambda u, w, mask: (w - u) - w),
+    "a factor for each row": mapping(lambda u, w, mask: u * ROWS),
+    "a divisor for each row": mapping(lambda u, w, mask: u / jnp.arange(1.0, 13)[:, None]),
+    "a factor for each element": mapping(lambda u, w, mask: u * (ROWS * MASK)),
+    "a factor from the state": mapping(lambda u, w, mask: u * mask),
+    "a factor by the weights": mapping(lambda u, w, mask: u * abs(w)),
+    "a choice of factors": mapping(lambda u, w, mask: u * jnp.where(w > 0, 1.0, 4.0)),
+    "clip": optax.clip(1e-3),
+    "sign": optax.scale_by_sign(),
+    "decay, then a rate": optax.chain(optax.add_decayed_weights(0.1), optax.scale(3.0)),
+    "trust ratio": optax.scale_by_trust_ratio(),
+}
+HARMLESS = {
+    "frozen": optax.masked(optax.scale(0.0), {"w": True}),
+    "twice negated": optax.chain(optax.scale(-1.0), optax.add_decayed_weights(1e-4), optax.scale(-1.0)),
+    "a mask from the state": mapping(lambda u, w, mask: u * (mask != 0)),
+    "the rest of a mask": mapping(lambda u, w, mask: u * (1 - jnp.asarray(MASK))),
+    "a mask of rows": mapping(lambda u, w, mask: u * jnp.ones((12, 1)).at[3].set(0)),
+    "a bound of the weights": mapping(lambda u, w, mask: jnp.maximum(u, -w)),
+    "a ball": mapping(lambda u, w, mask: optax.projections.projection_l2_ball(w + u, 5.0) - w),
+}
+
+
+@pytest.mark.parametrize("name", ALTERATIONS)
+def test_updates_that_are_altered_element_by_element_are_refused(name):
+    with pytest.raises(ValueError, match="scales or holds back"):
+        trace(optax.chain(cj.as_optax(cj.crossover_sgd(optax.sgd(RATE), N)), ALTERATIONS[name]))
+
+
+@pytest.mark.parametrize("name", HARMLESS)
+def test_masks_and_projections_behind_the_exchange_end_as_the_plain_loop(name):
+    gossip = cj.as_optax(cj.crossover_sgd(optax.sgd(RATE), N))
+    found, expected = (
+        train(optax.chain(tx, HARMLESS[name]), n)[1][-1] for tx, n in ((gossip, N), (optax.sgd(RATE), None))
+    )
+    np.testing.assert_allclose(found, expected, atol=0.05)
+
+
 def test_what_was_right_stays_silent():
     mask = optax.stateless(lambda updates, _: {"w": updates["w"] * np.tri(12, 6, dtype=np.float32)})
     trace(behind(mask)[0])
