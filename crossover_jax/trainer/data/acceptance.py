@@ -52,6 +52,7 @@ def require(
     `MAX_LOST_SHARE` of that total. `roles` are those of `config.dataset.columns`.
     """
     causes, remedies = [], []
+    loses_most = False
     for account, totals in reports:
         doubts = [entry for entry in account if entry.doubted and not accepts(accept, entry.accepted_by)]
         counts = collections.Counter()
@@ -63,6 +64,7 @@ def require(
             if counts[entry.unit, entry.accepted_by] > MAX_LOST_SHARE * total:
                 causes.append(format_entry(entry, totals.get(entry.unit)))
                 remedies.append(entry.accepted_by)
+                loses_most |= entry.accepted_by == "unread" and 0 < total < 2 * counts[entry.unit, "unread"]
     if not causes:
         return
     flags = []
@@ -71,7 +73,7 @@ def require(
     if words := [remedy for remedy in remedies if "=" not in remedy]:
         flags.append(as_flag(accept, *words))
     listed = "".join(f"\n  {cause}" for cause in list(dict.fromkeys(causes))[:MAX_CAUSES])
-    raise ValueError(
-        f"The model would not learn the data as they were meant:{listed}\n"
-        f"Mend that or, to train on the data as they are read now, pass {' '.join(flags)}"
-    )
+    advice = f"Mend that or, to train on the data as they are read now, pass {' '.join(flags)}"
+    if loses_most:  # the flag would work, but whoever pastes it would train on a remnant
+        advice = "That is most of the data: mend it, or name only the files that you mean."
+    raise ValueError(f"The model would not learn the data as they were meant:{listed}\n{advice}")

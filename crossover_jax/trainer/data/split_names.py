@@ -16,6 +16,7 @@ SPELLINGS = {
     "test": "test tests testing tst devtest holdout heldout",
 }
 SPLITS = {word: split for split, listed in SPELLINGS.items() for word in listed.split()}
+SURE_WORDS = frozenset(("val", "valid", "validation", "tst", "devtest", "holdout", "heldout"))
 
 
 def splits_in(name: str) -> list[str]:
@@ -36,6 +37,33 @@ def split_of(name: str) -> str | None:
     """
     splits = set(splits_in(name))
     return splits.pop() if len(splits) == 1 else None
+
+
+def is_sure(name: str) -> bool:
+    """Return whether the name of a held-out split can mean nothing else. A chapter may be `dev` or `testing`.
+
+    >>> is_sure("val"), is_sure("TestSet"), is_sure("dev")
+    (True, True, False)
+    """
+    return not SURE_WORDS.isdisjoint(words_of(name)) or re.search("set|data|split", name.lower()) is not None
+
+
+def choose_splits(names: Iterable[str]) -> dict[str, str]:
+    """Return the split of those names that mark one among their peers, such as the sheets of a workbook.
+
+    Unless one is for training, a name with further words is a topic. So are two names like `dev` and `testing`, of
+    which one would never be read.
+
+    >>> choose_splits(["faq", "Test", "blood test"]), choose_splits(["guide", "dev", "testing"])
+    ({'Test': 'test'}, {})
+    """
+    names = list(names)
+    splits = {name: split for name in names if (split := split_of(name))}
+    if "train" in splits.values():
+        return splits
+    stems = {(), *(words_of(name) for name in names if name not in splits)}  # Pets beside PetsVal
+    splits = {name: split for name, split in splits.items() if other_words(name) in stems}
+    return splits if len(set(splits.values())) == 1 or any(map(is_sure, splits)) else {}
 
 
 def innermost_split(path: Iterable[str]) -> str | None:

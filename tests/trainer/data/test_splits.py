@@ -10,6 +10,7 @@ from crossover_jax.trainer.configs.config import freeze
 from crossover_jax.trainer.data import images
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import listing
+from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.images import doubts
 from crossover_jax.trainer.settings.revisions import pin_revisions
 from tests.trainer.data.hub_layouts import write
@@ -129,7 +130,7 @@ def test_a_link_does_not_bring_held_out_text_into_training(tmp_path):
 def test_a_repository_has_the_splits_that_datasets_gives_it(theirs, hub, tmp_path):  # noqa: F811  # a fixture
     hub.publish("me/set", write(tmp_path, theirs["files"].split()), kind="dataset")
     train, held_out = (
-        [source.name.removeprefix(f"{URL}/") for source in part] for part in listing.files(URL, None)[:2]
+        [source.name.removeprefix(f"{URL}/") for source in part] for part in listing.files(URL, None, Reading(8))[:2]
     )
     assert (train, held_out) == (theirs["train"], theirs.get("validation", theirs.get("test", [])))
 

@@ -16,7 +16,7 @@ from crossover_jax.trainer.data.documents.builder import Builder, describe_readi
 from crossover_jax.trainer.data.documents.kinds import EMPTY, MAPPING, Chat, Document, Remark, Tally
 from crossover_jax.trainer.data.documents.layouts import Layout, canonical_name
 from crossover_jax.trainer.data.documents.sources import BadInput
-from crossover_jax.trainer.data.split_names import HELD_OUT, SPLITS, other_words, split_of
+from crossover_jax.trainer.data.split_names import HELD_OUT, SPLITS, is_sure, other_words, split_of
 
 
 class Reader:
@@ -30,8 +30,9 @@ class Reader:
 
     Attributes:
       seen: the columns of `mapping` that occurred in at least one row.
-      graded: the label columns that were assumed to be binary, but had a value such as 2 or "maybe".
-      dropping: the label columns whose value 0 or "no" excluded a row from training.
+      graded: the columns that were taken for labels or splits, but had another value, such as 2 or "production".
+      dropping: the columns whose value, such as 0, "no" or "dev", kept a row out of training.
+      dividing: the columns that were taken for splits by their names, and had a value such as "train" or "val".
       splits: the splits that rows have named. A row of another one than `split` is left out.
     """
 
@@ -47,6 +48,7 @@ class Reader:
         self.seen: set[str] = set()
         self.graded: set[str] = set()
         self.dropping: set[str] = set()
+        self.dividing: set[str] = set()
         self.splits: set[str] = set()
 
     def document(self, row: Any, remarks: list[Remark]) -> Document | None:
@@ -121,7 +123,7 @@ class Reader:
                 return {"text": row}
             if isinstance(row, list) and isinstance(row[0], dict):
                 return {"messages": row}
-            raise BadInput(
+            raise layouts.UnknownColumns(
                 f'a row must be an object such as {{"text": "..."}}, got {cells.shown(row)}: name its columns'
             )
         if self._parents:
@@ -186,12 +188,23 @@ class Reader:
                 named[column] = flagged if number else "validation" if flagged == "train" else "train"
             elif isinstance(cell, str) and (split := split_of(cell)):
                 # "test_sft" is a split, but "blood test" may be the name of a `set`.
-                is_sure = "split" in column.lower() or normalize_name(column) in self._mapping
-                if is_sure or not other_words(cell):
+                is_meant = "split" in column.lower() or normalize_name(column) in self._mapping
+                if is_meant or not other_words(cell):
                     named[column] = split
+            if normalize_name(column) not in self._mapping:
+                self._note_guessed_split(normalize_name(column), named.get(column), str(cell))
         split = next((name for name in HELD_OUT if name in named.values()), "train")
         self.splits.add(split)
         return list(named), split
+
+    def _note_guessed_split(self, column: str, split: str | None, cell: str) -> None:
+        """Record what a cell says about whether its column holds splits: dev, test and production are none."""
+        if split is None:
+            self.graded.add(column)
+        elif split == "train" or is_sure(cell):
+            self.dividing.add(column)
+        else:
+            self.dropping.add(column)
 
     def _find_flag_columns(self, row: Mapping[str, Any], layout: Layout) -> tuple[str, ...]:
         """Find a lone `chosen` or `rejected` column that holds true or false instead of an answer."""
@@ -216,12 +229,13 @@ class Reader:
             is_negated = canonical_name(column) in ("rejected", *layouts.NEGATED_MARKS)
             # The row is bad if a column like `is_bad` is positive, or a column like `desirable` is not.
             if value is not None and (value > 0) == is_negated:
-                remark = Remark(f"left out, since `{column}` marks them as not to be learnt")
-                if str(row[column]).strip().lower() in ("0", "0.0", "no"):
+                is_zero = str(row[column]).strip().lower() in ("0", "0.0", "no")
+                if is_zero:
                     self.dropping.add(normalize_name(column))
-                    if canonical_name(column) == "label" and not is_user_label:  # 0 may be a class, unlike false
-                        advice = f"if it means something else, give it the role {IGNORE}"
-                        remark = Remark(remark.fate, advice, f"{normalize_name(column)}=label")
+                remark = Remark(f"left out, since `{column}` marks them as not to be learnt")
+                if not (is_user_label or _is_label_of_kto(column, row, is_zero=is_zero)):
+                    advice = f"if it means something else, give it the role {IGNORE}"
+                    remark = Remark(remark.fate, advice, f"{normalize_name(column)}=label")
                 remarks.append(remark)
                 return True
             if value in (0, 1) or is_user_label:
@@ -262,6 +276,13 @@ class Reader:
         if role not in (None, layouts.NO_ROLE) or layouts.may_affect_training(column, is_prose=is_prose):
             return Remark(fate, f"give it a role with {MAPPING}", remedy)
         return Remark(fate)
+
+
+def _is_label_of_kto(column: str, row: Mapping[str, Any], *, is_zero: bool) -> bool:
+    """Return whether a column marks bad answers as the formats of KTO do, so that it can mean nothing else."""
+    if canonical_name(column) == "label":  # 0 may be a class, and false may answer a question
+        return not is_zero and any(canonical_name(other) in ("completion", *layouts.SURE_MESSAGES) for other in row)
+    return canonical_name(column) == "kto_tag"
 
 
 def _names_held_out(cell: Any) -> bool:

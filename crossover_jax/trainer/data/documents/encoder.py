@@ -31,6 +31,7 @@ NO_TOOLS = Remark(
     "take a model that is made for tools",
     "template",
 )
+SETS = ("seen", "graded", "dropping", "dividing", "splits")  # which `Counts` takes from `columns.Reader`
 
 Place = tuple[int, int]  # (index of the file, line or row number in that file)
 
@@ -67,6 +68,7 @@ class Counts:
     seen: set[str] = dataclasses.field(default_factory=set)
     graded: set[str] = dataclasses.field(default_factory=set)
     dropping: set[str] = dataclasses.field(default_factory=set)
+    dividing: set[str] = dataclasses.field(default_factory=set)
     splits: set[str] = dataclasses.field(default_factory=set)
 
     def add(self, later: "Counts") -> None:
@@ -74,10 +76,8 @@ class Counts:
         self.chats += later.chats
         self.longest = max(self.longest, later.longest)
         self.account.merge(later.account)
-        self.seen |= later.seen
-        self.graded |= later.graded
-        self.dropping |= later.dropping
-        self.splits |= later.splits
+        for name in SETS:
+            getattr(self, name).update(getattr(later, name))
 
     def to_json(self) -> dict[str, Any]:
         fields = {name: sorted(value) if isinstance(value, set) else value for name, value in vars(self).items()}
@@ -85,7 +85,7 @@ class Counts:
 
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> "Counts":
-        sets: dict[str, Any] = {name: set(fields[name]) for name in ("seen", "graded", "dropping", "splits")}
+        sets: dict[str, Any] = {name: set(fields[name]) for name in SETS}
         return cls(**fields | sets | {"account": Account.from_json(fields["account"])})
 
 
@@ -115,10 +115,7 @@ class Encoder:
 
     def __call__(self, batch: Batch) -> Encoded:
         """Convert a batch of rows to plain texts and loss-masked tokens. Raises `BadRow`."""
-        reader = self._reader
-        counts = Counts(
-            len(batch.rows), seen=reader.seen, graded=reader.graded, dropping=reader.dropping, splits=reader.splits
-        )
+        counts = Counts(len(batch.rows), **{name: getattr(self._reader, name) for name in SETS})
         documents, tallies = self._plain_texts(batch) or self._encode_row_by_row(batch, counts)
         for (fate, advice, accepted_by), num_rows, first in tallies:
             doubted = num_rows if accepted_by else 0

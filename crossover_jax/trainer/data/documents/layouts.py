@@ -99,6 +99,10 @@ WITH_ROLE = frozenset(itertools.chain(*NAMES.values()))
 KNOWN = WITH_ROLE | frozenset(itertools.chain(*PAIRS, *VAGUE_PAIRS, REVISIONS))
 
 
+class UnknownColumns(BadInput):
+    """A row's columns fit no layout."""
+
+
 @functools.lru_cache(maxsize=1024)
 def canonical_name(column: str) -> str:
     """Convert a column's name to the snake case in which known names are listed.
@@ -197,7 +201,7 @@ def unknown_columns(columns: Iterable[str], number: int | None = None) -> BadInp
         advice = f"it has {unreadable[0]}"
     elif not set(names).isdisjoint(NAMES["question"]):
         advice = f"it has a question without an answer; name one, as in {as_flag(_suggest_mappings(columns)[0])}"
-    return BadInput(
+    return UnknownColumns(
         f"a row must have the column `text`, `messages`, or a question and an answer, got {listed}: {advice}", number
     )
 

@@ -1,31 +1,31 @@
 """Lists the files that a path, folder or pattern names, and divides them between training and evaluation."""
 
-import functools
 import glob
 import os
 import pathlib
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from crossover_jax.trainer.data import cache, hub_datasets, text
 from crossover_jax.trainer.data.account import Account
+from crossover_jax.trainer.data.documents import unread
 from crossover_jax.trainer.data.documents.formats import FORMATS
+from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import Source
-from crossover_jax.trainer.data.documents.splits import Splits, assign_hub_splits, assign_local_splits, path_names
-from crossover_jax.trainer.data.split_names import HELD_OUT, other_words, split_of, splits_in
-from crossover_jax.trainer.files.paths import is_bucket
-from crossover_jax.trainer.quoting import one_line
-
-ABOUT_THE_DATA = re.compile(
-    r"(readme|licen[cs]e|copying|changelog|citation)(\.\w+)?|(dataset_infos?|dataset_dict|metadata|state)\.json|~\$.*"
-    r"|cache-[0-9a-f]{16}.*\.arrow"  # what `map` of the library `datasets` leaves beside a saved data set
+from crossover_jax.trainer.data.documents.splits import (
+    Division,
+    Splits,
+    assign_hub_splits,
+    assign_local_splits,
+    check_names,
+    find_root,
 )
-PROGRAM_FILES = ("config.json", "requirements.txt")
-MAY_HOLD_TEXT = (".pdf", ".doc", ".docx", ".odt", ".rtf", ".epub", ".html", ".htm", ".xml", ".tex", ".zip", ".tar")
-UNIONS = (("all",), ("full",), ("combined",))  # the words in the name of a file that has the rows of all splits
-LINKED_REASON = "a second path to the same folder"
-MAX_NAMED_FILES = 10  # the most file names that the data report lists for each reason
+from crossover_jax.trainer.data.documents.unread import Reason, join_names
+from crossover_jax.trainer.data.split_names import HELD_OUT, split_of, words_of
+from crossover_jax.trainer.files.paths import is_bucket
+
+UNIONS = (("all",), ("full",), ("combined",), ("trainval",))  # the words of a file that has the rows of several splits
+LINKED = Reason("a second path to the same folder")
 
 
 class Listing(NamedTuple):
@@ -34,30 +34,29 @@ class Listing(NamedTuple):
     train: list[Source]
     held_out: list[Source]  # empty if a part of `train` must be held out
     account: Account  # the data report, which lists the files that are not read
+    totals: dict[str, int]  # the files and bytes that may hold data
 
 
 class _Location(NamedTuple):
     """The files at the location of --data or --eval_data."""
 
     readable: list[Source]
-    splits: Splits
-    stray: dict[Source, str]  # the skipped files, each with the reason
+    division: Division
+    stray: dict[Source, Reason]  # the skipped files
     # None unless the location is on the Hub.
     selection: hub_datasets.Selection | None
 
 
-def files(data: str, eval_data: str | None, revision: str | None = None, eval_split: str | None = None) -> Listing:
+def files(
+    data: str, eval_data: str | None, reading: Reading, revision: str | None = None, eval_split: str | None = None
+) -> Listing:
     """List the training and evaluation files of --data and --eval_data, downloading them if needed.
 
     Raises `ValueError` if either has none that can be read, or if there is no `eval_split`. None lets the files decide.
     """
-    locations = [_list_location("--data", data, revision)]
-    readable, splits, _, selection = locations[0]
-    train = readable
-    held_out = []
-    if splits["validation"] or splits["test"] or selection is not None:
-        train = splits["train"] or splits[None]  # an all.jsonl beside train.jsonl would have the held-out rows too
-        held_out = splits["validation"] or splits["test"]
+    locations = [_list_location("--data", data, revision, reading)]
+    readable, (train, splits, _), _, _ = locations[0]
+    held_out = splits["validation"] or splits["test"]
     if not train:
         train = readable
         held_out = []
@@ -65,23 +64,24 @@ def files(data: str, eval_data: str | None, revision: str | None = None, eval_sp
     if eval_split is not None and eval_data is None and (held_out or find_split(eval_split) not in HELD_OUT):
         held_out = _get_named_split({**(splits if held_out else {}), "train": train}, eval_split, data)
     if eval_data is not None:
-        locations.append(_list_location("--eval_data", eval_data, hub_datasets.revision_for(eval_data, data, revision)))
-        readable, splits, _, _ = locations[1]
+        eval_revision = hub_datasets.revision_for(eval_data, data, revision)
+        locations.append(_list_location("--eval_data", eval_data, eval_revision, reading))
+        readable, (_, splits, _), _, _ = locations[1]
         held_out = splits["validation"] or splits["test"] or readable
         # Files that name no held-out split are the test data that the user means.
         if eval_split is not None and (eval_split != "test" or splits["validation"]):
             held_out = _get_named_split(splits, eval_split, eval_data)
         eval_paths = set(map(_canonical_path, held_out))
         train = [source for source in train if _canonical_path(source) not in eval_paths] or train
-    account = _report_unread_files(locations, train, held_out)
+    account, totals = _report_unread_files(locations, train, held_out)
     if len(locations[0].readable) > 1 or pathlib.PurePath(data).name != train[0].path.name:
-        _check_names(locations[0].readable, set(train), account)
+        check_names(locations[0].readable, set(train), account)
     used = {source.path for source in [*train, *held_out]}
     for selection in filter(None, (location.selection for location in locations)):
         snapshot = selection.source
         paths = snapshot.download(name for name in selection.names if snapshot.folder / name in used)
         account.note("file", f"from {snapshot.repository} at commit {snapshot.commit}", None, count=len(paths))
-    return Listing(train, held_out, account)
+    return Listing(train, held_out, account, totals)
 
 
 def find_split(setting: str) -> str | None:
@@ -107,17 +107,18 @@ def _get_named_split(splits: Splits, split: str, location: str) -> list[Source]:
     return named[name]
 
 
-def _list_location(flag: str, location: str, revision: str | None) -> _Location:
+def _list_location(flag: str, location: str, revision: str | None, reading: Reading) -> _Location:
     """List the files at one location, and sort them into splits and files to skip."""
     selection = None
     if hub_datasets.is_hub(location):
         selection = hub_datasets.select(location, revision)
         sources = _make_hub_sources(selection, selection.names)
-        skipped = dict.fromkeys(_make_hub_sources(selection, selection.others), "not in this subset and these splits")
+        others = _make_hub_sources(selection, selection.others)
+        skipped = dict.fromkeys(others, Reason("not in this subset and these splits"))
     else:
         sources = [Source(path, _display_name(location, path)) for path in text.files(location, flag)]
-        skipped = dict.fromkeys(_find_hidden(location), "hidden")
-        skipped |= dict.fromkeys(_find_linked_copies(sources), LINKED_REASON)
+        skipped = dict.fromkeys(_find_hidden(location), Reason("hidden"))
+        skipped |= dict.fromkeys(_find_linked_copies(sources), LINKED)
     if not sources:
         raise ValueError(
             f"`{flag}` must be a file, a folder with files, or a pattern such as 'texts/**/*.txt', got {location}, "
@@ -127,15 +128,9 @@ def _list_location(flag: str, location: str, revision: str | None) -> _Location:
     names_a_file = len(sources) == 1 and sources[0].path.name == location_path.name and not os.path.isdir(location)
     names_a_suffix = glob.has_magic(location) and location_path.suffix and not glob.has_magic(location_path.suffix)
     # A file that the user has named directly is always read.
-    for source in () if names_a_file else sources:
-        is_of_program = source.plain_name in PROGRAM_FILES
-        if is_of_program or ABOUT_THE_DATA.fullmatch(source.plain_name) or "__MACOSX" in source.path.parts:
-            skipped[source] = "about the data"
-        elif not names_a_suffix and source.suffix not in FORMATS:
-            skipped[source] = f"suffix {source.suffix}" if source.suffix else "no suffix"
-    skipped |= dict.fromkeys(
-        _find_exported_originals([source for source in sources if source not in skipped]), "also in another format"
-    )
+    if not names_a_file:
+        candidates = [source for source in sources if source not in skipped]
+        skipped |= unread.find(candidates, find_root(sources), reading, any_suffix=bool(names_a_suffix))
     readable = [source for source in sources if source not in skipped]
     if not readable:
         raise ValueError(
@@ -149,53 +144,42 @@ def _list_location(flag: str, location: str, revision: str | None) -> _Location:
     splits: Splits = {None: []}
     for split, names in selection.splits.items():
         splits[split] = [source for source in _make_hub_sources(selection, names) if source not in skipped]
-    return _Location(readable, splits, skipped, selection)
+    return _Location(readable, Division(splits["train"], splits), skipped, selection)
 
 
 def _report_unread_files(
     locations: Sequence[_Location], train: Sequence[Source], held_out: Sequence[Source]
-) -> Account:
+) -> tuple[Account, dict[str, int]]:
+    """Return the data report of the files that are not read, and the totals of which they are a share."""
     handled = set(map(_canonical_path, [*train, *held_out]))
-    unread: dict[str, list[Source]] = {}
+    by_reason: dict[Reason, list[Source]] = {}
     for location in locations:
-        splits = {source: f"{split or 'no'} split" for split, sources in location.splits.items() for source in sources}
-        for source, reason in (splits | location.stray).items():
-            if _canonical_path(source) not in handled or reason == LINKED_REASON:
+        for source, reason in (_explain_splits(location.division) | location.stray).items():
+            if _canonical_path(source) not in handled or reason == LINKED:
                 handled.add(_canonical_path(source))
-                unread.setdefault(reason, []).append(source)
+                by_reason.setdefault(reason, []).append(source)
     account = Account()
-    for reason, sources in unread.items():
-        fate = f"not read ({reason}): {join_names(sources, MAX_NAMED_FILES)}"
-        # On the Hub, the data set's card and names say which files are its data.
-        is_local = not all(hub_datasets.is_hub(source.name) for source in sources)
-        if is_local and reason == "no split" and any(other_words(each.path.stem) not in UNIONS for each in sources):
-            advice = "to train on them, put them in a folder train"
-            account.doubt("unread", "file", fate, None, count=len(sources), advice=advice)
-        elif is_local and reason.removeprefix("suffix ") in MAY_HOLD_TEXT:
-            advice = "to train on them, save their text as .txt"
-            account.doubt("unread", "file", fate, None, count=len(sources), advice=advice)
-        else:
-            account.note("file", fate, None, count=len(sources))
-    return account
+    unread.report(by_reason, account)
+    counted = {source for location in locations for source in location.readable}
+    counted |= {source for reason, sources in by_reason.items() if reason.advice for source in sources}
+    return account, {"file": len(counted), "byte": unread.size(list(counted))}
 
 
-def _check_names(readable: Sequence[Source], train: set[Source], account: Account) -> None:
-    """Report training files whose names suggest evaluation data."""
-    named = {
-        source: {split for name in names for split in splits_in(name)}
-        for source, names in zip(readable, path_names(readable), strict=True)
-        if source in train
-    }
-    has_train = any("train" in splits for splits in named.values())
-    advice = "to hold it out, pass --eval_data"
-    for source, splits in named.items():
-        if not splits.isdisjoint(HELD_OUT):
-            is_title = " " in source.path.name and FORMATS.get(source.suffix, "plain") == "plain"  # "driving test.txt"
-            is_meant = is_title or "train" in splits or len(readable) == 1
-            report = account.note if is_meant else functools.partial(account.doubt, "splits")
-            report("file", "trained on despite the name", source.name, advice=advice)
-        elif has_train and not splits:
-            account.note("file", "of no split trained on, beside files named train", source.name, advice=advice)
+def _explain_splits(division: Division) -> dict[Source, Reason]:
+    """Return for each file why it would not be read. Only a split that plainly is one may stay unused."""
+    reasons = {}
+    has_prose = any(map(unread.is_prose, division.train))
+    for split, sources in division.splits.items():
+        for source in sources:
+            advice = ""
+            if split is None and words_of(source.path.stem) not in UNIONS:
+                advice = "move them into a folder train, or away, or name the files to read by a pattern"
+            elif split and not division.is_sure:
+                advice = "if these are no splits, rename the files or folders that are called so"
+            # The Hub lists no sizes, by which notes beside the tables would pass.
+            is_note = hub_datasets.is_hub(source.name) and unread.is_prose(source) and not has_prose
+            reasons[source] = Reason(f"{split or 'no'} split", advice, spares_few=is_note)
+    return reasons
 
 
 def _find_linked_copies(sources: Sequence[Source]) -> list[Source]:
@@ -222,22 +206,6 @@ def _find_hidden(location: str) -> Iterator[Source]:
         paths = [pathlib.Path(parent, name) for name in sorted([*folders, *names]) if name.startswith(".")]
         yield from (Source(path, str(path)) for path in paths)
         folders[:] = sorted(name for name in folders if not name.startswith("."))
-
-
-def _find_exported_originals(sources: Sequence[Source]) -> list[Source]:
-    """Find the workbooks and Arrow files that also exist in another format, as faq.xlsx beside faq.csv."""
-    tables = ("csv", "json", "parquet")
-    exports = {source.path.with_suffix("") for source in sources if FORMATS.get(source.suffix) in tables}
-    originals = [source for source in sources if FORMATS.get(source.suffix) in ("workbook", "arrow")]
-    return [source for source in originals if source.path.with_suffix("") in exports]
-
-
-def join_names(sources: Sequence[Source], limit: int = 3) -> str:
-    """Join the first few file names for a message."""
-    names = ", ".join(one_line(source.name) for source in sources[:limit])
-    if len(sources) > limit:
-        return f"{names} and {len(sources) - limit:,} more"
-    return names
 
 
 def _display_name(location: str, path: pathlib.Path) -> str:

@@ -67,7 +67,7 @@ def load(
         vocab_size=vocab_size if vocab_size is not None and vocab_size < tokenizer.vocab_size else None,
         date=_parse_date(date) if tokenizer.prints_date else None,
     )
-    files = listing.files(str(data), None if eval_data is None else str(eval_data), revision, eval_split)
+    files = listing.files(str(data), None if eval_data is None else str(eval_data), reading, revision, eval_split)
     for line in files.account.lines():
         say(line)
     entry, eval_entry = _tokenize_splits(files, tokenizer, reading, held_out, eval_split, accept)
@@ -89,7 +89,7 @@ def load(
     for example in report.examples(entry, train, tokenizer, num_examples):
         say(example)
     acceptance.require(
-        (files.account, {"file": len({*files.train, *files.held_out})}),
+        (files.account, files.totals),
         *((report.account_of(each, sequence), {"row": each.counts.rows}) for each in entries),
         accept=accept,
         roles=dict(reading.mapping),
@@ -189,9 +189,9 @@ def _tokenize(
 ) -> store.Entry:
     """Return the files' entry in the token cache."""
     entry = store.entry(sources, tokenizer, reading, held_out=held_out, without=without)
-    # A label column that excluded rows but also has values such as 2 is a class, not a filter. Tokenize again without
-    # it.
-    if class_columns := entry.counts.dropping & entry.counts.graded:
+    # A column that excluded rows but also has values such as 2 or "production" is a class, not a filter or a split.
+    # Tokenize again without it.
+    if class_columns := (entry.counts.dropping & entry.counts.graded) - entry.counts.dividing:
         unused = tuple((column, layouts.NO_ROLE) for column in sorted(class_columns))
         reading = reading._replace(mapping=reading.mapping + unused)
         entry = store.entry(sources, tokenizer, reading, held_out=held_out, without=without)

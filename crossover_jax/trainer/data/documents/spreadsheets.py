@@ -9,7 +9,7 @@ from typing import Any
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.documents import sheet_sizes, tables
 from crossover_jax.trainer.data.documents.sources import BadInput, Rows, Schema
-from crossover_jax.trainer.data.split_names import HELD_OUT, split_of, words_of
+from crossover_jax.trainer.data.split_names import HELD_OUT, choose_splits, split_of
 
 MIN_KEPT_COLUMNS = (
     64  # this many leading columns are kept even if empty, because a table without a header is read by position
@@ -76,7 +76,7 @@ def _read_sheets(
     try:
         with open(path, "rb") as file:
             workbook = python_calamine.CalamineWorkbook.from_filelike(file)
-        held_out = _find_evaluation_sheets(workbook.sheet_names)
+        held_out = [name for name, split in choose_splits(workbook.sheet_names).items() if split in HELD_OUT]
         for sheet in workbook.sheets_metadata:
             is_held_out = sheet.name in held_out and len(held_out) < len(workbook.sheet_names)
             if sheet.visible != python_calamine.SheetVisibleEnum.Visible:
@@ -88,22 +88,12 @@ def _read_sheets(
                 )
             elif grid := workbook.get_sheet_by_name(sheet.name).to_python(skip_empty_area=False):
                 if len(workbook.sheet_names) > 1 and sheet.name not in held_out and split_of(sheet.name) in HELD_OUT:
-                    advice = "hide it, or call it `test` to hold it out"
+                    advice = "hide it, or call it `val` to hold it out"
                     account.doubt("splits", "sheet", f"`{sheet.name}` read despite its name", None, advice=advice)
                 column = schema.split_column if is_held_out else None
                 yield sheet.name, grid, {column: split_of(sheet.name)} if column else {}
     except python_calamine.CalamineError as error:
         raise BadInput(f"the workbook is damaged or has a password ({error}): save it again") from None
-
-
-def _find_evaluation_sheets(sheets: list[str]) -> list[str]:
-    """Return the sheets whose names mark them as evaluation data.
-
-    A name with other words, such as "Blood test", counts only beside a sheet for training.
-    """
-    has_train = "train" in map(split_of, sheets)
-    candidates = [name for name in sheets if has_train or len(words_of(name)) == 1]
-    return [name for name in candidates if split_of(name) in HELD_OUT]
 
 
 def _format_cell(value: Any) -> str:

@@ -3,12 +3,15 @@
 import itertools
 import os
 import pathlib
+from collections.abc import Sequence
 
 from crossover_jax.trainer.data.documents import formats, layouts
+from crossover_jax.trainer.data.file_kinds import FEW_FILES
 from crossover_jax.trainer.data.images import packed, tables
 from crossover_jax.trainer.data.images.listing import Folder
 
 MAX_INSPECTED_FILES = 1000  # the most files to inspect
+PAGES = (".md", ".markdown", ".rst")  # not .txt, in which images have their labels and boxes
 
 
 def looks_like_images(path: str) -> bool:
@@ -19,12 +22,21 @@ def looks_like_images(path: str) -> bool:
     folders = itertools.islice(os.walk(path, followlinks=True), 10 * MAX_INSPECTED_FILES)
     all_files = (pathlib.Path(folder, name) for folder, _, names in folders for name in names)
     files = list(itertools.islice((file for file in all_files if not file.name.startswith(".")), MAX_INSPECTED_FILES))
+    images = [file for file in files if tables.has_image_ending(file.name)]
+    if _count_pages(files, images) > max(FEW_FILES, len(images) / 10):  # a manual with its figures
+        return False
     if {"features.json", "dataset_info.json"} <= {file.name for file in files}:
         return True
     # A quarter is enough, because each image may have caption files beside it.
-    if sum(tables.has_image_ending(file.name) for file in files) > len(files) / 4:
+    if len(images) > len(files) / 4:
         return True
     return any(map(_holds_images, [file for file in files if file.suffix.lower() in packed.ENDINGS][:1]))
+
+
+def _count_pages(files: Sequence[pathlib.Path], images: Sequence[pathlib.Path]) -> int:
+    """Count the files in Markdown or the like that are neither an image's caption nor a class's README."""
+    stems = {"readme", *(image.stem.lower() for image in images)}
+    return sum(file.suffix.lower() in PAGES and file.stem.lower() not in stems for file in files)
 
 
 def _holds_images(path: pathlib.Path) -> bool:

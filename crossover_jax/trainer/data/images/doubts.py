@@ -77,7 +77,7 @@ def check_file_names(parent: Folder, account: Account) -> None:
         SPLITS.get(get_prefix(file).lower()) for folder in parent.walk() for file in folder.files
     )
     num_held_out = sum(counts[name] for name in HELD_OUT)
-    if num_held_out and counts["train"]:
+    if num_held_out and counts["train"] > counts[None]:  # otherwise a few odd photos show a train or a test
         advice = f"to hold them out, pass --config.dataset.columns=folder{len(parent.parts) + 1}=label,prefix=split"
         account.doubt(
             "splits",

@@ -113,7 +113,7 @@ def _training_folder(root: Folder) -> Folder | None:
         return named[0]
     if len(_list_classes(named[0])) < 2:
         return None
-    if eval_folders:
+    if eval_folders and len(root.folders) <= 2 * (len(named) + len(eval_folders)):  # among many, they may be classes
         return named[0]
     if named[0].files:
         return None

@@ -1,19 +1,22 @@
 """Separates the images below --data from other files, and reports all files that were not used."""
 
+import collections
 import pathlib
 from collections.abc import Collection, Sequence
 
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.data.account import Account
+from crossover_jax.trainer.data.file_kinds import FEW_FILES, is_binary
 from crossover_jax.trainer.data.images import decoding
 from crossover_jax.trainer.data.images.entries import Entry
 from crossover_jax.trainer.data.images.examples import MAX_NAMES, join_few
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import File
+from crossover_jax.trainer.data.images.tables import ENDINGS as TABLE_ENDINGS
+from crossover_jax.trainer.data.split_names import HELD_OUT, choose_splits, innermost_split
 
 ARCHIVES = (".zip", ".tar", ".tgz", ".tar.gz", ".tar.xz", ".tar.bz2", ".7z", ".rar")
 ARRAYS = ("-ubyte", "-ubyte.gz", "data_batch_1", ".npy", ".npz", ".mat", ".h5", ".pt", ".pkl", ".lance")
-NUM_SAMPLES = 3  # a folder may hold this many images of no class: a cover, and samples
 
 
 class Inventory:
@@ -60,10 +63,36 @@ class Inventory:
         for name in others:
             if name.lower().endswith(ARCHIVES) and pathlib.PurePath(name).name.partition(".")[0] not in unpacked:
                 account.doubt("unread", "archive", "not read", name, advice="unpack what should be trained on")
+        if self.root.table is None:
+            self._count_lost(images, entries, tables, account)
+
+    def _count_lost(
+        self, images: Sequence[File], entries: Sequence[Entry], tables: Collection[File], account: Account
+    ) -> None:
+        """Count the unused `images`, and the files in formats that are not read, unless a split's name explains it."""
+        table_names = [pathlib.PurePath(file).stem for _, file in tables]
+        splits = choose_splits([*table_names, *(name for folder in self.root.walk() for name in folder.parts[-1:])])
+
+        def is_for_training(folder: Folder) -> bool:
+            return innermost_split(name for name in folder.parts if name in splits) not in HELD_OUT
+
+        lost = [(folder, file) for folder, file in images if is_for_training(folder)]
         containers = {entry.container for entry in entries}
-        for folder, file in images if self.root.table is None else ():
-            if folder.split in (None, "train") and (folder in containers or len(folder.files) > NUM_SAMPLES):
+        for folder, file in lost:
+            if folder in containers or len(lost) > FEW_FILES:  # a few are a cover, and samples
                 account.doubt("skipped", "image", "neither trained nor evaluated on", folder.name_of(file))
+        # A binary file that is named like no image is no mask or caption, and so may be an image itself.
+        stems = {file.partition(".")[0] for folder in self.root.walk() for file in folder.files}
+        by_suffix = collections.defaultdict(list)
+        for folder, file in self.others:
+            is_known = file.lower().endswith(ARCHIVES + TABLE_ENDINGS) or file.partition(".")[0] in stems
+            if not is_known and is_for_training(folder) and is_binary(folder.path / file):
+                by_suffix[pathlib.PurePath(file).suffix.lower()].append(folder.name_of(file))
+        for suffix, names in by_suffix.items():
+            if len(names) > FEW_FILES:
+                fate = f"in a format that is not read ({suffix or 'no suffix'})"
+                advice = "if they are images, convert them to JPEG or PNG"
+                account.doubt("skipped", "image", fate, names[0], count=len(names), advice=advice)
 
 
 def advice_for(names: Sequence[str]) -> str:

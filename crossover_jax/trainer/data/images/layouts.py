@@ -145,8 +145,8 @@ def _should_prefer_tables(tabulated: Tabulated, folder_layout: Layout, account: 
     if not rows:
         return is_metadata and bool(tabulated.faults)
     class_of = {(folder, file): name for files in folder_layout.splits.values() for folder, file, name in files.entries}
-    # Most images are stored inside tables, so the folders only hold pictures for the data set's card.
-    if sum(not isinstance(entry.container, Folder) for entry in rows) > len(class_of):
+    # The tables have other images, and more: the folders only hold samples, or pictures for the data set's card.
+    if sum((entry.container, entry.key) not in class_of for entry in rows) > len(class_of):
         return True
     # Compare each image's folder name with its table label. A one-to-one mapping only renames the classes.
     pairs = {(class_of[folder, file], label) for folder, file, label in rows if (folder, file) in class_of}

@@ -179,7 +179,8 @@ def _print_report(account: Account, totals: Mapping[str, int] | None = None) -> 
 
 
 def _count_left_out(account: Account) -> int:
-    return sum(entry.count for entry in account if entry.accepted_by == "skipped")
+    lost = [entry for entry in account if entry.accepted_by in ("skipped", "unread")]
+    return sum(entry.count for entry in lost if entry.unit in ("image", "row"))
 
 
 def _require_classes_of_run(name: str, labels: Sequence[str], classes: list[str]) -> None:

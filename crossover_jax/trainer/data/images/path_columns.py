@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 
 from crossover_jax.trainer.data.images.entries import Entry
 from crossover_jax.trainer.data.images.listing import Folder, printable
-from crossover_jax.trainer.data.split_names import innermost_split, split_of
+from crossover_jax.trainer.data.split_names import choose_splits, innermost_split, split_of
 
 
 def is_path_column(column: str) -> bool:
@@ -24,6 +24,10 @@ def read(root: Folder, roles: Mapping[str, str], classes: Collection[str] = ()) 
     depth than those of --data.
     """
     column_of = {role: column for column, role in roles.items()}
+    depths = {int(column.removeprefix("folder")) for column in roles if column != "prefix" and is_path_column(column)}
+    split_folders = choose_splits(
+        folder.parts[-1] for folder in root.walk() if folder.parts and len(folder.parts) not in depths
+    )
     splits = collections.defaultdict(list)
     for folder in root.walk():
         for file in folder.files:
@@ -37,7 +41,8 @@ def read(root: Folder, roles: Mapping[str, str], classes: Collection[str] = ()) 
             if named := cells.get(column_of.get("split", "")):
                 split = split_of(named) or named
             else:
-                split = innermost_split(cell for name, cell in cells.items() if name not in (*roles, "prefix"))
+                others = [cell for name, cell in cells.items() if name not in (*roles, "prefix")]
+                split = innermost_split(cell for cell in others if cell in split_folders)
             splits[folder.splits.get(file) or split or "train"].append(Entry(folder, file, label))
     return dict(splits)
 

@@ -1,5 +1,6 @@
 """Selects the splits of an image data set for training and for evaluation."""
 
+import collections
 import functools
 import pathlib
 from collections.abc import Mapping
@@ -12,7 +13,7 @@ from crossover_jax.trainer.data.images.examples import Source
 from crossover_jax.trainer.data.images.inventory import Inventory
 from crossover_jax.trainer.data.images.layouts import Layout, Reading
 from crossover_jax.trainer.data.images.listing import Folder
-from crossover_jax.trainer.data.split_names import HELD_OUT, split_of
+from crossover_jax.trainer.data.split_names import HELD_OUT, innermost_split, split_of
 
 if TYPE_CHECKING:
     from crossover_jax.trainer.data.images.prepared import Prepared
@@ -67,6 +68,7 @@ def select_splits(
     elif eval_data is None and eval_split is not None:
         eval_files = _get_named_split(layout, "eval_split", eval_split, root)
     _report_unused_files(inventory, layout, [train_files] if eval_files is None else [train_files, eval_files], account)
+    _note_names_of_splits(train_files, account)
 
     classes = train_files.classes
     if layout.tables and all(name.isdecimal() for name in classes):
@@ -123,6 +125,19 @@ def _get_named_split(layout: Layout, key: str, split: str, root: Folder) -> File
             f"got {split!r}: name a whole one."
         )
     return layout.splits[name]
+
+
+def _note_names_of_splits(train: Files, account: Account) -> None:
+    """Report the images for training that lie in a folder whose name suggests evaluation, and is not their class."""
+    for (container, label), count in collections.Counter(
+        (each.container, each.label) for each in train.entries
+    ).items():
+        if (
+            isinstance(container, Folder)
+            and innermost_split(name for name in container.parts if name != label) in HELD_OUT
+        ):
+            advice = "to hold it out, pass --eval_data"
+            account.note("image", "trained on despite the name", container.name, count=count, advice=advice)
 
 
 def _report_unused_files(inventory: Inventory, layout: Layout, used: list[Files], account: Account) -> None:

@@ -11,7 +11,7 @@ from crossover_jax.trainer.data.images.entries import Container, Entry
 from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.listing import Folder
 from crossover_jax.trainer.data.images.references import File, FileIndex
-from crossover_jax.trainer.data.split_names import innermost_split
+from crossover_jax.trainer.data.split_names import choose_splits, innermost_split
 
 # Files with these extensions usually hold captions or metadata instead of labels.
 SELDOM_TABLES = (".txt", ".json")
@@ -62,10 +62,12 @@ class Tabulated:
     def splits(self) -> dict[str, list[Entry]]:
         """Group the labelled images by split. Those without a split are for training."""
         splits = collections.defaultdict(list)
-        class_folders = self._class_folders()
+        unassigned = {container for (container, _), (_, split) in self._rows.items() if split is None}
+        names = {name for container in unassigned if isinstance(container, Folder) for name in container.parts}
+        split_folders = choose_splits(names - self._class_folders())
         for (container, key), (label, split) in self._rows.items():
             if split is None and isinstance(container, Folder):
-                folders = [name for name in container.parts if name != label and name not in class_folders]
+                folders = [name for name in container.parts if name != label and name in split_folders]
                 split = container.splits.get(str(key)) or innermost_split(folders)
             splits[split or "train"].append(Entry(container, key, label))
         return dict(splits)
