@@ -14,7 +14,7 @@ from benchmarks.network import turns
 from benchmarks.race.runs import BATCH_SIZE, UNTIMED_STEPS, Result, Run, host_main, step_seconds
 from crossover_jax import trainer
 from crossover_jax.trainer import data, tasks
-from crossover_jax.trainer.core.optimizers import learning_rate_schedule
+from crossover_jax.trainer.core.schedules import learning_rate_schedule
 from crossover_jax.trainer.hooks import Step
 from crossover_jax.trainer.tasks.variables import first_variables
 

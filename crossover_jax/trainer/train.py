@@ -334,6 +334,8 @@ class MeshJob:
         return {
             "examples": position.step * self.config.batch_size,
             "rollbacks": self.rollbacks,
+            "num_steps": self.num_steps,
+            "anchor": self.config.basis.anchor,
             "num_workers": self.config.num_workers,
             "config": as_json(self.config) | {"data": self.provenance["data"]},
             "provenance": self.provenance,
@@ -366,12 +368,14 @@ def settle_config(
         config = restore_plan(request, stored)
     cluster, devices = choose_devices(config, devices)
     config, task, slow_steps = resolve(config, cluster, devices if with_data else None)
+    allowed_by_user = resume.allow
     resume = resume._replace(allow=[*resume.allow, *automatic_layout_keys(request), *automatic_muon_keys(config)])
     if root is not None and record is not None and with_data:
         with processes.agreement():
             now = as_json(config) | {"data": tasks.digests(task)}
             check_record(root, with_comparable_data(record, config, task), now, resume)
             require_steps_ahead(config, record.step, count_steps(config, task.train_data))
+            config = continuation.with_anchor(config, record, task, allowed_by_user)
     suggest_link_flag(config, task, jax.process_count())
     return Settled(config, task, slow_steps, cluster, devices, resume, record)
 

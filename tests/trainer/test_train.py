@@ -21,7 +21,8 @@ from crossover_jax.trainer.cli import train as train_command
 from crossover_jax.trainer.core import program
 from crossover_jax.trainer.core.algorithms import ALGORITHMS, make_algorithm
 from crossover_jax.trainer.core.classifier import make_evaluate
-from crossover_jax.trainer.core.optimizers import make_optimizer, make_schedule
+from crossover_jax.trainer.core.optimizers import make_optimizer
+from crossover_jax.trainer.core.schedules import make_schedule
 from crossover_jax.trainer.core.step import Diverged, TrainState
 from crossover_jax.trainer.reporting import curves, window
 from crossover_jax.trainer.settings.checks import check_settings

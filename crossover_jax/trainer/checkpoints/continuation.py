@@ -9,12 +9,16 @@ from typing import Any
 from crossover_jax.trainer import processes, tasks, user_code
 from crossover_jax.trainer.checkpoints.project import describe_project, list_paths
 from crossover_jax.trainer.checkpoints.resume import RESIZE_KEYS, TRACED, Start
+from crossover_jax.trainer.configs.config import with_basis
 from crossover_jax.trainer.configs.keys import ALGORITHMS, Plan, keys_with
-from crossover_jax.trainer.core.program import order_seed
+from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER
+from crossover_jax.trainer.core.program import count_steps, order_seed
+from crossover_jax.trainer.core.schedules import find_anchor
 from crossover_jax.trainer.data.batches import count_unread, end_of_whole_epoch
 from crossover_jax.trainer.files.paths import RunPath
+from crossover_jax.trainer.files.record import Record
 from crossover_jax.trainer.quoting import for_shell
-from crossover_jax.trainer.settings.checks import as_json, device_counts
+from crossover_jax.trainer.settings.checks import as_json, config_of, device_counts
 from crossover_jax.trainer.task import Task
 from crossover_jax.trainer.tasks.fingerprint import (
     COMPUTED,
@@ -109,6 +113,17 @@ def with_same_update(start: Start, config: Plan, provenance: Mapping[str, Any], 
             f"--allow_config_change={keys[0]}."
         )
     return start._replace(changed=keys)
+
+
+def with_anchor(config: Plan, record: Record, task: Task, allow: Collection[str]) -> Plan:
+    """Return the plan whose schedule goes on from the learning rate of this checkpoint. Raises `ValueError`."""
+    if config.optimizer == NO_OPTIMIZER:
+        return config
+    before = with_basis(config_of(record.run_config), anchor=record.anchor)
+    steps_before = record.num_steps or count_steps(before, task.train_data)
+    num_steps = count_steps(config, task.train_data)
+    anchor = find_anchor(before, steps_before, config, num_steps, step=record.step, allow=allow)
+    return with_basis(config, anchor=anchor)
 
 
 def require_no_unused_changes(start: Start, workdir: RunPath, kind: tasks.Kind, allow: Collection[str]) -> None:

@@ -15,11 +15,12 @@ import jax.numpy as jnp
 import crossover_jax as cj
 from crossover_jax._base.leaves import PyTree, contains_node, flatten, is_none, is_own_gradient
 from crossover_jax.algorithms.adam import ScaleByGossipAdamState
+from crossover_jax.algorithms.optimizers import match_class_names
 from crossover_jax.trainer.checkpoints.single_replica import get_optimizer_state, replace_optimizer_state
 from crossover_jax.trainer.configs.config import derive
 from crossover_jax.trainer.configs.keys import ALGORITHMS, DEFAULTS, Plan, optimizer_family
 from crossover_jax.trainer.core.algorithms import make_algorithm
-from crossover_jax.trainer.core.optimizers import make_optimizer
+from crossover_jax.trainer.core.optimizers import OPTIMIZERS, make_optimizer
 from crossover_jax.trainer.core.program import Program
 from crossover_jax.trainer.core.step import TrainState, init_state
 from crossover_jax.trainer.tasks.variables import by_name
@@ -27,6 +28,7 @@ from crossover_jax.trainer.user_code import is_user_code
 from crossover_jax.workers.mesh import Workers
 
 Settings = Mapping[str, Any]
+_is_schedule_state = match_class_names("ScaleByScheduleState", "WrappedScheduleState")
 
 
 def find_earlier_shapes(was: Settings, config: Plan, program: Program) -> TrainState | None:
@@ -38,6 +40,8 @@ def find_earlier_shapes(was: Settings, config: Plan, program: Program) -> TrainS
     names = [key.name for key in ALGORITHMS if key.name in DEFAULTS]
     if was["optimizer"] in optimizer_family(config["optimizer"]):
         names += ["optimizer", *(name for name in DEFAULTS if name.startswith(f"{was['optimizer']}."))]
+    if config.optimizer not in OPTIMIZERS:
+        names += ["schedule.decay", "schedule.warmup"]  # at a constant rate, its state has no count for a schedule
     changes = {name: was[name] for name in names if was[name] != config[name]}
     if not changes or is_user_code(was["algorithm"]) or not _exposes_optimizer_state(config, program, program.shapes):
         return None
@@ -56,13 +60,19 @@ def _exposes_optimizer_state(config: Plan, program: Program, shapes: TrainState)
     return by_name(get_optimizer_state(shapes.algorithm)).keys() == by_name(expected).keys()
 
 
-def start_workers(replica: TrainState, was: Settings, now: Settings, program: Program, workers: Workers) -> TrainState:
-    """Initialize all workers from a single replica, which a run with the settings `was` has saved."""
+def start_workers(
+    replica: TrainState, was: Settings, now: Settings, program: Program, workers: Workers, step: int = 0
+) -> TrainState:
+    """Initialize all workers from a single replica, which a run with the settings `was` has saved at `step`."""
+
+    def at_step(node: PyTree) -> PyTree:
+        return node._replace(count=node.count + step) if _is_schedule_state(node) else node
 
     def start_worker(replica: TrainState) -> TrainState:
         params, model_state, stored = jax.tree.map(lambda leaf: leaf[0], replica)
         state = init_state(params, model_state, program.algorithm)
-        optimizer_state = convert_optimizer_state(stored, get_optimizer_state(state.algorithm), was, now)
+        initial = jax.tree.map(at_step, get_optimizer_state(state.algorithm), is_leaf=_is_schedule_state)
+        optimizer_state = convert_optimizer_state(stored, initial, was, now)
         return state._replace(algorithm=replace_optimizer_state(state.algorithm, optimizer_state))
 
     def start_all(replica: TrainState) -> TrainState:

@@ -194,7 +194,7 @@ def _convert_state(
             replica = single_replica.make_replica(state)
             for leaf in jax.tree.leaves(state):  # the devices may have no room for both states
                 leaf.delete()
-        return start_workers(replica, was, now, program, workers)
+        return start_workers(replica, was, now, program, workers, record.step)
     if was["algorithm"] != now["algorithm"]:
         processes.say(f"resuming {was['algorithm']} as {now['algorithm']}: the workers' whole state carries over.")
     if old == new:

@@ -248,6 +248,12 @@ class ScheduleKeys(Section):
     learning_rate: float = key(0.1, "the peak", FACTOR)
     warmup: float = key(0.1, "fraction of all steps", FRACTION)
     decay: str = key("cosine", "after the warm-up", one_of(*DECAYS))
+    cooldown: float = key(
+        1.0,
+        "fraction of all steps, the last ones, to which the decay keeps; the rate has a plateau before them",
+        FRACTION,
+        (Reader("a schedule that decays", "schedule.decay", lambda decay: decay != "constant"),),
+    )
     cosine: Cosine = group(Cosine, choice="schedule.decay")
     polynomial: Polynomial = group(Polynomial, choice="schedule.decay")
 

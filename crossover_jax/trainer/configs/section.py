@@ -27,6 +27,14 @@ class Setting(NamedTuple):
         return PRECEDENCE.index(self.origin), -self.depth
 
 
+class Anchor(NamedTuple):
+    """The point from which the learning rate's schedule goes on, after it has been changed in a run."""
+
+    step: int
+    factor: float  # the rate at that step, as a fraction of the peak
+    warmup_end: int  # a later step if the warm-up was not over, and else the same
+
+
 class Basis(NamedTuple):
     """What a config was made from."""
 
@@ -36,6 +44,7 @@ class Basis(NamedTuple):
     stored: Mapping[str, Any] = {}  # the values of the run that is resumed
     is_unchanged: bool = False  # whether that run goes on with all of them, so that nothing is left to choose
     roles: Mapping[str, Any] = {}  # the resumed run's parameter roles, as in its record
+    anchor: Anchor | None = None  # None: the schedule is still that of the first step
     python_file: str | None = None  # the user's config file, with the argument of its `get_config`
     directory: str | None = None  # to which its paths are relative, if a stored run has completed the command
     stored_code: frozenset[str] = frozenset()  # the names of code that come from a run's files, not from the caller

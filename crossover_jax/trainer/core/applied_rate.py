@@ -21,7 +21,8 @@ from crossover_jax.trainer.configs.config import given_values
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.configs.refusals import refuse_new_run
 from crossover_jax.trainer.core.algorithms import make_algorithm
-from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, learning_rate_schedule, optimizer_definition
+from crossover_jax.trainer.core.optimizers import NO_OPTIMIZER, optimizer_definition
+from crossover_jax.trainer.core.schedules import find_constant_factor, learning_rate_schedule
 from crossover_jax.trainer.tasks.fingerprint import hash_function
 
 PyTree = Any
@@ -90,7 +91,7 @@ def _ignores_learning_rate(config: Plan, params: PyTree) -> bool:
 
 def _trial_rate(config: Plan) -> float | Callable:
     """Return a learning rate, or a schedule, whose values can be recognized in a traced update."""
-    if config.schedule.decay == "constant" and config.schedule.warmup == 0:  # the real run also passes a scalar
+    if find_constant_factor(config) is not None:  # the real run also passes a scalar
         return TRIAL_RATE
     return lambda count: TRIAL_RATE * (1 + count % TRIAL_STEPS)
 

@@ -1,4 +1,4 @@
-"""Builds the trainer's optimizers and learning-rate schedules from a config. `OPTIMIZERS` lists the built-in ones."""
+"""Builds the trainer's optimizers from a config. `OPTIMIZERS` lists the built-in ones."""
 
 import inspect
 from collections.abc import Callable
@@ -14,9 +14,10 @@ import crossover_jax as cj
 from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.algorithms.roles import Roles
 from crossover_jax.trainer import user_code
-from crossover_jax.trainer.configs.keys import Plan, ScheduleKeys
+from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core import muon
 from crossover_jax.trainer.core.definitions import OptimizerDefinition, foreign_optimizer, load_optimizer
+from crossover_jax.trainer.core.schedules import find_constant_factor, learning_rate_schedule, make_schedule
 from crossover_jax.trainer.models import HEAD
 
 PyTree = Any
@@ -41,11 +42,10 @@ def make_optimizer(
 
     The peak learning rate is `config.schedule.learning_rate`, or `learning_rate`, which may be traced.
     """
-    scheduled = partial(make_schedule, config.schedule, num_steps)
-    if config.optimizer not in OPTIMIZERS and _is_constant_schedule(
-        config.schedule
-    ):  # some optax optimizers accept only a scalar learning rate
-        rate = config.schedule.learning_rate if learning_rate is None else learning_rate
+    scheduled = partial(make_schedule, config.schedule, num_steps, anchor=config.basis.anchor)
+    factor = find_constant_factor(config)
+    if config.optimizer not in OPTIMIZERS and factor is not None:  # some of optax's accept only a scalar learning rate
+        rate = factor * (config.schedule.learning_rate if learning_rate is None else learning_rate)
     elif learning_rate is None:
         rate = learning_rate_schedule(config, num_steps)
     else:
@@ -95,25 +95,16 @@ def check_foreign_optimizer(config: Plan) -> None:
     if user_code.is_user_code(name):
         return
     parameters = inspect.signature(function).parameters
-    if "Callable" not in str(parameters["learning_rate"].annotation) and not _is_constant_schedule(config.schedule):
+    if "Callable" not in str(parameters["learning_rate"].annotation) and find_constant_factor(config) is None:
         raise ValueError(
             f"`config.schedule` must be constant for {name}, which takes no schedule, got {config.schedule.decay} with "
             f"a warm-up of {config.schedule.warmup}: pass --config.schedule.decay=constant --config.schedule.warmup=0."
         )
 
 
-def _is_constant_schedule(schedule: ScheduleKeys) -> bool:
-    return schedule.decay == "constant" and schedule.warmup == 0
-
-
 def optimizer_for_allreduce(name: str) -> str:
     """Return the name of an optimizer's counterpart for averaged gradients, such as "adamw" for "gossip_adamw"."""
     return (OPTIMIZERS[name].with_allreduce if name in OPTIMIZERS else None) or name
-
-
-def learning_rate_schedule(config: Plan, num_steps: int) -> optax.Schedule:
-    """Build a run's learning-rate schedule from its config."""
-    return make_schedule(config.schedule, num_steps, config.schedule.learning_rate)
 
 
 def _build_optimizer(
@@ -160,40 +151,6 @@ def _with_relative_steps(optimizer: optax.GradientTransformation, factor: float)
         return steps if factor == 1 else optax.tree.scale(factor, steps), state
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update)
-
-
-def make_schedule(config: ScheduleKeys, num_steps: int, peak: float) -> optax.Schedule:
-    """Build a schedule with a linear warm-up to `peak`, followed by a constant, cosine or polynomial decay.
-
-    The cosine ends at `cosine.end` of the peak, and the polynomial is (1 - t) ** `polynomial.power`.
-
-    `config` is `config.schedule`. The first of w warm-up steps uses 1 / (w + 1) of the peak. A polynomial decay ends at
-    `polynomial.end` of the peak. `warmup` and `polynomial.tail`, the time spent at the final learning rate, are
-    fractions of all steps.
-
-    >>> from crossover_jax.trainer import load_config
-    >>> config = load_config(schedule={"warmup": 0.4, "decay": "polynomial", "polynomial": {"tail": 0.02}})
-    >>> schedule = make_schedule(config.schedule, 100, peak=1.0)
-    >>> [round(float(schedule(step)), 4) for step in (0, 40, 70, 98, 100)]
-    [0.0244, 1.0, 0.2035, 0.0025, 0.0025]
-    """
-    warmup = round(config.warmup * num_steps)
-    last = max(num_steps, warmup + 1)
-    if config.decay == "cosine":
-        end = config.cosine.end * peak
-        return optax.schedules.warmup_cosine_decay_schedule(peak / (warmup + 1), peak, warmup, last, end)
-    linear_warmup = optax.schedules.linear_schedule(peak / (warmup + 1), peak, warmup)
-    if config.decay == "constant":
-        return linear_warmup
-    polynomial = config.polynomial
-    decay_end = max(last - round(polynomial.tail * num_steps), warmup + 1)
-
-    def polynomial_decay(count):
-        # Not optax' polynomial: when compiled, 1 - 60 / 60 may be slightly below zero, and a power of that is NaN.
-        remaining = jnp.clip(1 - count / (decay_end - warmup), 0, 1)
-        return (1 - polynomial.end) * peak * remaining**polynomial.power + polynomial.end * peak
-
-    return optax.schedules.join_schedules([linear_warmup, polynomial_decay], [warmup])
 
 
 def _make_sgd(rate, *, mask, momentum, nesterov, weight_decay):

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
+from crossover_jax.trainer.configs.section import Anchor
 from crossover_jax.trainer.files.paths import RunPath
 
 T = TypeVar("T", "ModelFacts", "IslandRecord", "Record")
@@ -69,6 +70,8 @@ class Record(NamedTuple):
     num_workers: int = 1
     examples: int = 0
     rollbacks: int = 0
+    num_steps: int | None = None  # of the whole run; None if that is not known
+    anchor: Anchor | None = None
     best: Best | None = None
     log: dict[str, Any] | None = None  # the training metrics since the last logged step
     history: Mapping[str, Any] | None = None
@@ -111,6 +114,7 @@ def parse_record(metadata: Mapping[str, Any]) -> Record:
         location=None,
         model=_take_fields(ModelFacts, metadata.get("model", {"is_known": False})),
         island=_take_fields(IslandRecord, metadata) if "clock" in metadata else None,
+        anchor=metadata.get("anchor") and Anchor(*metadata["anchor"]),
         best=metadata.get("best") and Best(*metadata["best"]),
     )
 

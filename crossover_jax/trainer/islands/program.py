@@ -20,7 +20,7 @@ from crossover_jax.trainer.configs.config import derive
 from crossover_jax.trainer.configs.keys import DEFAULTS, Plan
 from crossover_jax.trainer.core.algorithms import quantized_wire, sends_deltas
 from crossover_jax.trainer.core.evaluate import Evaluator, make_evaluator
-from crossover_jax.trainer.core.optimizers import make_schedule, optimizer_at, optimizer_definition
+from crossover_jax.trainer.core.optimizers import optimizer_at, optimizer_definition
 from crossover_jax.trainer.core.program import (
     Program,
     abstract_batch,
@@ -30,6 +30,7 @@ from crossover_jax.trainer.core.program import (
     round_steps,
     train_batches,
 )
+from crossover_jax.trainer.core.schedules import make_schedule
 from crossover_jax.trainer.core.step import TrainState
 from crossover_jax.trainer.islands.exchange import exchange_arguments
 from crossover_jax.trainer.settings.checks import as_json, check_settings, unread_keys

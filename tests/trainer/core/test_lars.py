@@ -13,7 +13,8 @@ from crossover_jax import trainer
 from crossover_jax.algorithms.lars import lars, scale_by_trust_ratio
 from crossover_jax.costs.compiled import collectives
 from crossover_jax.costs.traced import wire_bytes
-from crossover_jax.trainer.core.optimizers import learning_rate_schedule, make_optimizer
+from crossover_jax.trainer.core.optimizers import make_optimizer
+from crossover_jax.trainer.core.schedules import learning_rate_schedule
 from tests.trainer.settings.resolving import resolve_without_task
 
 WORKERS, STEPS = 4, 5
