@@ -128,8 +128,9 @@ class Loop:
         self._traffic = traffic
         self._slow_steps = slow_steps
         self._refusals = RefusalWatch()
+        best = self.history.best
         self._instability = InstabilityWatch(
-            (self.history.before or {}).get("loss"), self.history.best.train_loss if self.history.best else math.inf
+            (self.history.before or {}).get("loss"), None if best is None else (best.train_loss, best.figures["loss"])
         )
         self._checked_step: int | None = None  # the last step at which `_repair_state` ran
         self._repaired_state: TrainState | None = None  # its result, if it changed anything

@@ -1,4 +1,4 @@
-"""Warns when the workers of overlapped gossip oscillate or drift apart, and fails a run that ends oscillating."""
+"""Warns when the workers of overlapped gossip oscillate or drift apart, and fails a run that this has spoilt."""
 
 import math
 
@@ -14,6 +14,7 @@ from crossover_jax.trainer.files.workdir import Row
 OSCILLATION_THRESHOLD = -0.2
 MIN_RELATIVE_RISE = 0.25  # a rise in loss counts only if it exceeds this fraction of the lower loss
 NEGLIGIBLE_SHARE = 0.02  # and this fraction of the improvement since step 0: a loss near zero may double harmlessly
+BEYOND_NOISE = 3  # between evaluations, only a training loss of so many times the lowest is a sign
 REMEDY = (
     "Overlapped gossip may not take AllReduce's highest learning rates. Halve the learning rate (--lr), or turn "
     "overlap off: a run of the default gossip resumes so with --config.overlap=False --allow_config_change=overlap."
@@ -23,14 +24,19 @@ REMEDY = (
 class InstabilityWatch:
     """Watches the logged metrics of overlapped gossip, and warns once. All processes must use it alike.
 
-    `initial_loss` is the held-out loss before training, if that is known. `lowest_loss` is a training loss that a
-    resumed run has had.
+    No sign suffices alone. Without momentum, the updates of a converged run alternate, and the training loss of a few
+    batches is noisy. Workers with unlike data drift apart, and an overfitting model's held-out loss rises.
+
+    `initial_loss` is the held-out loss before training, if that is known. `best` has the training loss and the held-out
+    loss of a resumed run's best evaluation.
     """
 
-    def __init__(self, initial_loss: float | None, lowest_loss: float = math.inf):
+    def __init__(self, initial_loss: float | None, best: tuple[float, float] | None = None):
         self._initial_loss = initial_loss
-        self._lowest_loss = lowest_loss
-        self._oscillation: str | None = None  # in the latest row
+        self._lowest_train_loss, self._lowest_held_out_loss = best or (math.inf, math.inf)
+        if initial_loss is not None:
+            self._lowest_held_out_loss = min(self._lowest_held_out_loss, initial_loss)
+        self._failure: str | None = None  # in the latest row
         self._has_warned = False
 
     def check(self, row: Row, algorithm_state: PyTree) -> Row:
@@ -39,27 +45,34 @@ class InstabilityWatch:
         if sum(map(is_ahead_state, jax.tree.leaves(algorithm_state, is_leaf=is_ahead_state))) != 1:
             return {}
         correlation = float(processes.fetch(update_correlation(algorithm_state)).mean())
-        self._oscillation = self._describe_oscillation(row["train/loss"], correlation)
-        symptom = self._oscillation or self._describe_drift(row)
-        self._lowest_loss = min(self._lowest_loss, row["train/loss"])
+        loss, lowest = row["train/loss"], self._lowest_train_loss
+        rise = f"the training loss has risen from {lowest:.4g} to {loss:.4g}"
+        oscillation = f"the workers oscillate, with a correlation of {correlation:.2f} between successive updates"
+        drift = self._describe_drift(row)
+        signs = [oscillation] * (correlation < OSCILLATION_THRESHOLD) + [
+            *filter(None, [drift, self._describe_harm(row)])
+        ]
+        has_risen = self._is_much_higher(loss, lowest)
+        self._failure = "; ".join([*signs, rise]) if has_risen and len(signs) >= 2 else None
+        is_exploding = has_risen and oscillation in signs and loss > BEYOND_NOISE * abs(lowest)
+        symptom = self._failure or (f"{oscillation}; {rise}" if is_exploding else drift)
         if symptom and not self._has_warned:
             self._has_warned = True
             processes.say(f"WARNING: at step {row['step']}, {symptom}. {REMEDY}")
+        self._lowest_train_loss = min(lowest, loss)
+        self._lowest_held_out_loss = min(self._lowest_held_out_loss, row.get("eval/mean/loss", math.inf))
         return {"update_correlation": correlation}
 
     def require_recovery(self) -> None:
-        """Raise `Diverged` if the workers oscillate in the latest row. A decaying rate may end an earlier phase."""
-        if self._oscillation:
-            raise Diverged(f"at the end of the run, {self._oscillation}. {REMEDY}")
+        """Raise `Diverged` if the latest row shows an instability. A decaying rate may end an earlier one."""
+        if self._failure:
+            raise Diverged(f"at the end of the run, {self._failure}. {REMEDY}")
 
-    def _describe_oscillation(self, loss: float, correlation: float) -> str | None:
-        """Return a message if successive updates alternate in sign while the loss has risen."""
-        # Without momentum, updates also alternate in a run that converges, so the loss must have risen too.
-        if correlation < OSCILLATION_THRESHOLD and self._is_much_higher(loss, self._lowest_loss):
-            return (
-                f"the workers oscillate: the correlation of successive updates is {correlation:.2f}, and the loss has "
-                f"risen from {self._lowest_loss:.4g} to {loss:.4g}"
-            )
+    def _describe_harm(self, row: Row) -> str | None:
+        """Return a message if the averaged model has been much better."""
+        loss, lowest = row.get("eval/mean/loss"), self._lowest_held_out_loss
+        if loss is not None and self._is_much_higher(loss, lowest):
+            return f"the held-out loss has risen from {lowest:.4g} to {loss:.4g}"
         return None
 
     def _describe_drift(self, row: Row) -> str | None:

@@ -1,5 +1,7 @@
 """On a quadratic, the trainer's overlapped gossip ends at the optimum or fails."""
 
+import contextlib
+
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -53,13 +55,44 @@ def test_a_rate_that_only_allreduce_takes_is_warned_of_once_and_fails_the_run(tm
     assert capsys.readouterr().out.count("the workers oscillate") == 1
 
 
-def test_workers_that_have_calmed_down_fail_no_run():
-    watch = InstabilityWatch(5.0, lowest_loss=1.0)
-    watch.check({"step": 20, "train/loss": 3.0}, AheadState((), (), jnp.full(8, -0.9)))
-    with pytest.raises(trainer.Diverged):
+def test_plain_sgd_that_has_converged_on_noisy_labels_fails_no_run(tmp_path, capsys):
+    rng = np.random.default_rng(0)
+    x = rng.standard_normal((8192, 4), np.float32)
+    y = np.float32(x.sum(1) + rng.standard_t(3, size=8192) / 2)
+    task = trainer.Task(
+        init=lambda key: {"w": jnp.full(4, 0.5)},
+        loss=lambda variables, batch, **_: (batch[0] @ variables.params["w"] - batch[1]) ** 2,
+        train_data=(x[:6144], y[:6144]),
+        eval_data=(x[6144:], y[6144:]),
+    )
+    keys = {"algorithm": "crossover_overlap", "num_workers": 2, "simulate": "yes", "batch_size": 64, "steps": 600}
+    keys |= {"optimizer": "sgd", "sgd.momentum": 0.0, "schedule": {"learning_rate": 0.3, "decay": "constant"}}
+    state, rows = trainer.train(trainer.load_config(task=task, **keys, checkpoint={"every": None}), tmp_path)
+    np.testing.assert_allclose(state.params["w"].mean(0), np.linalg.lstsq(x, y)[0], atol=0.3)
+    assert rows[-1]["update_correlation"] < -0.2
+    assert max(row["train/loss"] for row in rows[-10:]) > 1.25 * min(row["train/loss"] for row in rows)
+    assert "oscillate" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("correlation", "train_loss", "own", "averaged", "fails"),
+    [
+        pytest.param(-0.9, 3.0, 3.0, 1.0, True, id="workers oscillate around a quiet mean"),
+        pytest.param(-0.9, 3.0, 3.0, 3.0, True, id="the mean oscillates"),
+        pytest.param(0.9, 4.0, 4.0, 2.0, True, id="drift has spoilt the mean"),
+        pytest.param(-0.9, 1.0, 1.0, 1.0, False, id="calmed down"),
+        pytest.param(-0.9, 3.0, 1.0, 1.0, False, id="a hard batch"),
+        pytest.param(-0.9, 0.5, 2.0, 2.0, False, id="overfitting without momentum"),
+        pytest.param(0.9, 1.5, 2.0, 1.0, False, id="unlike data"),
+    ],
+)
+def test_only_an_instability_at_the_end_fails_a_run(correlation, train_loss, own, averaged, fails):
+    watch = InstabilityWatch(5.0, best=(1.0, 1.0))
+    for step, losses in ((20, (9.0, 9.0, 9.0)), (40, (train_loss, own, averaged))):
+        row = dict(zip(("train/loss", "eval/workers/loss", "eval/mean/loss"), losses, strict=True))
+        watch.check(row | {"step": step}, AheadState((), (), jnp.full(8, correlation)))
+    with pytest.raises(trainer.Diverged) if fails else contextlib.nullcontext():
         watch.require_recovery()
-    watch.check({"step": 40, "train/loss": 1.0}, AheadState((), (), jnp.full(8, -0.9)))
-    watch.require_recovery()
 
 
 @pytest.mark.parametrize(("own", "averaged", "warns"), [(2.1, 2.0, False), (3.0, 2.0, True), (0.003, 0.001, False)])
