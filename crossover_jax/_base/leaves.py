@@ -194,7 +194,13 @@ def average_workers(tree: PyTree) -> PyTree:
     """Average floating-point leaves over the workers, and take all other leaves from the first worker."""
 
     def average(x: jax.Array) -> jax.Array:
-        return x.astype(widened(x.dtype)).mean(0).astype(x.dtype) if travels(x) else index_worker(x, 0)
+        if not travels(x):
+            return index_worker(x, 0)
+        values = x.astype(widened(x.dtype))
+        mean = values.mean(0, keepdims=True)
+        # Adding the sum's rounding error makes the mean of equal values exact, so frozen weights keep their bits.
+        error = jnp.where(jnp.isfinite(mean), values - mean, 0).mean(0)
+        return (mean[0] + error).astype(x.dtype)
 
     # An nnx metric holds a sum and an integer count, so its integers must be averaged too.
     def average_node(node: Any) -> Any:

@@ -32,6 +32,16 @@ def test_copies_mean_and_worker_undo_each_other(where):
         assert stacked["w"].sharding == NamedSharding(where, P("worker"))
 
 
+@pytest.mark.parametrize("n", [3, 7, 8, 100])
+def test_the_mean_of_equal_values_keeps_their_bits_beside_others(n):
+    rng = np.random.default_rng(0)
+    frozen = np.float32([*rng.normal(size=500) * 10.0 ** rng.integers(-20, 20, 500), -np.inf, 0])
+    trained = rng.standard_normal((n, 50), np.float32)
+    mean = cj.mean_over_workers(np.hstack([np.tile(frozen, (n, 1)), trained]))
+    np.testing.assert_array_equal(mean[:502], frozen)
+    np.testing.assert_allclose(mean[502:], trained.mean(0), atol=1e-6)
+
+
 def test_mean_averages_bfloat16_in_float32_and_keeps_the_first_workers_counters():
     x = jnp.concatenate([jnp.full(1, 256.0), jnp.full(7, 1.0)]).astype(jnp.bfloat16)
     tree = {"x": x, "count": jnp.arange(8)}
