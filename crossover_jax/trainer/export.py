@@ -168,20 +168,12 @@ def export(
     require_outside_checkpoints("OUT", target)
     check_vacant(target)
 
-    newest = max(checkpoints.steps(root), default=0)
-
     def export_step(number: int) -> Figures:
         record = checkpoints.load_record(root, number)
         config = stored_run.rebuild_config(
             record, base=base, data_dir=data_dir, task=task, algorithm=algorithm, trust_code=trust_code
         )
         worker = parse_worker(workers, record)
-        if step == "last" and number < newest:
-            open_stored_models(root, record, config, None).read(worker)  # the advice must name a whole checkpoint
-            raise ValueError(
-                f"`--step` must be given, since the last checkpoint of {root}, of step {newest}, is damaged: "
-                f"--step={number} exports the newest whole one."
-            )
         if step == "last" and worker is None and gather is None and is_own_model_of_island(record):
             raise ValueError(
                 f"`WORKDIR` must be that of an island that has the mean of all, got {root}, which is still training or "

@@ -18,7 +18,7 @@ import pytest
 
 import crossover_jax as cj
 from crossover_jax import topology, trainer
-from crossover_jax.trainer import checkpoints, data, export, models, train
+from crossover_jax.trainer import checkpoints, data, evaluation, export, models, train
 from crossover_jax.trainer.configs import fashion_mnist
 from crossover_jax.trainer.core import algorithms
 from crossover_jax.trainer.core.program import make_program
@@ -542,6 +542,8 @@ def test_damaged_checkpoints_are_refused_by_number_and_as_the_last(mlp, tmp_path
     assert not (tmp_path / "out").exists()
     with pytest.raises(ValueError, match="of step 2, is damaged: --step=1 "):
         export.export(workdir, tmp_path / "out")
+    with pytest.raises(SystemExit, match="of step 2, is damaged: --step=1 "):
+        evaluation.main([str(workdir)])
     assert export.export(workdir, tmp_path / "out", step=1).step == 1
     assert "after step 1 (64 examples" in (tmp_path / "out" / "README.md").read_text()
     for step in (0, 1):

@@ -103,7 +103,7 @@ def open_stored_models(workdir: RunPath, record: Record, config: Plan, task: Tas
 
 @changes.scope()
 def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restored:
-    """Restore and verify a whole checkpoint on one device. Raises `Damaged`; for "last" only if all are damaged."""
+    """Restore and verify a whole checkpoint on one device. Raises `ValueError` and `Damaged`."""
 
     def read(number: int) -> Restored:
         record = checkpoints.load_record(workdir, number)
@@ -127,7 +127,7 @@ def restore(workdir: RunPath, step: str, data_dir: str | None = None) -> Restore
 
 
 def read_at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
-    """Call `read` with the checkpoint that `step` names: a number, "last" (the newest undamaged one) or "best"."""
+    """Call `read` with the checkpoint that `step` names: a number, "last" or "best"."""
 
     def read_or_explain(number: int) -> T:
         try:
@@ -137,6 +137,17 @@ def read_at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
                 f"the checkpoint of step {number} in {workdir} is damaged: {error}; name another --step."
             ) from error
 
+    def read_if_last(number: int) -> T:
+        if number == steps[-1]:
+            return read_or_explain(number)
+        record = checkpoints.load_record(workdir, number)  # the advice must name a whole checkpoint
+        require_state(record)
+        StoredLeaves(workdir, record).verify_model()
+        raise ValueError(
+            f"`--step` must be given, since the last checkpoint of {workdir}, of step {steps[-1]}, is damaged: "
+            f"--step={number} takes the newest whole one."
+        )
+
     steps = checkpoints.steps(workdir)
     if not steps:
         raise ValueError(
@@ -145,7 +156,7 @@ def read_at_step(workdir: RunPath, step: str, read: Callable[[int], T]) -> T:
     all_damaged = f"`WORKDIR` must hold a whole checkpoint, got {workdir} where all {len(steps)} are damaged."
     if step == "last":
         result, damaged = checkpoints.try_newest_first(
-            workdir, read_or_explain, lambda _, error: processes.say(f"WARNING: {error}")
+            workdir, read_if_last, lambda _, error: processes.say(f"WARNING: {error}")
         )
         if result is None:
             raise Damaged(all_damaged + describe_common_cause(damaged.values())) from damaged[max(damaged)]

@@ -77,6 +77,13 @@ class StoredLeaves:
             leaf[worker, *box] = piece
         return leaf
 
+    def verify_model(self) -> None:
+        """Read the parameters and the model's state, only to compare their checksums."""
+        for name in self._described:
+            if name.partition("/")[0] in ("params", "model_state"):
+                for _ in self.pieces(name):
+                    pass
+
     def pieces(self, name: str, only: int | None = None) -> Iterator[tuple[int, Box, np.ndarray]]:
         """Read a leaf chunk by chunk, and yield `(worker, slices, values)` for all workers in order, or `only` one.
 

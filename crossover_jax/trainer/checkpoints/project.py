@@ -37,7 +37,7 @@ def list_paths(values: Mapping[str, Any]) -> dict[str, str]:
         if not isinstance(path, str) or path in built_in.get(key, ()):
             continue
         if key in CODE_KEYS:
-            source = user_code.split(path, key)[0] if user_code.needs_import(str(path)) else ""
+            source = user_code.split(path, key)[0] if user_code.needs_import(str(path), key) else ""
             path = source if source.endswith(".py") else source.replace(".", os.sep)
         if path and not URL.match(path) and not os.path.isabs(os.path.expanduser(path)):
             paths[key] = path

@@ -65,7 +65,7 @@ def rebuild_config(
     for key in CODE_KEYS:
         if key in named:
             values[key] = user_code.name_for(named[key], key)
-        elif user_code.needs_import(values[key]):
+        elif user_code.needs_import(values[key], key):
             values[key] = _admit_code(values[key], key, folders.get(key), trust_code=trust_code)
     if data_dir is not None:
         values["dataset.data_dir"] = _for_task(values["task"], "dataset.data_dir", data_dir)
@@ -75,7 +75,7 @@ def rebuild_config(
         if os.fspath(base) != values["model.name"]:
             values["model.revision"] = None
         values["model.name"] = _for_task(values["task"], "model.name", base)
-    directory = home if user_code.needs_import(values["task"]) else None
+    directory = home if user_code.needs_import(values["task"], "task") else None
     return with_basis(config_of(values), directory=directory, roles=record.model.roles, stored=record.config)
 
 
@@ -91,7 +91,7 @@ def _is_task_of_run(task: Any, record: Record, located: Any) -> bool:
 
 def _admit_code(name: str, key: str, folder: str | None, *, trust_code: bool) -> str:
     """Make the run's code, whose project is `folder`, importable if it is trusted. Return the name to load."""
-    unknown = None if trust_code else trust.admit(user_code.split(name, key)[0], folder or os.getcwd())
+    unknown = None if trust_code else trust.admit(user_code.split(name, key)[0], key, folder or os.getcwd())
     if unknown is not None:
         processes.say(f"note: going by the run's config alone. {user_code.make_untrusted_error(key, unknown)}")
         return f"{user_code.UNTRUSTED_PREFIX}{unknown}>"
@@ -260,7 +260,8 @@ def _get_task_kind(config: Plan) -> tasks.Kind:
 
 def make_task(config: Plan, *, with_data: bool = True) -> Task:
     """Build a stored run's task. The user's code runs in its project's folder, where it may open files."""
-    with project.working_in(basis(config).directory, imports=True):
+    is_installed = config.task is not None and user_code.is_installed(config.task, "task")
+    with project.working_in(basis(config).directory, imports=not is_installed):
         return tasks.make_task(config, with_data=with_data)
 
 
