@@ -196,11 +196,11 @@ def _exit_to_be_rerun(error: BaseException, code: int) -> NoReturn:
     processes.show(str(error))
     if isinstance(error, KeyboardInterrupt):  # launchers must not restart a run after Ctrl-C
         code = INTERRUPTED
+    if isinstance(error, processes.SetUpPreempted):  # another thread may still be compiling
+        raise ExitAtOnce(code) from None
     # An error with a cause was raised only in this process, and a regular exit would wait for all the others.
     if error.__cause__ is not None:
         processes.leave(code)
-    if isinstance(error, processes.SetUpPreempted):  # another thread may still be compiling
-        raise ExitAtOnce(code) from None
     raise SystemExit(code) from None
 
 

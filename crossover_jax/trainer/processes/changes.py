@@ -56,6 +56,18 @@ def set_attribute(owner: object, name: str, value: Any) -> None:
             setattr(owner, name, value)
 
 
+@contextlib.contextmanager
+def attribute(owner: object, name: str, value: Any) -> Iterator[None]:
+    """Replace an attribute for a block. Threads take turns, so that each puts the original back."""
+    with _lock:
+        original = vars(owner)[name]
+        setattr(owner, name, value)
+        try:
+            yield
+        finally:
+            setattr(owner, name, original)
+
+
 def set_jax_option(name: str, value: Any) -> None:
     """Set an option of `jax.config` until the trainer returns to its caller."""
     with _lock:

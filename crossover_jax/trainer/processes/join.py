@@ -79,7 +79,7 @@ def require_whole_tpu_slice() -> None:
     if importlib.util.find_spec("libtpu") is None or not any(map(glob.glob, TPUS)):
         return
     try:  # start the TPU in a subprocess, because the wait cannot be interrupted
-        start = [sys.executable, "-c", "import jax; jax.devices()"]
+        start = [sys.executable, "-P", "-c", "import jax; jax.devices()"]
         subprocess.run(start, capture_output=True, timeout=TPU_START_SECONDS)
     except subprocess.TimeoutExpired:
         raise RuntimeError(

@@ -140,12 +140,12 @@ class Preemption:
         except _Interrupt:
             raise SetUpPreempted(SET_UP_MESSAGE) from None
         except Exception as error:
-            if self._is_stop_requested:  # the error was caused by a peer that has already exited
-                raise Preempted(SET_UP_MESSAGE) from error
+            if self._is_stop_requested:  # a peer has already exited, or a library has wrapped `_Interrupt`
+                raise SetUpPreempted(SET_UP_MESSAGE) from error
             raise
         self._synchronize_call_counts()
         if self._is_stop_requested:
-            raise Preempted(SET_UP_MESSAGE)
+            raise SetUpPreempted(SET_UP_MESSAGE)
         self._polls_should_stop = any_process(self._polls_should_stop)
 
     def _on_ctrl_c(self, *_: object) -> None:
