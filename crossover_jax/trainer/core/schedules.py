@@ -1,8 +1,11 @@
 """Builds the learning rate's schedule: warm-up, plateau and decay. A changed one goes on from the checkpoint's rate."""
 
 from collections.abc import Collection
+from typing import Any
 
+import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from crossover_jax.trainer.configs.keys import RATE, Plan, ScheduleKeys
@@ -38,7 +41,7 @@ def make_schedule(config: ScheduleKeys, num_steps: int, peak: float, anchor: Anc
     length = max(num_steps - round(polynomial.tail * num_steps) - begin, 1)
     end = polynomial.end * peak if anchor is None else min(polynomial.end * peak, top)
 
-    def polynomial_decay(count):
+    def polynomial_decay(count: Any) -> jax.Array:
         # Not optax' polynomial: when compiled, 1 - 60 / 60 may be slightly below zero, and a power of that is NaN.
         return (top - end) * jnp.clip(1 - count / length, 0, 1) ** polynomial.power + end
 
@@ -67,12 +70,13 @@ def find_anchor(
     """
     if step == 0 or (_list_shape_keys(before), steps_before) == (_list_shape_keys(config), num_steps):
         return before.basis.anchor
-    unit = make_schedule(before.schedule, steps_before, 1.0, before.basis.anchor)
     warmup_end = (before.basis.anchor or _anchor_at_start(before.schedule, steps_before)).warmup_end
+    unit = make_schedule(before.schedule, steps_before, 1.0, before.basis.anchor)
+    with jax.transfer_guard("allow"):  # in a decay, take the last step's rate: a finished one has 0 at `step`
+        factor = np.asarray(unit(step if step <= warmup_end else step - 1)).item()
     if step < warmup_end:
         new_end = _anchor_at_start(config.schedule, num_steps).warmup_end
-        return Anchor(step, float(unit(step)), new_end if new_end > step else min(warmup_end, num_steps))
-    factor = float(unit(max(step - 1, warmup_end)))
+        return Anchor(step, factor, new_end if new_end > step else min(warmup_end, num_steps))
     if factor >= LEAST_FACTOR or num_steps <= steps_before:
         return Anchor(step, factor, step)
     if RATE not in allow:
