@@ -164,6 +164,12 @@ def test_a_table_with_other_columns_counts_and_the_main_one_gets_roles_suggested
         load(tmp_path)
 
 
+def test_a_small_held_out_table_with_other_columns_is_not_replaced_by_a_hash(tmp_path):
+    write_data_file(write(tmp_path, pages(suffix=".jsonl")) / "dev.csv", "body\na")
+    with pytest.raises(ValueError, match=r"dev\.csv, line 1: a row must have"):
+        load(tmp_path)
+
+
 def test_a_long_file_is_not_lost_for_its_name(tmp_path):
     write_data_file(write(tmp_path, pages()) / "CHANGELOG.md", "A change. " * 4000)
     assert sum(split.part.tokens for split in load(tmp_path)) > 41_000

@@ -16,6 +16,7 @@ from crossover_jax.trainer.data.documents.layouts import UnknownColumns
 from crossover_jax.trainer.data.documents.reading import Reading
 from crossover_jax.trainer.data.documents.sources import BadInput, Source
 from crossover_jax.trainer.data.file_kinds import FEW_FILES
+from crossover_jax.trainer.data.split_names import split_of
 from crossover_jax.trainer.quoting import one_line
 
 # What Office and the library `datasets` write beside the data. `map` leaves the caches.
@@ -90,6 +91,10 @@ def _are_few(sources: Sequence[Source]) -> bool:
     return len(sources) <= FEW_FILES and size(sources) <= FEW_BYTES
 
 
+def _are_mostly_tables(sources: Sequence[Source]) -> bool:
+    return 2 * size([source for source in sources if not is_prose(source)]) > size(sources)
+
+
 def _explain_suffix(source: Source) -> Reason:
     cause = f"suffix {source.suffix}" if source.suffix else "no suffix"
     is_remote = hub_datasets.is_hub(source.name)  # and so its size and content are unknown
@@ -112,7 +117,7 @@ def _find_descriptions(sources: Sequence[Source], root: pathlib.Path) -> list[So
     """Find the files such as README.md that describe the data. Among pages, long and nested ones are pages too."""
     named = [source for source in sources if DESCRIPTIONS.fullmatch(source.plain_name)]
     others = list(set(sources) - set(named))
-    if 2 * size([source for source in others if not is_prose(source)]) > size(others):
+    if _are_mostly_tables(others):
         return named
     own = [source for source in named if source.path.absolute().parent == root]
     return own if _are_few(own) or 100 * size(own) <= size(others) else []
@@ -121,11 +126,11 @@ def _find_descriptions(sources: Sequence[Source], root: pathlib.Path) -> list[So
 def _find_unknown_tables(sources: Sequence[Source], reading: Reading) -> dict[Source, Reason]:
     """Find the JSON and CSV files that do not begin with a record, such as package.json among pages.
 
-    If they are most of the data, they are read, so that the error suggests roles for their columns.
+    Those that are most of the data, or a split of a set of tables, are read: the error suggests roles for them.
     """
     local = [source for source in sources if not hub_datasets.is_hub(source.name)]
     unknown = {}
-    for source in local:
+    for source in [each for each in local if not split_of(each.plain_name)] if _are_mostly_tables(local) else local:
         if FORMATS.get(source.suffix) in ("json", "csv") and (reason := _explain_first_row(source, reading)):
             unknown[source] = reason
     return unknown if 2 * size(list(unknown)) < size(local) else {}
