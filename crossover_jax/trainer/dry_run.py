@@ -38,7 +38,7 @@ from crossover_jax.trainer.processes.spare_devices import own_devices
 from crossover_jax.trainer.run import require_saving
 from crossover_jax.trainer.settings.checks import as_json, is_left_to_task
 from crossover_jax.trainer.settings.effects import collect_run_facts, warn_without_effect
-from crossover_jax.trainer.settings.loading import load_config, with_arguments
+from crossover_jax.trainer.settings.loading import SHIPPED, load_config, with_arguments
 from crossover_jax.trainer.settings.request import make_request
 from crossover_jax.trainer.settings.resolve import Devices
 from crossover_jax.trainer.tasks import get_task_kind
@@ -163,4 +163,5 @@ def _choose_base(config: Plan) -> str:
     python_file, preset = basis(config).python_file, basis(config).preset
     if python_file and any(key not in KEYS and not key.startswith(OPTION_GROUPS) for key in keys):
         return python_file
-    return preset if preset and settings(load_config(preset)).keys() <= keys else "default"
+    # A run's origins.json may give any name, and that of a file would run it.
+    return preset if preset in SHIPPED and settings(load_config(preset)).keys() <= keys else "default"

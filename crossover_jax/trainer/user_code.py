@@ -8,6 +8,7 @@ import contextlib
 import dis
 import functools
 import importlib
+import importlib.util
 import inspect
 import numbers
 import os
@@ -111,9 +112,23 @@ def is_in_no_file(name: str) -> bool:
     return name.startswith("<")
 
 
-def needs_import(name: str | None) -> bool:
-    """Return whether loading `name` would execute a user's file or module."""
-    return name is not None and is_user_code(name) and not is_in_no_file(name) and not isinstance(name, ObjectName)
+def needs_import(name: str | None, key: str) -> bool:
+    """Return whether loading `name` under `key` would execute a user's file or module.
+
+    >>> needs_import("mine", "task"), needs_import("sgp", "algorithm")  # no task is one of ours
+    (True, False)
+    """
+    if name is None or is_in_no_file(name) or isinstance(name, ObjectName):
+        return False
+    return key == "task" or is_user_code(name)
+
+
+def is_installed(name: str, key: str) -> bool:
+    """Return whether `name` is that of a module which the import path has already. Nothing is imported."""
+    source = split(name, key)[0]
+    with contextlib.suppress(ImportError, ValueError):
+        return not source.endswith(".py") and importlib.util.find_spec(source.partition(".")[0]) is not None
+    return False
 
 
 def split(name: str, key: str = "task") -> tuple[str, str]:
@@ -235,10 +250,11 @@ def _format_value(value: Any) -> str | None:
 
 
 def _import(source: str, key: str) -> ModuleType:
-    """Import a user's file with its folder on `sys.path`, as for a script, or a module with the current folder."""
+    """Import a user's file with its folder on `sys.path`, as for a script, or a module, if need be from here."""
     path = pathlib.Path(os.path.expanduser(source))
     if path.suffix != ".py":
-        add_to_path(os.getcwd())
+        if not is_installed(source, key):  # the folder may be a stranger's, whose files any import could then find
+            add_to_path(os.getcwd())
         with locate_errors(f"importing --{key}={source}"):
             return importlib.import_module(source)
     if not path.is_file():
@@ -259,7 +275,16 @@ def run_file(path: pathlib.Path, key: str) -> ModuleType:
     return module
 
 
+class _ProjectFolder(str):
+    """An entry of `sys.path` that the trainer has added."""
+
+
 def add_to_path(folder: str) -> None:
-    """Append a folder to `sys.path`, unless it is there already."""
+    """Append a project's folder to `sys.path`, unless it is there already."""
     if folder not in sys.path:
-        sys.path.append(folder)
+        sys.path.append(_ProjectFolder(folder))
+
+
+def own_path() -> list[str]:
+    """Return `sys.path` without projects, for a child process: Python would run their sitecustomize.py."""
+    return [os.path.abspath(entry) for entry in sys.path if not isinstance(entry, _ProjectFolder)]

@@ -18,7 +18,7 @@ from ml_collections import ConfigDict
 
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS, format_flag
 from crossover_jax.migrations.configs import migrate_origins
-from crossover_jax.trainer import checkpoints, processes, tasks
+from crossover_jax.trainer import checkpoints, processes, tasks, user_code
 from crossover_jax.trainer.checkpoints import project
 from crossover_jax.trainer.checkpoints.folders import FOLDER
 from crossover_jax.trainer.configs.config import basis, given_values, set_basis, setting
@@ -150,6 +150,8 @@ def _relative_to(home: str, key: str, value: Any) -> Any:
     path = project.list_paths({key: value}).get(key)
     if path is None or home == os.getcwd() or not project.list_matches(os.getcwd(), path):
         return value
+    if key in user_code.CODE_KEYS and not path.endswith(".py"):  # a module, which `home` must not shadow
+        user_code.add_to_path(os.getcwd())
     return os.path.normpath(project.join_folder(os.getcwd(), key, value)).removeprefix(os.path.join(home, ""))
 
 

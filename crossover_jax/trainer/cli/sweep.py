@@ -6,7 +6,6 @@ An arm is one combination of settings, and a cell is one run of an arm.
 import argparse
 import contextlib
 import itertools
-import os
 import pathlib
 import sys
 from collections.abc import Sequence
@@ -24,7 +23,7 @@ from crossover_jax.trainer.processes import changes
 from crossover_jax.trainer.quoting import for_terminal, some_of
 from crossover_jax.trainer.run import INTERRUPTED
 from crossover_jax.trainer.settings import files
-from crossover_jax.trainer.settings.loading import Overrides
+from crossover_jax.trainer.settings.loading import Overrides, find_python_file
 from crossover_jax.trainer.sweep import runner
 from crossover_jax.trainer.sweep.arms import load_settings, make_plan, reconstruct_grid
 from crossover_jax.trainer.sweep.cells import Cell
@@ -32,7 +31,7 @@ from crossover_jax.trainer.sweep.folders import assign_folders, default_workdir
 from crossover_jax.trainer.sweep.grid import Grid, add_flags, parse_settings, read_grid
 from crossover_jax.trainer.sweep.inputs import InputRecord
 from crossover_jax.trainer.sweep.page import write_report
-from crossover_jax.trainer.sweep.plan import PENDING, PLAN, Sweep, read_pending, read_sweep
+from crossover_jax.trainer.sweep.plan import PENDING, PLAN, Plan, Sweep, read_pending, read_sweep
 from crossover_jax.trainer.sweep.slots import slots_of_machine
 from crossover_jax.trainer.user_code import CODE_KEYS
 
@@ -54,14 +53,20 @@ def main(words: Sequence[str]) -> int:
             raise ValueError(f"`--workdir` must be a new folder or a sweep's, got the run {workdir}: name another.")
         if workdir is not None:
             require_outside_checkpoints("--workdir", workdir)
-        plan = make_plan(_build_grid(args, args.config, args.overrides, workdir))
+        stored = _read_plan_to_repeat(args, workdir)
+        is_guarded = stored is not None and not args.trust_code
+        if stored is not None and is_guarded:
+            _require_trusted_plan(stored)  # before its configs are loaded
+        plan = make_plan(_build_grid(args, args.config, args.overrides, stored))
+        if is_guarded:
+            _require_trusted_plan(plan)  # the flags that its cells really get
         for arm in plan.arms:
             config = load_settings(*parse_settings(arm.flags))
             if not args.trust_code:
                 trust.require_trusted_code(config)  # --config may be a run's
             trust.vouch_for_code(config)
         sweep = assign_folders(plan, workdir or default_workdir(plan))
-        return _print_commands(sweep) if args.commands else _train(sweep, args.jobs)
+        return _print_commands(sweep) if args.commands else _train(sweep, args.jobs, is_guarded)
     except KeyboardInterrupt:
         print("interrupted; the same command goes on", file=sys.stderr)
         return INTERRUPTED
@@ -70,17 +75,20 @@ def main(words: Sequence[str]) -> int:
         return 2
 
 
-def _build_grid(args: argparse.Namespace, base: str | None, overrides: Overrides, workdir: pathlib.Path | None) -> Grid:
-    """Build the sweep's grid from its file and flags, or from the plan in --workdir if they name no arms."""
-    has_arms = args.file is not None or args.grid or base is not None or overrides
+def _read_plan_to_repeat(args: argparse.Namespace, workdir: pathlib.Path | None) -> Plan | None:
+    """Return the plan in --workdir, if there is one and the command names no arms."""
+    has_arms = args.file is not None or args.grid or args.config is not None or args.overrides
     if has_arms or workdir is None or not (workdir / PLAN).exists():
+        return None
+    return (read_pending(workdir) or read_sweep(workdir)).plan
+
+
+def _build_grid(args: argparse.Namespace, base: str | None, overrides: Overrides, plan: Plan | None) -> Grid:
+    """Build the sweep's grid from its file and flags, or from a stored `plan`."""
+    if plan is None:
         grid = Grid() if args.file is None else read_grid(local_path("FILE", args.file), base)
         add_flags(grid, args, base, overrides)
         return grid
-    plan = (read_pending(workdir) or read_sweep(workdir)).plan
-    for arm in () if args.trust_code else plan.arms:
-        _require_trusted_flags(arm.flags)
-        _require_trusted_flags([*arm.flags, *arm.validation_flags])
     grid = reconstruct_grid(plan)
     add_flags(grid, args, base, overrides)
     if grid.num_seeds is not None:  # keep the stored seeds, and add new ones up to the requested number
@@ -92,13 +100,20 @@ def _build_grid(args: argparse.Namespace, base: str | None, overrides: Overrides
     return grid
 
 
+def _require_trusted_plan(plan: Plan) -> None:
+    """Raise `ValueError` if the flags of a plan lead to Python code that is not trusted."""
+    for arm in plan.arms:
+        _require_trusted_flags(arm.flags)
+        if arm.validation_flags:
+            _require_trusted_flags([*arm.flags, *arm.validation_flags])
+
+
 def _require_trusted_flags(flags: Sequence[str]) -> None:
-    """Raise `ValueError` if the flags of a stored plan lead to Python code that is not trusted."""
     base, settings = parse_settings(flags)
     source = base
     if base is not None and files.is_config_file(base):
         source = str(files.read(pathlib.Path(base).expanduser()).get("base"))
-    if source and os.path.isfile(os.path.expanduser(file := source.partition(":")[0])):
+    if (file := find_python_file(source)) is not None:
         trust.require_trust(file, "config")
     config = load_settings(base, settings)
     trust.require_trusted_code(with_basis(config, stored_code=frozenset(config[key] for key in CODE_KEYS)))
@@ -148,7 +163,7 @@ def _warn(message: str) -> None:
     print(for_terminal(f"WARNING: {message}"), file=sys.stderr)
 
 
-def _train(sweep: Sweep, num_jobs: int | None) -> int:
+def _train(sweep: Sweep, num_jobs: int | None, is_guarded: bool) -> int:
     """Train the sweep's missing runs, write its report, and return the exit code."""
     is_simulated = all(arm.is_simulated for arm in sweep.plan.arms)
     slots = slots_of_machine(num_jobs, is_simulated=is_simulated) if sweep.missing_cells() else []
@@ -159,7 +174,7 @@ def _train(sweep: Sweep, num_jobs: int | None) -> int:
     if slots:
         counts = f"{len(sweep.plan.arms)} arms and {len(sweep.plan.seeds)} seeds, {len(slots)} cells at a time"
         print(f"this sweep is in {sweep.workdir}: {counts}; the same command resumes it", flush=True)
-        failures = [ending for ending in runner.train_cells(sweep.missing_cells, slots) if ending.failure]
+        failures = [ending for ending in runner.train_cells(sweep.missing_cells, slots, is_guarded) if ending.failure]
     page = sweep.workdir / "report.html"
     print(f"\n{write_report(sweep, page)}")
     if failures:

@@ -68,7 +68,10 @@ def main(words: Sequence[str], *, on_step: StepHook | None = None) -> None:
             require_visible_run(config, workdir)
         if workdir is not None and (home := basis(config).directory or os.getcwd()) != os.getcwd():
             workdir = workdir if is_bucket(workdir) else os.path.abspath(workdir)
-            paths = project.list_paths({key: config[key] for key in user_code.CODE_KEYS}).values()
+            code = {
+                key: config[key] for key in user_code.CODE_KEYS if not user_code.is_installed(config[key] or "", key)
+            }
+            paths = project.list_paths(code).values()
             stack.enter_context(project.working_in(home, imports=any(project.list_matches(home, p) for p in paths)))
             with stdout_to_stderr():  # a dry run prints only YAML
                 processes.say(f"note: working in {home}, where the run has its files")

@@ -18,6 +18,8 @@ from PIL import Image
 SHUFFLE_SALT, SHIFT_SALT, CROP_SALT = range(3)
 # The frame header of a non-progressive JPEG with three channels. The height and width follow it.
 BASELINE_FRAME = b"\xff\xc0\x00\x11\x08"
+# Of a prepared data set. Left to guess, Pillow would also take PostScript, and have Ghostscript run it.
+TFDS_FORMATS = ("JPEG", "PNG", "GIF", "BMP", "WEBP", "TIFF")
 Box = tuple[float, float, float, float]  # left, top, right, bottom
 
 
@@ -67,7 +69,7 @@ def random_crops(
     """
     planned_crops = []
     for content, row in zip(encoded, rows, strict=True):
-        full_size = Image.open(io.BytesIO(content)).size
+        full_size = _open(content).size
         rng = np.random.default_rng((seed, CROP_SALT, step, row))
         mirrored = flip and rng.random() < 0.5
         box = _random_box(rng, *full_size)
@@ -99,12 +101,16 @@ def central_crop(encoded: bytes, *, size: tuple[int, int]) -> np.ndarray:
 
     The part is what remains after resizing the shorter side to 256 and cutting the central 224.
     """
-    width, height = Image.open(io.BytesIO(encoded)).size
+    width, height = _open(encoded).size
     scale = min(width / size[1], height / size[0]) * 224 / 256
     w, h = size[1] * scale, size[0] * scale
     box = ((width - w) / 2, (height - h) / 2, (width + w) / 2, (height + h) / 2)
     image = _open_down_to(box, encoded, (width, height), size)
     return np.asarray(_decode_and_resize(image, (width, height), box, size))
+
+
+def _open(encoded: bytes) -> Image.Image:
+    return Image.open(io.BytesIO(encoded), formats=TFDS_FORMATS)
 
 
 def _open_down_to(box: Box, encoded: bytes, whole: tuple[int, int], size: tuple[int, int]) -> Image.Image:
@@ -121,7 +127,7 @@ def _open_down_to(box: Box, encoded: bytes, whole: tuple[int, int], size: tuple[
     if rows < height < 2**16 and width < 2**16 and encoded.startswith(b"\xff\xd8"):
         header = BASELINE_FRAME + struct.pack(">HH", height, width)
         encoded = encoded.replace(header, BASELINE_FRAME + struct.pack(">HH", rows, width), 1)
-    return Image.open(io.BytesIO(encoded))
+    return _open(encoded)
 
 
 def _decode_and_resize(image: Image.Image, whole: tuple[int, int], box: Box, size: tuple[int, int]) -> Image.Image:

@@ -21,6 +21,7 @@ from crossover_jax.trainer.data import cache, convert, raw, records, sources
 from crossover_jax.trainer.data.corpora import CORPORA
 from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.sources import DataMissing
+from crossover_jax.trainer.data.tfds_metadata import without_imports
 from crossover_jax.trainer.files.paths import RunPath, is_bucket, run_path
 from crossover_jax.trainer.files.workdir import METRICS
 from crossover_jax.trainer.files.writers import keep_first, unfinished
@@ -103,7 +104,8 @@ def open_builder(name: str, data_dir: str | pathlib.Path) -> tfds.core.DatasetBu
     if is_bucket(folder) and not cache.list_objects(folder / name.partition(":")[0]):
         return None  # checked here, because TFDS would mistake a permission error for a missing folder
     try:
-        return builder_from_files(name, data_dir=str(folder))
+        with without_imports():
+            return builder_from_files(name, data_dir=str(folder))
     except tfds.core.DatasetNotFoundError:
         return None
 

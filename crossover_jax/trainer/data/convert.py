@@ -11,6 +11,8 @@ import tensorflow_datasets as tfds
 from array_record.python.array_record_module import ArrayRecordWriter
 from tensorflow_datasets.core.read_only_builder import builder_from_files
 
+from crossover_jax.trainer.data.tfds_metadata import without_imports
+
 
 def convert(name: str, old: pathlib.Path, new: pathlib.Path) -> pathlib.Path:
     """Copy data set `name`, prepared by TFDS as TFRecord in data directory `old`, to `new` as ArrayRecord.
@@ -19,7 +21,8 @@ def convert(name: str, old: pathlib.Path, new: pathlib.Path) -> pathlib.Path:
     hold as many records as TFDS noted. Checks the lengths of the records, but not their checksums.
     """
     try:
-        builder = builder_from_files(name, data_dir=os.fspath(old))
+        with without_imports():
+            builder = builder_from_files(name, data_dir=os.fspath(old))
     except tfds.core.DatasetNotFoundError:
         raise ValueError(f"`from_tfrecord` must be a TFDS data directory that holds {name}, got {old}.") from None
     if builder.info.file_format.value != "tfrecord":

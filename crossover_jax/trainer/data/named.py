@@ -11,6 +11,7 @@ from crossover_jax.trainer import processes
 from crossover_jax.trainer.configs.keys import DatasetKeys
 from crossover_jax.trainer.data import builders, column_roles, overlap, search
 from crossover_jax.trainer.data.account import Account
+from crossover_jax.trainer.data.augment import TFDS_FORMATS
 from crossover_jax.trainer.data.datasets import DATASETS, Arrays, Dataset
 from crossover_jax.trainer.data.images.decoding import Unreadable
 from crossover_jax.trainer.data.images.locations import open_location
@@ -94,7 +95,7 @@ def _decode_records(records: Records, shape: Sequence[int]) -> Arrays:
     for index in range(len(records)):
         try:
             file, arrays.label[index] = records.read(index)
-            with Image.open(file) as image:
+            with Image.open(file, formats=TFDS_FORMATS) as image:
                 arrays.image[index] = np.asarray(image.convert("L" if shape[-1] == 1 else "RGB")).reshape(shape)
         except (Unreadable, OSError) as error:
             raise ValueError(

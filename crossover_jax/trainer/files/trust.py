@@ -51,25 +51,31 @@ def vouch_for_code(config: Plan | ConfigDict) -> None:
         _record(_with_imports(file, os.getcwd()))
 
 
-def admit(source: str, folder: str) -> str | None:
+def admit(source: str, key: str, folder: str) -> str | None:
     """Trust a file, or a module of the project in `folder`, or else return the file that the user does not know.
 
     Trusted code may find other files beside it than when it was trained with. So from now on, until the trainer returns
     to its caller, a module that is not installed is imported only if the user has trained with it too.
     """
-    file = _find_file(source, folder)
+    file = _find_path(source) if key == "config" else _find_file(source, folder)  # a config is never a module
     if file is None:
         return source
     if unknown := next((each for each in _with_imports(file, folder) if not _is_known(each)), None):
         return unknown
     stored = {os.path.realpath(folder), os.path.dirname(os.path.realpath(file))}
     changes.add_finder(_ImportGuard([entry for entry in sys.path if os.path.realpath(entry) not in stored]))
+    changes.undo_later(_remove_from_path, {*stored, folder}.difference(sys.path))  # they must not outlast the guard
     return None
+
+
+def guard_imports() -> None:
+    """For the rest of this process, import from a folder that is added to the path only files that the user knows."""
+    sys.meta_path.insert(sys.meta_path.index(PathFinder), _ImportGuard(list(sys.path)))
 
 
 def require_trust(source: str, key: str) -> None:
     """Admit a stored file or module, whose path starts at the current folder, or raise `Unavailable`."""
-    if unknown := admit(source, os.getcwd()):
+    if unknown := admit(source, key, os.getcwd()):
         raise user_code.make_untrusted_error(key, unknown)
 
 
@@ -78,7 +84,7 @@ def require_trusted_code(config: Plan | ConfigDict) -> None:
     for key in () if basis(config).trusts_code else CODE_KEYS:
         entry = setting(config, key)
         is_stored = entry.origin == "stored" or entry.value in basis(config).stored_code
-        if is_stored and user_code.needs_import(entry.value):
+        if is_stored and user_code.needs_import(entry.value, key):
             require_trust(user_code.split(entry.value, key)[0], key)
 
 
@@ -95,15 +101,18 @@ class _ImportGuard:
         spec = PathFinder.find_spec(name, path)
         if spec is None or (spec.origin or "").startswith(LIBRARY_FOLDERS):
             return None
-        if path is None:
-            if spec.origin and getattr(PathFinder.find_spec(name, self.own_path), "origin", None) == spec.origin:
-                return None
-            self.stored_packages.add(name)
+        if spec.origin and self._is_on_own_path(name, spec.origin, is_package=bool(spec.submodule_search_locations)):
+            return None
+        self.stored_packages.add(name.partition(".")[0])  # also one without __init__.py, which any folder may extend
         if spec.origin and not _is_known(spec.origin):
             raise user_code.make_untrusted_error("module", spec.origin)
         if isinstance(spec.loader, SourceFileLoader):
             spec.loader = _SourceLoader(name, spec.loader.path)
         return spec
+
+    def _is_on_own_path(self, name: str, file: str, *, is_package: bool) -> bool:
+        entry = pathlib.Path(os.path.abspath(file)).parents[name.count(".") + is_package]
+        return os.fspath(entry) in map(os.path.abspath, self.own_path)
 
 
 class _SourceLoader(SourceFileLoader):
@@ -136,18 +145,30 @@ def _is_known(file: str) -> bool:
 
 def _find_code(config: Plan | ConfigDict) -> list[str]:
     """List the files of a config's own task, algorithm and optimizer, and the Python file that has made it."""
-    sources = [user_code.split(config[key], key)[0] for key in CODE_KEYS if user_code.needs_import(str(config[key]))]
-    sources += [source.partition(":")[0]] if (source := basis(config).python_file) else []
-    return [file for source in sources if (file := _find_file(source, os.getcwd()))]
+    sources = [user_code.split(config[key], key)[0] for key in CODE_KEYS if user_code.needs_import(config[key], key)]
+    files = [_find_file(source, os.getcwd()) for source in sources]
+    files += [_find_path(source.partition(":")[0])] if (source := basis(config).python_file) else []
+    return [file for file in files if file]
+
+
+def _remove_from_path(folders: set[str]) -> None:
+    sys.path[:] = [entry for entry in sys.path if entry not in folders]
+
+
+def _find_path(source: str) -> str | None:
+    return os.path.abspath(path) if os.path.isfile(path := os.path.expanduser(source)) else None
 
 
 def _find_file(source: str, folder: str) -> str | None:
     """Return the file of a path or a module's name, or None. Nothing is imported, not even the module's packages."""
     if source.endswith(".py"):
-        return os.path.abspath(path) if os.path.isfile(path := os.path.expanduser(source)) else None
+        return _find_path(source)
     top, *parts = source.split(".")
     with contextlib.suppress(ImportError, ValueError):
-        spec = PathFinder.find_spec(top, [folder]) or importlib.util.find_spec(top)
+        spec = importlib.util.find_spec(top)
+        # A library wins over the project's module of its name, as it does when that is imported.
+        if spec is None or not (spec.origin or "").startswith((*LIBRARY_FOLDERS, "built-in", "frozen")):
+            spec = PathFinder.find_spec(top, [folder]) or spec
         for part in parts:
             spec = spec and PathFinder.find_spec(part, list(spec.submodule_search_locations or ()))
         return spec.origin if spec else None

@@ -146,7 +146,7 @@ def _load_file(path: pathlib.Path, later: Mapping[str, Any]) -> ConfigDict:
     base = values.pop("base", None)
     is_stored = values.keys() >= RUN_CONFIG_KEYS or _is_file_of_run(path)
     if base is not None:
-        if is_stored and str(base).partition(":")[0] not in (*SHIPPED, "default"):
+        if is_stored and base != "default" and str(base).partition(":")[0] not in SHIPPED:
             raise ValueError(f"{path} must be as its run wrote it, got a `base`: remove that, or pass it as --config.")
         _check_base(str(base), path)
     is_run_config = base is None and values.keys() >= RUN_CONFIG_KEYS
@@ -258,11 +258,18 @@ def _is_pretrained_language_model(name: str | None) -> bool:
         return False
 
 
+def find_python_file(source: str | None) -> str | None:
+    """Return the file that loading the Python config `source` would run, or None."""
+    name = (source or "").partition(":")[0]
+    # A preset's name means the preset, since the folder may be a stranger's. ./lm names a file.
+    return name if name not in SHIPPED and os.path.isfile(os.path.expanduser(name)) else None
+
+
 def _load_python(source: str) -> ConfigDict:
     """Load a shipped config or a Python file. What follows a colon is passed to its `get_config`."""
     name, colon, argument = source.partition(":")
     path = pathlib.Path(name).expanduser()
-    is_own_file = name not in SHIPPED and path.is_file()  # the folder may be a stranger's; ./lm names a file
+    is_own_file = find_python_file(source) is not None
     if is_own_file:
         # It may import from the current folder, as under `python -m`.
         user_code.add_to_path(os.getcwd())

@@ -22,6 +22,7 @@ from crossover_jax.trainer import models, processes, tasks, user_code
 from crossover_jax.trainer.configs.keys import DEFAULTS, RECIPES
 from crossover_jax.trainer.files.trust import LIBRARY_FOLDERS
 from crossover_jax.trainer.settings import files as config_files
+from crossover_jax.trainer.settings.loading import find_python_file
 from crossover_jax.trainer.user_code import CODE_KEYS
 
 INPUTS = "sweep-inputs.jsonl"
@@ -118,7 +119,7 @@ class InputRecord:
 
 def named_inputs(base: str | None, values: Mapping[str, Any]) -> list[Input]:
     """List the files of code, data and models that a run's config names, whether or not they exist here."""
-    names = [_find_source(values[key], key) for key in CODE_KEYS if user_code.needs_import(values[key])]
+    names = [_find_source(values[key], key) for key in CODE_KEYS if user_code.needs_import(values[key], key)]
     if values["algorithm"] == "gossip" and values["gossip.topology"] not in TOPOLOGIES:
         names.append(values["gossip.topology"])
     if values["model.name"] not in models.MODELS:
@@ -130,8 +131,8 @@ def named_inputs(base: str | None, values: Mapping[str, Any]) -> list[Input]:
     inputs = [Input(portable(name)) for name in names if name and "://" not in name]
     if base is not None and config_files.is_config_file(base):
         inputs.append(Input(portable(base), "values"))
-    elif base is not None and os.path.isfile(path := portable(base.partition(":")[0])):
-        inputs.append(Input(path))
+    elif (file := find_python_file(base)) is not None:
+        inputs.append(Input(portable(file)))
     return inputs
 
 

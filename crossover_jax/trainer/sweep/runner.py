@@ -33,6 +33,7 @@ TRAIN = Program(
         "tensorflow_datasets",
     ],
 )
+GUARDED = "crossover_jax.trainer.sweep.guarded"
 POLL_SECONDS = 0.2
 
 
@@ -44,13 +45,17 @@ class Ending(NamedTuple):
     failure: str  # empty if the cell has a result
 
 
-def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slot]) -> Generator[Ending, None, None]:
+def train_cells(
+    missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slot], is_guarded: bool = False
+) -> Generator[Ending, None, None]:
     """Train a sweep's missing runs in parallel, and yield each as it ends.
 
     If the generator is closed early, the running ones save and end.
 
-    `missing_cells` is asked again after each ending, so later cells may depend on earlier results.
+    `missing_cells` is asked again after each ending, so later cells may depend on earlier results. If `is_guarded`,
+    the runs import only those of the user's modules that are trusted.
     """
+    program = Program(GUARDED, [TRAIN.module, *TRAIN.arguments], TRAIN.preloaded) if is_guarded else TRAIN
     jobs: dict[int, _Job] = {}
     servers: dict[int, ForkServer] = {}
     started: set[Cell] = set()
@@ -64,7 +69,7 @@ def train_cells(missing_cells: Callable[[], Sequence[Cell]], slots: Sequence[Slo
                 bar.desc = f"{num_ended} of {bar.total} cells"
                 for index, cell in zip([i for i in range(len(slots)) if i not in jobs], waiting, strict=False):
                     if index not in servers:
-                        servers[index] = ForkServer(TRAIN, {**child_environment(), **slots[index]})
+                        servers[index] = ForkServer(program, {**child_environment(), **slots[index]})
                     jobs[index] = _Job(cell, servers[index])
                     started.add(cell)
                 while (index := next((i for i, job in jobs.items() if job.poll()), None)) is None:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from crossover_jax.backends.accelerators import ONE_TPU_CHIP
+from crossover_jax.trainer import user_code
 from crossover_jax.trainer.data.host import available_cores, memory_limit
 from crossover_jax.trainer.processes.join import has_only_cpus
 
@@ -49,8 +50,8 @@ def slots_of_machine(num_jobs: int | None = None, *, is_simulated: bool = True) 
 
 
 def child_environment() -> dict[str, str]:
-    """Return an environment in which a child process has this process's import path."""
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+    """Return an environment in which a child process has this process's own import path."""
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(user_code.own_path())}
 
 
 def _visible_devices(variable: str, num_devices: int) -> list[str]:

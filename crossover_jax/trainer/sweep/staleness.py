@@ -78,7 +78,7 @@ def _reads_users_files(cell: Cell) -> bool:
     base, _ = parse_settings(cell.flags)
     values = complete_recorded_values(cell.config())
     has_own_config = base is not None and base.partition(":")[0] not in SHIPPED
-    has_code = any(user_code.needs_import(values[key]) for key in CODE_KEYS)
+    has_code = any(user_code.needs_import(values[key], key) for key in CODE_KEYS)
     paths = [source.path for source in named_inputs(None, values)]
     return has_own_config or has_code or any(not path.startswith(LIBRARY_FOLDERS) for path in paths)
 

@@ -98,7 +98,9 @@ class _Process:
     """A subprocess that encodes batches. It ends when its stdin closes, so it cannot outlive this process."""
 
     def __init__(self, encoder_file: pathlib.Path):
-        settings = {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "TOKENIZERS_PARALLELISM": "false"}
+        from crossover_jax.trainer.user_code import own_path  # slow to import, and the subprocess does not need it
+
+        settings = {"PYTHONPATH": os.pathsep.join(own_path()), "TOKENIZERS_PARALLELISM": "false"}
         self._child = subprocess.Popen(
             [sys.executable, "-P", "-m", __name__, encoder_file],
             stdin=subprocess.PIPE,

@@ -20,6 +20,7 @@ from crossover_jax.trainer.data.host import allow_open_files
 from crossover_jax.trainer.data.images.decoding import ENDINGS, Unreadable
 from crossover_jax.trainer.data.images.examples import join_few
 from crossover_jax.trainer.data.images.listing import Folder
+from crossover_jax.trainer.data.tfds_metadata import without_imports
 
 
 class Prepared:
@@ -179,7 +180,8 @@ def _parse_version(folder: Folder) -> tuple[int, ...]:
 
 def _open_tfds_builder(name: str, path: pathlib.Path) -> Any:
     try:
-        return tfds.builder_from_directory(path)
+        with without_imports():
+            return tfds.builder_from_directory(path)
     except Exception as error:  # of JSON, protobuf or TFDS
         cause = " ".join(str(error).split())
         raise ValueError(f"{name} must have metadata that TFDS can read ({cause}): prepare it again.") from error

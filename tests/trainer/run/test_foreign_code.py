@@ -1,0 +1,259 @@
+"""No file of a stranger's folder, run, sweep or data set runs unless it is named or trusted. Ours leave a marker."""
+
+import io
+import json
+import os
+import pathlib
+import shutil
+import subprocess
+import sys
+import types
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from crossover_jax import trainer
+from crossover_jax.topology import files
+from crossover_jax.trainer import evaluation, user_code
+from crossover_jax.trainer.cli import sweep, train
+from crossover_jax.trainer.data import augment, builders, datasets, images, named
+from crossover_jax.trainer.data.documents import parallel
+from crossover_jax.trainer.files import trust
+from crossover_jax.trainer.processes.join import require_whole_tpu_slice
+from crossover_jax.trainer.sweep import runner, slots
+from crossover_jax.trainer.sweep.fork_server import Program
+from tests.trainer.images.test_prepared import prepare
+from tests.trainer.run import small
+
+LINE = "tests.trainer.line:make_task"
+TASK = "from tests.trainer.line import make_task\n"
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+    """A project with a run and its export."""
+    folder = tmp_path_factory.mktemp("project")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        pathlib.Path("graph.txt").write_text("0.5 0.5\n0.5 0.5\n")
+        small.train(
+            "run", LINE, steps=1, num_workers=2, simulate="yes", algorithm="gossip", gossip__topology="graph.txt"
+        )
+        trainer.export("run", "out")
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def plant(tmp_path, monkeypatch):
+    """Enter an empty folder as a new user, and return a function that writes files which must never run."""
+    (tmp_path / "theirs").mkdir()
+    monkeypatch.chdir(tmp_path / "theirs")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr(sys, "path", [entry for entry in sys.path if entry])
+    marker = tmp_path / "marker"
+
+    def write(*names, then=""):
+        for name in names:
+            pathlib.Path(name).write_text(f"with open({str(marker)!r}, 'w') as file: file.write({name!r})\n{then}")
+
+    yield write
+    for name in ("theirs", "mine", "optional"):
+        sys.modules.pop(name, None)
+    assert not marker.exists(), f"{marker.read_text()} has run"
+
+
+def receive(project, files=(), old="", new=""):
+    shutil.copytree(project, ".", dirs_exist_ok=True)
+    for file in map(pathlib.Path, ("run/origins.json", "out/training.json")):
+        file.write_text(file.read_text().replace(str(project), os.getcwd()))
+    for file in map(pathlib.Path, files):
+        assert old in file.read_text()
+        file.write_text(file.read_text().replace(old, new))
+
+
+def write_known(name, text=""):
+    """Write a file whose contents the user has trained with, as with any empty `__init__.py`."""
+    pathlib.Path(name).write_text(text)
+    trust._record([name])
+
+
+def import_optional():
+    """Look for a package that is not installed, as TFDS does for OpenCV."""
+    with pytest.raises((ImportError, user_code.Unavailable)):
+        __import__("optional")
+
+
+def test_a_task_without_a_function_or_a_suffix_is_stored_code_too(trained, plant):
+    receive(trained, ["run/config.json", "run/origins.json", "out/training.json"], LINE, "theirs")
+    plant("theirs.py")
+    for main, flag in ((train.main, "--workdir=run"), (evaluation.main, "out")):
+        with pytest.raises(SystemExit, match=r"--trust_code.*theirs\.py"):
+            main([flag])
+    pathlib.Path("theirs.py").write_text(TASK)
+    small.train("own", "theirs", steps=1)
+    evaluation.main(["own"])
+
+
+def test_the_preset_of_a_run_is_no_file(trained, plant, capsys):
+    receive(trained, ["run/origins.json"], '"task",\n "is_automatic": true', '"theirs.py",\n "is_automatic": false')
+    plant("theirs.py")
+    train.main(["--workdir=run", f"--task={LINE}", "--dry_run"])
+    assert 'base: "default"' in capsys.readouterr().out
+
+
+def test_the_default_config_is_no_file(plant):
+    pathlib.Path("checkpoints").mkdir()
+    pathlib.Path("config.json").write_text(json.dumps({"base": "default:"}))
+    plant("default")
+    with pytest.raises(ValueError, match="must be as its run wrote it"):
+        trainer.load_config("config.json")
+
+
+def test_a_known_file_does_not_vouch_for_the_library_of_its_name():
+    write_known("timeit.py")  # whose `timeit` would run the text of an option
+    with pytest.raises(ValueError, match="--trust_code"):
+        trust.require_trust("timeit", "optimizer")
+
+
+def leave_run_with_a_file(project, monkeypatch):
+    """Receive a run that `train` resumes inside its project, where it has a file, and enter a folder of one's own."""
+    receive(project)
+    os.mkdir("../mine")
+    monkeypatch.chdir("../mine")
+
+
+@pytest.mark.parametrize("command", [["eval", "../theirs/run"], ["train", "--workdir=../theirs/run", "--dry_run"]])
+def test_naming_an_installed_module_does_not_put_the_run_s_project_on_the_path(command, trained, plant, monkeypatch):
+    plant("optional.py")
+    pathlib.Path("tests/trainer/line").mkdir(parents=True)
+    leave_run_with_a_file(trained, monkeypatch)
+    {"eval": evaluation.main, "train": train.main}[command[0]]([*command[1:], f"--task={LINE}"])
+    import_optional()
+
+
+def test_a_named_module_is_the_one_in_the_current_folder(trained, plant, monkeypatch):
+    plant("mine.py", then=TASK)
+    leave_run_with_a_file(trained, monkeypatch)
+    pathlib.Path("mine.py").write_text(TASK)
+    train.main(["--workdir=../theirs/run", "--task=mine:make_task", "--allow_config_change=task", "--dry_run"])
+
+
+def test_a_project_leaves_the_path_with_its_guard(trained, plant):
+    receive(trained, ["run/config.json", "run/origins.json"], LINE, "task.py")
+    write_known("task.py", TASK)
+    plant("optional.py")
+    trainer.train(trainer.load_config("run/config.json"), "again")
+    import_optional()
+
+
+def test_no_child_process_imports_from_a_project_or_the_current_folder(plant, monkeypatch):
+    plant("sitecustomize.py", "jax.py")
+    user_code.add_to_path(os.getcwd())
+    started = []
+    with monkeypatch.context() as patch:
+        patch.setattr(subprocess, "Popen", lambda command, **options: started.append((command, options)) or 1 / 0)
+        patch.setattr("importlib.util.find_spec", lambda _: True)
+        patch.setitem(require_whole_tpu_slice.__globals__, "TPUS", ["."])
+        patch.setattr("jax.distributed.is_initialized", lambda: False)
+        patch.setenv("JAX_PLATFORMS", "")
+        patch.setattr(slots, "has_only_cpus", lambda: False)
+        patch.setattr("jax.config", types.SimpleNamespace(values={"jax_platforms": "tpu"}))
+        for start in (lambda: parallel._Process("encoder"), slots._find_devices, require_whole_tpu_slice):
+            with pytest.raises(ZeroDivisionError):
+                start()
+    for command, options in started:  # with their flags and environment, but a program that starts nothing
+        flags = [word for word in command if word == "-P"]
+        program = "import importlib.util as u, os; assert not u.find_spec('jax').origin.startswith(os.getcwd())"
+        subprocess.run([command[0], *flags, "-c", program], env=options.get("env"), check=True)
+
+
+def store_sweep(*flags):
+    assert sweep.main([*flags, "--num_workers=1", "--seeds=1", "--workdir=sweep", "--commands"]) == 0
+    return pathlib.Path("sweep/sweep.json")
+
+
+def test_a_sweep_s_config_is_the_file_that_was_checked_or_a_preset(plant, capsys):
+    plan = store_sweep("--config=fashion_mnist")
+    plant("fashion_mnist", "theirs")
+    assert sweep.main(["--workdir=sweep", "--commands"]) == 0
+    write_known("theirs.py")
+    plan.write_text(plan.read_text().replace("--config=fashion_mnist", "--config=theirs"))
+    assert sweep.main(["--workdir=sweep", "--commands"]) == 2
+    assert "--trust_code" in capsys.readouterr().err
+
+
+def test_no_spelling_hides_the_code_of_a_sweep_s_tuning_runs(plant, capsys):
+    plan = store_sweep("--config=fashion_mnist", "--tune=0.1,0.2")
+    content = json.loads(plan.read_text())
+    content["arms"][0]["flags"] = ["--algorithm=sgp", "--config.algorithm=sgp"]
+    content["arms"][0]["validation_flags"] = ["--algorithm=theirs.py"]
+    plan.write_text(json.dumps(content))
+    plant("theirs.py")
+    capsys.readouterr()
+    assert sweep.main(["--workdir=sweep", "--commands"]) == 2
+    assert "theirs.py" not in capsys.readouterr().out
+
+
+CELL = """
+import sys
+sys.path.append(".")  # as loading the task does
+import task, optional
+"""
+
+
+def test_the_cells_of_a_stored_sweep_import_only_known_files(plant, tmp_path, monkeypatch):
+    write_known("task.py", "make_task = None")
+    store_sweep("--task=task.py")
+    plant("optional.py")
+    (tmp_path / "cell.py").write_text(CELL)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(runner, "TRAIN", Program("cell"))
+    monkeypatch.setattr(slots, "_find_devices", lambda: ("cpu", 1))
+    assert sweep.main(["--workdir=sweep"]) == 1
+    assert "optional.py as it is now" in next(pathlib.Path("sweep").glob("*/*.log")).read_text()
+
+
+def test_a_data_set_names_no_module(plant, tmp_path):
+    folder = prepare(tmp_path, {"train": 3})
+    for file in folder.glob("*.json"):
+        file.write_text(file.read_text().replace("tensorflow_datasets.core.features.image_feature.", "theirs."))
+    plant("theirs.py")
+    user_code.add_to_path(os.getcwd())  # as for the user's own config file
+    for start in (
+        lambda: images.load(folder, None, held_out=0.25),
+        lambda: builders.find("pets", tmp_path),
+        lambda: builders.convert.convert("pets", tmp_path, tmp_path / "new"),
+    ):
+        with pytest.raises(ValueError, match=r"features of TFDS itself, got theirs\.Image"):
+            start()
+
+
+def test_an_image_is_no_program_for_ghostscript(monkeypatch):
+    Image.new("RGB", (8, 8)).save(file := io.BytesIO(), "EPS")
+    monkeypatch.setattr("PIL.EpsImagePlugin.Ghostscript", lambda *_, **__: pytest.fail("it would run"))
+
+    class Records(list):
+        name_of = str
+
+        def read(self, _):
+            return io.BytesIO(file.getvalue()), 0
+
+    with pytest.raises(ValueError, match="must be a labelled image"):
+        named._decode_records(Records([0]), (8, 8, 3))
+    with pytest.raises(OSError, match="cannot identify"):
+        augment.central_crop(file.getvalue(), size=(4, 4))
+
+
+def test_arrays_and_yaml_hold_no_objects(tmp_path):
+    class Marker:
+        def __reduce__(self):
+            return open, (str(tmp_path / "marker"), "w")
+
+    objects = np.array([Marker()])
+    np.savez("decoded.npz", stamp=objects), np.save("graph.npy", objects)
+    pathlib.Path("config.yaml").write_text(f"seed: !!python/object/apply:builtins.open ['{tmp_path}/marker', w]")
+    assert datasets._read_cached_arrays(pathlib.Path("decoded.npz"), "") is None
+    for load, name in ((lambda name: files.read(name, 2), "graph.npy"), (trainer.load_config, "config.yaml")):
+        with pytest.raises(ValueError, match=name):
+            load(name)
