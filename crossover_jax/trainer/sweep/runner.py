@@ -33,7 +33,6 @@ TRAIN = Program(
         "tensorflow_datasets",
     ],
 )
-GUARDED = "crossover_jax.trainer.sweep.guarded"
 POLL_SECONDS = 0.2
 
 
@@ -55,7 +54,7 @@ def train_cells(
     `missing_cells` is asked again after each ending, so later cells may depend on earlier results. If `is_guarded`,
     the runs import only those of the user's modules that are trusted.
     """
-    program = Program(GUARDED, [TRAIN.module, *TRAIN.arguments], TRAIN.preloaded) if is_guarded else TRAIN
+    program = _with_guard(TRAIN) if is_guarded else TRAIN
     jobs: dict[int, _Job] = {}
     servers: dict[int, ForkServer] = {}
     started: set[Cell] = set()
@@ -92,6 +91,10 @@ def train_cells(
                 job.close()
             for server in servers.values():
                 server.close()
+
+
+def _with_guard(program: Program) -> Program:
+    return Program("crossover_jax.trainer.sweep.guarded", [program.module, *program.arguments], program.preloaded)
 
 
 class _Job:

@@ -43,6 +43,7 @@ def make():
 def sweep(tmp_path, monkeypatch):
     """Runs the command with the stand-in, and returns its exit code."""
     monkeypatch.setattr(runner, "TRAIN", stand_in_train.PROGRAM)
+    monkeypatch.setattr(runner, "_with_guard", lambda program: program)  # which would import JAX for each cell
     monkeypatch.setattr(runner, "POLL_SECONDS", 0.01)
     monkeypatch.setattr(page, "_figures", lambda *_: [])  # drawing takes longer than these sweeps
     return lambda *flags: main(["sweep", f"--workdir={tmp_path}", "--jobs=2", *flags])
