@@ -14,6 +14,7 @@ import crossover_jax as cj
 from crossover_jax._base.promotion import with_standard_promotion
 from crossover_jax.algorithms.roles import Roles
 from crossover_jax.trainer import user_code
+from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.configs.keys import Plan
 from crossover_jax.trainer.core import muon
 from crossover_jax.trainer.core.definitions import OptimizerDefinition, foreign_optimizer, load_optimizer
@@ -42,7 +43,7 @@ def make_optimizer(
 
     The peak learning rate is `config.schedule.learning_rate`, or `learning_rate`, which may be traced.
     """
-    scheduled = partial(make_schedule, config.schedule, num_steps, anchor=config.basis.anchor)
+    scheduled = partial(make_schedule, config.schedule, num_steps, anchor=basis(config).anchor)
     factor = find_constant_factor(config)
     if config.optimizer not in OPTIMIZERS and factor is not None:  # some of optax's accept only a scalar learning rate
         rate = factor * (config.schedule.learning_rate if learning_rate is None else learning_rate)

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from crossover_jax.trainer.configs.config import basis
 from crossover_jax.trainer.configs.keys import RATE, Plan, ScheduleKeys
 from crossover_jax.trainer.configs.section import Anchor
 
@@ -50,14 +51,14 @@ def make_schedule(config: ScheduleKeys, num_steps: int, peak: float, anchor: Anc
 
 def learning_rate_schedule(config: Plan, num_steps: int) -> optax.Schedule:
     """Build a run's learning-rate schedule from its config."""
-    return make_schedule(config.schedule, num_steps, config.schedule.learning_rate, config.basis.anchor)
+    return make_schedule(config.schedule, num_steps, config.schedule.learning_rate, basis(config).anchor)
 
 
 def find_constant_factor(config: Plan) -> float | None:
     """Return the fraction of the peak that all steps take, or None if the keys let the rate vary."""
     if config.schedule.decay != "constant" or config.schedule.warmup:
         return None
-    anchor = config.basis.anchor
+    anchor = basis(config).anchor
     return 1.0 if anchor is None or anchor.warmup_end > anchor.step else anchor.factor
 
 
@@ -69,9 +70,9 @@ def find_anchor(
     Raises `ValueError` for a longer run whose rate has decayed to nothing, unless `allow` has the learning rate.
     """
     if step == 0 or (_list_shape_keys(before), steps_before) == (_list_shape_keys(config), num_steps):
-        return before.basis.anchor
-    warmup_end = (before.basis.anchor or _anchor_at_start(before.schedule, steps_before)).warmup_end
-    unit = make_schedule(before.schedule, steps_before, 1.0, before.basis.anchor)
+        return basis(before).anchor
+    warmup_end = (basis(before).anchor or _anchor_at_start(before.schedule, steps_before)).warmup_end
+    unit = make_schedule(before.schedule, steps_before, 1.0, basis(before).anchor)
     with jax.transfer_guard("allow"):  # in a decay, take the last step's rate: a finished one has 0 at `step`
         factor = np.asarray(unit(step if step <= warmup_end else step - 1)).item()
     if step < warmup_end:

@@ -102,7 +102,8 @@ def test_eval_scores_and_names_the_test_split_whose_classes_are_swapped(tmp_path
     on_test = trainer.load_config(data=root, model="mlp", steps=21, **SMALL, **{"dataset.eval_split": "test"})
     with pytest.raises(ValueError, match=r"--allow_config_change=data\.$"):
         trainer.train(on_test, tmp_path / "run", resume=trainer.Resume(allow=["steps", "dataset.eval_split"]))
-    _, rows = trainer.train(on_test, tmp_path / "run", resume=trainer.Resume(allow=["steps", "data"]))
+    resume = trainer.Resume(allow=["steps", "data", "schedule.learning_rate"])
+    _, rows = trainer.train(on_test, tmp_path / "run", resume=resume)
     assert rows[-1]["eval/mean/accuracy"] == 0
 
 

@@ -25,7 +25,8 @@ from crossover_jax.trainer.configs.config import SIZES
 from crossover_jax.trainer.configs.keys import keys_with
 from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.launch import job
-from crossover_jax.trainer.processes.preemption import Preemption
+from crossover_jax.trainer.processes.preemption import Preemption, SetUpPreempted
+from crossover_jax.trainer.run import as_command
 from crossover_jax.trainer.settings.checks import as_json
 from tests.trainer import line
 from tests.trainer.settings.resolving import ROOT, parse_command, parse_request
@@ -334,7 +335,7 @@ def test_a_signal_during_set_up_gives_the_documented_code(number, marker, delay)
     assert "compiling" not in marker or "set up in" in output or "PYTHON SHUTS DOWN" not in output
 
 
-@pytest.mark.parametrize(("number", "error"), [(signal.SIGINT, KeyboardInterrupt), (signal.SIGTERM, trainer.Preempted)])
+@pytest.mark.parametrize(("number", "error"), [(signal.SIGINT, KeyboardInterrupt), (signal.SIGTERM, SetUpPreempted)])
 def test_a_signal_ends_set_up_even_if_its_exception_is_swallowed(number, error):
     previous = signal.signal(signal.SIGINT, signal.default_int_handler)
     swallowed = contextlib.suppress(KeyboardInterrupt)  # as in a callback of the garbage collector
@@ -343,3 +344,14 @@ def test_a_signal_ends_set_up_even_if_its_exception_is_swallowed(number, error):
             signal.raise_signal(number)
     finally:
         signal.signal(signal.SIGINT, previous)
+
+
+def test_python_does_not_shut_down_after_a_sigterm_that_a_library_has_wrapped():
+    def import_library():
+        try:
+            signal.raise_signal(signal.SIGTERM)
+        except KeyboardInterrupt as error:
+            raise ImportError("initialization failed") from error
+
+    with pytest.raises(ExitAtOnce, match="75"), as_command(), Preemption() as preemption, preemption.setting_up():
+        import_library()
