@@ -15,7 +15,7 @@ from tests.pages import ROOT, blocks, commands_of_the_readme_s_table
 from tests.released import sources
 
 # The changelog's upgrade steps that a documented program needs: by file, its text and what to write instead.
-UPGRADES = {"docs/algorithms.md": {", pretrained=True)": ")", "--dcn-gbps 1": "--link 1gbit"}}
+UPGRADES = {}
 images = test_docs.images
 
 
