@@ -14,7 +14,6 @@ from crossover_jax.commands import sweep as declaration
 from crossover_jax.commands.parser import require
 from crossover_jax.trainer import processes
 from crossover_jax.trainer.cli.parsing import parse_flags
-from crossover_jax.trainer.configs.config import with_basis
 from crossover_jax.trainer.files import trust
 from crossover_jax.trainer.files.paths import local_path
 from crossover_jax.trainer.files.workdir import METRICS, require_outside_checkpoints
@@ -31,9 +30,8 @@ from crossover_jax.trainer.sweep.folders import assign_folders, default_workdir
 from crossover_jax.trainer.sweep.grid import Grid, add_flags, parse_settings, read_grid
 from crossover_jax.trainer.sweep.inputs import InputRecord
 from crossover_jax.trainer.sweep.page import write_report
-from crossover_jax.trainer.sweep.plan import PENDING, PLAN, Plan, Sweep, read_pending, read_sweep
+from crossover_jax.trainer.sweep.plan import PENDING, PLAN, Sweep, read_pending, read_sweep
 from crossover_jax.trainer.sweep.slots import slots_of_machine
-from crossover_jax.trainer.user_code import CODE_KEYS
 
 SLURM_ARRAY_TASKS = 1000
 
@@ -53,18 +51,11 @@ def main(words: Sequence[str]) -> int:
             raise ValueError(f"`--workdir` must be a new folder or a sweep's, got the run {workdir}: name another.")
         if workdir is not None:
             require_outside_checkpoints("--workdir", workdir)
-        stored = _read_plan_to_repeat(args, workdir)
-        is_guarded = stored is not None and not args.trust_code
-        if stored is not None and is_guarded:
-            _require_trusted_plan(stored)  # before its configs are loaded
-        plan = make_plan(_build_grid(args, args.config, args.overrides, stored))
-        if is_guarded:
-            _require_trusted_plan(plan)  # the flags that its cells really get
+        grid = _build_grid(args, args.config, args.overrides, workdir)
+        plan = make_plan(grid)
         for arm in plan.arms:
-            config = load_settings(*parse_settings(arm.flags))
-            if not args.trust_code:
-                trust.require_trusted_code(config)  # --config may be a run's
-            trust.vouch_for_code(config)
+            trust.vouch_for_code(load_settings(*parse_settings(arm.flags)))
+        is_guarded = grid.is_stored and not grid.trusts_code
         sweep = assign_folders(plan, workdir or default_workdir(plan))
         return _print_commands(sweep) if args.commands else _train(sweep, args.jobs, is_guarded)
     except KeyboardInterrupt:
@@ -75,21 +66,17 @@ def main(words: Sequence[str]) -> int:
         return 2
 
 
-def _read_plan_to_repeat(args: argparse.Namespace, workdir: pathlib.Path | None) -> Plan | None:
-    """Return the plan in --workdir, if there is one and the command names no arms."""
-    has_arms = args.file is not None or args.grid or args.config is not None or args.overrides
+def _build_grid(args: argparse.Namespace, base: str | None, overrides: Overrides, workdir: pathlib.Path | None) -> Grid:
+    """Build the sweep's grid from its file and flags, or from the plan in --workdir if they name no arms."""
+    has_arms = args.file is not None or args.grid or base is not None or overrides
     if has_arms or workdir is None or not (workdir / PLAN).exists():
-        return None
-    return (read_pending(workdir) or read_sweep(workdir)).plan
-
-
-def _build_grid(args: argparse.Namespace, base: str | None, overrides: Overrides, plan: Plan | None) -> Grid:
-    """Build the sweep's grid from its file and flags, or from a stored `plan`."""
-    if plan is None:
         grid = Grid() if args.file is None else read_grid(local_path("FILE", args.file), base)
         add_flags(grid, args, base, overrides)
         return grid
+    plan = (read_pending(workdir) or read_sweep(workdir)).plan
     grid = reconstruct_grid(plan)
+    for source in () if args.trust_code else grid.bases.values():
+        _require_trusted_config(source)
     add_flags(grid, args, base, overrides)
     if grid.num_seeds is not None:  # keep the stored seeds, and add new ones up to the requested number
         first = max(plan.seeds) + 1
@@ -100,23 +87,13 @@ def _build_grid(args: argparse.Namespace, base: str | None, overrides: Overrides
     return grid
 
 
-def _require_trusted_plan(plan: Plan) -> None:
-    """Raise `ValueError` if the flags of a plan lead to Python code that is not trusted."""
-    for arm in plan.arms:
-        _require_trusted_flags(arm.flags)
-        if arm.validation_flags:
-            _require_trusted_flags([*arm.flags, *arm.validation_flags])
-
-
-def _require_trusted_flags(flags: Sequence[str]) -> None:
-    base, settings = parse_settings(flags)
-    source = base
-    if base is not None and files.is_config_file(base):
-        source = str(files.read(pathlib.Path(base).expanduser()).get("base"))
+def _require_trusted_config(source: str | None) -> None:
+    """Raise `ValueError` if the --config of a stored plan leads to a Python file that is not trusted."""
+    if source is not None and files.is_config_file(source):
+        base = files.read(pathlib.Path(source).expanduser()).get("base")
+        source = None if base in (None, "default") else str(base)
     if (file := find_python_file(source)) is not None:
         trust.require_trust(file, "config")
-    config = load_settings(base, settings)
-    trust.require_trusted_code(with_basis(config, stored_code=frozenset(config[key] for key in CODE_KEYS)))
 
 
 def _stored_sweep(workdir: pathlib.Path) -> Sweep | None:

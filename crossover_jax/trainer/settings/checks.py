@@ -45,6 +45,7 @@ from crossover_jax.trainer.core.optimizers import (
     optimizer_definition,
 )
 from crossover_jax.trainer.data import search
+from crossover_jax.trainer.files.trust import require_trusted_code
 from crossover_jax.trainer.processes.spare_devices import own_devices
 
 # Each of these keys selects which group of keys applies.
@@ -153,6 +154,7 @@ def mark_defaults_as_unset(config: ConfigDict) -> None:
 
 def check_settings(config: Plan) -> None:
     """Raise `ValueError` for the first setting that is invalid for any data and machine."""
+    require_trusted_code(config)  # the user's algorithm and optimizer are first imported here
     check_values(config)
     if _is_builtin(config):
         _check_names(config)

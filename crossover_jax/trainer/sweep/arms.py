@@ -13,11 +13,12 @@ from typing import Any
 
 from crossover_jax.commands.plain_flags import PLAIN_FLAGS
 from crossover_jax.trainer import processes, tasks, user_code
-from crossover_jax.trainer.configs.config import basis, given_values
+from crossover_jax.trainer.configs.config import basis, given_values, with_basis
 from crossover_jax.trainer.configs.keys import DEFAULTS, KEYS, key_in_effect
 from crossover_jax.trainer.configs.keys import Plan as RunPlan
 from crossover_jax.trainer.configs.values import Word
 from crossover_jax.trainer.core.optimizers import OPTIMIZERS
+from crossover_jax.trainer.files.trust import require_trusted_code
 from crossover_jax.trainer.limits import MAX_ARMS, MAX_CELLS
 from crossover_jax.trainer.settings import loading
 from crossover_jax.trainer.settings.checks import as_json, check_values
@@ -85,7 +86,7 @@ def make_plan(grid: Grid) -> Plan:
 
 def reconstruct_grid(plan: Plan) -> Grid:
     """Reconstruct a grid from which `make_plan` gives this plan again."""
-    grid = Grid(rates=plan.rates, num_tuning_seeds=len(plan.tuning_seeds))
+    grid = Grid(rates=plan.rates, num_tuning_seeds=len(plan.tuning_seeds), is_stored=True)
     for arm in plan.arms:
         grid.base, grid.arms[arm.name] = parse_settings(arm.flags)
         grid.bases[arm.name] = grid.base
@@ -142,7 +143,8 @@ def _make_arm(grid: Grid, base: str | None, name: str, settings: Settings, basel
     validation = (grid.validation or validation_settings(config)) if is_tuned else {}
     if validation:
         validation = dict(translate_flags(list(validation.items()), as_json(config)))
-        load_settings(base, settings | validation)
+        _admit_code(grid, load_settings(base, settings | validation))
+    config = _admit_code(grid, config)
     try:
         check_arm(config)
     except (ValueError, OSError) as error:
@@ -164,6 +166,15 @@ def _make_arm(grid: Grid, base: str | None, name: str, settings: Settings, basel
         validation_digest=processes.digest(repr(_flags(validation)).encode()),
         is_simulated=config.simulate == "yes",
     )
+
+
+def _admit_code(grid: Grid, config: RunPlan) -> RunPlan:
+    """Raise `ValueError` for code that is neither named nor trusted. Also a new sweep's --config may be a run's."""
+    config = with_basis(config, trusts_code=grid.trusts_code)
+    if grid.is_stored:
+        config = with_basis(config, stored_code=frozenset(config[key] for key in user_code.CODE_KEYS))
+    require_trusted_code(config)
+    return config
 
 
 def load_settings(base: str | None, settings: Settings) -> RunPlan:

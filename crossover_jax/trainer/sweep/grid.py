@@ -39,6 +39,8 @@ class Grid:
     rates: list[float] = dataclasses.field(default_factory=list)  # the learning rates to tune over
     num_tuning_seeds: int = 1
     validation: Settings = dataclasses.field(default_factory=dict)  # of tuning runs only
+    is_stored: bool = False  # whether it comes from a sweep's folder, so that the user has named none of its code
+    trusts_code: bool = False  # whether the user has passed --trust_code
 
 
 def read_grid(path: pathlib.Path, base: str | None = None) -> Grid:
@@ -70,6 +72,7 @@ def read_grid(path: pathlib.Path, base: str | None = None) -> Grid:
 def add_flags(grid: Grid, args: argparse.Namespace, base: str | None, overrides: Overrides) -> None:
     """Apply the command line to a grid, overriding its file. `base` and `overrides` are the flags of `train`."""
     grid.base = base or grid.base
+    grid.trusts_code = bool(args.trust_code)
     flag_settings = make_settings(overrides)
     for name, settings in grid.arms.items():
         if twice := settings.keys() & flag_settings.keys():

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import types
 
+import jax
 import numpy as np
 import pytest
 from PIL import Image
@@ -19,10 +20,14 @@ from crossover_jax.trainer import evaluation, user_code
 from crossover_jax.trainer.cli import sweep, train
 from crossover_jax.trainer.data import augment, builders, datasets, images, named
 from crossover_jax.trainer.data.documents import parallel
+from crossover_jax.trainer.dry_run import describe_settings
 from crossover_jax.trainer.files import trust
+from crossover_jax.trainer.preflight import preflight
 from crossover_jax.trainer.processes.join import require_whole_tpu_slice
 from crossover_jax.trainer.sweep import runner, slots
+from crossover_jax.trainer.sweep.arms import make_plan
 from crossover_jax.trainer.sweep.fork_server import Program
+from crossover_jax.trainer.sweep.grid import Grid
 from tests.trainer.images.test_prepared import prepare
 from tests.trainer.run import small
 
@@ -257,3 +262,26 @@ def test_arrays_and_yaml_hold_no_objects(tmp_path):
     for load, name in ((lambda name: files.read(name, 2), "graph.npy"), (trainer.load_config, "config.yaml")):
         with pytest.raises(ValueError, match=name):
             load(name)
+
+
+@pytest.mark.parametrize("key", ["algorithm", "optimizer"])
+@pytest.mark.parametrize("entry", ["train", "dry run", "inspect", "preflight", "island's preflight", "island", "sweep"])
+def test_every_reader_of_a_run_s_config_asks_for_trust_first(entry, key, plant):
+    pathlib.Path("a.txt").write_text("A line.\n" * 4000)
+    pathlib.Path("run/checkpoints").mkdir(parents=True)
+    pathlib.Path("run/config.json").write_text(json.dumps({"data": "a.txt", "num_workers": 2, key: "theirs.py"}))
+    plant("theirs.py")
+    config = trainer.load_config("run/config.json")
+    starts = {
+        "train": lambda: trainer.train(config, "new"),
+        "dry run": lambda: describe_settings(config),
+        "inspect": lambda: trainer.inspect_data(config),
+        "preflight": lambda: preflight(config, jax.devices()[:2]),
+        "island's preflight": lambda: preflight(config, jax.devices()[:1], island=True),
+        "island": lambda: trainer.train_island(
+            config, "new", name="a", roster="roster", plain_text=True, bind="127.0.0.1:0"
+        ),
+        "sweep": lambda: make_plan(Grid(base="run/config.json")),
+    }
+    with pytest.raises(ValueError, match="island" if "island" in entry else "--trust_code"):
+        starts[entry]()
