@@ -22,6 +22,7 @@ from crossover_jax.trainer.data import cache
 from crossover_jax.trainer.data.account import Account
 from crossover_jax.trainer.data.images.decoding import Unreadable, decode, deep_extent
 from crossover_jax.trainer.data.images.pixel_range import Extent
+from crossover_jax.trainer.files.outputs import replacing
 from crossover_jax.trainer.quoting import one_line
 
 MAX_NAMES = 5  # the most names to list in a message; the log has all of them
@@ -178,7 +179,7 @@ def _open_check_cache(source: Source) -> Iterator[dict[str, list]]:
     with contextlib.ExitStack() as stack:
         path = cache.folder() / "images" / f"{key}.json"
         notes = {}
-        with contextlib.suppress(OSError, ValueError):  # missing, or cut short by a kill
+        with contextlib.suppress(OSError, ValueError):  # missing, or damaged
             stack.enter_context(cache.file_lock(path.with_suffix(".lock"), "checks the images"))
             notes = json.loads(path.read_text())
         before = set(notes)
@@ -186,5 +187,5 @@ def _open_check_cache(source: Source) -> Iterator[dict[str, list]]:
             yield notes
         finally:
             if notes.keys() != before:
-                with contextlib.suppress(OSError):
-                    path.write_text(json.dumps(notes))
+                with contextlib.suppress(OSError), replacing(path) as file:
+                    file.write(json.dumps(notes).encode())
