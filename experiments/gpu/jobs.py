@@ -72,8 +72,8 @@ def find_gpu(job: Job) -> str:
     program = "import jax; print(jax.devices('gpu')[0].device_kind, 'with JAX', jax.__version__)"
     try:
         return job.run("gpu", Command([*PYTHON, "-c", program])).strip()
-    except Failed:
-        sys.exit("error: JAX must have a GPU, got none: install the extra cuda12 or cuda13, or pass --rehearse.")
+    except Failed as error:
+        sys.exit(f"error: JAX must have a GPU, but {error}. It needs a driver and the extra cuda12 or cuda13.")
 
 
 @contextlib.contextmanager
