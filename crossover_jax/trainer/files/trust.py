@@ -145,7 +145,8 @@ def _is_known(file: str) -> bool:
 
 def _find_code(config: Plan | ConfigDict) -> list[str]:
     """List the files of a config's own task, algorithm and optimizer, and the Python file that has made it."""
-    sources = [user_code.split(config[key], key)[0] for key in CODE_KEYS if user_code.needs_import(config[key], key)]
+    names = {key: str(config[key]) for key in CODE_KEYS if config[key] is not None}  # an object is stored by its name
+    sources = [user_code.split(name, key)[0] for key, name in names.items() if user_code.needs_import(name, key)]
     files = [_find_file(source, os.getcwd()) for source in sources]
     files += [_find_path(source.partition(":")[0])] if (source := basis(config).python_file) else []
     return [file for file in files if file]

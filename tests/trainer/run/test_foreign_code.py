@@ -55,7 +55,8 @@ def plant(tmp_path, monkeypatch):
     (tmp_path / "theirs").mkdir()
     monkeypatch.chdir(tmp_path / "theirs")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr(sys, "path", [entry for entry in sys.path if entry])
+    # Without the current folder, and without the projects of earlier tests, which may have a mine.py too.
+    monkeypatch.setattr(sys, "path", [x for x in sys.path if x and not isinstance(x, user_code._ProjectFolder)])
     marker = tmp_path / "marker"
 
     def write(*names, then=""):
