@@ -12,14 +12,15 @@ from tests.trainer import made_up
 from tests.trainer.gcs import bucket, gcs  # noqa: F401  # fixtures
 from tests.trainer.run.set_ups import share_set_ups
 
+DRAW_CURVES = curves.draw_curves  # taken here, since other folders' copies of the fixture below may patch it first
+
 
 @pytest.fixture(scope="session", autouse=True)
 def draw_curves():
     """Turn off drawing curves.png, which takes a third of a small run, and yield the real function."""
-    function = curves.draw_curves
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(curves, "draw_curves", lambda rows, path, *_: path.touch())
-        yield function
+        yield DRAW_CURVES
 
 
 @pytest.fixture(autouse=True)

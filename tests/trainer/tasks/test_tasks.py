@@ -171,11 +171,13 @@ def test_a_run_keeps_its_frozen_weights_out_of_checkpoints_and_refuses_others(co
     config = config_of(checkpoint__every=2)
     _, rows = train.train(config, tmp_path / "run")
     assert not [name for name in checkpoints.read_metadata(tmp_path / "run", STEPS)["leaves"] if "base" in name]
-    np.testing.assert_allclose(read_model(tmp_path / "run")[2].params["change"], in_numpy()[0]["change"], atol=1e-5)
+    np.testing.assert_allclose(
+        read_model(tmp_path / "run", trust_code=True)[2].params["change"], in_numpy()[0]["change"], atol=1e-5
+    )
 
     written = []
     config_of(dataclasses.replace(TASK, export=written.append))
-    figures = export.export(tmp_path / "run", tmp_path / "out")
+    figures = export.export(tmp_path / "run", tmp_path / "out", trust_code=True)  # the module has no file
     assert figures.loss == pytest.approx(rows[-1]["eval/mean/loss"], rel=1e-6)
     assert f"| loss | {figures.loss:.4f} |" in written[0].summary
     assert written[0].variables.frozen["base"] is BASE
@@ -186,7 +188,7 @@ def test_a_run_keeps_its_frozen_weights_out_of_checkpoints_and_refuses_others(co
     with pytest.raises(ValueError, match="in its checkpoint data is frozen weights:"):
         train.train(config, tmp_path / "run")
     with pytest.raises(ValueError, match="must have the weights that the run was trained on"):
-        export.export(tmp_path / "run", tmp_path / "other")
+        export.export(tmp_path / "run", tmp_path / "other", trust_code=True)
 
 
 # The examples
