@@ -1,6 +1,6 @@
 """Lists what NCCL needs to overlap messages with compute, sets it, and finds what is missing.
 
-All of it was read in the sources of NCCL 2.30 and XLA, and none of it was run (docs/overlap.md).
+All of it was read in the sources of NCCL 2.30 and XLA, and has not run on several GPUs (docs/overlap.md).
 """
 
 import contextlib
