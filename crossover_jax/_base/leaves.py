@@ -189,26 +189,9 @@ def _find_nearest_spec(specs_by_name: dict[str, PartitionSpec | None], name: str
     return specs_by_name[ancestors[0]]
 
 
-@jax.jit
-def average_workers(tree: PyTree) -> PyTree:
-    """Average floating-point leaves over the workers, and take all other leaves from the first worker."""
-
-    def average(x: jax.Array) -> jax.Array:
-        if not travels(x):
-            return index_worker(x, 0)
-        values = x.astype(widened(x.dtype))
-        mean = values.mean(0, keepdims=True)
-        # Adding the sum's rounding error makes the mean of equal values exact, so frozen weights keep their bits.
-        error = jnp.where(jnp.isfinite(mean), values - mean, 0).mean(0)
-        return (mean[0] + error).astype(x.dtype)
-
-    # An nnx metric holds a sum and an integer count, so its integers must be averaged too.
-    def average_node(node: Any) -> Any:
-        return jax.tree.map(
-            (lambda x: x.mean(0)) if _is_instance_by_name(node, "MetricState", "flax.") else average, node
-        )
-
-    return jax.tree.map(average_node, tree, is_leaf=is_variable)
+def is_metric(node: Any) -> bool:
+    """Return whether a node is the state of a metric of flax.nnx."""
+    return _is_instance_by_name(node, "MetricState", "flax.")
 
 
 def is_variable(node: Any) -> bool:

@@ -14,11 +14,11 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 from jaxtyping import Array, Float
 
+from crossover_jax._base.averaging import average_workers
 from crossover_jax._base.checks import warn_caller
 from crossover_jax._base.leafwise import map_and_stack, map_large_tree
 from crossover_jax._base.leaves import (
     PyTree,
-    average_workers,
     flatten,
     is_variable,
     require_worker_axis,

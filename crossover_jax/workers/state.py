@@ -11,11 +11,11 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from crossover_jax._base.averaging import average_workers
 from crossover_jax._base.axes import Axis
 from crossover_jax._base.leafwise import map_large_tree
 from crossover_jax._base.leaves import (
     PyTree,
-    average_workers,
     flatten,
     fold_in,
     index_worker,

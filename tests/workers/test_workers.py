@@ -42,6 +42,14 @@ def test_the_mean_of_equal_values_keeps_their_bits_beside_others(n):
     np.testing.assert_allclose(mean[502:], trained.mean(0), atol=1e-6)
 
 
+def test_the_mean_keeps_the_bits_of_a_frozen_leaf_on_a_mesh():
+    frozen, trained = np.random.default_rng(0).standard_normal((2, 7, 500), np.float32)
+    where = jax.NamedSharding(cj.make_mesh(7, devices=jax.devices()[:7]), jax.P("worker"))
+    mean = cj.mean_over_workers(jax.device_put([np.tile(frozen[0], (7, 1)), trained], where))
+    np.testing.assert_array_equal(mean[0], frozen[0])
+    np.testing.assert_allclose(mean[1], trained.mean(0), atol=1e-6)
+
+
 def test_mean_averages_bfloat16_in_float32_and_keeps_the_first_workers_counters():
     x = jnp.concatenate([jnp.full(1, 256.0), jnp.full(7, 1.0)]).astype(jnp.bfloat16)
     tree = {"x": x, "count": jnp.arange(8)}
